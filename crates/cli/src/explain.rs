@@ -131,7 +131,7 @@ mod tests {
     fn every_code_is_explained() {
         let this_file = include_str!("explain.rs").split("#[cfg(test)]").next();
         let source = [
-            include_str!("../../node/server/src/reason.rs"),
+            include_str!("../../node/server/src/error.rs"),
             this_file.unwrap(),
         ]
         .concat();

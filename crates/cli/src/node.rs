@@ -16,9 +16,9 @@ use quorate_identity::node_keys::KeyPurpose;
 use quorate_identity::obfuscation::ObfuscationKey;
 use quorate_node::config::{FILE_NAME, LoadOptions, NodeConfiguration};
 use quorate_node::control::{self, ControlRequest, ControlResponse};
-use quorate_node::crypto_service;
-use quorate_node::network_map::node_info_file;
-use quorate_node::node_keys::{BACKUP_SUFFIX, KeyOptions, renew_certificates};
+use quorate_node::keys::hsm;
+use quorate_node::keys::{BACKUP_SUFFIX, renew_certificates};
+use quorate_node::network::map::node_info_file;
 use quorate_node::{FailureReason, LifecycleEvent, Node, NodeError, NodeOptions};
 use quorate_runtime::config::OnUnknownKeys;
 use quorate_runtime::operations::{Health, Operations, Readiness, Version};
@@ -260,7 +260,7 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
         }
         Some(Command::RenewCertificates) => {
             let now = UnixTime(Clock::system().now_seconds());
-            let expires = renew_certificates(&KeyOptions::from_config(&configuration), now)?;
+            let expires = renew_certificates(&configuration.key_options(), now)?;
             let dir = configuration.certificates_directory.display();
             show!("New certificates were written to {dir}. The earliest expiry is {expires}.");
             show!("The previous key stores are kept in the same directory as *{BACKUP_SUFFIX}.");
@@ -303,11 +303,11 @@ fn run_hsm_command(configuration: &NodeConfiguration, command: &HsmCommand) -> R
         );
     }
     let keys = match command {
-        HsmCommand::List => crypto_service::list(services)?,
+        HsmCommand::List => hsm::list(services)?,
         HsmCommand::Generate => {
             let notary = configuration.notary.as_ref();
             let with_service = notary.is_some_and(|notary| notary.service_legal_name.is_some());
-            crypto_service::generate(services, with_service)?
+            hsm::generate(services, with_service)?
         }
     };
     for entry in keys {

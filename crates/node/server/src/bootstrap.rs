@@ -22,13 +22,13 @@ use quorate_ledger::network::NotaryInfo;
 use quorate_runtime::{Clock, Entropy};
 
 use crate::config::{FILE_NAME, LoadOptions};
-use crate::network_map::files::{read_node_info, write_public};
-use crate::network_map::{
-    ADDITIONAL_NODE_INFOS_DIRECTORY, LocalNodeInfo, NETWORK_PARAMETERS_FILE,
-    PARAMETERS_UPDATE_FILE, PublishedNodeInfo, node_info_file,
+use crate::keys::{
+    CertificatesDirectory, DirectoryContents, IDENTITY_SCHEME, NodeKeysError, open_lock,
 };
-use crate::node_keys::{
-    CertificatesDirectory, DirectoryContents, IDENTITY_SCHEME, KeyOptions, NodeKeysError, open_lock,
+use crate::network::map::files::{read_node_info, write_public};
+use crate::network::map::{
+    ADDITIONAL_NODE_INFOS_DIRECTORY, NETWORK_PARAMETERS_FILE, PARAMETERS_UPDATE_FILE,
+    PublishedNodeInfo, node_info_file,
 };
 
 mod authority;
@@ -421,7 +421,7 @@ impl PlannedNode {
         &self,
         operation: impl FnOnce(&CertificatesDirectory<'_>) -> Result<T, NodeKeysError>,
     ) -> Result<T, BootstrapError> {
-        let options = KeyOptions::from_config(&self.configuration);
+        let options = self.configuration.key_options();
         CertificatesDirectory::new(&options)
             .and_then(|dir| operation(&dir))
             .map_err(|source| BootstrapError::Keys {
@@ -470,7 +470,8 @@ fn publish_node_info(
     keys: &NodeKeys,
     now: Timestamp,
 ) -> Result<PublishedNodeInfo, BootstrapError> {
-    LocalNodeInfo::from_config(&node.configuration, keys)
+    node.configuration
+        .local_node_info(keys)
         .publish(&node.directory, &[], now)
         .map_err(|source| BootstrapError::NodeInfo {
             directory: node.directory.clone(),

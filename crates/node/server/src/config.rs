@@ -33,11 +33,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_flow::FlowTimeout;
-use quorate_identity::X500Name;
 use quorate_identity::node_keys::{
     DEVELOPMENT_KEY_STORE_PASSWORD, DEVELOPMENT_TRUST_STORE_PASSWORD,
 };
 use quorate_identity::obfuscation::{self, ObfuscationKey};
+use quorate_identity::{NodeKeys, X500Name};
 use quorate_ledger::network::NetworkHostAndPort;
 use quorate_runtime::Secret;
 use quorate_runtime::config::{
@@ -52,15 +52,17 @@ pub use availability::{
     DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL, InvalidChoiceError, MutualExclusion, WhenHeld,
     WhenLost,
 };
-pub use crypto_service::{CryptoServices, HsmConfiguration, KeyAliases};
 pub use database::{DEFAULT_FILE as DEFAULT_DATABASE_FILE, DatabaseConfiguration};
 pub use firewall::ExternalBridge;
-pub use maintenance::{
-    DEFAULT_SENDER_RETENTION_DAYS, EventsToRecord, MaintenanceMode, NotaryHealthCheck,
-    ProcessedMessageCleanup,
-};
+pub use maintenance::EventsToRecord;
 pub use notary::NotaryConfiguration;
 pub use rpc::{RpcSettings, RpcTls};
+
+use crate::flows::system::NotaryHealthCheck;
+use crate::keys::KeyOptions;
+use crate::keys::hsm::CryptoServices;
+use crate::maintenance::MaintenanceMode;
+use crate::network::map::LocalNodeInfo;
 
 /// The name of the configuration file in a node's base directory.
 pub const FILE_NAME: &str = "node.conf";
@@ -93,7 +95,7 @@ pub struct NodeConfiguration {
     /// The settings of the RPC server for applications and operators.
     pub rpc: RpcSettings,
     /// The RPC users, from `rpcUsers` or `security.authService`.
-    pub rpc_users: Vec<crate::rpc::RpcUser>,
+    pub rpc_users: Vec<crate::api::RpcUser>,
     /// The listen address of the JSON-over-HTTP API, if enabled.
     pub web_address: Option<NetworkHostAndPort>,
     /// The listen address of the operations endpoint (health, metrics and log levels), if enabled.
@@ -197,6 +199,32 @@ impl From<ConfigError> for ConfigurationError {
 }
 
 impl NodeConfiguration {
+    /// Returns the settings that concern the node's keys.
+    pub fn key_options(&self) -> KeyOptions<'_> {
+        KeyOptions {
+            directory: &self.certificates_directory,
+            legal_name: &self.my_legal_name,
+            notary_service: self.notary_service(),
+            key_store_password: Some(&self.key_store_password),
+            trust_store_password: Some(&self.trust_store_password),
+            crypto_services: Some(&self.crypto_services),
+            dev_mode: self.dev_mode,
+        }
+    }
+
+    /// Returns the inputs of the node info of this node, which holds `keys`.
+    pub fn local_node_info<'a>(&'a self, keys: &'a NodeKeys) -> LocalNodeInfo<'a> {
+        LocalNodeInfo {
+            keys,
+            addresses: &self.advertised_addresses,
+            provides_notary_service: self.notary_service().is_some(),
+        }
+    }
+
+    fn notary_service(&self) -> Option<&X500Name> {
+        self.notary.as_ref()?.service_legal_name.as_ref()
+    }
+
     /// Loads a node's configuration from `file`, or from `node.conf` in `base_directory` if `file`
     /// is `None`.
     ///

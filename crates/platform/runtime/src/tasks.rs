@@ -521,7 +521,8 @@ async fn catch_panic<F: Future>(future: F) -> Result<F::Output, Box<dyn Any + Se
     .await
 }
 
-fn panic_text(payload: &(dyn Any + Send)) -> &str {
+/// Returns the message of a panic payload.
+pub fn panic_text(payload: &(dyn Any + Send)) -> &str {
     payload
         .downcast_ref::<&str>()
         .copied()

@@ -11,7 +11,7 @@ use quorate_runtime::{Entropy, Secret};
 
 use super::plan::NetworkPlan;
 use super::{BootstrapError, IDENTITY_SCHEME};
-use crate::network_map::files::{SECRET_MODE, write};
+use crate::network::map::files::{SECRET_MODE, write};
 
 /// The name of the file that holds the keys of a network's private CA.
 const CA_FILE: &str = "authority.json";

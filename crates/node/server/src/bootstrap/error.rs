@@ -9,8 +9,8 @@ use quorate_ledger::network::NetworkError;
 
 use super::plan::{CONFIGURATION_SUFFIX, MAX_NODES};
 use crate::config::{ConfigurationError, FILE_NAME};
-use crate::network_map::{LocalNodeInfoError, NetworkFileError};
-use crate::node_keys::NodeKeysError;
+use crate::keys::NodeKeysError;
+use crate::network::map::{LocalNodeInfoError, NetworkFileError};
 
 /// An error that prevents the bootstrapper from creating or updating a network.
 #[derive(Debug, thiserror::Error)]

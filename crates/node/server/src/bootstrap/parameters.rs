@@ -14,8 +14,8 @@ use super::authority::NetworkCa;
 use super::plan::NetworkPlan;
 use super::report::ParametersChange;
 use super::{BootstrapError, BootstrapOptions, ProposalOptions};
-use crate::network_map::files::{read_parameters, read_proposal};
-use crate::network_map::{
+use crate::network::map::files::{read_parameters, read_proposal};
+use crate::network::map::{
     NETWORK_PARAMETERS_FILE, NetworkFileError, PARAMETERS_UPDATE_FILE, ParametersProposal,
 };
 

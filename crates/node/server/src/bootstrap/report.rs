@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use quorate_identity::{Certificate, SecureHash, X500Name};
 use quorate_ledger::network::{NetworkParameters, NotaryInfo};
 
-use crate::network_map::PublishedNodeInfo;
+use crate::network::map::PublishedNodeInfo;
 
 /// The result of creating or updating a network. Its [`fmt::Display`] output is a human-readable
 /// summary.

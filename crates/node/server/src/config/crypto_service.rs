@@ -16,6 +16,7 @@ use quorate_runtime::hocon;
 use quorate_runtime::tasks::error_chain;
 
 use super::{LoadOptions, deobfuscate, substitution_variables};
+use crate::keys::hsm::{CryptoServices, HsmConfiguration, KeyAliases};
 
 /// The `cryptoServiceName` that selects an HSM from any vendor.
 const PKCS11: &str = "PKCS11";
@@ -28,50 +29,6 @@ const MAX_RETRIES: i64 = 1_000;
 
 /// The maximum length of a key alias, in bytes.
 const MAX_ALIAS_BYTES: usize = 100;
-
-/// Where the node's private keys are stored, and what happens when they are unavailable.
-#[derive(Debug, Clone, Default)]
-pub struct CryptoServices {
-    /// The HSM that stores the node CA, legal identity and notary service keys. If `None`, they are
-    /// stored in files.
-    pub identity: Option<HsmConfiguration>,
-    /// The HSM that stores the TLS key. If `None`, the key is stored in a file.
-    pub tls: Option<HsmConfiguration>,
-    /// The labels of the node's keys in the HSM.
-    pub aliases: KeyAliases,
-    /// The retry policy for a flow whose signing key is unavailable.
-    pub flow_retries: SigningRetries,
-}
-
-/// The configuration of one HSM.
-#[derive(Debug, Clone)]
-pub struct HsmConfiguration {
-    /// The settings for connecting to the HSM.
-    pub options: Options,
-    /// The signature scheme of identity keys generated in the HSM.
-    pub scheme: SignatureScheme,
-}
-
-/// The label of each of the node's keys in an HSM.
-#[derive(Debug, Clone)]
-pub struct KeyAliases([(KeyPurpose, String); 4]);
-
-impl Default for KeyAliases {
-    fn default() -> Self {
-        Self(KeyPurpose::ALL.map(|purpose| (purpose, purpose.alias().to_owned())))
-    }
-}
-
-impl KeyAliases {
-    /// Returns the label of the key used for `purpose`.
-    #[must_use]
-    pub fn get(&self, purpose: KeyPurpose) -> &str {
-        self.0
-            .iter()
-            .find(|(candidate, _)| *candidate == purpose)
-            .map_or(purpose.alias(), |(_, alias)| alias)
-    }
-}
 
 /// Returns the configuration key, under `enterpriseConfiguration`, that sets the alias for
 /// `purpose`.

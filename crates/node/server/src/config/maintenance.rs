@@ -7,14 +7,12 @@ use std::time::Duration;
 use quorate_runtime::config::Section;
 
 use super::InvalidChoiceError;
-use crate::maintenance::{Period, Schedule};
+use crate::flows::system::NotaryHealthCheck;
+use crate::maintenance::{MaintenanceMode, Period, ProcessedMessageCleanup, Schedule};
 
 /// The default number of days for which duplicate messages are detected in normal operation. This
 /// is Corda's default.
-pub const DEFAULT_SENDER_RETENTION_DAYS: u32 = 7;
-
-/// The maximum number of days that the network's event horizon adds to the default retention.
-const MAX_EVENT_HORIZON_DAYS: u64 = 365;
+const DEFAULT_SENDER_RETENTION_DAYS: u32 = 7;
 
 /// The maximum retention period in days (100 years).
 const MAX_RETENTION_DAYS: u64 = 36_525;
@@ -59,64 +57,6 @@ impl fmt::Display for EventsToRecord {
             Self::Rpc => "RPC",
             Self::All => "ALL",
         })
-    }
-}
-
-/// The `maintenanceMode` section, which schedules periodic database cleanup.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MaintenanceMode {
-    /// The cron schedule on which maintenance windows start.
-    pub schedule: Schedule,
-    /// The expected maximum duration of a window. A window that takes longer causes a warning but
-    /// is not interrupted.
-    pub duration: Duration,
-    /// How long RPC audit records are kept.
-    pub rpc_audit_retention: Period,
-    /// If set, maintenance also deletes old message deduplication records.
-    pub processed_messages: Option<ProcessedMessageCleanup>,
-}
-
-/// The `processedMessageCleanup` section, which sets how long message deduplication records are
-/// kept.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ProcessedMessageCleanup {
-    /// The number of days for which messages resent after a recovery are detected as duplicates.
-    pub general_retention_days: Option<u32>,
-    /// The number of days for which messages resent in normal operation are detected as duplicates.
-    pub sender_retention_days: u32,
-}
-
-impl ProcessedMessageCleanup {
-    /// Returns how long to keep the deduplication record of a queue that its sender no longer uses,
-    /// given the network's event horizon.
-    ///
-    /// Such a queue can reappear only through a recovery, so the longer of the two retention
-    /// periods applies.
-    pub fn retention(self, event_horizon: Duration) -> Duration {
-        let sender = u64::from(self.sender_retention_days);
-        let horizon = (event_horizon.as_secs() / SECONDS_PER_DAY).min(MAX_EVENT_HORIZON_DAYS);
-        let general = self
-            .general_retention_days
-            .map_or(sender + horizon, u64::from);
-        Duration::from_secs(general.max(sender) * SECONDS_PER_DAY)
-    }
-}
-
-/// The `notaryHealthCheck` section, which makes the node check the network's notaries periodically.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NotaryHealthCheck {
-    /// The interval between health checks of one notary worker.
-    pub period: Duration,
-    /// How long a check may take before the worker counts as unhealthy. No further check of that
-    /// worker starts in the meantime.
-    pub timeout: Duration,
-}
-
-impl NotaryHealthCheck {
-    /// Returns the delay between node startup and the first check. The delay gives peers time to
-    /// start too.
-    pub(crate) fn initial_delay(&self) -> Duration {
-        self.period.min(Duration::from_secs(10))
     }
 }
 

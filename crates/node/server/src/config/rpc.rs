@@ -7,7 +7,7 @@ use quorate_rpc::Password;
 use quorate_runtime::Secret;
 use quorate_runtime::config::Section;
 
-use crate::rpc::{RpcUser, Users};
+use crate::api::{RpcUser, Users};
 
 /// The maximum number of RPC users.
 const MAX_USERS: usize = 10_000;

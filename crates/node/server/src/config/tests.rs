@@ -2,7 +2,8 @@ use super::*;
 use proptest::prelude::*;
 use quorate_storage::DatabaseUrl;
 
-use crate::rpc::Users;
+use crate::api::Users;
+use crate::maintenance::ProcessedMessageCleanup;
 
 const BASE: &str = "/opt/quorate/PartyB";
 

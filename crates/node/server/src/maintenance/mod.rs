@@ -17,7 +17,6 @@ use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Clock, Shutdown};
 use quorate_storage::{CommitError, Store, UnitOfWork, Writer};
 
-use crate::config::{MaintenanceMode, ProcessedMessageCleanup};
 use crate::metrics::MaintenanceMetrics;
 
 pub use period::{Period, PeriodError};
@@ -37,6 +36,51 @@ const MAX_MISSED_LOGGED: usize = 5;
 
 /// The maximum number of missed windows that are counted at once.
 const MAX_MISSED_COUNTED: usize = 100_000;
+
+/// The maximum number of days that the network's event horizon adds to the default retention.
+const MAX_EVENT_HORIZON_DAYS: u64 = 365;
+
+const SECONDS_PER_DAY: u64 = 86_400;
+
+/// The `maintenanceMode` section, which schedules periodic database cleanup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MaintenanceMode {
+    /// The cron schedule on which maintenance windows start.
+    pub schedule: Schedule,
+    /// The expected maximum duration of a window. A window that takes longer causes a warning but
+    /// is not interrupted.
+    pub duration: Duration,
+    /// How long RPC audit records are kept.
+    pub rpc_audit_retention: Period,
+    /// If set, maintenance also deletes old message deduplication records.
+    pub processed_messages: Option<ProcessedMessageCleanup>,
+}
+
+/// The `processedMessageCleanup` section, which sets how long message deduplication records are
+/// kept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ProcessedMessageCleanup {
+    /// The number of days for which messages resent after a recovery are detected as duplicates.
+    pub general_retention_days: Option<u32>,
+    /// The number of days for which messages resent in normal operation are detected as duplicates.
+    pub sender_retention_days: u32,
+}
+
+impl ProcessedMessageCleanup {
+    /// Returns how long to keep the deduplication record of a queue that its sender no longer uses,
+    /// given the network's event horizon.
+    ///
+    /// Such a queue can reappear only through a recovery, so the longer of the two retention
+    /// periods applies.
+    pub fn retention(self, event_horizon: Duration) -> Duration {
+        let sender = u64::from(self.sender_retention_days);
+        let horizon = (event_horizon.as_secs() / SECONDS_PER_DAY).min(MAX_EVENT_HORIZON_DAYS);
+        let general = self
+            .general_retention_days
+            .map_or(sender + horizon, u64::from);
+        Duration::from_secs(general.max(sender) * SECONDS_PER_DAY)
+    }
+}
 
 /// A cleanup task. A maintenance window runs the tasks in the order listed here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

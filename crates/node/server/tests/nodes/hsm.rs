@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate_node::config::{LoadOptions, NodeConfiguration};
-use quorate_node::crypto_service;
+use quorate_node::keys::hsm;
 use quorate_rpc::Client;
 use quorate_rpc::api::{FlowKey, FlowState};
 use quorate_testkit::softhsm::{PIN, Tokens, library, with_token};
@@ -56,7 +56,7 @@ async fn pay_through_outage(tokens: Tokens) {
         let configuration =
             NodeConfiguration::load(&directory, None, &LoadOptions::default()).unwrap();
         assert!(!format!("{configuration:?}{}", configuration.describe()).contains(PIN));
-        let keys = crypto_service::list(&configuration.crypto_services).unwrap();
+        let keys = hsm::list(&configuration.crypto_services).unwrap();
         assert_eq!(keys.len(), 9);
         assert_eq!(keys.iter().filter(|key| key.purpose.is_some()).count(), 3);
     }

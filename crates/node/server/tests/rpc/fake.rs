@@ -12,7 +12,7 @@ use quorate_ledger::vault::{Cursor, StateStatus, VaultQuery};
 use quorate_ledger::{
     AttachmentId, ContractRef, StateAndRef, StateRef, Timestamp, TransactionState, TxId,
 };
-use quorate_node::rpc::{
+use quorate_node::api::{
     self, Caller, ListenOptions, NodeOperations, RpcFuture, RpcOptions, RpcServer, RpcUser, Users,
     WebServer,
 };
@@ -732,7 +732,7 @@ impl Instance {
             entropy: Entropy::system(),
             clock: Clock::system(),
         };
-        let dispatcher = rpc::new_dispatcher(node.clone(), options);
+        let dispatcher = api::new_dispatcher(node.clone(), options);
         let tasks = Tasks::new("test");
         let owner = tasks.clone();
         let web = ListenOptions {

@@ -16,7 +16,7 @@ use fake::{
     FakeDatabase, Instance, TIMEOUT, client_with_short_timeout, options, party, wait_until,
 };
 use quorate_ledger::vault::{PageRequest, VaultQuery};
-use quorate_node::rpc::ListenOptions;
+use quorate_node::api::ListenOptions;
 use quorate_rpc::api::{AttachmentQuery, ClientId, FlowControl, FlowId, FlowKey, FlowState, Role};
 use quorate_rpc::wire::proto;
 use quorate_rpc::wire::proto::node_rpc_client::NodeRpcClient;

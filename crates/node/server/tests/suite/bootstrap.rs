@@ -13,8 +13,8 @@ use quorate_node::bootstrap::{
     ParametersChange, ProposalOptions, bootstrap,
 };
 use quorate_node::config::{LoadOptions, NodeConfiguration};
-use quorate_node::network_map::{LocalNodeInfo, NetworkMap, VerifiedParameters, node_info_file};
-use quorate_node::node_keys::{KeyOptions, load_or_create};
+use quorate_node::keys::load_or_create;
+use quorate_node::network::map::{NetworkMap, VerifiedParameters, node_info_file};
 use quorate_runtime::{Clock, Entropy, ManualClock};
 
 const SECONDS: i64 = 1_800_000_000;
@@ -136,8 +136,8 @@ impl NetworkDir {
         let configuration =
             NodeConfiguration::load(&directory, None, &LoadOptions::default()).unwrap();
         let now = UnixTime(self.clock.now_seconds());
-        let keys = load_or_create(&KeyOptions::from_config(&configuration), now).unwrap();
-        let own = LocalNodeInfo::from_config(&configuration, &keys);
+        let keys = load_or_create(&configuration.key_options(), now).unwrap();
+        let own = configuration.local_node_info(&keys);
         let map = NetworkMap::load(&directory, &own, self.clock.clone()).unwrap();
         assert!(
             !map.own().written,

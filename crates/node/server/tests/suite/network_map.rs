@@ -16,7 +16,7 @@ use quorate_ledger::network::{
     NetworkHostAndPort, NetworkParameters, NodeInfo, NotaryInfo, PartyAndCertificate,
     SignedNetworkParameters, SignedNodeInfo,
 };
-use quorate_node::network_map::{
+use quorate_node::network::map::{
     LocalNodeInfo, NetworkMap, NetworkMapError, NetworkSnapshot, node_info_file,
 };
 use quorate_runtime::{Clock, ManualClock, Tasks};

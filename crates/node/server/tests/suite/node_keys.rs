@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use quorate_identity::{CertificateAuthority, NodeKeys, SignatureScheme, UnixTime, X500Name};
-use quorate_node::node_keys::{
+use quorate_node::keys::{
     KeyOptions, NodeKeysError, expiring_certificates, load_or_create, renew_certificates,
 };
 use quorate_runtime::Secret;

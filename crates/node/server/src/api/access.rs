@@ -1,0 +1,944 @@
+//! RPC authentication and authorisation: users, permissions, and rate limiting of failed logins.
+//!
+//! Permissions use Corda's syntax: `ALL`, `InvokeRpc.<operation>` and `StartFlow.<flow class>`. A
+//! trailing `*` matches any suffix. Corda's newer form `InvokeRpc:<interface>#<operation>` is also
+//! supported. This module does no I/O and takes the current time as an argument.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use quorate_flow::FlowTrace;
+use quorate_identity::SecureHash;
+use quorate_rpc::{ErrorCode, Method, Password, RpcError};
+
+/// The limit on a user's failed logins from an address that the user has not logged in from before.
+///
+/// Failures are counted per user and address. A global limit per user would let anyone who knows a
+/// user name lock that user out. The cost is that an attacker with many addresses can use the limit
+/// of each.
+const NEW_ADDRESS_LIMIT: RateLimit = RateLimit {
+    burst: 3,
+    refill: Duration::from_secs(30),
+};
+/// The limit on a user's failed logins from an address that the user has logged in from before.
+///
+/// The address may be a load balancer that attackers also use, so a few failures must not lock the
+/// user out.
+const KNOWN_ADDRESS_LIMIT: RateLimit = RateLimit {
+    burst: 100,
+    refill: Duration::from_secs(1),
+};
+/// The limit on failed logins from one address, across all user names. Users who have logged in
+/// from that address before are exempt.
+const PER_ADDRESS_LIMIT: RateLimit = RateLimit {
+    burst: 100,
+    refill: Duration::from_secs(1),
+};
+/// The maximum number of users and addresses whose failed logins are tracked. The oldest entry is
+/// evicted first.
+const MAX_FAILURE_ENTRIES: usize = 4096;
+/// The maximum number of (user, address) pairs remembered from successful logins. The least
+/// recently used pair is evicted first.
+const MAX_KNOWN_LOGINS: usize = 1024;
+/// The maximum length of a user name or password, in bytes.
+const MAX_CREDENTIAL_BYTES: usize = 1024;
+
+/// The Corda RPC interfaces that contain operations which Quorate also offers.
+const CORDA_RPC_OPS: &str = "net.corda.core.messaging.CordaRPCOps";
+const INTERNAL_RPC_OPS: &str = "net.corda.core.internal.messaging.InternalCordaRPCOps";
+const FLOW_MANAGER_RPC_OPS: &str = "net.corda.core.messaging.flows.FlowManagerRPCOps";
+const FLOW_RPC_OPS: &str = "net.corda.client.rpc.proxy.FlowRPCOps";
+const FLOW_STATUS_RPC_OPS: &str = "net.corda.client.rpc.proxy.NodeFlowStatusRpcOps";
+
+/// Pairs of Corda interfaces where the second also contains the operations of the first, because it
+/// extends the first or declared them in an earlier version.
+const INTERFACE_ALIASES: [(&str, &str); 3] = [
+    (CORDA_RPC_OPS, INTERNAL_RPC_OPS),
+    (FLOW_MANAGER_RPC_OPS, INTERNAL_RPC_OPS),
+    (
+        FLOW_MANAGER_RPC_OPS,
+        "net.corda.core.internal.messaging.FlowManagerRPCOps",
+    ),
+];
+
+/// Returns the Corda interface that an operation belongs to, or would belong to, and whether the
+/// operation is read-only.
+fn interface_of(method: Method) -> (&'static str, bool) {
+    use Method as M;
+    match method {
+        M::StartFlow
+        | M::RemoveClientId
+        | M::RemoveClientIdAsAdmin
+        | M::KillFlow
+        | M::UploadAttachment
+        | M::AcceptNewNetworkParameters
+        | M::SetFlowsDrainingModeEnabled
+        | M::Terminate => (CORDA_RPC_OPS, false),
+        M::ReattachFlowWithClientId
+        | M::FinishedFlowsWithClientIds
+        | M::FinishedFlowsWithClientIdsAsAdmin
+        | M::StateMachinesSnapshot
+        | M::StateMachinesFeed
+        | M::RegisteredFlows
+        | M::VaultQuery
+        | M::VaultTrack
+        | M::Transaction
+        | M::AttachmentExists
+        | M::QueryAttachments
+        | M::OpenAttachment
+        | M::NodeInfo
+        | M::NetworkMapSnapshot
+        | M::NetworkMapFeed
+        | M::NotaryIdentities
+        | M::NetworkParameters
+        | M::WellKnownPartyFromX500Name
+        | M::CurrentNodeTime
+        | M::NodeDiagnosticInfo
+        | M::IsFlowsDrainingModeEnabled => (CORDA_RPC_OPS, true),
+        M::DumpCheckpoints => (FLOW_MANAGER_RPC_OPS, true),
+        M::PauseFlow
+        | M::RetryFlow
+        | M::PauseAllFlows
+        | M::PauseAllHospitalizedFlows
+        | M::RetryAllPausedFlows
+        | M::RetryAllPausedHospitalizedFlows => (FLOW_RPC_OPS, false),
+        M::FlowStatus | M::HospitalSnapshot => (FLOW_STATUS_RPC_OPS, true),
+    }
+}
+
+/// Returns whether an operation can access the client ids of all users. A `*` wildcard never grants
+/// such an operation.
+fn is_admin_only(method: Method) -> bool {
+    matches!(
+        method,
+        Method::RemoveClientIdAsAdmin | Method::FinishedFlowsWithClientIdsAsAdmin
+    )
+}
+
+/// Returns the name of an operation and all of its aliases.
+fn method_names(method: Method) -> impl Iterator<Item = &'static str> {
+    std::iter::once(method.name()).chain(method.aliases().iter().copied())
+}
+
+/// An RPC user as defined in the node configuration.
+#[derive(Debug, Clone)]
+pub struct RpcUser {
+    /// The name that the user logs in with.
+    pub username: String,
+    /// The user's password.
+    pub password: Password,
+    /// The user's permissions, each of the form `ALL`, `InvokeRpc.<operation>` or
+    /// `StartFlow.<flow class>`.
+    pub permissions: Vec<String>,
+}
+
+/// An error in the configured RPC users.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum UsersError {
+    /// A user name cannot be used with HTTP basic authentication.
+    #[error(
+        "'{0}' is not a valid RPC user name: a name must have 1 to {MAX_CREDENTIAL_BYTES} \
+         bytes and must not contain ':' or control characters"
+    )]
+    InvalidName(String),
+    /// A user's password is empty or too long.
+    #[error("the password of RPC user '{0}' is empty or longer than {MAX_CREDENTIAL_BYTES} bytes")]
+    InvalidPassword(String),
+    /// Two users have the same name.
+    #[error("RPC user '{0}' is configured twice")]
+    Duplicate(String),
+    /// A permission string has an invalid syntax.
+    #[error(
+        "'{permission}' of RPC user '{user}' is not a valid permission; use ALL, \
+         InvokeRpc.<operation> or StartFlow.<flow class>"
+    )]
+    InvalidPermission {
+        /// The user that has the invalid permission.
+        user: String,
+        /// The invalid permission string.
+        permission: String,
+    },
+}
+
+/// The operations that a user may invoke and the flows that the user may start.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Permissions {
+    all: bool,
+    /// The permitted operations, by name or by prefix (`vault*`). `start` holds the permitted flows
+    /// in the same form.
+    invoke: Patterns,
+    start: Patterns,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Patterns {
+    exact: BTreeSet<String>,
+    prefixes: Vec<String>,
+}
+
+impl Patterns {
+    fn add(&mut self, pattern: &str) {
+        match pattern.strip_suffix('*') {
+            Some(prefix) => self.prefixes.push(prefix.to_owned()),
+            None => {
+                self.exact.insert(pattern.to_owned());
+            }
+        }
+    }
+
+    fn matches(&self, name: &str) -> bool {
+        self.exact.contains(name) || self.prefixes.iter().any(|prefix| name.starts_with(prefix))
+    }
+}
+
+impl Permissions {
+    fn add(&mut self, permission: &str) -> bool {
+        if permission.eq_ignore_ascii_case("ALL") {
+            self.all = true;
+            return true;
+        }
+        let Some(at) = permission.find(['.', ':']) else {
+            return false;
+        };
+        let (kind, rest) = permission.split_at(at);
+        let name_is = |known: &str| kind.eq_ignore_ascii_case(known);
+        match rest.split_at(1) {
+            (_, "") => return false,
+            (".", name) if name_is("InvokeRpc") => self.invoke.add(name),
+            (".", class) if name_is("StartFlow") => self.start.add(class),
+            (":", name) if name_is("InvokeRpc") => match name.split_once('#') {
+                Some((interface, operation)) if !interface.is_empty() && !operation.is_empty() => {
+                    self.add_interface_permission(interface, operation);
+                }
+                _ => return false,
+            },
+            _ => return false,
+        }
+        true
+    }
+
+    /// Grants operations of a Corda interface. `operation` is an operation name, `ALL` or
+    /// `READ_ONLY`.
+    fn add_interface_permission(&mut self, interface: &str, operation: &str) {
+        let name_is = |known: &str| interface.eq_ignore_ascii_case(known);
+        let operation_is = |group: &str| operation.eq_ignore_ascii_case(group);
+        let granted = Method::all().filter(|method| {
+            let (home_interface, is_read_only) = interface_of(*method);
+            let is_alias =
+                |&(original, other): &(&str, &str)| original == home_interface && name_is(other);
+            let in_interface = name_is(home_interface) || INTERFACE_ALIASES.iter().any(is_alias);
+            in_interface
+                && (operation_is("ALL")
+                    || is_read_only && operation_is("READ_ONLY")
+                    || method_names(*method).any(operation_is))
+        });
+        let mut granted: Vec<_> = granted.map(|method| method.name().to_owned()).collect();
+        if granted.is_empty() {
+            // The permission grants nothing. Keep its text, so that the warning about unknown
+            // operations can name it.
+            granted.push(format!("{interface}#{operation}"));
+        }
+        self.invoke.exact.extend(granted);
+    }
+
+    /// Returns whether the user may invoke the operation.
+    pub(super) fn may_invoke(&self, method: Method) -> bool {
+        let matches_pattern = || method_names(method).any(|name| self.invoke.matches(name));
+        self.all || self.is_granted_by_name(method) || !is_admin_only(method) && matches_pattern()
+    }
+
+    /// Returns whether the operation is granted by its exact name, rather than by a wildcard.
+    fn is_granted_by_name(&self, method: Method) -> bool {
+        method_names(method).any(|name| self.invoke.exact.contains(name))
+    }
+
+    /// Returns whether the user may start flows of this class and query their outcomes.
+    ///
+    /// As in Corda, a user who is granted the `startFlow` operation by name may start any flow.
+    pub(super) fn may_start(&self, flow: &str) -> bool {
+        self.all || self.start.matches(flow) || self.is_granted_by_name(Method::StartFlow)
+    }
+}
+
+/// The authenticated user behind an RPC call.
+#[derive(Clone)]
+pub struct Caller {
+    /// The name of the authenticated user.
+    pub user: Arc<str>,
+    /// The IP address and port that the call came from.
+    pub origin: String,
+    /// The interface that the call came through: gRPC or JSON over HTTP.
+    pub interface: &'static str,
+    /// The span of this call and its parent, if tracing is enabled.
+    pub trace: Option<FlowTrace>,
+    permissions: Arc<Permissions>,
+}
+
+impl fmt::Debug for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} at {}", self.user, self.origin)
+    }
+}
+
+impl Caller {
+    /// Returns an error that names the missing permission, unless the user may invoke the
+    /// operation.
+    pub fn require(&self, method: Method) -> Result<(), RpcError> {
+        if self.permissions.may_invoke(method) {
+            return Ok(());
+        }
+        Err(self.permission_denied(&method.permission()))
+    }
+
+    /// Returns an error that names the missing permission, unless the user may start the flow
+    /// class.
+    pub fn require_start(&self, flow: &str) -> Result<(), RpcError> {
+        if self.permissions.may_start(flow) {
+            return Ok(());
+        }
+        Err(self.permission_denied(&format!("StartFlow.{flow}")))
+    }
+
+    /// Returns whether the user has the permission for this operation itself, which applies to
+    /// flows of any class.
+    pub fn may_invoke(&self, method: Method) -> bool {
+        self.permissions.may_invoke(method)
+    }
+
+    fn permission_denied(&self, permission: &str) -> RpcError {
+        RpcError::new(
+            ErrorCode::PermissionDenied,
+            format!("user '{}' lacks the permission {permission}", self.user),
+        )
+        .with_remedy(format!(
+            "add \"{permission}\" to the user's permissions in node.conf"
+        ))
+    }
+}
+
+/// The validated RPC users of a node.
+#[derive(Debug, Clone, Default)]
+pub struct Users {
+    users: BTreeMap<Arc<str>, UserEntry>,
+}
+
+#[derive(Debug, Clone)]
+struct UserEntry {
+    /// The digest of the password. Digests have a fixed length, so they can be compared in constant
+    /// time.
+    password: SecureHash,
+    permissions: Arc<Permissions>,
+}
+
+fn digest(password: &str) -> SecureHash {
+    SecureHash::sha256_parts(&[b"quorate rpc password", password.as_bytes()])
+}
+
+fn constant_time_eq(left: &SecureHash, correct: &SecureHash) -> bool {
+    let pairs = left.as_bytes().iter().zip(correct.as_bytes());
+    let difference = pairs.fold(0, |sum, (a, b)| sum | std::hint::black_box(a ^ b));
+    difference == 0
+}
+
+impl Users {
+    /// Validates the configured users.
+    ///
+    /// A permission for an operation that this node does not have is accepted and grants nothing,
+    /// because a `node.conf` may be written for another version. [`Users::unknown_operations`]
+    /// lists such operations.
+    pub fn new(configured: impl IntoIterator<Item = RpcUser>) -> Result<Self, UsersError> {
+        let mut users = BTreeMap::new();
+        for user in configured {
+            let name = user.username;
+            if name.is_empty()
+                || name.len() > MAX_CREDENTIAL_BYTES
+                || name.contains(|c: char| c == ':' || c.is_control())
+            {
+                return Err(UsersError::InvalidName(name.chars().take(64).collect()));
+            }
+            let password = user.password.expose();
+            if password.is_empty() || password.len() > MAX_CREDENTIAL_BYTES {
+                return Err(UsersError::InvalidPassword(name));
+            }
+            let mut permissions = Permissions::default();
+            for permission in &user.permissions {
+                if !permissions.add(permission.trim()) {
+                    let permission = permission.clone();
+                    return Err(UsersError::InvalidPermission {
+                        user: name,
+                        permission,
+                    });
+                }
+            }
+            let entry = UserEntry {
+                password: digest(password),
+                permissions: Arc::new(permissions),
+            };
+            if users.insert(Arc::from(name.as_str()), entry).is_some() {
+                return Err(UsersError::Duplicate(name));
+            }
+        }
+        Ok(Self { users })
+    }
+
+    /// Returns the operations that permissions name but this node does not have, for a warning at
+    /// startup.
+    pub fn unknown_operations(&self) -> BTreeSet<String> {
+        let named = self
+            .users
+            .values()
+            .flat_map(|entry| &entry.permissions.invoke.exact);
+        named
+            .filter(|name| name.parse::<Method>().is_err())
+            .cloned()
+            .collect()
+    }
+
+    fn verify_password(&self, user: &str, password: &str) -> Option<(Arc<str>, Arc<Permissions>)> {
+        let given = digest(password);
+        let Some((name, entry)) = self.users.get_key_value(user) else {
+            // Do the same comparison for an unknown user, so that timing does not reveal which
+            // names exist.
+            let _ = constant_time_eq(&given, &SecureHash::sha256(user.as_bytes()));
+            return None;
+        };
+        constant_time_eq(&given, &entry.password).then(|| (name.clone(), entry.permissions.clone()))
+    }
+}
+
+/// The state of one client connection: its peer address and the user who has logged in on it.
+#[derive(Clone)]
+pub(super) struct Connection {
+    peer: std::net::SocketAddr,
+    verified: Arc<Mutex<Option<(SecureHash, Caller)>>>,
+}
+
+impl Connection {
+    /// Creates the state of a new, unauthenticated connection.
+    pub(super) fn new(peer: std::net::SocketAddr) -> Self {
+        Self {
+            peer,
+            verified: Arc::default(),
+        }
+    }
+
+    /// Returns the client's address.
+    pub(super) fn peer(&self) -> std::net::SocketAddr {
+        self.peer
+    }
+
+    /// Returns whether a user has logged in on this connection.
+    pub(super) fn has_logged_in(&self) -> bool {
+        let verified = self.verified.lock();
+        verified.unwrap_or_else(PoisonError::into_inner).is_some()
+    }
+}
+
+/// Authenticates every RPC call.
+#[derive(Debug)]
+pub(super) struct Authenticator {
+    users: Users,
+    logins: Mutex<LoginLimiter>,
+}
+
+impl Authenticator {
+    /// Creates an authenticator for these users.
+    pub(super) fn new(users: Users) -> Self {
+        Self {
+            users,
+            logins: Mutex::default(),
+        }
+    }
+
+    /// Authenticates a call from the value of its `authorization` header.
+    ///
+    /// Credentials that have been verified on a connection stay valid on it, and rate limiting
+    /// applies only to new logins. A rate-limited login is rejected whether or not its password is
+    /// correct, so guessing during that time reveals nothing.
+    ///
+    /// New logins are verified one at a time. Each only hashes a short string, so no queue is
+    /// needed.
+    pub(super) fn authenticate(
+        &self,
+        connection: &Connection,
+        authorization: Option<&[u8]>,
+        interface: &'static str,
+        now: Instant,
+    ) -> Result<Caller, RpcError> {
+        let header = authorization.ok_or_else(|| {
+            RpcError::new(ErrorCode::Unauthenticated, "the call has no credentials").with_remedy(
+                "send a Basic authorization header with the user name and password of an RPC \
+                 user",
+            )
+        })?;
+        let mut verified = connection
+            .verified
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let header_hash = SecureHash::sha256(header);
+        if let Some((known, caller)) = &*verified
+            && constant_time_eq(known, &header_hash)
+        {
+            return Ok(caller.clone());
+        }
+        let (user, password) = parse_basic_auth(header).ok_or_else(|| {
+            RpcError::new(
+                ErrorCode::Unauthenticated,
+                "the authorization header is not valid Basic authentication",
+            )
+        })?;
+        let address = connection.peer.ip();
+        let mut logins = self.logins.lock().unwrap_or_else(PoisonError::into_inner);
+        let delay = logins.required_delay(&user, address, now);
+        if !delay.is_zero() {
+            let seconds = delay.as_secs() + 1;
+            return Err(RpcError::new(
+                ErrorCode::TooManyAttempts,
+                "too many failed logins from this address",
+            )
+            .with_remedy(format!("try again in {seconds} s, or from another address")));
+        }
+        match self.users.verify_password(&user, &password) {
+            Some((user, permissions)) => {
+                logins.record_success(&user, address);
+                let caller = Caller {
+                    user,
+                    origin: connection.peer.to_string(),
+                    interface,
+                    trace: None,
+                    permissions,
+                };
+                *verified = Some((header_hash, caller.clone()));
+                Ok(caller)
+            }
+            None => {
+                logins.record_failure(&user, address, now);
+                Err(RpcError::new(
+                    ErrorCode::Unauthenticated,
+                    "the user name or the password is wrong",
+                ))
+            }
+        }
+    }
+
+    /// Returns the configured user named in an `authorization` header, without checking the
+    /// password.
+    ///
+    /// Returns `None` for an unknown name, which must not be logged because it may be a password
+    /// typed into the wrong field.
+    pub(super) fn claimed_user(&self, authorization: &[u8]) -> Option<Arc<str>> {
+        let (user, _) = parse_basic_auth(authorization)?;
+        let (name, _) = self.users.users.get_key_value(user.as_str())?;
+        Some(name.clone())
+    }
+}
+
+/// Parses the user name and password from a Basic authorization header.
+fn parse_basic_auth(header: &[u8]) -> Option<(String, zeroize::Zeroizing<String>)> {
+    let text = std::str::from_utf8(header).ok()?;
+    let (scheme, encoded) = text.split_once(' ')?;
+    if !scheme.eq_ignore_ascii_case("basic") || encoded.len() > 4 * MAX_CREDENTIAL_BYTES {
+        return None;
+    }
+    let decoded = zeroize::Zeroizing::new(STANDARD.decode(encoded.trim()).ok()?);
+    let (user, password) = std::str::from_utf8(&decoded).ok()?.split_once(':')?;
+    Some((
+        user.to_owned(),
+        zeroize::Zeroizing::new(password.to_owned()),
+    ))
+}
+
+/// A token bucket for failed logins. It allows `burst` failures at once, and one more after each
+/// `refill` interval.
+#[derive(Debug, Clone, Copy)]
+struct RateLimit {
+    burst: u32,
+    refill: Duration,
+}
+
+/// The key under which failed logins are counted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum RateLimitKey {
+    /// A user name at an address. The name is hashed because the client can send any text.
+    User(SecureHash, IpAddr),
+    Address(IpAddr),
+}
+
+impl RateLimitKey {
+    fn user(name: &str, address: IpAddr) -> Self {
+        Self::User(SecureHash::sha256(name.as_bytes()), subnet(address))
+    }
+}
+
+/// Rate-limits failed logins, with a limited amount of memory.
+#[derive(Debug, Default)]
+struct LoginLimiter {
+    /// For each key, the time at which its token bucket is full again. Each failure postpones that
+    /// time by one refill interval.
+    failures: HashMap<RateLimitKey, Instant>,
+    /// The keys in order of their first failure. The oldest is evicted when the table is full.
+    order: VecDeque<RateLimitKey>,
+    /// The (user, address) pairs of successful logins, with the most recent last.
+    known: VecDeque<RateLimitKey>,
+}
+
+impl LoginLimiter {
+    /// Returns the keys and rate limits that apply to a login of `user` from `address`.
+    fn limits_for(&self, user: &str, address: IpAddr) -> Vec<(RateLimitKey, RateLimit)> {
+        let user = RateLimitKey::user(user, address);
+        if self.known.contains(&user) {
+            return vec![(user, KNOWN_ADDRESS_LIMIT)];
+        }
+        let address = RateLimitKey::Address(subnet(address));
+        vec![(user, NEW_ADDRESS_LIMIT), (address, PER_ADDRESS_LIMIT)]
+    }
+
+    /// Returns how long the client must wait before this login may be attempted.
+    fn required_delay(&self, user: &str, address: IpAddr, now: Instant) -> Duration {
+        let limits = self.limits_for(user, address).into_iter();
+        let delays = limits.filter_map(|(key, limit)| {
+            let remaining = self.failures.get(&key)?.saturating_duration_since(now);
+            Some(remaining.saturating_sub(limit.refill * (limit.burst - 1)))
+        });
+        delays.max().unwrap_or_default()
+    }
+
+    fn record_failure(&mut self, user: &str, address: IpAddr, now: Instant) {
+        for (key, limit) in self.limits_for(user, address) {
+            if !self.failures.contains_key(&key) {
+                if self.failures.len() >= MAX_FAILURE_ENTRIES
+                    && let Some(oldest) = self.order.pop_front()
+                {
+                    self.failures.remove(&oldest);
+                }
+                self.order.push_back(key);
+            }
+            let cleared_at = self.failures.entry(key).or_insert(now);
+            *cleared_at = now.max(*cleared_at) + limit.refill;
+        }
+    }
+
+    fn record_success(&mut self, user: &str, address: IpAddr) {
+        let user = RateLimitKey::user(user, address);
+        self.known.retain(|known| *known != user);
+        if self.known.len() >= MAX_KNOWN_LOGINS {
+            self.known.pop_front();
+        }
+        self.known.push_back(user);
+    }
+}
+
+/// Returns the address to use for rate limiting. An IPv6 address is reduced to its /64 prefix,
+/// because one client usually controls the whole prefix.
+fn subnet(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V4(address) => IpAddr::V4(address),
+        IpAddr::V6(address) => {
+            let prefix = u128::from(address) & (u128::MAX << 64);
+            IpAddr::V6(prefix.into())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn user(name: &str, permissions: &[&str]) -> RpcUser {
+        RpcUser {
+            username: name.into(),
+            password: Password::from("pa:ss"),
+            permissions: permissions.iter().map(ToString::to_string).collect(),
+        }
+    }
+
+    fn header(user: &str, password: &str) -> Vec<u8> {
+        format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))).into_bytes()
+    }
+
+    trait AuthenticateGrpc {
+        fn authenticate_grpc(
+            &self,
+            connection: &Connection,
+            authorization: Option<&[u8]>,
+            now: Instant,
+        ) -> Result<Caller, RpcError>;
+    }
+
+    impl AuthenticateGrpc for Authenticator {
+        fn authenticate_grpc(
+            &self,
+            connection: &Connection,
+            authorization: Option<&[u8]>,
+            now: Instant,
+        ) -> Result<Caller, RpcError> {
+            self.authenticate(connection, authorization, crate::api::GRPC_INTERFACE, now)
+        }
+    }
+
+    fn connection_from(address: &str) -> Connection {
+        Connection::new(address.parse().unwrap())
+    }
+
+    #[test]
+    fn permissions_cover_methods_flows_or_all() {
+        let users = Users::new([
+            user("ops", &["ALL"]),
+            user(
+                "app",
+                &[
+                    "InvokeRpc.vaultQueryBy",
+                    "StartFlow.cash.Payment",
+                    "StartFlow.iou.*",
+                ],
+            ),
+        ])
+        .unwrap();
+        let authenticator = Authenticator::new(users);
+        let caller_for = |name| {
+            let header = header(name, "pa:ss");
+            authenticator
+                .authenticate_grpc(
+                    &connection_from("10.0.0.1:1"),
+                    Some(&header),
+                    Instant::now(),
+                )
+                .unwrap()
+        };
+        let ops = caller_for("ops");
+        assert!(Method::all().all(|method| ops.require(method).is_ok()));
+        ops.require_start("any.Flow").unwrap();
+        let app = caller_for("app");
+        app.require(Method::VaultQuery).unwrap();
+        app.require_start("cash.Payment").unwrap();
+        app.require_start("iou.Issue").unwrap();
+        let rejected = app.require(Method::KillFlow).unwrap_err();
+        assert_eq!(rejected.code, ErrorCode::PermissionDenied);
+        assert!(
+            rejected.message.contains("InvokeRpc.killFlow"),
+            "{rejected}"
+        );
+        let rejected = app.require_start("cash.PaymentX").unwrap_err();
+        assert!(
+            rejected.message.contains("StartFlow.cash.PaymentX"),
+            "{rejected}"
+        );
+    }
+
+    #[test]
+    fn interface_permissions_match_corda() {
+        use Method as M;
+        let parse_permission = |permission: &str| {
+            let mut permissions = Permissions::default();
+            assert!(permissions.add(permission), "{permission}");
+            permissions
+        };
+        let all = parse_permission("InvokeRpc:net.corda.core.messaging.CordaRPCOps#ALL");
+        assert!(all.may_invoke(M::Terminate) && all.may_invoke(M::VaultQuery));
+        assert!(all.may_start("any.Flow"));
+        assert!(!all.may_invoke(M::DumpCheckpoints) && !all.may_invoke(M::PauseAllFlows));
+        let internal =
+            parse_permission("InvokeRpc:net.corda.core.internal.messaging.InternalCordaRPCOps#ALL");
+        assert!(internal.may_invoke(M::DumpCheckpoints) && internal.may_invoke(M::Terminate));
+
+        let read = parse_permission("InvokeRpc:net.corda.core.messaging.CordaRPCOps#READ_ONLY");
+        assert!(read.may_invoke(M::VaultQuery) && read.may_invoke(M::StateMachinesFeed));
+        assert!(!read.may_invoke(M::Terminate) && !read.may_start("any.Flow"));
+
+        // Matching is case-insensitive and accepts aliases, but grants only that one operation.
+        let single =
+            parse_permission("invokerpc:net.corda.core.messaging.cordarpcops#vaultqueryby");
+        let allowed: Vec<M> = M::all()
+            .filter(|method| single.may_invoke(*method))
+            .collect();
+        assert_eq!(allowed, [M::VaultQuery]);
+        let flows = parse_permission("InvokeRpc:net.corda.client.rpc.proxy.FlowRPCOps#ALL");
+        assert!(flows.may_invoke(M::RetryFlow) && !flows.may_invoke(M::KillFlow));
+        // An operation of the same name in an unrelated interface grants nothing.
+        let other = parse_permission("InvokeRpc:com.example.CustomOps#terminate");
+        assert!(!M::all().any(|method| other.may_invoke(method)));
+
+        // Corda has declared this operation in three different interfaces.
+        for interface in [
+            "net.corda.core.messaging.flows.FlowManagerRPCOps",
+            "net.corda.core.internal.messaging.FlowManagerRPCOps",
+            "net.corda.core.internal.messaging.InternalCordaRPCOps",
+        ] {
+            let dump = parse_permission(&format!("InvokeRpc:{interface}#dumpCheckpoints"));
+            let allowed: Vec<M> = M::all().filter(|method| dump.may_invoke(*method)).collect();
+            assert_eq!(allowed, [M::DumpCheckpoints], "{interface}");
+        }
+
+        // Corda's older way to allow all flows. A `*` wildcard does not have this effect.
+        assert!(parse_permission("InvokeRpc.startFlow").may_start("any.Flow"));
+        assert!(!parse_permission("InvokeRpc.*").may_start("any.Flow"));
+    }
+
+    #[test]
+    fn wildcards_exclude_admin_operations() {
+        use Method as M;
+        let allowed = |permission: &str| {
+            let mut permissions = Permissions::default();
+            assert!(permissions.add(permission), "{permission}");
+            [
+                M::RemoveClientId,
+                M::RemoveClientIdAsAdmin,
+                M::FinishedFlowsWithClientIds,
+                M::FinishedFlowsWithClientIdsAsAdmin,
+            ]
+            .map(|method| permissions.may_invoke(method))
+        };
+        assert_eq!(allowed("InvokeRpc.*"), [true, false, true, false]);
+        let by_prefix = allowed("InvokeRpc.removeClientIdAs*");
+        assert_eq!(by_prefix, [false; 4]);
+        let named = allowed("InvokeRpc.removeClientIdAsAdmin");
+        assert_eq!(named, [false, true, false, false]);
+        assert_eq!(allowed("ALL"), [true; 4]);
+    }
+
+    #[test]
+    fn invalid_user_configuration_is_reported() {
+        let rejected = |users: Vec<RpcUser>| Users::new(users).unwrap_err().to_string();
+        assert!(rejected(vec![user("a:b", &[])]).contains("a:b"));
+        assert!(rejected(vec![user("a", &[]), user("a", &[])]).contains("twice"));
+        assert!(rejected(vec![user("a", &["StartFlow"])]).contains("'StartFlow'"));
+        assert!(rejected(vec![user("a", &["InvokeRpc."])]).contains("InvokeRpc."));
+        assert!(rejected(vec![user("a", &["EVERYTHING"])]).contains("ALL"));
+        assert!(rejected(vec![user("a", &["InvokeRpc:nodeInfo"])]).contains("InvokeRpc:"));
+        let users = Users::new([user("a", &["InvokeRpc.vaultQuery", "InvokeRpc.jdbc"])]).unwrap();
+        assert_eq!(
+            users.unknown_operations(),
+            BTreeSet::from(["jdbc".to_owned()])
+        );
+        assert!(!format!("{users:?}").contains("pa:ss"));
+    }
+
+    /// Attempts a login on a new connection.
+    fn login(
+        authenticator: &Authenticator,
+        address: &str,
+        user: &str,
+        password: &str,
+        now: Instant,
+    ) -> Result<(), ErrorCode> {
+        let connection = connection_from(&format!("{address}:1"));
+        let caller =
+            authenticator.authenticate_grpc(&connection, Some(&header(user, password)), now);
+        caller.map(drop).map_err(|error| error.code)
+    }
+
+    #[test]
+    fn failed_logins_throttle_only_their_address() {
+        let authenticator = Authenticator::new(Users::new([user("ops", &["ALL"])]).unwrap());
+        let now = Instant::now();
+        let guess = |now| login(&authenticator, "10.0.0.2", "ops", "guess", now);
+        for _ in 0..NEW_ADDRESS_LIMIT.burst {
+            assert_eq!(guess(now), Err(ErrorCode::Unauthenticated));
+        }
+        // Even the correct password is now throttled from that address.
+        let correct = |address, now| login(&authenticator, address, "ops", "pa:ss", now);
+        assert_eq!(correct("10.0.0.2", now), Err(ErrorCode::TooManyAttempts));
+        // Other addresses are unaffected.
+        correct("10.0.0.3", now).unwrap();
+        // After the refill interval, one more attempt is allowed.
+        let later = now + NEW_ADDRESS_LIMIT.refill;
+        assert_eq!(guess(later), Err(ErrorCode::Unauthenticated));
+        assert_eq!(correct("10.0.0.2", later), Err(ErrorCode::TooManyAttempts));
+        correct("10.0.0.2", later + NEW_ADDRESS_LIMIT.refill).unwrap();
+    }
+
+    #[test]
+    fn known_address_tolerates_more_failures() {
+        let users = [user("ops", &["ALL"]), user("app", &["ALL"])];
+        let authenticator = Authenticator::new(Users::new(users).unwrap());
+        let now = Instant::now();
+        // All logins come from one address, such as that of a load balancer.
+        let login = |user, password, now| login(&authenticator, "10.0.0.1", user, password, now);
+        let logged_in = connection_from("10.0.0.1:2");
+        let correct = header("ops", "pa:ss");
+        authenticator
+            .authenticate_grpc(&logged_in, Some(&correct), now)
+            .unwrap();
+        for _ in 0..KNOWN_ADDRESS_LIMIT.burst {
+            login("ops", "pa:ss", now).unwrap();
+            let rejected = login("ops", "guess", now);
+            assert_eq!(rejected, Err(ErrorCode::Unauthenticated));
+        }
+        // Failed logins are limited from a known address too.
+        let rejected = login("ops", "pa:ss", now);
+        assert_eq!(rejected, Err(ErrorCode::TooManyAttempts));
+        login("ops", "pa:ss", now + KNOWN_ADDRESS_LIMIT.refill).unwrap();
+        // The limit affects neither other users nor connections that have already logged in.
+        login("app", "pa:ss", now).unwrap();
+        authenticator
+            .authenticate_grpc(&logged_in, Some(&correct), now)
+            .unwrap();
+    }
+
+    #[test]
+    fn address_is_throttled_across_user_names() {
+        let users = [user("ops", &["ALL"]), user("app", &["ALL"])];
+        let authenticator = Authenticator::new(Users::new(users).unwrap());
+        let now = Instant::now();
+        login(&authenticator, "[2001:db8::1]", "ops", "pa:ss", now).unwrap();
+        for n in 0..PER_ADDRESS_LIMIT.burst {
+            let address = format!("[2001:db8::{n}]");
+            let rejected = login(&authenticator, &address, &format!("user{n}"), "guess", now);
+            assert_eq!(rejected, Err(ErrorCode::Unauthenticated));
+        }
+        let correct = |user| login(&authenticator, "[2001:db8::ffff]", user, "pa:ss", now);
+        assert_eq!(correct("app"), Err(ErrorCode::TooManyAttempts));
+        correct("ops").unwrap();
+    }
+
+    #[test]
+    fn login_state_is_limited() {
+        let authenticator = Authenticator::new(Users::new([user("ops", &["ALL"])]).unwrap());
+        let now = Instant::now();
+        for n in 0..2 * MAX_FAILURE_ENTRIES {
+            let address = format!("10.{}.{}.1", n / 256, n % 256);
+            let rejected = login(&authenticator, &address, "ops", "guess", now);
+            assert_eq!(rejected, Err(ErrorCode::Unauthenticated));
+        }
+        for n in 0..2 * MAX_KNOWN_LOGINS {
+            let address = format!("11.{}.{}.1", n / 256, n % 256);
+            login(&authenticator, &address, "ops", "pa:ss", now).unwrap();
+        }
+        let logins = authenticator.logins.lock().unwrap();
+        assert_eq!(logins.failures.len(), MAX_FAILURE_ENTRIES);
+        assert_eq!(logins.order.len(), MAX_FAILURE_ENTRIES);
+        assert_eq!(logins.known.len(), MAX_KNOWN_LOGINS);
+    }
+
+    #[test]
+    fn malformed_headers_are_rejected() {
+        let authenticator = Authenticator::new(Users::new([user("ops", &["ALL"])]).unwrap());
+        let long = format!("Basic {}", "A".repeat(100_000));
+        for header in [
+            &b""[..],
+            b"Basic",
+            b"Basic ",
+            b"Bearer abc",
+            b"Basic !!!",
+            b"Basic b3Bz",
+            b"\xff\xfe",
+            long.as_bytes(),
+        ] {
+            let rejected = authenticator.authenticate_grpc(
+                &connection_from("10.0.0.1:1"),
+                Some(header),
+                Instant::now(),
+            );
+            assert_eq!(rejected.unwrap_err().code, ErrorCode::Unauthenticated);
+        }
+        let rejected = authenticator
+            .authenticate_grpc(&connection_from("10.0.0.1:1"), None, Instant::now())
+            .unwrap_err();
+        assert!(rejected.remedy.is_some());
+    }
+}

@@ -1,0 +1,538 @@
+//! The RPC queries that need only the database and the network map. They are all that a read-only
+//! node offers, and most of what an active node offers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_flow::{ClientId, FlowId, FlowOutcome, FlowStatus};
+use quorate_identity::{Party, SecureHash, X500Name};
+use quorate_ledger::vault::{Cursor, VaultQuery, VaultUpdate};
+use quorate_ledger::{
+    AttachmentId, PLATFORM_VERSION, StateAndRef, Timestamp, TransactionState, TxId,
+};
+use quorate_rpc::{ErrorCode, RpcError, api};
+use quorate_runtime::Clock;
+use quorate_runtime::tasks::error_chain;
+use quorate_storage::{AttachmentFilter, FlowRecord, Store};
+use tokio::sync::watch;
+
+use crate::flows::applications::Applications;
+use crate::flows::driver::{failure_message, is_owner, rpc_origin};
+use crate::network::agreement::AgreementFollower;
+use crate::network::map::{NetworkSnapshot, PARAMETERS_UPDATE_FILE, ParametersProposal};
+
+/// The key of the database setting that preserves draining mode across restarts and failovers.
+pub(crate) const DRAINING_SETTING: &str = "flowsDrainingMode";
+
+/// The number of finished flows read per query. One response holds at most [`MAX_FINISHED_FLOWS`],
+/// and the client pages through the rest.
+const FINISHED_PAGE_SIZE: u32 = 1_000;
+const MAX_FINISHED_FLOWS: usize = 20_000;
+
+/// The maximum number of checkpoints in one response.
+const MAX_DUMPED_CHECKPOINTS: u32 = 1_000;
+
+/// Identifies this process in status reports and diagnostics.
+#[derive(Debug, Clone)]
+pub(crate) struct InstanceInfo {
+    pub(crate) resource: String,
+    pub(crate) instance: String,
+    pub(crate) release: String,
+    pub(crate) revision: String,
+    pub(crate) legal_name: X500Name,
+    pub(crate) started_at: Timestamp,
+}
+
+/// Implements the read-only methods of [`NodeOperations`](crate::api::NodeOperations). Cheap to
+/// clone.
+#[derive(Clone)]
+pub(crate) struct Queries {
+    pub(crate) store: Store,
+    pub(crate) network: watch::Receiver<Arc<NetworkSnapshot>>,
+    pub(crate) agreement: AgreementFollower,
+    pub(crate) applications: Arc<Applications>,
+    pub(crate) clock: Clock,
+    pub(crate) instance_info: Arc<InstanceInfo>,
+}
+
+impl Queries {
+    pub(crate) fn now(&self) -> Timestamp {
+        Timestamp::from_micros(self.clock.now_micros())
+    }
+
+    fn read_state(&self, state: &TransactionState) -> Option<serde_json::Value> {
+        self.applications.read_state(state)
+    }
+
+    fn to_api_state(&self, state: StateAndRef) -> api::State {
+        let content = self.read_state(&state.state);
+        api::State::new(state, content)
+    }
+
+    /// Looks up the flow with this client id in the database. The flow may have finished or be
+    /// running on another instance. If `user` is set, only that user's flows are considered.
+    pub(crate) async fn find_by_client_id(
+        &self,
+        user: Option<&str>,
+        id: &ClientId,
+    ) -> Result<Option<FlowId>, RpcError> {
+        let found = self.store.flow_by_client_id(id).await;
+        let found = found.map_err(|e| store_error(&e))?;
+        let requester = user.map(rpc_origin);
+        let found = found.filter(|record| is_owner(requester.as_ref(), &record.start.origin));
+        Ok(found.map(|record| record.flow))
+    }
+
+    /// Returns the status of a flow as stored in the database.
+    pub(crate) async fn stored_flow(
+        &self,
+        flow: FlowId,
+    ) -> Result<Option<api::FlowStatus>, RpcError> {
+        let record = self.store.flow(flow).await.map_err(|e| store_error(&e))?;
+        Ok(record.map(status_from_record))
+    }
+
+    fn to_api_update(&self, update: VaultUpdate) -> api::VaultUpdate {
+        let states =
+            |states: Vec<StateAndRef>| states.into_iter().map(|s| self.to_api_state(s)).collect();
+        api::VaultUpdate {
+            cursor: update.cursor,
+            tx: update.tx,
+            produced: states(update.produced),
+            consumed: states(update.consumed),
+            recorded_at: update.recorded_at,
+        }
+    }
+
+    /// Returns up to `limit` vault updates after the cursor `after`, or `None` if there are none
+    /// yet.
+    pub(crate) async fn vault_updates_since(
+        &self,
+        after: Cursor,
+        limit: usize,
+    ) -> Result<Option<api::VaultUpdates>, RpcError> {
+        let limit = u32::try_from(limit).unwrap_or(u32::MAX);
+        let updates = self.store.vault_updates_since(after, limit).await;
+        let updates = updates.map_err(|e| store_error(&e))?;
+        Ok(updates
+            .last()
+            .map(|last| last.cursor)
+            .map(|cursor| api::VaultUpdates {
+                cursor,
+                updates: updates.into_iter().map(|u| self.to_api_update(u)).collect(),
+            }))
+    }
+
+    pub(crate) async fn finished_flows_with_client_ids(
+        &self,
+        user: Option<&str>,
+        after: Option<api::ClientId>,
+    ) -> Result<Vec<api::FinishedFlow>, RpcError> {
+        let origin = user.map(rpc_origin);
+        let mut last = after.as_ref().map(client_id).transpose()?;
+        let mut records: Vec<FlowRecord> = Vec::new();
+        loop {
+            let page = self
+                .store
+                .finished_flows_with_client_ids(origin.as_ref(), last.as_ref(), FINISHED_PAGE_SIZE)
+                .await
+                .map_err(|e| store_error(&e))?;
+            let complete = (page.len() as u32) < FINISHED_PAGE_SIZE;
+            records.extend(page);
+            if complete || records.len() >= MAX_FINISHED_FLOWS {
+                break;
+            }
+            last = records.last().and_then(|r| r.start.client_id.clone());
+        }
+        Ok(records
+            .into_iter()
+            .filter_map(|record| {
+                let id = record.start.client_id.as_ref()?;
+                Some(api::FinishedFlow {
+                    client_id: api::ClientId::new(id.as_str()).ok()?,
+                    flow_id: api::FlowId::from_bytes(*record.flow.as_bytes()),
+                    class: record.start.class,
+                    succeeded: record.status == FlowStatus::Completed,
+                    finished_at: record.finished_at,
+                })
+            })
+            .collect())
+    }
+
+    pub(crate) async fn dump_checkpoints(&self) -> Result<Vec<api::Checkpoint>, RpcError> {
+        let stored = self
+            .store
+            .unfinished_flows(None, MAX_DUMPED_CHECKPOINTS)
+            .await;
+        Ok(stored
+            .map_err(|e| store_error(&e))?
+            .flows
+            .into_iter()
+            .map(|checkpoint| {
+                let header: serde_json::Value =
+                    serde_json::from_slice(&checkpoint.header).unwrap_or_default();
+                let journal: Vec<BTreeMap<&str, String>> = checkpoint
+                    .entries
+                    .iter()
+                    .map(|(_, bytes)| quorate_flow::describe_entry(bytes))
+                    .collect();
+                api::Checkpoint {
+                    flow_id: api::FlowId::from_bytes(*checkpoint.flow.as_bytes()),
+                    class: checkpoint.start.class,
+                    content: serde_json::json!({
+                        "status": checkpoint.status.name(),
+                        "arguments": checkpoint.start.arguments,
+                        "progress": checkpoint.progress,
+                        "header": header,
+                        "journal": journal,
+                    }),
+                }
+            })
+            .collect())
+    }
+
+    pub(crate) async fn registered_flows(&self) -> Result<Vec<api::RegisteredFlow>, RpcError> {
+        let registry = &self.applications.registry;
+        let owners = self.applications.owners.iter();
+        Ok(owners
+            .map(|(name, app)| api::RegisteredFlow {
+                name: name.clone(),
+                app: app.clone(),
+                parties: registry
+                    .legal_names(name)
+                    .into_iter()
+                    .map(str::to_owned)
+                    .collect(),
+            })
+            .collect())
+    }
+
+    pub(crate) async fn vault_query(&self, query: VaultQuery) -> Result<api::VaultPage, RpcError> {
+        let page = self.store.vault_query(&query).await.map_err(|e| {
+            if e.is_transient() {
+                store_error(&e)
+            } else {
+                RpcError::new(ErrorCode::InvalidArgument, error_chain(&e))
+            }
+        })?;
+        Ok(api::VaultPage {
+            total: page.total,
+            number: page.number,
+            size: page.size,
+            states: page
+                .states
+                .into_iter()
+                .map(|row| {
+                    let content = self.read_state(&row.state.state);
+                    api::VaultState::new(row, content)
+                })
+                .collect(),
+        })
+    }
+
+    pub(crate) async fn vault_cursor(&self) -> Result<Cursor, RpcError> {
+        self.store.vault_cursor().await.map_err(|e| store_error(&e))
+    }
+
+    pub(crate) async fn transaction(&self, id: TxId) -> Result<api::Transaction, RpcError> {
+        let mut stored = self
+            .store
+            .transactions(&[id])
+            .await
+            .map_err(|e| store_error(&e))?;
+        let stored = stored.remove(&id).ok_or_else(|| {
+            RpcError::new(
+                ErrorCode::NotFound,
+                format!("transaction {id} is not in this node's database"),
+            )
+        })?;
+        Ok(api::Transaction::new(
+            stored.transaction,
+            stored.is_final,
+            Some(stored.recorded_at),
+            |state| self.read_state(state),
+        ))
+    }
+
+    pub(crate) async fn attachment_exists(&self, id: AttachmentId) -> Result<bool, RpcError> {
+        let missing = self.store.missing_attachments(&[id]).await;
+        Ok(missing.map_err(|e| store_error(&e))?.is_empty())
+    }
+
+    pub(crate) async fn query_attachments(
+        &self,
+        query: api::AttachmentQuery,
+    ) -> Result<Vec<api::AttachmentInfo>, RpcError> {
+        let filter = AttachmentFilter {
+            uploader: query.uploader,
+            from: query.from,
+            until: query.until,
+        };
+        let found = self.store.attachments(&filter).await;
+        let found = found.map_err(|e| store_error(&e))?.into_iter();
+        let infos = found.map(|record| api::AttachmentInfo {
+            id: record.id,
+            size: record.size,
+            uploader: record.uploader,
+            stored_at: record.stored_at,
+        });
+        Ok(infos.collect())
+    }
+
+    pub(crate) async fn open_attachment(&self, id: AttachmentId) -> Result<Vec<u8>, RpcError> {
+        let stored = self
+            .store
+            .attachment(&id)
+            .await
+            .map_err(|e| store_error(&e))?;
+        stored.map(|stored| stored.bytes).ok_or_else(|| {
+            RpcError::new(
+                ErrorCode::NotFound,
+                format!("attachment {id} is not in this node's database"),
+            )
+        })
+    }
+
+    pub(crate) async fn node_info(&self) -> Result<api::NodeInfo, RpcError> {
+        Ok(to_api_node_info(self.network.borrow().own()))
+    }
+
+    pub(crate) async fn network_map_snapshot(&self) -> Result<Vec<api::NodeInfo>, RpcError> {
+        Ok(to_api_node_infos(&self.network.borrow()))
+    }
+
+    pub(crate) async fn network_map_updates(
+        &self,
+        known: Option<SecureHash>,
+        wait: Duration,
+    ) -> Result<api::NetworkMap, RpcError> {
+        let mut network = self.network.clone();
+        let next_map = async {
+            loop {
+                let map = api::NetworkMap::new(to_api_node_infos(&network.borrow_and_update()));
+                if Some(map.hash) != known {
+                    return map;
+                }
+                if network.changed().await.is_err() {
+                    // The network map has stopped polling, so it will never change again.
+                    std::future::pending::<()>().await;
+                }
+            }
+        };
+        match tokio::time::timeout(wait, next_map).await {
+            Ok(map) => Ok(map),
+            Err(_) => Ok(api::NetworkMap::new(self.network_map_snapshot().await?)),
+        }
+    }
+
+    pub(crate) async fn notary_identities(&self) -> Result<Vec<Party>, RpcError> {
+        let network = self.network.borrow();
+        Ok(network
+            .notaries()
+            .iter()
+            .map(|notary| notary.identity.clone())
+            .collect())
+    }
+
+    /// Returns the current network parameters and any proposed update.
+    pub(crate) async fn network_parameters(&self) -> Result<api::NetworkParameters, RpcError> {
+        let agreement_state = self
+            .agreement
+            .load_state()
+            .await
+            .map_err(|e| store_error(&e))?;
+        let network = self.network.borrow();
+        // Fall back to the accepted proposal, because the proposal file may exist only on another
+        // instance.
+        let proposed = network.proposed_parameters().or(agreement_state.accepted());
+        let update = proposed.map(|proposal| api::ParametersUpdate {
+            hash: proposal.hash(),
+            parameters: proposal.parameters.clone(),
+            description: proposal.update.description.clone(),
+            update_deadline: proposal.update.update_deadline,
+            accepted: agreement_state.accepted() == Some(proposal),
+        });
+        Ok(api::NetworkParameters {
+            hash: network.parameters_hash(),
+            parameters: network.parameters().clone(),
+            update,
+        })
+    }
+
+    /// Returns the current network parameters proposal if its hash is `hash`, and a `NOT_FOUND`
+    /// error otherwise.
+    pub(crate) fn proposed_parameters(
+        &self,
+        hash: SecureHash,
+    ) -> Result<Arc<ParametersProposal>, RpcError> {
+        let network = self.network.borrow();
+        let reason = match network.proposed_parameters() {
+            Some(proposal) if proposal.hash() == hash => return Ok(Arc::clone(proposal)),
+            Some(proposal) => format!(
+                "the proposed network parameters have the hash {}",
+                proposal.hash()
+            ),
+            None if network.parameters_hash() == hash => "they are already in effect".to_owned(),
+            None => format!(
+                "this node has no proposal; a proposal is a file named \
+                 {PARAMETERS_UPDATE_FILE} in its base directory"
+            ),
+        };
+        Err(RpcError::new(
+            ErrorCode::NotFound,
+            format!("cannot accept the network parameters {hash}: {reason}"),
+        ))
+    }
+
+    pub(crate) async fn party_from_name(&self, name: X500Name) -> Result<Option<Party>, RpcError> {
+        Ok(self.network.borrow().party(&name).cloned())
+    }
+
+    pub(crate) async fn current_node_time(&self) -> Result<Timestamp, RpcError> {
+        Ok(self.now())
+    }
+
+    pub(crate) async fn is_flows_draining_mode(&self) -> Result<bool, RpcError> {
+        let value = self
+            .store
+            .setting(DRAINING_SETTING)
+            .await
+            .map_err(|e| store_error(&e))?;
+        Ok(value.as_deref() == Some("true"))
+    }
+
+    /// Returns the diagnostics that can be read from the database. These do not include the status
+    /// of peer connections.
+    pub(crate) async fn diagnostics(&self, role: api::Role) -> Result<api::Diagnostics, RpcError> {
+        let id = &self.instance_info;
+        let lease = quorate_storage::lease::current(&self.store, &id.resource);
+        let lease = lease.await.map_err(|e| store_error(&e))?;
+        let queues = self
+            .store
+            .outbox_peers()
+            .await
+            .map_err(|e| store_error(&e))?;
+        let queues = queues.into_iter().map(|queue| api::PeerQueue {
+            queued: queue.waiting,
+            connected: false,
+            oldest_at: queue.oldest_at,
+            last_error: None,
+            peer: queue.peer,
+        });
+        let apps = self.applications.names.iter();
+        let apps = apps.map(|(name, version)| api::AppInfo {
+            name: name.clone(),
+            version: version.to_string(),
+        });
+        Ok(api::Diagnostics {
+            version: id.release.clone(),
+            revision: id.revision.clone(),
+            platform_version: PLATFORM_VERSION,
+            legal_name: id.legal_name.clone(),
+            instance: id.instance.clone(),
+            role,
+            lease: lease.map(|lease| api::Lease {
+                resource: lease.resource.to_string(),
+                holder: lease.holder.instance(),
+                generation: lease.generation,
+                renewed_at: lease.renewed_at,
+            }),
+            flows_by_state: BTreeMap::new(),
+            queues: queues.collect(),
+            draining: self.is_flows_draining_mode().await?,
+            stops_when_drained: false,
+            started_at: id.started_at,
+            apps: apps.collect(),
+        })
+    }
+}
+
+/// Converts a stored flow record into the API's flow status.
+pub(crate) fn status_from_record(record: FlowRecord) -> api::FlowStatus {
+    let (result, error) = match record.outcome {
+        Some(FlowOutcome::Completed { result }) => (serde_json::from_str(&result).ok(), None),
+        Some(FlowOutcome::Failed { error }) => (None, Some(failure_message(&error))),
+        Some(FlowOutcome::Killed) => (None, Some("an operator killed the flow".to_owned())),
+        None => (None, None),
+    };
+    api::FlowStatus {
+        flow_id: api::FlowId::from_bytes(*record.flow.as_bytes()),
+        class: record.start.class,
+        client_id: record
+            .start
+            .client_id
+            .and_then(|id| api::ClientId::new(id.as_str()).ok()),
+        state: to_api_flow_state(record.status),
+        progress: record.progress,
+        waiting_for: None,
+        started_at: record.start.started_at,
+        finished_at: record.finished_at,
+        result,
+        error,
+        owner: Some(record.owner),
+    }
+}
+
+pub(crate) fn flow_not_found(key: &api::FlowKey) -> RpcError {
+    let error = RpcError::not_found(format!("{key} is not known to this node"));
+    match key {
+        api::FlowKey::Flow(_) => error.with_remedy(
+            "if the flow ran on this node, it has finished; only the results of flows with a \
+             client id survive a restart",
+        ),
+        // The client id may also belong to another user.
+        api::FlowKey::Client(_) => error,
+    }
+}
+
+pub(crate) fn to_api_flow_state(status: FlowStatus) -> api::FlowState {
+    match status {
+        FlowStatus::Runnable => api::FlowState::Running,
+        FlowStatus::Suspended => api::FlowState::Suspended,
+        FlowStatus::Hospitalised => api::FlowState::Hospitalised,
+        FlowStatus::Paused => api::FlowState::Paused,
+        FlowStatus::Completed => api::FlowState::Completed,
+        FlowStatus::Failed => api::FlowState::Failed,
+        FlowStatus::Killed => api::FlowState::Killed,
+    }
+}
+
+pub(crate) fn flow_id(id: &api::FlowId) -> Result<FlowId, RpcError> {
+    id.as_str().parse().map_err(|e: quorate_flow::IdError| {
+        RpcError::new(ErrorCode::InvalidArgument, e.to_string())
+    })
+}
+
+pub(crate) fn client_id(id: &api::ClientId) -> Result<ClientId, RpcError> {
+    ClientId::new(id.as_str()).map_err(|e| RpcError::new(ErrorCode::InvalidArgument, e.to_string()))
+}
+
+fn store_error(error: &quorate_storage::Error) -> RpcError {
+    let code = if error.is_transient() {
+        ErrorCode::Overloaded
+    } else {
+        ErrorCode::Internal
+    };
+    RpcError::new(code, error_chain(error))
+}
+
+fn to_api_node_infos(network: &NetworkSnapshot) -> Vec<api::NodeInfo> {
+    network.nodes().map(to_api_node_info).collect()
+}
+
+fn to_api_node_info(info: &quorate_ledger::network::NodeInfo) -> api::NodeInfo {
+    api::NodeInfo {
+        addresses: info.addresses.iter().map(ToString::to_string).collect(),
+        legal_identities: info
+            .identities
+            .iter()
+            .map(|identity| api::Identity {
+                party: identity.party().clone(),
+                certificates: identity.path().to_ders(),
+            })
+            .collect(),
+        platform_version: info.platform_version,
+        serial: info.serial,
+    }
+}

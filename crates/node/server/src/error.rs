@@ -1,0 +1,237 @@
+//! Why a node does not start or does not serve: [`NodeError`] and its error codes.
+//!
+//! Operators use the codes to find a remedy, and monitoring uses them to distinguish failures. Each
+//! code is a section of the troubleshooting guide, which `quorate explain` displays.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use quorate_identity::X500Name;
+use quorate_identity::rpc_tls::RpcTlsError;
+use quorate_runtime::tasks::error_chain;
+use quorate_storage::{CommitError, Error as StoreError, SchemaError};
+
+use crate::flows::applications::AppError;
+
+/// An error that prevents a node from starting or forces it to stop serving.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum NodeError {
+    /// The installed applications conflict with each other.
+    #[error("the installed applications conflict with each other")]
+    Applications(#[from] AppError),
+    /// The node's keys or certificates are missing or invalid.
+    #[error(transparent)]
+    Keys(#[from] crate::keys::NodeKeysError),
+    /// The network map cannot be loaded.
+    #[error(transparent)]
+    NetworkMap(#[from] crate::network::map::NetworkMapError),
+    /// The database cannot be opened or read.
+    #[error("cannot use the database")]
+    Store(#[from] StoreError),
+    /// A database write failed while this instance held the lease.
+    #[error("cannot write to the database")]
+    Commit(#[from] CommitError),
+    /// The P2P port cannot be bound.
+    #[error(transparent)]
+    Messaging(#[from] quorate_messaging::BindError),
+    /// The RPC or web port cannot be bound.
+    #[error(transparent)]
+    RpcBind(#[from] crate::api::BindError),
+    /// The configured RPC users are invalid.
+    #[error("rpcUsers is invalid")]
+    Users(#[from] crate::api::UsersError),
+    /// The RPC server's certificate cannot be loaded.
+    #[error("cannot load the key store in rpcSettings.ssl")]
+    RpcTls(#[from] RpcTlsError),
+    /// The keys for the link to the firewall bridges cannot be loaded.
+    #[error(
+        "cannot load the key stores in \
+         enterpriseConfiguration.messagingServerSslConfiguration"
+    )]
+    Link(#[from] quorate_messaging::firewall::LinkError),
+    /// A configured listen address cannot be resolved.
+    #[error("`{key}` is {address}, which is not an address of this host")]
+    Address {
+        /// The configuration key that sets the address.
+        key: &'static str,
+        /// The configured address.
+        address: String,
+        /// The underlying name resolution error.
+        #[source]
+        source: std::io::Error,
+    },
+    /// The database belongs to a different identity than this instance's keys.
+    #[error(
+        "the database belongs to {database}, but the keys in this instance's certificates \
+         directory belong to {ours}; copy the directory from the active instance, or correct \
+         dataSourceProperties"
+    )]
+    IdentityMismatch {
+        /// The identity recorded in the database.
+        database: String,
+        /// The identity of this instance's keys.
+        ours: String,
+    },
+    /// The database shared by the notary's workers cannot be used.
+    #[error("cannot use the notary workers' shared database (notary.jpa.dataSourceProperties)")]
+    NotaryStore(#[source] StoreError),
+    /// The shared notary database belongs to a different notary.
+    #[error(
+        "notary.jpa.dataSourceProperties names the database of the notary {database}, but \
+         this node is a worker of {ours}; each notary needs its own database, and all of its \
+         workers need copies of the same key"
+    )]
+    NotaryMismatch {
+        /// The notary recorded in the shared database.
+        database: String,
+        /// The notary that this node is a worker of.
+        ours: String,
+    },
+    /// Another node provides the same notary service, but this node does not use a shared database.
+    #[error(
+        "{other} also provides the notary {notary}, but this node stores spent states in its \
+         own database, which would allow double spends; give all workers the same \
+         notary.jpa.dataSourceProperties, or remove the nodeInfo file of {other} if that node \
+         no longer exists"
+    )]
+    NotaryDatabaseNotShared {
+        /// The name of the notary service.
+        notary: X500Name,
+        /// The other node that provides the service.
+        other: X500Name,
+    },
+    /// Another instance holds the lease, and this instance is configured to exit instead of
+    /// waiting.
+    #[error(
+        "{holder} is the active instance of this node; this instance exits, as configured in \
+         enterpriseConfiguration.mutualExclusionConfiguration.whenHeld"
+    )]
+    LeaseHeld {
+        /// The instance that holds the lease.
+        holder: String,
+    },
+    /// Another process is running in the same base directory. The two would share a log file and a
+    /// control socket.
+    #[error(
+        "another process is running the node in {}; stop it first, or give this instance its \
+         own base directory",
+        .base_directory.display()
+    )]
+    AlreadyRunning {
+        /// The base directory that is in use.
+        base_directory: PathBuf,
+    },
+    /// The control socket for local operator commands cannot be opened.
+    #[error("cannot open the control socket in the base directory")]
+    ControlSocket(#[source] std::io::Error),
+    /// A startup task panicked.
+    #[error(transparent)]
+    Panicked(#[from] quorate_runtime::tasks::TaskFailure),
+    /// The database did not respond in time to a standby's lease query.
+    #[error("the database did not respond within {0:?}")]
+    DatabaseTimeout(Duration),
+    /// The active instance could not renew its lease in time.
+    #[error("the lease could not be renewed for {elapsed:.1?}: {reason}")]
+    LeaseNotRenewed {
+        /// The time since the last successful renewal.
+        elapsed: Duration,
+        /// The reason why the last renewal attempt failed.
+        reason: String,
+    },
+    /// The active instance's process was suspended or starved of CPU for so long that its lease may
+    /// have expired.
+    #[error(
+        "this process has not run for {0:.1?} (suspended or starved of CPU), so its lease \
+         may have expired"
+    )]
+    ProcessStalled(Duration),
+    /// Lease renewal failed permanently, because another instance holds the lease or the lease row
+    /// was edited.
+    #[error("the lease could not be renewed")]
+    Renewal(#[source] StoreError),
+    /// An essential service has stopped.
+    #[error("{0}")]
+    ServiceStopped(String),
+}
+
+/// The machine-readable classification of a node failure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FailureReason {
+    /// The error code, which names a section of the troubleshooting guide.
+    pub code: &'static str,
+    /// Whether retrying is pointless until an operator changes something.
+    pub permanent: bool,
+}
+
+impl FailureReason {
+    /// The reason reported for an invalid configuration.
+    pub const CONFIGURATION: Self = Self::permanent("configuration");
+
+    /// Creates the reason for a failure that may go away on a retry.
+    pub const fn transient(code: &'static str) -> Self {
+        let permanent = false;
+        Self { code, permanent }
+    }
+
+    const fn permanent(code: &'static str) -> Self {
+        let permanent = true;
+        Self { code, permanent }
+    }
+
+    fn from_store_error(error: &StoreError) -> Self {
+        match error {
+            // The lock is released when the running migration finishes.
+            StoreError::Schema(SchemaError::Locked { .. }) => Self::transient("database-migration"),
+            StoreError::Schema(_) => Self::permanent("database-migration"),
+            StoreError::Url(_) => Self::CONFIGURATION,
+            StoreError::Fenced { .. } => Self::transient("lease-lost"),
+            _ => Self::transient("database"),
+        }
+    }
+}
+
+impl NodeError {
+    /// Returns the error code of this error, and whether the error is permanent.
+    pub fn reason(&self) -> FailureReason {
+        match self {
+            Self::LeaseHeld { .. } => FailureReason::transient("lease-held"),
+            Self::Applications(_) => FailureReason::permanent("applications"),
+            Self::Keys(error) if error.is_transient() => {
+                FailureReason::transient("security-module")
+            }
+            Self::Keys(_) => FailureReason::permanent("keys"),
+            Self::NetworkMap(_) => FailureReason::permanent("network-map"),
+            Self::Store(error) | Self::Renewal(error) => FailureReason::from_store_error(error),
+            Self::Commit(CommitError::Fenced(error)) => FailureReason::from_store_error(error),
+            Self::Commit(_) | Self::LeaseNotRenewed { .. } | Self::DatabaseTimeout(_) => {
+                FailureReason::transient("database")
+            }
+            Self::ProcessStalled(_) => FailureReason::transient("lease-lost"),
+            Self::NotaryStore(error) => FailureReason {
+                code: "notary-database",
+                ..FailureReason::from_store_error(error)
+            },
+            Self::NotaryMismatch { .. } | Self::NotaryDatabaseNotShared { .. } => {
+                FailureReason::transient("notary-database")
+            }
+            Self::IdentityMismatch { .. } => FailureReason::permanent("other-identity"),
+            Self::Messaging(_) | Self::RpcBind(_) | Self::Address { .. } => {
+                FailureReason::transient("port")
+            }
+            // Loading the configuration normally reports this error first.
+            Self::Users(_) => FailureReason::CONFIGURATION,
+            Self::RpcTls(_) => FailureReason::permanent("rpc-tls"),
+            Self::Link(_) => FailureReason::permanent("firewall-keys"),
+            Self::AlreadyRunning { .. } => FailureReason::transient("already-running"),
+            Self::ControlSocket(_) | Self::Panicked(_) | Self::ServiceStopped(_) => {
+                FailureReason::transient("other")
+            }
+        }
+    }
+
+    /// Formats the whole error chain and the error code on one line, for operators.
+    pub(crate) fn message_with_code(&self) -> String {
+        format!("{} [errorCode={}]", error_chain(self), self.reason().code)
+    }
+}

@@ -1,0 +1,780 @@
+//! The flow driver: the task that owns the flow state machine, feeds it events and executes its
+//! actions.
+//!
+//! Commits go to the database writer, which groups the commits of many flows. Requests from flows
+//! are handled by [`FlowHost`] in separate tasks. Messages are sent through the [`MessageRouter`] once their
+//! commit is durable. The driver makes no decisions about a flow. Those are all made by the
+//! [`Machine`].
+//!
+//! Other components reach the driver through [`DriverHandle`].
+
+mod handle;
+mod starts;
+mod transient_failures;
+
+use std::collections::HashMap;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use quorate_flow::{
+    Action, Checkpoint, ClientId, Envelope, Event, FlowError, FlowId, FlowOutcome, FlowStart,
+    FlowStatus, FlowTrace, HostError, Machine, Origin, Recording, StepCommit, standard,
+};
+use quorate_ledger::Timestamp;
+use quorate_runtime::tasks::{error_chain, panic_text};
+use quorate_runtime::traces::{Span, SpanKind};
+use quorate_runtime::{Clock, Entropy, Tasks, Traces};
+use quorate_storage::{CommitError, Committed, FlowRecord, Store, UnitOfWork, Writer};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+
+use self::handle::{CommandChannel, DriverCommand};
+pub(crate) use self::handle::{DriverHandle, OperatorAction, command_channel};
+pub(crate) use self::starts::{StartError, client_flow_start, is_owner, rpc_origin};
+use self::starts::{StartRegistry, StartRequest, StartedFlow};
+use self::transient_failures::RetryLog;
+use crate::flows::host::{FlowCategory, FlowHost};
+use crate::metrics::FlowMetrics;
+use crate::network::router::MessageRouter;
+
+/// The maximum number of events that the driver applies before it checks timers and completed
+/// commits again.
+const EVENTS_PER_ITERATION: usize = 256;
+
+/// The delay before retrying a flow step that is known not to have been committed.
+const COMMIT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The maximum number of retries of a commit that failed with a transient error.
+const MAX_COMMIT_RETRIES: u32 = 20;
+
+/// The delay before retrying a failed database read of a flow or message.
+const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The maximum number of attempts to read a flow or message from the database.
+const MAX_READ_ATTEMPTS: u32 = 30;
+
+/// The maximum number of flows and messages that are being read from the database or are waiting to
+/// be applied.
+///
+/// When thousands of flows wake up together, this limit keeps them from starving other database
+/// readers and from all being loaded into memory at once.
+const MAX_CONCURRENT_READS: usize = 32;
+
+/// The longest time that the driver sleeps while a timer is pending. A forward jump of the clock is
+/// noticed within this time.
+const MAX_SLEEP: Duration = Duration::from_secs(10);
+
+/// The components that the flow driver works with.
+pub(crate) struct DriverContext {
+    pub(crate) machine: Machine,
+    pub(crate) writer: Writer,
+    pub(crate) store: Store,
+    pub(crate) host: Arc<FlowHost>,
+    pub(crate) router: MessageRouter,
+    pub(crate) clock: Clock,
+    pub(crate) entropy: Entropy,
+    pub(crate) metrics: FlowMetrics,
+    pub(crate) traces: Traces,
+    /// The task group in which requests from flows are handled.
+    pub(crate) tasks: Tasks,
+}
+
+struct CommitResult {
+    flow: Option<FlowId>,
+    summary: StepSummary,
+    result: Result<Committed, CommitError>,
+}
+
+/// The parts of a flow step that the driver needs again after the step is committed.
+struct StepSummary {
+    outcome: Option<FlowOutcome>,
+    recorded: Vec<Recording>,
+    /// The flow's trace span, if the flow finishes with this step.
+    span: Option<Box<Span>>,
+}
+
+/// The task that owns the flow state machine.
+pub(crate) struct FlowDriver {
+    context: DriverContext,
+    channel: CommandChannel,
+    commits: FuturesUnordered<BoxFuture<'static, CommitResult>>,
+    starts: StartRegistry,
+    /// For each flow with a host request in progress, a sender that cancels the request.
+    request_cancellers: HashMap<FlowId, oneshot::Sender<()>>,
+    /// Permits for database reads. See [`MAX_CONCURRENT_READS`].
+    read_permits: Arc<Semaphore>,
+    retry_log: RetryLog,
+}
+
+impl FlowDriver {
+    /// Creates a driver. It does nothing until [`FlowDriver::run`] is called.
+    pub(crate) fn new(context: DriverContext, channel: CommandChannel) -> Self {
+        Self {
+            starts: StartRegistry::new(context.store.clone()),
+            context,
+            channel,
+            commits: FuturesUnordered::new(),
+            request_cancellers: HashMap::new(),
+            read_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_READS)),
+            retry_log: RetryLog::default(),
+        }
+    }
+
+    /// Runs until shutdown is requested, then completes the commits in progress. The next active
+    /// instance resumes all other work.
+    pub(crate) async fn run(mut self) {
+        let shutdown = self.context.tasks.shutdown().clone();
+        loop {
+            let running = self.context.machine.len();
+            self.channel
+                .running
+                .send_if_modified(|published| std::mem::replace(published, running) != running);
+            self.context.metrics.set_flow_counts(
+                &self.context.machine.counts(),
+                self.context.machine.held(),
+                self.channel.commands.len(),
+            );
+            tokio::select! {
+                biased;
+                () = shutdown.requested() => break,
+                () = self.run_once() => {}
+            }
+        }
+        while let Some(completed) = self.commits.next().await {
+            // Notify waiting callers and the router, but do not advance the state machine.
+            if let (Some(flow), Ok(committed)) = (completed.flow, completed.result) {
+                self.notify_started(flow);
+                self.context.router.enqueued(committed.outgoing);
+            }
+        }
+    }
+
+    /// Waits for the next event and applies it.
+    ///
+    /// No event source can starve the others: the branches are polled in random order, and timers
+    /// are checked on every call.
+    async fn run_once(&mut self) {
+        let sleep = self.until_next_wakeup();
+        tokio::select! {
+            Some(done) = self.commits.next(), if !self.commits.is_empty() => {
+                self.on_commit_result(done);
+                // Other commits that are already complete belong to the same group commit.
+                for _ in 1..EVENTS_PER_ITERATION {
+                    match self.commits.next().now_or_never() {
+                        Some(Some(done)) => self.on_commit_result(done),
+                        _ => break,
+                    }
+                }
+            }
+            (stored, waiting) = self.starts.next_lookup() => {
+                for request in waiting {
+                    if let Some(request) = self.starts.resolve(&stored, request) {
+                        self.start(request);
+                    }
+                }
+            }
+            Some(input) = self.channel.commands.recv() => {
+                self.apply(input);
+                for _ in 1..EVENTS_PER_ITERATION {
+                    match self.channel.commands.try_recv() {
+                        Ok(input) => self.apply(input),
+                        Err(_) => break,
+                    }
+                }
+            }
+            () = sleep => {}
+        }
+        if self
+            .context
+            .machine
+            .next_wakeup()
+            .is_some_and(|at| at <= self.now())
+        {
+            self.handle_event(Event::Tick);
+        }
+    }
+
+    fn until_next_wakeup(&self) -> impl Future<Output = ()> + Send + 'static {
+        let wait = self
+            .context
+            .machine
+            .next_wakeup()
+            .map(|at| at.since(self.now()));
+        async move {
+            match wait {
+                Some(wait) => tokio::time::sleep(wait.min(MAX_SLEEP)).await,
+                None => std::future::pending().await,
+            }
+        }
+    }
+
+    fn now(&self) -> Timestamp {
+        Timestamp::from_micros(self.context.clock.now_micros())
+    }
+
+    fn restore(&mut self, checkpoint: Box<Checkpoint>) {
+        let (flow, start) = (checkpoint.flow, checkpoint.start.clone());
+        let seed = self.context.entropy.bytes();
+        self.handle_event(Event::Restore { checkpoint, seed });
+        // A flow that was killed while it was being loaded no longer exists, and its client id is
+        // free.
+        if self.context.machine.view(flow).is_some() {
+            self.starts.register(flow, &start, None);
+        }
+    }
+
+    fn apply(&mut self, command: DriverCommand) {
+        match command {
+            DriverCommand::Start(request) => {
+                if let Some(request) = self.starts.admit(request) {
+                    self.start(request);
+                }
+            }
+            DriverCommand::Deliver {
+                inbox, envelope, ..
+            } => {
+                let seed = self.context.entropy.bytes();
+                self.handle_event(Event::Deliver {
+                    inbox,
+                    envelope: Box::new(envelope),
+                    seed,
+                });
+            }
+            DriverCommand::Restore(flows, completed) => {
+                for checkpoint in flows {
+                    self.restore(Box::new(checkpoint));
+                }
+                let _ = completed.send(());
+            }
+            DriverCommand::HostResult {
+                flow,
+                sequence,
+                result,
+            } => {
+                self.request_cancellers.remove(&flow);
+                let failed = result.is_err();
+                self.handle_event(Event::HostResult {
+                    flow,
+                    sequence,
+                    result,
+                });
+                if failed && let Some(failure) = self.context.machine.transient_failure(flow) {
+                    let now = self.context.clock.monotonic();
+                    self.retry_log.log_failure(now, flow, failure);
+                }
+            }
+            DriverCommand::Loaded { flow, result, .. } => match result {
+                Ok(checkpoint) => self.restore(checkpoint),
+                Err(reason) => self.handle_event(Event::NotRestored { flow, reason }),
+            },
+            DriverCommand::Fetched {
+                flow,
+                inbox,
+                result,
+                ..
+            } => self.handle_event(Event::Fetched {
+                flow,
+                inbox,
+                result,
+            }),
+            DriverCommand::InboxReplayed => {
+                self.context.machine.set_replaying_inbox(false);
+                self.handle_event(Event::Tick);
+            }
+            DriverCommand::OperatorAction {
+                flow,
+                action,
+                reply,
+            } => {
+                let exists = self.context.machine.view(flow).is_some();
+                if exists {
+                    tracing::info!(%flow, ?action, "applying an operator action to a flow");
+                    // Cancel the flow's host request, which may be hanging. A retried flow repeats
+                    // the request and gets the same result.
+                    if let Some(cancel) = self.request_cancellers.remove(&flow) {
+                        let _ = cancel.send(());
+                    }
+                    self.handle_event(match action {
+                        OperatorAction::Kill => Event::Kill { flow },
+                        OperatorAction::Pause => Event::Pause { flow },
+                        OperatorAction::Retry => Event::Retry { flow },
+                    });
+                }
+                let _ = reply.send(exists);
+            }
+            DriverCommand::SetDraining(draining) => {
+                self.context.machine.set_draining(draining);
+                // The tick admits any held messages that may now start flows.
+                self.handle_event(Event::Tick);
+            }
+            DriverCommand::SetNetworkView(network_view) => {
+                self.context.machine.set_network_view(network_view)
+            }
+            DriverCommand::Snapshot(reply) => {
+                // Only this task appends to the change log, so the number and the views are
+                // consistent.
+                let latest = self.channel.flows.changes.latest();
+                let _ = reply.send((latest, self.context.machine.views().collect()));
+            }
+            DriverCommand::Views(flows, reply) => {
+                let views = flows.into_iter();
+                let views = views.filter_map(|flow| self.context.machine.view(flow));
+                let _ = reply.send(views.collect());
+            }
+            DriverCommand::FindByClientId(client_id, reply) => {
+                let _ = reply.send(self.starts.find_by_client_id(&client_id));
+            }
+        }
+    }
+
+    fn start(&mut self, request: StartRequest) {
+        let StartRequest {
+            start,
+            parent,
+            reply,
+        } = request;
+        if let Err(rejection) = self
+            .context
+            .machine
+            .check_start(&start.class, &start.arguments)
+        {
+            let _ = reply.send(Err(rejection.into()));
+            return;
+        }
+        // Fail fast during a database outage. Otherwise the start would block, and the caller would
+        // time out without learning the cause.
+        if let Some(outage) = self.context.writer.health().outage() {
+            let _ = reply.send(Err(StartError::Store(outage.to_string())));
+            return;
+        }
+        let flow = FlowId::from_bytes(self.context.entropy.bytes());
+        self.starts.register(flow, &start, Some(reply));
+        self.context.metrics.started.inc();
+        let seed = self.context.entropy.bytes();
+        let traced = self.context.traces.is_enabled();
+        self.handle_event(Event::Start {
+            flow,
+            start,
+            trace: traced.then(|| FlowTrace::new(flow, parent)),
+            seed,
+        });
+    }
+
+    fn handle_event(&mut self, event: Event) {
+        let now = self.now();
+        for action in self.context.machine.handle(now, event) {
+            self.execute(action);
+        }
+    }
+
+    fn execute(&mut self, action: Action) {
+        match action {
+            Action::Commit(step) => self.commit(*step),
+            Action::Discard { inbox, reply } => {
+                let writer = self.context.writer.clone();
+                self.commits.push(Box::pin(async move {
+                    let unit = || {
+                        let mut unit = UnitOfWork::new();
+                        unit.consumed.push(inbox.clone());
+                        unit.outgoing.extend(reply.as_deref().cloned());
+                        unit
+                    };
+                    CommitResult {
+                        flow: None,
+                        summary: StepSummary {
+                            outcome: None,
+                            recorded: Vec::new(),
+                            span: None,
+                        },
+                        result: commit_with_retries(&writer, unit).await,
+                    }
+                }));
+            }
+            Action::Execute {
+                flow,
+                sequence,
+                request,
+            } => {
+                let host = Arc::clone(&self.context.host);
+                let category = self.flow_category(flow);
+                let (cancel, cancelled) = oneshot::channel();
+                self.request_cancellers.insert(flow, cancel);
+                let commands = self.channel.flows.commands.clone();
+                let timer = self.context.metrics.start_request_timer(request.kind());
+                self.context.tasks.spawn("request", async move {
+                    // Box the future: it is large, and a task is moved several times before it
+                    // starts.
+                    let response_future = Box::pin(host.handle_request(flow, category, sequence, request));
+                    let response = async {
+                        tokio::select! {
+                            response = response_future => response,
+                            Ok(()) = cancelled => {
+                                Err(HostError::Transient("an operator cancelled the request".to_owned()))
+                            }
+                        }
+                    };
+                    let response = AssertUnwindSafe(response);
+                    // Turn a panic into an error, because the state machine waits indefinitely for
+                    // a result.
+                    let result = response.catch_unwind().await.unwrap_or_else(|panic| {
+                        let reason = format!(
+                            "the handler of operation {sequence} panicked: {}",
+                            panic_text(panic.as_ref())
+                        );
+                        tracing::error!(%flow, "{reason}");
+                        Err(FlowError::NeedsOperator(reason).into())
+                    });
+                    drop(timer);
+                    let _ = commands
+                        .send(DriverCommand::HostResult {
+                            flow,
+                            sequence,
+                            result,
+                        })
+                        .await;
+                });
+            }
+            Action::Load { flow } => {
+                let store = self.context.store.clone();
+                let read = move || {
+                    let store = store.clone();
+                    async move { Ok(store.checkpoint(flow).await?.map(Box::new)) }
+                };
+                self.spawn_read("load flow", read, move |result, _permit| {
+                    DriverCommand::Loaded {
+                        flow,
+                        result,
+                        _permit,
+                    }
+                });
+            }
+            Action::Fetch { flow, inbox } => {
+                let (store, id) = (self.context.store.clone(), inbox.clone());
+                let read = move || {
+                    let (store, id) = (store.clone(), id.clone());
+                    async move { store.inbox_message(&id).await }
+                };
+                self.spawn_read("fetch message", read, move |bytes, _permit| {
+                    DriverCommand::Fetched {
+                        flow,
+                        inbox,
+                        result: bytes.and_then(|bytes| match Envelope::decode(&bytes) {
+                            Ok(envelope) => Ok(Box::new(envelope)),
+                            Err(error) => Err(error_chain(&error)),
+                        }),
+                        _permit,
+                    }
+                });
+            }
+        }
+    }
+
+    /// Spawns a task that reads data for a flow, retrying while the database is unavailable. The
+    /// result is sent back to the driver as a command.
+    fn spawn_read<T, F>(
+        &self,
+        task_name: &'static str,
+        read: impl Fn() -> F + Send + 'static,
+        into_command: impl FnOnce(Result<T, String>, OwnedSemaphorePermit) -> DriverCommand
+        + Send
+        + 'static,
+    ) where
+        T: Send + 'static,
+        F: Future<Output = Result<Option<T>, quorate_storage::Error>> + Send,
+    {
+        let commands = self.channel.flows.commands.clone();
+        let permits = Arc::clone(&self.read_permits);
+        let shutdown = self.context.tasks.shutdown().clone();
+        self.context.tasks.spawn(task_name, async move {
+            let permit = tokio::select! {
+                () = shutdown.requested() => return,
+                permit = permits.acquire_owned() => permit,
+            };
+            let Ok(permit) = permit else {
+                return;
+            };
+            let mut attempt = 0;
+            let result = loop {
+                attempt += 1;
+                match read().await {
+                    Ok(Some(found)) => break Ok(found),
+                    Ok(None) => break Err("the record is no longer in the database".to_owned()),
+                    Err(error) if error.is_transient() && attempt < MAX_READ_ATTEMPTS => {
+                        tracing::warn!(error = %error_chain(&error), "cannot {task_name}, retrying");
+                    }
+                    Err(error) => break Err(error_chain(&error)),
+                }
+                tokio::select! {
+                    () = shutdown.requested() => return,
+                    () = tokio::time::sleep(READ_RETRY_DELAY) => {}
+                }
+            };
+            let _ = commands.send(into_command(result, permit)).await;
+        });
+    }
+
+    /// Returns the flow's trace span if tracing is on and the flow finishes with this step.
+    fn final_span(&self, step: &StepCommit) -> Option<Span> {
+        let outcome = step
+            .outcome
+            .as_ref()
+            .filter(|_| self.context.traces.is_enabled())?;
+        let FlowTrace { own, parent } = self.context.machine.trace(step.flow)?;
+        let view = self.context.machine.view(step.flow)?;
+        let (kind, peer) = match &view.origin {
+            Origin::Peer { name } => (SpanKind::Server, Some(name.to_string())),
+            _ => (SpanKind::Internal, None),
+        };
+        let mut attributes = vec![("flow.id", step.flow.to_string())];
+        attributes.extend(peer.map(|peer| ("flow.counterparty", peer)));
+        attributes.extend(view.client_id.map(|id| ("flow.client.id", id.to_string())));
+        Some(Span {
+            trace_id: own.trace,
+            span_id: own.span,
+            parent_id: parent.map(|parent| parent.span),
+            name: view.class,
+            kind,
+            times: (view.started_at.as_micros(), 0),
+            attributes,
+            error: match outcome {
+                FlowOutcome::Completed { .. } => None,
+                FlowOutcome::Failed { error } => Some(error.clone()),
+                FlowOutcome::Killed => Some("killed by an operator".to_owned()),
+            },
+        })
+    }
+
+    fn flow_category(&self, flow: FlowId) -> FlowCategory {
+        match self.context.machine.class(flow) {
+            Some((class, _)) if standard::is_system(class) => FlowCategory::System,
+            Some((_, true)) => FlowCategory::Responder,
+            _ => FlowCategory::Initiator,
+        }
+    }
+
+    fn commit(&mut self, step: StepCommit) {
+        let flow = step.flow;
+        if step.status == FlowStatus::Hospitalised {
+            let reason = self
+                .context
+                .machine
+                .view(flow)
+                .and_then(|view| view.hospital_reason);
+            self.context.metrics.hospitalised.inc();
+            tracing::warn!(
+                %flow,
+                reason = reason.unwrap_or_default(),
+                "the flow was hospitalised; see `flow list`, then retry or kill it"
+            );
+        }
+        let summary = StepSummary {
+            outcome: step.outcome.clone(),
+            recorded: step.recordings.clone(),
+            span: self.final_span(&step).map(Box::new),
+        };
+        let writer = self.context.writer.clone();
+        self.commits.push(Box::pin(async move {
+            let unit = || UnitOfWork::step(step.clone());
+            CommitResult {
+                flow: Some(flow),
+                summary,
+                result: commit_with_retries(&writer, unit).await,
+            }
+        }));
+    }
+
+    fn on_commit_result(&mut self, completed: CommitResult) {
+        let CommitResult {
+            flow,
+            summary,
+            result,
+        } = completed;
+        match (flow, result) {
+            (flow, Ok(committed)) => {
+                self.context.router.enqueued(committed.outgoing);
+                if let Some(mut span) = summary.span {
+                    span.times.1 = self.context.clock.now_micros();
+                    self.context.traces.record(*span);
+                }
+                if !summary.recorded.is_empty() {
+                    self.context
+                        .host
+                        .publish_vault_updates(&committed.vault_updates);
+                    self.context.host.cache_recorded(&summary.recorded);
+                }
+                let Some(flow) = flow else {
+                    return;
+                };
+                self.context.metrics.checkpoints.inc();
+                self.notify_started(flow);
+                let final_record = summary.outcome.and_then(|outcome| {
+                    self.log_failure(flow, &outcome);
+                    self.on_flow_finished(flow, outcome)
+                });
+                self.handle_event(Event::Committed { flow });
+                self.channel.flows.changes.push(flow, final_record);
+            }
+            (Some(flow), Err(CommitError::Rejected(reason))) => {
+                let reason = error_chain(reason.as_ref());
+                tracing::error!(%flow, reason, "the database rejected a flow step");
+                for reply in self.starts.take_waiting(flow) {
+                    let _ = reply.send(Err(StartError::Store(reason.clone())));
+                }
+                let event = Event::CommitFailed {
+                    flow,
+                    reason: reason.clone(),
+                };
+                self.handle_event(event);
+                let final_record = match self.context.machine.view(flow) {
+                    Some(_) => None,
+                    None => self.on_start_rejected(flow, reason),
+                };
+                self.channel.flows.changes.push(flow, final_record);
+            }
+            (None, Err(CommitError::Rejected(reason))) => {
+                // The message was already processed, so nothing is left to do.
+                tracing::warn!(
+                    reason = error_chain(reason.as_ref()),
+                    "the database rejected the deletion of an inbox message"
+                );
+            }
+            (_, Err(error)) => {
+                // The database is unavailable or the lease is lost, so this instance must stop
+                // serving.
+                self.context.tasks.shutdown().root().fail(Arc::new(error));
+            }
+        }
+    }
+
+    /// Handles the rejection of a flow's first commit: the flow does not exist, and its client id
+    /// is freed.
+    ///
+    /// Returns a failure record for readers that have already seen the flow.
+    fn on_start_rejected(&mut self, flow: FlowId, reason: String) -> Option<Arc<FlowRecord>> {
+        let start = FlowStart {
+            arguments: String::new(),
+            ..self.starts.get(flow)?.clone()
+        };
+        let error = serde_json::to_string(&FlowError::failed(reason)).unwrap_or_default();
+        Some(self.finish_flow(flow, start, None, FlowOutcome::Failed { error }))
+    }
+
+    fn notify_started(&mut self, flow: FlowId) {
+        let waiting = self.starts.take_waiting(flow);
+        if !waiting.is_empty()
+            && let Some(start) = self.starts.get(flow)
+        {
+            let elapsed = self.now().since(start.started_at);
+            self.context.metrics.start.observe(elapsed.as_secs_f64());
+        }
+        for (index, reply) in waiting.into_iter().enumerate() {
+            let reattached = index > 0;
+            let _ = reply.send(Ok(StartedFlow { flow, reattached }));
+        }
+    }
+
+    /// Logs the failure of a flow. The client that started the flow also receives the error, but
+    /// operators need it in the log.
+    fn log_failure(&self, flow: FlowId, outcome: &FlowOutcome) {
+        let FlowOutcome::Failed { error } = outcome else {
+            return;
+        };
+        let Some(view) = self.context.machine.view(flow) else {
+            return;
+        };
+        let started_by = match &view.origin {
+            Origin::Rpc { user } => format!("user {user}"),
+            Origin::Peer { name } => name.to_string(),
+            _ => "the node".to_owned(),
+        };
+        let client_id = view.client_id.as_ref().map(ClientId::as_str);
+        tracing::info!(
+            %flow,
+            class = view.class,
+            started_by,
+            client_id,
+            error = failure_message(error),
+            "the flow failed"
+        );
+    }
+
+    /// Records the metrics of a finished flow and returns its final record.
+    fn on_flow_finished(&mut self, flow: FlowId, outcome: FlowOutcome) -> Option<Arc<FlowRecord>> {
+        let view = self.context.machine.view(flow)?;
+        let success = matches!(outcome, FlowOutcome::Completed { .. });
+        let elapsed = self.now().since(view.started_at);
+        self.context
+            .metrics
+            .record_finished(&view.class, success, elapsed);
+        let start = FlowStart {
+            class: view.class,
+            arguments: String::new(),
+            client_id: view.client_id,
+            origin: view.origin,
+            started_at: view.started_at,
+        };
+        Some(self.finish_flow(flow, start, view.progress, outcome))
+    }
+
+    /// Stops tracking a finished flow and builds its final record.
+    ///
+    /// `start` carries no arguments, because they may be large and are no longer needed.
+    fn finish_flow(
+        &mut self,
+        flow: FlowId,
+        start: FlowStart,
+        progress: Option<String>,
+        outcome: FlowOutcome,
+    ) -> Arc<FlowRecord> {
+        self.starts.remove(flow);
+        let status = match &outcome {
+            FlowOutcome::Completed { .. } => FlowStatus::Completed,
+            FlowOutcome::Failed { .. } => FlowStatus::Failed,
+            FlowOutcome::Killed => FlowStatus::Killed,
+        };
+        let fence = self.context.writer.fence();
+        Arc::new(FlowRecord {
+            flow,
+            start,
+            status,
+            progress,
+            outcome: Some(outcome),
+            finished_at: Some(self.now()),
+            owner: fence.instance().to_owned(),
+            generation: fence.generation(),
+        })
+    }
+}
+
+/// Returns the message of a flow error that was stored as JSON.
+pub(crate) fn failure_message(json: &str) -> String {
+    match serde_json::from_str::<FlowError>(json) {
+        Ok(error) => error.to_string(),
+        Err(_) => json.to_owned(),
+    }
+}
+
+/// Commits a unit of work, retrying after transient errors, which guarantee that nothing was
+/// committed.
+async fn commit_with_retries(
+    writer: &Writer,
+    unit: impl Fn() -> UnitOfWork,
+) -> Result<Committed, CommitError> {
+    let mut attempt = 0;
+    loop {
+        match writer.commit(unit()).await {
+            Err(CommitError::Transient(error)) if attempt < MAX_COMMIT_RETRIES => {
+                attempt += 1;
+                tracing::debug!(attempt, error = %error, "cannot commit a flow step, retrying");
+                tokio::time::sleep(COMMIT_RETRY_DELAY).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,278 @@
+//! The handle through which other components send commands to the flow driver and query flows.
+
+use std::sync::Arc;
+
+use quorate_flow::{
+    Checkpoint, ClientId, Envelope, FlowId, FlowOutcome, FlowStart, FlowView, HostError, InboxId,
+    NetworkView, Origin, Reply, TraceContext,
+};
+use quorate_runtime::{Clock, Tasks};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+
+use super::starts::{StartError, StartRequest, StartedFlow};
+use crate::flows::change_log::FlowChangeLog;
+
+/// The maximum number of commands queued for the driver.
+const QUEUE_CAPACITY: usize = 8_192;
+
+/// The maximum total size, in bytes, of the messages queued for the driver. Beyond it, senders wait
+/// (backpressure). A single message may exceed it.
+const MAX_QUEUED_BYTES: usize = 32 * 1024 * 1024;
+
+/// An action that an operator applies to one flow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OperatorAction {
+    Kill,
+    Pause,
+    Retry,
+}
+
+pub(super) enum DriverCommand {
+    Start(StartRequest),
+    Deliver {
+        inbox: InboxId,
+        envelope: Envelope,
+        /// The message's share of the queue's byte budget.
+        _budget_permit: OwnedSemaphorePermit,
+    },
+    Restore(Vec<Checkpoint>, oneshot::Sender<()>),
+    HostResult {
+        flow: FlowId,
+        sequence: u32,
+        result: Result<Reply, HostError>,
+    },
+    Loaded {
+        flow: FlowId,
+        result: Result<Box<Checkpoint>, String>,
+        _permit: OwnedSemaphorePermit,
+    },
+    Fetched {
+        flow: FlowId,
+        inbox: InboxId,
+        result: Result<Box<Envelope>, String>,
+        _permit: OwnedSemaphorePermit,
+    },
+    /// All messages that were in the inbox at startup have been delivered.
+    InboxReplayed,
+    OperatorAction {
+        flow: FlowId,
+        action: OperatorAction,
+        reply: oneshot::Sender<bool>,
+    },
+    SetDraining(bool),
+    SetNetworkView(Arc<NetworkView>),
+    /// Requests all unfinished flows, and the number of the latest change that they reflect.
+    Snapshot(oneshot::Sender<(u64, Vec<FlowView>)>),
+    Views(Vec<FlowId>, oneshot::Sender<Vec<FlowView>>),
+    FindByClientId(ClientId, oneshot::Sender<Option<(FlowId, Origin)>>),
+}
+
+/// A handle to the flow driver. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct DriverHandle {
+    pub(super) commands: mpsc::Sender<DriverCommand>,
+    /// Limits the total size of the queued messages, with one permit per byte.
+    byte_budget: Arc<Semaphore>,
+    pub(super) changes: Arc<FlowChangeLog>,
+    running: watch::Receiver<usize>,
+    stop_when_drained: watch::Sender<bool>,
+    tasks: Tasks,
+}
+
+impl DriverHandle {
+    /// Starts a flow and waits until the start is durable.
+    pub(crate) async fn start(&self, start: FlowStart) -> Result<StartedFlow, StartError> {
+        self.start_with_parent(start, None).await
+    }
+
+    /// Starts a flow like [`Self::start`], with `parent` as the parent of its trace span.
+    pub(crate) async fn start_with_parent(
+        &self,
+        start: FlowStart,
+        parent: Option<TraceContext>,
+    ) -> Result<StartedFlow, StartError> {
+        let (reply, response) = oneshot::channel();
+        self.commands
+            .send(DriverCommand::Start(StartRequest {
+                start,
+                parent,
+                reply,
+            }))
+            .await
+            .map_err(|_| StartError::Stopping)?;
+        response.await.map_err(|_| StartError::Stopping)?
+    }
+
+    /// Restores flows from their stored checkpoints. All flows must be restored before the first
+    /// message is delivered.
+    pub(crate) async fn restore(&self, flows: Vec<Checkpoint>) {
+        let (done, restored) = oneshot::channel();
+        let _ = self
+            .commands
+            .send(DriverCommand::Restore(flows, done))
+            .await;
+        // Wait for each batch, so that the checkpoints are not all queued in memory at once.
+        let _ = restored.await;
+    }
+
+    /// Notifies the driver that all inbox messages have been delivered, so that flow timers may
+    /// fire.
+    pub(crate) async fn notify_inbox_replayed(&self) {
+        let _ = self.commands.send(DriverCommand::InboxReplayed).await;
+    }
+
+    /// Delivers a message that is already durable in the inbox.
+    pub(crate) async fn deliver(&self, inbox: InboxId, envelope: Envelope) {
+        let size = envelope.body.size().clamp(1, MAX_QUEUED_BYTES);
+        let byte_budget = Arc::clone(&self.byte_budget)
+            .acquire_many_owned(u32::try_from(size).unwrap_or(u32::MAX));
+        let Ok(_budget_permit) = byte_budget.await else {
+            return;
+        };
+        let message = DriverCommand::Deliver {
+            inbox,
+            envelope,
+            _budget_permit,
+        };
+        // If the driver has stopped, the message stays in the inbox.
+        let _ = self.commands.send(message).await;
+    }
+
+    /// Kills, pauses or retries a flow. Returns `false` if no such flow is running.
+    pub(crate) async fn apply_action(&self, flow: FlowId, action: OperatorAction) -> bool {
+        let (reply, response) = oneshot::channel();
+        let sent = self
+            .commands
+            .send(DriverCommand::OperatorAction {
+                flow,
+                action,
+                reply,
+            })
+            .await;
+        sent.is_ok() && response.await.unwrap_or(false)
+    }
+
+    /// Turns draining mode on or off.
+    pub(crate) async fn set_draining(&self, draining: bool) {
+        let _ = self
+            .commands
+            .send(DriverCommand::SetDraining(draining))
+            .await;
+    }
+
+    /// Replaces the view of the network that flows see.
+    pub(crate) async fn set_network_view(&self, network_view: Arc<NetworkView>) {
+        let _ = self
+            .commands
+            .send(DriverCommand::SetNetworkView(network_view))
+            .await;
+    }
+
+    /// Returns all unfinished flows and the number of the latest change that they reflect, or
+    /// `None` if the driver has stopped.
+    pub(crate) async fn snapshot(&self) -> Option<(u64, Vec<FlowView>)> {
+        let (reply, response) = oneshot::channel();
+        let _ = self.commands.send(DriverCommand::Snapshot(reply)).await;
+        response.await.ok()
+    }
+
+    /// Returns all unfinished flows.
+    pub(crate) async fn views(&self) -> Vec<FlowView> {
+        self.snapshot().await.unwrap_or_default().1
+    }
+
+    /// Returns the views of the given flows, omitting those that have finished.
+    pub(crate) async fn views_of(&self, flows: Vec<FlowId>) -> Vec<FlowView> {
+        let (reply, response) = oneshot::channel();
+        let _ = self.commands.send(DriverCommand::Views(flows, reply)).await;
+        response.await.unwrap_or_default()
+    }
+
+    /// Returns the view of a flow, or `None` if it is unknown or has finished.
+    pub(crate) async fn view(&self, flow: FlowId) -> Option<FlowView> {
+        self.views_of(vec![flow]).await.pop()
+    }
+
+    /// Returns the id and origin of the running flow that has this client id.
+    pub(crate) async fn find_by_client_id(&self, client_id: &ClientId) -> Option<(FlowId, Origin)> {
+        let (reply, response) = oneshot::channel();
+        let command = DriverCommand::FindByClientId(client_id.clone(), reply);
+        let _ = self.commands.send(command).await;
+        response.await.ok().flatten()
+    }
+
+    /// Waits for a flow without a client id to finish and returns its outcome. Returns `None` if
+    /// the flow is unknown.
+    pub(crate) async fn wait_for_outcome(&self, flow: FlowId) -> Option<FlowOutcome> {
+        loop {
+            let seen = self.changes.latest();
+            if self.view(flow).await.is_none() {
+                return self.changes.recently_finished(flow)?.outcome.clone();
+            }
+            self.changes.wait_for_possible_finish(flow, seen).await;
+        }
+    }
+
+    /// Returns whether the driver still processes commands.
+    pub(crate) async fn is_responsive(&self) -> bool {
+        let (reply, response) = oneshot::channel();
+        let sent = self
+            .commands
+            .send(DriverCommand::Views(Vec::new(), reply))
+            .await;
+        sent.is_ok() && response.await.is_ok()
+    }
+
+    /// Returns the log of flow changes.
+    pub(crate) fn changes(&self) -> &FlowChangeLog {
+        &self.changes
+    }
+
+    /// Returns the task group that lives as long as the driver.
+    pub(crate) fn tasks(&self) -> &Tasks {
+        &self.tasks
+    }
+
+    /// Returns a receiver for the number of unfinished flows.
+    pub(crate) fn running(&self) -> watch::Receiver<usize> {
+        self.running.clone()
+    }
+
+    /// Returns the flag that shows whether the node will stop once all flows have finished. The
+    /// shutdown operation sets it, and status reports show it to operators.
+    pub(crate) fn stop_when_drained(&self) -> &watch::Sender<bool> {
+        &self.stop_when_drained
+    }
+}
+
+/// The receiving end of the channel from [`DriverHandle`] to the [`FlowDriver`](super::FlowDriver).
+///
+/// It is created before the driver, because the message router needs the handle and the driver
+/// needs the router.
+pub(crate) struct CommandChannel {
+    pub(super) commands: mpsc::Receiver<DriverCommand>,
+    pub(super) running: watch::Sender<usize>,
+    pub(super) flows: DriverHandle,
+}
+
+/// Creates a driver handle and the receiving end to pass to
+/// [`FlowDriver::new`](super::FlowDriver::new).
+pub(crate) fn command_channel(clock: &Clock, tasks: &Tasks) -> (DriverHandle, CommandChannel) {
+    let (sender, commands) = mpsc::channel(QUEUE_CAPACITY);
+    let (running, running_watch) = watch::channel(0);
+    let process_start = u64::try_from(clock.now_micros()).unwrap_or(1);
+    let flows = DriverHandle {
+        commands: sender,
+        byte_budget: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
+        changes: Arc::new(FlowChangeLog::starting_after(process_start)),
+        running: running_watch,
+        stop_when_drained: watch::Sender::new(false),
+        tasks: tasks.clone(),
+    };
+    let channel = CommandChannel {
+        commands,
+        running,
+        flows: flows.clone(),
+    };
+    (flows, channel)
+}

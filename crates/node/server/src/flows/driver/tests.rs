@@ -1,0 +1,695 @@
+//! Tests the flow driver, host services and message router against a real store, with a misbehaving
+//! application.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use quorate_flow::{
+    App, Context, Finality, Flow, FlowRegistry, FlowTimeout, HostRequest, InboxId, Limits, Owner,
+    Recording, Reply, RetryPolicy, SideEffect, SignaturePolicy, StatesToRecord,
+};
+use quorate_identity::{
+    CertificateAuthority, KeyPair, NodeKeys, Party, SecureHash, SignatureScheme, UnixTime, X500Name,
+};
+use quorate_ledger::limits::MAX_SIGNATURES;
+use quorate_ledger::network::{NetworkHostAndPort, NetworkParameters, SignedNetworkParameters};
+use quorate_ledger::{
+    Command, Contract, ContractRef, SignedTransaction, TransactionBuilder, TransactionState, TxId,
+};
+use quorate_runtime::Metrics;
+use quorate_storage::lease::{AcquireOutcome, Candidate, Holder, Policy};
+use quorate_storage::{Options, Relevance, WriterExit, migrate};
+use quorate_testkit::log_capture::LogCapture;
+use serde::{Deserialize, Serialize};
+
+use super::*;
+use crate::api::operations::hospital_record;
+use crate::flows::applications::Applications;
+use crate::flows::dispatch::InboxDispatcher;
+use crate::network::map::{LocalNodeInfo, NetworkMap};
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+const NOW: UnixTime = UnixTime(1_800_000_000);
+
+/// An application whose side effects panic, hang or fail.
+struct FaultyApp;
+
+/// A flow that records transactions in its only step.
+#[derive(Serialize, Deserialize)]
+struct Recorder {
+    transactions: Vec<SignedTransaction>,
+}
+
+/// A flow whose side effect panics.
+#[derive(Serialize, Deserialize)]
+struct Panicking {}
+
+struct PanickingEffect;
+
+impl SideEffect for PanickingEffect {
+    fn perform(
+        &self,
+        _: String,
+        _: serde_json::Value,
+    ) -> Pin<Box<dyn Future<Output = Result<serde_json::Value, HostError>> + Send>> {
+        panic!("bang");
+    }
+}
+
+/// A flow whose side effect hangs on the first attempt.
+#[derive(Serialize, Deserialize)]
+struct Hanging {}
+
+#[derive(Default)]
+struct HangingEffect(std::sync::atomic::AtomicBool);
+
+impl SideEffect for HangingEffect {
+    fn perform(
+        &self,
+        _: String,
+        _: serde_json::Value,
+    ) -> Pin<Box<dyn Future<Output = Result<serde_json::Value, HostError>> + Send>> {
+        let again = self.0.swap(true, std::sync::atomic::Ordering::Relaxed);
+        Box::pin(async move {
+            match again {
+                true => Ok(serde_json::Value::Null),
+                false => std::future::pending().await,
+            }
+        })
+    }
+}
+
+/// A flow whose side effect always fails with a transient error.
+#[derive(Serialize, Deserialize)]
+struct Retrying {}
+
+struct UnavailableEffect;
+
+impl SideEffect for UnavailableEffect {
+    fn perform(
+        &self,
+        _: String,
+        _: serde_json::Value,
+    ) -> Pin<Box<dyn Future<Output = Result<serde_json::Value, HostError>> + Send>> {
+        Box::pin(async { Err(HostError::Transient("the printer is offline".to_owned())) })
+    }
+}
+
+impl Flow for Retrying {
+    const NAME: &'static str = "faulty.Retrying";
+    const STARTABLE_BY_RPC: bool = true;
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        ctx.side_effect("away", &()).await
+    }
+}
+
+impl Flow for Hanging {
+    const NAME: &'static str = "faulty.Hanging";
+    const STARTABLE_BY_RPC: bool = true;
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        ctx.side_effect("hang", &()).await
+    }
+}
+
+impl Flow for Recorder {
+    const NAME: &'static str = "faulty.Recorder";
+    const STARTABLE_BY_RPC: bool = true;
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        ctx.record(self.transactions, StatesToRecord::None, Finality::Final)
+            .await
+    }
+}
+
+impl Flow for Panicking {
+    const NAME: &'static str = "faulty.Panicking";
+    const STARTABLE_BY_RPC: bool = true;
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        ctx.side_effect("bang", &()).await
+    }
+}
+
+impl App for FaultyApp {
+    fn name(&self) -> &str {
+        "faulty"
+    }
+
+    fn version(&self) -> u32 {
+        1
+    }
+
+    fn contracts(&self) -> Vec<Arc<dyn Contract>> {
+        Vec::new()
+    }
+
+    fn register_flows(&self, registry: &mut FlowRegistry) {
+        registry.flow::<Recorder>();
+        registry.flow::<Panicking>();
+        registry.flow::<Hanging>();
+        registry.flow::<Retrying>();
+    }
+
+    fn side_effects(&self) -> Vec<(&'static str, Arc<dyn SideEffect>)> {
+        vec![
+            ("bang", Arc::new(PanickingEffect)),
+            ("away", Arc::new(UnavailableEffect)),
+            ("hang", Arc::new(HangingEffect::default())),
+        ]
+    }
+}
+
+/// The core services of an active node, without any network listeners.
+struct TestNode {
+    flows: DriverHandle,
+    router: MessageRouter,
+    writer: Writer,
+    store: Store,
+    tasks: Tasks,
+    me: Party,
+    _directory: tempfile::TempDir,
+}
+
+impl TestNode {
+    async fn new() -> Self {
+        let (node, driver) = Self::with_idle_driver().await;
+        node.tasks.spawn("flows", driver.run());
+        node
+    }
+
+    /// Creates the node and returns its driver without running it.
+    async fn with_idle_driver() -> (Self, FlowDriver) {
+        quorate_testkit::logs::init();
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
+        let me = X500Name::new("PartyA", "London", "GB").unwrap();
+        let network_name = X500Name::new("Some Network", "London", "GB").unwrap();
+        let scheme = SignatureScheme::Ed25519;
+        let ca = CertificateAuthority::generate(&network_name, scheme, NOW).unwrap();
+        let keys = NodeKeys::generate(&ca, &me, scheme, NOW).unwrap();
+        let (clock, _) = Clock::manual(NOW.0 * 1_000_000);
+        let parameters = NetworkParameters::initial(Vec::new(), Timestamp::from_seconds(NOW.0));
+        let signed = SignedNetworkParameters::sign(&parameters, ca.network_map()).unwrap();
+        std::fs::write(path.join("network-parameters"), signed.encode()).unwrap();
+        let address = NetworkHostAndPort::new("localhost", 10002).unwrap();
+        let own = LocalNodeInfo {
+            keys: &keys,
+            addresses: &[address],
+            provides_notary_service: false,
+        };
+        let network = NetworkMap::load(path, &own, clock.clone())
+            .unwrap()
+            .subscribe();
+
+        let applications = Applications::install(&[Arc::new(FaultyApp)]).unwrap();
+        let url = format!("sqlite:{}", path.join("node.db").display());
+        let options: Options = url.parse().unwrap();
+        let store = Store::connect(options, applications.schemas.clone())
+            .await
+            .unwrap();
+        migrate::execute(&store).await.unwrap();
+        let holder = Holder::this_process("test", "/");
+        let attempt = Candidate::new(&store, "node", holder, Policy::Always)
+            .try_acquire()
+            .await;
+        let Ok(AcquireOutcome::Acquired(fence)) = attempt else {
+            panic!("the lease was not acquired: {attempt:?}");
+        };
+        let owner = Owner {
+            instance: "test:/".to_owned(),
+            generation: fence.generation(),
+        };
+        let key = keys.legal_identity().key().clone();
+        let (writer, service) = store.writer(fence, Relevance::from_keys([key.public().clone()]));
+        let tasks = Tasks::new("test");
+        tasks.spawn("writer", async move {
+            assert!(matches!(service.run().await, WriterExit::Closed));
+        });
+        let machine = Machine::new(
+            Arc::clone(&applications.registry),
+            Arc::new(
+                network
+                    .borrow()
+                    .network_view(BTreeMap::new(), FlowTimeout::default()),
+            ),
+            owner,
+            Limits::default(),
+            RetryPolicy::default(),
+        );
+        let (flows, intake) = command_channel(&clock, &tasks);
+        let metrics = Metrics::new();
+        let router = MessageRouter::new(
+            crate::network::router::RouterContext {
+                store: store.clone(),
+                writer: writer.clone(),
+                consumer: Box::new(InboxDispatcher {
+                    flows: flows.clone(),
+                    notary: None,
+                }),
+                network: network.clone(),
+                own_names: BTreeSet::from([me.clone()]),
+                metrics: crate::metrics::RouterMetrics::new(&metrics),
+                spans: crate::network::router::spans::MessageSpans::new(
+                    Traces::disabled(),
+                    clock.clone(),
+                ),
+            },
+            &tasks,
+        );
+        let host = FlowHost::new(
+            store.clone(),
+            writer.clone(),
+            vec![key.clone()],
+            key.public().clone(),
+            &applications,
+            network.clone(),
+            None,
+        );
+        let parts = DriverContext {
+            machine,
+            writer: writer.clone(),
+            store: store.clone(),
+            host: Arc::new(host),
+            router: router.clone(),
+            clock,
+            entropy: Entropy::system(),
+            metrics: FlowMetrics::new(&metrics),
+            traces: Traces::disabled(),
+            tasks: tasks.clone(),
+        };
+        let node = Self {
+            flows,
+            router,
+            writer,
+            store,
+            tasks,
+            me: keys.legal_identity().party(),
+            _directory: directory,
+        };
+        (node, FlowDriver::new(parts, intake))
+    }
+
+    async fn start(
+        &self,
+        class: &str,
+        arguments: &str,
+        id: &str,
+    ) -> Result<StartedFlow, StartError> {
+        let id = ClientId::new(id).unwrap();
+        let now = Timestamp::from_seconds(NOW.0);
+        let start = client_flow_start(
+            "test-user",
+            class.to_owned(),
+            arguments.to_owned(),
+            Some(id),
+            now,
+        );
+        tokio::time::timeout(TIMEOUT, self.flows.start(start))
+            .await
+            .expect("the start request gets a response before the timeout")
+    }
+
+    /// Polls `probe` until it returns `UnidentifiedUnit`.
+    async fn wait_until<T>(&self, mut probe: impl AsyncFnMut() -> Option<T>) -> T {
+        let waiting = async {
+            loop {
+                if let Some(probe) = probe().await {
+                    return probe;
+                }
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::time::timeout(TIMEOUT, waiting)
+            .await
+            .expect("the condition holds before the timeout")
+    }
+}
+
+/// Arguments that make a `Recorder` flow record nothing.
+const NO_TRANSACTIONS: &str = r#"{"transactions":[]}"#;
+
+/// Builds an unsigned transaction. Each salt gives a different id and a different network
+/// parameters hash.
+fn transaction(me: &Party, salt: u8) -> SignedTransaction {
+    let wire = TransactionBuilder::without_notary()
+        .add_output(TransactionState {
+            contract: ContractRef {
+                name: "faulty.Contract".to_owned(),
+                code: SecureHash::ZERO,
+            },
+            state_type: "faulty.State".to_owned(),
+            data: vec![1],
+            participants: vec![me.owning_key.clone()],
+            notary: me.clone(),
+        })
+        .add_command(Command {
+            kind: "faulty.Do".to_owned(),
+            data: Vec::new(),
+            signers: vec![me.owning_key.clone()],
+        })
+        .parameters(SecureHash::sha256(&[salt]))
+        .build([salt; 32])
+        .unwrap();
+    SignedTransaction::unsigned(wire)
+}
+
+#[tokio::test]
+async fn rejected_start_frees_client_id() {
+    let node = TestNode::new().await;
+    let unsigned = transaction(&node.me, 1);
+    // The two copies together have more signatures than a transaction may have.
+    let signed = || {
+        (0..=MAX_SIGNATURES / 2).fold(unsigned.clone(), |signed, _| {
+            signed
+                .sign(&KeyPair::generate(SignatureScheme::Ed25519))
+                .unwrap()
+        })
+    };
+    let mut unit = UnitOfWork::new();
+    unit.recordings.push(Recording {
+        transaction: signed(),
+        states: StatesToRecord::None,
+        finality: Finality::Final,
+    });
+    node.writer.commit(unit).await.unwrap();
+    let arguments = Recorder {
+        transactions: vec![signed()],
+    };
+    let arguments = serde_json::to_string(&arguments).unwrap();
+
+    let before = node.flows.changes().latest();
+    let rejected = node.start(Recorder::NAME, &arguments, "order 1").await;
+    assert!(
+        matches!(rejected, Err(StartError::Store(_))),
+        "{rejected:?}"
+    );
+    // A reader that saw the flow in a listing also sees it finish.
+    let (_, changes) = node.flows.changes().since(before).unwrap();
+    let [(_, Some(final_record))] = &changes[..] else {
+        panic!("{changes:?}");
+    };
+    assert_eq!(final_record.status, FlowStatus::Failed);
+    let again = node
+        .start(Recorder::NAME, NO_TRANSACTIONS, "order 1")
+        .await
+        .unwrap();
+    assert!(!again.reattached, "the client id was free");
+    let finished = node
+        .wait_until(async || {
+            let record = node.store.flow(again.flow).await.unwrap();
+            record.filter(|record| record.outcome.is_some())
+        })
+        .await;
+    assert_eq!(finished.status, FlowStatus::Completed);
+    // Now the client id is taken. An equivalent request reattaches, regardless of its JSON
+    // formatting.
+    let same = format!(" {NO_TRANSACTIONS} ");
+    let finished = node.start(Recorder::NAME, &same, "order 1").await.unwrap();
+    assert_eq!((finished.flow, finished.reattached), (again.flow, true));
+    let other = node.start(Recorder::NAME, &arguments, "order 1").await;
+    let Err(StartError::ClientIdTaken { flow, class: None }) = other else {
+        panic!("the request was not rejected: {other:?}");
+    };
+    assert_eq!(flow, again.flow);
+    assert!(!node.tasks.shutdown().is_requested());
+}
+
+#[tokio::test]
+async fn concurrent_starts_with_one_client_id_share_flow() {
+    let node = TestNode::new().await;
+    let starts = (0..20).map(|_| node.start(Panicking::NAME, "{}", "order 1"));
+    let started: Vec<StartedFlow> = futures::future::try_join_all(starts).await.unwrap();
+    let flows: BTreeSet<FlowId> = started.iter().map(|start| start.flow).collect();
+    assert_eq!(flows.len(), 1);
+    let first = started.iter().filter(|start| !start.reattached).count();
+    assert_eq!(first, 1);
+}
+
+#[tokio::test]
+async fn panicking_request_hospitalises_flow() {
+    let node = TestNode::new().await;
+    let started = node.start(Panicking::NAME, "{}", "order 1").await.unwrap();
+    let hospitalised = node
+        .wait_until(async || {
+            let view = node.flows.view(started.flow).await?;
+            (view.status == FlowStatus::Hospitalised).then_some(view)
+        })
+        .await;
+    let reason = hospitalised.hospital_reason.unwrap();
+    assert!(reason.contains("panicked: bang"), "{reason}");
+    // The flow can be retried, so the panic did not leave the request pending forever.
+    assert!(
+        node.flows
+            .apply_action(started.flow, OperatorAction::Retry)
+            .await
+    );
+    node.wait_until(async || {
+        let view = node.flows.view(started.flow).await?;
+        (view.status == FlowStatus::Hospitalised && view.admissions > hospitalised.admissions)
+            .then_some(())
+    })
+    .await;
+    assert!(
+        node.flows
+            .apply_action(started.flow, OperatorAction::Kill)
+            .await
+    );
+    node.wait_until(async || node.flows.view(started.flow).await.is_none().then_some(()))
+        .await;
+}
+
+#[tokio::test]
+async fn retried_request_appears_in_log_and_hospital() {
+    let log_capture = LogCapture::start(|metadata| *metadata.level() == tracing::Level::WARN);
+    let node = TestNode::new().await;
+    let started = node.start(Retrying::NAME, "{}", "order 1").await.unwrap();
+    let line = log_capture.wait_for("the printer is offline").await;
+    // The clock is frozen, so there is no second attempt.
+    let now = Timestamp::from_seconds(NOW.0);
+    let next_attempt = now + RetryPolicy::default().initial_backoff;
+    for part in [
+        format!("flow={}", started.flow),
+        "operation=\"side-effect\"".to_owned(),
+        "attempt=1".to_owned(),
+        format!("next_attempt={next_attempt}"),
+    ] {
+        assert!(line.contains(&part), "{part}: {line}");
+    }
+    let view = node.flows.view(started.flow).await.unwrap();
+    let record = hospital_record(view).unwrap();
+    assert_eq!((record.treatment.as_str(), record.attempts), ("retry", 1));
+    assert_eq!(record.error, "the printer is offline");
+    assert_eq!(record.next_attempt_at, Some(next_attempt));
+
+    // A second flow that fails for the same reason is not logged again.
+    let another = node.start(Retrying::NAME, "{}", "order 2").await.unwrap();
+    node.wait_until(async || node.flows.view(another.flow).await?.transient_failure)
+        .await;
+    let lines = log_capture.take();
+    let matching = lines.iter().filter(|line| line.contains("the printer"));
+    assert_eq!(matching.count(), 1, "{lines:#?}");
+}
+
+#[tokio::test]
+async fn operator_action_cancels_hanging_request() {
+    let node = TestNode::new().await;
+    let started = node.start(Hanging::NAME, "{}", "order 1").await.unwrap();
+    let flow = started.flow;
+    let is_waiting = async || {
+        let view = node.flows.view(flow).await?;
+        view.waiting_for
+            .filter(|operation| operation.contains("effect"))
+    };
+    node.wait_until(is_waiting).await;
+    assert!(node.flows.apply_action(flow, OperatorAction::Pause).await);
+    assert!(node.flows.apply_action(flow, OperatorAction::Retry).await);
+    let finished = async || {
+        let record = node.store.flow(flow).await.unwrap();
+        record.filter(|record| record.outcome.is_some())
+    };
+    assert_eq!(
+        node.wait_until(finished).await.status,
+        FlowStatus::Completed
+    );
+}
+
+#[tokio::test]
+async fn already_processed_message_is_harmless() {
+    let node = TestNode::new().await;
+    // The message belongs to no session, so the driver discards it, but it is not in the inbox.
+    let envelope = Envelope::new(
+        node.me.name.clone(),
+        node.me.name.clone(),
+        (quorate_flow::SessionId::from_bytes([3; 16]), true),
+        7,
+        Owner {
+            instance: "test:/".to_owned(),
+            generation: 1,
+        },
+        quorate_flow::SessionMessage::End,
+    );
+    let inbox = InboxId {
+        peer: node.me.name.clone(),
+        sequence: 9,
+    };
+    node.flows.deliver(inbox, envelope).await;
+    // The discard has completed by the time a later commit completes.
+    for id in ["order 1", "order 2"] {
+        node.start(Recorder::NAME, NO_TRANSACTIONS, id)
+            .await
+            .unwrap();
+    }
+    assert!(!node.tasks.shutdown().is_requested());
+}
+
+#[tokio::test]
+async fn loopback_messages_wait_for_router_to_open() {
+    let node = TestNode::new().await;
+    let envelope = Envelope::new(
+        node.me.name.clone(),
+        node.me.name.clone(),
+        (quorate_flow::SessionId::from_bytes([3; 16]), true),
+        0,
+        Owner {
+            instance: "test:/".to_owned(),
+            generation: 1,
+        },
+        quorate_flow::SessionMessage::End,
+    );
+    let mut unit = UnitOfWork::new();
+    unit.outgoing.push(envelope);
+    let committed = node.writer.commit(unit).await.unwrap();
+    node.router.enqueued(committed.outgoing);
+    // Run other work, to give the router time to deliver the message.
+    for order in 0..10 {
+        node.start(Recorder::NAME, NO_TRANSACTIONS, &order.to_string())
+            .await
+            .unwrap();
+    }
+    let waiting = node.store.outbox(&node.me.name, 0, 10).await.unwrap();
+    assert_eq!(
+        waiting.messages.len(),
+        1,
+        "the message waits until the inbox is replayed"
+    );
+    assert_eq!(node.router.replay_inbox().await.unwrap(), 0);
+}
+
+/// The limit matters because the returned transactions are stored in the flow's journal.
+#[tokio::test]
+async fn transaction_request_respects_byte_limit() {
+    let (node, driver) = TestNode::with_idle_driver().await;
+    let all: Vec<SignedTransaction> = (1..=20).map(|salt| transaction(&node.me, salt)).collect();
+    let mut unit = UnitOfWork::new();
+    unit.recordings
+        .extend(all.iter().map(|transaction| Recording {
+            transaction: transaction.clone(),
+            states: StatesToRecord::None,
+            finality: Finality::Final,
+        }));
+    node.writer.commit(unit).await.unwrap();
+    let mut ids: Vec<TxId> = all.iter().map(SignedTransaction::id).collect();
+    // A duplicate id is returned only once.
+    ids.push(ids[0]);
+    let size = all[0].encode().len();
+    for (max_bytes, expected) in [
+        (0, 1),
+        (2 * size - 1, 1),
+        (2 * size, 2),
+        (18 * size, 18),
+        (usize::MAX, 20),
+    ] {
+        let ids = ids.clone();
+        let request = HostRequest::Transactions { ids, max_bytes };
+        let flow = FlowId::from_bytes([1; 16]);
+        let host = &driver.context.host;
+        let reply = host
+            .handle_request(flow, FlowCategory::Initiator, 0, request)
+            .await
+            .unwrap();
+        assert_eq!(reply, Reply::Transactions(all[..expected].to_vec()));
+    }
+}
+
+/// Forged parameter hashes must not suppress the warning for a genuine party. The warning is logged
+/// even though the party's transaction is rejected, because the mismatch may be the cause.
+#[tokio::test]
+async fn parameter_mismatch_is_logged_only_for_known_signers() {
+    let (node, driver) = TestNode::with_idle_driver().await;
+    let log_capture = LogCapture::start(|metadata| *metadata.level() == tracing::Level::WARN);
+    let host = &driver.context.host;
+    let send_request = |request| {
+        host.handle_request(
+            FlowId::from_bytes([1; 16]),
+            FlowCategory::Responder,
+            0,
+            request,
+        )
+    };
+    let [unsigned, genuine] = [1, 2].map(|salt| transaction(&node.me, salt));
+    let id = genuine.id();
+    let by = vec![node.me.owning_key.clone()];
+    let reply = send_request(HostRequest::Sign { id, by }).await.unwrap();
+    let Reply::Signatures(signatures) = reply else {
+        panic!("{reply:?}");
+    };
+    let forged = unsigned.with_signatures(signatures.clone()).unwrap();
+    let genuine = genuine.with_signatures(signatures).unwrap();
+    let non_member = KeyPair::generate(SignatureScheme::Ed25519);
+    let non_member_transactions =
+        (3..=200).map(|salt| transaction(&node.me, salt).sign(&non_member).unwrap());
+    for transaction in non_member_transactions.chain([forged, genuine.clone(), genuine]) {
+        let request = HostRequest::Verify {
+            transaction,
+            dependencies: Vec::new(),
+            attachments: Vec::new(),
+            signatures: SignaturePolicy::AllButNotary,
+        };
+        let rejected = send_request(request).await.unwrap_err().to_string();
+        assert!(
+            rejected.contains("is not a notary of the network"),
+            "{rejected}"
+        );
+    }
+    let mut matching = log_capture.take();
+    matching.retain(|line| line.contains("uses different network parameters"));
+    assert_eq!(matching.len(), 1, "{matching:#?}");
+    assert!(matching[0].contains(&id.to_string()), "{matching:#?}");
+}
+
+/// Flows that wake up together must not starve other database readers.
+#[tokio::test]
+async fn concurrent_flow_reads_are_limited() {
+    const FLOWS: usize = 4 * MAX_CONCURRENT_READS;
+    let (node, driver) = TestNode::with_idle_driver().await;
+    let [active, peak, done] = [(); 3].map(|()| Arc::new(AtomicUsize::new(0)));
+    for _ in 0..FLOWS {
+        let (active, peak, done) = (Arc::clone(&active), Arc::clone(&peak), Arc::clone(&done));
+        let read = move || {
+            let (active, peak, done) = (Arc::clone(&active), Arc::clone(&peak), Arc::clone(&done));
+            async move {
+                peak.fetch_max(
+                    active.fetch_add(1, Ordering::Relaxed) + 1,
+                    Ordering::Relaxed,
+                );
+                // Let every read that can get a permit start.
+                tokio::task::yield_now().await;
+                active.fetch_sub(1, Ordering::Relaxed);
+                done.fetch_add(1, Ordering::Relaxed);
+                Ok(Some(()))
+            }
+        };
+        driver.spawn_read("test", read, |_, _| DriverCommand::InboxReplayed);
+    }
+    node.wait_until(async || (done.load(Ordering::Relaxed) == FLOWS).then_some(()))
+        .await;
+    let peak = peak.load(Ordering::Relaxed);
+    assert!(peak <= MAX_CONCURRENT_READS, "{peak}");
+}

@@ -1,0 +1,753 @@
+//! Handles the requests that flows make to their node: signing, verification, backchain lookups and
+//! vault queries.
+//!
+//! A request is repeated if a crash loses the journal entry of its result. Every request therefore
+//! either changes nothing or is deduplicated by flow id and operation number.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use quorate_flow::{
+    Finality, FlowError, FlowId, HostError, HostRequest, Recording, Reply, SideEffect,
+    SignaturePolicy,
+};
+use quorate_identity::{Party, PublicKey, SigningError, SigningKey};
+use quorate_ledger::network::NetworkParameters;
+use quorate_ledger::vault::VaultUpdate;
+use quorate_ledger::{
+    Attachment, AttachmentId, ContractRegistry, LedgerTransaction, NotarisationRequest,
+    SignedTransaction, StateAndRef, StateRef, Timestamp, TransactionState, TxId, WireTransaction,
+    try_sign_transaction,
+};
+use quorate_notary::NotaryHandle as Notary;
+use quorate_runtime::tasks::{blocking, error_chain, panic_text};
+use quorate_storage::{
+    CommitError, InFlightTransaction, LockError, LockRequest, NewAttachment, Store, UnitOfWork,
+    Writer,
+};
+use tokio::sync::{Semaphore, broadcast, watch};
+
+use crate::flows::applications::Applications;
+use crate::network::agreement::SeenParameters;
+use crate::network::map::NetworkSnapshot;
+
+/// The maximum number of requests handled concurrently for one [`FlowCategory`].
+const MAX_CONCURRENT_REQUESTS: usize = 128;
+
+/// The maximum number of side effects performed concurrently for one [`FlowCategory`]. Side effects
+/// have a separate limit, so that flows can still sign and verify while an application's side
+/// effects hang.
+const MAX_CONCURRENT_EFFECTS: usize = 32;
+
+/// The maximum number of requests handled concurrently for system flows.
+const MAX_SYSTEM_REQUESTS: usize = 8;
+
+/// A category of flows with its own concurrency limits.
+///
+/// The limits isolate the categories. A node flooded by peers still serves its clients, a node busy
+/// with clients still responds to peers, and the node's own health checks always run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FlowCategory {
+    /// Flows started by this node's clients or services.
+    Initiator,
+    /// Flows that respond to other parties' flows.
+    Responder,
+    /// The node's own health check flows, both initiators and responders.
+    System,
+}
+
+/// The concurrency limits of one flow category.
+struct CategoryPermits {
+    requests: Semaphore,
+    effects: Semaphore,
+}
+
+impl CategoryPermits {
+    fn new(requests: usize, effects: usize) -> Self {
+        Self {
+            requests: Semaphore::new(requests),
+            effects: Semaphore::new(effects),
+        }
+    }
+}
+
+/// The maximum number of verified transactions cached in memory. Their outputs are likely to be
+/// spent soon.
+const MAX_CACHED_TRANSACTIONS: usize = 4_096;
+
+/// The approximate maximum size of the cached transactions, in bytes.
+const MAX_CACHED_BYTES: usize = 64 * 1024 * 1024;
+
+/// The number of transactions read per query when a flow requests many. Transactions may be large,
+/// and the flow's byte limit may admit only a few.
+const READ_BATCH_SIZE: usize = 16;
+
+/// The maximum number of in-flight transactions that a recovery flow receives per request.
+const IN_FLIGHT_PAGE_SIZE: u32 = 100;
+
+/// The number of vault updates that a subscriber may lag behind before it must read them from the
+/// database.
+const VAULT_UPDATE_CAPACITY: usize = 4_096;
+
+/// The services that the node provides to flows.
+pub(crate) struct FlowHost {
+    store: Store,
+    writer: Writer,
+    keys: BTreeMap<PublicKey, SigningKey>,
+    identity: PublicKey,
+    contracts: Arc<ContractRegistry>,
+    effects: BTreeMap<String, Arc<dyn SideEffect>>,
+    network: watch::Receiver<Arc<NetworkSnapshot>>,
+    notary: Option<Notary>,
+    initiator_permits: CategoryPermits,
+    responder_permits: CategoryPermits,
+    system_permits: CategoryPermits,
+    cache: Mutex<TransactionCache>,
+    updates: broadcast::Sender<VaultUpdate>,
+    /// The last in-flight transaction returned to a flow. The next page starts after it.
+    in_flight_cursor: tokio::sync::Mutex<Option<InFlightTransaction>>,
+    /// The network parameter hashes seen in transactions so far.
+    parameters: Mutex<SeenParameters>,
+}
+
+/// The states and attachments that a transaction refers to.
+struct ResolvedReferences {
+    states: HashMap<StateRef, TransactionState>,
+    attachments: HashMap<AttachmentId, Attachment>,
+}
+
+/// A FIFO cache of recently recorded transactions.
+#[derive(Default)]
+struct TransactionCache {
+    transactions: HashMap<TxId, SignedTransaction>,
+    order: VecDeque<TxId>,
+    bytes: usize,
+}
+
+impl TransactionCache {
+    fn insert(&mut self, transaction: &SignedTransaction) {
+        let id = transaction.id();
+        if self.transactions.insert(id, transaction.clone()).is_none() {
+            self.order.push_back(id);
+            self.bytes += Self::size(transaction);
+        }
+        while self.order.len() > MAX_CACHED_TRANSACTIONS || self.bytes > MAX_CACHED_BYTES {
+            let Some(oldest) = self.order.pop_front() else {
+                return;
+            };
+            if let Some(evicted) = self.transactions.remove(&oldest) {
+                self.bytes -= Self::size(&evicted);
+            }
+        }
+    }
+
+    /// Estimates a transaction's size in bytes from its large parts. Signatures are excluded, so
+    /// that the estimate does not change when one is added.
+    fn size(transaction: &SignedTransaction) -> usize {
+        let wire = transaction.wire();
+        let outputs = wire.outputs().iter().map(|state| state.data.len());
+        let commands = wire.commands().iter().map(|command| command.data.len());
+        let inputs = size_of_val(wire.inputs());
+        outputs.chain(commands).sum::<usize>() + inputs
+    }
+}
+
+/// Signs with `key`. An HSM key signs on a blocking thread, because the HSM may be slow.
+async fn sign_with<T: Send + 'static>(
+    key: &SigningKey,
+    sign: impl FnOnce(&SigningKey) -> Result<T, SigningError> + Send + 'static,
+) -> Result<T, HostError> {
+    let signed = if key.is_remote() {
+        let key = key.clone();
+        blocking("signing", move || sign(&key))
+            .await
+            .map_err(|failure| HostError::Transient(failure.to_string()))?
+    } else {
+        sign(key)
+    };
+    signed.map_err(|error| match error.is_transient() {
+        true => HostError::KeyUnavailable(error.to_string()),
+        false => FlowError::NeedsOperator(error.to_string()).into(),
+    })
+}
+
+impl FlowHost {
+    /// Creates the services for a node that holds `keys`. `identity` is the public key of the
+    /// node's legal identity and must belong to one of `keys`.
+    pub(crate) fn new(
+        store: Store,
+        writer: Writer,
+        keys: Vec<SigningKey>,
+        identity: PublicKey,
+        applications: &Applications,
+        network: watch::Receiver<Arc<NetworkSnapshot>>,
+        notary: Option<Notary>,
+    ) -> Self {
+        Self {
+            store,
+            writer,
+            keys: keys
+                .into_iter()
+                .map(|key| (key.public().clone(), key))
+                .collect(),
+            identity,
+            contracts: Arc::clone(&applications.contracts),
+            effects: applications.effects.clone(),
+            network,
+            notary,
+            initiator_permits: CategoryPermits::new(
+                MAX_CONCURRENT_REQUESTS,
+                MAX_CONCURRENT_EFFECTS,
+            ),
+            responder_permits: CategoryPermits::new(
+                MAX_CONCURRENT_REQUESTS,
+                MAX_CONCURRENT_EFFECTS,
+            ),
+            system_permits: CategoryPermits::new(MAX_SYSTEM_REQUESTS, MAX_SYSTEM_REQUESTS),
+            cache: Mutex::new(TransactionCache::default()),
+            updates: broadcast::Sender::new(VAULT_UPDATE_CAPACITY),
+            in_flight_cursor: tokio::sync::Mutex::default(),
+            parameters: Mutex::default(),
+        }
+    }
+
+    /// Adds a side effect that the node itself provides.
+    pub(crate) fn with_effect(mut self, name: &str, effect: Arc<dyn SideEffect>) -> Self {
+        self.effects.insert(name.to_owned(), effect);
+        self
+    }
+
+    /// Broadcasts vault updates to all subscribers.
+    pub(crate) fn publish_vault_updates(&self, updates: &[VaultUpdate]) {
+        for update in updates {
+            // Sending fails only if there are no subscribers.
+            let _ = self.updates.send(update.clone());
+        }
+    }
+
+    /// Subscribes to future vault updates.
+    pub(crate) fn updates(&self) -> broadcast::Receiver<VaultUpdate> {
+        self.updates.subscribe()
+    }
+
+    /// Caches transactions that were just recorded, because they are likely to be spent or sent to
+    /// peers soon.
+    pub(crate) fn cache_recorded(&self, recorded: &[Recording]) {
+        // Skip partly signed copies, because the database may hold signatures that they lack.
+        let is_complete = |recording: &&Recording| {
+            recording.finality == Finality::Final
+                && recording.transaction.missing_signers().is_empty()
+        };
+        let recorded = recorded.iter().filter(is_complete);
+        self.cache_transactions(recorded.map(|recording| &recording.transaction));
+    }
+
+    /// Adds transactions to the cache. They must already be stored as final.
+    fn cache_transactions<'a>(&self, transactions: impl Iterator<Item = &'a SignedTransaction>) {
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        for transaction in transactions {
+            cache.insert(transaction);
+        }
+    }
+
+    /// Handles the request with operation number `sequence` from `flow`, within the concurrency
+    /// limits of `category`.
+    pub(crate) async fn handle_request(
+        &self,
+        flow: FlowId,
+        category: FlowCategory,
+        sequence: u32,
+        request: HostRequest,
+    ) -> Result<Reply, HostError> {
+        let category = match category {
+            FlowCategory::Initiator => &self.initiator_permits,
+            FlowCategory::Responder => &self.responder_permits,
+            FlowCategory::System => &self.system_permits,
+        };
+        let permits = match &request {
+            HostRequest::SideEffect { .. } => &category.effects,
+            _ => &category.requests,
+        };
+        let Ok(_permit) = permits.acquire().await else {
+            return Err(HostError::Transient("the node is stopping".to_owned()));
+        };
+        match request {
+            HostRequest::Sign { id, by } => self.sign(id, &by).await,
+            HostRequest::SignNotarisation { request } => self.sign_notarisation(request).await,
+            HostRequest::Notarise { requester, message } => {
+                let notary = self.notary.as_ref().ok_or_else(|| {
+                    FlowError::internal(
+                        "this node is not a notary: its node.conf has no notary {} section",
+                    )
+                })?;
+                match notary.notarise(requester, *message).await {
+                    Some(response) => Ok(Reply::NotaryAnswer(response)),
+                    None => Err(HostError::Transient("the notary is stopping".to_owned())),
+                }
+            }
+            HostRequest::Verify {
+                transaction,
+                dependencies,
+                attachments,
+                signatures,
+            } => {
+                self.verify(&transaction, &dependencies, attachments, &signatures)
+                    .await?;
+                Ok(Reply::Done)
+            }
+            HostRequest::MissingTransactions { ids } => {
+                let known: BTreeSet<TxId> =
+                    self.final_transactions(&ids).await?.into_keys().collect();
+                let missing = ids.into_iter().filter(|id| !known.contains(id)).collect();
+                Ok(Reply::TxIds(missing))
+            }
+            HostRequest::Transactions { ids, max_bytes } => {
+                let found = self.transactions_within(ids, max_bytes).await?;
+                Ok(Reply::Transactions(found))
+            }
+            HostRequest::InFlight { id, before } => self.in_flight(id, before).await,
+            HostRequest::MarkConsumed { states } => {
+                let unit = UnitOfWork::consumed_elsewhere(states);
+                match self.writer.commit(unit).await {
+                    Ok(committed) => {
+                        self.publish_vault_updates(&committed.vault_updates);
+                        Ok(Reply::Done)
+                    }
+                    Err(error) => Err(commit_error(&error)),
+                }
+            }
+            HostRequest::States { refs } => self.states(&refs).await,
+            HostRequest::Query(query) => {
+                let page = self.store.vault_query(&query).await.map_err(store_error)?;
+                Ok(Reply::Page(page))
+            }
+            HostRequest::Lock {
+                criteria,
+                target,
+                max_states,
+            } => {
+                let request = LockRequest {
+                    flow,
+                    seq: sequence,
+                    criteria,
+                    target,
+                    max_states,
+                };
+                match self.writer.lock_states(request).await {
+                    Ok(states) => Ok(Reply::States(states)),
+                    Err(LockError::Insufficient {
+                        available,
+                        requested: wanted,
+                    }) => Err(FlowError::Insufficient { wanted, available }.into()),
+                    Err(LockError::FlowEnded(flow)) => {
+                        Err(FlowError::internal(format!("flow {flow} has already finished")).into())
+                    }
+                    Err(LockError::Commit(error)) => Err(commit_error(&error)),
+                }
+            }
+            HostRequest::MissingAttachments { ids } => {
+                let missing = self.store.missing_attachments(&ids).await;
+                Ok(Reply::Attachments(missing.map_err(store_error)?))
+            }
+            HostRequest::Attachment { id } => {
+                match self.store.attachment(&id).await.map_err(store_error)? {
+                    Some(stored) => Ok(Reply::Payload(stored.bytes)),
+                    None => Err(FlowError::unknown(format_args!("attachment {id}")).into()),
+                }
+            }
+            HostRequest::StoreAttachment { data } => {
+                let attachment =
+                    Attachment::new(data).map_err(|e| FlowError::internal(e.to_string()))?;
+                let unit = UnitOfWork::attachment(NewAttachment {
+                    id: attachment.id(),
+                    bytes: attachment.content().into(),
+                    uploader: format!("flow {flow}"),
+                });
+                match self.writer.commit(unit).await {
+                    Ok(_) => Ok(Reply::Done),
+                    Err(error) => Err(commit_error(&error)),
+                }
+            }
+            HostRequest::SideEffect { name, arguments } => {
+                self.perform_side_effect(flow, sequence, &name, &arguments)
+                    .await
+            }
+        }
+    }
+
+    fn key(&self, key: &PublicKey) -> Result<&SigningKey, FlowError> {
+        self.keys.get(key).ok_or_else(|| {
+            FlowError::internal(format!("this node does not hold the private key of {key}"))
+        })
+    }
+
+    async fn sign(&self, id: TxId, by: &[PublicKey]) -> Result<Reply, HostError> {
+        let mut signatures = Vec::with_capacity(by.len());
+        for key in by {
+            let sign = move |key: &SigningKey| try_sign_transaction(key, &id);
+            signatures.push(sign_with(self.key(key)?, sign).await?);
+        }
+        Ok(Reply::Signatures(signatures))
+    }
+
+    async fn sign_notarisation(&self, request: NotarisationRequest) -> Result<Reply, HostError> {
+        let sign = move |key: &SigningKey| request.try_sign(key);
+        let signature = sign_with(self.key(&self.identity)?, sign).await?;
+        Ok(Reply::RequestSignature(signature))
+    }
+
+    async fn perform_side_effect(
+        &self,
+        flow: FlowId,
+        sequence: u32,
+        name: &str,
+        arguments: &str,
+    ) -> Result<Reply, HostError> {
+        let effect = self.effects.get(name).ok_or_else(|| {
+            FlowError::unknown(format_args!(
+                "side effect '{name}' (no installed application provides it)"
+            ))
+        })?;
+        let arguments = serde_json::from_str(arguments).map_err(|error| {
+            FlowError::internal(format!(
+                "invalid arguments for the side effect {name}: {error}"
+            ))
+        })?;
+        let result = effect
+            .perform(format!("{flow}/{sequence}"), arguments)
+            .await?;
+        Ok(Reply::Json(result.to_string()))
+    }
+
+    /// Returns the finalised transactions among `ids`, from the cache or the database.
+    async fn final_transactions(
+        &self,
+        ids: &[TxId],
+    ) -> Result<BTreeMap<TxId, SignedTransaction>, HostError> {
+        let mut found = BTreeMap::new();
+        let mut uncached = Vec::new();
+        {
+            let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+            for id in ids {
+                match cache.transactions.get(id) {
+                    Some(transaction) => drop(found.insert(*id, transaction.clone())),
+                    None => uncached.push(*id),
+                }
+            }
+        }
+        if !uncached.is_empty() {
+            let stored = self
+                .store
+                .transactions(&uncached)
+                .await
+                .map_err(store_error)?;
+            let stored: Vec<SignedTransaction> = stored
+                .into_values()
+                .filter(|stored| stored.is_final)
+                .map(|stored| stored.transaction)
+                .collect();
+            self.cache_transactions(stored.iter());
+            found.extend(stored.into_iter().map(|t| (t.id(), t)));
+        }
+        Ok(found)
+    }
+
+    /// Handles [`HostRequest::Transactions`]. Returns the requested transactions in order, up to
+    /// `max_bytes` in total. The first one is returned even if it exceeds the limit.
+    async fn transactions_within(
+        &self,
+        mut ids: Vec<TxId>,
+        max_bytes: usize,
+    ) -> Result<Vec<SignedTransaction>, HostError> {
+        let mut known = BTreeSet::new();
+        ids.retain(|id| known.insert(*id));
+        let mut selected = Vec::new();
+        let mut bytes = 0;
+        for chunk in ids.chunks(READ_BATCH_SIZE) {
+            let mut found = self.final_transactions(chunk).await?;
+            for transaction in chunk.iter().filter_map(|id| found.remove(id)) {
+                bytes += transaction.encode().len();
+                if bytes > max_bytes && !selected.is_empty() {
+                    return Ok(selected);
+                }
+                selected.push(transaction);
+            }
+        }
+        Ok(selected)
+    }
+
+    /// Returns the next page of transactions that have been in flight since before `before`.
+    ///
+    /// Successive calls cycle through all pages, so that transactions that stay unresolved do not
+    /// starve the others.
+    async fn next_in_flight(&self, before: Timestamp) -> Result<Vec<TxId>, HostError> {
+        let mut in_flight_cursor = self.in_flight_cursor.lock().await;
+        let read = async |after| {
+            let found = self
+                .store
+                .transactions_in_flight(before, after, IN_FLIGHT_PAGE_SIZE);
+            found.await.map_err(store_error)
+        };
+        let mut found = read(*in_flight_cursor).await?;
+        if found.is_empty() && in_flight_cursor.is_some() {
+            found = read(None).await?;
+        }
+        *in_flight_cursor = found.last().copied();
+        Ok(found.into_iter().map(|found| found.tx).collect())
+    }
+
+    async fn in_flight(&self, id: Option<TxId>, before: Timestamp) -> Result<Reply, HostError> {
+        let ids = match id {
+            Some(id) => vec![id],
+            None => self.next_in_flight(before).await?,
+        };
+        let mut stored = self.store.transactions(&ids).await.map_err(store_error)?;
+        let oldest_first = ids.iter().filter_map(|id| stored.remove(id));
+        let in_flight = oldest_first.filter(|stored| !stored.is_final);
+        Ok(Reply::Transactions(
+            in_flight.map(|stored| stored.transaction).collect(),
+        ))
+    }
+
+    async fn states(&self, refs: &[StateRef]) -> Result<Reply, HostError> {
+        let ids: Vec<TxId> = refs
+            .iter()
+            .map(|reference| reference.tx)
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .collect();
+        let found = self.final_transactions(&ids).await?;
+        let mut states = Vec::with_capacity(refs.len());
+        for reference in refs {
+            let state = found
+                .get(&reference.tx)
+                .and_then(|transaction| transaction.wire().output(reference.index))
+                .ok_or_else(|| FlowError::unknown(format_args!("state {reference}")))?;
+            states.push(state);
+        }
+        Ok(Reply::States(states))
+    }
+
+    /// Verifies the signatures, backchain and contracts of a transaction.
+    ///
+    /// `dependencies` are verified first, in order. Each may refer to earlier dependencies and to
+    /// stored transactions.
+    async fn verify(
+        &self,
+        transaction: &SignedTransaction,
+        dependencies: &[SignedTransaction],
+        attachments: Vec<Attachment>,
+        signatures: &SignaturePolicy,
+    ) -> Result<(), HostError> {
+        if *signatures != SignaturePolicy::All {
+            self.warn_on_parameter_mismatch(transaction);
+            self.check_new_transaction(transaction).await?;
+        }
+        let all = || dependencies.iter().chain(std::iter::once(transaction));
+        let mut ids = BTreeSet::new();
+        let mut attachment_ids = BTreeSet::new();
+        for item in all() {
+            let wire = item.wire();
+            ids.extend(wire.inputs().iter().chain(wire.references()).map(|r| r.tx));
+            attachment_ids.extend(wire.attachments().iter().copied());
+        }
+        for dependency in dependencies {
+            ids.remove(&dependency.id());
+        }
+        let ids: Vec<TxId> = ids.into_iter().collect();
+        let mut known = self.final_transactions(&ids).await?;
+        let mut resolved = ResolvedReferences {
+            states: HashMap::new(),
+            attachments: attachments
+                .into_iter()
+                .map(|item| (item.id(), item))
+                .collect(),
+        };
+        for id in attachment_ids {
+            if !resolved.attachments.contains_key(&id)
+                && let Some(stored) = self.store.attachment(&id).await.map_err(store_error)?
+                && let Ok(attachment) = Attachment::new(stored.bytes)
+            {
+                resolved.attachments.insert(id, attachment);
+            }
+        }
+        for item in all() {
+            for reference in item.wire().inputs().iter().chain(item.wire().references()) {
+                if let Some(StateAndRef { state, .. }) = known
+                    .get(&reference.tx)
+                    .and_then(|producer| producer.wire().output(reference.index))
+                {
+                    resolved.states.insert(*reference, state);
+                }
+            }
+            let policy = if item.id() == transaction.id() {
+                signatures
+            } else {
+                &SignaturePolicy::All
+            };
+            self.verify_one(item, &resolved, policy)
+                .map_err(|reason| FlowError::Verification {
+                    tx: item.id(),
+                    reason,
+                })?;
+            known.insert(item.id(), item.clone());
+            // Yield, so that a long backchain does not block other tasks on this thread.
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Logs one warning if a transaction's signers use different network parameters than this node.
+    /// The operator may never have received the latest parameters.
+    ///
+    /// The mismatch does not cause a rejection by itself, but it may explain a rejection that
+    /// follows.
+    fn warn_on_parameter_mismatch(&self, transaction: &SignedTransaction) {
+        let Some(parameters_hash) = transaction.wire().parameters().copied() else {
+            return;
+        };
+        let network = Arc::clone(&self.network.borrow());
+        let current = network.parameters_hash();
+        let proposed = network.proposed_parameters();
+        if proposed.is_some_and(|proposed| proposed.hash() == parameters_hash) {
+            // The operator has already been notified of this proposal.
+            return;
+        }
+        let seen = || {
+            let seen = self.parameters.lock();
+            seen.unwrap_or_else(PoisonError::into_inner)
+        };
+        let known = seen().is_known(parameters_hash, current);
+        // Anyone can put any hash in a transaction, so consider only known parties with valid
+        // signatures.
+        if known || transaction.check_signatures_valid().is_err() {
+            return;
+        }
+        let signed = |party: &&Party| transaction.is_signed_by(&party.owning_key);
+        let mut signers = network.parties().filter(signed);
+        if signers.any(|signer| seen().record_if_new(parameters_hash, &signer.name)) {
+            tracing::warn!(
+                transaction = %transaction.id(),
+                parameters = %parameters_hash,
+                %current,
+                "a transaction uses different network parameters than this node: its signer \
+                 has either newer parameters that this node lacks, or outdated ones; contact \
+                 the operator who distributes the network's files"
+            );
+        }
+    }
+
+    /// Checks that a new transaction complies with the current network parameters.
+    ///
+    /// A transaction that is already stored is exempt. It was created before the parameters changed
+    /// and must still be able to complete.
+    async fn check_new_transaction(
+        &self,
+        transaction: &SignedTransaction,
+    ) -> Result<(), HostError> {
+        let result = check_network_rules(transaction, self.network.borrow().parameters());
+        let Err(reason) = result else {
+            return Ok(());
+        };
+        let tx = transaction.id();
+        let stored = self.store.transactions(&[tx]).await.map_err(store_error)?;
+        match stored.is_empty() {
+            true => Err(FlowError::Verification { tx, reason }.into()),
+            false => Ok(()),
+        }
+    }
+
+    fn verify_one(
+        &self,
+        transaction: &SignedTransaction,
+        resolved: &ResolvedReferences,
+        policy: &SignaturePolicy,
+    ) -> Result<(), String> {
+        // Accept former notaries too, because the backchain may predate the current network
+        // parameters.
+        let is_trusted = |party: &Party| self.network.borrow().parameters().is_or_was_notary(party);
+        check_notaries(transaction.wire(), is_trusted)?;
+        // Exempt the notary's key only if the transaction needs notarisation. Otherwise the notary
+        // is never contacted, so any signature that it owes as an ordinary party must already be
+        // present.
+        let wire = transaction.wire();
+        let notary = || {
+            wire.notary()
+                .filter(|_| wire.needs_notary())
+                .map(|notary| notary.owning_key.clone())
+        };
+        let exempt: Vec<PublicKey> = match policy {
+            SignaturePolicy::All => Vec::new(),
+            SignaturePolicy::AllButNotary => notary().into_iter().collect(),
+            SignaturePolicy::AllBut(keys) => keys.iter().cloned().chain(notary()).collect(),
+        };
+        transaction
+            .verify_signatures_except(&exempt)
+            .map_err(|error| error_chain(&error))?;
+        let ledger = LedgerTransaction::resolve(
+            Arc::clone(transaction.wire()),
+            |reference| resolved.states.get(reference).cloned(),
+            |id| resolved.attachments.get(id).cloned(),
+        )
+        .map_err(|error| error_chain(&error))?;
+        // The transaction is untrusted input to application code. If a contract panics on it, the
+        // transaction is invalid.
+        let verified = catch_unwind(AssertUnwindSafe(|| ledger.verify(&self.contracts)));
+        match verified {
+            Ok(result) => result.map_err(|error| error_chain(&error)),
+            Err(panic) => Err(format!(
+                "a contract panicked: {}",
+                panic_text(panic.as_ref())
+            )),
+        }
+    }
+}
+
+/// Checks a new transaction against the size limit and the notary list of the network parameters.
+fn check_network_rules(
+    transaction: &SignedTransaction,
+    parameters: &NetworkParameters,
+) -> Result<(), String> {
+    let (size, max) = (transaction.encode().len(), parameters.max_transaction_size);
+    if size as u64 > max {
+        return Err(format!(
+            "the transaction has {size} bytes, but the network parameters allow at most \
+             {max} (maxTransactionSize); split it into smaller transactions, or raise the \
+             network's limit"
+        ));
+    }
+    check_notaries(transaction.wire(), |party| parameters.is_notary(party))
+}
+
+/// Checks that `is_trusted` accepts the transaction's notary and the notary of every output. A
+/// party that is wrongly trusted as a notary could allow double spends.
+fn check_notaries(
+    transaction: &WireTransaction,
+    is_trusted: impl Fn(&Party) -> bool,
+) -> Result<(), String> {
+    let outputs = transaction.outputs().iter().map(|state| &state.notary);
+    let mut notaries = transaction.notary().into_iter().chain(outputs);
+    match notaries.find(|party| !is_trusted(party)) {
+        Some(untrusted) => Err(format!(
+            "the transaction names {untrusted} (key {}), which is not a notary of the \
+             network according to this node's network parameters; use a listed notary, or \
+             give this node the latest parameters",
+            untrusted.owning_key.to_string_short()
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Converts a database error into a transient error, because the database may have recovered when
+/// the request is retried.
+fn store_error(error: quorate_storage::Error) -> HostError {
+    HostError::Transient(error_chain(&error))
+}
+
+pub(crate) fn commit_error(error: &CommitError) -> HostError {
+    match error {
+        CommitError::Rejected(_) => HostError::Failed(FlowError::internal(error_chain(error))),
+        _ => HostError::Transient(error_chain(error)),
+    }
+}

@@ -1,0 +1,13 @@
+//! Runs flows: the I/O shell around the state machine in `quorate-flow`.
+//!
+//! The [`driver`] owns the state machine and commits its steps. The [`host`] serves the requests
+//! that flows make, using the installed [`applications`]. Delivering messages to peers is left to
+//! the router in [`crate::network`]. Start reading at [`driver`].
+
+pub(crate) mod applications;
+pub(crate) mod change_log;
+pub(crate) mod dispatch;
+pub(crate) mod driver;
+pub(crate) mod host;
+pub(crate) mod node_info_exchange;
+pub(crate) mod system;

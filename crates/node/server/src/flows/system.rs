@@ -1,0 +1,223 @@
+//! The flows that the active instance starts by itself: recovery of in-flight transactions, and
+//! notary health checks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use quorate_flow::standard::{CheckNotary, FinalityOutcome, RecoverFinality, RecoveryResult};
+use quorate_flow::{Flow, FlowError, FlowOutcome, FlowStart, Origin};
+use quorate_identity::X500Name;
+use quorate_ledger::Timestamp;
+use quorate_runtime::tasks::error_chain;
+use quorate_runtime::{Clock, Shutdown};
+use quorate_storage::Store;
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
+
+use crate::flows::driver::DriverHandle;
+use crate::metrics::{InFlightMetrics, NotaryCheckMetrics};
+use crate::network::map::NetworkSnapshot;
+
+/// The interval between checks for overdue in-flight transactions.
+const RECOVERY_INTERVAL: Duration = Duration::from_secs(600);
+const FIRST_RECOVERY_DELAY: Duration = Duration::from_secs(60);
+
+/// How long a transaction may be in flight before it counts as overdue. Notarisation normally takes
+/// much less time.
+const OVERDUE_AFTER: Duration = Duration::from_secs(600);
+
+/// The maximum number of overdue transactions that are counted.
+const MAX_OVERDUE_COUNT: u32 = 10_000;
+
+/// The `notaryHealthCheck` section, which makes the node check the network's notaries periodically.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NotaryHealthCheck {
+    /// The interval between health checks of one notary worker.
+    pub period: Duration,
+    /// How long a check may take before the worker counts as unhealthy. No further check of that
+    /// worker starts in the meantime.
+    pub timeout: Duration,
+}
+
+impl NotaryHealthCheck {
+    /// Returns the delay between node startup and the first check. The delay gives peers time to
+    /// start too.
+    fn initial_delay(&self) -> Duration {
+        self.period.min(Duration::from_secs(10))
+    }
+}
+
+/// Starts the node's own periodic flows.
+#[derive(Clone)]
+pub(crate) struct SystemFlows {
+    pub(crate) flows: DriverHandle,
+    pub(crate) clock: Clock,
+    pub(crate) shutdown: Shutdown,
+}
+
+impl SystemFlows {
+    /// Starts a flow and waits for its result.
+    async fn run<F: Flow>(&self, flow: &F) -> Result<F::Output, String> {
+        let start = FlowStart {
+            class: F::NAME.to_owned(),
+            arguments: serde_json::to_string(flow).map_err(|error| error.to_string())?,
+            client_id: None,
+            origin: Origin::Service,
+            started_at: Timestamp::from_micros(self.clock.now_micros()),
+        };
+        let started = self.flows.start(start).await.map_err(|e| error_chain(&e))?;
+        match self.flows.wait_for_outcome(started.flow).await {
+            Some(FlowOutcome::Completed { result }) => {
+                serde_json::from_str(&result).map_err(|error| error.to_string())
+            }
+            Some(FlowOutcome::Failed { error }) => {
+                Err(serde_json::from_str::<FlowError>(&error)
+                    .map_or(error, |error| error.to_string()))
+            }
+            Some(FlowOutcome::Killed) => Err("an operator killed the flow".to_owned()),
+            None => Err("the flow's outcome is unknown".to_owned()),
+        }
+    }
+
+    /// Periodically runs the recovery flow for overdue in-flight transactions, until shutdown is
+    /// requested.
+    pub(crate) async fn recover_in_flight(self, store: Store, metrics: InFlightMetrics) {
+        let mut ticker = interval_at(Instant::now() + FIRST_RECOVERY_DELAY, RECOVERY_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                () = self.shutdown.requested() => return,
+                _ = ticker.tick() => {}
+            }
+            let cutoff = Timestamp::from_micros(self.clock.now_micros()) - OVERDUE_AFTER;
+            let count_overdue = async || match store
+                .transactions_in_flight(cutoff, None, MAX_OVERDUE_COUNT)
+                .await
+            {
+                Ok(found) => found.len(),
+                Err(error) => {
+                    tracing::warn!(
+                        error = error_chain(&error),
+                        "cannot query in-flight transactions"
+                    );
+                    0
+                }
+            };
+            let mut count = count_overdue().await;
+            if count > 0 {
+                let recovery = RecoverFinality {
+                    transaction: None,
+                    force: false,
+                };
+                tokio::select! {
+                    () = self.shutdown.requested() => return,
+                    recovered = self.run(&recovery) => log_recovery(recovered),
+                }
+                count = count_overdue().await;
+            }
+            metrics.overdue.set(count as i64);
+        }
+    }
+
+    /// Periodically checks the health of every worker of every notary, until shutdown is requested.
+    pub(crate) async fn check_notaries(
+        self,
+        check: NotaryHealthCheck,
+        network: watch::Receiver<Arc<NetworkSnapshot>>,
+        metrics: NotaryCheckMetrics,
+    ) {
+        type Target = (X500Name, X500Name);
+        let mut ticker = interval_at(Instant::now() + check.initial_delay(), check.period);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // The result of each worker's last check, and the checks in progress.
+        let mut last_results: BTreeMap<Target, bool> = BTreeMap::new();
+        let mut in_progress: BTreeSet<Target> = BTreeSet::new();
+        let mut running: FuturesUnordered<BoxFuture<'_, (Target, Result<u64, String>)>> =
+            FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                () = self.shutdown.requested() => return,
+                Some((target, result)) = running.next(), if !running.is_empty() => {
+                    let (notary, node) = &target;
+                    let was_healthy = last_results.get(&target).copied();
+                    metrics.record_check(notary.as_str(), node.as_str(), result.as_ref().ok().copied());
+                    match &result {
+                        Err(error) if was_healthy != Some(false) => {
+                            tracing::warn!(%notary, %node, error, "a notary worker failed its health check");
+                        }
+                        Ok(millis) if was_healthy == Some(false) => {
+                            tracing::info!(%notary, %node, millis, "a notary worker is healthy again");
+                        }
+                        _ => {}
+                    }
+                    in_progress.remove(&target);
+                    last_results.insert(target, result.is_ok());
+                }
+                _ = ticker.tick() => {
+                    let targets: Vec<Target> = {
+                        let network = network.borrow();
+                        let notaries = network.notaries().iter().map(|notary| &notary.identity.name);
+                        notaries
+                            .flat_map(|notary| {
+                                let nodes = network.serving_nodes(notary).into_iter();
+                                nodes.map(move |node| (notary.clone(), node))
+                            })
+                            .collect()
+                    };
+                    last_results.retain(|target, _| targets.contains(target));
+                    for target in targets {
+                        // Skip a worker whose previous check has not finished.
+                        if !in_progress.insert(target.clone()) {
+                            continue;
+                        }
+                        let flow = CheckNotary {
+                            notary: target.0.clone(),
+                            node: Some(target.1.clone()),
+                            timeout_seconds: Some(check.timeout.as_secs()),
+                        };
+                        let this = &self;
+                        running.push(Box::pin(async move {
+                            let checked = this.run(&flow).await;
+                            (target, checked.map(|checked| checked.milliseconds))
+                        }));
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn log_recovery(recovered: Result<Vec<RecoveryResult>, String>) {
+    let recovered = match recovered {
+        Ok(recovered) => recovered,
+        Err(error) => {
+            tracing::warn!(error, "cannot recover in-flight transactions");
+            return;
+        }
+    };
+    for RecoveryResult {
+        transaction,
+        outcome,
+        error,
+    } in recovered
+    {
+        match (outcome, error) {
+            (FinalityOutcome::Final, _) => {
+                tracing::info!(%transaction, "an in-flight transaction had been notarised and is now final")
+            }
+            (FinalityOutcome::Void, _) => {
+                tracing::info!(%transaction, "discarded an in-flight transaction that can never be notarised")
+            }
+            (FinalityOutcome::InFlight, Some(error)) => {
+                tracing::warn!(%transaction, error, "cannot query the notary of an in-flight transaction")
+            }
+            (FinalityOutcome::InFlight, None) => {
+                tracing::debug!(%transaction, "an in-flight transaction has not been notarised")
+            }
+        }
+    }
+}

@@ -1,0 +1,475 @@
+//! The control socket, through which a local operator queries the running process, promotes it,
+//! requests a handover or runs a self-check.
+//!
+//! The socket is a Unix domain socket in the node's base directory, accessible only to the
+//! process's user. Each request and each response is one line of JSON. The socket is available in
+//! every role, even while no other port is open.
+
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use quorate_flow::standard::SelfCheck;
+use quorate_flow::{Flow, FlowOutcome, FlowStart, FlowStartError, Origin};
+use quorate_ledger::Timestamp;
+use quorate_runtime::operations::ReadinessReport;
+use quorate_runtime::{Clock, Tasks};
+use quorate_storage::WriteHealth;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::{Notify, watch};
+
+use crate::error::NodeError;
+use crate::flows::driver::{DriverHandle, StartError, failure_message};
+
+/// The file name of the control socket in the node's base directory.
+pub const CONTROL_SOCKET: &str = "control.sock";
+
+/// The maximum length of a Unix socket path on Linux, in bytes.
+const MAX_SOCKET_PATH_BYTES: usize = 107;
+
+/// The maximum length of a request or response, in bytes.
+const MAX_LINE_BYTES: u64 = 64 * 1024;
+
+/// The maximum number of control connections served concurrently.
+const MAX_CONNECTIONS: usize = 16;
+
+/// The time limit for one control connection, from request to response.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The delay before accepting again after `accept` has failed.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(500);
+
+/// How long a self-check may take before it counts as failed.
+pub const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a handover request waits for this instance to step down.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a handover request waits for another instance to take over before it responds. A
+/// standby normally takes over within a second.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The `/readyz` field that gives the reason why a standby could not take over now.
+pub(crate) const FAILURE_KEY: &str = "failure";
+
+/// The `/readyz` field that is set after a handover, until another instance takes over.
+pub(crate) const HANDED_OVER_KEY: &str = "handedOver";
+
+/// The `/readyz` field that gives the milliseconds until this instance may take over.
+pub(crate) const TAKEOVER_IN_KEY: &str = "takeoverInMillis";
+
+/// The role that `/readyz` and `quorate node status` report for a read-only node.
+pub(crate) const READ_ONLY: &str = "read-only";
+
+/// An operator's permission for this instance to take over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Promotion {
+    /// Take over when the lease expires or is released.
+    WhenFree,
+    /// Take over immediately and fence off the current holder.
+    Force,
+}
+
+/// A request from an operator to the running node process.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "command", rename_all = "camelCase", deny_unknown_fields)]
+pub enum ControlRequest {
+    /// Returns the instance's role, and which instance has held the lease since when.
+    Status,
+    /// Allows this standby to take over.
+    Promote {
+        /// Whether to take over immediately, without waiting for the lease to expire.
+        force: bool,
+    },
+    /// Makes this active instance release the lease, so that another instance takes over.
+    HandOver,
+    /// Runs a self-check of the instance.
+    Check,
+}
+
+/// The node process's response to a [`ControlRequest`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ControlResponse {
+    /// Whether the request succeeded or the self-check passed.
+    pub ok: bool,
+    /// A human-readable description of the result.
+    pub message: String,
+    /// The instance's role: `active`, `standby`, `read-only`, `starting` or `stopping`.
+    pub role: String,
+    /// The readiness report, as served at `/readyz`.
+    pub report: serde_json::Value,
+}
+
+/// The node process could not be reached through its control socket.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "no node responds at {}; check that it is running, with this base directory and as this \
+     user",
+    .socket.display()
+)]
+pub struct UnreachableError {
+    /// The path of the control socket.
+    pub socket: PathBuf,
+    /// The underlying I/O error.
+    #[source]
+    pub source: io::Error,
+}
+
+/// An in-process handle for querying and controlling the node's role. Cheap to clone.
+#[derive(Clone)]
+pub struct NodeControl {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    /// Whether mutual exclusion is enabled, so that other instances may be on standby.
+    exclusive: bool,
+    promotion: Mutex<Option<Promotion>>,
+    promoted: Notify,
+    handover: Notify,
+    serving: Mutex<Option<(DriverHandle, WriteHealth)>>,
+    report: watch::Sender<ReadinessReport>,
+}
+
+impl NodeControl {
+    /// Creates the handle. `exclusive` is whether mutual exclusion is enabled.
+    pub(crate) fn new(exclusive: bool) -> Self {
+        Self {
+            inner: Arc::new(Inner {
+                exclusive,
+                promotion: Mutex::new(None),
+                promoted: Notify::new(),
+                handover: Notify::new(),
+                serving: Mutex::new(None),
+                report: watch::Sender::new(ReadinessReport::new(false, "starting")),
+            }),
+        }
+    }
+
+    pub(crate) fn promotion(&self) -> Option<Promotion> {
+        *self.promotion_slot()
+    }
+
+    pub(crate) fn clear_promotion(&self) {
+        *self.promotion_slot() = None;
+    }
+
+    fn promotion_slot(&self) -> std::sync::MutexGuard<'_, Option<Promotion>> {
+        let slot = self.inner.promotion.lock();
+        slot.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until an operator promotes this instance. Earlier promotions do not wake the caller.
+    pub(crate) async fn wait_for_promotion(&self) {
+        self.inner.promoted.notified().await;
+    }
+
+    /// Waits until an operator requests a handover.
+    pub(crate) async fn wait_for_handover_request(&self) {
+        self.inner.handover.notified().await;
+    }
+
+    /// Marks this instance as active. Discards any handover request left from the last time it was
+    /// active.
+    pub(crate) fn set_serving(&self, flows: DriverHandle, writes: WriteHealth) {
+        use futures::FutureExt as _;
+        let _ = self.inner.handover.notified().now_or_never();
+        *self.serving_slot() = Some((flows, writes));
+    }
+
+    pub(crate) fn clear_serving(&self) {
+        *self.serving_slot() = None;
+    }
+
+    fn serving_slot(&self) -> std::sync::MutexGuard<'_, Option<(DriverHandle, WriteHealth)>> {
+        let slot = self.inner.serving.lock();
+        slot.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the reason why this standby could not take over now, if one is known.
+    pub(crate) fn standby_failure(&self) -> Option<String> {
+        let report = self.inner.report.borrow();
+        Some(report.detail.get(FAILURE_KEY)?.as_str()?.to_owned())
+    }
+
+    pub(crate) fn publish(&self, report: &ReadinessReport) {
+        self.inner.report.send_replace(report.clone());
+    }
+
+    /// Executes a control request and returns the response.
+    pub async fn handle(&self, request: ControlRequest, clock: &Clock) -> ControlResponse {
+        let outcome = match request {
+            ControlRequest::Status => Ok(String::new()),
+            ControlRequest::Promote { force } => self.promote(force),
+            ControlRequest::HandOver => self.hand_over().await,
+            ControlRequest::Check => self.check(clock).await,
+        };
+        let report = self.inner.report.borrow().clone();
+        let (ok, message) = match outcome {
+            Ok(message) => (true, message),
+            Err(message) => (false, message),
+        };
+        ControlResponse {
+            ok,
+            message,
+            role: report.status.clone(),
+            report: report.to_json(),
+        }
+    }
+
+    fn role(&self) -> String {
+        self.inner.report.borrow().status.clone()
+    }
+
+    fn promote(&self, force: bool) -> Result<String, String> {
+        if self.role() != "standby" {
+            return Err(format!("this instance is {}, not a standby", self.role()));
+        }
+        *self.promotion_slot() = Some(if force {
+            Promotion::Force
+        } else {
+            Promotion::WhenFree
+        });
+        self.inner.promoted.notify_waiters();
+        Ok(if force {
+            "this instance takes over now; the previously active instance can no longer \
+             write"
+                .to_owned()
+        } else {
+            "this instance takes over as soon as the lease expires or is released".to_owned()
+        })
+    }
+
+    async fn hand_over(&self) -> Result<String, String> {
+        if self.role() != "active" {
+            return Err(format!("this instance is {}, not active", self.role()));
+        }
+        if !self.inner.exclusive {
+            return Err("cannot hand over: no instance would be active, because \
+                 enterpriseConfiguration.mutualExclusionConfiguration.on is not true and so \
+                 there is no standby"
+                .to_owned());
+        }
+        let mut report = self.inner.report.subscribe();
+        self.inner.handover.notify_one();
+        let stepped_down = report.wait_for(|report| report.status == "standby");
+        let stepped_down = tokio::time::timeout(HANDOVER_TIMEOUT, stepped_down)
+            .await
+            .is_ok_and(|report| report.is_ok());
+        if !stepped_down {
+            return Err("this instance has not stepped down yet; see its log".to_owned());
+        }
+        let taken_over = report.wait_for(|report| !report.detail.contains_key(HANDED_OVER_KEY));
+        let _ = tokio::time::timeout(SUCCESSOR_TIMEOUT, taken_over).await;
+        Ok(match self.no_active_instance_notice() {
+            Some(notice) => format!("this instance has released the lease, and {notice}"),
+            None => "this instance has released the lease and is now a standby".to_owned(),
+        })
+    }
+
+    /// Returns a warning for the operator if no instance has taken over since a handover.
+    fn no_active_instance_notice(&self) -> Option<String> {
+        let report = self.inner.report.borrow();
+        report.detail.get(HANDED_OVER_KEY)?;
+        let delay_millis = report.detail.get(TAKEOVER_IN_KEY)?.as_u64()?;
+        Some(format!(
+            "NO INSTANCE IS ACTIVE: unless another instance takes over, this one becomes \
+             active again in {} s, or after `quorate node promote`",
+            delay_millis.div_ceil(1_000)
+        ))
+    }
+
+    /// Runs the self-check. An active instance runs a flow that sends messages to its own node. A
+    /// standby reports anything that would prevent it from taking over.
+    async fn check(&self, clock: &Clock) -> Result<String, String> {
+        let Some((flows, writes)) = self.serving_slot().clone() else {
+            return match self.role().as_str() {
+                "standby" => match (self.standby_failure(), self.no_active_instance_notice()) {
+                    (Some(failure), _) => Err(failure),
+                    (None, notice) => Ok(notice.unwrap_or_else(|| "standing by".to_owned())),
+                },
+                READ_ONLY => Ok("serving read-only queries".to_owned()),
+                role => Err(format!("this instance is {role}")),
+            };
+        };
+        let start_time = Instant::now();
+        let checked = async {
+            let started = flows
+                .start(FlowStart {
+                    class: SelfCheck::NAME.to_owned(),
+                    arguments: "{}".to_owned(),
+                    client_id: None,
+                    origin: Origin::Service,
+                    started_at: Timestamp::from_micros(clock.now_micros()),
+                })
+                .await;
+            match started {
+                // A draining node rejects new flows but is healthy.
+                Err(StartError::Rejected(FlowStartError::Draining)) => {
+                    Ok("draining: running flows finish, and no new flows start")
+                }
+                Err(error) => Err(error.to_string()),
+                Ok(started) => match flows.wait_for_outcome(started.flow).await {
+                    Some(FlowOutcome::Completed { .. }) => Ok("flows, messages and database work"),
+                    Some(FlowOutcome::Failed { error }) => Err(failure_message(&error)),
+                    Some(FlowOutcome::Killed) | None => Err("the check was interrupted".to_owned()),
+                },
+            }
+        };
+        match tokio::time::timeout(SELF_CHECK_TIMEOUT, checked).await {
+            Ok(Ok(summary)) => Ok(format!(
+                "{summary} ({} ms)",
+                start_time.elapsed().as_millis()
+            )),
+            Ok(Err(reason)) => Err(format!("the self-check failed: {reason}")),
+            Err(_) => {
+                let reason = writes.outage().map_or_else(
+                    || "flows, messages or the database are stuck".to_owned(),
+                    |failure| format!("{failure} [errorCode=database]"),
+                );
+                Err(format!(
+                    "the self-check did not finish within {SELF_CHECK_TIMEOUT:?}: {reason}"
+                ))
+            }
+        }
+    }
+
+    /// Opens the control socket in `base_directory` and serves requests until `tasks` is stopped.
+    ///
+    /// A socket left by a dead process is replaced. A socket that a running process serves is left
+    /// alone, and an error is returned.
+    pub fn listen(
+        &self,
+        base_directory: &Path,
+        clock: Clock,
+        tasks: &Tasks,
+    ) -> Result<(), NodeError> {
+        let path = base_directory.join(CONTROL_SOCKET);
+        if path.as_os_str().len() > MAX_SOCKET_PATH_BYTES {
+            // The node can run without the socket. Only the local operator commands are
+            // unavailable.
+            tracing::warn!(
+                path = %path.display(),
+                "the control socket is disabled, because its path is longer than \
+                 {MAX_SOCKET_PATH_BYTES} bytes; move the base directory to a shorter path to \
+                 use `quorate node status`, `promote`, `handover`, `health` and the watchdog"
+            );
+            return Ok(());
+        }
+        check_not_running(base_directory)?;
+        let listener = bind_socket(&path).map_err(NodeError::ControlSocket)?;
+        let owner = tasks.child("control");
+        let shutdown = owner.shutdown().clone();
+        let permits = Arc::new(tokio::sync::Semaphore::new(MAX_CONNECTIONS));
+        let (control, connection_tasks) = (self.clone(), owner.clone());
+        owner.spawn("accept", async move {
+            loop {
+                let accepted = tokio::select! {
+                    () = shutdown.requested() => break,
+                    accepted = listener.accept() => accepted,
+                };
+                let stream = match accepted {
+                    Ok((stream, _)) => stream,
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot accept a connection on the control socket");
+                        tokio::time::sleep(ACCEPT_BACKOFF).await;
+                        continue;
+                    }
+                };
+                let permit = tokio::select! {
+                    () = shutdown.requested() => break,
+                    permit = Arc::clone(&permits).acquire_owned() => permit,
+                };
+                let Ok(permit) = permit else { break };
+                let (control, clock) = (control.clone(), clock.clone());
+                connection_tasks.spawn("connection", async move {
+                    let _permit = permit;
+                    let exchange = serve_connection(stream, &control, &clock);
+                    match tokio::time::timeout(CONNECTION_TIMEOUT, exchange).await {
+                        Ok(Ok(())) => {}
+                        Ok(Err(error)) => {
+                            tracing::debug!(%error, "a control socket connection closed early");
+                        }
+                        Err(_) => tracing::debug!("a control socket connection timed out"),
+                    }
+                });
+            }
+            let _ = std::fs::remove_file(&path);
+        });
+        Ok(())
+    }
+}
+
+/// Checks that no other node process is running in `base_directory`.
+///
+/// Call this before writing to the directory, so that the other process's log is not disturbed.
+pub fn check_not_running(base_directory: &Path) -> Result<(), NodeError> {
+    let socket = base_directory.join(CONTROL_SOCKET);
+    match std::os::unix::net::UnixStream::connect(socket) {
+        Ok(_) => Err(NodeError::AlreadyRunning {
+            base_directory: base_directory.to_owned(),
+        }),
+        Err(_) => Ok(()),
+    }
+}
+
+fn bind_socket(socket: &Path) -> io::Result<UnixListener> {
+    match std::fs::remove_file(socket) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let listener = UnixListener::bind(socket)?;
+    std::fs::set_permissions(socket, std::fs::Permissions::from_mode(0o600))?;
+    Ok(listener)
+}
+
+async fn serve_connection(
+    stream: UnixStream,
+    control: &NodeControl,
+    clock: &Clock,
+) -> io::Result<()> {
+    let (read, mut write) = stream.into_split();
+    let mut line = String::new();
+    BufReader::new(read.take(MAX_LINE_BYTES))
+        .read_line(&mut line)
+        .await?;
+    let response = match serde_json::from_str(&line) {
+        Ok(request) => control.handle(request, clock).await,
+        Err(error) => ControlResponse {
+            ok: false,
+            message: format!("invalid control request: {error}"),
+            role: control.role(),
+            report: serde_json::Value::Null,
+        },
+    };
+    let mut text = serde_json::to_vec(&response)?;
+    text.push(b'\n');
+    write.write_all(&text).await
+}
+
+/// Sends a request to the node process running in `base_directory` and returns its response.
+pub async fn send_request(
+    base_directory: &Path,
+    request: &ControlRequest,
+) -> Result<ControlResponse, UnreachableError> {
+    let socket = base_directory.join(CONTROL_SOCKET);
+    let response = async {
+        let mut stream = UnixStream::connect(&socket).await?;
+        let mut text = serde_json::to_vec(request)?;
+        text.push(b'\n');
+        stream.write_all(&text).await?;
+        let mut line = String::new();
+        BufReader::new(stream.take(MAX_LINE_BYTES))
+            .read_line(&mut line)
+            .await?;
+        Ok(serde_json::from_str(&line)?)
+    };
+    response
+        .await
+        .map_err(|source| UnreachableError { socket, source })
+}

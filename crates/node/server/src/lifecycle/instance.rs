@@ -1,0 +1,226 @@
+//! Prepares a process to run as an instance of a node.
+//!
+//! [`Node::prepare`] reads the keys and the network map and opens the database. It binds no port,
+//! and its only database writes are migrations. [`Node::run`] takes over from there.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use quorate_flow::App;
+use quorate_identity::{UnixTime, X500Name};
+use quorate_ledger::Timestamp;
+use quorate_runtime::operations::{Health, Readiness};
+use quorate_runtime::tasks::blocking;
+use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
+use quorate_storage::lease::{Holder, Policy};
+use quorate_storage::{Store, migrate};
+
+use super::control::NodeControl;
+use super::notary::SharedNotaryDatabase;
+use super::prepared::{LEASE_RESOURCE, PreparedNode, unrecorded_identities};
+use crate::api::queries::InstanceInfo;
+use crate::config::NodeConfiguration;
+use crate::error::NodeError;
+use crate::flows::applications::Applications;
+use crate::keys::load_or_create;
+use crate::network::agreement::AgreementFollower;
+use crate::network::map::{NetworkMap, NetworkMapError};
+
+/// The lease renewal interval when mutual exclusion is off. Renewal then serves only to detect
+/// early that another process has taken over.
+const NON_EXCLUSIVE_RENEWAL_INTERVAL: Duration = Duration::from_secs(20);
+
+/// The configuration and process-wide services from which a node is built.
+pub struct NodeOptions {
+    /// The validated node configuration.
+    pub configuration: NodeConfiguration,
+    /// The installed applications.
+    pub apps: Vec<Arc<dyn App>>,
+    /// The release version of the software.
+    pub release: String,
+    /// The source revision that the software was built from.
+    pub revision: String,
+    /// The node's clock.
+    pub clock: Clock,
+    /// The source of randomness.
+    pub entropy: Entropy,
+    /// The process's metrics registry.
+    pub metrics: Metrics,
+    /// The registry of the process's health checks.
+    pub health: Health,
+    /// The readiness report served at `/readyz`.
+    pub readiness: Readiness,
+    /// The task group that owns the node's background tasks.
+    pub tasks: Tasks,
+}
+
+/// A node instance that has been prepared and is ready to run.
+pub struct Node {
+    pub(crate) prepared: PreparedNode,
+    pub(crate) health: Health,
+    pub(crate) readiness: Readiness,
+    pub(crate) holder: Holder,
+    pub(crate) policy: Policy,
+    pub(crate) update_interval: Duration,
+    pub(crate) control: NodeControl,
+}
+
+/// Writes the node's signed node info, for distribution to other nodes, and returns the file's
+/// path.
+pub fn write_node_info(
+    configuration: &NodeConfiguration,
+    clock: &Clock,
+) -> Result<PathBuf, NodeError> {
+    let now = UnixTime(clock.now_seconds());
+    let keys = load_or_create(&configuration.key_options(), now)?;
+    let published = configuration
+        .local_node_info(&keys)
+        .publish(
+            &configuration.base_directory,
+            &[],
+            Timestamp::from_micros(clock.now_micros()),
+        )
+        .map_err(NetworkMapError::from)?;
+    Ok(published.path)
+}
+
+impl Node {
+    /// Reads the keys and the network map, opens the database and checks its schema. Migrates the
+    /// schema if the configuration allows it. Does not start serving.
+    pub async fn prepare(options: NodeOptions) -> Result<Self, NodeError> {
+        let NodeOptions {
+            configuration,
+            apps,
+            release,
+            revision,
+            clock,
+            entropy,
+            metrics,
+            health,
+            readiness,
+            tasks,
+        } = options;
+        let started_at = Timestamp::from_micros(clock.now_micros());
+        let applications = Arc::new(Applications::install(&apps)?);
+        let (configuration, keys, bridge_link, map) = {
+            let clock = clock.clone();
+            blocking("read keys and network map", move || {
+                let now = UnixTime(clock.now_seconds());
+                let keys = load_or_create(&configuration.key_options(), now)?;
+                let bridge = configuration.external_bridge.as_ref();
+                let link = bridge.and_then(|bridge| bridge.link.as_ref());
+                let link = link.map(|files| files.load(now)).transpose()?;
+                let own = configuration.local_node_info(&keys);
+                let map = NetworkMap::load(&configuration.base_directory, &own, clock)?;
+                Ok::<_, NodeError>((configuration, keys, link, map))
+            })
+            .await??
+        };
+        let store = Store::connect(
+            configuration.database.store_options(),
+            applications.schemas.clone(),
+        )
+        .await?;
+        // A read-only node never migrates. That is left to the instances that write to the
+        // database.
+        if configuration.database.run_migration && !configuration.read_only {
+            for migration in migrate::execute(&store).await? {
+                tracing::info!(
+                    component = migration.component,
+                    version = migration.version,
+                    "migrated the database"
+                );
+            }
+        } else if configuration.read_only {
+            migrate::check_backfilled(&store).await?;
+        } else {
+            migrate::check_current(&store).await?;
+        }
+        unrecorded_identities(&store, &keys).await?;
+        let exclusion = configuration.mutual_exclusion.clone();
+        let holder = Holder::this_process(
+            exclusion.machine_name.clone(),
+            configuration.base_directory.to_string_lossy(),
+        );
+        let notary_database = match configuration.read_only {
+            true => None,
+            false => SharedNotaryDatabase::open(&configuration, &keys, holder.clone()).await?,
+        };
+        let network = map.subscribe();
+        let agreement = AgreementFollower {
+            store: store.clone(),
+            trust_root: keys.trust_root().clone(),
+            clock: clock.clone(),
+            network: network.clone(),
+            agreed: map.agreed(),
+        };
+        let introducer = map.importer();
+        map.with_poll_interval(configuration.node_info_poll_interval)
+            .spawn_watcher(&tasks);
+        agreement.reload().await?;
+        let follow = agreement.clone().follow(tasks.shutdown().clone());
+        tasks.spawn("accepted network parameters", follow);
+
+        let policy = if exclusion.enabled {
+            Policy::Exclusive {
+                update_interval: exclusion.update_interval,
+                wait_interval: exclusion.wait_interval,
+            }
+        } else {
+            Policy::Always
+        };
+        let instance_info = InstanceInfo {
+            resource: LEASE_RESOURCE.to_owned(),
+            instance: holder.instance(),
+            release,
+            revision,
+            legal_name: configuration.my_legal_name.clone(),
+            started_at,
+        };
+        Ok(Self {
+            update_interval: if exclusion.enabled {
+                exclusion.update_interval
+            } else {
+                NON_EXCLUSIVE_RENEWAL_INTERVAL
+            },
+            prepared: PreparedNode {
+                pause_flows: AtomicBool::new(configuration.pause_all_flows),
+                configuration,
+                keys,
+                bridge_link,
+                applications,
+                store,
+                notary_database,
+                network,
+                agreement,
+                introducer,
+                clock,
+                entropy,
+                metrics,
+                instance_info: Arc::new(instance_info),
+            },
+            health,
+            readiness,
+            holder,
+            policy,
+            control: NodeControl::new(exclusion.enabled),
+        })
+    }
+
+    /// Returns the name and version of each installed application.
+    pub fn applications(&self) -> &[(String, u32)] {
+        &self.prepared.applications.names
+    }
+
+    /// Returns the node's legal name.
+    pub fn legal_name(&self) -> &X500Name {
+        &self.prepared.instance_info.legal_name
+    }
+
+    /// Returns an in-process handle for controlling the running node.
+    pub fn control(&self) -> NodeControl {
+        self.control.clone()
+    }
+}

@@ -1,0 +1,155 @@
+//! The parts of a node that outlive its roles, and the check that the database belongs to it.
+
+use std::net::ToSocketAddrs;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use quorate_flow::Owner;
+use quorate_identity::rpc_tls::{RpcIdentity, rpc_server_config};
+use quorate_identity::{NodeKeys, TlsParty, UnixTime};
+use quorate_runtime::{Clock, Entropy, Metrics};
+use quorate_storage::Store;
+use tokio::sync::watch;
+
+use super::notary::SharedNotaryDatabase;
+use crate::api::queries::{InstanceInfo, Queries};
+use crate::config::NodeConfiguration;
+use crate::error::NodeError;
+use crate::flows::applications::Applications;
+use crate::keys::describe_identity;
+use crate::network::agreement::AgreementFollower;
+use crate::network::map::{NetworkSnapshot, NodeInfoImporter};
+
+/// The name of the resource that a node's lease protects.
+pub(crate) const LEASE_RESOURCE: &str = "node";
+
+/// The parts of a node that are set up before it competes for the lease.
+pub(crate) struct PreparedNode {
+    pub(crate) configuration: NodeConfiguration,
+    pub(crate) keys: NodeKeys,
+    /// The TLS identity for the link to the firewall bridges, if that link has its own keys.
+    pub(crate) bridge_link: Option<TlsParty>,
+    pub(crate) applications: Arc<Applications>,
+    pub(crate) store: Store,
+    /// The shared database of spent states, if this node is one of several notary workers.
+    pub(crate) notary_database: Option<SharedNotaryDatabase>,
+    pub(crate) network: watch::Receiver<Arc<NetworkSnapshot>>,
+    pub(crate) agreement: AgreementFollower,
+    /// Submits node infos received from peers to the network map.
+    pub(crate) introducer: NodeInfoImporter,
+    pub(crate) clock: Clock,
+    pub(crate) entropy: Entropy,
+    pub(crate) metrics: Metrics,
+    pub(crate) instance_info: Arc<InstanceInfo>,
+    /// Whether existing flows still have to be paused. They are paused only the first time this
+    /// process becomes active, because an operator may have resumed some of them since.
+    pub(crate) pause_flows: AtomicBool,
+}
+
+impl PreparedNode {
+    pub(crate) fn queries(&self) -> Queries {
+        Queries {
+            store: self.store.clone(),
+            network: self.network.clone(),
+            agreement: self.agreement.clone(),
+            applications: Arc::clone(&self.applications),
+            clock: self.clock.clone(),
+            instance_info: Arc::clone(&self.instance_info),
+        }
+    }
+
+    /// Returns the identity and options of this node's notary service, or `None` if the node is not
+    /// a notary.
+    pub(crate) fn notary_identity(
+        &self,
+        owner: Owner,
+    ) -> Option<(quorate_notary::Identity, quorate_notary::Options)> {
+        let configured = self.configuration.notary.as_ref()?;
+        let identity = match (&configured.service_legal_name, self.keys.notary_service()) {
+            (Some(_), Some(service)) => service,
+            _ => self.keys.legal_identity(),
+        };
+        let identity = quorate_notary::Identity {
+            party: identity.party(),
+            key: identity.key().clone(),
+            owner,
+        };
+        Some((identity, configured.service_options()))
+    }
+
+    pub(crate) fn messaging_options(&self) -> Result<quorate_messaging::Options, NodeError> {
+        let listen = &self.configuration.p2p_listen;
+        // Only the listen address is resolved. The host in `p2pAddress` need not be this host.
+        let address_error = |source| NodeError::Address {
+            key: "messagingServerAddress",
+            address: listen.to_string(),
+            source,
+        };
+        let mut resolved = (listen.host(), listen.port())
+            .to_socket_addrs()
+            .map_err(address_error)?;
+        let address = resolved.next().ok_or_else(|| {
+            address_error(std::io::Error::other(
+                "the host name resolves to no address",
+            ))
+        })?;
+        let mut options =
+            quorate_messaging::Options::new(self.instance_info.legal_name.clone(), address);
+        options.additional_names = self.keys.served_names();
+        let max_message_size = self.network.borrow().parameters().max_message_size;
+        options.max_message_bytes = usize::try_from(max_message_size)
+            .unwrap_or(usize::MAX)
+            .min(options.max_message_bytes);
+        Ok(options)
+    }
+
+    pub(crate) fn rpc_tls(&self) -> Result<Option<Arc<rustls::ServerConfig>>, NodeError> {
+        let Some(tls) = &self.configuration.rpc.tls else {
+            return Ok(None);
+        };
+        let identity = RpcIdentity::load(&tls.key_store_path, tls.key_store_password.expose())?;
+        let clock = certificate_clock(&self.clock);
+        Ok(Some(rpc_server_config(&identity, &[b"h2"], clock)?))
+    }
+}
+
+/// The key of the database setting that records which legal identity owns the database.
+const IDENTITY_SETTING: &str = "identity";
+
+/// The key of the database setting that records which notary service the node provides.
+const NOTARY_SERVICE_SETTING: &str = "notaryService";
+
+/// Returns the identity settings that the database does not have yet, for the active instance to
+/// write. A node may become a notary after its database was created.
+///
+/// # Errors
+/// Returns an error if the database records a different identity. All instances of a node must hold
+/// the same identities, because each is bound by what the others have signed.
+pub(crate) async fn unrecorded_identities(
+    store: &Store,
+    keys: &NodeKeys,
+) -> Result<Vec<(&'static str, String)>, NodeError> {
+    let ours = [
+        (IDENTITY_SETTING, Some(keys.legal_identity())),
+        (NOTARY_SERVICE_SETTING, keys.notary_service()),
+    ];
+    let mut unrecorded = Vec::new();
+    for (setting, identity) in ours {
+        let ours = identity.map(describe_identity);
+        match (store.setting(setting).await?, ours) {
+            (None, Some(ours)) => unrecorded.push((setting, ours)),
+            (Some(database), ours) if ours.as_ref() != Some(&database) => {
+                let ours = ours.unwrap_or_else(|| "a node without this service".to_owned());
+                return Err(NodeError::IdentityMismatch { database, ours });
+            }
+            _ => {}
+        }
+    }
+    Ok(unrecorded)
+}
+
+/// Adapts the node's clock for use in certificate validation.
+pub(crate) fn certificate_clock(clock: &Clock) -> quorate_identity::Clock {
+    let clock = clock.clone();
+    Arc::new(move || UnixTime(clock.now_seconds()))
+}

@@ -1,0 +1,409 @@
+//! Tracks which proposed network parameters the operator has accepted, and when they take effect.
+//!
+//! The network map shows the proposal. The operator accepts it on the active instance, and the
+//! database stores the acceptance for all instances of the node. Only the active instance decides
+//! what happens next ([`ParametersAcceptor`]). It records that the accepted parameters took effect
+//! at their deadline, or that a newer proposal withdrew them before it. Every instance follows the
+//! stored state ([`AgreementFollower`]), regardless of its local files.
+//!
+//! [`SeenParameters`] detects, from their transactions, that other parties use different
+//! parameters.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_identity::{Certificate, SecureHash, UnixTime, X500Name};
+use quorate_ledger::network::{NetworkError, SignedNetworkParameters, SignedParametersUpdate};
+use quorate_runtime::tasks::error_chain;
+use quorate_runtime::{Clock, Shutdown};
+use quorate_storage::{CommitError, Error as StoreError, Store, UnitOfWork, Writer};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Mutex, watch};
+
+use crate::network::map::{
+    AcceptedParametersSender, NetworkSnapshot, ParametersProposal, VerifiedParameters,
+};
+
+/// The key of the database setting that stores the [`AgreementState`].
+const AGREEMENT_SETTING: &str = "agreedNetworkParameters";
+
+/// How often an instance reloads the accepted parameters that the active instance has stored.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How often the active instance checks the deadline and the current proposal.
+const ACTIVATION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long to wait for the network map to apply new parameters. The map applies them immediately
+/// unless it is stopping.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The network parameters that the operator has accepted.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub(crate) struct AgreementState {
+    /// Accepted parameters that have already taken effect.
+    current: Option<Arc<VerifiedParameters>>,
+    /// An accepted proposal that takes effect at its deadline.
+    accepted: Option<Arc<ParametersProposal>>,
+}
+
+/// The form in which [`AgreementState`] is stored in the database.
+#[derive(Default, Serialize, Deserialize)]
+struct StoredAgreement {
+    current: Option<SignedNetworkParameters>,
+    accepted: Option<SignedParametersUpdate>,
+}
+
+impl AgreementState {
+    /// Returns the accepted proposal that is waiting for its deadline.
+    pub(crate) fn accepted(&self) -> Option<&Arc<ParametersProposal>> {
+        self.accepted.as_ref()
+    }
+
+    fn from_json(stored: &str, trust_root: &Certificate, now: UnixTime) -> Result<Self, String> {
+        let stored: StoredAgreement =
+            serde_json::from_str(stored).map_err(|error| error.to_string())?;
+        let current = stored.current.map(|signed| {
+            let parameters = signed.verify(trust_root, now)?;
+            Ok::<_, NetworkError>(Arc::new(VerifiedParameters { signed, parameters }))
+        });
+        let accepted = stored
+            .accepted
+            .map(|signed| ParametersProposal::verify(signed, trust_root, now).map(Arc::new));
+        Ok(Self {
+            current: current.transpose().map_err(|error| error_chain(&error))?,
+            accepted: accepted.transpose().map_err(|error| error_chain(&error))?,
+        })
+    }
+
+    fn to_json(&self) -> String {
+        let stored = StoredAgreement {
+            current: self.current.as_ref().map(|entry| entry.signed.clone()),
+            accepted: self.accepted.as_ref().map(|entry| entry.signed.clone()),
+        };
+        serde_json::to_string(&stored).expect("strings and options always serialise to JSON")
+    }
+
+    /// Returns the next state at time `now`, given the current parameters' `epoch` and the latest
+    /// proposal. Returns `None` if the state does not change.
+    fn transition(
+        &self,
+        epoch: u32,
+        proposed: Option<&ParametersProposal>,
+        now: UnixTime,
+    ) -> Option<Self> {
+        let accepted = self.accepted.as_ref()?;
+        let deadline = accepted.update.update_deadline;
+        let superseded = epoch >= accepted.parameters.epoch;
+        // Compare with the deadline, not with `now`. A node that sees the later proposal only after
+        // the deadline must reach the same decision as all other nodes.
+        let withdrawn = proposed.is_some_and(|other| {
+            let modified_at = other.parameters.modified_time;
+            modified_at > accepted.parameters.modified_time && modified_at < deadline
+        });
+        if superseded || withdrawn {
+            return Some(Self {
+                accepted: None,
+                ..self.clone()
+            });
+        }
+        (now >= UnixTime::from(deadline)).then(|| Self {
+            current: Some(Arc::new(VerifiedParameters {
+                signed: accepted.update.parameters.clone(),
+                parameters: accepted.parameters.clone(),
+            })),
+            accepted: None,
+        })
+    }
+}
+
+/// Applies the stored [`AgreementState`] to the network map. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct AgreementFollower {
+    pub(crate) store: Store,
+    pub(crate) trust_root: Certificate,
+    pub(crate) clock: Clock,
+    pub(crate) network: watch::Receiver<Arc<NetworkSnapshot>>,
+    /// Sends the network map the accepted parameters that have taken effect.
+    pub(crate) agreed: AcceptedParametersSender,
+}
+
+impl AgreementFollower {
+    /// Reads the agreement state from the database.
+    pub(crate) async fn load_state(&self) -> Result<AgreementState, StoreError> {
+        let Some(stored) = self.store.setting(AGREEMENT_SETTING).await? else {
+            return Ok(AgreementState::default());
+        };
+        let now = UnixTime(self.clock.now_seconds());
+        Ok(
+            AgreementState::from_json(&stored, &self.trust_root, now).unwrap_or_else(|error| {
+                tracing::error!(
+                    error,
+                    "the accepted network parameters are no longer usable; the node keeps \
+                     its current parameters"
+                );
+                AgreementState::default()
+            }),
+        )
+    }
+
+    /// Reads the stored state, applies it to the network map and waits for the map to update.
+    pub(crate) async fn reload(&self) -> Result<AgreementState, StoreError> {
+        let state = self.load_state().await?;
+        self.apply(&state).await;
+        Ok(state)
+    }
+
+    async fn apply(&self, state: &AgreementState) {
+        let Some(agreed) = &state.current else {
+            return;
+        };
+        let epoch = agreed.parameters.epoch;
+        self.agreed.send_if_modified(|known| {
+            let changed = known.as_ref() != Some(agreed);
+            *known = Some(Arc::clone(agreed));
+            changed
+        });
+        let mut network = self.network.clone();
+        let applied = network.wait_for(|network| network.parameters().epoch >= epoch);
+        let _ = tokio::time::timeout(APPLY_TIMEOUT, applied).await;
+    }
+
+    /// Reloads the stored state periodically until shutdown. A failed read is retried at the next
+    /// interval.
+    pub(crate) async fn follow(self, shutdown: Shutdown) {
+        while next_tick(&self.clock, FOLLOW_INTERVAL, &shutdown).await {
+            if let Err(error) = self.reload().await {
+                tracing::debug!(error = %error_chain(&error), "cannot read the accepted network parameters");
+            }
+        }
+    }
+}
+
+/// Records the operator's acceptance of proposed network parameters and activates them at their
+/// deadline. Runs only on the active instance.
+pub(crate) struct ParametersAcceptor {
+    agreement: AgreementFollower,
+    writer: Writer,
+    state: Mutex<AgreementState>,
+}
+
+impl ParametersAcceptor {
+    pub(crate) fn new(agreement: AgreementFollower, state: AgreementState, writer: Writer) -> Self {
+        Self {
+            agreement,
+            writer,
+            state: Mutex::new(state),
+        }
+    }
+
+    /// Records that the operator accepts `proposal`, replacing any proposal accepted earlier.
+    pub(crate) async fn accept(
+        &self,
+        proposal: Arc<ParametersProposal>,
+    ) -> Result<(), CommitError> {
+        let mut state = self.state.lock().await;
+        tracing::info!(hash = %proposal.hash(), deadline = %proposal.update.update_deadline, "accepted new network parameters");
+        let next = AgreementState {
+            accepted: Some(proposal),
+            ..state.clone()
+        };
+        self.persist(&mut state, next).await
+    }
+
+    async fn persist(
+        &self,
+        state: &mut AgreementState,
+        next: AgreementState,
+    ) -> Result<(), CommitError> {
+        let unit = UnitOfWork::setting(AGREEMENT_SETTING, Some(next.to_json()));
+        self.writer.commit(unit).await?;
+        self.agreement.apply(&next).await;
+        *state = next;
+        Ok(())
+    }
+
+    /// Activates or discards the accepted proposal when that becomes due. Runs until shutdown.
+    pub(crate) async fn run(self: Arc<Self>, shutdown: Shutdown) {
+        let clock = &self.agreement.clock;
+        // The hash of the last proposal that was logged as past its deadline without being
+        // accepted.
+        let mut overdue = None;
+        while next_tick(clock, ACTIVATION_INTERVAL, &shutdown).await {
+            let now = UnixTime(clock.now_seconds());
+            let (epoch, proposed) = {
+                let network = self.agreement.network.borrow();
+                let proposed = network.proposed_parameters().cloned();
+                (network.parameters().epoch, proposed)
+            };
+            let mut state = self.state.lock().await;
+            if let Some(next) = state.transition(epoch, proposed.as_deref(), now) {
+                if next.current == state.current {
+                    tracing::warn!(
+                        "the accepted network parameters will not take effect: the network \
+                         has moved to other parameters, or there is a newer proposal that \
+                         must be accepted separately"
+                    );
+                }
+                if let Err(error) = self.persist(&mut state, next).await {
+                    tracing::warn!(error = %error_chain(&error), "cannot store the new state of the accepted network parameters");
+                }
+            } else if let Some(proposal) = proposed
+                && state.accepted.is_none()
+                && now >= UnixTime::from(proposal.update.update_deadline)
+            {
+                log_overdue_once(&mut overdue, &proposal);
+            }
+        }
+    }
+}
+
+/// The maximum number of unknown network parameter hashes recorded per party. The limit stops a
+/// party that forges hashes from crowding out other parties.
+const MAX_REPORTS_PER_PARTY: usize = 10;
+
+/// The hashes of network parameters that this node has used or has seen other parties use.
+#[derive(Default)]
+pub(crate) struct SeenParameters {
+    parameters: BTreeSet<SecureHash>,
+    /// The number of hashes that each party was the first to use.
+    reported: BTreeMap<X500Name, usize>,
+}
+
+impl SeenParameters {
+    /// Returns whether `hash` has been seen before. Also records `current`, the hash of this node's
+    /// parameters, as seen.
+    pub(crate) fn is_known(&mut self, hash: SecureHash, current: SecureHash) -> bool {
+        self.parameters.insert(current);
+        self.parameters.contains(&hash)
+    }
+
+    /// Records that `party` uses the parameters `hash`. Returns `true` if the hash is new and the
+    /// party is within its limit.
+    pub(crate) fn record_if_new(&mut self, hash: SecureHash, party: &X500Name) -> bool {
+        let reported = self.reported.entry(party.clone()).or_default();
+        let is_new = *reported < MAX_REPORTS_PER_PARTY && self.parameters.insert(hash);
+        *reported += usize::from(is_new);
+        is_new
+    }
+}
+
+/// Sleeps for `interval`. Returns `false` if shutdown was requested first.
+async fn next_tick(clock: &Clock, interval: Duration, shutdown: &Shutdown) -> bool {
+    tokio::select! {
+        () = shutdown.requested() => false,
+        () = clock.sleep(interval) => true,
+    }
+}
+
+fn log_overdue_once(last_logged: &mut Option<SecureHash>, overdue: &ParametersProposal) {
+    let hash = overdue.hash();
+    if last_logged.replace(hash) != Some(hash) {
+        tracing::error!(
+            epoch = overdue.parameters.epoch,
+            "the deadline for accepting new network parameters has passed; other nodes may \
+             already use them, but this node keeps the old ones until an operator runs `run \
+             acceptNewNetworkParameters parametersHash: {hash}` in the shell"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_identity::CertificateAuthority;
+    use quorate_ledger::Timestamp;
+    use quorate_ledger::network::{NetworkParameters, ParametersUpdate};
+
+    use super::*;
+
+    const NOW: i64 = 1_800_000_000;
+
+    /// Builds a proposal. Its modification time and deadline are given in seconds after `NOW`.
+    fn proposal(epoch: u32, modified_at: i64, deadline: i64) -> ParametersProposal {
+        let ca = CertificateAuthority::development();
+        let modified_at = Timestamp::from_seconds(NOW + modified_at);
+        let parameters = NetworkParameters {
+            epoch,
+            ..NetworkParameters::initial(Vec::new(), modified_at)
+        };
+        let signer = ca.network_map();
+        let update = ParametersUpdate {
+            parameters: SignedNetworkParameters::sign(&parameters, signer).unwrap(),
+            description: String::new(),
+            update_deadline: Timestamp::from_seconds(NOW + deadline),
+        };
+        let signed = SignedParametersUpdate::sign(&update, signer).unwrap();
+        ParametersProposal::verify(signed, ca.root(), UnixTime(NOW)).unwrap()
+    }
+
+    #[test]
+    fn accepted_parameters_take_effect_unless_withdrawn() {
+        let ours = proposal(2, 0, 100);
+        let state = AgreementState {
+            current: None,
+            accepted: Some(Arc::new(ours.clone())),
+        };
+        let after = |epoch, proposed: Option<ParametersProposal>, seconds| {
+            let after = state.transition(epoch, proposed.as_ref(), UnixTime(NOW + seconds));
+            after.map(|state| {
+                assert_eq!(state.accepted, None);
+                state.current.map(|entry| entry.parameters.epoch)
+            })
+        };
+        assert_eq!(after(1, Some(ours.clone()), 99), None);
+        assert_eq!(after(1, None, 99), None);
+        assert_eq!(after(1, Some(ours.clone()), 100), Some(Some(2)));
+        assert_eq!(after(1, None, 100), Some(Some(2)));
+        // Other parameters are proposed before the deadline, or are already in effect.
+        assert_eq!(after(1, Some(proposal(3, 50, 300)), 50), Some(None));
+        assert_eq!(after(3, None, 50), Some(None));
+        // An instance that was down at the deadline reaches the same decision as the others.
+        assert_eq!(after(1, Some(proposal(3, 50, 300)), 200), Some(None));
+        assert_eq!(after(1, Some(proposal(3, 150, 300)), 200), Some(Some(2)));
+        assert_eq!(
+            AgreementState::default().transition(1, Some(&ours), UnixTime(NOW)),
+            None
+        );
+    }
+
+    #[test]
+    fn unknown_parameters_are_reported_once() {
+        let [old, new, newest] = [1_u8, 2, 3].map(|epoch| SecureHash::sha256(&[epoch]));
+        let [a, b] = ["PartyA", "PartyB"].map(|name| X500Name::new(name, "London", "GB").unwrap());
+        let mut seen = SeenParameters::default();
+        assert!(seen.is_known(old, old));
+        assert!(!seen.is_known(new, old));
+        assert!(seen.record_if_new(new, &a));
+        assert!(seen.is_known(new, old));
+        assert!(!seen.record_if_new(new, &b));
+        // After this node switches, the old parameters stay known. Transactions in progress and
+        // nodes that have not switched still use them.
+        let mut seen = SeenParameters::default();
+        assert!(seen.is_known(old, old));
+        assert!(seen.is_known(new, new));
+        assert!(seen.is_known(old, new));
+        // A party that forges hashes soon reaches its limit. Other parties are unaffected.
+        let forged = (0..1_000_u32).map(|n| SecureHash::sha256(&n.to_le_bytes()));
+        let reported = forged.filter(|hash| seen.record_if_new(*hash, &a)).count();
+        assert_eq!(reported, MAX_REPORTS_PER_PARTY);
+        assert!(!seen.record_if_new(newest, &a));
+        assert!(seen.record_if_new(newest, &b));
+    }
+
+    #[test]
+    fn state_round_trips_through_json() {
+        let later = proposal(3, 0, 100);
+        let state = AgreementState {
+            current: Some(Arc::new(VerifiedParameters {
+                signed: later.update.parameters.clone(),
+                parameters: later.parameters.clone(),
+            })),
+            accepted: Some(Arc::new(later)),
+        };
+        let root = CertificateAuthority::development().root().clone();
+        for state in [state, AgreementState::default()] {
+            let read = AgreementState::from_json(&state.to_json(), &root, UnixTime(NOW));
+            assert_eq!(read, Ok(state));
+        }
+    }
+}
