@@ -13,8 +13,8 @@ use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::proto::common::Block;
 use quorate_fabric::{block, inspect};
 use quorate_fuzz::{channel_config, fixture, parts, seed};
-use quorate_orderer::replication::ChainVerifier;
-use quorate_orderer::store::{ChainReader, Ledgers, ScanItem, StoredBlock};
+use quorate_blockstore::verify::ChainVerifier;
+use quorate_blockstore::{ChainReader, Ledgers, ScanItem, StoredBlock};
 
 const CHANNEL: &str = "fixture";
 

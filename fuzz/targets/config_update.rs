@@ -12,8 +12,8 @@ use quorate_fabric::inspect;
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{ConfigUpdate, ConfigUpdateEnvelope};
 use quorate_fuzz::{NOW, channel_config, fixture_path};
-use quorate_orderer::checks::{self, UpdateContext, ValidationRules};
 use quorate_runtime::Entropy;
+use quorate_orderer::channel::checks::{self, UpdateContext, ValidationRules};
 
 const NONCE: &[u8] = &[1; 24];
 

@@ -12,7 +12,7 @@ use quorate_fabric::envelope::{ChannelId, RawEnvelope};
 use quorate_fabric::inspect;
 use quorate_fabric::proto::common::Envelope;
 use quorate_fuzz::{NOW, channel_config};
-use quorate_orderer::checks::{self, RequestClass, ValidationRules};
+use quorate_orderer::channel::checks::{self, RequestClass, ValidationRules};
 
 static CONFIG: LazyLock<ChannelConfig> = LazyLock::new(|| channel_config("fixture"));
 

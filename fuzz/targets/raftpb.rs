@@ -10,7 +10,7 @@ use libfuzzer_sys::fuzz_target;
 use quorate_consensus::{Group, GroupId, Wal};
 use quorate_fabric::raftpb::{check_well_formed, decode_message, encode_message};
 use quorate_fuzz::{drive, parts, raft_options};
-use quorate_orderer::cluster::fuzzing;
+use quorate_orderer::fuzzing;
 
 fuzz_target!(|input: &[u8]| {
     let log = Wal::in_memory();

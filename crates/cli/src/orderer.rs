@@ -20,10 +20,10 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
-use quorate_orderer::admin_client::AdminClient;
+use quorate_orderer::config::{self, CONFIG_PATH_VARIABLE, ConfigNotice};
 use quorate_orderer::metrics::OrdererMetrics;
-use quorate_orderer::options::{self, CONFIG_PATH_VARIABLE, ConfigNotice};
 use quorate_orderer::service::{Orderer, OrdererContext};
+use quorate_orderer_admin::admin_client::AdminClient;
 use quorate_runtime::operations::Version;
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::telemetry;
@@ -103,7 +103,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
         Some(Command::Prune(prune)) => return prune::run(&prune, &environment).await,
         Some(Command::Start | Command::Version) | None => {}
     }
-    let loaded = match options::load(&environment) {
+    let loaded = match config::load(&environment) {
         Ok(loaded) => loaded,
         Err(reason) => {
             // Scripts depend on this wording, which is that of Fabric's orderer.
@@ -116,10 +116,10 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
         }
     };
     let registry = Metrics::new();
-    let statsd = loaded.options.metrics.provider == options::MetricsProvider::Statsd;
+    let statsd = loaded.options.metrics.provider == config::MetricsProvider::Statsd;
     let metrics = OrdererMetrics::new(&registry, statsd);
     let colours = io::stderr().is_terminal();
-    let logs = telemetry::init(&options::logging_options(
+    let logs = telemetry::init(&config::logging_options(
         &loaded.options,
         &environment,
         &registry,
@@ -220,14 +220,14 @@ impl LedgerSelection {
     fn location(&self, environment: &BTreeMap<String, String>) -> Result<PathBuf> {
         match &self.ledger {
             Some(location) => Ok(location.clone()),
-            None => Ok(options::load(environment)?.options.file_ledger.location),
+            None => Ok(config::load(environment)?.options.file_ledger.location),
         }
     }
 
     /// Returns the selected channels, or all channels in `location` if none were selected. Fails if
     /// a selected channel has no ledger there.
     fn channels(&self, location: &Path) -> Result<Vec<String>> {
-        let found = quorate_orderer::backup::list_channels(location)?;
+        let found = quorate_blockstore::backup::list_channels(location)?;
         if self.channels.is_empty() {
             return Ok(found);
         }

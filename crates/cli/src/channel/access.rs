@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Args;
+use quorate_blockstore::StoredBlock;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::msp::LocalMsp;
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::ClientTls;
 use quorate_identity::x509::Pool;
-use quorate_orderer::deliver_client::{
+use quorate_orderer_admin::deliver_client::{
     BlockSelector, DeliverClient, DeliverContext, DeliverError, RejectionStatus,
 };
-use quorate_orderer::store::StoredBlock;
 use quorate_runtime::{Clock, Entropy, Tasks};
 
 use super::load_client_tls;

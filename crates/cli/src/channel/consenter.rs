@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
+use quorate_blockstore::StoredBlock;
 use quorate_fabric::config::desired::{
     DesiredConsenter, DesiredOrganization, DesiredRaft, ListChange,
 };
 use quorate_fabric::config::{ChannelConfig, DesiredConfig, is_system_channel};
 use quorate_fabric::genesis::DiskFiles;
 use quorate_fabric::proto::etcdraft::Consenter;
-use quorate_orderer::admin_client::{AdminClient, AdminError, ChannelInfoResponse};
-use quorate_orderer::deliver_client::{BlockSelector, DeliverError, RejectionStatus};
-use quorate_orderer::replication::Progress;
-use quorate_orderer::store::StoredBlock;
+use quorate_orderer_admin::admin_client::{AdminClient, AdminError, ChannelInfoResponse};
+use quorate_orderer_admin::deliver_client::{BlockSelector, DeliverError, RejectionStatus};
+use quorate_orderer_admin::status::Progress;
 use tokio::time::{Instant, sleep};
 
 use super::access::{self, ChannelAccess, ChannelSession};

@@ -9,7 +9,7 @@ use std::str::FromStr;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use quorate_fabric::msp::LocalMsp;
-use quorate_orderer::deliver_client::{BlockSelector, DeliverError, RejectionStatus};
+use quorate_orderer_admin::deliver_client::{BlockSelector, DeliverError, RejectionStatus};
 
 use super::access::{self, ChannelAccess};
 use super::{IfExists, write_atomically};

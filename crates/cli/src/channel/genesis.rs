@@ -7,11 +7,11 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use quorate_blockstore::StoredBlock;
 use quorate_fabric::config::{ChannelConfig, raft_config};
 use quorate_fabric::envelope::ChannelId;
 use quorate_fabric::genesis::{DiskFiles, Profile};
 use quorate_identity::UnixTime;
-use quorate_orderer::store::StoredBlock;
 use quorate_runtime::{Clock, Entropy};
 
 use super::{IfExists, advice, write_atomically};

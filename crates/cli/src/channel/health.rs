@@ -17,7 +17,7 @@ use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::config::raft_config::{MembershipChange, loses_quorum};
 use quorate_fabric::proto::etcdraft::Consenter;
 use quorate_identity::mutual_tls::public_key;
-use quorate_orderer::deliver_client::{BlockSelector, DeliverError, RejectionStatus};
+use quorate_orderer_admin::deliver_client::{BlockSelector, DeliverError, RejectionStatus};
 
 use super::access::{BlockRequest, ChannelSession};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
-use quorate_orderer::admin_client::{AdminClient, ChannelInfoResponse, ChannelListResponse};
+use quorate_orderer_admin::admin_client::{AdminClient, ChannelInfoResponse, ChannelListResponse};
 use serde::Serialize;
 
 use super::{load_client_tls, read_file};

@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
 use prost::Message as _;
+use quorate_blockstore::StoredBlock;
 use quorate_fabric::block;
 use quorate_fabric::config::raft_config::{self, ConsenterChange, MembershipChange};
 use quorate_fabric::config::{
@@ -24,8 +25,7 @@ use quorate_fabric::policy::Requirement;
 use quorate_fabric::proto::common::{Config, ConfigUpdateEnvelope};
 use quorate_fabric::proto::etcdraft::{BlockMetadata, Consenter};
 use quorate_identity::UnixTime;
-use quorate_orderer::deliver_client::{BlockSelector, DeliverError, RejectionStatus};
-use quorate_orderer::store::StoredBlock;
+use quorate_orderer_admin::deliver_client::{BlockSelector, DeliverError, RejectionStatus};
 use tokio::time::{Instant, sleep};
 
 use super::access::{BlockRequest, ChannelAccess, ChannelSession, EXPIRED, UNKNOWN_CA};

@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use quorate_orderer::backup::{
-    self, ChainOnDisk, RestoreOutcome, chain_dir, compare_with_chain, compare_with_orderers,
-};
-use quorate_orderer::store::{CopyError, CopySummary};
-use quorate_orderer::{options, service};
+use quorate_blockstore::backup::{self, ChainOnDisk, chain_dir, compare_with_chain};
+use quorate_blockstore::{CopyError, CopySummary};
+use quorate_orderer::restore::{self, RestoreError, RestoreOutcome, compare_with_orderers};
+use quorate_orderer::{config, service};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Clock, Entropy, Tasks};
 
@@ -106,7 +105,7 @@ pub(super) async fn restore(
     arguments: &RestoreArguments,
     environment: &BTreeMap<String, String>,
 ) -> Result<ExitCode> {
-    let options = options::load(environment)?.options;
+    let options = config::load(environment)?.options;
     let selection = super::LedgerSelection {
         ledger: None,
         channels: arguments.channels.clone(),
@@ -121,7 +120,7 @@ pub(super) async fn restore(
 
 async fn restore_channel(
     arguments: &RestoreArguments,
-    options: &options::Options,
+    options: &config::Options,
     channel: &str,
 ) -> Result<()> {
     let report = audit_chain(&arguments.from, channel)?;
@@ -200,9 +199,9 @@ async fn restore_channel(
         }
     }
     let location = &options.file_ledger.location;
-    let restored = match backup::restore(&arguments.from, location, channel, &Entropy::system()) {
+    let restored = match restore::restore(&arguments.from, location, channel, &Entropy::system()) {
         Ok(restored) => restored,
-        Err(backup::BackupError::Copy(CopyError::DestinationAhead { .. }))
+        Err(RestoreError::Copy(CopyError::DestinationAhead { .. }))
             if arguments.begin_at.is_some() =>
         {
             bail!(
@@ -210,7 +209,7 @@ async fn restore_channel(
                  and restart all consenters from the new backup"
             );
         }
-        Err(backup::BackupError::Copy(CopyError::DestinationAhead { .. })) => {
+        Err(RestoreError::Copy(CopyError::DestinationAhead { .. })) => {
             show!(
                 "channel {channel}: the ledger is already ahead of the backup; nothing was \
                  changed"
@@ -228,7 +227,7 @@ async fn restore_channel(
         format_copied(&copied)
     );
     if arguments.begin_at.is_some() {
-        backup::reset_raft_group(location, channel, copied.height, &Entropy::system())?;
+        restore::reset_raft_group(location, channel, copied.height, &Entropy::system())?;
         show!(
             "channel {channel}: the channel resumes from this block once a majority of its \
              consenters have been restored in the same way and are running"
@@ -247,7 +246,7 @@ async fn restore_channel(
 /// Returns the greatest height among the orderers that responded.
 async fn check_against_orderers(
     candidate: &ChainOnDisk,
-    options: &options::Options,
+    options: &config::Options,
 ) -> Result<Option<u64>> {
     let channel = &candidate.channel;
     let tasks = Tasks::new("restore");

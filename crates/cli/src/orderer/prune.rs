@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{ArgGroup, Args};
-use quorate_orderer::backup::chain_dir;
-use quorate_orderer::options;
-use quorate_orderer::store::{
+use quorate_blockstore::backup::chain_dir;
+use quorate_blockstore::{
     ChainReader, CopyExtent, Ledgers, PruneSummary, ScanItem, StoreError, copy,
 };
+use quorate_orderer::config;
 
 /// Timeout for a running orderer to remove the block files.
 const PRUNE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,7 +51,7 @@ pub(super) async fn run(
     arguments: &Arguments,
     environment: &BTreeMap<String, String>,
 ) -> Result<ExitCode> {
-    let location = options::load(environment)?.options.file_ledger.location;
+    let location = config::load(environment)?.options.file_ledger.location;
     let channel = &arguments.channel;
     let dir = chain_dir(&location, channel);
     if !dir.is_dir() {

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use quorate_orderer::options;
-use quorate_orderer::status::{
+use quorate_orderer::config;
+use quorate_orderer_admin::status::{
     ChannelOverview, ConsenterOverview, OrdererOverview, RaftOverview, STARTING,
 };
 use time::OffsetDateTime;
@@ -57,12 +57,7 @@ pub(super) async fn run(
 ) -> Result<ExitCode> {
     let address = match &arguments.orderer_address {
         Some(address) => address.clone(),
-        None => connect_address(
-            &options::load(environment)?
-                .options
-                .operations
-                .listen_address,
-        ),
+        None => connect_address(&config::load(environment)?.options.operations.listen_address),
     };
     let client = arguments.tls.client(&address, REQUEST_TIMEOUT)?;
     let mut overview = client.overview().await.with_context(|| {
@@ -313,7 +308,7 @@ fn format_expiry(expires: i64, now: i64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use quorate_orderer::status::CertificateExpiry;
+    use quorate_orderer_admin::status::CertificateExpiry;
 
     use super::*;
 

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use quorate_orderer::audit::{self, Report, Severity};
-use quorate_orderer::backup::chain_dir;
+use quorate_blockstore::backup::chain_dir;
+use quorate_blockstore::verify::{self, Report, Severity};
 
 /// Interval between two progress updates on the terminal.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -83,7 +83,7 @@ fn verify(arguments: &Arguments, environment: &BTreeMap<String, String>) -> Resu
 pub(super) fn audit_chain(location: &std::path::Path, channel: &str) -> Result<Report> {
     let is_terminal = std::io::stderr().is_terminal();
     let mut last_progress = Instant::now();
-    let report = audit::verify_chain(&chain_dir(location, channel), channel, &mut |height| {
+    let report = verify::verify_chain(&chain_dir(location, channel), channel, &mut |height| {
         if is_terminal && last_progress.elapsed() >= PROGRESS_INTERVAL {
             last_progress = Instant::now();
             eprint!("\rchannel {channel}: {height} blocks verified");

@@ -18,6 +18,7 @@ use hyper::client::conn::http1;
 use hyper::header::{CONTENT_TYPE, HOST};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use quorate_blockstore::PruneSummary;
 use quorate_identity::mutual_tls::ClientTls;
 use rustls_pki_types::ServerName;
 use serde::{Deserialize, Serialize};
@@ -26,9 +27,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use crate::replication::Progress;
-use crate::status::OrdererOverview;
-use crate::store::PruneSummary;
+use crate::status::{OrdererOverview, Progress};
 
 /// The path of the participation API's channel collection.
 const CHANNELS_PATH: &str = "/participation/v1/channels";

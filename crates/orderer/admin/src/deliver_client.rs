@@ -1,14 +1,15 @@
 //! A Deliver and Broadcast client for command-line tools. It fetches one block or submits one
 //! envelope at a time, and works with both Quorate and Fabric orderers.
 //!
-//! The client trusts the orderer and checks only that a returned block has the requested number. To
-//! follow a chain, use [`replication`](crate::replication) instead. Start reading at
-//! [`DeliverClient::connect`].
+//! The client trusts the orderer and checks only that a returned block has the requested number.
+//! Start reading at [`DeliverClient::connect`].
 
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_blockstore::{BlockFormatError, StoredBlock};
+use quorate_fabric::config::duration::GoDuration;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::msp::{SignError, Signer};
 use quorate_fabric::proto::common::Status;
@@ -17,12 +18,10 @@ use quorate_identity::mutual_tls::ClientTls;
 use quorate_runtime::{Clock, Entropy, Tasks};
 use tokio::time::timeout;
 
-use crate::cluster::{Destination, Link, dial};
 use crate::grpc::{
-    AtomicBroadcastClient, DeliverResponse, SeekRequest, SeekTarget, single_request_stream,
+    AtomicBroadcastClient, DeliverResponse, Destination, Link, SeekRequest, SeekTarget, dial,
+    single_request_stream,
 };
-use crate::listener::go_duration;
-use crate::store::{BlockFormatError, StoredBlock};
 
 /// The length of the nonce in a signature header, in bytes, as in Fabric.
 const NONCE_BYTES: usize = 24;
@@ -361,6 +360,6 @@ async fn with_timeout<T>(
         .await
         .map_err(|_| DeliverError::Timeout {
             address: address.to_owned(),
-            timeout: go_duration(time_limit).to_string(),
+            timeout: GoDuration::from(time_limit).to_string(),
         })
 }

@@ -8,8 +8,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::replication::Progress;
-
 /// The [`OrdererOverview::status`] of an orderer that has not opened its channels yet.
 pub const STARTING: &str = "Starting";
 
@@ -124,4 +122,57 @@ pub struct ConsenterOverview {
     /// leader reports this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rotated: bool,
+}
+
+/// The progress of a channel's block replication.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Progress {
+    /// The number of blocks in the local ledger.
+    pub height: u64,
+    /// The ledger height to reach.
+    pub target: u64,
+    /// The number of blocks received per second, averaged over the last few seconds.
+    pub blocks_per_second: u64,
+    /// The estimated seconds until the target is reached, or `None` while no blocks arrive.
+    pub seconds_left: Option<u64>,
+}
+
+impl std::fmt::Display for Progress {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self {
+            height,
+            target,
+            blocks_per_second,
+            seconds_left,
+        } = self;
+        write!(
+            f,
+            "{height} of {target} blocks, {blocks_per_second} blocks/s"
+        )?;
+        match seconds_left {
+            Some(seconds) => write!(f, ", about {} left", format_duration(*seconds)),
+            None => f.write_str(", no blocks received recently"),
+        }
+    }
+}
+
+fn format_duration(seconds: u64) -> String {
+    match (seconds / 3600, seconds % 3600 / 60, seconds % 60) {
+        (0, 0, seconds) => format!("{seconds} s"),
+        (0, minutes, seconds) => format!("{minutes} min {seconds} s"),
+        (hours, minutes, _) => format!("{hours} h {minutes} min"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_are_human_readable() {
+        for (seconds, text) in [(5, "5 s"), (65, "1 min 5 s"), (7265, "2 h 1 min")] {
+            assert_eq!(format_duration(seconds), text);
+        }
+    }
 }

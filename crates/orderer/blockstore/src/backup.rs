@@ -1,13 +1,8 @@
-//! Ledger backup and restore, with fork detection.
+//! Backups of chains, and fork detection between copies of a chain.
 //!
 //! A backup has the layout of `FileLedger.RecordLocation` but contains only `chains`. An archive of
-//! pruned blocks has the same layout, so the same tools verify both. A backup never includes the
-//! WAL, because an outdated WAL lacks the votes and acknowledgements that the orderer sent later.
-//! An orderer with a restored ledger has therefore lost its Raft state. [`restore`] writes a marker
-//! file that records this, unless the orderer's own Raft state still exists.
-//!
-//! To avoid restoring a forked chain, compare the backup first with the running orderers
-//! ([`compare_with_orderers`]) and with other backups ([`compare_with_chain`]).
+//! pruned blocks has the same layout, so the same tools verify both. Restoring is left to the
+//! orderer, because it also affects the Raft state. Start reading at [`backup`].
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,20 +10,13 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use quorate_fabric::block;
-use quorate_fabric::config::{ChannelConfig, OrdererEndpoint};
-use quorate_runtime::Entropy;
+use quorate_fabric::config::ChannelConfig;
 
-use crate::registrar::{IncarnationError, Incarnations};
-use crate::replication::{PullError, Puller, PullerContext};
-use crate::store::{
-    ChainReader, CopyError, CopyExtent, CopySummary, Ledgers, ScanItem, StoreError, copy,
-    header_hashes,
+use crate::{
+    ChainReader, CopyError, CopyExtent, CopySummary, ScanItem, StoreError, copy, header_hashes,
 };
 
-/// The number of attempts to fetch a block from an orderer for comparison.
-const MAX_PULL_ATTEMPTS: u32 = 2;
-
-/// An error from restoring a chain or comparing it with another chain.
+/// An error from reading a backup or comparing it with another chain.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
@@ -38,10 +26,6 @@ pub enum BackupError {
     /// The ledgers could not be opened or read.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The incarnation file, which identifies the channel's Raft group, could not be read or
-    /// written.
-    #[error(transparent)]
-    Incarnation(#[from] IncarnationError),
     /// The two compared chains of the channel have diverged.
     #[error(transparent)]
     Fork(Box<ForkError>),
@@ -140,65 +124,6 @@ pub fn backup(location: &Path, to: &Path, channel: &str) -> Result<CopySummary, 
     )
 }
 
-/// The result of restoring a channel's ledger.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RestoreOutcome {
-    /// A summary of the restored blocks.
-    pub copied: CopySummary,
-    /// Whether the orderer has lost its state in the channel's Raft group. If so, it does not vote
-    /// until a leader has brought its WAL up to date.
-    pub recovering: bool,
-}
-
-/// Marks the channel to continue in a new Raft group from the end of its ledger, which has `height`
-/// blocks. Use this on each consenter when all of them have lost their WALs. The orderer must be
-/// stopped.
-///
-/// # Errors
-/// Returns an error if the ledger directory is in use or the incarnation file cannot be written.
-pub fn reset_raft_group(
-    location: &Path,
-    channel: &str,
-    height: u64,
-    entropy: &Entropy,
-) -> Result<(), BackupError> {
-    let _lock = Ledgers::open(location)?;
-    if let Some(newest) = height.checked_sub(1) {
-        Incarnations::open(location)?.mark_continued(channel, newest, entropy)?;
-    }
-    Ok(())
-}
-
-/// Restores a channel's ledger from a backup, or extends the ledger to the end of the backup.
-///
-/// The orderer must be stopped, because the restore locks the ledger directory. An existing ledger
-/// must be a prefix of the backup. An interrupted restore can be repeated. If the orderer is
-/// started instead, it fetches the missing blocks from the other orderers.
-///
-/// # Errors
-/// Returns an error if an I/O operation fails or the existing ledger is not a prefix of the backup.
-/// A ledger that is longer than the backup is left unchanged.
-pub fn restore(
-    from: &Path,
-    location: &Path,
-    channel: &str,
-    entropy: &Entropy,
-) -> Result<RestoreOutcome, BackupError> {
-    let ledgers = Ledgers::open(location)?;
-    // Write the marker before any block. Without the marker, the orderer would mistake a short
-    // chain for a new channel.
-    let recovering = Incarnations::open(location)?.mark_lost(channel, entropy)?;
-    let copied = copy(
-        &chain_dir(from, channel),
-        &chain_dir(location, channel),
-        channel,
-        CopyExtent::All,
-    )?;
-    // Opening the chain builds the index and checks that all block files are readable.
-    drop(ledgers.get(channel)?);
-    Ok(RestoreOutcome { copied, recovering })
-}
-
 /// A chain on disk that is to be checked for forks.
 #[derive(Debug, Clone)]
 pub struct ChainOnDisk {
@@ -237,7 +162,15 @@ impl ChainOnDisk {
         })
     }
 
-    fn fork_error(&self, number: u64, ours: &[u8], other: String, theirs: &[u8]) -> BackupError {
+    /// Returns the error for block `number`, which has the hash `ours` in this chain and the hash
+    /// `theirs` at `other`.
+    pub fn fork_error(
+        &self,
+        number: u64,
+        ours: &[u8],
+        other: String,
+        theirs: &[u8],
+    ) -> BackupError {
         BackupError::Fork(Box::new(ForkError {
             channel: self.channel.clone(),
             number,
@@ -269,84 +202,4 @@ pub fn compare_with_chain(ours: &ChainOnDisk, theirs: &ChainOnDisk) -> Result<u6
         // If one chain was pruned beyond the end of the other, there is no block to compare.
         _ => Ok(common),
     }
-}
-
-/// The result of comparing a chain with one running orderer.
-#[derive(Debug)]
-pub struct OrdererComparison {
-    /// The orderer's address.
-    pub endpoint: String,
-    /// The orderer's height and the number of blocks that both chains share, or the reason why the
-    /// orderer could not be queried.
-    pub result: Result<(u64, u64), PullError>,
-}
-
-/// Fetches the header hash of block `last` from an orderer whose ledger height is `height`. If the
-/// orderer has pruned that block, uses the previous hash of the next block.
-async fn fetch_header_hash(
-    puller: &mut Puller,
-    last: u64,
-    height: u64,
-) -> Result<Vec<u8>, PullError> {
-    match puller.pull(last).await {
-        Ok(block) => Ok(block.header_hash().to_vec()),
-        Err(PullError::Pruned { .. }) if height > last + 1 => {
-            let next = puller.pull(last + 1).await?;
-            Ok(next.header().previous_hash.to_vec())
-        }
-        Err(failure) => Err(failure),
-    }
-}
-
-/// Checks that a chain has not forked from the chains of the running orderers. An unreachable
-/// orderer is reported in its entry of the result and does not fail the call.
-///
-/// # Errors
-/// Returns [`BackupError::Fork`] if an orderer has a different block, or another error if an I/O
-/// operation fails.
-pub async fn compare_with_orderers(
-    ours: &ChainOnDisk,
-    sources: Vec<OrdererEndpoint>,
-    context: &PullerContext,
-) -> Result<Vec<OrdererComparison>, BackupError> {
-    let mut context = context.clone();
-    context.options.max_retries = MAX_PULL_ATTEMPTS;
-    let mut heights = Vec::new();
-    for source in sources {
-        let endpoint = source.address.clone();
-        let puller = Puller::new(context.clone(), &ours.channel, vec![source], None);
-        let height = puller
-            .heights()
-            .await
-            .map(|heights| heights.into_values().max().unwrap_or_default());
-        heights.push((endpoint, puller, height));
-    }
-    let common = |height: u64| height.min(ours.height);
-    let numbers = heights
-        .iter()
-        .filter_map(|(_, _, height)| common(*height.as_ref().ok()?).checked_sub(1))
-        .collect();
-    let hashes = header_hashes(&ours.dir, &ours.channel, &numbers)?;
-    let mut comparisons = Vec::new();
-    for (endpoint, mut puller, height) in heights {
-        let result = match height {
-            Err(failure) => Err(failure),
-            Ok(height) => match common(height).checked_sub(1) {
-                None => Ok((height, 0)),
-                Some(last) => match fetch_header_hash(&mut puller, last, height).await {
-                    Err(failure) => Err(failure),
-                    Ok(theirs) => {
-                        if let Some(mine) = hashes.get(&last)
-                            && mine[..] != theirs[..]
-                        {
-                            return Err(ours.fork_error(last, mine, endpoint, &theirs));
-                        }
-                        Ok((height, last + 1))
-                    }
-                },
-            },
-        };
-        comparisons.push(OrdererComparison { endpoint, result });
-    }
-    Ok(comparisons)
 }

@@ -52,7 +52,7 @@ impl StoredBlock {
     ///
     /// # Errors
     /// Returns an error if the block has no header or no data.
-    pub(crate) fn from_decoded(block: &Block, encoded: Bytes) -> Result<Self, BlockFormatError> {
+    pub fn from_decoded(block: &Block, encoded: Bytes) -> Result<Self, BlockFormatError> {
         if block.metadata.is_some() && block.encoded_len() == encoded.len() {
             Self::with_encoding(block, encoded)
         } else {

@@ -7,11 +7,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use quorate_fabric::block as rules;
-use quorate_runtime::metrics::IntGauge;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -20,14 +19,13 @@ use super::files::{self, BlockFileReader, RecordRead};
 use super::index::{BlockIndex, RecordLocation};
 use super::recovery::{self, RecoveredChain};
 use super::{StoreError, StoredBlock, format};
-use crate::metrics::{Ledger as LedgerMetrics, Timing};
 
 /// The maximum size of a chain's in-memory cache of recent blocks, in bytes. The newest block is
 /// cached even if it alone exceeds the limit.
-pub const MAX_RECENT_BYTES: usize = 2 * 1024 * 1024;
+const MAX_RECENT_BYTES: usize = 2 * 1024 * 1024;
 
 /// The maximum number of blocks in a chain's in-memory cache of recent blocks.
-pub const MAX_RECENT_BLOCKS: usize = 256;
+const MAX_RECENT_BLOCKS: usize = 256;
 
 /// The maximum number of unsynced blocks whose commit time is tracked. Further blocks are not
 /// timed.
@@ -60,14 +58,19 @@ struct Inner {
     synced: AtomicU64,
     /// Publishes the height to waiting tasks. `None` once the channel has been removed.
     height_sender: Mutex<Option<watch::Sender<u64>>>,
-    metrics: Option<ChainMetrics>,
+    metrics: Option<Box<dyn ChainMetrics>>,
 }
 
-/// The ledger metrics of one channel.
-struct ChainMetrics {
-    ledger: LedgerMetrics,
-    height: IntGauge,
-    commit_time: Timing,
+/// Receives the measurements of one chain.
+pub trait ChainMetrics: Send + Sync {
+    /// Records the height, when the chain is opened and after each append.
+    fn set_height(&self, height: u64);
+
+    /// Records the time from the start of a block's append until the block became durable.
+    fn observe_commit(&self, duration: Duration);
+
+    /// Stops exporting the height, because the channel was removed.
+    fn remove(&self);
 }
 
 struct Writer {
@@ -126,7 +129,7 @@ impl BlockStore {
         dir: &Path,
         channel: &str,
         max_file_bytes: u64,
-        metrics: Option<&LedgerMetrics>,
+        metrics: Option<Box<dyn ChainMetrics>>,
     ) -> Result<Self, StoreError> {
         let RecoveredChain {
             index,
@@ -149,11 +152,6 @@ impl BlockStore {
             newest_last_config: newest.as_ref().and_then(StoredBlock::last_config),
             append_times: Vec::new(),
         };
-        let chain_metrics = metrics.map(|metrics| ChainMetrics {
-            height: metrics.blockchain_height.with([channel]),
-            commit_time: metrics.blockstorage_commit_time.with([channel]),
-            ledger: metrics.clone(),
-        });
         let mut recent = RecentBlocks::default();
         if let Some(newest) = newest {
             recent.push(Arc::new(newest));
@@ -172,7 +170,7 @@ impl BlockStore {
                 height: AtomicU64::new(height),
                 synced: AtomicU64::new(height),
                 height_sender: Mutex::new(Some(watch::Sender::new(height))),
-                metrics: chain_metrics,
+                metrics,
             }),
         };
         store.inner.set_height_metric(height);
@@ -403,9 +401,8 @@ impl BlockStore {
         lock(&self.inner.writer).state = WriterState::Removed;
         *lock(&self.inner.recent) = RecentBlocks::default();
         lock(&self.inner.height_sender).take();
-        if let Some(chain_metrics) = &self.inner.metrics {
-            let height = &chain_metrics.ledger.blockchain_height;
-            height.remove([&self.inner.channel]);
+        if let Some(metrics) = &self.inner.metrics {
+            metrics.remove();
         }
     }
 }
@@ -422,9 +419,7 @@ impl std::fmt::Debug for BlockStore {
 impl Inner {
     fn set_height_metric(&self, height: u64) {
         if let Some(metrics) = &self.metrics {
-            metrics
-                .height
-                .set(i64::try_from(height).unwrap_or(i64::MAX));
+            metrics.set_height(height);
         }
     }
 
@@ -432,8 +427,8 @@ impl Inner {
     /// their appends started.
     fn record_commit_times(&self, append_times: &[Instant]) {
         if let Some(metrics) = &self.metrics {
-            for append_times in append_times {
-                metrics.commit_time.observe(append_times.elapsed());
+            for started in append_times {
+                metrics.observe_commit(started.elapsed());
             }
         }
     }

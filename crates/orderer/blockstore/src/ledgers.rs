@@ -24,8 +24,7 @@ use quorate_consensus::disk;
 
 use super::files::{self, sync_dir};
 use super::markers::MarkerFiles;
-use super::{BlockStore, StoreError};
-use crate::metrics::Ledger as LedgerMetrics;
+use super::{BlockStore, ChainMetrics, StoreError};
 
 /// The maximum length of a channel name in Fabric, in bytes.
 const MAX_NAME_BYTES: usize = 249;
@@ -36,13 +35,15 @@ pub struct Ledgers {
     inner: Arc<Inner>,
 }
 
+type MetricsFactory = Box<dyn Fn(&str) -> Box<dyn ChainMetrics> + Send + Sync>;
+
 struct Inner {
     chains: PathBuf,
     joins: MarkerFiles,
     removals: MarkerFiles,
     stores: Mutex<BTreeMap<String, BlockStore>>,
     max_file_bytes: u64,
-    metrics: Option<LedgerMetrics>,
+    metrics: Option<MetricsFactory>,
     /// The lock on the ledger directory, released when the last clone is dropped.
     _lock: File,
 }
@@ -58,18 +59,29 @@ impl Ledgers {
         Self::open_with(location, files::MAX_FILE_BYTES, None)
     }
 
-    /// Like [`Ledgers::open`], but also records ledger heights and commit times in `metrics`.
+    /// Like [`Ledgers::open`], but each chain reports to the [`ChainMetrics`] that `metrics`
+    /// returns for its channel name.
     ///
     /// # Errors
     /// Returns an error if an I/O operation fails or another process is using the directory.
-    pub fn open_with_metrics(location: &Path, metrics: &LedgerMetrics) -> Result<Self, StoreError> {
-        Self::open_with(location, files::MAX_FILE_BYTES, Some(metrics))
+    pub fn open_with_metrics(
+        location: &Path,
+        metrics: impl Fn(&str) -> Box<dyn ChainMetrics> + Send + Sync + 'static,
+    ) -> Result<Self, StoreError> {
+        Self::open_with(location, files::MAX_FILE_BYTES, Some(Box::new(metrics)))
     }
 
-    pub(crate) fn open_with(
+    /// Like [`Ledgers::open`], but starts a new block file after `max_file_bytes`. Tests use this
+    /// to get several block files from a short chain.
+    #[doc(hidden)]
+    pub fn open_with_file_size(location: &Path, max_file_bytes: u64) -> Result<Self, StoreError> {
+        Self::open_with(location, max_file_bytes, None)
+    }
+
+    fn open_with(
         location: &Path,
         max_file_bytes: u64,
-        metrics: Option<&LedgerMetrics>,
+        metrics: Option<MetricsFactory>,
     ) -> Result<Self, StoreError> {
         let chains = location.join("chains");
         let pending = location.join("pendingops");
@@ -86,7 +98,7 @@ impl Ledgers {
                 removals: MarkerFiles::open(&pending, "remove")?,
                 stores: Mutex::default(),
                 max_file_bytes,
-                metrics: metrics.cloned(),
+                metrics,
                 _lock: lock,
             }),
         };
@@ -238,7 +250,7 @@ impl Ledgers {
             &chain_dir,
             channel,
             self.inner.max_file_bytes,
-            self.inner.metrics.as_ref(),
+            self.inner.metrics.as_ref().map(|create| create(channel)),
         )?;
         stores.insert(channel.to_owned(), store.clone());
         Ok(store)

@@ -7,6 +7,8 @@
 //!   new blocks and pruning.
 //! * [`StoredBlock`] is a block in the encoded form in which it is sent.
 //! * [`ChainReader`] scans a chain's files read-only, without relying on the index.
+//! * [`verify`] checks hashes and signatures, both of received blocks and of block files.
+//! * [`backup`] copies chains and detects forks between copies.
 //!
 //! Callers must verify a block's signatures, policies and consenter metadata before appending it.
 //! The store checks only the block number and the previous hash.
@@ -15,6 +17,7 @@
 //!
 //! Start reading at [`Ledgers`].
 
+pub mod backup;
 mod base;
 mod block;
 mod chain;
@@ -25,15 +28,16 @@ mod format;
 mod index;
 mod ledgers;
 mod markers;
+mod reader;
 mod recovery;
 #[cfg(test)]
 mod tests;
-mod walk;
+pub mod verify;
 
 pub use block::{BlockFormatError, StoredBlock};
-pub use chain::{BlockStore, MAX_RECENT_BLOCKS, MAX_RECENT_BYTES, PruneSummary};
+pub use chain::{BlockStore, ChainMetrics, PruneSummary};
 pub use copy::{CopyError, CopyExtent, CopySummary, copy, header_hashes};
 pub use error::StoreError;
 pub use ledgers::Ledgers;
-pub(crate) use markers::MarkerFiles;
-pub use walk::{BlockRecord, ChainReader, IndexCheck, ScanItem};
+pub use markers::MarkerFiles;
+pub use reader::{BlockRecord, ChainReader, IndexCheck, ScanItem};

@@ -18,13 +18,14 @@ use super::files::sync_dir;
 const FILE_MODE: u32 = 0o600;
 
 /// A directory of marker files of one kind, with at most one file per channel.
-pub(crate) struct MarkerFiles {
+pub struct MarkerFiles {
     dir: PathBuf,
     kind: &'static str,
 }
 
 impl MarkerFiles {
-    pub(crate) fn open(parent: &Path, kind: &'static str) -> Result<Self, StoreError> {
+    /// Opens `<parent>/<kind>`, creating it if necessary, and deletes leftover temporary files.
+    pub fn open(parent: &Path, kind: &'static str) -> Result<Self, StoreError> {
         let dir = parent.join(kind);
         fs::create_dir_all(&dir).map_err(|error| StoreError::io("create", &dir, error))?;
         sync_dir(parent)?;
@@ -38,7 +39,7 @@ impl MarkerFiles {
     }
 
     /// Atomically and durably writes a channel's marker file, replacing any existing one.
-    pub(crate) fn save(&self, channel: &str, content: &[u8]) -> Result<(), StoreError> {
+    pub fn save(&self, channel: &str, content: &[u8]) -> Result<(), StoreError> {
         let path = self.path(channel);
         let temp_path = self.dir.join(format!("{channel}.{}~", self.kind));
         let write = || -> std::io::Result<()> {
@@ -57,7 +58,7 @@ impl MarkerFiles {
     }
 
     /// Returns the content of a channel's marker file, or `None` if the file does not exist.
-    pub(crate) fn read(&self, channel: &str) -> Result<Option<Bytes>, StoreError> {
+    pub fn read(&self, channel: &str) -> Result<Option<Bytes>, StoreError> {
         let path = self.path(channel);
         match fs::read(&path) {
             Ok(content) => Ok(Some(content.into())),
@@ -67,7 +68,7 @@ impl MarkerFiles {
     }
 
     /// Durably deletes a channel's marker file, if it exists.
-    pub(crate) fn remove(&self, channel: &str) -> Result<(), StoreError> {
+    pub fn remove(&self, channel: &str) -> Result<(), StoreError> {
         let path = self.path(channel);
         match fs::remove_file(&path) {
             Ok(()) => sync_dir(&self.dir),
@@ -77,7 +78,7 @@ impl MarkerFiles {
     }
 
     /// Returns the sorted names of the channels that have a marker file.
-    pub(crate) fn channels(&self) -> Result<Vec<String>, StoreError> {
+    pub fn channels(&self) -> Result<Vec<String>, StoreError> {
         self.names(&format!(".{}", self.kind))
     }
 
@@ -95,7 +96,8 @@ impl MarkerFiles {
     }
 
     /// Returns the path of a channel's marker file.
-    pub(crate) fn path(&self, channel: &str) -> PathBuf {
+    /// Returns the path of a channel's marker file, which need not exist.
+    pub fn path(&self, channel: &str) -> PathBuf {
         self.dir.join(format!("{channel}.{}", self.kind))
     }
 }

@@ -28,7 +28,7 @@ fn fixture(path: &str) -> PathBuf {
 }
 
 /// Returns the 32 blocks of the chain recorded from Fabric.
-fn recorded_blocks() -> Vec<StoredBlock> {
+pub(crate) fn recorded_blocks() -> Vec<StoredBlock> {
     (0..32)
         .map(|number| {
             let bytes = fs::read(fixture(&format!("chain/{number:02}.block"))).unwrap();
@@ -516,7 +516,7 @@ fn corrupt_index_is_rebuilt() {
 fn block_files_rotate_at_size_limit() {
     let blocks = recorded_blocks();
     let dir = LedgerDir::new();
-    let ledgers = Ledgers::open_with(dir.path(), 50_000, None).unwrap();
+    let ledgers = Ledgers::open_with_file_size(dir.path(), 50_000).unwrap();
     let store = ledgers.get_or_create(CHANNEL).unwrap();
     for block in &blocks {
         store.append(block).unwrap();
@@ -781,35 +781,10 @@ fn malformed_blocks_are_rejected() {
     assert_eq!(stored.encoded(), &block.encode_to_vec());
 }
 
-#[test]
-fn height_and_commit_metrics_are_recorded() {
-    let registry = quorate_runtime::Metrics::new();
-    let metrics = crate::metrics::OrdererMetrics::new(&registry, false);
-    let blocks = small_blocks(4);
-    let dir = LedgerDir::with_blocks(&blocks[..1]);
-    let ledgers = Ledgers::open_with_metrics(dir.path(), &metrics.ledger).unwrap();
-    let store = ledgers.get(CHANNEL).unwrap().unwrap();
-    let has_line = |line: &str| registry.render().lines().any(|rendered| rendered == line);
-    let height = |height| format!("ledger_blockchain_height{{channel=\"fixture\"}} {height}");
-    let commits =
-        |count| format!("ledger_blockstorage_commit_time_count{{channel=\"fixture\"}} {count}");
-    assert!(has_line(&height(1)));
-    for block in &blocks[1..] {
-        store.append(block).unwrap();
-    }
-    assert!(has_line(&height(4)));
-    assert!(has_line(&commits(0)), "no block has been synced yet");
-    store.sync().unwrap();
-    store.sync().unwrap();
-    assert!(has_line(&commits(3)));
-    ledgers.remove(CHANNEL).unwrap();
-    assert!(!has_line(&height(4)));
-}
-
 /// Creates a ledger whose block files hold only a few blocks each.
 fn store_with_small_files(blocks: &[StoredBlock]) -> (LedgerDir, BlockStore) {
     let dir = LedgerDir::new();
-    let ledgers = Ledgers::open_with(dir.path(), 500, None).unwrap();
+    let ledgers = Ledgers::open_with_file_size(dir.path(), 500).unwrap();
     let store = ledgers.get_or_create(CHANNEL).unwrap();
     for block in blocks {
         store.append(block).unwrap();
@@ -944,7 +919,7 @@ fn corrupt_index_entry_is_repaired_on_read() {
     // The newest blocks are served from memory.
     store.read(49).unwrap();
     drop(store);
-    let store = Ledgers::open_with(dir.path(), 500, None)
+    let store = Ledgers::open_with_file_size(dir.path(), 500)
         .unwrap()
         .get(CHANNEL)
         .unwrap()

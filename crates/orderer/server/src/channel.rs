@@ -6,16 +6,20 @@
 //! state machine in a task that performs its actions. Other components use a [`ChannelHandle`] to
 //! submit messages, deliver consensus messages and query the status.
 //!
-//! [`crate::checks`] validates messages and [`crate::assembly`] finalises blocks. The traits
+//! [`checks`] validates messages and [`assembly`] finalises blocks. The traits
 //! [`Peers`] and [`BlockFetcher`] connect the channel to other orderers.
 
 pub mod activity;
 mod applying;
+pub mod assembly;
+pub mod checks;
 pub mod consenters;
 pub mod core;
+mod cutter;
 mod failover;
 mod metrics;
 mod ordering;
+mod peer;
 mod raft_status;
 mod task;
 
@@ -33,14 +37,16 @@ pub use self::ordering::{
     ELECTION_GRACE_PERIOD, FORWARD_FAILURE_GRACE_PERIOD, MAX_CONFIG_UPDATES, MAX_FORWARDS,
     MAX_WAITING, NO_LEADER, ORDERING_TIMEOUT,
 };
+pub use self::peer::{ForwardError, Member, Transaction};
 pub use self::raft_status::RaftStatus;
 pub use self::task::{
     BlockFetcher, ChannelCreator, ChannelStart, MAX_QUEUED_MESSAGE_BYTES, MAX_QUEUED_MESSAGES,
     MAX_QUEUED_SUBMISSIONS, MembershipStatus, Peers, PendingSubmission, start,
 };
 
-use crate::checks::{MessageKind, Rejection};
-use crate::store::BlockStore;
+use quorate_blockstore::BlockStore;
+
+use crate::channel::checks::{MessageKind, Rejection};
 
 /// The point at which a submission is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -66,7 +72,7 @@ pub struct Submission {
     /// the leader ([`ChannelHandle::leader_validates`]).
     pub validated_at: Option<u64>,
     /// If set, this orderer may order the message only as the leader of this term
-    /// ([`crate::cluster::Transaction::term`]).
+    /// ([`Transaction::term`]).
     pub term: Option<u64>,
     /// The point at which the submission is acknowledged.
     pub ack: Ack,

@@ -3,8 +3,7 @@
 //! A [`Transport`] knows the consenters of every channel. It sends consensus messages and forwards
 //! transactions. Its server ([`Transport::service`]) authenticates callers by the public key of
 //! their TLS certificate and passes their messages to a [`Dispatch`]. The channel interprets
-//! consensus messages, the registrar tracks which channels exist, and [`crate::listener`] accepts
-//! connections.
+//! consensus messages, the registrar tracks which channels exist, and the listener accepts connections.
 //!
 //! Fabric's protocol has no response to a forwarded transaction: a Fabric follower validates before
 //! forwarding, and the leader trusts it. A Quorate leader validates the transaction itself and
@@ -37,26 +36,26 @@ use quorate_fabric::proto::common::Status;
 use quorate_fabric::raftpb::is_heartbeat;
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::{ClientTls, public_key};
+use quorate_orderer_admin::grpc::Destination;
 use quorate_runtime::{Clock, Entropy, Tasks};
 use tokio::time::Instant;
 
-pub(crate) use connection::{ConnectError, Destination, dial};
-pub use connection::{Link, RECONNECT_MAX, RECONNECT_MIN};
-pub use expiry::track_expiry;
-pub use service::{MAX_NON_MEMBER_MESSAGE_BYTES, StepService};
+pub(crate) use expiry::track_expiry;
+use service::StepService;
 
-use crate::channel::SubmitError;
-use crate::checks::Rejection;
-use crate::grpc::StreamMetrics;
-use crate::listener::go_duration;
+use quorate_fabric::config::duration::GoDuration;
+
+use crate::channel::checks::Rejection;
+use crate::channel::{ForwardError, Member, SubmitError, Transaction};
+use crate::config;
 use crate::metrics::{self, OrdererMetrics};
-use crate::options;
+use crate::transport::grpc::StreamMetrics;
 use connection::{Connection, Dialler, LOG};
 use stream::{SendError, SendQueue, StreamKind};
 
 /// The header with which a client requests a protocol extension for a stream, such as a response to
 /// each transaction. The server confirms by returning the same header.
-pub const EXTENSION_HEADER: &str = "quorate-answers";
+pub(crate) const EXTENSION_HEADER: &str = "quorate-answers";
 
 /// The header value that requests a response to each forwarded transaction.
 const TRANSACTIONS: &str = "transactions";
@@ -69,7 +68,7 @@ const HEARTBEATS: &str = "heartbeats";
 ///
 /// This is long enough to update many channels before the consenter restarts, and short enough that
 /// a compromised key soon stops working.
-pub const ROTATION_OVERLAP: Duration = Duration::from_secs(60 * 60);
+pub(crate) const ROTATION_OVERLAP: Duration = Duration::from_secs(60 * 60);
 
 /// How long the streams to a removed consenter stay open, so that the last messages can inform it
 /// that its removal is committed.
@@ -78,37 +77,14 @@ const REMOVAL_DRAIN_PERIOD: Duration = Duration::from_secs(2);
 /// Fabric's error text for a caller that is not a consenter of the channel.
 const NOT_AUTHORIZED: &str = "certificate extracted from TLS connection isn't authorized";
 
-/// A consenter as listed in the channel configuration.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
-    /// The consenter's Raft ID.
-    pub id: u64,
-    /// The host of the consenter's cluster service.
-    pub host: String,
-    /// The port of the consenter's cluster service.
-    pub port: u16,
-    /// The consenter's TLS client certificate, in PEM or DER.
-    pub client_cert: Bytes,
-    /// The consenter's TLS server certificate, in PEM or DER.
-    pub server_cert: Bytes,
-}
-
-impl Member {
-    /// Returns the address as `host:port`.
-    #[must_use]
-    pub fn address(&self) -> String {
-        format!("{}:{}", self.host, self.port)
-    }
-}
-
 /// The rejection of another orderer's request. The stream ends with this text and gRPC status 2
 /// (`UNKNOWN`).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct StepError(pub String);
+pub(crate) struct StepError(pub String);
 
 /// Receives the messages that other orderers send.
-pub trait Dispatch: Send + Sync + 'static {
+pub(crate) trait Dispatch: Send + Sync + 'static {
     /// Delivers a consensus message from consenter `from`. Must not block.
     ///
     /// # Errors
@@ -129,23 +105,9 @@ pub trait Dispatch: Send + Sync + 'static {
     fn submit(&self, forwarded: ForwardedStream, continue_on_rejection: bool) -> OutcomeStream;
 }
 
-/// A transaction to forward to another consenter.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Transaction {
-    /// The configuration sequence at which the transaction was validated, or `None` if the receiver
-    /// must validate it.
-    pub validated_at: Option<u64>,
-    /// If set, only the leader of this term may order the transaction, and only during that term.
-    /// The sender retains the transaction and forwards it to the next leader if it does not commit.
-    /// If `None`, the receiver is responsible for getting it ordered.
-    pub term: Option<u64>,
-    /// The encoded envelope.
-    pub envelope: Bytes,
-}
-
 /// A transaction received from another consenter of the channel.
 #[derive(Debug)]
-pub struct Forwarded {
+pub(crate) struct Forwarded {
     /// The channel's name.
     pub channel: String,
     /// The sender's Raft ID.
@@ -159,14 +121,14 @@ pub struct Forwarded {
 }
 
 /// The transactions received on one stream. An error means that the stream broke.
-pub type ForwardedStream = BoxStream<'static, Result<Forwarded, tonic::Status>>;
+pub(crate) type ForwardedStream = BoxStream<'static, Result<Forwarded, tonic::Status>>;
 
 /// The outcomes of the transactions of one stream, in order.
-pub type OutcomeStream = BoxStream<'static, Result<Result<(), SubmitError>, tonic::Status>>;
+pub(crate) type OutcomeStream = BoxStream<'static, Result<Result<(), SubmitError>, tonic::Status>>;
 
 /// The transport settings from `General.Cluster`, and the message size limit.
 #[derive(Debug, Clone)]
-pub struct TransportOptions {
+pub(crate) struct TransportOptions {
     /// `SendBufferSize`: the capacity of each stream's send queue, in messages.
     pub send_buffer_size: usize,
     /// `DialTimeout`: the timeout for establishing a connection.
@@ -195,7 +157,7 @@ impl Default for TransportOptions {
 impl TransportOptions {
     /// Extracts the transport settings from the `General` section of the orderer configuration.
     #[must_use]
-    pub fn from_config(general: &options::General) -> Self {
+    pub(crate) fn from_config(general: &config::General) -> Self {
         let cluster = &general.cluster;
         Self {
             send_buffer_size: usize::try_from(cluster.send_buffer_size).unwrap_or(usize::MAX),
@@ -207,28 +169,9 @@ impl TransportOptions {
     }
 }
 
-/// The reason why a transaction could not be forwarded.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ForwardError {
-    /// The other orderer rejected the transaction as invalid. A retry would not help.
-    #[error(transparent)]
-    Rejected(Rejection),
-    /// The transaction needs validation or a term restriction, and the other orderer is not known
-    /// to support these. Nothing was sent.
-    #[error(
-        "the other orderer is not known to validate forwarded transactions or to enforce \
-         term restrictions"
-    )]
-    Unsupported,
-    /// The connection is down or broke, or the other orderer cannot order at the moment. The
-    /// transaction may have been accepted anyway.
-    #[error("{0}")]
-    Failed(String),
-}
-
 /// The outcome of sending a consensus message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SendOutcome {
+pub(crate) enum SendOutcome {
     /// The message is queued behind the messages sent before it.
     Queued,
     /// This message or earlier messages to the same consenter were lost. The consenter should be
@@ -240,7 +183,7 @@ pub enum SendOutcome {
 
 /// The cluster transport, which communicates with the consenters of all channels. Cheap to clone.
 #[derive(Clone)]
-pub struct Transport {
+pub(crate) struct Transport {
     core: Arc<TransportState>,
 }
 
@@ -349,7 +292,7 @@ impl Transport {
     /// Creates a transport without channels, whose background tasks belong to `tasks`. Without
     /// `tls` it uses plain HTTP/2, and other orderers cannot authenticate it.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         options: TransportOptions,
         tls: Option<ClientTls>,
         clock: Clock,
@@ -383,7 +326,7 @@ impl Transport {
 
     /// Returns the gRPC service that passes other orderers' messages to `dispatch`.
     #[must_use]
-    pub fn service(&self, dispatch: Arc<dyn Dispatch>) -> StepService {
+    pub(crate) fn service(&self, dispatch: Arc<dyn Dispatch>) -> StepService {
         StepService {
             core: self.core.clone(),
             dispatch,
@@ -397,7 +340,7 @@ impl Transport {
     /// After a rotation, a consenter's previous certificates are also accepted until it presents
     /// the new ones, for at most one hour. This does not apply if its address changed or if another
     /// consenter now uses those certificates.
-    pub fn configure(&self, channel: &str, members: &[Member]) {
+    pub(crate) fn configure(&self, channel: &str, members: &[Member]) {
         self.configure_at(channel, members, Instant::now());
     }
 
@@ -489,7 +432,7 @@ impl Transport {
 
     /// Removes a channel. Its streams end, and callers get an error that the channel does not
     /// exist.
-    pub fn remove(&self, channel: &str) {
+    pub(crate) fn remove(&self, channel: &str) {
         self.core
             .channels
             .write()
@@ -500,7 +443,7 @@ impl Transport {
     /// Returns the Raft IDs of the consenters whose certificates were rotated and that have not yet
     /// called with the new client certificate, or still present the previous server certificate.
     #[must_use]
-    pub fn rotated(&self, channel: &str) -> Vec<u64> {
+    pub(crate) fn rotated(&self, channel: &str) -> Vec<u64> {
         let now = Instant::now();
         let consenters = self.core.consenters(channel).unwrap_or_default();
         let overlaps = consenters.overlaps.iter();
@@ -518,7 +461,7 @@ impl Transport {
     /// it is not connected. The certificate may differ from the configured one if it has the same
     /// key.
     #[must_use]
-    pub fn peer_certificate_expiry(&self, channel: &str, id: u64) -> Option<UnixTime> {
+    pub(crate) fn peer_certificate_expiry(&self, channel: &str, id: u64) -> Option<UnixTime> {
         let remote = self.core.lookup(channel, id).ok()?;
         let server = remote.route.connection.server_certificate()?;
         Some(server.not_after)
@@ -526,7 +469,13 @@ impl Transport {
 
     /// Sends a consensus message. Never blocks, and drops the message if the queue is full, which
     /// Raft tolerates.
-    pub fn send(&self, channel: &str, to: u64, payload: &[Bytes], metadata: &Bytes) -> SendOutcome {
+    pub(crate) fn send(
+        &self,
+        channel: &str,
+        to: u64,
+        payload: &[Bytes],
+        metadata: &Bytes,
+    ) -> SendOutcome {
         let result = match self.core.lookup(channel, to) {
             Ok(remote) => {
                 let request = wire::encode_consensus(channel, payload, metadata);
@@ -556,7 +505,7 @@ impl Transport {
     /// `timeout`.
     ///
     /// Never resolves if `id` is not a consenter. Call this again after [`Transport::configure`].
-    pub async fn wait_unreachable(&self, channel: &str, id: u64, timeout: Duration) {
+    pub(crate) async fn wait_unreachable(&self, channel: &str, id: u64, timeout: Duration) {
         let found = self.core.lookup(channel, id);
         // Hold only the connection, so that the consenter's streams can end when it is replaced.
         match found.map(|remote| remote.route.connection.clone()) {
@@ -568,7 +517,7 @@ impl Transport {
     /// Returns whether consenter `id` validates forwarded transactions and responds to them, which
     /// Quorate does and Fabric does not. Returns `false` unless a transaction stream is open.
     #[must_use]
-    pub fn validates_forwarded(&self, channel: &str, id: u64) -> bool {
+    pub(crate) fn validates_forwarded(&self, channel: &str, id: u64) -> bool {
         self.core
             .lookup(channel, id)
             .is_ok_and(|remote| remote.transactions.supports_responses())
@@ -583,7 +532,7 @@ impl Transport {
     /// # Errors
     /// Returns an error if the transaction is rejected, cannot be sent, or gets no response within
     /// `rpc_timeout`.
-    pub async fn submit(
+    pub(crate) async fn submit(
         &self,
         channel: &str,
         to: u64,
@@ -608,7 +557,7 @@ impl Transport {
             SendError::ResponsesUnsupported => ForwardError::Unsupported,
             SendError::Timeout => ForwardError::Failed(format!(
                 "timed out ({}) waiting on forwarding to {to}",
-                go_duration(timeout)
+                GoDuration::from(timeout)
             )),
             other => ForwardError::Failed(other.to_string()),
         })

@@ -228,7 +228,7 @@ pub struct Authentication {
     pub no_expiration_checks: bool,
 }
 
-/// `General.Throttling`: the rate limit for client messages. See [`crate::throttle`].
+/// `General.Throttling`: the rate limit for client messages. See [`crate::api::throttle`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Throttling {
     /// `Rate`: the number of messages per second shared by all clients that present a TLS

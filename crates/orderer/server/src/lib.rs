@@ -1,33 +1,37 @@
 //! A Raft ordering service compatible with Hyperledger Fabric. It orders clients' envelopes into
 //! blocks and delivers the blocks to peers.
+//!
+//! To run an orderer, read its configuration with [`config::load`] and pass it to
+//! [`service::Orderer::start`]. [`restore`] works on the ledgers of a stopped orderer. The other
+//! public modules are public for tests and fuzz targets.
+//!
+//! Each module imports only modules below it in this table.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | [`service`], [`restore`] | Start and stop the orderer; restore its ledgers from a backup |
+//! | `registrar` | Tracks the channels and this orderer's role in each; pulls missing blocks |
+//! | [`api`] | Broadcast, Deliver and the channel participation API |
+//! | `ops` | The operations endpoint and the StatsD exporter |
+//! | `cluster` | Carries Raft messages and forwarded transactions between orderers |
+//! | [`channel`] | Validates messages and orders them into the blocks of one channel |
+//! | [`transport`] | TCP and TLS listeners, and the gRPC and HTTP servers |
+//! | [`metrics`] | All metrics, under Fabric's names |
+//! | [`config`] | `orderer.yaml` and its environment overrides |
+//!
+//! Raft and the WAL are in [`quorate_consensus`], block files in [`quorate_blockstore`], Fabric's
+//! formats and rules in [`quorate_fabric`], and the clients in [`quorate_orderer_admin`].
 
-pub mod admin;
-pub mod admin_client;
-pub mod assembly;
-pub mod audit;
-pub mod backup;
-pub mod broadcast;
+pub mod api;
 pub mod channel;
-pub mod checks;
-pub mod cluster;
-pub mod cutter;
-pub mod deliver;
-pub mod deliver_client;
-pub mod follower;
-pub mod grpc;
-pub mod https;
-pub mod listener;
-mod maintenance;
+mod cluster;
+pub mod config;
 pub mod metrics;
-pub mod operations;
-pub mod options;
-pub mod raw;
-pub mod registrar;
-pub mod replication;
+pub mod ops;
+mod registrar;
+pub mod restore;
 pub mod service;
-mod socket;
-pub mod statsd;
-pub mod status;
-pub mod store;
-pub mod throttle;
-pub mod trace;
+pub mod transport;
+
+#[cfg(fuzzing)]
+pub use cluster::fuzzing;

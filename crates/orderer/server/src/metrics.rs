@@ -3,7 +3,7 @@
 //! [`OrdererMetrics`] is created once, and each component keeps the handles that it needs. A metric
 //! family takes its label values in a fixed order, which is documented on the family and matches
 //! Fabric's StatsD names. The same metrics are exported either to Prometheus, through
-//! [`OrdererMetrics::render`] at `/metrics`, or to StatsD, through the [`statsd`](crate::statsd)
+//! [`OrdererMetrics::render`] at `/metrics`, or to StatsD, through the `statsd`
 //! module.
 //!
 //! Fabric dashboards also use metrics of the Go runtime and of etcd's WAL. Those with an equivalent
@@ -11,20 +11,25 @@
 
 mod disk;
 mod process;
+mod progress;
 mod timing;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use prometheus::proto::MetricFamily;
+use quorate_blockstore::ChainMetrics;
+use quorate_orderer_admin::status::Progress;
 use quorate_runtime::Metrics;
 use quorate_runtime::metrics::families::{IntCounterVec, IntGaugeVec};
 use quorate_runtime::metrics::{Histogram, IntCounter, IntGauge};
 
-use crate::replication::Progress;
-
 pub use disk::InstrumentedDisk;
-pub use process::ProcessStats;
+pub(crate) use process::ProcessStats;
+pub(crate) use progress::RateEstimator;
+#[cfg(test)]
+pub(crate) use progress::STALL_TIMEOUT;
 #[cfg(test)]
 pub(crate) use timing::MAX_SAMPLES;
 pub(crate) use timing::{SampleBatch, SampleRegistry};
@@ -231,14 +236,50 @@ pub struct Ledger {
     pub blockstorage_commit_time: Timings<1>,
 }
 
+impl Ledger {
+    /// Returns a function that creates the metrics of a channel's chain.
+    pub(crate) fn per_chain(&self) -> impl Fn(&str) -> Box<dyn ChainMetrics> + use<> {
+        let families = self.clone();
+        move |channel| {
+            Box::new(ChainSeries {
+                channel: channel.to_owned(),
+                heights: families.blockchain_height.clone(),
+                height: families.blockchain_height.with([channel]),
+                commit_time: families.blockstorage_commit_time.with([channel]),
+            })
+        }
+    }
+}
+
+struct ChainSeries {
+    channel: String,
+    heights: Gauges<1>,
+    height: IntGauge,
+    commit_time: Timing,
+}
+
+impl ChainMetrics for ChainSeries {
+    fn set_height(&self, height: u64) {
+        self.height.set(i64::try_from(height).unwrap_or(i64::MAX));
+    }
+
+    fn observe_commit(&self, duration: Duration) {
+        self.commit_time.observe(duration);
+    }
+
+    fn remove(&self) {
+        self.heights.remove([&self.channel]);
+    }
+}
+
 /// Channel participation metrics, each labelled by channel.
 #[derive(Clone)]
 pub struct Participation {
     /// This orderer's role in the channel, encoded by
-    /// [`ConsensusRelation::metric_value`](crate::admin::ConsensusRelation::metric_value).
+    /// `ConsensusRelation::metric_value`.
     pub consensus_relation: Gauges<1>,
     /// This orderer's status in the channel, encoded by
-    /// [`ChannelStatus::metric_value`](crate::admin::ChannelStatus::metric_value).
+    /// `ChannelStatus::metric_value`.
     pub status: Gauges<1>,
 }
 
@@ -374,7 +415,7 @@ impl MetricsBuilder {
 
 impl OrdererMetrics {
     /// Registers all orderer metrics in `registry`. If `statsd` is `true`, individual durations are
-    /// also buffered, and the caller must run the [`statsd`](crate::statsd) exporter to send them.
+    /// also buffered, and the caller must run the `statsd` exporter to send them.
     pub fn new(registry: &Metrics, statsd: bool) -> Self {
         let mut builder = MetricsBuilder {
             registry: registry.clone(),

@@ -3,7 +3,7 @@
 //! One task (`RegistrarTask`) owns this state. It opens the ledgers on disk, joins and removes
 //! channels for the participation API, turns a removed consenter into a follower, and turns an
 //! added follower into a consenter. All other components read a table that the task replaces
-//! atomically. The roles are implemented in [`crate::channel`] (consenter) and [`crate::follower`].
+//! atomically. The roles are implemented in [`crate::channel`] (consenter) and [`follower`].
 //!
 //! A network may have a system channel, whose blocks create the other channels. Submodules handle
 //! its life cycle, the onboarding of orderers that join later, the inactive channels that only
@@ -12,12 +12,14 @@
 //! Start reading at [`Registrar`].
 
 mod consenter;
+mod follower;
 mod handlers;
 mod inactive;
 mod incarnation;
 mod join;
 mod onboarding;
 mod overview;
+pub(crate) mod replication;
 mod system;
 mod task;
 #[cfg(test)]
@@ -41,24 +43,27 @@ use quorate_identity::mutual_tls::{CertificateSummary, public_key};
 use quorate_runtime::{Clock, Entropy, Tasks};
 use tokio::sync::{mpsc, oneshot, watch};
 
-pub use self::consenter::StartError;
 use self::inactive::Inactive;
-pub use self::incarnation::{IncarnationError, Incarnations};
-pub use self::onboarding::OnboardingError;
-pub use self::system::{BootstrapBlock, BootstrapError};
+pub use self::incarnation::IncarnationError;
+pub(crate) use self::incarnation::Incarnations;
+pub(crate) use self::onboarding::OnboardingError;
+pub(crate) use self::system::{BootstrapBlock, BootstrapError};
 pub(crate) use self::task::flatten;
 use self::task::{RegistrarRequest, RegistrarTask};
-pub use self::trust::TrustStore;
-use crate::admin::{ChannelInfo, ChannelStatus, ConsensusRelation, JoinError, RemoveError};
-use crate::broadcast::MessageValidator;
-use crate::channel::ChannelHandle;
-use crate::checks::ValidationRules;
-use crate::cluster::{Member, Transport};
-use crate::deliver::Channel as _;
-use crate::follower::Follower;
+pub(crate) use self::trust::TrustStore;
+use quorate_blockstore::{BlockStore, Ledgers, StoreError};
+
+use crate::api::broadcast::MessageValidator;
+use crate::api::deliver::Channel as _;
+use crate::api::participation::{
+    ChannelInfo, ChannelStatus, ConsensusRelation, JoinError, RemoveError,
+};
+use crate::channel::checks::ValidationRules;
+use crate::channel::{ChannelHandle, Member};
+use crate::cluster::Transport;
 use crate::metrics::OrdererMetrics;
-use crate::replication::PullerContext;
-use crate::store::{BlockStore, Ledgers, StoreError};
+use crate::registrar::follower::Follower;
+use crate::registrar::replication::PullerContext;
 
 const LOG: &str = "orderer.commmon.multichannel";
 
@@ -70,7 +75,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_REQUESTS: usize = 64;
 
 /// The resources and settings that all channels of an orderer share.
-pub struct RegistrarContext {
+pub(crate) struct RegistrarContext {
     /// The block stores of all channels.
     pub ledgers: Ledgers,
     /// The WAL that all Raft groups share.
@@ -191,7 +196,7 @@ struct ChannelTable {
 
 /// A handle to look up, join and remove this orderer's channels. Cheap to clone.
 #[derive(Clone)]
-pub struct Registrar {
+pub(crate) struct Registrar {
     context: Arc<RegistrarContext>,
     table: Arc<ArcSwap<ChannelTable>>,
     requests: mpsc::Sender<RegistrarRequest>,
@@ -239,7 +244,10 @@ impl Registrar {
     /// # Errors
     /// Returns an error if the ledger directory cannot be read, or if the system channel cannot be
     /// opened or replicated.
-    pub async fn start(context: RegistrarContext, tasks: &Tasks) -> Result<Self, RegistrarError> {
+    pub(crate) async fn start(
+        context: RegistrarContext,
+        tasks: &Tasks,
+    ) -> Result<Self, RegistrarError> {
         let context = Arc::new(context);
         let table = Arc::new(ArcSwap::default());
         let (requests, incoming) = mpsc::channel(MAX_REQUESTS);
@@ -268,23 +276,23 @@ impl Registrar {
     }
 
     /// Returns the names of all channels, including the system channel.
-    pub fn channels(&self) -> Vec<String> {
+    pub(crate) fn channels(&self) -> Vec<String> {
         self.table.load().roles.keys().cloned().collect()
     }
 
     /// Returns the name of the system channel, if there is one.
-    pub fn system_channel(&self) -> Option<String> {
+    pub(crate) fn system_channel(&self) -> Option<String> {
         self.table.load().system.clone()
     }
 
     /// Returns this orderer's consensus relation, status and ledger height in a channel, or `None`
     /// if the channel does not exist.
-    pub fn info(&self, channel: &str) -> Option<ChannelInfo> {
+    pub(crate) fn info(&self, channel: &str) -> Option<ChannelInfo> {
         self.role(channel).map(|role| channel_info(channel, &role))
     }
 
     /// Returns the channel's handle if this orderer is one of its consenters.
-    pub fn consenter(&self, channel: &str) -> Option<ChannelHandle> {
+    pub(crate) fn consenter(&self, channel: &str) -> Option<ChannelHandle> {
         match self.role(channel)? {
             ChannelRole::Consenter(consenter) => Some(consenter.handle.clone()),
             _ => None,
@@ -292,7 +300,7 @@ impl Registrar {
     }
 
     /// Prepares all channels for process exit, see [`ChannelHandle::prepare_shutdown`].
-    pub async fn prepare_shutdown(&self) {
+    pub(crate) async fn prepare_shutdown(&self) {
         let consenters = self.channels().into_iter();
         let consenters = consenters.filter_map(|name| self.consenter(&name));
         join_all(consenters.map(|channel| async move { channel.prepare_shutdown().await })).await;
@@ -313,7 +321,7 @@ impl Registrar {
     /// # Errors
     /// Returns an error if the block is invalid, the orderer's existing channels do not allow the
     /// join, or the channel cannot be started.
-    pub async fn join(&self, block: Bytes) -> Result<ChannelInfo, JoinError> {
+    pub(crate) async fn join(&self, block: Bytes) -> Result<ChannelInfo, JoinError> {
         let (reply, response) = oneshot::channel();
         let stopping = || JoinError::Failed("the orderer is stopping".to_owned());
         self.requests
@@ -328,7 +336,7 @@ impl Registrar {
     ///
     /// # Errors
     /// Returns an error if the channel does not exist or cannot be removed now.
-    pub async fn remove(&self, channel: &str) -> Result<(), RemoveError> {
+    pub(crate) async fn remove(&self, channel: &str) -> Result<(), RemoveError> {
         let (reply, response) = oneshot::channel();
         let stopping = || RemoveError::Failed("the orderer is stopping".to_owned());
         self.requests

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use quorate_blockstore::{Ledgers, StoreError};
 use quorate_consensus::disk::DirectoryDisk;
 use quorate_consensus::{Wal, WalError, WalOptions};
 use quorate_fabric::msp::{LocalMsp, MspDirError, Signer};
@@ -27,6 +28,7 @@ use quorate_identity::mutual_tls::{
     CertificateSummary, ClientAuth, ClientTls, Credentials, MutualTlsError, Roots, ServerTls,
 };
 use quorate_identity::x509::{self, Certificate, ChainOptions, ExtendedUsage, Pool};
+use quorate_orderer_admin::status::{CertificateExpiry, OrdererOverview, STARTING};
 use quorate_runtime::operations::{Health, Readiness, ReadinessReport, Version};
 use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_runtime::telemetry::LogControl;
@@ -35,26 +37,25 @@ use serde_json::json;
 use tonic::service::Routes;
 use tracing::{info, warn};
 
-use crate::admin::ChannelStatus;
-use crate::broadcast::{Broadcast, MessageValidator};
+use crate::api::broadcast::{Broadcast, MessageValidator};
+use crate::api::deliver::{DeliverOptions, DeliverService};
+use crate::api::participation::{self, ChannelStatus};
+use crate::api::{throttle, trace};
 use crate::channel::Ack;
-use crate::checks::ValidationRules;
+use crate::channel::checks::ValidationRules;
 use crate::cluster::{Transport, TransportOptions, track_expiry};
-use crate::deliver::{DeliverOptions, DeliverService};
-use crate::grpc::AtomicBroadcastServer;
-use crate::https::Endpoint;
-use crate::listener::{ListenError, Listener, ListenerOptions};
+use crate::config::{self, BootstrapMethod, MetricsProvider, Options, OptionsError, Tls};
 use crate::metrics::{InstrumentedDisk, OrdererMetrics};
-use crate::operations::OperationsApi;
-use crate::options::{self, BootstrapMethod, MetricsProvider, Options, OptionsError, Tls};
+use crate::ops::endpoint::OperationsApi;
+use crate::ops::{maintenance, statsd};
+use crate::registrar::replication::{PullerContext, PullerOptions};
 use crate::registrar::{
     BootstrapBlock, BootstrapError, Incarnations, Registrar, RegistrarContext, RegistrarError,
     TrustStore, flatten,
 };
-use crate::replication::{PullerContext, PullerOptions};
-use crate::status::{CertificateExpiry, OrdererOverview, STARTING};
-use crate::store::{Ledgers, StoreError};
-use crate::{admin, maintenance, statsd, throttle, trace};
+use crate::transport::grpc::AtomicBroadcastServer;
+use crate::transport::https::Endpoint;
+use crate::transport::listener::{ListenError, Listener, ListenerOptions};
 
 const LOG_TARGET: &str = "orderer.common.server";
 
@@ -400,8 +401,8 @@ impl Orderer {
         // Build the gRPC services.
         let channels = Arc::new(registrar.clone());
         let ack = match options.quorate.ack {
-            options::Ack::Enqueued => Ack::Enqueued,
-            options::Ack::Committed => Ack::Committed,
+            config::Ack::Enqueued => Ack::Enqueued,
+            config::Ack::Committed => Ack::Committed,
         };
         let broadcast = Broadcast::new(channels.clone(), checker, ack, &metrics.broadcast);
         let broadcast = throttle::broadcast(Arc::new(broadcast), &general.throttling, &clock);
@@ -453,7 +454,7 @@ impl Orderer {
             None => general_listener.serve(routes.add_service(step_service), grpc_metrics, &tasks),
         }
         if let Some(endpoint) = admin_endpoint {
-            let router = admin::router(
+            let router = participation::router(
                 &options.channel_participation,
                 channels.clone(),
                 entropy.clone(),
@@ -481,11 +482,6 @@ impl Orderer {
     /// Returns the addresses on which the orderer listens.
     pub fn addresses(&self) -> &ListenAddresses {
         &self.addresses
-    }
-
-    /// Returns the registrar, which manages the orderer's channels.
-    pub fn registrar(&self) -> &Registrar {
-        &self.registrar
     }
 
     /// Prepares for a graceful shutdown by handing over the channels that this orderer leads,
@@ -541,7 +537,7 @@ pub fn puller_context(
     })
 }
 
-fn load_identity(general: &options::General) -> Result<LocalMsp, MspDirError> {
+fn load_identity(general: &config::General) -> Result<LocalMsp, MspDirError> {
     LocalMsp::load_with_key_store(
         &general.local_msp_dir,
         &general.local_msp_id,
@@ -652,7 +648,7 @@ fn overview_provider(
     readiness: Readiness,
     version: String,
     clock: Clock,
-) -> crate::operations::OverviewProvider {
+) -> crate::ops::endpoint::OverviewProvider {
     Arc::new(move || {
         // Read the readiness first, so that a ready orderer is never reported without its channels.
         let ready = readiness.report().ready;
@@ -707,7 +703,7 @@ type OpenedStorage = (
 
 /// Saves the system channel's block from `General.BootstrapFile` as a join block, where the
 /// registrar will find it. Does nothing if the orderer already has channels or join blocks.
-fn bootstrap(general: &options::General, ledgers: &Ledgers) -> Result<(), OrdererError> {
+fn bootstrap(general: &config::General, ledgers: &Ledgers) -> Result<(), OrdererError> {
     if general.bootstrap_method != BootstrapMethod::File {
         return Ok(());
     }
@@ -752,7 +748,8 @@ fn open_storage(
             source,
         })?;
     }
-    let ledgers = Ledgers::open_with_metrics(&options.file_ledger.location, &metrics.ledger)?;
+    let ledgers =
+        Ledgers::open_with_metrics(&options.file_ledger.location, metrics.ledger.per_chain())?;
     bootstrap(&options.general, &ledgers)?;
     let incarnations = Incarnations::open(&options.file_ledger.location)?;
     let dir = wal.join(WAL_SUBDIR);

@@ -21,11 +21,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
+use quorate_blockstore::StoredBlock;
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
 use quorate_fabric::proto::common::Status;
-use quorate_orderer::cluster::Link;
-use quorate_orderer::grpc::{AtomicBroadcastClient, DeliverResponse, SeekRequest, SeekTarget};
-use quorate_orderer::store::StoredBlock;
+use quorate_orderer_admin::grpc::{
+    AtomicBroadcastClient, DeliverResponse, Link, SeekRequest, SeekTarget,
+};
 use quorate_runtime::{Clock, Entropy};
 use serde::Serialize;
 use tokio::sync::mpsc;

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use quorate_blockstore::StoredBlock;
+use quorate_blockstore::verify::ChainVerifier;
 use quorate_fabric::block;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
 use quorate_fabric::proto::common::Status;
-use quorate_orderer::grpc::{DeliverResponse, SeekRequest, SeekTarget};
-use quorate_orderer::replication::ChainVerifier;
-use quorate_orderer::store::StoredBlock;
+use quorate_orderer_admin::grpc::{DeliverResponse, SeekRequest, SeekTarget};
 use quorate_runtime::{Clock, Entropy};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};

@@ -16,14 +16,14 @@ use super::messages::{ClientCodec, DeliverResponse, WireResponse};
 
 /// Keeps a request stream open until the guard is dropped.
 #[must_use = "dropping the guard closes the request stream"]
-pub(crate) struct RequestStreamGuard {
+pub struct RequestStreamGuard {
     _close_on_drop: DropGuard,
 }
 
 /// Returns a stream that yields `request` and then stays open until the returned guard is dropped.
 /// Closing the stream immediately would end the call, and never closing it would keep the
 /// connection alive after its last user is gone.
-pub(crate) fn single_request_stream<T: Send + 'static>(
+pub fn single_request_stream<T: Send + 'static>(
     request: T,
 ) -> (impl Stream<Item = T> + Send + 'static, RequestStreamGuard) {
     let token = CancellationToken::new();

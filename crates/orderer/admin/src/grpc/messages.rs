@@ -1,4 +1,4 @@
-//! The messages of `AtomicBroadcast`, and codecs that preserve their exact bytes.
+//! The messages of `AtomicBroadcast`, and a client codec that preserves their exact bytes.
 
 use std::marker::PhantomData;
 
@@ -11,7 +11,7 @@ use prost::encoding::{
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::proto::common::Status;
 use quorate_fabric::proto::orderer::BroadcastResponse;
-use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 const STATUS_FIELD: u32 = 1;
 const BLOCK_FIELD: u32 = 2;
@@ -27,12 +27,14 @@ pub enum DeliverResponse {
 }
 
 /// The wire encoding of a Broadcast or Deliver response.
-pub(super) trait WireResponse: Sized + Send + 'static {
+pub trait WireResponse: Sized + Send + 'static {
     /// Returns the number of bytes that [`WireResponse::write`] writes.
     fn wire_len(&self) -> usize;
     /// Returns `true` if this is the final response to a request.
     fn is_last(&self) -> bool;
+    /// Encodes the response.
     fn write(self, target: &mut impl BufMut);
+    /// Decodes a response without copying the block that it may contain.
     fn read(message: Bytes) -> Result<Self, prost::DecodeError>;
 }
 
@@ -118,68 +120,12 @@ impl WireResponse for DeliverResponse {
     }
 }
 
-/// The server-side codec, which decodes envelopes and encodes responses.
-pub(super) struct ServerCodec<R>(PhantomData<fn() -> R>);
-
 /// The client-side codec, which encodes envelopes and decodes responses.
 pub(super) struct ClientCodec<R>(PhantomData<fn() -> R>);
-
-impl<R> Default for ServerCodec<R> {
-    fn default() -> Self {
-        Self(PhantomData)
-    }
-}
 
 impl<R> Default for ClientCodec<R> {
     fn default() -> Self {
         Self(PhantomData)
-    }
-}
-
-impl<R: WireResponse> Codec for ServerCodec<R> {
-    type Encode = R;
-    type Decode = RawEnvelope;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self::default()
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self::default()
-    }
-}
-
-impl<R: WireResponse> Encoder for ServerCodec<R> {
-    type Item = R;
-    type Error = tonic::Status;
-
-    fn encode(&mut self, item: R, target: &mut EncodeBuf<'_>) -> Result<(), tonic::Status> {
-        item.write(target);
-        Ok(())
-    }
-}
-
-/// The initial size of a call's receive buffer, in bytes. It is small because clients may keep
-/// thousands of idle calls open.
-const INITIAL_BUFFER_BYTES: usize = 1024;
-/// The number of encoded bytes that are buffered before they are passed to the transport. This is
-/// tonic's default.
-const YIELD_THRESHOLD_BYTES: usize = 32 * 1024;
-
-impl<R> Decoder for ServerCodec<R> {
-    type Item = RawEnvelope;
-    type Error = tonic::Status;
-
-    fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(INITIAL_BUFFER_BYTES, YIELD_THRESHOLD_BYTES)
-    }
-
-    fn decode(&mut self, source: &mut DecodeBuf<'_>) -> Result<Option<RawEnvelope>, tonic::Status> {
-        RawEnvelope::decode(source.copy_to_bytes(source.remaining()))
-            .map(Some)
-            .map_err(|error| decode_error_status(&error))
     }
 }
 
@@ -224,7 +170,7 @@ impl<R: WireResponse> Decoder for ClientCodec<R> {
 }
 
 /// Returns the status and message that Go's gRPC library uses for a message that cannot be decoded.
-fn decode_error_status(error: &dyn std::fmt::Display) -> tonic::Status {
+pub fn decode_error_status(error: &dyn std::fmt::Display) -> tonic::Status {
     tonic::Status::internal(format!(
         "grpc: failed to unmarshal the received message: {error}"
     ))

@@ -17,14 +17,15 @@ const READ_AHEAD_BYTES: usize = 64 * 1024;
 
 /// A TCP stream with a read-ahead buffer.
 #[derive(Debug)]
-pub(crate) struct ReadAheadStream {
+pub struct ReadAheadStream {
     tcp: TcpStream,
     /// The bytes read from the socket but not yet consumed. Holds no allocation while empty.
     buffer: BytesMut,
 }
 
 impl ReadAheadStream {
-    pub(crate) fn new(tcp: TcpStream) -> Self {
+    /// Wraps a connected socket.
+    pub fn new(tcp: TcpStream) -> Self {
         Self {
             tcp,
             buffer: BytesMut::new(),

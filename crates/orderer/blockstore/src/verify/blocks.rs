@@ -112,18 +112,18 @@ impl ChainVerifier {
     /// It is used only to check the signatures of conflicting blocks during fork detection. Pulled
     /// blocks are always verified against the chain itself.
     #[must_use]
-    pub(crate) fn newer_config(mut self, config: Arc<ChannelConfig>) -> Self {
+    pub fn newer_config(mut self, config: Arc<ChannelConfig>) -> Self {
         self.newer_config = Some(config);
         self
     }
 
     /// Returns the header of the last verified block.
-    pub(super) fn previous(&self) -> Option<&BlockHeader> {
+    pub fn previous(&self) -> Option<&BlockHeader> {
         self.previous.as_ref()
     }
 
     /// Returns the newest known configuration, which may be ahead of the verified blocks.
-    pub(super) fn newest_config(&self) -> Option<&Arc<ChannelConfig>> {
+    pub fn newest_config(&self) -> Option<&Arc<ChannelConfig>> {
         self.newer_config.as_ref().or(self.config.as_ref())
     }
 
@@ -196,7 +196,7 @@ impl ChainVerifier {
 }
 
 /// Checks that each block's data matches its header and that each block links to the previous one.
-pub(super) fn verify_hashes<B: Borrow<Block>>(
+pub fn verify_hashes<B: Borrow<Block>>(
     previous: Option<&BlockHeader>,
     blocks: &[B],
 ) -> Result<(), VerifyError> {
@@ -213,7 +213,7 @@ pub(super) fn verify_hashes<B: Borrow<Block>>(
 
 /// Verifies a single configuration block outside its chain. Signatures are checked only if
 /// `trusted` is given.
-pub(super) fn verify_config_block(
+pub fn verify_config_block(
     block: &Block,
     trusted: Option<&ChannelConfig>,
 ) -> Result<(), VerifyError> {
@@ -229,10 +229,8 @@ pub(super) fn verify_config_block(
     }
 }
 
-pub(crate) fn verify_block_signatures(
-    block: &Block,
-    config: &ChannelConfig,
-) -> Result<(), VerifyError> {
+/// Checks that the block's signatures satisfy the `BlockValidation` policy of `config`.
+pub fn verify_block_signatures(block: &Block, config: &ChannelConfig) -> Result<(), VerifyError> {
     let policy = config
         .policies()
         .get(BLOCK_VALIDATION)

@@ -16,8 +16,8 @@ use quorate_fabric::proto::common::{Block, HeaderType};
 use quorate_runtime::tasks::error_chain as causes;
 use serde::Serialize;
 
-use crate::replication::verify_block_signatures;
-use crate::store::{BlockRecord, ChainReader, IndexCheck, ScanItem, StoreError};
+use super::verify_block_signatures;
+use crate::{BlockRecord, ChainReader, IndexCheck, ScanItem, StoreError};
 
 /// The maximum number of findings listed for one chain. Further damage is only counted.
 pub const MAX_FINDINGS: usize = 100;
@@ -90,31 +90,31 @@ pub fn verify_chain(
     channel: &str,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Report, StoreError> {
-    let walk = ChainReader::open(dir, channel)?;
-    let mut verifier = ChainVerifier {
+    let reader = ChainReader::open(dir, channel)?;
+    let mut verifier = FileVerifier {
         report: Report {
             channel: channel.to_owned(),
-            first: walk.first_block(),
-            height: walk.first_block(),
+            first: reader.first_block(),
+            height: reader.first_block(),
             configurations: 0,
             bytes: 0,
             head: None,
             findings: Vec::new(),
             unreported: 0,
         },
-        previous_hash: walk.previous_hash(),
+        previous_hash: reader.previous_hash(),
         config: None,
         last_config: None,
         raft_index: 0,
         missing_config_reported: false,
-        walk,
+        reader,
     };
     verifier.run(progress)?;
     Ok(verifier.report)
 }
 
-struct ChainVerifier {
-    walk: ChainReader,
+struct FileVerifier {
+    reader: ChainReader,
     report: Report,
     /// The header hash of the previous block. `None` before the genesis block and after a record
     /// that cannot be decoded.
@@ -128,11 +128,11 @@ struct ChainVerifier {
     missing_config_reported: bool,
 }
 
-impl ChainVerifier {
+impl FileVerifier {
     fn run(&mut self, progress: &mut dyn FnMut(u64)) -> Result<(), StoreError> {
         self.load_retained_config();
         let mut end = None;
-        while let Some(step) = self.walk.next_item()? {
+        while let Some(step) = self.reader.next_item()? {
             match step {
                 ScanItem::Record(record) => {
                     self.verify_record(&record)?;
@@ -153,7 +153,7 @@ impl ChainVerifier {
             }
         }
         let height = self.report.height;
-        if let (Some(durable), Some((file, offset))) = (self.walk.durable_height(), end)
+        if let (Some(durable), Some((file, offset))) = (self.reader.durable_height(), end)
             && durable > height
         {
             self.add_finding(
@@ -173,7 +173,7 @@ impl ChainVerifier {
     /// Loads the configuration that was retained when the chain was pruned, if any.
     fn load_retained_config(&mut self) {
         let newest = self
-            .walk
+            .reader
             .retained_blocks()
             .iter()
             .max_by_key(|block| block.number());
@@ -190,7 +190,7 @@ impl ChainVerifier {
         let damage = |verifier: &mut Self, message: String| {
             verifier.add_finding(Severity::Damage, record.file, record.offset, message);
         };
-        match self.walk.check_index(number, record)? {
+        match self.reader.check_index(number, record)? {
             IndexCheck::Match | IndexCheck::NotCovered => {}
             IndexCheck::ChecksumMismatch => damage(
                 self,
@@ -199,7 +199,7 @@ impl ChainVerifier {
                     .to_owned(),
             ),
             IndexCheck::MissingEntry | IndexCheck::LocationMismatch => {
-                let index = self.walk.index_path();
+                let index = self.reader.index_path();
                 damage(
                     self,
                     format!(
@@ -339,7 +339,7 @@ impl ChainVerifier {
     }
 
     fn report_truncated_record(&mut self, file: u32, offset: u64, has_more_files: bool) {
-        let durable = self.walk.durable_height();
+        let durable = self.reader.durable_height();
         let is_torn_tail =
             !has_more_files && durable.is_none_or(|durable| self.report.height >= durable);
         if is_torn_tail {
@@ -371,7 +371,7 @@ impl ChainVerifier {
         self.report.findings.push(Finding {
             severity,
             block: self.report.height,
-            path: self.walk.path(file),
+            path: self.reader.path(file),
             offset,
             message,
         });
@@ -394,26 +394,8 @@ mod tests {
     use quorate_testkit::tier;
 
     use super::*;
-    use crate::store::{Ledgers, StoredBlock};
-
-    fn fixture(path: &str) -> PathBuf {
-        Path::new(concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../../../fixtures/fabric"
-        ))
-        .join(path)
-    }
-
-    fn recorded_chain() -> (String, Vec<StoredBlock>) {
-        let blocks: Vec<_> = (0..32)
-            .map(|number| {
-                let bytes = fs::read(fixture(&format!("chain/{number:02}.block"))).unwrap();
-                StoredBlock::decode(bytes.into()).unwrap()
-            })
-            .collect();
-        let config = ChannelConfig::from_block(&blocks[0].block()).unwrap();
-        (config.channel_id().to_owned(), blocks)
-    }
+    use crate::tests::recorded_blocks;
+    use crate::{Ledgers, StoredBlock};
 
     struct StoredChain {
         location: tempfile::TempDir,
@@ -423,7 +405,9 @@ mod tests {
     impl StoredChain {
         fn new() -> Self {
             let location = tempfile::tempdir().unwrap();
-            let (channel, blocks) = recorded_chain();
+            let blocks = recorded_blocks();
+            let config = ChannelConfig::from_block(&blocks[0].block()).unwrap();
+            let channel = config.channel_id().to_owned();
             let store = Ledgers::open(location.path())
                 .unwrap()
                 .get_or_create(&channel)
@@ -456,7 +440,7 @@ mod tests {
             assert!(report.is_intact(), "{:?}", report.findings);
             assert_eq!((report.first, report.height), (0, 32));
             assert!(report.configurations > 1);
-            let (_, blocks) = recorded_chain();
+            let blocks = recorded_blocks();
             assert_eq!(report.head.unwrap(), hex::encode(blocks[31].header_hash()));
             let _ = fs::remove_file(stored.chain_dir().join("index.quorate"));
         }
@@ -489,7 +473,7 @@ mod tests {
     #[test]
     fn invalid_signature_is_detected() {
         let stored = StoredChain::new();
-        let (_, blocks) = recorded_chain();
+        let blocks = recorded_blocks();
         fs::remove_dir_all(stored.chain_dir()).unwrap();
         let store = Ledgers::open(stored.location.path())
             .unwrap()

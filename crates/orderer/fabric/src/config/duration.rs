@@ -44,6 +44,13 @@ impl GoDuration {
     }
 }
 
+impl From<Duration> for GoDuration {
+    /// Saturates at the largest Go duration, which is about 292 years.
+    fn from(duration: Duration) -> Self {
+        Self(i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX))
+    }
+}
+
 impl FromStr for GoDuration {
     type Err = DurationError;
 

@@ -1,7 +1,7 @@
 //! The Broadcast service, which receives envelopes and returns one response for each, in order.
 //!
 //! As in Fabric, the stream ends with gRPC status OK after the first response that is not
-//! `SUCCESS`. [`crate::checks`] decides whether a message is valid, and the channel decides whether
+//! `SUCCESS`. [`checks`] decides whether a message is valid, and the channel decides whether
 //! it can be ordered.
 //!
 //! A client may pipeline many envelopes. They are validated in batches on a few blocking threads,
@@ -29,10 +29,12 @@ use quorate_runtime::{Clock, Entropy};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::{debug, warn};
 
+use crate::channel::checks::{
+    self, MessageKind, Rejection, RequestClass, UpdateContext, ValidationRules,
+};
 use crate::channel::{Ack, ChannelHandle, PendingSubmission, Submission, SubmitError, View};
-use crate::checks::{self, MessageKind, Rejection, RequestClass, UpdateContext, ValidationRules};
-use crate::grpc::{Caller, Requests, Responses};
 use crate::metrics::Broadcast as BroadcastMetrics;
+use crate::transport::grpc::{Caller, Requests, Responses};
 
 /// The log target, which is the name of Fabric's logger for the same messages.
 const LOG: &str = "orderer.common.broadcast";
@@ -450,7 +452,7 @@ struct Queued {
     permit: OwnedSemaphorePermit,
 }
 
-impl crate::grpc::Broadcast for Broadcast {
+impl crate::transport::grpc::Broadcast for Broadcast {
     fn broadcast(&self, caller: Caller, requests: Requests) -> Responses<BroadcastResponse> {
         self.serve(caller.address.to_string(), requests)
     }

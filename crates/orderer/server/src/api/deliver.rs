@@ -22,17 +22,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use quorate_blockstore::{BlockStore, StoreError, StoredBlock};
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::proto::common::Status;
+use quorate_orderer_admin::grpc::DeliverResponse;
 use quorate_runtime::Clock;
 use quorate_runtime::metrics::IntCounter;
 use quorate_runtime::tasks;
 use tokio::sync::watch;
 
-use crate::grpc::{Caller, Deliver, DeliverResponse, Requests, Responses};
 use crate::metrics::Deliver as DeliverMetrics;
-use crate::store::{BlockStore, StoreError, StoredBlock};
+use crate::transport::grpc::{Caller, Deliver, Requests, Responses};
 use request::DeliverRequest;
 use seek::{SeekCursor, StopBlock};
 use session::AccessSession;

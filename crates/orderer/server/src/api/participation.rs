@@ -16,16 +16,16 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, Request, StatusCode, header};
+use quorate_blockstore::PruneSummary;
 use quorate_fabric::envelope::ChannelId;
+use quorate_orderer_admin::status::Progress;
 use quorate_runtime::Entropy;
 use serde::Serialize;
 
-use crate::https::{
+use crate::config::ChannelParticipation;
+use crate::transport::https::{
     REQUEST_ID_HEADER, go_json, json_error, json_response, new_request_id, not_found,
 };
-use crate::options::ChannelParticipation;
-use crate::replication::Progress;
-use crate::store::PruneSummary;
 
 /// The channel operations behind the channel participation API.
 pub trait Participation: Send + Sync + 'static {
@@ -238,7 +238,7 @@ const BASE_PATH: &str = "/participation/v1/";
 const CHANNELS_PATH: &str = "/participation/v1/channels";
 
 /// Builds the participation API's router on top of `participation`. Serve the router with an
-/// [`Endpoint`](crate::https::Endpoint).
+/// [`Endpoint`](crate::transport::https::Endpoint).
 pub fn router(
     options: &ChannelParticipation,
     participation: Arc<dyn Participation>,

@@ -18,8 +18,8 @@ use quorate_fabric::proto::orderer::BroadcastResponse;
 use quorate_identity::x509::Certificate;
 use quorate_runtime::Clock;
 
-use crate::grpc::{Broadcast, Caller, Requests, Responses};
-use crate::options::Throttling;
+use crate::config::Throttling;
+use crate::transport::grpc::{Broadcast, Caller, Requests, Responses};
 
 /// How much unused time a client may make up in a burst, because timers are inexact and networks
 /// deliver in bursts.
@@ -31,7 +31,7 @@ const MAX_TRACKED_CLIENTS: usize = 10_000;
 
 /// Wraps a Broadcast service with rate limiting. Returns the service unchanged if the configured
 /// rate is 0.
-pub fn broadcast(
+pub(crate) fn broadcast(
     service: Arc<dyn Broadcast>,
     options: &Throttling,
     clock: &Clock,

@@ -15,12 +15,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use quorate_fabric::proto::orderer::BroadcastResponse;
+use quorate_orderer_admin::grpc::DeliverResponse;
 use quorate_runtime::tasks::blocking;
 use quorate_runtime::{Clock, Tasks};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tracing::{debug, warn};
 
-use crate::grpc::{Broadcast, Caller, Deliver, DeliverResponse, Requests, Responses};
+use crate::transport::grpc::{Broadcast, Caller, Deliver, Requests, Responses};
 
 const LOG_TARGET: &str = "orderer.common.server";
 
@@ -38,7 +39,7 @@ const DROP_WARNING_INTERVAL: u64 = 1000;
 
 /// Wraps a Broadcast service so that its requests are written to `dir`. Returns the service
 /// unchanged if `dir` is `None`.
-pub fn broadcast(
+pub(crate) fn broadcast(
     service: Arc<dyn Broadcast>,
     dir: Option<&Path>,
     clock: &Clock,
@@ -55,7 +56,7 @@ pub fn broadcast(
 
 /// Wraps a Deliver service so that its requests are written to `dir`. Returns the service unchanged
 /// if `dir` is `None`.
-pub fn deliver(
+pub(crate) fn deliver(
     service: Arc<dyn Deliver>,
     dir: Option<&Path>,
     clock: &Clock,

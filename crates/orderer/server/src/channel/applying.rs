@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
+use quorate_blockstore::StoredBlock;
 use quorate_consensus::{CommittedEntry, CommittedKind, MembershipChange, Snapshot};
 use quorate_fabric::block;
 use quorate_fabric::config::{ChannelConfig, ConfigError, CreatedChannel, raft_config};
@@ -19,9 +20,8 @@ use tracing::{debug, info, warn};
 
 use super::consenters::{Consenters, last_update};
 use super::core::{Action, Channel, Halt, LOG, format_ids, timing_mismatch};
-use crate::assembly::{self, Tip};
-use crate::cluster::Member;
-use crate::store::StoredBlock;
+use crate::channel::Member;
+use crate::channel::assembly::{self, Tip};
 
 /// Maximum number of committed entries buffered while missing blocks are fetched. Beyond this limit
 /// the buffer is dropped and its blocks are fetched too.

@@ -6,12 +6,11 @@
 //! on all orderers, but the signatures differ.
 
 use bytes::Bytes;
+use quorate_blockstore::{BlockFormatError, StoredBlock};
 use quorate_fabric::block;
 use quorate_fabric::msp::{SignError, Signer};
 use quorate_fabric::proto::common::Block;
 use quorate_fabric::proto::etcdraft::BlockMetadata;
-
-use crate::store::{BlockFormatError, StoredBlock};
 
 /// The length of the nonce in a signature header, as in Fabric.
 pub const NONCE_BYTES: usize = 24;

@@ -26,7 +26,7 @@ use quorate_fabric::proto::orderer::ConsensusType;
 use quorate_identity::UnixTime;
 use quorate_runtime::entropy::Entropy;
 
-use crate::assembly::NONCE_BYTES;
+use crate::channel::assembly::NONCE_BYTES;
 
 const WRITERS: &str = "/Channel/Writers";
 const ORDERER_WRITERS: &str = "/Channel/Orderer/Writers";

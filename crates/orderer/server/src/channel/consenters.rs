@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use prost::Message as _;
 use quorate_consensus::MembershipChange;
 use quorate_fabric::config::ConfigError;
 use quorate_fabric::config::raft_config::{self, ConsenterChange};
@@ -16,9 +17,7 @@ use quorate_fabric::proto::common::{
 use quorate_fabric::proto::etcdraft::{BlockMetadata, ConfigMetadata, Consenter};
 use quorate_identity::SecureHash;
 
-use prost::Message as _;
-
-use crate::cluster::Member;
+use crate::channel::Member;
 
 /// The consenters of a channel, indexed by Raft ID.
 #[derive(Debug, Clone, PartialEq)]

@@ -23,11 +23,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_blockstore::StoredBlock;
 use quorate_consensus::{
     CommittedEntry, CommittedKind, Group, GroupError, GroupState, Ready, Role, Snapshot, WalWrite,
     eraftpb,
 };
 use quorate_fabric::block;
+use quorate_fabric::config::duration::GoDuration;
 use quorate_fabric::config::raft_config::{self, RaftOptions};
 use quorate_fabric::config::{ChannelConfig, ConfigError, CreatedChannel};
 use quorate_fabric::msp::Signer;
@@ -42,11 +44,9 @@ use super::consenters::{Consenters, ConsentersError, first_candidate};
 use super::failover::FailoverState;
 use super::ordering::OrderingState;
 use super::{Submission, SubmitError};
-use crate::assembly::Tip;
-use crate::checks::ValidationRules;
-use crate::cluster::{ForwardError, Member, Transaction};
-use crate::listener::go_duration;
-use crate::store::StoredBlock;
+use crate::channel::assembly::Tip;
+use crate::channel::checks::ValidationRules;
+use crate::channel::{ForwardError, Member, Transaction};
 
 /// The log target, which is the name of Fabric's logger for the same messages.
 pub(super) const LOG: &str = "orderer.consensus.etcdraft";
@@ -402,7 +402,7 @@ impl Channel {
         };
         if setup.tick_override.is_some() {
             info!(target: LOG, channel = %name, node = setup.raft_id,
-                "TickIntervalOverride is set, overriding channel configuration tick interval to {}", go_duration(tick));
+                "TickIntervalOverride is set, overriding channel configuration tick interval to {}", GoDuration::from(tick));
             if let Some(mismatch) = timing_mismatch(&effective, &options) {
                 warn!(target: LOG, channel = %name, node = setup.raft_id,
                     "With Consensus.TickIntervalOverride, {mismatch}. Set the same override \
@@ -736,7 +736,7 @@ impl Channel {
         let leaderless = now.saturating_sub(since);
         self.next_suspicion = now + SUSPICION_INTERVAL.min(self.eviction_suspicion);
         info!(target: LOG, channel = %self.name, node = self.raft_id,
-            "Suspecting our own eviction from the channel for {}", go_duration(leaderless));
+            "Suspecting our own eviction from the channel for {}", GoDuration::from(leaderless));
         self.pending_actions
             .push(Action::SuspectEviction(leaderless));
     }
@@ -1020,15 +1020,15 @@ pub(super) fn timing_mismatch(ours: &RaftOptions, theirs: &RaftOptions) -> Optio
         Some(format!(
             "this orderer's election timeout is {}, but the other orderers send a heartbeat \
              every {}, so leadership would be unstable",
-            go_duration(election_timeout(ours)),
-            go_duration(heartbeat(theirs))
+            GoDuration::from(election_timeout(ours)),
+            GoDuration::from(heartbeat(theirs))
         ))
     } else if !is_stable(theirs, ours) {
         Some(format!(
             "this orderer sends a heartbeat every {} as leader, but the other orderers' \
              election timeout is {}, so it could not stay leader",
-            go_duration(heartbeat(ours)),
-            go_duration(election_timeout(theirs))
+            GoDuration::from(heartbeat(ours)),
+            GoDuration::from(election_timeout(theirs))
         ))
     } else {
         None

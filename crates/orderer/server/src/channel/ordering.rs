@@ -33,9 +33,9 @@ use self::forwarding::{CommitWaiters, PendingForward};
 use self::updates::{LeadershipTransfer, PendingUpdate, UpdateStage};
 use super::core::{Action, Channel, ForwardId, LOG, Ticket};
 use super::{Ack, Submission, SubmitError};
-use crate::assembly::Tip;
-use crate::checks::{self, MessageKind};
-use crate::cutter::BlockCutter;
+use crate::channel::assembly::Tip;
+use crate::channel::checks::{self, MessageKind};
+use crate::channel::cutter::BlockCutter;
 
 /// Maximum number of transactions being forwarded to the leader at once. Further submissions wait
 /// in their queue.

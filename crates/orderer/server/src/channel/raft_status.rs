@@ -1,10 +1,10 @@
 //! A consenter's Raft status, as reported to operators.
 
 use quorate_consensus::Status;
+use quorate_orderer_admin::status::Progress;
 
 use super::core::Channel;
-use crate::cluster::Member;
-use crate::replication::Progress;
+use crate::channel::Member;
 
 /// The status of a channel's Raft group, as seen by one consenter.
 #[derive(Debug, Clone)]

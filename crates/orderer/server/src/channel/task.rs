@@ -13,11 +13,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _};
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use quorate_blockstore::{BlockStore, StoredBlock};
 use quorate_consensus::snapshots::SnapshotFiles;
 use quorate_consensus::{GroupId, Wal};
 use quorate_fabric::config::CreatedChannel;
 use quorate_fabric::raftpb::is_heartbeat;
 use quorate_identity::UnixTime;
+use quorate_orderer_admin::status::Progress;
 use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_runtime::{Clock, Shutdown, Tasks};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -31,9 +33,8 @@ use super::metrics::ChannelMetrics;
 use super::ordering::STOPPED;
 use super::raft_status::RaftStatus;
 use super::{ChannelHandle, Submission, SubmitError};
-use crate::cluster::{ForwardError, Member, Transaction};
-use crate::replication::{Progress, RateEstimator};
-use crate::store::{BlockStore, StoredBlock};
+use crate::channel::{ForwardError, Member, Transaction};
+use crate::metrics::RateEstimator;
 
 /// Capacity of a channel's submission queue.
 pub const MAX_QUEUED_SUBMISSIONS: usize = 1024;

@@ -3,12 +3,11 @@
 
 use std::time::Duration;
 
+use quorate_fabric::config::duration::GoDuration;
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::CertificateSummary;
 use quorate_runtime::{Clock, Tasks};
 use time::OffsetDateTime;
-
-use crate::listener::go_duration;
 
 const LOG: &str = "orderer.common.server";
 const HOUR: i64 = 60 * 60;
@@ -20,7 +19,7 @@ const WEEK: i64 = 7 * DAY;
 ///
 /// `role` names the certificate in the log. Fabric's names are `enrollment`, `server TLS` and
 /// `client TLS`. Quorate also tracks the TLS CA certificate.
-pub fn track_expiry(role: &'static str, not_after: UnixTime, clock: &Clock, tasks: &Tasks) {
+pub(crate) fn track_expiry(role: &'static str, not_after: UnixTime, clock: &Clock, tasks: &Tasks) {
     let remaining = not_after.0.saturating_sub(clock.now_seconds());
     let (info, warning) = expiry_messages(role, not_after.0, remaining);
     if let Some(info) = info {
@@ -122,7 +121,7 @@ impl ExpiryWatch {
             "Certificate of {} from {} for {channels} expires in less than {sign}{}",
             self.common_name,
             self.endpoint,
-            go_duration(Duration::from_secs(remaining.unsigned_abs()))
+            GoDuration::from(Duration::from_secs(remaining.unsigned_abs()))
         ))
     }
 }

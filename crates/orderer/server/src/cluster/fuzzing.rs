@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use super::Transaction;
 use super::wire::{self, Step};
+use crate::channel::Transaction;
 
 /// Decodes `bytes` as a `StepResponse` and as a `StepRequest`, and checks that a decoded request
 /// round-trips. Returns the Raft message of a consensus request.

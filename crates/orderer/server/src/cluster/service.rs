@@ -14,6 +14,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
+use quorate_fabric::config::duration::GoDuration;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_runtime::metrics::IntCounter;
 use tonic::codegen::http;
@@ -25,13 +26,13 @@ use super::connection::LOG;
 use super::expiry::ExpiryWatch;
 use super::wire::{self, Step};
 use super::{Dispatch, Forwarded, StepError, TransportState};
-use crate::grpc::StreamMetrics;
-use crate::listener::{Peer, go_duration};
-use crate::raw::RawCodec;
+use crate::transport::grpc::StreamMetrics;
+use crate::transport::listener::Peer;
+use crate::transport::raw_codec::RawCodec;
 
 /// Maximum message size in bytes for a caller that is not a consenter of any channel. It is large
 /// enough for the caller to get a proper rejection.
-pub const MAX_NON_MEMBER_MESSAGE_BYTES: usize = 64 * 1024;
+pub(crate) const MAX_NON_MEMBER_MESSAGE_BYTES: usize = 64 * 1024;
 
 /// Maximum number of channels per stream for which a heartbeat rejection is logged. Each channel is
 /// logged once.
@@ -39,7 +40,7 @@ const MAX_LOGGED_REJECTIONS: usize = 1_000;
 
 /// The gRPC service `orderer.Cluster`, created by [`super::Transport::service`]. Cheap to clone.
 #[derive(Clone)]
-pub struct StepService {
+pub(crate) struct StepService {
     pub(super) core: Arc<TransportState>,
     pub(super) dispatch: Arc<dyn Dispatch>,
     pub(super) metrics: StreamMetrics,
@@ -141,7 +142,7 @@ struct StepCall {
     /// not end it.
     is_heartbeat_stream: bool,
     _ingress: IngressGuard,
-    metrics: crate::grpc::CallTracker,
+    metrics: crate::transport::grpc::CallTracker,
     started: Instant,
 }
 
@@ -209,7 +210,7 @@ impl StepCall {
 
     /// Records the outcome of the stream in the metrics and the log.
     fn finish(&mut self, outcome: Result<(), Status>) -> Result<(), Status> {
-        let elapsed = go_duration(self.started.elapsed());
+        let elapsed = GoDuration::from(self.started.elapsed());
         let code = outcome.as_ref().map_or_else(Status::code, |()| Code::Ok);
         self.metrics.finish(code);
         let (name, address) = (self.name(), self.address());

@@ -17,6 +17,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::Stream;
+use quorate_fabric::config::duration::GoDuration;
+use quorate_orderer_admin::grpc::ConnectError;
 use quorate_runtime::metrics::IntGauge;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, interval_at, timeout_at};
@@ -28,13 +30,12 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::MetadataValue;
 use tower::util::MapRequest;
 
-use super::connection::{ConnectError, Connection, LOG};
+use super::connection::{Connection, LOG};
 use super::expiry::ExpiryWatch;
 use super::{TransportContext, wire};
-use crate::checks::Rejection;
-use crate::listener::go_duration;
+use crate::channel::checks::Rejection;
 use crate::metrics::{self, Timing};
-use crate::raw::{self, RawCodec};
+use crate::transport::raw_codec::{self, RawCodec};
 
 const STEP: &str = "/orderer.Cluster/Step";
 /// Maximum size of a response on a Step stream, in bytes. A response holds only a status and a line
@@ -552,7 +553,7 @@ impl Worker {
         };
         // tonic makes the call and reads the responses, but the request body is framed here to
         // avoid copies.
-        let mut body = raw::body(outgoing, self.context.options.max_message_size);
+        let mut body = raw_codec::body(outgoing, self.context.options.max_message_size);
         let with_body = move |request: Request<Body>| request.map(|_| std::mem::take(&mut body));
         let mut client = Grpc::new(MapRequest::new(link.clone(), with_body));
         let responses = async {
@@ -605,7 +606,7 @@ impl Worker {
         let reason: Arc<str> = tokio::select! {
             reason = responses => reason,
             () = self.wait_stalled(&dequeued) => {
-                let timeout = go_duration(self.context.options.rpc_timeout);
+                let timeout = GoDuration::from(self.context.options.rpc_timeout);
                 tracing::warn!(target: LOG, channel = %self.label.channel, "Stream to {} was forcibly terminated because timeout ({timeout}) expired", self.label.destination());
                 SendError::Timeout.to_string().into()
             }

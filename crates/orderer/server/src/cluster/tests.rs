@@ -12,6 +12,7 @@ use futures::stream::{self, StreamExt as _};
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_identity::mutual_tls::{ClientAuth, ClientTls, Credentials, Roots, ServerTls};
 use quorate_identity::{Clock as TlsClock, UnixTime};
+use quorate_orderer_admin::grpc::dial;
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
 use quorate_testkit::paused::pace_clock;
 use quorate_testkit::ports::free_port;
@@ -24,9 +25,9 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::service::Routes;
 
 use super::*;
-use crate::listener::{Listener, ListenerOptions};
 use crate::metrics::OrdererMetrics;
-use crate::raw::RawCodec;
+use crate::transport::listener::{Listener, ListenerOptions};
+use crate::transport::raw_codec::RawCodec;
 
 pub(crate) const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../fixtures/fabric");
 /// 2026-11-20 14:00 UTC.

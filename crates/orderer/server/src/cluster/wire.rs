@@ -7,9 +7,8 @@ use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 use quorate_fabric::proto::common::Status;
 use quorate_fabric::proto::orderer::{StepResponse, SubmitResponse, step_response};
 
-use super::Transaction;
-use crate::channel::SubmitError;
-use crate::checks::Rejection;
+use crate::channel::checks::Rejection;
+use crate::channel::{SubmitError, Transaction};
 
 /// The number of Quorate's extra `SubmitRequest` field, which restricts the transaction to one Raft
 /// term. The field is never sent to Fabric's orderers, which do not know it.

@@ -18,7 +18,7 @@ const MAX_PROC_BYTES: usize = 256 * 1024;
 
 /// A snapshot of this process's resource usage. Values that cannot be determined are zero.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub struct ProcessStats {
+pub(crate) struct ProcessStats {
     /// The CPU time used, in seconds.
     pub cpu_seconds: f64,
     /// The process start time, in seconds since the Unix epoch.
@@ -49,7 +49,7 @@ pub struct ProcessStats {
 
 impl ProcessStats {
     /// Reads the current resource usage of this process.
-    pub fn sample() -> Self {
+    pub(crate) fn sample() -> Self {
         let stat = read_proc_file("/proc/self/stat");
         // The second field is the executable name in parentheses, and may contain any character.
         let stat: Vec<f64> = stat

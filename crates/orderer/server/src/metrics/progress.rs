@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use quorate_orderer_admin::status::Progress;
 
 /// The period over which the block rate is averaged.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
@@ -16,21 +16,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Replication counts as stalled after this long without a block. Consenters fetch blocks in
 /// batches, so shorter gaps are normal.
-pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The progress of a channel's block replication.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Progress {
-    /// The number of blocks in the local ledger.
-    pub height: u64,
-    /// The ledger height to reach.
-    pub target: u64,
-    /// The number of blocks received per second, averaged over the last few seconds.
-    pub blocks_per_second: u64,
-    /// The estimated seconds until the target is reached, or `None` while no blocks arrive.
-    pub seconds_left: Option<u64>,
-}
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Estimates the rate of block replication from samples of the ledger height.
 #[derive(Debug, Default)]
@@ -112,33 +98,6 @@ impl RateEstimator {
     }
 }
 
-impl std::fmt::Display for Progress {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self {
-            height,
-            target,
-            blocks_per_second,
-            seconds_left,
-        } = self;
-        write!(
-            f,
-            "{height} of {target} blocks, {blocks_per_second} blocks/s"
-        )?;
-        match seconds_left {
-            Some(seconds) => write!(f, ", about {} left", format_duration(*seconds)),
-            None => f.write_str(", no blocks received recently"),
-        }
-    }
-}
-
-fn format_duration(seconds: u64) -> String {
-    match (seconds / 3600, seconds % 3600 / 60, seconds % 60) {
-        (0, 0, seconds) => format!("{seconds} s"),
-        (0, minutes, seconds) => format!("{minutes} min {seconds} s"),
-        (hours, minutes, _) => format!("{hours} h {minutes} min"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, clippy::panic)]
@@ -214,12 +173,5 @@ mod tests {
             (resumed.blocks_per_second, resumed.seconds_left),
             (3, Some(240))
         );
-    }
-
-    #[test]
-    fn durations_are_human_readable() {
-        for (seconds, text) in [(5, "5 s"), (65, "1 min 5 s"), (7265, "2 h 1 min")] {
-            assert_eq!(format_duration(seconds), text);
-        }
     }
 }

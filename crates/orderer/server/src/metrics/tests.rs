@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use prometheus::proto::{MetricFamily, MetricType};
+use quorate_blockstore::{Ledgers, StoredBlock};
 use serde_json::Value;
 
 use super::*;
@@ -12,6 +13,11 @@ const RECORDED: &str = include_str!(concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/../../../fixtures/fabric/participation/metrics.json"
 ));
+
+const RECORDED_CHAIN: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../../fixtures/fabric/chain"
+);
 
 const DASHBOARD: &str = include_str!(concat!(
     env!("CARGO_MANIFEST_DIR"),
@@ -193,4 +199,39 @@ fn dashboard_uses_only_existing_metrics() {
     for name in quorate_testkit::grafana::queried_metrics(DASHBOARD) {
         assert!(metrics.statsd_name(name).is_some(), "{name}");
     }
+}
+
+#[test]
+fn height_and_commit_metrics_are_recorded() {
+    let registry = Metrics::new();
+    let metrics = OrdererMetrics::new(&registry, false);
+    let blocks = [0, 1, 2, 3].map(|number| {
+        let bytes = std::fs::read(format!("{RECORDED_CHAIN}/{number:02}.block")).unwrap();
+        StoredBlock::decode(bytes.into()).unwrap()
+    });
+    let dir = tempfile::tempdir().unwrap();
+    let store = Ledgers::open(dir.path())
+        .unwrap()
+        .get_or_create("fixture")
+        .unwrap();
+    store.append(&blocks[0]).unwrap();
+    store.sync().unwrap();
+    drop(store);
+    let ledgers = Ledgers::open_with_metrics(dir.path(), metrics.ledger.per_chain()).unwrap();
+    let store = ledgers.get("fixture").unwrap().unwrap();
+    let has_line = |line: &str| registry.render().lines().any(|rendered| rendered == line);
+    let height = |height| format!("ledger_blockchain_height{{channel=\"fixture\"}} {height}");
+    let commits =
+        |count| format!("ledger_blockstorage_commit_time_count{{channel=\"fixture\"}} {count}");
+    assert!(has_line(&height(1)));
+    for block in &blocks[1..] {
+        store.append(block).unwrap();
+    }
+    assert!(has_line(&height(4)));
+    assert!(has_line(&commits(0)), "no block has been synced yet");
+    store.sync().unwrap();
+    store.sync().unwrap();
+    assert!(has_line(&commits(3)));
+    ledgers.remove("fixture").unwrap();
+    assert!(!has_line(&height(4)));
 }

@@ -6,7 +6,7 @@
 //! | `/version` | GET | `{"CommitSHA":…,"Version":…}` |
 //! | `/logspec` | GET, PUT | `{"spec":"orderer.consensus.etcdraft=debug:info"}`, or 204 after a change |
 //! | `/metrics` | any | Prometheus text, only if `Metrics.Provider` is `prometheus` |
-//! | `/healthz/detailed` | GET | Quorate only: checks, certificates and channels, see [`status`](crate::status) |
+//! | `/healthz/detailed` | GET | Quorate only: checks, certificates and channels, see [`status`](quorate_orderer_admin::status) |
 //! | `/readyz` | GET | Quorate only: 200 if ready for traffic, otherwise 503, with details in JSON |
 //!
 //! With TLS enabled, `/logspec`, `/metrics` and `/healthz/detailed` require a client certificate
@@ -20,6 +20,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
 use futures::future::BoxFuture;
 use hyper::{Method, Request, StatusCode, header};
+use quorate_orderer_admin::status::OrdererOverview;
 use quorate_runtime::operations::{Health, Readiness, Version};
 use quorate_runtime::telemetry::{LogControl, LogSpec};
 use quorate_runtime::{Clock, Entropy};
@@ -28,12 +29,11 @@ use serde_json::Value;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::https::{
+use crate::metrics::OrdererMetrics;
+use crate::transport::https::{
     ConnectionSecurity, REQUEST_ID_HEADER, go_json, json_error, json_response, new_request_id,
     not_found, read_body,
 };
-use crate::metrics::OrdererMetrics;
-use crate::status::OrdererOverview;
 
 /// The maximum size of a request body, in bytes. The only body accepted is a log specification.
 const MAX_BODY_BYTES: usize = 16 * 1024;
@@ -64,7 +64,7 @@ pub struct OperationsApi {
 
 impl OperationsApi {
     /// Builds the operations endpoint's router. Serve it with an
-    /// [`Endpoint`](crate::https::Endpoint).
+    /// [`Endpoint`](crate::transport::https::Endpoint).
     pub fn router(self) -> Router {
         let operations = Arc::new(self);
         Router::new().fallback(

@@ -23,8 +23,8 @@ use quorate_runtime::Tasks;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket};
 
+use crate::config::{Statsd, StatsdNetwork};
 use crate::metrics::{OrdererMetrics, ProcessStats, SampleBatch};
-use crate::options::{Statsd, StatsdNetwork};
 
 /// The maximum size of a UDP datagram, in bytes, chosen to fit in one Ethernet frame.
 const MAX_DATAGRAM_BYTES: usize = 1432;
@@ -41,7 +41,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Starts a task that periodically sends `metrics` to the StatsD server configured in `options`.
 /// The task sends a final update when `tasks` shut down.
-pub fn start(tasks: &Tasks, options: &Statsd, metrics: OrdererMetrics) {
+pub(crate) fn start(tasks: &Tasks, options: &Statsd, metrics: OrdererMetrics) {
     let (options, shutdown) = (options.clone(), tasks.shutdown().clone());
     tasks.spawn("statsd", async move {
         let mut lines = LineEncoder::new(&options.prefix, metrics);

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use quorate_blockstore::{BlockStore, StoreError, StoredBlock};
 use quorate_consensus::snapshots::SnapshotFiles;
 use quorate_consensus::{
     EntryReader, Group, GroupError, Options as GroupOptions, Snapshot, WalError,
@@ -22,9 +23,8 @@ use super::wiring::{ChannelPeers, ChannelReplication};
 use super::{LOG, RegistrarContext};
 use crate::channel::consenters::{Consenters, ConsentersError};
 use crate::channel::core::{ChannelSetup, SetupError};
-use crate::channel::{ChannelCreator, ChannelHandle, ChannelMetrics, ChannelStart, start};
-use crate::cluster::{Member, ROTATION_OVERLAP};
-use crate::store::{BlockStore, StoreError, StoredBlock};
+use crate::channel::{ChannelCreator, ChannelHandle, ChannelMetrics, ChannelStart, Member, start};
+use crate::cluster::ROTATION_OVERLAP;
 
 /// Maximum size of the entries in one Raft append message, in bytes. Each entry is a block, and a
 /// larger entry is sent alone.
@@ -431,8 +431,9 @@ impl StoredChain {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use quorate_blockstore::Ledgers;
+
     use super::*;
-    use crate::store::Ledgers;
 
     fn fixture(path: &str) -> StoredBlock {
         let dir = env!("CARGO_MANIFEST_DIR");
@@ -482,7 +483,7 @@ mod tests {
     #[test]
     fn rotation_search_stops_at_pruned_blocks() {
         let dir = tempfile::tempdir().unwrap();
-        let ledgers = Ledgers::open_with(dir.path(), 30_000, None).unwrap();
+        let ledgers = Ledgers::open_with_file_size(dir.path(), 30_000).unwrap();
         let store = ledgers.get_or_create("fixture").unwrap();
         for number in 0..25 {
             let block = fixture(&format!("chain/{number:02}"));

@@ -12,19 +12,19 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, ready};
+use quorate_blockstore::verify::ChainVerifier;
+use quorate_blockstore::{BlockStore, Ledgers, StoreError, StoredBlock};
 use quorate_fabric::config::{ChannelConfig, CreatedChannel};
+use quorate_orderer_admin::status::Progress;
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::blocking;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
+use crate::api::deliver;
 use crate::channel::ChannelCreator;
-use crate::deliver;
-use crate::metrics::Replication;
-use crate::replication::{
-    ChainVerifier, Progress, PullError, Puller, PullerContext, RETRY_MIN, RateEstimator,
-};
-use crate::store::{BlockStore, Ledgers, StoreError, StoredBlock};
+use crate::metrics::{RateEstimator, Replication};
+use crate::registrar::replication::{PullError, Puller, PullerContext, RETRY_MIN};
 
 const LOG: &str = "orderer.common.follower";
 
@@ -33,7 +33,7 @@ const BLOCKS_PER_SYNC: u64 = 100;
 
 /// The point that a follower must reach before it checks whether this orderer is a consenter.
 #[derive(Debug, Clone)]
-pub enum FollowTarget {
+pub(crate) enum FollowTarget {
     /// The current end of the ledger.
     CurrentHeight,
     /// The current end of the ledger, for an orderer that has just halted as a consenter and may
@@ -48,7 +48,7 @@ pub enum FollowTarget {
 }
 
 /// The dependencies and settings that [`start`] needs to run a follower.
-pub struct FollowerStart {
+pub(crate) struct FollowerStart {
     /// The channel's name.
     pub name: String,
     /// The channel's block store.
@@ -82,7 +82,7 @@ pub struct FollowerStart {
 
 /// The observable state of a follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FollowerState {
+pub(crate) struct FollowerState {
     /// Whether the follower has yet to reach its target.
     pub onboarding: bool,
     /// Whether the newest known configuration lists this orderer as a consenter.
@@ -95,7 +95,7 @@ pub struct FollowerState {
 
 /// A handle to a running follower. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Follower {
+pub(crate) struct Follower {
     store: BlockStore,
     state: watch::Receiver<FollowerState>,
     config: watch::Receiver<Arc<ChannelConfig>>,
@@ -107,19 +107,19 @@ pub struct Follower {
 
 impl Follower {
     /// Returns the channel's block store.
-    pub fn store(&self) -> &BlockStore {
+    pub(crate) fn store(&self) -> &BlockStore {
         &self.store
     }
 
     /// Returns the follower's current state.
-    pub fn state(&self) -> FollowerState {
+    pub(crate) fn state(&self) -> FollowerState {
         *self.state.borrow()
     }
 
     /// Records that this orderer follows only because the channel lists a different TLS certificate
     /// for its consenter entry at `address`.
     #[must_use]
-    pub fn with_rotated_address(self, address: Option<String>) -> Self {
+    pub(crate) fn with_rotated_address(self, address: Option<String>) -> Self {
         Self {
             rotated_address: address.map(Into::into),
             ..self
@@ -128,12 +128,12 @@ impl Follower {
 
     /// Returns the address of the consenter that this orderer would be with the right TLS
     /// certificate, if any.
-    pub fn rotated_address(&self) -> Option<&str> {
+    pub(crate) fn rotated_address(&self) -> Option<&str> {
         self.rotated_address.as_deref()
     }
 
     /// Subscribes to changes of [`Follower::state`].
-    pub fn watch(&self) -> watch::Receiver<FollowerState> {
+    pub(crate) fn watch(&self) -> watch::Receiver<FollowerState> {
         self.state.clone()
     }
 }
@@ -158,7 +158,7 @@ impl deliver::Channel for Follower {
 
 /// Starts a follower. Its task exits when `tasks` is stopped or when this orderer becomes a
 /// consenter. Aborting the task loses no data.
-pub fn start(start: FollowerStart, tasks: &Tasks) -> Follower {
+pub(crate) fn start(start: FollowerStart, tasks: &Tasks) -> Follower {
     let onboarding = match &start.target {
         FollowTarget::CurrentHeight | FollowTarget::CurrentHeightAfterHalt => false,
         FollowTarget::Block(block) => block.number() >= start.store.height(),

@@ -6,20 +6,22 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::StreamExt as _;
+use quorate_blockstore::{BlockStore, PruneSummary};
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::proto::common::Status;
 use quorate_fabric::raftpb;
+use quorate_orderer_admin::status::Progress;
 use quorate_runtime::tasks::{blocking, error_chain};
 use tokio::sync::watch;
 
 use super::{ChannelRole, Consenter, Registrar};
-use crate::admin::{ChannelInfo, ChannelList, JoinError, Participation, PruneError, RemoveError};
-use crate::broadcast::{ChannelLookup, SystemChannel, Unserved};
+use crate::api::broadcast::{self, ChannelLookup, SystemChannel, Unserved};
+use crate::api::deliver;
+use crate::api::participation::{
+    ChannelInfo, ChannelList, JoinError, Participation, PruneError, RemoveError,
+};
 use crate::channel::SubmitError;
 use crate::cluster::{Dispatch, Forwarded, ForwardedStream, OutcomeStream, StepError};
-use crate::replication::Progress;
-use crate::store::{BlockStore, PruneSummary};
-use crate::{broadcast, deliver};
 
 impl deliver::Channel for Consenter {
     fn config(&self) -> Arc<ChannelConfig> {
@@ -84,7 +86,7 @@ impl Registrar {
     /// Returns whether this orderer should be a consenter of the channel but cannot order now,
     /// because it is still pulling blocks, its TLS certificate differs from the configured one, or
     /// the channel has failed.
-    pub fn is_degraded(&self, channel: &str) -> bool {
+    pub(crate) fn is_degraded(&self, channel: &str) -> bool {
         self.role(channel).is_some_and(|role| is_degraded(&role))
     }
 }

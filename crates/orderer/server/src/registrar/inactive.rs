@@ -7,15 +7,15 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use quorate_blockstore::BlockStore;
 use quorate_fabric::config::ChannelConfig;
 use tokio::sync::watch;
 use tracing::error;
 
 use super::LOG;
-use crate::admin::ConsensusRelation;
-use crate::broadcast::Unserved;
-use crate::deliver;
-use crate::store::BlockStore;
+use crate::api::broadcast::Unserved;
+use crate::api::deliver;
+use crate::api::participation::ConsensusRelation;
 
 /// The ledger and configuration of a channel that this orderer does not serve.
 pub(super) struct Inactive {
@@ -170,9 +170,10 @@ impl deliver::Channel for Inactive {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use quorate_blockstore::{Ledgers, StoredBlock};
+
     use super::*;
-    use crate::deliver::Channel as _;
-    use crate::store::{Ledgers, StoredBlock};
+    use crate::api::deliver::Channel as _;
 
     #[test]
     fn config_follows_fetched_blocks() {

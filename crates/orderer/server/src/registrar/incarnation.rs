@@ -11,11 +11,10 @@
 
 use std::path::{Path, PathBuf};
 
+use quorate_blockstore::{MarkerFiles, StoreError};
 use quorate_consensus::GroupId;
 use quorate_runtime::Entropy;
 use serde::{Deserialize, Serialize};
-
-use crate::store::{MarkerFiles, StoreError};
 
 /// The name of the directory in `FileLedger.RecordLocation`, and the extension of its files.
 const KIND: &str = "incarnation";
@@ -45,7 +44,7 @@ pub enum IncarnationError {
 }
 
 /// The directory of incarnation files, which store the Raft group ID of each channel.
-pub struct Incarnations {
+pub(crate) struct Incarnations {
     files: MarkerFiles,
 }
 
@@ -71,7 +70,7 @@ impl Incarnations {
     ///
     /// # Errors
     /// Returns an error if the directory cannot be created or opened.
-    pub fn open(location: &Path) -> Result<Self, StoreError> {
+    pub(crate) fn open(location: &Path) -> Result<Self, StoreError> {
         Ok(Self {
             files: MarkerFiles::open(location, KIND)?,
         })
@@ -132,7 +131,11 @@ impl Incarnations {
     ///
     /// # Errors
     /// Returns an error if the file is corrupt or cannot be read or written.
-    pub fn mark_lost(&self, channel: &str, entropy: &Entropy) -> Result<bool, IncarnationError> {
+    pub(crate) fn mark_lost(
+        &self,
+        channel: &str,
+        entropy: &Entropy,
+    ) -> Result<bool, IncarnationError> {
         let existing = match self.read(channel)? {
             Some(existing)
                 if existing.has_started() || existing.state.continues_after.is_some() =>
@@ -152,7 +155,7 @@ impl Incarnations {
     ///
     /// # Errors
     /// Returns an error if the file cannot be written.
-    pub fn mark_continued(
+    pub(crate) fn mark_continued(
         &self,
         channel: &str,
         newest: u64,
@@ -220,8 +223,9 @@ impl Incarnation {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::panic)]
 mod tests {
+    use quorate_blockstore::Ledgers;
+
     use super::*;
-    use crate::store::Ledgers;
 
     #[test]
     fn group_id_persists_until_removed() {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
+use quorate_blockstore::StoredBlock;
 use quorate_fabric::block;
 use quorate_fabric::config::{self, ChannelConfig, ETCDRAFT, raft_config};
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope, WireError};
@@ -11,8 +12,7 @@ use quorate_fabric::proto::common::Block;
 use quorate_identity::UnixTime;
 
 use super::RegistrarContext;
-use crate::admin::JoinError;
-use crate::store::StoredBlock;
+use crate::api::participation::JoinError;
 
 /// A validated configuration block with which a channel can be joined.
 pub(crate) struct JoinBlock {

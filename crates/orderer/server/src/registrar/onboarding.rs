@@ -11,6 +11,8 @@
 
 use std::collections::BTreeMap;
 
+use quorate_blockstore::verify::ChainVerifier;
+use quorate_blockstore::{BlockStore, StoreError, StoredBlock};
 use quorate_fabric::config::{ChannelConfig, ConfigError, CreatedChannel, OrdererEndpoint};
 use quorate_runtime::tasks::{TaskFailure, blocking};
 use tracing::{info, warn};
@@ -18,8 +20,7 @@ use tracing::{info, warn};
 use super::consenter::{StartError, StoredChain};
 use super::join::JoinBlock;
 use super::{RegistrarContext, system};
-use crate::replication::{ChainVerifier, PullError, Puller};
-use crate::store::{BlockStore, StoreError, StoredBlock};
+use crate::registrar::replication::{PullError, Puller};
 
 /// The log target, which is the name of Fabric's logger for the same messages.
 const LOG: &str = "orderer.common.cluster";

@@ -2,15 +2,14 @@
 
 use quorate_consensus::GroupState;
 use quorate_identity::UnixTime;
+use quorate_orderer_admin::status::{ChannelOverview, ConsenterOverview, RaftOverview};
 
 use super::{ChannelRole, Registrar, channel_info};
-use crate::channel::RaftStatus;
-use crate::cluster::Member;
-use crate::status::{ChannelOverview, ConsenterOverview, RaftOverview};
+use crate::channel::{Member, RaftStatus};
 
 impl Registrar {
     /// Returns the detailed status of a channel, or `None` if the channel does not exist.
-    pub async fn overview(&self, channel: &str) -> Option<ChannelOverview> {
+    pub(crate) async fn overview(&self, channel: &str) -> Option<ChannelOverview> {
         let role = self.role(channel)?;
         let info = channel_info(channel, &role);
         let mut overview = ChannelOverview {
@@ -56,7 +55,7 @@ impl Registrar {
     }
 
     /// Returns the reason why a channel has failed, or `None` if it has not.
-    pub fn failure_reason(&self, channel: &str) -> Option<String> {
+    pub(crate) fn failure_reason(&self, channel: &str) -> Option<String> {
         match self.role(channel)? {
             ChannelRole::Failed { reason, .. } => Some(reason),
             _ => None,

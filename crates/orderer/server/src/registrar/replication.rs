@@ -8,10 +8,8 @@
 
 mod fork_check;
 mod probe;
-mod progress;
 #[cfg(test)]
 pub(crate) mod tests;
-mod verify;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -19,6 +17,9 @@ use std::time::Duration;
 
 use futures::stream::{self, Stream};
 use prost::Message as _;
+use quorate_blockstore::StoredBlock;
+use quorate_blockstore::verify::{self, ChainVerifier, VerifyError};
+use quorate_fabric::config::duration::GoDuration;
 use quorate_fabric::config::{ChannelConfig, OrdererEndpoint};
 use quorate_fabric::msp::Signer;
 use quorate_fabric::proto::common::Block;
@@ -26,20 +27,13 @@ use quorate_identity::mutual_tls::ClientTls;
 use quorate_identity::x509::Certificate;
 use quorate_runtime::{Clock, Entropy, Tasks};
 
-pub use progress::Progress;
-pub(crate) use progress::RateEstimator;
-pub(crate) use verify::verify_block_signatures;
-pub use verify::{ChainVerifier, VerifyError};
-
-use crate::listener::go_duration;
-use crate::options;
-use crate::store::StoredBlock;
+use crate::config;
 use probe::{ProbedOrderer, PullSession, ReceivedBlock};
 
 const LOG: &str = "orderer.common.cluster.puller";
 
 /// The backoff after the first failed attempt. It doubles up to [`PullerOptions::retry_timeout`].
-pub const RETRY_MIN: Duration = Duration::from_millis(100);
+pub(crate) const RETRY_MIN: Duration = Duration::from_millis(100);
 
 /// A batch of blocks is verified once it reaches this size in bytes. The last block's signature
 /// authenticates the whole batch.
@@ -84,7 +78,7 @@ pub struct PullerOptions {
 impl PullerOptions {
     /// Extracts the replication settings from the `General` section of the orderer configuration.
     #[must_use]
-    pub fn from_config(general: &options::General) -> Self {
+    pub(crate) fn from_config(general: &config::General) -> Self {
         let cluster = &general.cluster;
         Self {
             dial_timeout: cluster.dial_timeout,
@@ -161,7 +155,7 @@ pub enum PullError {
 }
 
 /// Pulls and verifies the blocks of one channel.
-pub struct Puller {
+pub(crate) struct Puller {
     channel: String,
     options: PullerOptions,
     tls: Option<ClientTls>,
@@ -220,7 +214,7 @@ impl Puller {
     /// Creates a puller that is not connected yet. Without a verifier it checks only hashes, which
     /// is suitable only for probing.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         context: PullerContext,
         channel: &str,
         sources: Vec<OrdererEndpoint>,
@@ -249,7 +243,7 @@ impl Puller {
     }
 
     /// Replaces the orderers to pull from, see [`ChannelConfig::orderer_endpoints`].
-    pub fn update_sources(&mut self, sources: Vec<OrdererEndpoint>) {
+    pub(crate) fn update_sources(&mut self, sources: Vec<OrdererEndpoint>) {
         let same = |old: &OrdererEndpoint, new: &OrdererEndpoint| {
             old.address == new.address && old.tls_cas == new.tls_cas
         };
@@ -271,7 +265,7 @@ impl Puller {
     /// Returns an error if no orderer reports its height. In order of preference, the error is
     /// [`PullError::Forbidden`], [`PullError::ServiceUnavailable`] or [`PullError::NotFound`] if
     /// any orderer returned that status, and otherwise the last failure.
-    pub async fn heights(&self) -> Result<BTreeMap<String, u64>, PullError> {
+    pub(crate) async fn heights(&self) -> Result<BTreeMap<String, u64>, PullError> {
         let found = self.probe(0).await?;
         Ok(found
             .into_iter()
@@ -286,7 +280,7 @@ impl Puller {
     ///
     /// # Errors
     /// Returns the last error after `max_retries` consecutive failures. Each failure is logged.
-    pub async fn pull(&mut self, number: u64) -> Result<StoredBlock, PullError> {
+    pub(crate) async fn pull(&mut self, number: u64) -> Result<StoredBlock, PullError> {
         if let Some(same) = self
             .last_returned
             .as_ref()
@@ -326,7 +320,7 @@ impl Puller {
                         .retry_timeout
                         .min(RETRY_MIN * 2u32.saturating_pow(failures.min(16) - 1));
                     let backoff = self.entropy.jitter(backoff);
-                    tracing::debug!(target: LOG, %channel, "Failed pulling block [{number}]: {failure}, going to try again in {}", go_duration(backoff));
+                    tracing::debug!(target: LOG, %channel, "Failed pulling block [{number}]: {failure}, going to try again in {}", GoDuration::from(backoff));
                     self.clock.sleep(backoff).await;
                 }
             }
@@ -335,20 +329,20 @@ impl Puller {
 
     /// Returns whether the next block is buffered, so that [`Puller::pull`] returns it without
     /// waiting.
-    pub fn has_next(&self) -> bool {
+    pub(crate) fn has_next(&self) -> bool {
         !self.ready.is_empty()
     }
 
     /// Returns the ledger height that the current source reported when it was probed, or `None` if
     /// there is no current source.
-    pub fn source_height(&self) -> Option<u64> {
+    pub(crate) fn source_height(&self) -> Option<u64> {
         self.session
             .as_ref()
             .map(|session| session.last.saturating_add(1))
     }
 
     /// Returns a stream of the blocks `from..until`. The stream ends after the first error.
-    pub fn blocks(
+    pub(crate) fn blocks(
         self,
         from: u64,
         until: u64,
@@ -370,7 +364,7 @@ impl Puller {
     ///
     /// # Errors
     /// Returns an error if no orderer delivers a valid configuration block.
-    pub async fn last_config_block(
+    pub(crate) async fn last_config_block(
         &self,
         trusted: Option<&ChannelConfig>,
     ) -> Result<StoredBlock, PullError> {

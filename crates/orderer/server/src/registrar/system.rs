@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use prost::Message as _;
+use quorate_blockstore::{Ledgers, StoreError, StoredBlock};
 use quorate_fabric::block;
 use quorate_fabric::config::{self, ChannelConfig, CreatedChannel, ETCDRAFT, raft_config};
 use quorate_fabric::proto::common::Block;
@@ -24,13 +25,12 @@ use super::task::{
 };
 use super::tracker::Tracker;
 use super::{ChannelRole, LOG, RegistrarError, onboarding};
-use crate::admin::RemoveError;
+use crate::api::participation::RemoveError;
 use crate::channel::ChannelCreator;
-use crate::store::{Ledgers, StoreError, StoredBlock};
 
 /// A summary of the validated block in `General.BootstrapFile`.
 #[derive(Debug, Clone)]
-pub struct BootstrapBlock {
+pub(crate) struct BootstrapBlock {
     /// The system channel's name.
     pub channel: String,
     /// The block number. Block 0 starts a new network, and a later block joins an existing one.
@@ -61,7 +61,7 @@ impl BootstrapBlock {
     /// # Errors
     /// Returns an error if the bytes are not a valid configuration block of an etcdraft system
     /// channel.
-    pub fn validate(bytes: &Bytes) -> Result<Self, BootstrapError> {
+    pub(crate) fn validate(bytes: &Bytes) -> Result<Self, BootstrapError> {
         let unusable =
             |reason: &dyn std::fmt::Display| BootstrapError::Unusable(reason.to_string());
         let block = Block::decode(bytes.clone()).map_err(|_| BootstrapError::NotABlock)?;
@@ -252,7 +252,7 @@ impl RegistrarTask {
     pub(super) async fn on_maybe_member(&mut self, name: &str) {
         let role = self.entries.get(name).map(|entry| &entry.role);
         if matches!(role, Some(ChannelRole::Inactive(inactive)) if inactive.is_tracked()) {
-            self.change_role(name, crate::follower::FollowTarget::Newest)
+            self.change_role(name, crate::registrar::follower::FollowTarget::Newest)
                 .await;
         }
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use quorate_blockstore::{BlockStore, StoreError};
 use quorate_consensus::GroupId;
 use quorate_fabric::config::ChannelConfig;
 use quorate_runtime::Tasks;
@@ -22,11 +23,12 @@ use super::{
     ChannelRole, ChannelTable, Consenter, Inactive, LOG, RegistrarContext, RegistrarError,
     channel_info, overview,
 };
-use crate::admin::{ChannelInfo, ChannelStatus, ConsensusRelation, JoinError, RemoveError};
+use crate::api::deliver::Channel as _;
+use crate::api::participation::{
+    ChannelInfo, ChannelStatus, ConsensusRelation, JoinError, RemoveError,
+};
 use crate::channel::{ChannelCreator, ChannelHandle, Halt};
-use crate::deliver::Channel as _;
-use crate::follower::{self, FollowTarget, Follower, FollowerStart, FollowerState};
-use crate::store::{BlockStore, StoreError};
+use crate::registrar::follower::{self, FollowTarget, Follower, FollowerStart, FollowerState};
 
 /// How long a channel's tasks may take to stop before they are aborted. Aborting them loses no
 /// data.

@@ -4,17 +4,17 @@
 
 use std::path::Path;
 
+use quorate_blockstore::StoredBlock;
 use quorate_runtime::Metrics;
 use quorate_testkit::log_capture::LogCapture;
 use tokio::time::timeout;
 
 use super::*;
+use crate::api::deliver::Channels as _;
 use crate::cluster::TransportOptions;
 use crate::cluster::tests::{TIMEOUT, orderer, read_fixture};
-use crate::deliver::Channels as _;
-use crate::replication::tests::context;
+use crate::registrar::replication::tests::context;
 use crate::service::readiness_report;
-use crate::store::StoredBlock;
 
 /// Builds the registrar context of orderer0 at its first start.
 fn registrar_context(dir: &Path, tasks: &Tasks) -> RegistrarContext {

@@ -15,7 +15,7 @@ use tracing::{debug, info};
 use super::onboarding::{self, format_names};
 use super::task::RegistrarRequest;
 use super::{ChannelRole, ChannelTable, RegistrarContext};
-use crate::deliver::Channel as _;
+use crate::api::deliver::Channel as _;
 
 const LOG: &str = "orderer.common.onboarding";
 

@@ -12,7 +12,7 @@ use super::LOG;
 
 /// The pools of trusted TLS CA certificates, kept up to date as channel configurations change.
 #[derive(Debug)]
-pub struct TrustStore {
+pub(crate) struct TrustStore {
     clients: CaPool,
     cluster: CaPool,
     channels: Mutex<BTreeMap<String, ChannelCas>>,
@@ -41,7 +41,10 @@ impl TrustStore {
     ///
     /// # Errors
     /// Returns an error if one of the PEM texts contains no certificate.
-    pub fn new(clients: Vec<Vec<u8>>, cluster: Vec<Vec<u8>>) -> Result<Self, MutualTlsError> {
+    pub(crate) fn new(
+        clients: Vec<Vec<u8>>,
+        cluster: Vec<Vec<u8>>,
+    ) -> Result<Self, MutualTlsError> {
         Ok(Self {
             clients: CaPool::new(clients)?,
             cluster: CaPool::new(cluster)?,
@@ -50,12 +53,12 @@ impl TrustStore {
     }
 
     /// Returns the CAs that are trusted for client certificates.
-    pub fn clients(&self) -> Roots {
+    pub(crate) fn clients(&self) -> Roots {
         self.clients.roots.clone()
     }
 
     /// Returns the CAs that are trusted for the certificates of other orderers.
-    pub fn cluster(&self) -> Roots {
+    pub(crate) fn cluster(&self) -> Roots {
         self.cluster.roots.clone()
     }
 

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use quorate_blockstore::verify::ChainVerifier;
+use quorate_blockstore::{BlockStore, StoredBlock};
 use quorate_fabric::config::ChannelConfig;
 
 use super::{LOG, RegistrarContext};
-use crate::channel::{BlockFetcher, MembershipStatus, Peers};
-use crate::cluster::{ForwardError, Member, SendOutcome, Transaction, Transport};
-use crate::replication::{ChainVerifier, Puller};
-use crate::store::{BlockStore, StoredBlock};
+use crate::channel::{BlockFetcher, ForwardError, Member, MembershipStatus, Peers, Transaction};
+use crate::cluster::{SendOutcome, Transport};
+use crate::registrar::replication::Puller;
 
 /// Maximum number of blocks returned by one fetch, so that the channel can do other work between
 /// fetches.

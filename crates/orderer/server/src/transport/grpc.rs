@@ -7,30 +7,15 @@
 //!
 //! The service logic lives behind the [`Broadcast`] and [`Deliver`] traits, which map a request
 //! stream to a response stream and depend on gRPC only through [`tonic::Status`].
-//! [`AtomicBroadcastClient`] is the client side, used by tools, replication and load generators.
+//! The client side is in [`quorate_orderer_admin::grpc`].
 //!
 //! [`RawEnvelope`]: quorate_fabric::envelope::RawEnvelope
 
-mod calls;
-mod client;
-mod messages;
-mod seek;
+mod call_metrics;
+mod codec;
 mod server;
 #[cfg(test)]
 mod tests;
 
-pub use calls::{CallTracker, StreamMetrics};
-pub use client::AtomicBroadcastClient;
-pub(crate) use client::{RequestStreamGuard, single_request_stream};
-pub use messages::DeliverResponse;
-pub use seek::{SeekRequest, SeekTarget};
+pub(crate) use call_metrics::{CallTracker, StreamMetrics};
 pub use server::{AtomicBroadcastServer, Broadcast, Caller, Deliver, Requests, Responses};
-
-pub use generated::*;
-
-/// Generated clients and servers, for services that do not need to preserve the exact message
-/// bytes.
-#[allow(missing_docs, unreachable_pub, clippy::all, clippy::pedantic)]
-mod generated {
-    include!(concat!(env!("OUT_DIR"), "/orderer.rs"));
-}

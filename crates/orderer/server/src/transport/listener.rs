@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_fabric::config::duration::GoDuration;
 use quorate_identity::mutual_tls::{CertificateSummary, ServerTls, failure_text};
+use quorate_orderer_admin::grpc::{MAX_FRAME_BYTES, ReadAheadStream};
 use quorate_runtime::Tasks;
 use quorate_runtime::metrics::IntCounter;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -39,7 +40,6 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected;
 
 use crate::metrics::Grpc;
-use crate::socket::ReadAheadStream;
 
 /// The maximum number of open connections per listener.
 pub const MAX_CONNECTIONS: usize = 16_384;
@@ -52,9 +52,6 @@ pub const MAX_STREAMS: u32 = 16_384;
 pub const STREAM_WINDOW: u32 = 1024 * 1024;
 /// The HTTP/2 flow control window shared by all streams of one connection, in bytes.
 pub const CONNECTION_WINDOW: u32 = 8 * 1024 * 1024;
-/// The maximum HTTP/2 frame size that clients may send, in bytes. Each frame costs the sender a
-/// system call, and the TLS layer accepts about this much in one write.
-pub const MAX_FRAME_BYTES: u32 = 63 * 1024;
 /// How long open calls may continue after shutdown is requested.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of established connections waiting to be picked up by the gRPC server.
@@ -348,7 +345,7 @@ impl Acceptor {
         {
             Ok(stream) => {
                 let peer = Peer::from_certificates(address, stream.get_ref().1.peer_certificates());
-                tracing::debug!(target: LOG_TARGET, server = %self.options.server, remoteaddress = %address, "Server TLS handshake completed in {}", go_duration(started.elapsed()));
+                tracing::debug!(target: LOG_TARGET, server = %self.options.server, remoteaddress = %address, "Server TLS handshake completed in {}", GoDuration::from(started.elapsed()));
                 self.admit_connection(ServerStream::Tls(Box::new(stream)), peer)
             }
             Err(error) => {
@@ -357,7 +354,7 @@ impl Acceptor {
                     server = %self.options.server,
                     remoteaddress = %address,
                     "Server TLS handshake failed in {} with error {}",
-                    go_duration(started.elapsed()),
+                    GoDuration::from(started.elapsed()),
                     failure_text(&error, &rejection)
                 );
                 None
@@ -505,9 +502,4 @@ impl AsyncWrite for Connection {
             ServerStream::Tls(tls) => Pin::new(tls).poll_shutdown(cx),
         }
     }
-}
-
-/// Converts a duration to a type that displays in Go's duration format.
-pub(crate) fn go_duration(duration: Duration) -> GoDuration {
-    GoDuration(i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX))
 }

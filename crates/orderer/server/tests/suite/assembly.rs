@@ -5,11 +5,11 @@ use std::path::Path;
 
 use bytes::Bytes;
 use prost::Message as _;
+use quorate_blockstore::StoredBlock;
 use quorate_fabric::block;
 use quorate_fabric::msp::{SignError, Signer};
 use quorate_fabric::proto::common::{Block, BlockMetadataIndex, SignatureHeader};
-use quorate_orderer::assembly::{self, Tip};
-use quorate_orderer::store::StoredBlock;
+use quorate_orderer::channel::assembly::{self, Tip};
 
 /// A signer that returns a recorded signature and asserts that the message is the recorded one.
 struct RecordedSigner {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
+use quorate_blockstore::{BlockStore, Ledgers, StoredBlock};
 use quorate_consensus::snapshots::SnapshotFiles;
 use quorate_consensus::{Group, GroupId, Options, Wal};
 use quorate_fabric::config::{ChannelConfig, raft_config};
@@ -16,15 +17,14 @@ use quorate_fabric::envelope::{self, RawEnvelope};
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{ChannelHeader, HeaderType, Status};
 use quorate_fabric::proto::orderer::BroadcastResponse;
-use quorate_orderer::broadcast::{Broadcast, ChannelLookup, Channels, MessageValidator};
+use quorate_orderer::api::broadcast::{Broadcast, ChannelLookup, Channels, MessageValidator};
+use quorate_orderer::channel::checks::ValidationRules;
 use quorate_orderer::channel::core::ChannelSetup;
 use quorate_orderer::channel::{
-    Ack, BlockFetcher, ChannelHandle, ChannelMetrics, ChannelStart, MembershipStatus, Peers, start,
+    Ack, BlockFetcher, ChannelHandle, ChannelMetrics, ChannelStart, ForwardError, Member,
+    MembershipStatus, Peers, Transaction, start,
 };
-use quorate_orderer::checks::ValidationRules;
-use quorate_orderer::cluster::{ForwardError, Member, Transaction};
 use quorate_orderer::metrics::OrdererMetrics;
-use quorate_orderer::store::{BlockStore, Ledgers, StoredBlock};
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
 use serde_json::Value;
 

@@ -4,16 +4,17 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::simulated::{
-    Outcome, Simulation, genesis_with, genesis_with_snapshots_every, options_update, read,
-};
+use quorate_blockstore::StoredBlock;
 use quorate_fabric::block;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::proto::common::Block;
 use quorate_orderer::channel::{Ack, Halt};
-use quorate_orderer::store::StoredBlock;
 use quorate_testkit::tier;
 use serde_json::Value;
+
+use crate::simulated::{
+    Outcome, Simulation, genesis_with, genesis_with_snapshots_every, options_update, read,
+};
 
 /// The heartbeat interval of the `fixture` channel.
 const HEARTBEAT: Duration = Duration::from_millis(200);

@@ -12,7 +12,9 @@ use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{Block, Payload, SignatureHeader, Status};
 use quorate_fabric::proto::msp::SerializedIdentity;
 use quorate_identity::UnixTime;
-use quorate_orderer::checks::{self, Rejection, RequestClass, UpdateContext, ValidationRules};
+use quorate_orderer::channel::checks::{
+    self, Rejection, RequestClass, UpdateContext, ValidationRules,
+};
 use quorate_runtime::Entropy;
 use serde_json::Value;
 

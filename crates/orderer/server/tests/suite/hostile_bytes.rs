@@ -12,19 +12,19 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use hyper::Request;
 use prost::Message as _;
+use quorate_blockstore::verify::ChainVerifier;
+use quorate_blockstore::{Ledgers, PruneSummary, StoredBlock};
 use quorate_fabric::block;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::Block;
 use quorate_identity::UnixTime;
-use quorate_orderer::admin::{
+use quorate_orderer::api::participation::{
     ChannelInfo, ChannelList, JoinError, Participation, PruneError, RemoveError,
 };
-use quorate_orderer::checks::{self, RequestClass, UpdateContext, ValidationRules};
-use quorate_orderer::options::ChannelParticipation;
-use quorate_orderer::replication::ChainVerifier;
-use quorate_orderer::store::{Ledgers, PruneSummary, StoredBlock};
+use quorate_orderer::channel::checks::{self, RequestClass, UpdateContext, ValidationRules};
+use quorate_orderer::config::ChannelParticipation;
 use quorate_runtime::Entropy;
 use quorate_testkit::hostile::{InputFormat, fuzz};
 use quorate_testkit::tier;
@@ -271,7 +271,8 @@ fn join_requests() {
         enabled: true,
         max_request_body_size: 1 << 20,
     };
-    let router = quorate_orderer::admin::router(&options, counter.clone(), Entropy::seeded(1));
+    let router =
+        quorate_orderer::api::participation::router(&options, counter.clone(), Entropy::seeded(1));
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

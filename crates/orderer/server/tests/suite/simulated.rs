@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
+use quorate_blockstore::StoredBlock;
 use quorate_consensus::simulation::{Fault, SimDisk, SimRng};
 use quorate_consensus::{Group, GroupId, Options, Wal, WalOptions, WalWrite};
 use quorate_fabric::block;
@@ -25,13 +26,11 @@ use quorate_fabric::proto::common::{
 use quorate_fabric::proto::etcdraft::{self, BlockMetadata, ConfigMetadata};
 use quorate_fabric::proto::orderer::ConsensusType;
 use quorate_identity::UnixTime;
+use quorate_orderer::channel::checks::{self, MessageKind, UpdateContext, ValidationRules};
 use quorate_orderer::channel::core::{
     Action, Channel, ChannelSetup, Event, ForwardId, Halt, Now, Ticket, View, applied_index,
 };
-use quorate_orderer::channel::{Ack, Submission, SubmitError};
-use quorate_orderer::checks::{self, MessageKind, UpdateContext, ValidationRules};
-use quorate_orderer::cluster::{ForwardError, Transaction};
-use quorate_orderer::store::StoredBlock;
+use quorate_orderer::channel::{Ack, ForwardError, Submission, SubmitError, Transaction};
 use quorate_runtime::Entropy;
 
 /// 2026-11-20, a few hours after the fixtures were recorded.

@@ -9,16 +9,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
+use quorate_blockstore::{BlockStore, Ledgers, StoredBlock};
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::proto::common::Status;
 use quorate_fabric::proto::orderer::BroadcastResponse;
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::{ClientAuth, Credentials, Roots, ServerTls};
-use quorate_orderer::deliver::{Channel, Channels, DeliverOptions, DeliverService};
-use quorate_orderer::grpc::{AtomicBroadcastServer, Broadcast, Caller, Requests, Responses};
-use quorate_orderer::listener::{Listener, ListenerOptions};
+use quorate_orderer::api::deliver::{Channel, Channels, DeliverOptions, DeliverService};
 use quorate_orderer::metrics::OrdererMetrics;
-use quorate_orderer::store::{BlockStore, Ledgers, StoredBlock};
+use quorate_orderer::transport::grpc::{
+    AtomicBroadcastServer, Broadcast, Caller, Requests, Responses,
+};
+use quorate_orderer::transport::listener::{Listener, ListenerOptions};
 use quorate_runtime::{Clock, Metrics, Tasks};
 use tempfile::TempDir;
 use tokio::sync::watch;

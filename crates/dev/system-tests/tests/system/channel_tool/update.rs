@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
+use quorate_blockstore::{BlockStore, StoredBlock};
 use quorate_fabric::proto::common::Status;
 use quorate_fabric::proto::orderer::BroadcastResponse;
-use quorate_orderer::grpc::{Broadcast, Caller, Requests, Responses};
-use quorate_orderer::store::{BlockStore, StoredBlock};
+use quorate_orderer::transport::grpc::{Broadcast, Caller, Requests, Responses};
 
 use crate::channel_tool::fetch::{Orderer, node};
 use crate::channel_tool::{command, fixture, quorate, text};

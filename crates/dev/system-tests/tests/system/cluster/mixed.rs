@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use std::{env, fs};
 
 use prost::Message as _;
-use quorate_orderer::store::Ledgers;
+use quorate_blockstore::Ledgers;
 
 use crate::cluster::members::{as_consenter, change, latest_config};
 use crate::cluster::support::checker::check_ledgers;

@@ -7,9 +7,9 @@
 
 use bytes::Bytes;
 use prost::Message as _;
+use quorate_blockstore::ChainReader;
+use quorate_blockstore::backup::chain_dir;
 use quorate_fabric::block;
-use quorate_orderer::backup::chain_dir;
-use quorate_orderer::store::ChainReader;
 use quorate_testkit::ports::RecordedPorts;
 use serde_json::Value;
 

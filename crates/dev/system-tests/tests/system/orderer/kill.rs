@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use quorate_blockstore::verify::ChainVerifier;
 use quorate_fabric::envelope::sign;
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{ChannelHeader, HeaderType};
-use quorate_orderer::grpc::SeekTarget;
-use quorate_orderer::replication::ChainVerifier;
+use quorate_orderer_admin::grpc::SeekTarget;
 use quorate_testkit::tier;
 use tokio::task::JoinSet;
 use tokio::time::sleep;

@@ -4,7 +4,7 @@
 use std::fs;
 use std::process::Command;
 
-use quorate_orderer::grpc::SeekTarget;
+use quorate_orderer_admin::grpc::SeekTarget;
 use rustix::process::Signal;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use quorate_fabric::envelope::RawEnvelope;
-use quorate_orderer::grpc::{SeekRequest, SeekTarget};
+use quorate_orderer_admin::grpc::{SeekRequest, SeekTarget};
 use quorate_testkit::ports::RecordedPorts;
 use serde_json::Value;
 

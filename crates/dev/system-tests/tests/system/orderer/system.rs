@@ -3,12 +3,12 @@
 
 use bytes::Bytes;
 use prost::Message as _;
+use quorate_blockstore::StoredBlock;
 use quorate_fabric::block;
 use quorate_fabric::config::CreatedChannel;
 use quorate_fabric::proto::common::{Block, ConfigEnvelope};
 use quorate_fabric::proto::etcdraft::Options;
-use quorate_orderer::grpc::SeekTarget;
-use quorate_orderer::store::StoredBlock;
+use quorate_orderer_admin::grpc::SeekTarget;
 
 use crate::orderer::single::{TIME_WINDOW, envelopes, none, seek, wait_until_leader};
 use crate::orderer::support::replay::{self, Differences, cases, requests};

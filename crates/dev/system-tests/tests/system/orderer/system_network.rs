@@ -7,6 +7,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use prost::Message as _;
+use quorate_blockstore::StoredBlock;
 use quorate_fabric::block;
 use quorate_fabric::config::{ChannelConfig, compute_update, sign_update};
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope, sign};
@@ -17,8 +18,7 @@ use quorate_fabric::proto::common::{
 };
 use quorate_fabric::proto::etcdraft::{ConfigMetadata, Consenter};
 use quorate_fabric::proto::orderer::ConsensusType;
-use quorate_orderer::grpc::SeekTarget;
-use quorate_orderer::store::StoredBlock;
+use quorate_orderer_admin::grpc::SeekTarget;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::tier;
 use tokio::time::sleep;

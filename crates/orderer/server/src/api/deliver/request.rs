@@ -9,7 +9,7 @@ use quorate_fabric::policy::SignedData;
 use quorate_fabric::proto::orderer::SeekInfo;
 use quorate_identity::SecureHash;
 
-use crate::listener::PeerCertificate;
+use crate::transport::listener::PeerCertificate;
 
 /// The reason why a Deliver request is invalid. The reason is only logged: the client receives just
 /// `BAD_REQUEST`.

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use futures::{FutureExt, stream};
 use prost::Message;
+use quorate_blockstore::Ledgers;
 use quorate_fabric::block as rules;
 use quorate_fabric::envelope::{ChannelHeader, EnvelopeParts};
 use quorate_fabric::msp::SigningIdentity;
@@ -23,16 +24,15 @@ use quorate_fabric::proto::orderer::{
 };
 use quorate_identity::mutual_tls::CertificateSummary;
 use quorate_identity::x509::Certificate;
+use quorate_orderer_admin::grpc::{SeekRequest, SeekTarget};
 use quorate_runtime::metrics::Metrics;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::*;
-use crate::grpc::{SeekRequest, SeekTarget};
-use crate::listener::{Peer, PeerCertificate};
 use crate::metrics::OrdererMetrics;
-use crate::store::Ledgers;
+use crate::transport::listener::{Peer, PeerCertificate};
 
 /// How long a test waits for an expected response before it fails.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -126,7 +126,7 @@ impl TestNode {
 
     fn with_max_file_bytes(bytes: u64, genesis: &[(&str, &str)]) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let ledgers = Ledgers::open_with(dir.path(), bytes, None).unwrap();
+        let ledgers = Ledgers::open_with_file_size(dir.path(), bytes).unwrap();
         let mut channels = FakeChannels::default();
         for (id, path) in genesis {
             let block = Block::decode(read(path)).unwrap();
@@ -812,10 +812,12 @@ async fn corrupted_request_gets_error_status() {
 /// Sends requests built with `SeekRequest` through the gRPC client and server.
 #[tokio::test]
 async fn seek_requests_round_trip_over_grpc() {
-    use crate::grpc::{AtomicBroadcastClient, AtomicBroadcastServer};
+    use quorate_orderer_admin::grpc::AtomicBroadcastClient;
+
+    use crate::transport::grpc::AtomicBroadcastServer;
 
     struct NoBroadcast;
-    impl crate::grpc::Broadcast for NoBroadcast {
+    impl crate::transport::grpc::Broadcast for NoBroadcast {
         fn broadcast(
             &self,
             _: Caller,

@@ -9,7 +9,7 @@ use futures::stream;
 use hyper::Request;
 use hyper::header::{CONTENT_TYPE, HeaderMap};
 
-use crate::https::read_body;
+use crate::transport::https::read_body;
 
 /// The name of the form part that contains the config block.
 const BLOCK_PART_NAME: &str = "config-block";

@@ -17,9 +17,8 @@ use tracing::debug;
 
 use super::updates::UpdateStage;
 use super::{AcceptedMessage, ELECTION_GRACE_PERIOD, FORWARD_FAILURE_GRACE_PERIOD};
-use crate::channel::Ack;
 use crate::channel::core::{Action, Channel, ForwardId, LOG, Ticket};
-use crate::cluster::{ForwardError, Transaction};
+use crate::channel::{Ack, ForwardError, Transaction};
 
 #[derive(Debug)]
 pub(super) enum PendingForward {

@@ -12,10 +12,9 @@ use tracing::{debug, info, warn};
 
 use super::forwarding::PendingForward;
 use super::{MAX_CONFIG_UPDATES, MAX_FORWARDS, ORDERING_TIMEOUT};
+use crate::channel::checks::{self, Rejection};
 use crate::channel::core::{Action, Channel, LOG, Ticket};
-use crate::channel::{Submission, consenters};
-use crate::checks::{self, Rejection};
-use crate::cluster::Transaction;
+use crate::channel::{Submission, Transaction, consenters};
 
 /// How many election timeouts a leader spends on transferring leadership before it orders its own
 /// removal or rotation itself.

@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use tower::ServiceExt as _;
 
 use super::*;
-use crate::https::{Endpoint, HANDSHAKE_TIMEOUT};
+use crate::transport::https::{Endpoint, HANDSHAKE_TIMEOUT};
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../fixtures/fabric");
 

@@ -11,10 +11,11 @@
 //! past the fork point. If no other orderer can be compared, the chosen orderer is trusted.
 
 use futures::stream::{self, StreamExt as _};
+use quorate_blockstore::StoredBlock;
+use quorate_blockstore::verify::{ChainVerifier, verify_block_signatures};
 
 use super::probe::{MAX_PROBES, ProbedOrderer};
-use super::{ChainVerifier, LOG, PullError, Puller, verify_block_signatures};
-use crate::store::StoredBlock;
+use super::{LOG, PullError, Puller};
 
 /// The result of comparing another orderer's chain with that of the chosen orderer.
 #[derive(Debug)]

@@ -7,7 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt as _};
 use prost::Message as _;
+use quorate_blockstore::StoredBlock;
 use quorate_fabric::config::OrdererEndpoint;
+use quorate_fabric::config::duration::GoDuration;
 use quorate_fabric::envelope::{self, RawEnvelope};
 use quorate_fabric::proto::common::{Block, ChannelHeader, HeaderType, Status};
 use quorate_fabric::proto::orderer::{
@@ -16,18 +18,16 @@ use quorate_fabric::proto::orderer::{
 use quorate_identity::SecureHash;
 use quorate_identity::mutual_tls::{ClientTls, Roots};
 use quorate_identity::x509::Pool;
+use quorate_orderer_admin::grpc::{
+    AtomicBroadcastClient, ConnectError, DeliverResponse, Destination, Link, RequestStreamGuard,
+    dial, single_request_stream,
+};
 use quorate_runtime::Tasks;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::{LOG, PullError, Puller};
-use crate::cluster::{ConnectError, Destination, Link, dial};
-use crate::grpc::{
-    AtomicBroadcastClient, DeliverResponse, RequestStreamGuard, single_request_stream,
-};
-use crate::listener::go_duration;
-use crate::store::StoredBlock;
 
 /// Maximum number of orderers that are probed concurrently.
 pub(super) const MAX_PROBES: usize = 16;
@@ -339,7 +339,7 @@ impl Puller {
             Err(_) => {
                 return Err(connection_error(format!(
                     "no connection within {}",
-                    go_duration(limit)
+                    GoDuration::from(limit)
                 )));
             }
         };
@@ -382,7 +382,7 @@ impl Puller {
                 _request: keep_open,
             }),
             Ok(Err(status)) => Err(status_error(&status)),
-            Err(_) => Err(PullError::Timeout(go_duration(limit).to_string())),
+            Err(_) => Err(PullError::Timeout(GoDuration::from(limit).to_string())),
         }
     }
 
@@ -431,7 +431,7 @@ impl Puller {
                 ));
             }
             Ok(Some(Err(status))) => return Err(status_error(&status)),
-            Err(_) => return Err(PullError::Timeout(go_duration(limit).to_string())),
+            Err(_) => return Err(PullError::Timeout(GoDuration::from(limit).to_string())),
         };
         match response {
             DeliverResponse::Block(encoded) => {

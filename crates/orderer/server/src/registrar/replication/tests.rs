@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream;
+use quorate_blockstore::Ledgers;
 use quorate_fabric::block;
 use quorate_fabric::envelope::EnvelopeParts;
 use quorate_fabric::msp::LocalMsp;
@@ -17,6 +18,7 @@ use quorate_fabric::proto::common::{BlockMetadata, OrdererAddresses, Status};
 use quorate_fabric::proto::orderer::{BroadcastResponse, SeekInfo, seek_position};
 use quorate_identity::SecureHash;
 use quorate_identity::x509::Certificate;
+use quorate_orderer_admin::grpc::DeliverResponse;
 use quorate_runtime::Metrics;
 use quorate_testkit::log_capture::LogCapture;
 use quorate_testkit::paused::pace_clock;
@@ -25,15 +27,14 @@ use tokio::time::timeout;
 use tonic::service::Routes;
 
 use super::*;
-use crate::assembly::{NONCE_BYTES, Tip, finalise_block};
+use crate::channel::assembly::{NONCE_BYTES, Tip, finalise_block};
 use crate::cluster::tests::{FIXTURES, TIMEOUT, client_tls, orderer, read_fixture, server_tls};
-use crate::follower::{self, FollowTarget, FollowerStart};
-use crate::grpc::{
-    AtomicBroadcastServer, Broadcast, Caller, Deliver, DeliverResponse, Requests, Responses,
-};
-use crate::listener::{Listener, ListenerOptions};
 use crate::metrics::OrdererMetrics;
-use crate::store::Ledgers;
+use crate::registrar::follower::{self, FollowTarget, FollowerStart};
+use crate::transport::grpc::{
+    AtomicBroadcastServer, Broadcast, Caller, Deliver, Requests, Responses,
+};
+use crate::transport::listener::{Listener, ListenerOptions};
 
 const CHANNEL: &str = "fixture";
 const HEIGHT: u64 = 32;
@@ -906,7 +907,7 @@ async fn stalled_follower_reports_progress() {
             if let Some(progress) = follower.state().progress {
                 return progress;
             }
-            time.advance(progress::STALL_TIMEOUT);
+            time.advance(crate::metrics::STALL_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };

@@ -11,7 +11,7 @@ use crate::metrics::Grpc;
 
 /// The metrics of one streaming gRPC method.
 #[derive(Clone)]
-pub struct StreamMetrics {
+pub(crate) struct StreamMetrics {
     metrics: Grpc,
     received: IntCounter,
     sent: IntCounter,
@@ -22,7 +22,7 @@ pub struct StreamMetrics {
 impl StreamMetrics {
     /// Creates the metrics for `method` of `service`. `service` is the label value that Fabric
     /// uses, for example `orderer_AtomicBroadcast`.
-    pub fn new(metrics: &Grpc, service: &'static str, method: &'static str) -> Self {
+    pub(crate) fn new(metrics: &Grpc, service: &'static str, method: &'static str) -> Self {
         Self {
             received: metrics.stream_messages_received.with([service, method]),
             sent: metrics.stream_messages_sent.with([service, method]),
@@ -33,7 +33,7 @@ impl StreamMetrics {
     }
 
     /// Counts the start of a call and returns a tracker for it.
-    pub fn start_call(&self) -> CallTracker {
+    pub(crate) fn start_call(&self) -> CallTracker {
         let started = &self.metrics.stream_requests_received;
         started.with([self.service, self.method]).inc();
         CallTracker {
@@ -52,7 +52,7 @@ impl StreamMetrics {
 /// call then counts as cancelled, unless the client had received all its responses. The exception
 /// is needed because a client that half-closes and then disconnects is often gone before the server
 /// sees the half-close.
-pub struct CallTracker {
+pub(crate) struct CallTracker {
     metrics: StreamMetrics,
     started_at: Instant,
     finished: bool,
@@ -64,13 +64,13 @@ pub struct CallTracker {
 
 impl CallTracker {
     /// Returns the counter of messages received from clients.
-    pub fn received(&self) -> &IntCounter {
+    pub(crate) fn received(&self) -> &IntCounter {
         &self.metrics.received
     }
 
     /// Returns a closure that records one received request. Call it for every request whose
     /// completion will be [recorded](Self::record_request_completed).
-    pub fn request_recorder(&self) -> impl Fn() + Send + 'static + use<> {
+    pub(crate) fn request_recorder(&self) -> impl Fn() + Send + 'static + use<> {
         let (received, pending_requests) =
             (self.metrics.received.clone(), self.pending_requests.clone());
         move || {
@@ -80,18 +80,18 @@ impl CallTracker {
     }
 
     /// Records that the final response to a request was sent to the client.
-    pub fn record_request_completed(&mut self) {
+    pub(crate) fn record_request_completed(&mut self) {
         self.pending_requests.fetch_sub(1, Ordering::Relaxed);
         self.has_completed_request = true;
     }
 
     /// Records that a message was sent to the client.
-    pub fn record_sent(&self) {
+    pub(crate) fn record_sent(&self) {
         self.metrics.sent.inc();
     }
 
     /// Records the call's final status code and duration. Only the first invocation has an effect.
-    pub fn finish(&mut self, code: Code) {
+    pub(crate) fn finish(&mut self, code: Code) {
         if std::mem::replace(&mut self.finished, true) {
             return;
         }

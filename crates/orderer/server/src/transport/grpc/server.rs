@@ -10,16 +10,17 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::proto::orderer::BroadcastResponse;
+use quorate_orderer_admin::grpc::{DeliverResponse, WireResponse};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::body::Body;
 use tonic::codegen::{Body as HttpBody, Service, StdError, http};
 use tonic::server::{Grpc, NamedService, StreamingService};
 use tonic::{Code, Request, Status, Streaming};
 
-use super::calls::{CallTracker, StreamMetrics};
-use super::messages::{DeliverResponse, ServerCodec, WireResponse};
-use crate::listener::Peer;
+use super::call_metrics::{CallTracker, StreamMetrics};
+use super::codec::ServerCodec;
 use crate::metrics::Grpc as GrpcMetrics;
+use crate::transport::listener::Peer;
 
 /// The log target that Fabric uses for failures to send a block.
 const LOG_TARGET: &str = "common.deliver";

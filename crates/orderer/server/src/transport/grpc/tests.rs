@@ -12,13 +12,13 @@ use prost::Message;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::proto::common::{Block, BlockData, BlockHeader, Status};
 use quorate_fabric::proto::orderer::{self, BroadcastResponse, deliver_response};
+use quorate_orderer_admin::grpc::{AtomicBroadcastClient, DeliverResponse, WireResponse as _};
 use quorate_runtime::metrics::Metrics;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Request, Streaming};
 
-use super::messages::WireResponse as _;
 use super::*;
-use crate::raw::RawCodec;
+use crate::transport::raw_codec::RawCodec;
 
 const MAX_BYTES: usize = 10_000;
 

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 use quorate_identity::mutual_tls::ClientTls;
+use quorate_orderer_admin::grpc::{ConnectError, Destination, Link, dial};
 use quorate_runtime::Metrics;
 use quorate_testkit::log_capture::LogCapture;
 use quorate_testkit::ports::free_port;
@@ -10,7 +11,6 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 use crate::cluster::tests::{TIMEOUT, client_tls, load_credentials, orderer, server_tls};
-use crate::cluster::{ConnectError, Destination, Link, dial};
 
 async fn start(options: ListenerOptions) -> (SocketAddr, Tasks, Metrics) {
     let (tasks, metrics) = (Tasks::new("listener"), Metrics::new());
@@ -218,6 +218,8 @@ async fn listener_without_tls_serves_plain_http2() {
     client.ready().await.unwrap();
     let path = tonic::codegen::http::uri::PathAndQuery::from_static("/no.Such/Method");
     let request = tonic::Request::new(bytes::Bytes::new());
-    let result = client.unary(request, path, crate::raw::RawCodec).await;
+    let result = client
+        .unary(request, path, crate::transport::raw_codec::RawCodec)
+        .await;
     assert_eq!(result.unwrap_err().code(), tonic::Code::Unimplemented);
 }

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
+use quorate_blockstore::StoredBlock;
 use quorate_fabric::block;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::proto::common::{BlockHeader, Payload};
-use quorate_orderer::store::StoredBlock;
 
 use super::client::{Submissions, SubmitOutcome, words};
 use super::network::Network;

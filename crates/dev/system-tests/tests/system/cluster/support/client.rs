@@ -7,14 +7,16 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
+use quorate_blockstore::StoredBlock;
 use quorate_fabric::config::{ChannelConfig, compute_update, sign_update};
 use quorate_fabric::envelope::{RawEnvelope, sign, tx_id};
 use quorate_fabric::msp::{LocalMsp, Signer};
 use quorate_fabric::proto::common::{
     ChannelHeader, Config, ConfigUpdateEnvelope, HeaderType, Payload, Status,
 };
-use quorate_orderer::grpc::{AtomicBroadcastClient, DeliverResponse, SeekRequest, SeekTarget};
-use quorate_orderer::store::StoredBlock;
+use quorate_orderer_admin::grpc::{
+    AtomicBroadcastClient, DeliverResponse, SeekRequest, SeekTarget,
+};
 use quorate_testkit::tier;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;

@@ -16,7 +16,7 @@ use quorate_fabric::genesis::{DiskFiles, Profile};
 use quorate_fabric::msp::LocalMsp;
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::{ClientTls, Credentials, Roots};
-use quorate_orderer::admin_client::{AdminClient, ChannelInfoResponse};
+use quorate_orderer_admin::admin_client::{AdminClient, ChannelInfoResponse};
 use quorate_testkit::clock;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::test_dir::{TestDir, create_log};

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
-use quorate_orderer::listener::MAX_PENDING_HANDSHAKES;
+use quorate_orderer::transport::listener::MAX_PENDING_HANDSHAKES;
 use quorate_testkit::tier;
 use socket2::SockRef;
 use tokio::io::AsyncWriteExt as _;

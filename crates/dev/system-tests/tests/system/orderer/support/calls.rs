@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
+use quorate_blockstore::StoredBlock;
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::orderer::{BroadcastResponse, DeliverResponse, deliver_response::Type};
-use quorate_orderer::raw::RawCodec;
-use quorate_orderer::store::StoredBlock;
+use quorate_orderer::transport::raw_codec::RawCodec;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::UnboundedReceiverStream;

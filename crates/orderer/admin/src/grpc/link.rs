@@ -1,0 +1,229 @@
+//! Establishes one HTTP/2 connection to an orderer, with optional TLS and public key pinning.
+
+use std::fmt;
+use std::io;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use hyper::body::Incoming;
+use hyper::client::conn::http2;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use quorate_identity::mutual_tls::{CertificateSummary, ClientTls, failure_text};
+use quorate_runtime::Tasks;
+use rustls_pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tonic::body::Body;
+use tonic::codegen::http;
+
+use super::read_ahead::ReadAheadStream;
+
+/// Interval between HTTP/2 pings to a silent server. Fabric's servers disconnect clients that ping
+/// more often.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
+/// Timeout for the response to an HTTP/2 ping.
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long sent bytes may stay unacknowledged before the connection counts as dead. This detects a
+/// host that has lost power.
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The HTTP/2 receive window of one stream, in bytes.
+const STREAM_WINDOW: u32 = 2 * 1024 * 1024;
+/// The HTTP/2 receive window of a whole connection, in bytes.
+const CONNECTION_WINDOW: u32 = 8 * 1024 * 1024;
+/// The maximum HTTP/2 frame size that either side may send, in bytes. Each frame costs the sender a
+/// system call, and the TLS layer accepts about this much in one write.
+pub const MAX_FRAME_BYTES: u32 = 63 * 1024;
+
+/// The address of an orderer and the public keys that it may present.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Destination {
+    /// The host name or IP address.
+    pub host: String,
+    /// The TCP port.
+    pub port: u16,
+    /// The accepted SubjectPublicKeyInfo values: the current key and, during a rotation, the
+    /// previous key. If empty, any certificate issued by a trusted root is accepted.
+    pub public_keys: Vec<Vec<u8>>,
+}
+
+impl Destination {
+    /// Parses `host:port`.
+    pub fn parse(endpoint: &str) -> Option<Self> {
+        let (host, port) = endpoint.rsplit_once(':')?;
+        Some(Self {
+            host: host.to_owned(),
+            port: port.parse().ok()?,
+            public_keys: Vec::new(),
+        })
+    }
+}
+
+impl fmt::Display for Destination {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.host, self.port)
+    }
+}
+
+/// The reason why a connection failed or closed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct ConnectError(pub Arc<str>);
+
+/// An established HTTP/2 connection that gRPC clients use as their transport. Cheap to clone.
+#[derive(Clone)]
+pub struct Link {
+    requests: http2::SendRequest<Body>,
+    /// Details of the server's certificate, or `None` without TLS.
+    pub server: Option<Arc<CertificateSummary>>,
+    origin: http::Uri,
+}
+
+impl tower::Service<http::Request<Body>> for Link {
+    type Response = http::Response<Incoming>;
+    type Error = hyper::Error;
+    type Future = BoxFuture<'static, Result<Self::Response, hyper::Error>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), hyper::Error>> {
+        self.requests.poll_ready(cx)
+    }
+
+    fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
+        // Add the scheme and authority for clients that set only a path.
+        if request.uri().authority().is_none() {
+            let mut parts = self.origin.clone().into_parts();
+            parts.path_and_query = request.uri().path_and_query().cloned();
+            if let Ok(absolute) = http::Uri::from_parts(parts) {
+                *request.uri_mut() = absolute;
+            }
+        }
+        Box::pin(self.requests.send_request(request))
+    }
+}
+
+impl Link {
+    /// Returns whether the connection has closed.
+    pub fn is_closed(&self) -> bool {
+        self.requests.is_closed()
+    }
+}
+
+/// The future that performs a connection's I/O. The connection makes progress only while this
+/// future is polled.
+pub type Driver = BoxFuture<'static, Result<(), ConnectError>>;
+
+/// Spawns hyper's background tasks for HTTP/2 I/O and request bodies. The tasks are cancelled on
+/// shutdown, because an endless streaming request would otherwise keep them alive forever.
+#[derive(Clone)]
+struct Spawner(Tasks);
+
+impl<F> hyper::rt::Executor<F> for Spawner
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    fn execute(&self, future: F) {
+        let shutdown = self.0.shutdown().clone();
+        self.0.spawn("connection or request", async move {
+            tokio::select! {
+                () = shutdown.requested() => {}
+                () = future => {}
+            }
+        });
+    }
+}
+
+trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
+
+/// Connects over TCP and performs the TLS and HTTP/2 handshakes. Dropping the future cancels the
+/// attempt.
+pub async fn dial(
+    destination: &Destination,
+    tls: Option<&ClientTls>,
+    tasks: &Tasks,
+) -> Result<(Link, Driver), ConnectError> {
+    let to_error = |text: String| ConnectError(text.into());
+    let host = destination
+        .host
+        .trim_start_matches('[')
+        .trim_end_matches(']');
+    let tcp = TcpStream::connect((host, destination.port))
+        .await
+        .map_err(|error| to_error(format!("dial tcp {destination}: {error}")))?;
+    configure_socket(&tcp).map_err(|error| to_error(error.to_string()))?;
+    let (socket, server): (Box<dyn Socket>, _) = match tls {
+        None => (Box::new(tcp), None),
+        Some(tls) => {
+            let name = ServerName::try_from(host.to_owned())
+                .map_err(|error| to_error(format!("{host}: {error}")))?;
+            let (config, rejection) = tls.handshake_config(&destination.public_keys);
+            let stream = TlsConnector::from(config)
+                .connect(name, ReadAheadStream::new(tcp))
+                .await
+                .map_err(|error| {
+                    to_error(format!(
+                        "authentication handshake failed: {}",
+                        failure_text(&error, &rejection)
+                    ))
+                })?;
+            let certificate = stream
+                .get_ref()
+                .1
+                .peer_certificates()
+                .and_then(<[_]>::first)
+                .and_then(|der| CertificateSummary::parse(der).ok())
+                .map(Arc::new);
+            (Box::new(stream), certificate)
+        }
+    };
+    let (requests, connection) = http2::Builder::new(Spawner(tasks.clone()))
+        .timer(TokioTimer::new())
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_frame_size(MAX_FRAME_BYTES)
+        .keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+        .handshake(TokioIo::new(socket))
+        .await
+        .map_err(|error| to_error(error_text(&error)))?;
+    let scheme = if tls.is_some() { "https" } else { "http" };
+    let origin = http::Uri::builder()
+        .scheme(scheme)
+        .authority(destination.to_string())
+        .path_and_query("/")
+        .build()
+        .map_err(|error| to_error(error.to_string()))?;
+    let driver = Box::pin(async move {
+        connection
+            .await
+            .map_err(|error| to_error(error_text(&error)))
+    });
+    let link = Link {
+        requests,
+        server,
+        origin,
+    };
+    Ok((link, driver))
+}
+
+fn configure_socket(tcp: &TcpStream) -> io::Result<()> {
+    tcp.set_nodelay(true)?;
+    let socket = socket2::SockRef::from(tcp);
+    #[cfg(target_os = "linux")]
+    socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
+    socket.set_keepalive(true)
+}
+
+/// Formats an HTTP/2 error. An underlying TLS alert is formatted as Go formats it.
+fn error_text(error: &(dyn std::error::Error + 'static)) -> String {
+    let mut cause = Some(error);
+    while let Some(current) = cause {
+        if let Some(error) = current.downcast_ref::<io::Error>() {
+            return failure_text(error, &Default::default());
+        }
+        cause = current.source();
+    }
+    quorate_runtime::tasks::error_chain(error)
+}

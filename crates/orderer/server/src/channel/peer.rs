@@ -1,0 +1,62 @@
+//! What a channel passes to [`Peers`](super::Peers) and receives from it. The cluster module
+//! implements the communication.
+
+use bytes::Bytes;
+
+use super::checks::Rejection;
+
+/// A consenter as listed in the channel configuration.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Member {
+    /// The consenter's Raft ID.
+    pub id: u64,
+    /// The host of the consenter's cluster service.
+    pub host: String,
+    /// The port of the consenter's cluster service.
+    pub port: u16,
+    /// The consenter's TLS client certificate, in PEM or DER.
+    pub client_cert: Bytes,
+    /// The consenter's TLS server certificate, in PEM or DER.
+    pub server_cert: Bytes,
+}
+
+impl Member {
+    /// Returns the address as `host:port`.
+    #[must_use]
+    pub fn address(&self) -> String {
+        format!("{}:{}", self.host, self.port)
+    }
+}
+
+/// A transaction to forward to another consenter.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Transaction {
+    /// The configuration sequence at which the transaction was validated, or `None` if the receiver
+    /// must validate it.
+    pub validated_at: Option<u64>,
+    /// If set, only the leader of this term may order the transaction, and only during that term.
+    /// The sender retains the transaction and forwards it to the next leader if it does not commit.
+    /// If `None`, the receiver is responsible for getting it ordered.
+    pub term: Option<u64>,
+    /// The encoded envelope.
+    pub envelope: Bytes,
+}
+
+/// The reason why a transaction could not be forwarded.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ForwardError {
+    /// The other orderer rejected the transaction as invalid. A retry would not help.
+    #[error(transparent)]
+    Rejected(Rejection),
+    /// The transaction needs validation or a term restriction, and the other orderer is not known
+    /// to support these. Nothing was sent.
+    #[error(
+        "the other orderer is not known to validate forwarded transactions or to enforce \
+         term restrictions"
+    )]
+    Unsupported,
+    /// The connection is down or broke, or the other orderer cannot order at the moment. The
+    /// transaction may have been accepted anyway.
+    #[error("{0}")]
+    Failed(String),
+}
