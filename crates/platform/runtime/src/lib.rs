@@ -8,6 +8,7 @@
 //! * [`telemetry`]: logging to the console and to files, with levels that can be changed at run
 //!   time.
 //! * [`metrics`]: the Prometheus registry behind `/metrics`.
+//! * [`listener`] and [`backoff`]: the accept loop of every server, and the delay between retries.
 //! * [`http`] and [`operations`]: a small HTTP server with resource limits, and the operations
 //!   endpoint built on it.
 //! * [`traces`]: export of OpenTelemetry spans.
@@ -17,6 +18,7 @@
 //! This crate does not read environment variables or command-line arguments. The binary passes both
 //! in. Start reading at [`Tasks`].
 
+pub mod backoff;
 pub mod clock;
 pub mod config;
 pub mod entropy;
@@ -24,12 +26,14 @@ pub mod hocon;
 pub mod host;
 pub mod http;
 pub mod in_use;
+pub mod listener;
 pub mod metrics;
 pub mod operations;
 pub mod tasks;
 pub mod telemetry;
 pub mod traces;
 
+pub use backoff::Backoff;
 pub use clock::{Clock, ManualClock};
 pub use config::Secret;
 pub use entropy::Entropy;

@@ -139,6 +139,15 @@ impl Shutdown {
         self.inner.token.cancelled().await;
     }
 
+    /// Runs `future` to completion, or drops it and returns `None` when shutdown is requested.
+    pub async fn run<F: Future>(&self, future: F) -> Option<F::Output> {
+        tokio::select! {
+            biased;
+            () = self.requested() => None,
+            output = future => Some(output),
+        }
+    }
+
     /// Returns the root of the signal hierarchy, which shuts down the whole process.
     pub fn root(&self) -> Shutdown {
         let mut current = self;
@@ -268,9 +277,8 @@ struct TaskRegistry {
     closed: bool,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No code panics in the middle of an update, so the data behind a poisoned lock is still
-    // consistent.
+/// Locks a mutex and ignores poisoning, for data whose updates cannot panic halfway.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -1,0 +1,294 @@
+//! The accept loop of every server, and the eviction of connections at a limit.
+//!
+//! A [`Listener`] binds a port and runs each connection in a task of its own. TLS, the protocol and
+//! the choice of limits are left to the caller.
+//!
+//! Servers that unauthenticated clients can reach limit their connections with [`Slots`], where a
+//! new connection evicts an old one. Waiting for a free slot would let any client lock out all
+//! others. A timeout would not help, because an attacker can keep reconnecting.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::fmt::Display;
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::tasks::{Tasks, lock};
+
+/// The number of connections that the kernel queues until they are accepted.
+const BACKLOG: u32 = 1024;
+/// The delay after `accept` fails. The usual cause is a lack of file descriptors or memory, which
+/// an immediate retry would not fix.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The error returned when a server cannot bind its address.
+#[derive(Debug, thiserror::Error)]
+#[error("the {endpoint} cannot listen on {address}")]
+pub struct BindError {
+    /// The name of the endpoint, such as `operations endpoint`.
+    pub endpoint: &'static str,
+    /// The configured listen address.
+    pub address: String,
+    /// The I/O error from resolving or binding the address.
+    #[source]
+    pub source: io::Error,
+}
+
+/// A bound TCP port. The kernel queues its connections until [`Listener::serve`] accepts them.
+#[derive(Debug)]
+pub struct Listener {
+    endpoint: &'static str,
+    socket: TcpListener,
+    address: SocketAddr,
+}
+
+impl Listener {
+    /// Binds `address` (`host:port`). Port 0 selects a free port, and an empty host binds all
+    /// interfaces. `endpoint` names the server in logs and errors.
+    ///
+    /// # Errors
+    /// Returns an error if the address cannot be resolved or bound.
+    pub async fn bind(endpoint: &'static str, address: &str) -> Result<Self, BindError> {
+        let bound = async {
+            let candidates: Vec<_> = if address.starts_with(':') {
+                // IPv4 is the fallback for hosts without IPv6.
+                let any = ["[::]", "0.0.0.0"].map(|host| format!("{host}{address}"));
+                any.iter().filter_map(|any| any.parse().ok()).collect()
+            } else {
+                lookup_host(address).await?.collect()
+            };
+            let mut bound = Err(io::Error::other("could not resolve to any address"));
+            for candidate in candidates {
+                bound = bound.or_else(|_| Self::bind_resolved(endpoint, candidate));
+            }
+            bound
+        };
+        bound.await.map_err(|source| BindError {
+            endpoint,
+            address: address.to_owned(),
+            source,
+        })
+    }
+
+    /// Binds an IP address and port.
+    ///
+    /// # Errors
+    /// Returns an error if the port is in use or privileged, or the address is not this host's.
+    pub fn bind_resolved(endpoint: &'static str, address: SocketAddr) -> io::Result<Self> {
+        let socket = match address {
+            SocketAddr::V4(_) => TcpSocket::new_v4()?,
+            SocketAddr::V6(_) => TcpSocket::new_v6()?,
+        };
+        // A restarted server must be able to bind its port while connections of the previous
+        // process are still in TIME_WAIT.
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        Ok(Self {
+            endpoint,
+            address: socket.local_addr()?,
+            socket: socket.listen(BACKLOG)?,
+        })
+    }
+
+    /// Returns the name that was given when binding.
+    pub fn endpoint(&self) -> &'static str {
+        self.endpoint
+    }
+
+    /// Returns the bound address, with the actual port if port 0 was requested.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Runs [`accept_loop`] on this port, and then closes the port.
+    pub async fn serve<F>(self, tasks: Tasks, admit: impl FnMut(TcpStream, SocketAddr) -> Option<F>)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        accept_loop(self.endpoint, &tasks, || self.socket.accept(), admit).await;
+    }
+
+    /// Accepts and immediately closes every connection, until the future is dropped.
+    pub async fn reject_connections(&self) -> Infallible {
+        loop {
+            next_connection(self.endpoint, || self.socket.accept()).await;
+        }
+    }
+}
+
+impl AsFd for Listener {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}
+
+/// Accepts connections with `accept` until `tasks` shuts down. `admit` returns the future that
+/// serves a connection, which is spawned in `tasks`, or `None` to close the connection.
+///
+/// Open connections are not affected when this future returns or is dropped. Each of them has to
+/// react to the shutdown itself.
+pub async fn accept_loop<S, P, A, F>(
+    endpoint: &str,
+    tasks: &Tasks,
+    mut accept: impl FnMut() -> A,
+    mut admit: impl FnMut(S, P) -> Option<F>,
+) where
+    P: Display,
+    A: Future<Output = io::Result<(S, P)>>,
+    F: Future<Output = ()> + Send + 'static,
+{
+    let shutdown = tasks.shutdown();
+    while let Some((stream, peer)) = shutdown.run(next_connection(endpoint, &mut accept)).await {
+        let name = format!("connection from {peer}");
+        if let Some(connection) = admit(stream, peer) {
+            tasks.spawn(name, connection);
+        }
+    }
+}
+
+async fn next_connection<T, A>(endpoint: &str, mut accept: impl FnMut() -> A) -> T
+where
+    A: Future<Output = io::Result<T>>,
+{
+    use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
+    loop {
+        let error = match accept().await {
+            Ok(connection) => return connection,
+            Err(error) => error,
+        };
+        if let ConnectionAborted | ConnectionRefused | ConnectionReset = error.kind() {
+            tracing::debug!(
+                endpoint,
+                "a connection was closed before it was accepted: {error}"
+            );
+        } else {
+            tracing::warn!(
+                endpoint,
+                "cannot accept connections: {error}; check the limit on open files"
+            );
+            sleep(ACCEPT_RETRY_DELAY).await;
+        }
+    }
+}
+
+/// A limit on connections, at which a new connection evicts the oldest. Clones share the slots.
+///
+/// `T` is the state of a connection that decides whether it may be evicted.
+#[derive(Debug, Clone)]
+pub struct Slots<T = ()> {
+    limit: usize,
+    occupied: Arc<Mutex<Occupied<T>>>,
+}
+
+#[derive(Debug)]
+struct Occupied<T> {
+    next_id: u64,
+    /// Each connection's state and eviction signal, oldest first.
+    by_id: BTreeMap<u64, (T, CancellationToken)>,
+}
+
+/// One connection's place in [`Slots`]. Dropping it frees the place.
+#[derive(Debug)]
+pub struct Slot<T = ()> {
+    id: u64,
+    evicted: CancellationToken,
+    occupied: Arc<Mutex<Occupied<T>>>,
+}
+
+/// The error for a connection whose [`Slot`] was given to a newer connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("evicted by a new connection: the connection limit is reached")]
+pub struct Evicted;
+
+impl<T> Slots<T> {
+    /// Creates `limit` slots, and at least one.
+    pub fn new(limit: usize) -> Self {
+        let occupied = Occupied {
+            next_id: 0,
+            by_id: BTreeMap::new(),
+        };
+        Self {
+            limit: limit.max(1),
+            occupied: Arc::new(Mutex::new(occupied)),
+        }
+    }
+
+    /// Returns the number of occupied slots.
+    pub fn count(&self) -> usize {
+        lock(&self.occupied).by_id.len()
+    }
+
+    /// Takes a slot for a connection. At the limit, evicts the oldest connection whose state
+    /// satisfies `may_evict`, or returns `None` if there is no such connection.
+    pub fn try_acquire(&self, state: T, may_evict: impl Fn(&T) -> bool) -> Option<Slot<T>> {
+        let mut occupied = lock(&self.occupied);
+        if occupied.by_id.len() >= self.limit {
+            let (&id, _) = occupied.by_id.iter().find(|(_, (old, _))| may_evict(old))?;
+            occupied.by_id.remove(&id)?.1.cancel();
+        }
+        let slot = Slot {
+            id: occupied.next_id,
+            evicted: CancellationToken::new(),
+            occupied: self.occupied.clone(),
+        };
+        occupied.next_id += 1;
+        occupied
+            .by_id
+            .insert(slot.id, (state, slot.evicted.clone()));
+        Some(slot)
+    }
+}
+
+impl Slots {
+    /// Takes a slot for a connection. At the limit, evicts the oldest connection.
+    pub fn acquire(&self) -> Slot {
+        let slot = self.try_acquire((), |()| true);
+        slot.expect("there is at least one slot, and every connection may be evicted")
+    }
+}
+
+impl<T> Slot<T> {
+    /// Runs `future` and then frees the slot.
+    ///
+    /// # Errors
+    /// Drops `future` and returns an error if the slot is given to a newer connection.
+    pub async fn run<F: Future>(self, future: F) -> Result<F::Output, Evicted> {
+        tokio::select! {
+            biased;
+            () = self.evicted.cancelled() => Err(Evicted),
+            output = future => Ok(output),
+        }
+    }
+}
+
+impl<T> Drop for Slot<T> {
+    fn drop(&mut self) {
+        lock(&self.occupied).by_id.remove(&self.id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn oldest_evictable_connection_loses_its_slot() {
+        let slots = Slots::new(3);
+        let acquire = |evictable| slots.try_acquire(evictable, |evictable| *evictable);
+        let [kept, older, newer] = [false, true, true].map(|state| acquire(state).unwrap());
+        let _fourth = acquire(false).unwrap();
+        assert_eq!(older.run(async {}).await, Err(Evicted));
+        assert_eq!(newer.run(async {}).await, Ok(()));
+        assert_eq!(slots.count(), 2);
+        let _fifth = acquire(false).unwrap();
+        assert!(acquire(true).is_none());
+        assert_eq!(kept.run(async {}).await, Ok(()));
+    }
+}
