@@ -108,7 +108,7 @@ fn frame(body: &[u8]) -> Vec<u8> {
     [&size.to_be_bytes(), &[2, u8::from(sasl), 0, 0], body].concat()
 }
 
-/// Uses the library as `crates/node/messaging/src/inbound.rs` does.
+/// Uses the library as `crates/node/messaging/src/inbound/link.rs` does.
 async fn receive(stream: DuplexStream, messages: &mut usize) -> Option<()> {
     let acceptor = ConnectionAcceptor::builder()
         .container_id("fuzz")
@@ -134,7 +134,7 @@ async fn receive(stream: DuplexStream, messages: &mut usize) -> Option<()> {
     connection.close().await.ok()
 }
 
-/// Uses the library as `crates/node/messaging/src/dial.rs` does after SASL.
+/// Uses the library as `crates/node/messaging/src/outbound/dial.rs` does after SASL.
 async fn send(stream: DuplexStream, messages: &mut usize) -> Option<()> {
     let mut connection = Connection::builder()
         .container_id("fuzz")

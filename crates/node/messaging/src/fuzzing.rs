@@ -4,7 +4,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use fe2o3_amqp::types::messaging::{Data, Message};
 use futures::executor::block_on;
 
-use crate::guard::{FrameGuard, Side};
+use crate::amqp::frame_guard::{FrameGuard, Side};
 use crate::tunnel::frame::{
     ControlFrame, Greeting, OpenRequest, OpenResponse, read_frame, write_frame,
 };
@@ -19,7 +19,7 @@ pub fn guard(sender: bool, max_message: u64) -> impl FnMut(&mut [u8]) -> Option<
 
 /// Returns whether a decoded AMQP message is a valid Quorate message.
 pub fn unpack(message: Message<Data>) -> bool {
-    crate::message::unpack(message).is_ok()
+    crate::amqp::message::unpack(message).is_ok()
 }
 
 /// Decodes `bytes` as each type of tunnel frame, and checks that a decoded frame round-trips.

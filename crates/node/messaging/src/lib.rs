@@ -14,37 +14,43 @@
 //!   duplicate.
 //! * The sender named in a message matches the TLS certificate of the connection on which it
 //!   arrived.
-//! * A peer that is down, slow or malicious affects only its own bridge or connection.
+//! * A peer that is down, slow or malicious affects only its own connections.
 //!
 //! A node may run behind its own [`firewall`], which consists of a float in the DMZ and a bridge in
 //! the internal network. The firewall only relays bytes, so the guarantees above hold end to end
 //! between nodes.
 //!
-//! Start reading at [`Messaging`] and [`Handle`]. There is one sending task per peer and one
-//! receiving task per inbound connection. A frame guard validates all input before it reaches the
-//! AMQP library, which is not hardened against untrusted peers.
+//! Start reading at [`Messaging`] and [`Handle`]. Each module imports only those listed below it:
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `service`, `firewall` | The two entry points: a node's messaging, and a firewall process |
+//! | `inbound`, `outbound` | One receiving task per connection, and one sending task per peer |
+//! | `context`, `peers` | The state that those tasks share |
+//! | `tunnel` | The protocol between float, bridge and node |
+//! | `amqp` | The message format, and the guard between untrusted peers and the AMQP library |
+//! | `options`, `queues`, `security`, `status` | The types of the public API |
+//! | `transport` | Addresses, TCP, TLS handshakes and connection limits |
 
-mod accept;
-mod bridge;
-mod bridged;
-mod dial;
-mod exchange;
+mod amqp;
+mod context;
 pub mod firewall;
 #[cfg(fuzzing)]
 pub mod fuzzing;
-mod guard;
 mod inbound;
-mod message;
 mod options;
+mod outbound;
+mod peers;
+mod queues;
 mod security;
-mod sender_link;
 mod service;
 mod status;
+mod transport;
 mod tunnel;
-mod wire;
 
-pub use exchange::{DeliveryError, Epoch, Inbound, Incoming, OutboundQueue, Outgoing, QueueError};
-pub use options::*;
+pub use options::{DEFAULT_IDLE_TIMEOUT, MAX_ADDRESSES_PER_PEER, Options, OptionsError};
+pub use queues::{DeliveryError, Epoch, Inbound, Incoming, OutboundQueue, Outgoing, QueueError};
 pub use security::Security;
 pub use service::{BindError, Handle, Messaging};
-pub use status::{BridgeState, Change, Direction, EVENT_BUFFER, Event, PeerStatus, Status};
+pub use status::{Change, Direction, Event, OutboundState, PeerStatus, Status};
+pub use transport::{AddressError, HostAndPort};

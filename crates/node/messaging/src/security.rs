@@ -1,16 +1,11 @@
 //! The node's TLS credentials and the rules for authenticating peers.
 
-use std::fmt;
 use std::sync::Arc;
 
-use quorate_identity::{
-    Clock, NodeKeys, TlsParty, UnixTime, X500Name, peer_name, tls_client_config, tls_server_config,
-};
-use quorate_runtime::tasks::error_chain;
-use rustls::pki_types::CertificateDer;
+use quorate_identity::tls::validate_peer_path;
+use quorate_identity::{Clock, NodeKeys, PeerError, TlsParty, X500Name};
 use rustls::{ClientConfig, ServerConfig};
 
-type ClientConfigFor = dyn Fn(&[X500Name]) -> Arc<ClientConfig> + Send + Sync;
 type ServingNamesFor = dyn Fn(&X500Name) -> Vec<X500Name> + Send + Sync;
 
 /// The TLS configurations for peer connections, and the mapping from each party to the nodes that
@@ -20,20 +15,18 @@ type ServingNamesFor = dyn Fn(&X500Name) -> Vec<X500Name> + Send + Sync;
 /// and a server's certificate must have an expected legal name.
 #[derive(Clone)]
 pub struct Security {
-    pub(crate) server: Arc<ServerConfig>,
-    client: Arc<ClientConfigFor>,
     serving_names_for: Arc<ServingNamesFor>,
     /// The TLS credentials that this node presents, directly or through a firewall.
-    party: TlsParty,
+    pub(crate) party: TlsParty,
     clock: Clock,
     /// The settings for authenticating firewall bridges, if the node is behind a firewall.
-    bridge_auth: Option<BridgeAuth>,
+    pub(crate) bridge_auth: Option<BridgeAuth>,
 }
 
 /// The TLS credentials and the expected name with which a node authenticates firewall bridges.
 #[derive(Clone)]
 pub(crate) struct BridgeAuth {
-    pub(crate) party: TlsParty,
+    party: TlsParty,
     /// The subject that a bridge's certificate must have. `None` accepts any certificate from the
     /// link's CA.
     pub(crate) expected: Option<X500Name>,
@@ -46,15 +39,10 @@ impl Security {
     /// By default, each party is served only by the node with its own legal name. See
     /// [`Security::with_serving_names`].
     pub fn from_node_keys(keys: &NodeKeys, clock: Clock) -> Self {
-        let server = tls_server_config(keys, clock.clone());
-        let party = TlsParty::from_node_keys(keys);
-        let keys = keys.clone();
         Self {
-            server,
-            party,
-            clock: clock.clone(),
+            party: TlsParty::from_node_keys(keys),
+            clock,
             bridge_auth: None,
-            client: Arc::new(move |expected| tls_client_config(&keys, expected, clock.clone())),
             serving_names_for: Arc::new(|peer| vec![peer.clone()]),
         }
     }
@@ -92,49 +80,25 @@ impl Security {
         self
     }
 
-    /// Returns the settings for authenticating firewall bridges, if the node is behind a firewall.
-    pub(crate) fn bridge_auth(&self) -> Option<&BridgeAuth> {
-        self.bridge_auth.as_ref()
+    /// Returns the TLS configuration of the node's port, which accepts either peers or bridges.
+    pub(crate) fn server_config(&self) -> Arc<ServerConfig> {
+        let link = self.bridge_auth.as_ref().map(|link| &link.party);
+        link.unwrap_or(&self.party)
+            .server_config(self.clock.clone())
     }
 
-    /// Returns the TLS credentials that this node presents to peers.
-    pub(crate) fn party(&self) -> &TlsParty {
-        &self.party
+    /// Returns a TLS client configuration that accepts only servers with an `expected` legal name.
+    pub(crate) fn client_config(&self, expected: &[X500Name]) -> Arc<ClientConfig> {
+        self.party.client_config(Some(expected), self.clock.clone())
     }
 
-    /// Returns the clock that is used to validate certificates.
-    pub(crate) fn clock(&self) -> &Clock {
-        &self.clock
-    }
-
-    /// Returns the current time for certificate validation.
-    pub(crate) fn now(&self) -> UnixTime {
-        (self.clock)()
+    /// Validates the certificates that a peer presented to the firewall, and returns its name.
+    pub(crate) fn validate_peer(&self, certificates: &[Vec<u8>]) -> Result<X500Name, PeerError> {
+        validate_peer_path(self.party.trust_root(), certificates, (self.clock)())
     }
 
     /// Returns the legal names of the nodes that may receive messages for `peer`.
     pub(crate) fn serving_names(&self, peer: &X500Name) -> Vec<X500Name> {
         (self.serving_names_for)(peer)
-    }
-
-    /// Returns the legal names of the nodes that may serve `peer`, and a TLS client configuration
-    /// that rejects all others.
-    pub(crate) fn client_config_for(&self, peer: &X500Name) -> (Vec<X500Name>, Arc<ClientConfig>) {
-        let expected = self.serving_names(peer);
-        let config = (self.client)(&expected);
-        (expected, config)
-    }
-}
-
-/// Returns the legal name in the certificate chain that a peer presented.
-pub(crate) fn peer_legal_name(
-    certificates: Option<&[CertificateDer<'_>]>,
-) -> Result<X500Name, String> {
-    peer_name(certificates.unwrap_or_default()).map_err(|error| error_chain(&error))
-}
-
-impl fmt::Debug for Security {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Security")
     }
 }

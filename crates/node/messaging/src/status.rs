@@ -5,11 +5,7 @@ use std::net::SocketAddr;
 
 use quorate_identity::X500Name;
 
-use crate::options::HostAndPort;
-
-/// Number of connection events that are buffered for a slow subscriber. A subscriber that lags
-/// further misses events and receives their count.
-pub const EVENT_BUFFER: usize = 256;
+use crate::transport::HostAndPort;
 
 /// A snapshot of the state of the messaging service.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,8 +28,8 @@ pub struct PeerStatus {
     pub peer: X500Name,
     /// The peer's addresses, in the order in which they are tried.
     pub addresses: Vec<HostAndPort>,
-    /// The state of the outbound bridge to the peer.
-    pub bridge: BridgeState,
+    /// The state of the connection on which this node sends to the peer.
+    pub outbound: OutboundState,
     /// Whether the peer has an open inbound connection to this node.
     pub inbound_connected: bool,
     /// The number of messages that were sent on the current connection and are not yet
@@ -52,25 +48,25 @@ pub struct PeerStatus {
     pub last_error: Option<String>,
 }
 
-/// The state of the outbound bridge to a peer.
+/// The state of the task that sends to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub enum BridgeState {
+pub enum OutboundState {
     /// There is nothing to send, and no connection is open.
     #[default]
     Idle,
     /// Messages are queued, but no address of the peer is known.
     NoAddress,
-    /// The bridge is connecting to this address.
+    /// The sender is connecting to this address.
     Connecting(HostAndPort),
-    /// The bridge is connected to this address.
+    /// The sender is connected to this address.
     Connected(HostAndPort),
-    /// The last attempt failed, and the bridge is waiting for its backoff to elapse.
+    /// The last attempt failed, and the sender is waiting for its backoff to elapse.
     Waiting,
     /// The peer permanently rejected the message with this sequence number, or the message is too
     /// large and could not be replaced. It stays queued, is retried with backoff and blocks all
     /// later messages, so an operator must intervene.
     Rejected(u64),
-    /// The bridge has stopped because the service shut down.
+    /// The sender has stopped because the service shut down.
     Stopped,
 }
 

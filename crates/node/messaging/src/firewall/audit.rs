@@ -8,37 +8,28 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_identity::X500Name;
 use quorate_runtime::metrics::families::IntCounterVec;
 use quorate_runtime::metrics::{IntCounter, IntGauge};
+use quorate_runtime::tasks::lock;
 use quorate_runtime::telemetry::RollingFile;
 use quorate_runtime::{Clock, Metrics};
 use serde_json::{Map, Value, json};
 
-use crate::service::lock;
-use crate::tunnel::pipe::RelaySummary;
+use crate::status::Direction;
+use crate::tunnel::relay::RelaySummary;
 
 /// Maximum number of rejected connections that are logged individually per second.
 const MAX_LOGGED_REJECTIONS_PER_SECOND: u64 = 50;
 
-/// The direction in which a peer connection was opened.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Direction {
-    /// The peer opened the connection.
-    Inbound,
-    /// The bridge opened the connection.
-    Outbound,
-}
-
-impl Direction {
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::Inbound => "inbound",
-            Self::Outbound => "outbound",
-        }
+/// Returns the name of a direction in the audit log and in metric labels.
+fn label(direction: Direction) -> &'static str {
+    match direction {
+        Direction::Inbound => "inbound",
+        Direction::Outbound => "outbound",
     }
 }
 
@@ -48,9 +39,7 @@ pub(super) struct AuditLog {
     file: Option<RollingFile>,
     silenced: Vec<IpAddr>,
     rejections: Mutex<RejectionRateLimit>,
-    open: AtomicI64,
     connected: AtomicU64,
-    rejected: AtomicU64,
     received: AtomicU64,
     sent: AtomicU64,
     metrics: AuditMetrics,
@@ -90,9 +79,7 @@ impl AuditLog {
             file,
             silenced,
             rejections: Mutex::default(),
-            open: AtomicI64::new(0),
             connected: AtomicU64::new(0),
-            rejected: AtomicU64::new(0),
             received: AtomicU64::new(0),
             sent: AtomicU64::new(0),
             metrics: AuditMetrics {
@@ -127,12 +114,11 @@ impl AuditLog {
     /// Records a connection that was rejected or failed.
     pub(super) fn rejected(
         &self,
-        connection_direction: Direction,
+        direction: Direction,
         address: &str,
         peer: Option<&X500Name>,
         reason: &str,
     ) {
-        self.rejected.fetch_add(1, Ordering::Relaxed);
         self.metrics.rejected.inc();
         let second = self.clock.now_seconds();
         let suppressed = {
@@ -150,18 +136,14 @@ impl AuditLog {
         };
         // Unauthenticated clients and probes connect constantly, so only failures of known peers
         // are logged at info level.
+        let way = label(direction);
         match peer {
             Some(peer) => {
-                tracing::info!(direction = connection_direction.as_str(), address, %peer, "connection rejected: {reason}");
+                tracing::info!(direction = way, address, %peer, "connection rejected: {reason}");
             }
-            None => tracing::debug!(
-                direction = connection_direction.as_str(),
-                address,
-                "connection rejected: {reason}"
-            ),
+            None => tracing::debug!(direction = way, address, "connection rejected: {reason}"),
         }
-        let mut fields = self.fields("refused", connection_direction);
-        fields.insert("address".into(), address.into());
+        let mut fields = self.fields("refused", direction, address);
         if let Some(peer) = peer {
             fields.insert("peer".into(), peer.to_string().into());
         }
@@ -175,7 +157,7 @@ impl AuditLog {
     /// Records that a peer is connected and that its traffic is now being forwarded.
     pub(super) fn connected(
         &self,
-        connection_direction: Direction,
+        direction: Direction,
         address: &str,
         peer: &X500Name,
         identity: &X500Name,
@@ -184,19 +166,16 @@ impl AuditLog {
         self.connected.fetch_add(1, Ordering::Relaxed);
         self.metrics
             .connections
-            .with_label_values(&[connection_direction.as_str()])
+            .with_label_values(&[label(direction)])
             .inc();
-        self.metrics
-            .open
-            .set(self.open.fetch_add(1, Ordering::Relaxed) + 1);
-        tracing::info!(direction = connection_direction.as_str(), address, %peer, %identity, "connected");
-        let mut fields = self.fields("connected", connection_direction);
-        fields.insert("address".into(), address.into());
+        self.metrics.open.inc();
+        tracing::info!(direction = label(direction), address, %peer, %identity, "connected");
+        let mut fields = self.fields("connected", direction, address);
         fields.insert("peer".into(), peer.to_string().into());
         fields.insert("identity".into(), identity.to_string().into());
         let connection = AuditedConnection {
             audit: self,
-            direction: connection_direction,
+            direction: direction,
             fields: fields.clone(),
             started: self.clock.monotonic(),
         };
@@ -210,22 +189,20 @@ impl AuditLog {
     pub(super) fn statistics(&self) -> BTreeMap<&'static str, u64> {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         BTreeMap::from([
-            (
-                "open",
-                u64::try_from(self.open.load(Ordering::Relaxed)).unwrap_or_default(),
-            ),
+            ("open", self.metrics.open.get().unsigned_abs()),
             ("connected", load(&self.connected)),
-            ("refused", load(&self.rejected)),
+            ("refused", self.metrics.rejected.get()),
             ("received", load(&self.received)),
             ("sent", load(&self.sent)),
         ])
     }
 
-    fn fields(&self, event: &str, direction: Direction) -> Map<String, Value> {
+    fn fields(&self, event: &str, direction: Direction, address: &str) -> Map<String, Value> {
         let mut fields = Map::new();
         fields.insert("time".into(), self.clock.rfc3339().into());
         fields.insert("event".into(), event.into());
-        fields.insert("direction".into(), direction.as_str().into());
+        fields.insert("direction".into(), label(direction).into());
+        fields.insert("address".into(), address.into());
         fields
     }
 
@@ -262,7 +239,7 @@ impl AuditedConnection<'_> {
             .and_then(Value::as_str)
             .unwrap_or_default();
         tracing::info!(
-            direction = self.direction.as_str(),
+            direction = label(self.direction),
             peer,
             received,
             sent,
@@ -284,11 +261,7 @@ impl AuditedConnection<'_> {
 
 impl Drop for AuditedConnection<'_> {
     fn drop(&mut self) {
-        let audit = self.audit;
-        audit
-            .metrics
-            .open
-            .set(audit.open.fetch_sub(1, Ordering::Relaxed) - 1);
+        self.audit.metrics.open.dec();
     }
 }
 

@@ -7,46 +7,83 @@
 //! run side by side.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use futures::future::BoxFuture;
 use quorate_identity::tls::{
     HandshakeSide as TlsSide, certificate_verify_side, validate_peer_path,
 };
 use quorate_identity::{
-    Certificate, Clock as CertificateClock, SecureHash, UnixTime, X500Name, server_name,
+    Certificate, Clock as CertificateClock, PeerError, SecureHash, X500Name, peer_name, server_name,
 };
-use quorate_runtime::tasks::error_chain;
+use quorate_runtime::tasks::{error_chain, lock};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 
-use super::audit::{AuditLog, Direction};
-use super::float::remote_tls_party;
-use super::proxy::{self, Proxy};
-use crate::guard::{FrameGuard, Side};
-use crate::options::HostAndPort;
-use crate::security::peer_legal_name;
-use crate::service::lock;
-use crate::tunnel::control::{Control, ControlHandler, RemoteKey, Signer};
+use super::audit::AuditLog;
+use super::proxy::{Proxy, ProxyError, ProxyVersion};
+use crate::amqp::frame_guard::{FrameGuard, Side};
+use crate::status::Direction;
+use crate::transport::{AddressError, BoxStream, ConnectError, HostAndPort, connect, sanitise};
+use crate::tunnel::STEP_TIMEOUT;
+use crate::tunnel::control::{
+    Control, ControlHandler, SignError, SignFuture, Signer, remote_tls_party,
+};
 use crate::tunnel::frame::{
-    InboundPeer, OpenRequest, OpenResponse, Purpose, Service, read_frame, sanitise, write_frame,
+    DialRequest, FrameError, InboundPeer, OpenRequest, OpenResponse, Purpose, Service, read_frame,
 };
 use crate::tunnel::hub::update_services;
-use crate::tunnel::pipe::relay;
 use crate::tunnel::reconnect::{Endpoint, LinkHandler};
-use crate::tunnel::{BoxStream, STEP_TIMEOUT};
+use crate::tunnel::relay::relay;
+
+/// Timeout for a bridge's connection attempt to a peer. It is shorter than the requesting node's
+/// connect timeout.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The reason why a bridge cannot connect a peer with a node. It is audited, and sent to the
+/// requesting float or node.
+#[derive(Debug, thiserror::Error)]
+enum BridgeError {
+    #[error("no node with this identity is connected")]
+    NoNode,
+    #[error("the node cannot be reached")]
+    NodeUnreachable(#[source] io::Error),
+    #[error("the node did not respond in time")]
+    NodeTimeout,
+    /// The text that the node sent.
+    #[error("{0}")]
+    NodeRejected(String),
+    #[error(transparent)]
+    NodeResponse(#[from] FrameError),
+    /// The certificates that the node announced are unusable.
+    #[error(transparent)]
+    NodeIdentity(io::Error),
+    #[error(transparent)]
+    Peer(#[from] PeerError),
+    #[error(transparent)]
+    Address(#[from] AddressError),
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    #[error("the {0} proxy {1}")]
+    Proxy(ProxyVersion, HostAndPort, #[source] ProxyError),
+    #[error("the TLS handshake failed")]
+    Tls(#[source] io::Error),
+    #[error("the connection attempt timed out")]
+    DialTimeout,
+}
 
 /// The shared state of a firewall bridge.
 pub(super) struct Bridge {
     nodes: Mutex<BTreeMap<usize, Node>>,
     services: watch::Sender<Vec<Service>>,
-    pub(super) proxy: Option<Proxy>,
-    pub(super) connect_timeout: Duration,
-    pub(super) clock: CertificateClock,
-    pub(super) audit: Arc<AuditLog>,
-    pub(super) lifetime: Option<Duration>,
+    proxy: Option<Proxy>,
+    clock: CertificateClock,
+    audit: Arc<AuditLog>,
+    lifetime: Option<Duration>,
     /// Whether the float runs in this process, in which case it has already audited each inbound
     /// connection.
     has_local_float: bool,
@@ -67,7 +104,6 @@ struct Node {
 impl Bridge {
     pub(super) fn new(
         proxy: Option<Proxy>,
-        connect_timeout: Duration,
         clock: CertificateClock,
         audit: Arc<AuditLog>,
         lifetime: Option<Duration>,
@@ -77,7 +113,6 @@ impl Bridge {
             nodes: Mutex::default(),
             services: watch::Sender::default(),
             proxy,
-            connect_timeout,
             clock,
             audit,
             lifetime,
@@ -114,24 +149,24 @@ impl Bridge {
     async fn handle_arrival(&self, arrival: InboundPeer, mut float: BoxStream) {
         let (address, started) = (sanitise(&arrival.from), Instant::now());
         let opened = timeout(STEP_TIMEOUT, self.forward_to_node(arrival)).await;
-        let opened = opened.unwrap_or_else(|_| Err("the node did not respond in time".to_owned()));
-        let (response, opened) = match opened {
-            Ok(opened) => {
-                let certificates = Vec::new();
-                (OpenResponse::Opened { certificates }, Some(opened))
-            }
-            Err(reason) => {
+        let (node, peer, service) = match opened.unwrap_or(Err(BridgeError::NodeTimeout)) {
+            Ok(opened) => opened,
+            Err(error) => {
+                let reason = error_chain(&error);
                 if !self.has_local_float {
                     self.audit
                         .rejected(Direction::Inbound, &address, None, &reason);
                 }
-                (OpenResponse::Failed(reason), None)
+                OpenResponse::Failed(reason).send(&mut float).await;
+                return;
             }
         };
-        let written = timeout(STEP_TIMEOUT, write_frame(&mut float, &response)).await;
-        let (Some((node, peer, service)), Ok(Ok(()))) = (opened, written) else {
-            return;
+        let response = OpenResponse::Opened {
+            certificates: Vec::new(),
         };
+        if !response.send(&mut float).await {
+            return;
+        }
         let identity = service.path.leaf().subject();
         let connection = (!self.has_local_float).then(|| {
             let elapsed = started.elapsed();
@@ -151,19 +186,20 @@ impl Bridge {
     async fn forward_to_node(
         &self,
         arrival: InboundPeer,
-    ) -> Result<(BoxStream, X500Name, Service), String> {
+    ) -> Result<(BoxStream, X500Name, Service), BridgeError> {
         let (endpoint, _, service) = self
             .node_for_key(arrival.requested)
-            .ok_or("no node with this identity is connected")?;
-        let peer = verify_peer(&service, &arrival.certificates, (self.clock)())?;
+            .ok_or(BridgeError::NoNode)?;
+        let root = Certificate::from_der(&service.root)
+            .map_err(|error| BridgeError::NodeIdentity(io::Error::other(error)))?;
+        let peer = validate_peer_path(&root, &arrival.certificates, (self.clock)())?;
         let mut stream = endpoint
             .open(Purpose::InboundPeer(arrival))
             .await
-            .map_err(|error| format!("the node cannot be reached: {error}"))?;
-        match read_frame::<OpenResponse>(&mut stream).await {
-            Ok(OpenResponse::Opened { .. }) => Ok((stream, peer, service)),
-            Ok(OpenResponse::Failed(reason)) => Err(sanitise(&reason)),
-            Err(error) => Err(error_chain(&error)),
+            .map_err(BridgeError::NodeUnreachable)?;
+        match read_frame(&mut stream).await? {
+            OpenResponse::Opened { .. } => Ok((stream, peer, service)),
+            OpenResponse::Failed(reason) => Err(BridgeError::NodeRejected(sanitise(&reason))),
         }
     }
 
@@ -176,33 +212,24 @@ impl Bridge {
         mut stream: BoxStream,
     ) {
         let started = Instant::now();
-        let dialled = timeout(
-            self.connect_timeout,
-            self.connect_to_peer(&node, control, &request),
-        )
-        .await;
-        let dialled =
-            dialled.unwrap_or_else(|_| Err("the connection attempt timed out".to_owned()));
-        let (response, dialled) = match dialled {
-            Ok((tls, found)) => {
-                let certificates = tls.get_ref().1.peer_certificates().unwrap_or_default();
-                let certificates = certificates.iter().map(|der| der.to_vec()).collect();
-                (OpenResponse::Opened { certificates }, Some((tls, found)))
-            }
-            Err(reason) => {
-                self.audit.rejected(
-                    Direction::Outbound,
-                    &sanitise(&request.address),
-                    Some(&request.requested),
-                    &reason,
-                );
-                (OpenResponse::Failed(reason), None)
+        let dialled = timeout(DIAL_TIMEOUT, self.connect_to_peer(&node, control, &request)).await;
+        let (tls, found) = match dialled.unwrap_or(Err(BridgeError::DialTimeout)) {
+            Ok(dialled) => dialled,
+            Err(error) => {
+                let (address, reason) = (sanitise(&request.address), error_chain(&error));
+                let peer = Some(&request.requested);
+                self.audit
+                    .rejected(Direction::Outbound, &address, peer, &reason);
+                OpenResponse::Failed(reason).send(&mut stream).await;
+                return;
             }
         };
-        let written = timeout(STEP_TIMEOUT, write_frame(&mut stream, &response)).await;
-        let (Some((tls, found)), Ok(Ok(()))) = (dialled, written) else {
+        let certificates = tls.get_ref().1.peer_certificates().unwrap_or_default();
+        let certificates = certificates.iter().map(|der| der.to_vec()).collect();
+        let response = OpenResponse::Opened { certificates };
+        if !response.send(&mut stream).await {
             return;
-        };
+        }
         let identity = node.path.leaf().subject();
         let elapsed = started.elapsed();
         let connection = self.audit.connected(
@@ -222,53 +249,27 @@ impl Bridge {
         node: &Service,
         control: Arc<Control>,
         request: &DialRequest,
-    ) -> Result<
-        (
-            tokio_rustls::client::TlsStream<tokio::net::TcpStream>,
-            X500Name,
-        ),
-        String,
-    > {
-        let address: HostAndPort = request
-            .address
-            .parse()
-            .map_err(|error: crate::options::AddressError| error.to_string())?;
-        let key = RemoteKey {
-            key: node.key(),
-            signer: Arc::new(control),
+    ) -> Result<(TlsStream<TcpStream>, X500Name), BridgeError> {
+        let address: HostAndPort = request.address.parse()?;
+        let party = remote_tls_party(node, Arc::new(control)).map_err(BridgeError::NodeIdentity)?;
+        let tcp = match &self.proxy {
+            Some(proxy) => proxy
+                .connect(&address)
+                .await
+                .map_err(|error| BridgeError::Proxy(proxy.version, proxy.address.clone(), error))?,
+            None => connect(&address).await?,
         };
-        let party = remote_tls_party(node, key).map_err(|error| error.to_string())?;
-        let tcp = proxy::connect_via(self.proxy.as_ref(), &address)
-            .await
-            .map_err(|error| error.to_string())?;
         let config = party.client_config(Some(&request.expected), self.clock.clone());
         let tls = TlsConnector::from(config)
             .connect(server_name(&request.requested), tcp)
             .await
-            .map_err(|error| format!("the TLS handshake failed: {error}"))?;
-        let found = peer_legal_name(tls.get_ref().1.peer_certificates())?;
+            .map_err(BridgeError::Tls)?;
+        let found = peer_name(tls.get_ref().1.peer_certificates().unwrap_or_default())?;
         Ok((tls, found))
     }
 }
 
-/// A node's request to dial a peer.
-struct DialRequest {
-    address: String,
-    requested: X500Name,
-    expected: Vec<X500Name>,
-    max_message: u64,
-}
-
-fn verify_peer(
-    service: &Service,
-    certificates: &[Vec<u8>],
-    now: UnixTime,
-) -> Result<X500Name, String> {
-    let root = Certificate::from_der(&service.root).map_err(|error| error_chain(&error))?;
-    validate_peer_path(&root, certificates, now).map_err(|error| error_chain(&error))
-}
-
-/// A bridge's link to one node.
+/// A bridge's link to one node. It records the node's identities and dials peers for it.
 pub(super) struct NodeLink {
     pub(super) bridge: Arc<Bridge>,
     /// The index of the node's address in the configuration.
@@ -277,7 +278,7 @@ pub(super) struct NodeLink {
 }
 
 impl LinkHandler for NodeLink {
-    fn on_link_up(self: Arc<Self>, control: Arc<Control>) -> Arc<dyn ControlHandler> {
+    fn on_link_up(&self, control: Arc<Control>) {
         let mut nodes = lock(&self.bridge.nodes);
         let newest = nodes.values().map(|node| node.link_order).max();
         let node = Node {
@@ -287,81 +288,44 @@ impl LinkHandler for NodeLink {
             services: Vec::new(),
         };
         nodes.insert(self.index, node);
-        drop(nodes);
-        Arc::new(NodeControlHandler {
-            bridge: self.bridge.clone(),
-            index: self.index,
-        })
     }
 
-    fn announce(self: Arc<Self>, _control: Arc<Control>) -> BoxFuture<'static, ()> {
-        Box::pin(async {})
-    }
-
-    fn on_link_down(&self, _control: &Arc<Control>) {
+    fn on_link_down(&self) {
         lock(&self.bridge.nodes).remove(&self.index);
         self.bridge.publish_services();
     }
 
-    fn on_open_request(
-        self: Arc<Self>,
-        open_request: OpenRequest,
-        mut stream: BoxStream,
-    ) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            let OpenRequest::Dial {
-                address,
-                requested,
-                expected,
-                max_message,
-            } = open_request
-            else {
-                tracing::warn!(node = %self.endpoint, "a node sent a request that only a float may send");
-                return;
-            };
-            let known = {
-                let nodes = lock(&self.bridge.nodes);
-                let node = nodes.get(&self.index);
-                node.and_then(|node| Some((node.services.first()?.clone(), node.control.clone())))
-            };
-            match known {
-                Some((service, control)) => {
-                    let request = DialRequest {
-                        address,
-                        requested,
-                        expected,
-                        max_message,
-                    };
-                    self.bridge.dial(service, control, request, stream).await;
-                }
-                None => {
-                    let reason =
-                        "the node has not announced its identity to the bridge yet".to_owned();
-                    let _ = write_frame(&mut stream, &OpenResponse::Failed(reason)).await;
-                }
+    async fn on_open_request(&self, request: OpenRequest, mut stream: BoxStream) {
+        let OpenRequest::Dial(request) = request else {
+            let node = &self.endpoint;
+            tracing::warn!(%node, "a node sent a request that only a float may send");
+            return;
+        };
+        let known = lock(&self.bridge.nodes)
+            .get(&self.index)
+            .and_then(|node| Some((node.services.first()?.clone(), node.control.clone())));
+        match known {
+            Some((service, control)) => self.bridge.dial(service, control, request, stream).await,
+            None => {
+                let reason = "the node has not announced its identity to the bridge yet".to_owned();
+                OpenResponse::Failed(reason).send(&mut stream).await;
             }
-        })
+        }
     }
 }
 
-/// Handles a node's control connection on a bridge. It records the node's identities and rejects
-/// signing requests.
-struct NodeControlHandler {
-    bridge: Arc<Bridge>,
-    index: usize,
-}
-
-impl Signer for NodeControlHandler {
-    fn sign(&self, _: SecureHash, _: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, String>> {
-        Box::pin(async { Err("a bridge has no keys".to_owned()) })
+impl Signer for NodeLink {
+    fn sign(&self, _: SecureHash, _: Vec<u8>) -> SignFuture {
+        Box::pin(async { Err(SignError::NoKeys) })
     }
 }
 
-impl ControlHandler for NodeControlHandler {
+impl ControlHandler for NodeLink {
     fn set_services(&self, services: Vec<Service>) {
         if let Some(node) = lock(&self.bridge.nodes).get_mut(&self.index) {
             for service in &services {
-                tracing::info!(node = %node.endpoint, "the node serves {}", service.path.leaf().subject());
+                let name = service.path.leaf().subject();
+                tracing::info!(node = %node.endpoint, "the node serves {name}");
             }
             node.services = services;
         }
@@ -369,86 +333,64 @@ impl ControlHandler for NodeControlHandler {
     }
 }
 
-/// A bridge's link to one float.
+/// A bridge's link to one float. It forwards inbound peers and signing requests to the nodes.
 pub(super) struct FloatLink {
     pub(super) bridge: Arc<Bridge>,
 }
 
 impl LinkHandler for FloatLink {
-    fn on_link_up(self: Arc<Self>, _control: Arc<Control>) -> Arc<dyn ControlHandler> {
+    fn on_link_up(&self, _control: Arc<Control>) {
         self.bridge.floats.send_modify(|floats| *floats += 1);
-        Arc::new(FloatControlHandler {
-            bridge: self.bridge.clone(),
-        })
     }
 
-    fn announce(self: Arc<Self>, control: Arc<Control>) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            let mut services = self.bridge.services.subscribe();
-            loop {
-                let current = services.borrow_and_update().clone();
-                control.announce(current).await;
-                if services.changed().await.is_err() {
-                    return;
-                }
+    async fn announce(&self, control: &Control) {
+        let mut services = self.bridge.services.subscribe();
+        loop {
+            let current = services.borrow_and_update().clone();
+            control.announce(current).await;
+            if services.changed().await.is_err() {
+                return;
             }
-        })
+        }
     }
 
-    fn on_link_down(&self, _control: &Arc<Control>) {
+    fn on_link_down(&self) {
         self.bridge.floats.send_modify(|floats| *floats -= 1);
     }
 
-    fn on_open_request(
-        self: Arc<Self>,
-        open_request: OpenRequest,
-        stream: BoxStream,
-    ) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            match open_request {
-                OpenRequest::InboundPeer(arrival) => {
-                    self.bridge.handle_arrival(arrival, stream).await
-                }
-                // A float only listens, so a float that requests an outbound connection may be
-                // compromised.
-                OpenRequest::Dial { .. } => {
-                    tracing::error!("rejected a float's request to dial an outbound connection");
-                }
+    async fn on_open_request(&self, request: OpenRequest, stream: BoxStream) {
+        match request {
+            OpenRequest::InboundPeer(arrival) => self.bridge.handle_arrival(arrival, stream).await,
+            // A float only listens, so a float that requests an outbound connection may be
+            // compromised.
+            OpenRequest::Dial(_) => {
+                tracing::error!("rejected a float's request to dial an outbound connection");
             }
-        })
+        }
     }
 }
 
-/// Handles a float's control connection on a bridge, by forwarding signing requests to the nodes.
-struct FloatControlHandler {
-    bridge: Arc<Bridge>,
-}
-
-impl Signer for FloatControlHandler {
-    fn sign(
-        &self,
-        key: SecureHash,
-        message: Vec<u8>,
-    ) -> BoxFuture<'static, Result<Vec<u8>, String>> {
+impl Signer for FloatLink {
+    fn sign(&self, key: SecureHash, message: Vec<u8>) -> SignFuture {
         // With a client signature, the float could impersonate the node towards other peers.
         if certificate_verify_side(&message) != Some(TlsSide::Server) {
             tracing::error!(
                 "rejected a float's request to sign data that is not a TLS server handshake; \
                  the float may be compromised"
             );
-            return Box::pin(async { Err("only TLS server handshakes are signed".to_owned()) });
+            return Box::pin(async { Err(SignError::NotServerHandshake) });
         }
         let node = self.bridge.node_for_key(key);
         Box::pin(async move {
             match node {
                 Some((_, control, _)) => Control::sign(&control, key, message).await,
-                None => Err("no node with this identity is connected".to_owned()),
+                None => Err(SignError::NoNode),
             }
         })
     }
 }
 
-impl ControlHandler for FloatControlHandler {
+impl ControlHandler for FloatLink {
     fn set_services(&self, _services: Vec<Service>) {
         tracing::warn!("ignoring a float's announcement of identities, which only nodes may send");
     }
@@ -456,6 +398,7 @@ impl ControlHandler for FloatControlHandler {
 
 #[cfg(test)]
 mod tests {
+    use quorate_identity::UnixTime;
     use quorate_runtime::{Clock, Metrics};
 
     use super::*;
@@ -466,21 +409,16 @@ mod tests {
         let (clock, _) = Clock::manual(0);
         let audit = AuditLog::new(clock, None, Vec::new(), &Metrics::new());
         let certificate_clock: CertificateClock = Arc::new(|| UnixTime(0));
-        let bridge = Bridge::new(
-            None,
-            Duration::ZERO,
-            certificate_clock,
-            Arc::new(audit),
-            None,
-            false,
-        );
-        let handler = FloatControlHandler { bridge };
+        let bridge = Bridge::new(None, certificate_clock, Arc::new(audit), None, false);
+        let handler = FloatLink { bridge };
         let request_signature = |context: &[u8]| {
             let mut message = vec![b' '; 64];
             message.extend(context);
             message.extend([7; 32]);
             let signature = handler.sign(SecureHash::sha256(b"key"), message);
-            futures::executor::block_on(signature).unwrap_err()
+            futures::executor::block_on(signature)
+                .unwrap_err()
+                .to_string()
         };
         let client = request_signature(b"TLS 1.3, client CertificateVerify\0");
         assert!(client.contains("only TLS server handshakes"), "{client}");

@@ -11,17 +11,18 @@ use quorate_identity::node_keys::{
 use quorate_identity::{
     CertRole, KeyStoreError, PathError, TlsParty, UnixTime, X500Name, link_keys, validate_path,
 };
-use quorate_runtime::Secret;
 use quorate_runtime::config::{
     ConfigError, DecodeSummary, OnUnknownKeys, Report, Section, apply_environment,
     expand_dotted_keys,
 };
 use quorate_runtime::hocon::{self, Environment, Value};
+use quorate_runtime::{Backoff, Secret};
 
 use super::proxy::{MAX_CREDENTIAL_BYTES, Proxy, ProxyVersion};
 use crate::options::{
-    DEFAULT_HANDSHAKE_TIMEOUT, DEFAULT_MAX_CONNECTIONS, DEFAULT_MAX_PENDING_HANDSHAKES, HostAndPort,
+    DEFAULT_HANDSHAKE_TIMEOUT, DEFAULT_MAX_CONNECTIONS, DEFAULT_MAX_PENDING_HANDSHAKES,
 };
+use crate::transport::HostAndPort;
 
 /// The name of the firewall's configuration file in the base directory.
 pub const FILE_NAME: &str = "firewall.conf";
@@ -120,8 +121,8 @@ pub struct Configuration {
     pub bridge_inner: Option<BridgeInnerConfig>,
     /// The settings for accepting bridges. Present in `FloatOuter` mode.
     pub float_outer: Option<FloatOuterConfig>,
-    /// The initial and maximum backoff before a link to a node or float is reconnected.
-    pub reconnect_backoff: (Duration, Duration),
+    /// The backoff before a link to a node or float is reconnected.
+    pub reconnect_backoff: Backoff,
     /// Timeout for the TLS handshake of an inbound connection.
     pub handshake_timeout: Duration,
     /// The maximum lifetime of a peer connection, after which it is closed and must be reopened.
@@ -363,7 +364,7 @@ fn decode(root: &Section<'_>, base: &Path) -> Option<Configuration> {
         outbound,
         bridge_inner,
         float_outer,
-        reconnect_backoff: (min_backoff, max_backoff),
+        reconnect_backoff: Backoff::new(min_backoff, max_backoff),
         handshake_timeout,
         connection_ttl: (ttl > 0).then(|| Duration::from_secs(ttl)),
         statistics_interval: Duration::from_secs(statistics_interval),
@@ -543,6 +544,13 @@ fn proxy(section: Section<'_>) -> Option<Proxy> {
             "password",
             "is not supported by SOCKS4; use SOCKS5 or remove it",
         );
+    }
+    let has_password = password
+        .as_ref()
+        .is_some_and(|password| !password.expose().is_empty());
+    if version == Some(ProxyVersion::Socks5) && user.is_some() && !has_password {
+        // RFC 1929 does not allow an empty password.
+        section.report_problem("userName", "requires a password for a SOCKS5 proxy");
     }
     let too_long = |text: &str| text.len() > MAX_CREDENTIAL_BYTES || text.contains('\0');
     if user

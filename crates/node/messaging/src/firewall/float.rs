@@ -11,9 +11,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_identity::tls::peer_rejection;
-use quorate_identity::{
-    Certificate, Clock as CertificateClock, Identity, SigningKey, TlsParty, X500Name,
-};
+use quorate_identity::{Clock as CertificateClock, X500Name, peer_name};
+use quorate_runtime::listener::{Listener, Slot, Slots};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Shutdown, Tasks};
 use rustls::server::Acceptor;
@@ -24,17 +23,16 @@ use tokio::time::sleep;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::audit::{AuditLog, Direction};
-use crate::accept::{self, ConnectionLimiter, HandshakeSlot, PendingHandshakes};
-use crate::dial::configure_socket;
-use crate::guard::{FrameGuard, Side};
-use crate::security::peer_legal_name;
-use crate::service::listen;
-use crate::tunnel::BoxStream;
-use crate::tunnel::control::RemoteKey;
+use super::audit::AuditLog;
+use crate::amqp::frame_guard::{FrameGuard, Side};
+use crate::status::Direction;
+use crate::transport::accept::await_handshake;
+use crate::transport::configure_socket;
+use crate::transport::limiter::ConnectionLimiter;
+use crate::tunnel::control::remote_tls_party;
 use crate::tunnel::frame::{InboundPeer, OpenRequest, Service};
 use crate::tunnel::hub::Hub;
-use crate::tunnel::pipe::relay;
+use crate::tunnel::relay::relay;
 
 /// Delay before retrying after the peer port could not be bound.
 const LISTEN_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -42,10 +40,10 @@ const LISTEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The float's listener for peer connections.
 pub(super) struct Float {
     pub(super) listen: SocketAddr,
-    pub(super) hub: Arc<Hub<BoxStream>>,
+    pub(super) hub: Arc<Hub>,
     pub(super) clock: CertificateClock,
     pub(super) audit: Arc<AuditLog>,
-    pub(super) pending: Arc<PendingHandshakes>,
+    pub(super) pending: Slots,
     pub(super) connections: ConnectionLimiter,
     pub(super) handshake_timeout: Duration,
     pub(super) lifetime: Option<Duration>,
@@ -74,7 +72,7 @@ impl Float {
                 () = shutdown.requested() => return,
                 opened = opened => if opened.is_err() { return },
             }
-            let listener = match listen(self.listen) {
+            let listener = match Listener::bind_resolved("float", self.listen) {
                 Ok(listener) => listener,
                 Err(error) => {
                     tracing::error!(
@@ -88,32 +86,23 @@ impl Float {
                     }
                 }
             };
-            let address = listener.local_addr().ok();
-            self.listening.send_replace(address);
-            tracing::info!("listening for peers on {}", address.unwrap_or(self.listen));
-            {
-                let serve = |tcp, from, slot| {
-                    let (float, shutdown) = (Arc::clone(&self), shutdown.clone());
-                    async move { float.serve(tcp, from, slot, &shutdown).await }
-                };
-                let accepting = accept::accept_loop(listener, &self.pending, &tasks, serve);
-                tokio::select! {
-                    () = accepting => {}
-                    _ = services.wait_for(Vec::is_empty) => {}
-                }
+            self.listening.send_replace(Some(listener.address()));
+            tracing::info!("listening for peers on {}", listener.address());
+            let admit = |tcp, from| {
+                let (float, slot, shutdown) =
+                    (self.clone(), self.pending.acquire(), shutdown.clone());
+                Some(async move { float.serve(tcp, from, slot, &shutdown).await })
+            };
+            tokio::select! {
+                () = listener.serve(tasks.clone(), admit) => {}
+                _ = services.wait_for(Vec::is_empty) => {}
             }
             self.listening.send_replace(None);
             tracing::info!("stopped listening for peers: no bridge has an identity to serve");
         }
     }
 
-    async fn serve(
-        &self,
-        tcp: TcpStream,
-        from: SocketAddr,
-        slot: HandshakeSlot,
-        shutdown: &Shutdown,
-    ) {
+    async fn serve(&self, tcp: TcpStream, from: SocketAddr, slot: Slot, shutdown: &Shutdown) {
         let silenced = self.audit.is_silenced(from);
         let started = Instant::now();
         let address = from.to_string();
@@ -123,14 +112,11 @@ impl Float {
                     .rejected(Direction::Inbound, &address, peer, reason);
             }
         };
-        // Handshake errors are audited below, so they are wrapped in `Ok` to keep the slot from
-        // logging them.
+        // Handshake errors are audited below, so they are wrapped in `Ok` to keep them out of
+        // the process log.
         let handshaking = async { Ok(self.handshake(tcp).await) };
         let limit = self.handshake_timeout;
-        let peer = match slot
-            .await_handshake(handshaking, limit, from, shutdown)
-            .await
-        {
+        let peer = match await_handshake(slot, handshaking, limit, from, shutdown).await {
             Some(Ok(Some(peer))) => peer,
             // The connection was a health probe.
             Some(Ok(None)) => return,
@@ -162,13 +148,13 @@ impl Float {
         }
         let start = LazyConfigAcceptor::new(Acceptor::default(), tcp).await?;
         let hello = start.client_hello();
-        let select_service = hello.server_name().map(str::to_owned);
-        let service = self.select_service(select_service.as_deref())?;
+        let service = self.select_service(hello.server_name())?;
+        let party = remote_tls_party(&service, Arc::new(self.hub.clone()))?;
         let tls = start
-            .into_stream(self.tls_party(&service)?.server_config(self.clock.clone()))
+            .into_stream(party.server_config(self.clock.clone()))
             .await?;
-        let name =
-            peer_legal_name(tls.get_ref().1.peer_certificates()).map_err(io::Error::other)?;
+        let name = peer_name(tls.get_ref().1.peer_certificates().unwrap_or_default())
+            .map_err(io::Error::other)?;
         Ok(Some(AuthenticatedPeer { tls, name, service }))
     }
 
@@ -188,17 +174,6 @@ impl Float {
                 None => "the client did not request an identity (no SNI)",
             })
         })
-    }
-
-    /// Builds the TLS credentials of `service`, which request their signatures through a bridge.
-    fn tls_party(&self, service: &Service) -> io::Result<TlsParty> {
-        remote_tls_party(
-            service,
-            RemoteKey {
-                key: service.key(),
-                signer: Arc::new(self.hub.clone()),
-            },
-        )
     }
 
     async fn forward(
@@ -242,18 +217,7 @@ fn handshake_failure_reason(error: &io::Error) -> String {
         .get_ref()
         .and_then(|cause| cause.downcast_ref::<rustls::Error>())
         .and_then(peer_rejection);
-    rejection.map_or_else(|| error.to_string(), |rejection| error_chain(rejection))
-}
-
-/// Builds TLS credentials from the certificates of `service` and a remote signing key.
-pub(super) fn remote_tls_party(service: &Service, key: RemoteKey) -> io::Result<TlsParty> {
-    let root = Certificate::from_der(&service.root).map_err(io::Error::other)?;
-    let public = service.path.leaf().public_key().clone();
-    let key = SigningKey::remote(public, Arc::new(key));
-    let identity = Identity::new(key, service.path.clone()).map_err(io::Error::other)?;
-    Ok(TlsParty::new(identity, root)
-        .with_served_names(service.names.clone())
-        .tls13_only())
+    rejection.map_or_else(|| error_chain(error), |rejection| error_chain(rejection))
 }
 
 /// Returns whether the stream starts with `phrase`, without consuming any bytes. Returns as soon as

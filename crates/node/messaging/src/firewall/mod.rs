@@ -26,21 +26,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_identity::{Clock as CertificateClock, TlsParty, UnixTime, X500Name};
+use quorate_runtime::listener::{Listener, Slots};
 use quorate_runtime::operations::ReadinessReport;
 use quorate_runtime::telemetry::RollingFile;
-use quorate_runtime::{Clock, Entropy, Metrics, Shutdown, Tasks, in_use};
+use quorate_runtime::{Backoff, Clock, Entropy, Metrics, Tasks, in_use};
 use tokio::io::duplex;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::sleep;
-use tokio_rustls::TlsAcceptor;
 
-use crate::accept::{self, ConnectionLimiter, HandshakeSlot, PendingHandshakes, handshake};
-use crate::options::HostAndPort;
-use crate::service::listen;
-use crate::tunnel::BoxStream;
-use crate::tunnel::hub::{Hub, NoSigner};
-use crate::tunnel::reconnect::{Endpoint, LinkHandler, Reconnector, TlsEndpoint};
+use crate::transport::HostAndPort;
+use crate::transport::accept::TlsListener;
+use crate::transport::limiter::ConnectionLimiter;
+use crate::tunnel::hub::Hub;
+use crate::tunnel::reconnect::{Endpoint, Reconnector, TlsEndpoint};
 use audit::AuditLog;
 use bridge::{Bridge, FloatLink, NodeLink};
 use float::Float;
@@ -51,9 +49,6 @@ pub use config::{
 };
 pub use proxy::{Proxy, ProxyVersion};
 
-/// Timeout for a bridge's connection attempt to a peer. It is shorter than the requesting node's
-/// connect timeout.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(8);
 /// Buffer size in bytes of a stream between a bridge and a float in the same process.
 const IN_PROCESS_BUFFER_BYTES: usize = 64 * 1024;
 /// Maximum number of bridge connections with an incomplete TLS handshake on one float.
@@ -99,9 +94,8 @@ pub struct FirewallContext {
 /// A configured firewall that is ready to start.
 pub struct Firewall {
     mode: FirewallMode,
-    clock: CertificateClock,
     entropy: Entropy,
-    reconnect_backoff: (Duration, Duration),
+    reconnect_backoff: Backoff,
     statistics_interval: Duration,
     audit: Arc<AuditLog>,
     float: Option<Arc<Float>>,
@@ -117,11 +111,9 @@ struct BridgeLinks {
 }
 
 struct BridgeAcceptor {
-    listener: TcpListener,
-    address: SocketAddr,
-    link: TlsParty,
+    port: TlsListener,
+    /// The subject that a bridge's certificate must have.
     expected: X500Name,
-    handshake_timeout: Duration,
 }
 
 /// A snapshot of the state of a firewall process.
@@ -179,10 +171,10 @@ impl Firewall {
                     "inboundConfig.listeningAddress",
                     &inbound.listening_address,
                 )?,
-                hub: Hub::new(Vec::new(), Arc::new(NoSigner)),
+                hub: Hub::new(Vec::new(), None),
                 clock: certificate_clock.clone(),
                 audit: audit.clone(),
-                pending: PendingHandshakes::new(inbound.max_pending_handshakes),
+                pending: Slots::new(inbound.max_pending_handshakes),
                 connections: ConnectionLimiter::new(inbound.max_connections),
                 handshake_timeout: configuration.handshake_timeout,
                 lifetime: configuration.connection_ttl,
@@ -230,7 +222,6 @@ impl Firewall {
                 };
                 let bridge = Bridge::new(
                     outbound.proxy.clone(),
-                    DIAL_TIMEOUT,
                     certificate_clock.clone(),
                     audit.clone(),
                     configuration.connection_ttl,
@@ -253,21 +244,23 @@ impl Firewall {
                     source,
                 };
                 let address = socket_address(KEY, &outer.float_address)?;
-                let listener =
-                    in_use::retry_bind(|| async { listen(address).map_err(address_error) }).await?;
-                Some(BridgeAcceptor {
-                    address: listener.local_addr().map_err(address_error)?,
+                let bind =
+                    || async { Listener::bind_resolved("tunnel", address).map_err(address_error) };
+                let listener = in_use::retry_bind(bind).await?;
+                let link = load("floatOuterConfig.tunnelSSLConfiguration", &outer.link)?;
+                let port = TlsListener {
                     listener,
-                    link: load("floatOuterConfig.tunnelSSLConfiguration", &outer.link)?,
-                    expected: outer.expected_subject.clone(),
+                    config: link.server_config(certificate_clock.clone()),
+                    pending: Slots::new(MAX_PENDING_BRIDGES),
                     handshake_timeout: configuration.handshake_timeout,
-                })
+                };
+                let expected = outer.expected_subject.clone();
+                Some(BridgeAcceptor { port, expected })
             }
             None => None,
         };
         Ok(Self {
             mode: configuration.mode,
-            clock: certificate_clock,
             entropy,
             reconnect_backoff: configuration.reconnect_backoff,
             statistics_interval: configuration.statistics_interval,
@@ -282,7 +275,6 @@ impl Firewall {
     pub fn start(self, tasks: &Tasks) -> FirewallHandle {
         let Self {
             mode,
-            clock,
             entropy,
             reconnect_backoff,
             statistics_interval,
@@ -297,7 +289,7 @@ impl Firewall {
             bridge: bridge.as_ref().map(|links| links.bridge.clone()),
             tunnel: bridge_acceptor
                 .as_ref()
-                .map(|bridge_acceptor| bridge_acceptor.address),
+                .map(|acceptor| acceptor.port.listener.address()),
         };
         if let Some(float) = float.clone() {
             tasks.spawn_essential("float", float.run(tasks.clone()));
@@ -305,18 +297,13 @@ impl Firewall {
         if let (Some(bridge_acceptor), Some(float)) = (bridge_acceptor, float.clone()) {
             tasks.spawn_essential(
                 "bridges",
-                bridge_acceptor.run(float.hub.clone(), clock, tasks.clone()),
+                bridge_acceptor.run(float.hub.clone(), tasks.clone()),
             );
         }
-        let spawn_link = |endpoint: Endpoint, handler: Arc<dyn LinkHandler>, name: String| {
-            let reconnector = Reconnector {
-                endpoint,
-                handler,
-                entropy: entropy.clone(),
-                backoff: reconnect_backoff,
-                tasks: tasks.clone(),
-            };
-            tasks.spawn_essential(name, reconnector.run());
+        let reconnector = Reconnector {
+            entropy,
+            backoff: reconnect_backoff,
+            tasks: tasks.clone(),
         };
         if let Some(BridgeLinks {
             bridge,
@@ -331,22 +318,20 @@ impl Firewall {
                     index,
                     endpoint: endpoint.clone(),
                 };
-                spawn_link(endpoint, Arc::new(link), name);
+                tasks.spawn_essential(name, reconnector.clone().run(endpoint, link));
             }
             floats.extend(float.map(|float| in_process_endpoint(float.hub.clone(), tasks.clone())));
             for endpoint in floats {
                 let name = format!("link to float {endpoint}");
-                let bridge = bridge.clone();
-                spawn_link(endpoint, Arc::new(FloatLink { bridge }), name);
+                let link = FloatLink {
+                    bridge: bridge.clone(),
+                };
+                tasks.spawn_essential(name, reconnector.clone().run(endpoint, link));
             }
         }
         let shutdown = tasks.shutdown().clone();
         tasks.spawn("statistics", async move {
-            loop {
-                tokio::select! {
-                    () = shutdown.requested() => return,
-                    () = sleep(statistics_interval) => {}
-                }
+            while shutdown.run(sleep(statistics_interval)).await.is_some() {
                 tracing::info!("peer connection statistics: {:?}", audit.statistics());
             }
         });
@@ -400,66 +385,31 @@ impl FirewallHandle {
 
 impl BridgeAcceptor {
     /// Accepts connections from bridges until shutdown is requested.
-    async fn run(self, hub: Arc<Hub<BoxStream>>, clock: CertificateClock, tasks: Tasks) {
-        tracing::info!("listening for bridges on {}", self.address);
-        let acceptor = TlsAcceptor::from(self.link.server_config(clock));
-        let pending = PendingHandshakes::new(MAX_PENDING_BRIDGES);
+    async fn run(self, hub: Arc<Hub>, tasks: Tasks) {
+        let Self { port, expected } = self;
+        tracing::info!("listening for bridges on {}", port.listener.address());
         let shutdown = tasks.shutdown().clone();
-        let (expected, handshake_timeout) = (Arc::new(self.expected), self.handshake_timeout);
-        accept::accept_loop(self.listener, &pending, &tasks, |tcp, from, slot| {
-            let bridge = BridgeConnection {
-                hub: hub.clone(),
-                expected: expected.clone(),
-                handshake_timeout,
-                shutdown: shutdown.clone(),
-            };
-            bridge.serve(acceptor.clone(), tcp, from, slot)
-        })
-        .await;
-    }
-}
-
-/// An inbound connection on a float's port for bridges.
-struct BridgeConnection {
-    hub: Arc<Hub<BoxStream>>,
-    expected: Arc<X500Name>,
-    handshake_timeout: Duration,
-    shutdown: Shutdown,
-}
-
-impl BridgeConnection {
-    async fn serve(
-        self,
-        acceptor: TlsAcceptor,
-        tcp: TcpStream,
-        from: SocketAddr,
-        slot: HandshakeSlot,
-    ) {
-        let handshaking = handshake(&acceptor, tcp);
-        let Some((tls, name)) = slot
-            .await_handshake(handshaking, self.handshake_timeout, from, &self.shutdown)
-            .await
-        else {
-            return;
+        let serve = move |stream, name: X500Name, from: SocketAddr| async move {
+            let from = from.to_string();
+            if name != expected {
+                tracing::warn!(
+                    %from,
+                    "rejected a bridge: its certificate subject is {name}, but {expected} was \
+                     expected"
+                );
+            } else if hub.receive(stream, &name, &from, &shutdown).await.is_some() {
+                tracing::warn!(
+                    from,
+                    "rejected a bridge's request that is valid only towards a node"
+                );
+            }
         };
-        if name != *self.expected {
-            tracing::warn!(%from, "rejected a bridge: its certificate subject is {name}, but {} was expected", self.expected);
-            return;
-        }
-        let stream: BoxStream = Box::new(tls);
-        let from = from.to_string();
-        let arrival = self.hub.receive(stream, &name, &from, &self.shutdown).await;
-        if arrival.is_some() {
-            tracing::warn!(
-                from,
-                "rejected a bridge's request that is valid only towards a node"
-            );
-        }
+        port.serve(tasks, serve).await;
     }
 }
 
 /// Creates an in-memory endpoint through which a bridge connects to a float in the same process.
-fn in_process_endpoint(hub: Arc<Hub<BoxStream>>, tasks: Tasks) -> Endpoint {
+fn in_process_endpoint(hub: Arc<Hub>, tasks: Tasks) -> Endpoint {
     let name: X500Name = "O=Bridge, L=Inside, C=US"
         .parse()
         .expect("the constant is a valid X.500 name");
@@ -467,8 +417,8 @@ fn in_process_endpoint(hub: Arc<Hub<BoxStream>>, tasks: Tasks) -> Endpoint {
         let (inner, outer) = duplex(IN_PROCESS_BUFFER_BYTES);
         let (hub, name, shutdown) = (hub.clone(), name.clone(), tasks.shutdown().clone());
         tasks.spawn("in-process tunnel", async move {
-            let outer: BoxStream = Box::new(outer);
-            hub.receive(outer, &name, "this process", &shutdown).await;
+            hub.receive(Box::new(outer), &name, "this process", &shutdown)
+                .await;
         });
         Box::new(inner)
     }))

@@ -6,25 +6,27 @@
 
 use std::fmt;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use quorate_runtime::Secret;
-use quorate_runtime::tasks::error_chain;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
+use tokio_socks::Error as SocksError;
+use tokio_socks::tcp::{Socks4Stream, Socks5Stream};
 
-use crate::dial::connect;
-use crate::options::HostAndPort;
+use crate::transport::{ConnectError, HostAndPort, connect};
 
 /// Maximum size in bytes of the status line and headers of an HTTP proxy's response.
 const MAX_HEAD_BYTES: usize = 16 * 1024;
 /// Maximum length in bytes of a SOCKS5 user name or password.
 pub(super) const MAX_CREDENTIAL_BYTES: usize = 255;
+/// Maximum combined length in bytes of the user name and host name in a SOCKS4a request.
+/// `tokio-socks` panics if they exceed its buffer.
+const MAX_SOCKS4_NAME_BYTES: usize = 503;
 
 /// The protocol of a proxy (`proxyConfig.version`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,167 +82,90 @@ pub struct Proxy {
     pub timeout: Duration,
 }
 
-/// Connects to `address` through `proxy`, or directly if `proxy` is `None`.
-pub(super) async fn connect_via(
-    proxy: Option<&Proxy>,
-    address: &HostAndPort,
-) -> io::Result<TcpStream> {
-    let direct = |target: HostAndPort| async move {
-        connect(&target)
+/// The reason why a proxy did not provide a connection. It never contains credentials.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ProxyError {
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("the connection was not established within {0:?}")]
+    Timeout(Duration),
+    #[error("the identd check failed")]
+    Identd,
+    #[error("a user name and password are required")]
+    CredentialsRequired,
+    #[error("the user name or password was rejected")]
+    CredentialsRejected,
+    #[error("password authentication is not supported")]
+    PasswordUnsupported,
+    #[error("the user name and host name are too long for SOCKS4")]
+    NamesTooLong,
+    #[error("cannot connect to {0}")]
+    Socks(HostAndPort, #[source] SocksError),
+    #[error("the response header is too long")]
+    HeadTooLong,
+    #[error("the response is not valid HTTP")]
+    NotHttp,
+    #[error(
+        "the user name or password is missing or was rejected (407 Proxy Authentication Required)"
+    )]
+    HttpAuthentication,
+    #[error("cannot connect to {0}: {1}")]
+    HttpStatus(HostAndPort, String),
+}
+
+impl Proxy {
+    /// Connects to `target` through this proxy, within the proxy's timeout.
+    pub(super) async fn connect(&self, target: &HostAndPort) -> Result<TcpStream, ProxyError> {
+        let connecting = async {
+            let mut tcp = connect(&self.address).await?;
+            match self.version {
+                ProxyVersion::Socks4 | ProxyVersion::Socks5 => {
+                    socks(&mut tcp, self, target).await?
+                }
+                ProxyVersion::Http => http(&mut tcp, self, target).await?,
+            }
+            Ok(tcp)
+        };
+        timeout(self.timeout, connecting)
             .await
-            .map_err(|error| io::Error::other(error_chain(&error)))
-    };
-    let Some(proxy) = proxy else {
-        return direct(address.clone()).await;
-    };
-    let via_proxy = async {
-        let mut tcp = direct(proxy.address.clone()).await?;
-        match proxy.version {
-            ProxyVersion::Socks4 => socks4(&mut tcp, proxy, address).await?,
-            ProxyVersion::Socks5 => socks5(&mut tcp, proxy, address).await?,
-            ProxyVersion::Http => http(&mut tcp, proxy, address).await?,
+            .map_err(|_| ProxyError::Timeout(self.timeout))?
+    }
+}
+
+async fn socks(tcp: &mut TcpStream, proxy: &Proxy, target: &HostAndPort) -> Result<(), ProxyError> {
+    let to = (target.host.as_str(), target.port);
+    let password = proxy.password.as_ref().map_or("", Secret::expose);
+    let outcome = match (proxy.version, proxy.user.as_deref()) {
+        (ProxyVersion::Socks4, None) => Socks4Stream::connect_with_socket(tcp, to).await.map(drop),
+        (ProxyVersion::Socks4, Some(user)) => {
+            if user.len() + target.host.len() > MAX_SOCKS4_NAME_BYTES {
+                return Err(ProxyError::NamesTooLong);
+            }
+            Socks4Stream::connect_with_userid_and_socket(tcp, to, user)
+                .await
+                .map(drop)
         }
-        Ok(tcp)
+        (_, None) => Socks5Stream::connect_with_socket(tcp, to).await.map(drop),
+        (_, Some(user)) => Socks5Stream::connect_with_password_and_socket(tcp, to, user, password)
+            .await
+            .map(drop),
     };
-    let outcome = match timeout(proxy.timeout, via_proxy).await {
-        Ok(outcome) => outcome,
-        Err(_) => Err(proxy_error(format!(
-            "the connection was not established within {:?}",
-            proxy.timeout
-        ))),
-    };
-    outcome.map_err(|error: io::Error| {
-        io::Error::other(format!(
-            "the {} proxy {}: {error}",
-            proxy.version, proxy.address
-        ))
+    outcome.map_err(|error| match error {
+        SocksError::IdentdAuthFailure | SocksError::InvalidUserIdAuthFailure => ProxyError::Identd,
+        SocksError::PasswordAuthFailure(_) => ProxyError::CredentialsRejected,
+        SocksError::NoAcceptableAuthMethods if proxy.user.is_some() => {
+            ProxyError::PasswordUnsupported
+        }
+        SocksError::NoAcceptableAuthMethods | SocksError::AuthorizationRequired => {
+            ProxyError::CredentialsRequired
+        }
+        error => ProxyError::Socks(target.clone(), error),
     })
 }
 
-fn proxy_error(reason: impl Into<String>) -> io::Error {
-    io::Error::other(reason.into())
-}
-
-async fn socks4(tcp: &mut TcpStream, proxy: &Proxy, target: &HostAndPort) -> io::Result<()> {
-    let mut request = vec![4, 1];
-    request.extend(target.port.to_be_bytes());
-    let (address, name) = match target.host.parse::<IpAddr>() {
-        Ok(IpAddr::V4(address)) => (address, None),
-        Ok(IpAddr::V6(_)) => {
-            return Err(proxy_error(
-                "SOCKS4 does not support IPv6 addresses; use SOCKS5",
-            ));
-        }
-        // In SOCKS4a, the invalid address 0.0.0.1 signals that a host name follows.
-        Err(_) => (Ipv4Addr::new(0, 0, 0, 1), Some(&target.host)),
-    };
-    request.extend(address.octets());
-    request.extend(proxy.user.as_deref().unwrap_or_default().as_bytes());
-    request.push(0);
-    if let Some(name) = name {
-        request.extend(name.as_bytes());
-        request.push(0);
-    }
-    tcp.write_all(&request).await?;
-    let mut response = [0; 8];
-    tcp.read_exact(&mut response).await?;
-    match (response[0], response[1]) {
-        (0, 90) => Ok(()),
-        (0, 91) => Err(proxy_error(format!(
-            "the request to connect to {target} was rejected or failed"
-        ))),
-        (0, 92 | 93) => Err(proxy_error("the identd check failed")),
-        _ => Err(proxy_error("the response is not valid SOCKS4")),
-    }
-}
-
-async fn socks5(tcp: &mut TcpStream, proxy: &Proxy, target: &HostAndPort) -> io::Result<()> {
-    const NO_AUTHENTICATION: u8 = 0;
-    const PASSWORD: u8 = 2;
-    const NONE_ACCEPTABLE: u8 = 0xff;
-    let greeting: &[u8] = match proxy.user {
-        Some(_) => &[5, 2, NO_AUTHENTICATION, PASSWORD],
-        None => &[5, 1, NO_AUTHENTICATION],
-    };
-    tcp.write_all(greeting).await?;
-    let mut chosen = [0; 2];
-    tcp.read_exact(&mut chosen).await?;
-    match (chosen, &proxy.user) {
-        ([5, NO_AUTHENTICATION], _) => {}
-        ([5, PASSWORD], Some(user)) => {
-            let password = proxy.password.as_ref().map_or("", Secret::expose);
-            let mut request = vec![1];
-            for text in [user, password] {
-                let length = u8::try_from(text.len())
-                    .map_err(|_| proxy_error("the user name or password is too long"))?;
-                request.push(length);
-                request.extend(text.as_bytes());
-            }
-            tcp.write_all(&request).await?;
-            let mut response = [0; 2];
-            tcp.read_exact(&mut response).await?;
-            if response[1] != 0 {
-                return Err(proxy_error("the user name or password was rejected"));
-            }
-        }
-        ([5, NONE_ACCEPTABLE], Some(_)) => {
-            return Err(proxy_error("password authentication is not supported"));
-        }
-        ([5, _], _) => return Err(proxy_error("a user name and password are required")),
-        _ => return Err(proxy_error("the response is not valid SOCKS5")),
-    }
-    let mut request = vec![5, 1, 0];
-    match target.host.parse::<IpAddr>() {
-        Ok(IpAddr::V4(address)) => {
-            request.push(1);
-            request.extend(address.octets());
-        }
-        Ok(IpAddr::V6(address)) => {
-            request.push(4);
-            request.extend(address.octets());
-        }
-        Err(_) => {
-            let length = u8::try_from(target.host.len())
-                .map_err(|_| proxy_error("the host name is too long for SOCKS5"))?;
-            request.extend([3, length]);
-            request.extend(target.host.as_bytes());
-        }
-    }
-    request.extend(target.port.to_be_bytes());
-    tcp.write_all(&request).await?;
-    let mut head = [0; 4];
-    tcp.read_exact(&mut head).await?;
-    if head[0] != 5 {
-        return Err(proxy_error("the response is not valid SOCKS5"));
-    }
-    let reason = match head[1] {
-        0 => None,
-        1 => Some("general SOCKS server failure"),
-        2 => Some("not allowed by the proxy's rules"),
-        3 => Some("the network cannot be reached"),
-        4 => Some("the host cannot be reached"),
-        5 => Some("the connection was refused"),
-        6 => Some("TTL expired"),
-        7 => Some("command not supported"),
-        8 => Some("address type not supported"),
-        _ => Some("unknown reply code"),
-    };
-    if let Some(reason) = reason {
-        return Err(proxy_error(format!("cannot connect to {target}: {reason}")));
-    }
-    // Read and discard the proxy's bound address, which precedes the peer's data.
-    let length = match head[3] {
-        1 => 4,
-        4 => 16,
-        3 => usize::from(tcp.read_u8().await?),
-        _ => return Err(proxy_error("the response is not valid SOCKS5")),
-    };
-    let mut bound = vec![0; length + 2];
-    tcp.read_exact(&mut bound).await?;
-    Ok(())
-}
-
-async fn http(tcp: &mut TcpStream, proxy: &Proxy, target: &HostAndPort) -> io::Result<()> {
+async fn http(tcp: &mut TcpStream, proxy: &Proxy, target: &HostAndPort) -> Result<(), ProxyError> {
     let mut request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n");
     if let Some(user) = &proxy.user {
         let password = proxy.password.as_ref().map_or("", Secret::expose);
@@ -253,7 +178,7 @@ async fn http(tcp: &mut TcpStream, proxy: &Proxy, target: &HostAndPort) -> io::R
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         if head.len() >= MAX_HEAD_BYTES {
-            return Err(proxy_error("the response header is too long"));
+            return Err(ProxyError::HeadTooLong);
         }
         head.push(tcp.read_u8().await?);
     }
@@ -262,21 +187,39 @@ async fn http(tcp: &mut TcpStream, proxy: &Proxy, target: &HostAndPort) -> io::R
     let mut fields = line.split(' ');
     let version = fields.next().unwrap_or_default();
     if !version.starts_with("HTTP/1.") {
-        return Err(proxy_error("the response is not valid HTTP"));
+        return Err(ProxyError::NotHttp);
     }
     match fields.next().unwrap_or_default() {
         code if code.len() == 3 && code.starts_with('2') => Ok(()),
-        "407" => Err(proxy_error(
-            "the user name or password is missing or was rejected (407 Proxy Authentication \
-             Required)",
-        )),
-        _ => Err(proxy_error(format!(
-            "cannot connect to {target}: {}",
-            line.escape_debug()
-                .to_string()
-                .chars()
-                .take(200)
-                .collect::<String>()
-        ))),
+        "407" => Err(ProxyError::HttpAuthentication),
+        _ => {
+            let line = line.escape_debug().take(200).collect();
+            Err(ProxyError::HttpStatus(target.clone(), line))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn longest_socks4_names_do_not_panic() {
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let proxy = Proxy {
+            version: ProxyVersion::Socks4,
+            address: silent.local_addr().unwrap().into(),
+            user: Some("u".repeat(MAX_CREDENTIAL_BYTES)),
+            password: None,
+            timeout: Duration::from_millis(500),
+        };
+        let target = |length| format!("{}:1", "h".repeat(length)).parse().unwrap();
+        let longest = MAX_SOCKS4_NAME_BYTES - MAX_CREDENTIAL_BYTES;
+        let sent = proxy.connect(&target(longest)).await;
+        assert!(matches!(sent, Err(ProxyError::Timeout(_))));
+        let rejected = proxy.connect(&target(longest + 1)).await;
+        assert!(matches!(rejected, Err(ProxyError::NamesTooLong)));
     }
 }

@@ -1,23 +1,27 @@
 //! The protocol on the tunnel's control connection, which is the same at both ends.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::fmt;
+use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use quorate_identity::{RemoteError, RemoteSigner, SecureHash};
-use quorate_runtime::tasks::error_chain;
+use quorate_identity::{
+    Certificate, Identity, RemoteError, RemoteSigner, SecureHash, SigningKey, TlsParty,
+};
+use quorate_runtime::tasks::{error_chain, lock};
 use tokio::io::split;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use super::frame::{ControlFrame, MAX_SERVICES, Service, read_frame, sanitise, write_frame};
-use super::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Stream};
-use crate::service::lock;
+use super::frame::{ControlFrame, MAX_SERVICES, Service, read_frame, write_frame};
+use super::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT};
+use crate::transport::{Stream, sanitise};
 
 /// Maximum number of control frames that are queued for writing.
 const MAX_QUEUED_FRAMES: usize = 512;
@@ -27,15 +31,43 @@ const MAX_PENDING_SIGNATURES: usize = 256;
 /// and shorter than a peer's handshake timeout.
 const SIGN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The reason why a TLS handshake was not signed. Its text is sent to the requesting process.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SignError {
+    #[error("the link is down")]
+    LinkDown,
+    #[error("the link broke")]
+    LinkBroke,
+    #[error("too many concurrent signing requests")]
+    TooManyRequests,
+    #[error("the signing request timed out")]
+    Timeout,
+    #[error("no bridge currently serves this identity")]
+    NoBridge,
+    #[error("no node with this identity is connected")]
+    NoNode,
+    #[error("this process has no keys for signing peer handshakes")]
+    NoKeys,
+    #[error("the requested key is not this node's TLS key")]
+    WrongKey,
+    #[error("only TLS 1.3 handshakes are signed")]
+    NotHandshake,
+    #[error("only TLS server handshakes are signed")]
+    NotServerHandshake,
+    #[error(transparent)]
+    Key(Box<dyn Error + Send + Sync>),
+    /// The text that the other end of the connection sent.
+    #[error("{0}")]
+    Remote(String),
+}
+
+pub(crate) type SignFuture = BoxFuture<'static, Result<Vec<u8>, SignError>>;
+
 /// Produces TLS handshake signatures, either locally or by forwarding the request.
 pub(crate) trait Signer: Send + Sync {
     /// Signs the TLS handshake `message` with the key of the certificate whose fingerprint is
     /// `key`.
-    fn sign(
-        &self,
-        key: SecureHash,
-        message: Vec<u8>,
-    ) -> BoxFuture<'static, Result<Vec<u8>, String>>;
+    fn sign(&self, key: SecureHash, message: Vec<u8>) -> SignFuture;
 }
 
 /// Handles the requests that arrive on a control connection.
@@ -55,7 +87,7 @@ pub(crate) struct Control {
 struct PendingSignatures {
     last_id: u64,
     closed: bool,
-    responders: BTreeMap<u64, oneshot::Sender<Result<Vec<u8>, String>>>,
+    responders: BTreeMap<u64, oneshot::Sender<Result<Vec<u8>, SignError>>>,
 }
 
 impl Control {
@@ -84,12 +116,16 @@ impl Control {
 
     /// Requests a signature from the other end of the connection. If the future is dropped, the
     /// response is discarded.
-    pub(crate) async fn sign(&self, key: SecureHash, message: Vec<u8>) -> Result<Vec<u8>, String> {
+    pub(crate) async fn sign(
+        &self,
+        key: SecureHash,
+        message: Vec<u8>,
+    ) -> Result<Vec<u8>, SignError> {
         let (responder, response) = oneshot::channel();
         let id = {
             let mut pending = lock(&self.pending);
             if pending.closed {
-                return Err("the link is down".to_owned());
+                return Err(SignError::LinkDown);
             }
             if pending.responders.len() >= MAX_PENDING_SIGNATURES {
                 // Free the slots of requests whose callers have stopped waiting.
@@ -97,7 +133,7 @@ impl Control {
                     .responders
                     .retain(|_, responder| !responder.is_closed());
                 if pending.responders.len() >= MAX_PENDING_SIGNATURES {
-                    return Err("too many concurrent signing requests".to_owned());
+                    return Err(SignError::TooManyRequests);
                 }
             }
             pending.last_id += 1;
@@ -110,16 +146,14 @@ impl Control {
                 .frames
                 .send(ControlFrame::Sign { id, key, message })
                 .await;
-            sent.map_err(|_| "the link is down".to_owned())?;
-            response
-                .await
-                .unwrap_or_else(|_| Err("the link broke".to_owned()))
+            sent.map_err(|_| SignError::LinkDown)?;
+            response.await.map_err(|_| SignError::LinkBroke)?
         };
         match timeout(SIGN_TIMEOUT, request).await {
             Ok(outcome) => outcome,
             Err(_) => {
                 lock(&self.pending).responders.remove(&id);
-                Err("the signing request timed out".to_owned())
+                Err(SignError::Timeout)
             }
         }
     }
@@ -170,18 +204,23 @@ impl Control {
                     frame = frames.recv() => match frame {
                         Some(ControlFrame::Heartbeat) => {}
                         Some(ControlFrame::Announce(services)) => handler.set_services(services),
-                        Some(ControlFrame::Sign { id, .. }) if signing.len() >= MAX_PENDING_SIGNATURES => {
-                            let outcome = Err("too many concurrent signing requests".to_owned());
+                        Some(ControlFrame::Sign { id, .. })
+                            if signing.len() >= MAX_PENDING_SIGNATURES =>
+                        {
+                            let outcome = Err(SignError::TooManyRequests.to_string());
                             let _ = self.frames.send(ControlFrame::Signed { id, outcome }).await;
                         }
                         Some(ControlFrame::Sign { id, key, message }) => {
                             let signature = handler.sign(key, message);
-                            signing.push(async move { (id, signature.await) });
+                            signing.push(async move {
+                                (id, signature.await.map_err(|error| error.to_string()))
+                            });
                         }
                         Some(ControlFrame::Signed { id, outcome }) => {
                             if let Some(dispatch) = lock(&self.pending).responders.remove(&id) {
                                 // The caller may have stopped waiting.
-                                let _ = dispatch.send(outcome.map_err(|reason| sanitise(&reason)));
+                                let remote = |text: String| SignError::Remote(sanitise(&text));
+                                let _ = dispatch.send(outcome.map_err(remote));
                             }
                         }
                         None => return "the control connection has closed".to_owned(),
@@ -202,14 +241,25 @@ impl Control {
 }
 
 impl Signer for Arc<Control> {
-    fn sign(
-        &self,
-        key: SecureHash,
-        message: Vec<u8>,
-    ) -> BoxFuture<'static, Result<Vec<u8>, String>> {
+    fn sign(&self, key: SecureHash, message: Vec<u8>) -> SignFuture {
         let control = Arc::clone(self);
         Box::pin(async move { Control::sign(&control, key, message).await })
     }
+}
+
+/// Builds TLS credentials for `service` that request their signatures from `signer`.
+pub(crate) fn remote_tls_party(service: &Service, signer: Arc<dyn Signer>) -> io::Result<TlsParty> {
+    let root = Certificate::from_der(&service.root).map_err(io::Error::other)?;
+    let public = service.path.leaf().public_key().clone();
+    let key = RemoteKey {
+        key: service.key(),
+        signer,
+    };
+    let key = SigningKey::remote(public, Arc::new(key));
+    let identity = Identity::new(key, service.path.clone()).map_err(io::Error::other)?;
+    Ok(TlsParty::new(identity, root)
+        .with_served_names(service.names.clone())
+        .tls13_only())
 }
 
 /// A TLS key that is held at the other end of the tunnel and signs handshakes for this end.
@@ -217,17 +267,17 @@ impl Signer for Arc<Control> {
 /// The TLS library signs synchronously, so the thread blocks while other runtime threads take over
 /// its tasks. The number of blocked threads is limited where the TLS library requests the
 /// signature, for all remote keys together.
-pub(crate) struct RemoteKey {
-    pub(crate) key: SecureHash,
-    pub(crate) signer: Arc<dyn Signer>,
+struct RemoteKey {
+    key: SecureHash,
+    signer: Arc<dyn Signer>,
 }
 
 impl RemoteSigner for RemoteKey {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, RemoteError> {
         let signature = self.signer.sign(self.key, message.to_vec());
-        tokio::task::block_in_place(|| Handle::current().block_on(signature)).map_err(|reason| {
+        tokio::task::block_in_place(|| Handle::current().block_on(signature)).map_err(|error| {
             RemoteError {
-                reason,
+                reason: error.to_string(),
                 transient: true,
             }
         })

@@ -8,6 +8,9 @@ use std::io;
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{CertificatePath, SecureHash, TlsParty, X500Name};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::timeout;
+
+use super::STEP_TIMEOUT;
 
 /// The version of the tunnel protocol. Both ends must use the same version.
 const VERSION: u16 = 1;
@@ -19,8 +22,6 @@ const MAGIC: [u8; 4] = *b"QRTN";
 const MAX_FRAME_BYTES: u32 = 1024 * 1024;
 /// Maximum number of identities that one link can announce.
 pub(crate) const MAX_SERVICES: usize = 256;
-/// Maximum length in characters of an error text received from another process.
-const MAX_REASON_CHARS: usize = 500;
 
 /// The first frame on a tunnel connection, sent by the dialling side.
 #[derive(Debug, BorshSerialize, BorshDeserialize)]
@@ -62,17 +63,20 @@ pub(crate) struct InboundPeer {
 pub(crate) enum OpenRequest {
     /// A float's request to forward an inbound peer connection.
     InboundPeer(InboundPeer),
-    /// A node's request to dial a peer.
-    Dial {
-        /// The peer's address, as `host:port`.
-        address: String,
-        /// The party to request by SNI.
-        requested: X500Name,
-        /// The legal names that the peer's certificate may have.
-        expected: Vec<X500Name>,
-        /// The network's maximum message size in bytes, including the message overhead.
-        max_message: u64,
-    },
+    Dial(DialRequest),
+}
+
+/// A node's request to dial a peer.
+#[derive(Debug, BorshSerialize, BorshDeserialize)]
+pub(crate) struct DialRequest {
+    /// The peer's address, as `host:port`.
+    pub(crate) address: String,
+    /// The party to request by SNI.
+    pub(crate) requested: X500Name,
+    /// The legal names that the peer's certificate may have.
+    pub(crate) expected: Vec<X500Name>,
+    /// The network's maximum message size in bytes, including the message overhead.
+    pub(crate) max_message: u64,
 }
 
 /// The response to an [`OpenRequest`] or to the greeting for an inbound peer. After `Opened`, the
@@ -84,6 +88,14 @@ pub(crate) enum OpenResponse {
     Opened { certificates: Vec<Vec<u8>> },
     /// The request failed for this reason.
     Failed(String),
+}
+
+impl OpenResponse {
+    /// Sends this response, and returns whether it was written in time.
+    pub(crate) async fn send(self, stream: &mut (impl AsyncWrite + Unpin)) -> bool {
+        let written = timeout(STEP_TIMEOUT, write_frame(stream, &self)).await;
+        matches!(written, Ok(Ok(())))
+    }
 }
 
 /// A frame on the tunnel's control connection.
@@ -99,7 +111,7 @@ pub(crate) enum ControlFrame {
         key: SecureHash,
         message: Vec<u8>,
     },
-    /// The response to the signing request with the same id.
+    /// The response to the signing request with the same id: a signature, or an error text.
     Signed {
         id: u64,
         outcome: Result<Vec<u8>, String>,
@@ -244,21 +256,6 @@ pub(crate) async fn write_frame<T: BorshSerialize>(
     bytes[..4].copy_from_slice(&length.to_be_bytes());
     stream.write_all(&bytes).await?;
     stream.flush().await
-}
-
-/// Truncates an error text from another process and replaces its control characters with spaces.
-pub(crate) fn sanitise(reason: &str) -> String {
-    reason
-        .chars()
-        .map(|character| {
-            if character.is_control() {
-                ' '
-            } else {
-                character
-            }
-        })
-        .take(MAX_REASON_CHARS)
-        .collect()
 }
 
 #[cfg(test)]

@@ -6,48 +6,47 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
-use futures::future::BoxFuture;
 use quorate_identity::{SecureHash, X500Name};
 use quorate_runtime::Shutdown;
+use quorate_runtime::tasks::lock;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
-use super::control::{Control, ControlHandler, Signer};
+use super::STEP_TIMEOUT;
+use super::control::{Control, ControlHandler, SignError, SignFuture, Signer};
 use super::frame::{
     FrameError, Greeting, InboundPeer, OpenRequest, OpenResponse, Purpose, Service, SessionId,
-    read_frame, sanitise, write_frame,
+    read_frame, write_frame,
 };
-use super::{STEP_TIMEOUT, Stream};
-use crate::service::lock;
+use crate::transport::{BoxStream, sanitise};
 
 /// Maximum number of bridges that can be linked at the same time.
 const MAX_LINKS: usize = 32;
 /// Maximum number of spare connections that are kept per bridge.
 const MAX_SPARES: usize = 64;
 
-/// Tracks the linked bridges and their spare connections. `S` is the stream type of the
-/// connections.
-pub(crate) struct Hub<S> {
-    links: Mutex<Links<S>>,
+/// Tracks the linked bridges and their spare connections.
+pub(crate) struct Hub {
+    links: Mutex<Links>,
     /// Notified when a spare connection arrives or the set of links changes.
     ready: Notify,
     services: watch::Sender<Vec<Service>>,
     /// The identities that this end announces to bridges.
     own_services: Vec<Service>,
-    signer: Arc<dyn Signer>,
+    signer: Option<Box<dyn Signer>>,
 }
 
-struct Links<S> {
-    by_session: BTreeMap<SessionId, Link<S>>,
+struct Links {
+    by_session: BTreeMap<SessionId, Link>,
     round_robin: usize,
 }
 
-struct Link<S> {
+struct Link {
     name: X500Name,
     from: String,
     control: Arc<Control>,
     services: Vec<Service>,
-    spares: VecDeque<S>,
+    spares: VecDeque<BoxStream>,
 }
 
 /// An error from opening a peer connection through the tunnel.
@@ -63,10 +62,10 @@ pub(crate) enum OpenError {
     Rejected(String),
 }
 
-impl<S: Stream> Hub<S> {
+impl Hub {
     /// Creates a hub that announces `own_services` to bridges and serves their signing requests
-    /// with `signer`.
-    pub(crate) fn new(own_services: Vec<Service>, signer: Arc<dyn Signer>) -> Arc<Self> {
+    /// with `signer`. A float has neither.
+    pub(crate) fn new(own_services: Vec<Service>, signer: Option<Box<dyn Signer>>) -> Arc<Self> {
         Arc::new(Self {
             links: Mutex::new(Links {
                 by_session: BTreeMap::new(),
@@ -94,11 +93,11 @@ impl<S: Stream> Hub<S> {
     /// and the caller must send the [`OpenResponse`].
     pub(crate) async fn receive(
         self: &Arc<Self>,
-        mut stream: S,
+        mut stream: BoxStream,
         name: &X500Name,
         from: &str,
         shutdown: &Shutdown,
-    ) -> Option<(InboundPeer, S)> {
+    ) -> Option<(InboundPeer, BoxStream)> {
         let purpose = match timeout(STEP_TIMEOUT, Greeting::read(&mut stream)).await {
             Ok(Ok(purpose)) => purpose,
             Ok(Err(FrameError::Closed)) => return None,
@@ -107,7 +106,10 @@ impl<S: Stream> Hub<S> {
                 return None;
             }
             Err(_) => {
-                tracing::debug!(bridge = %name, from, "a tunnel connection sent no greeting in time");
+                tracing::debug!(
+                    bridge = %name, from,
+                    "a tunnel connection sent no greeting in time"
+                );
                 return None;
             }
         };
@@ -132,7 +134,7 @@ impl<S: Stream> Hub<S> {
 
     async fn run_control(
         self: &Arc<Self>,
-        stream: S,
+        stream: BoxStream,
         session: SessionId,
         name: &X500Name,
         from: &str,
@@ -142,7 +144,10 @@ impl<S: Stream> Hub<S> {
         {
             let mut links = lock(&self.links);
             if links.by_session.len() >= MAX_LINKS || links.by_session.contains_key(&session) {
-                tracing::warn!(bridge = %name, from, "rejected a bridge: the limit of {MAX_LINKS} linked bridges is reached");
+                tracing::warn!(
+                    bridge = %name, from,
+                    "rejected a bridge: the limit of {MAX_LINKS} linked bridges is reached"
+                );
                 return;
             }
             let link = Link {
@@ -185,7 +190,7 @@ impl<S: Stream> Hub<S> {
         &self,
         key: Option<SecureHash>,
         request: &OpenRequest,
-    ) -> Result<(S, Vec<Vec<u8>>), OpenError> {
+    ) -> Result<(BoxStream, Vec<Vec<u8>>), OpenError> {
         loop {
             let mut stream = match timeout(STEP_TIMEOUT, self.take_spare(key)).await {
                 Ok(Some(stream)) => stream,
@@ -210,7 +215,7 @@ impl<S: Stream> Hub<S> {
     }
 
     /// Waits for the next spare connection. Returns `None` if no suitable bridge is linked.
-    async fn take_spare(&self, key: Option<SecureHash>) -> Option<S> {
+    async fn take_spare(&self, key: Option<SecureHash>) -> Option<BoxStream> {
         loop {
             let ready = self.ready.notified();
             tokio::pin!(ready);
@@ -220,7 +225,7 @@ impl<S: Stream> Hub<S> {
                 let mut links = lock(&self.links);
                 links.round_robin = links.round_robin.wrapping_add(1);
                 let round_robin = links.round_robin;
-                let mut eligible: Vec<&mut Link<S>> = links
+                let mut eligible: Vec<&mut Link> = links
                     .by_session
                     .values_mut()
                     .filter(|link| link.serves(key))
@@ -252,7 +257,7 @@ impl<S: Stream> Hub<S> {
     }
 }
 
-impl<S> Link<S> {
+impl Link {
     fn serves(&self, key: Option<SecureHash>) -> bool {
         key.is_none_or(|key| self.services.iter().any(|service| service.key() == key))
     }
@@ -280,39 +285,34 @@ pub(crate) fn update_services(
 }
 
 /// Forwards signing requests to a bridge that serves the key.
-impl<S: Stream + 'static> Signer for Arc<Hub<S>> {
-    fn sign(
-        &self,
-        key: SecureHash,
-        message: Vec<u8>,
-    ) -> BoxFuture<'static, Result<Vec<u8>, String>> {
+impl Signer for Arc<Hub> {
+    fn sign(&self, key: SecureHash, message: Vec<u8>) -> SignFuture {
         let control = self.control_for(key);
         Box::pin(async move {
             match control {
                 Some(control) => Control::sign(&control, key, message).await,
-                None => Err("no bridge currently serves this identity".to_owned()),
+                None => Err(SignError::NoBridge),
             }
         })
     }
 }
 
 /// Handles the control connection of one bridge on a hub.
-struct BridgeSession<'a, S> {
-    hub: &'a Arc<Hub<S>>,
+struct BridgeSession<'a> {
+    hub: &'a Arc<Hub>,
     session: SessionId,
 }
 
-impl<S: Stream> Signer for BridgeSession<'_, S> {
-    fn sign(
-        &self,
-        key: SecureHash,
-        message: Vec<u8>,
-    ) -> BoxFuture<'static, Result<Vec<u8>, String>> {
-        self.hub.signer.sign(key, message)
+impl Signer for BridgeSession<'_> {
+    fn sign(&self, key: SecureHash, message: Vec<u8>) -> SignFuture {
+        match &self.hub.signer {
+            Some(signer) => signer.sign(key, message),
+            None => Box::pin(async { Err(SignError::NoKeys) }),
+        }
     }
 }
 
-impl<S: Stream> ControlHandler for BridgeSession<'_, S> {
+impl ControlHandler for BridgeSession<'_> {
     fn set_services(&self, services: Vec<Service>) {
         if let Some(link) = lock(&self.hub.links).by_session.get_mut(&self.session) {
             tracing::info!(
@@ -328,25 +328,11 @@ impl<S: Stream> ControlHandler for BridgeSession<'_, S> {
     }
 }
 
-/// A signer that rejects all requests, for a process without node keys.
-pub(crate) struct NoSigner;
-
-impl Signer for NoSigner {
-    fn sign(
-        &self,
-        _key: SecureHash,
-        _message: Vec<u8>,
-    ) -> BoxFuture<'static, Result<Vec<u8>, String>> {
-        Box::pin(async { Err("this process has no keys for signing peer handshakes".to_owned()) })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::thread;
 
     use quorate_identity::{CertificateAuthority, CertificatePath};
-    use tokio::io::DuplexStream;
 
     use super::*;
 
@@ -367,7 +353,7 @@ mod tests {
             max_message: 1,
         });
         for _ in 0..200 {
-            let hub = Hub::<DuplexStream>::new(Vec::new(), Arc::new(NoSigner));
+            let hub = Hub::new(Vec::new(), None);
             for session in 0..2 {
                 let link = Link {
                     name: root.subject().clone(),

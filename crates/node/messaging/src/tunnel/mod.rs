@@ -18,17 +18,17 @@
 //! connection. The tunnel stores and acknowledges nothing: AMQP's accepted disposition travels end
 //! to end, from the receiving node to the sending node.
 //!
-//! [`hub::Hub`] is the listening end, and [`reconnect::Reconnector`] is the dialling end.
+//! [`hub::Hub`] is the listening end, and [`reconnect::Reconnector`] is the dialling end. [`node`]
+//! adds the checks and the signing that a node performs at its listening end.
 
 pub(crate) mod control;
 pub(crate) mod frame;
 pub(crate) mod hub;
-pub(crate) mod pipe;
+pub(crate) mod node;
 pub(crate) mod reconnect;
+pub(crate) mod relay;
 
 use std::time::Duration;
-
-use tokio::io::{AsyncRead, AsyncWrite};
 
 /// Maximum interval between frames on a control connection. An idle side sends a heartbeat.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
@@ -39,12 +39,3 @@ pub(crate) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of idle spare connections that a bridge keeps open to each linked float or node.
 pub(crate) const SPARE_CONNECTIONS: usize = 8;
-
-/// A bidirectional byte stream of any type.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
-
-/// A tunnel connection, which uses TLS between processes and an in-memory stream within one
-/// process.
-pub(crate) type BoxStream = Box<dyn Stream>;

@@ -7,12 +7,10 @@
 use std::fmt;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures::future::BoxFuture;
 use quorate_identity::{Clock, TlsParty, X500Name, peer_name, server_name};
 use quorate_runtime::tasks::error_chain;
-use quorate_runtime::{Entropy, Tasks};
+use quorate_runtime::{Backoff, Entropy, Tasks};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
@@ -20,9 +18,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::control::{Control, ControlHandler};
 use super::frame::{Greeting, OpenRequest, Purpose, SessionId, read_frame, write_frame};
-use super::{BoxStream, SPARE_CONNECTIONS, STEP_TIMEOUT};
-use crate::dial::connect;
-use crate::options::HostAndPort;
+use super::{SPARE_CONNECTIONS, STEP_TIMEOUT};
+use crate::transport::{BoxStream, HostAndPort, connect};
 
 /// Maximum number of open connections on one link, including spare connections.
 const MAX_STREAMS: usize = 4096;
@@ -57,21 +54,15 @@ impl Endpoint {
             write_frame(&mut stream, &Greeting::new(purpose)).await?;
             Ok(stream)
         };
-        match timeout(STEP_TIMEOUT, opened).await {
-            Ok(outcome) => outcome,
-            Err(_) => Err(io::Error::new(
-                io::ErrorKind::TimedOut,
-                "the connection attempt timed out",
-            )),
-        }
+        timeout(STEP_TIMEOUT, opened).await.map_err(|_| {
+            io::Error::new(io::ErrorKind::TimedOut, "the connection attempt timed out")
+        })?
     }
 }
 
 impl TlsEndpoint {
     async fn connect(&self) -> io::Result<BoxStream> {
-        let tcp = connect(&self.address)
-            .await
-            .map_err(|error| io::Error::other(error_chain(&error)))?;
+        let tcp = connect(&self.address).await.map_err(io::Error::other)?;
         let expected = self.expected.as_ref();
         let config = self
             .party
@@ -80,7 +71,7 @@ impl TlsEndpoint {
         let tls = TlsConnector::from(config).connect(sni, tcp).await?;
         // Check the name again, independently of the TLS verifier.
         let found = peer_name(tls.get_ref().1.peer_certificates().unwrap_or_default())
-            .map_err(|error| io::Error::other(error_chain(&error)))?;
+            .map_err(io::Error::other)?;
         match expected {
             Some(expected) if found != *expected => Err(io::Error::other(format!(
                 "the certificate subject is {found}, but {expected} was expected"
@@ -99,99 +90,106 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// Callbacks for the events of a link that a [`Reconnector`] maintains.
-pub(crate) trait LinkHandler: Send + Sync + 'static {
-    /// Called when the link is established. Returns the handler for the control requests that
-    /// arrive while the link is up.
-    fn on_link_up(self: Arc<Self>, control: Arc<Control>) -> Arc<dyn ControlHandler>;
+/// Callbacks for the events and control requests of a link that a [`Reconnector`] maintains.
+pub(crate) trait LinkHandler: ControlHandler + 'static {
+    /// Called when the link is established.
+    fn on_link_up(&self, control: Arc<Control>);
 
     /// Sends announcements to the other end for as long as the link is up.
-    fn announce(self: Arc<Self>, control: Arc<Control>) -> BoxFuture<'static, ()>;
+    fn announce(&self, _control: &Control) -> impl Future<Output = ()> + Send {
+        async {}
+    }
 
     /// Called when the link's control connection has closed.
-    fn on_link_down(&self, control: &Arc<Control>);
+    fn on_link_down(&self);
 
     /// Handles a request with which the other end has put a spare connection to use.
     fn on_open_request(
-        self: Arc<Self>,
+        &self,
         request: OpenRequest,
         stream: BoxStream,
-    ) -> BoxFuture<'static, ()>;
+    ) -> impl Future<Output = ()> + Send;
 }
 
-/// Maintains one link to a float or node, reconnecting with exponential backoff.
+/// Maintains links to floats and nodes, reconnecting with exponential backoff.
+#[derive(Clone)]
 pub(crate) struct Reconnector {
-    pub(crate) endpoint: Endpoint,
-    pub(crate) handler: Arc<dyn LinkHandler>,
     pub(crate) entropy: Entropy,
-    /// The initial and maximum backoff between connection attempts.
-    pub(crate) backoff: (Duration, Duration),
+    pub(crate) backoff: Backoff,
     pub(crate) tasks: Tasks,
 }
 
 impl Reconnector {
-    /// Maintains the link until shutdown is requested.
-    pub(crate) async fn run(self) {
-        let shutdown = self.tasks.shutdown().clone();
-        let reconnect_loop = async {
-            let mut delay = self.backoff.0;
-            let mut last_logged = None;
-            loop {
-                let session: SessionId = self.entropy.bytes();
-                match self.endpoint.open(Purpose::Control { session }).await {
-                    Ok(stream) => {
-                        last_logged = None;
-                        let reason = self.run_link(stream, session).await;
-                        delay = self.backoff.0;
-                        tracing::warn!(to = %self.endpoint, "the link is down: {reason}");
-                    }
-                    Err(error) => {
-                        let error = error_chain(&error);
-                        // A standby node may be unreachable indefinitely, so the same error is
-                        // logged as a warning only once.
-                        if last_logged.as_ref() == Some(&error) {
-                            tracing::debug!(to = %self.endpoint, "cannot establish the link: {error}");
-                        } else {
-                            tracing::warn!(to = %self.endpoint, "cannot establish the link: {error}; retrying");
-                            last_logged = Some(error);
-                        }
+    /// Maintains the link to `endpoint` until shutdown is requested.
+    pub(crate) async fn run(self, endpoint: Endpoint, handler: impl LinkHandler) {
+        let handler = Arc::new(handler);
+        let link = Box::pin(self.reconnect_forever(&endpoint, &handler));
+        self.tasks.shutdown().run(link).await;
+    }
+
+    async fn reconnect_forever(&self, to: &Endpoint, handler: &Arc<impl LinkHandler>) {
+        let (mut retries, mut last_logged) = (0_u32, None);
+        loop {
+            let session: SessionId = self.entropy.bytes();
+            match to.open(Purpose::Control { session }).await {
+                Ok(stream) => {
+                    (retries, last_logged) = (0, None);
+                    let reason = self.run_link(to, handler, stream, session).await;
+                    tracing::warn!(%to, "the link is down: {reason}");
+                }
+                Err(error) => {
+                    let error = error_chain(&error);
+                    // A standby node may be unreachable indefinitely, so the same error is logged
+                    // as a warning only once.
+                    if last_logged.as_ref() == Some(&error) {
+                        tracing::debug!(%to, "cannot establish the link: {error}");
+                    } else {
+                        tracing::warn!(%to, "cannot establish the link: {error}; retrying");
+                        last_logged = Some(error);
                     }
                 }
-                sleep(self.entropy.jitter(delay)).await;
-                delay = (delay * 2).min(self.backoff.1);
             }
-        };
-        tokio::select! {
-            biased;
-            () = shutdown.requested() => {}
-            () = reconnect_loop => {}
+            sleep(self.entropy.jitter(self.backoff.delay(retries))).await;
+            retries = retries.saturating_add(1);
         }
     }
 
     /// Runs an established link until its control connection closes, and returns the reason.
-    async fn run_link(&self, stream: BoxStream, session: SessionId) -> String {
+    async fn run_link(
+        &self,
+        to: &Endpoint,
+        handler: &Arc<impl LinkHandler>,
+        stream: BoxStream,
+        session: SessionId,
+    ) -> String {
         let (control, queue) = Control::new();
-        let control_handler = Arc::clone(&self.handler).on_link_up(control.clone());
+        handler.on_link_up(control.clone());
         let link_closed = CancellationToken::new();
         let _cancel_on_drop = link_closed.clone().drop_guard();
         let announce = async {
-            Arc::clone(&self.handler).announce(control.clone()).await;
+            handler.announce(&control).await;
             std::future::pending::<()>().await;
         };
-        tracing::info!(to = %self.endpoint, "the link is up");
+        tracing::info!(%to, "the link is up");
         // On shutdown, this future is dropped. The other end then sees the connection close, and
         // `on_link_down` is not called.
         let reason = tokio::select! {
-            reason = control.run(stream, queue, control_handler.as_ref()) => reason,
+            reason = control.run(stream, queue, &**handler) => reason,
             () = announce => String::new(),
-            () = self.maintain_spares(session, &link_closed) => String::new(),
+            () = self.maintain_spares(to, handler, session, &link_closed) => String::new(),
         };
-        self.handler.on_link_down(&control);
+        handler.on_link_down();
         reason
     }
 
     /// Keeps the link's pool of spare connections filled.
-    async fn maintain_spares(&self, session: SessionId, link_closed: &CancellationToken) {
+    async fn maintain_spares(
+        &self,
+        to: &Endpoint,
+        handler: &Arc<impl LinkHandler>,
+        session: SessionId,
+        link_closed: &CancellationToken,
+    ) {
         let (idle, total) = (
             Arc::new(Semaphore::new(SPARE_CONNECTIONS)),
             Arc::new(Semaphore::new(MAX_STREAMS)),
@@ -203,19 +201,16 @@ impl Reconnector {
             ) else {
                 return;
             };
-            let (endpoint, handler, link_closed) = (
-                self.endpoint.clone(),
-                self.handler.clone(),
-                link_closed.clone(),
-            );
-            let (shutdown, delay) = (self.tasks.shutdown().clone(), self.backoff.0);
+            let (endpoint, handler, link_closed) =
+                (to.clone(), handler.clone(), link_closed.clone());
+            let (shutdown, delay) = (self.tasks.shutdown().clone(), self.backoff.delay(0));
             self.tasks.spawn("tunnel connection", async move {
                 let _stream_permit = stream_permit;
                 let received = async {
                     let mut spare = endpoint.open(Purpose::Spare { session }).await?;
                     let request = read_frame::<OpenRequest>(&mut spare)
                         .await
-                        .map_err(|error| io::Error::other(error_chain(&error)))?;
+                        .map_err(io::Error::other)?;
                     Ok::<_, io::Error>((spare, request))
                 };
                 let received = tokio::select! {
@@ -227,19 +222,12 @@ impl Reconnector {
                 match received {
                     Ok((spare, request)) => {
                         drop(idle_permit);
-                        tokio::select! {
-                            biased;
-                            () = shutdown.requested() => {}
-                            () = handler.on_open_request(request, spare) => {}
-                        }
+                        shutdown.run(handler.on_open_request(request, spare)).await;
                     }
                     Err(error) => {
+                        let error = error_chain(&error);
                         tracing::debug!(to = %endpoint, "a spare connection was closed: {error}");
-                        tokio::select! {
-                            () = shutdown.requested() => {}
-                            () = link_closed.cancelled() => {}
-                            () = sleep(delay) => {}
-                        }
+                        shutdown.run(timeout(delay, link_closed.cancelled())).await;
                     }
                 }
             });

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::support::{Party, Relay, TIMEOUT, name, no_connect_timeout, retry_rarely, wait_until};
-use quorate_messaging::{BridgeState, Change, DEFAULT_IDLE_TIMEOUT, DeliveryError, Direction};
+use quorate_messaging::{Change, DEFAULT_IDLE_TIMEOUT, DeliveryError, Direction, OutboundState};
 use quorate_testkit::paused::pace_clock;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout};
@@ -105,12 +105,12 @@ async fn sender_reconnects_to_restarted_receiver() {
     .await;
     b.kill().await;
     a.send_many(&b.name, 500);
-    a.wait_for_bridge(&b.name, "waiting", |state| state == BridgeState::Waiting)
+    a.wait_for_bridge(&b.name, "waiting", |state| state == OutboundState::Waiting)
         .await;
     b.restart();
     let listening = Instant::now();
     a.wait_for_bridge(&b.name, "connected again", |state| {
-        matches!(state, BridgeState::Connected(_))
+        matches!(state, OutboundState::Connected(_))
     })
     .await;
     let gap = listening.elapsed();
@@ -194,7 +194,7 @@ async fn permanent_rejection_blocks_the_queue() {
         .reject(Some(DeliveryError::permanent("the envelope has version 9")));
     a.send_many(&b.name, 3);
     a.wait_for_bridge(&b.name, "rejected", |state| {
-        state == BridgeState::Rejected(1)
+        state == OutboundState::Rejected(1)
     })
     .await;
     wait_until("the reason is shown", || async {
@@ -215,7 +215,7 @@ async fn bad_message_is_isolated_from_its_batch() {
     a.send_many(&b.name, 100);
     a.add_peer(&b);
     a.wait_for_bridge(&b.name, "rejected", |state| {
-        state == BridgeState::Rejected(40)
+        state == OutboundState::Rejected(40)
     })
     .await;
     assert_eq!(b.inbox.sequences(), (1..=39).collect::<Vec<_>>());
@@ -233,7 +233,7 @@ async fn sender_rejects_oversized_message() {
         a.send(&b.name, vec![0; size]);
     }
     a.wait_for_bridge(&b.name, "rejected", |state| {
-        state == BridgeState::Rejected(3)
+        state == OutboundState::Rejected(3)
     })
     .await;
     wait_until("the first two are settled", || async {
@@ -274,7 +274,7 @@ async fn oversized_message_blocks_only_its_queue() {
     for size in [1001, 100_000] {
         let sequence = a.send(&b.name, vec![0; size]);
         a.wait_for_bridge(&b.name, "rejected", |state| {
-            state == BridgeState::Rejected(sequence)
+            state == OutboundState::Rejected(sequence)
         })
         .await;
         wait_until("the error names the limit", || async {
@@ -313,7 +313,7 @@ async fn dead_addresses_are_skipped() {
     // The peer restarts at another address, and the bridge is given that address.
     b.kill().await;
     a.send_many(&b.name, 10);
-    a.wait_for_bridge(&b.name, "waiting", |state| state == BridgeState::Waiting)
+    a.wait_for_bridge(&b.name, "waiting", |state| state == OutboundState::Waiting)
         .await;
     b.address = support::free_address();
     b.restart();
@@ -339,7 +339,7 @@ async fn hanging_address_does_not_delay_others() {
     a.send_many(&b.name, 10);
     a.wait_until_settled(&b.name).await;
     a.wait_for_bridge(&b.name, "connected", |state| {
-        state == BridgeState::Connected(b.address.into())
+        state == OutboundState::Connected(b.address.into())
     })
     .await;
     assert_eq!(b.inbox.count(), 10);
@@ -378,7 +378,7 @@ async fn inbound_connection_cancels_backoff_repeatedly() {
     })
     .await;
     b.kill().await;
-    a.wait_for_bridge(&b.name, "waiting", |state| state == BridgeState::Waiting)
+    a.wait_for_bridge(&b.name, "waiting", |state| state == OutboundState::Waiting)
         .await;
     b.inbox.open_gate(true);
     b.restart();
@@ -438,7 +438,7 @@ async fn messages_wait_for_peer_address() {
     let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
     a.send_many(&b.name, 1);
     a.wait_for_bridge(&b.name, "no address", |state| {
-        state == BridgeState::NoAddress
+        state == OutboundState::NoAddress
     })
     .await;
     a.add_peer(&b);
@@ -513,7 +513,7 @@ async fn idle_bridge_disconnects_and_reconnects() {
     for _ in 0..2 {
         a.send_many(&b.name, 1);
         a.wait_until_settled(&b.name).await;
-        a.wait_for_bridge(&b.name, "idle", |state| state == BridgeState::Idle)
+        a.wait_for_bridge(&b.name, "idle", |state| state == OutboundState::Idle)
             .await;
         wait_until("the receiver has seen the disconnect", || async {
             b.handle.status().inbound_connections == 0
@@ -580,7 +580,7 @@ async fn shutdown_drains_only_in_flight_messages() {
     // In-flight messages were accepted and settled. The rest were not sent.
     assert_eq!(b.inbox.count(), a.options.window);
     assert_eq!(a.queue.remaining(&b.name), 1000 - a.options.window);
-    assert_eq!(a.bridge(&b.name), BridgeState::Stopped);
+    assert_eq!(a.bridge(&b.name), OutboundState::Stopped);
     // The receiver also shuts down cleanly.
     let report = b.handle.shutdown(TIMEOUT).await;
     assert!(report.is_clean(), "{report}");
@@ -599,7 +599,7 @@ async fn shutdown_aborts_after_timeout() {
     })
     .await;
     let report = a.handle.shutdown(Duration::from_millis(50)).await;
-    assert_eq!(report.aborted, [format!("messaging/bridge to {}", b.name)]);
+    assert_eq!(report.aborted, [format!("messaging/sender to {}", b.name)]);
 }
 
 #[tokio::test(start_paused = true)]

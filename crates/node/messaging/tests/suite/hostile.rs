@@ -18,7 +18,7 @@ use quorate_identity::{
     CertificateAuthority, NodeKeys, SignatureScheme as KeyScheme, X500Name, server_name,
     tls_client_config, tls_server_config,
 };
-use quorate_messaging::{BridgeState, Options};
+use quorate_messaging::{Options, OutboundState};
 use quorate_testkit::paused::pace_clock;
 use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
@@ -138,7 +138,7 @@ async fn impostor_at_peer_address_receives_nothing() {
     // The address configured for PartyB belongs to PartyC.
     a.add_peer_at(&b.name, &[c.address]);
     a.send(&b.name, b"for B only".to_vec());
-    a.wait_for_bridge(&b.name, "waiting", |state| state == BridgeState::Waiting)
+    a.wait_for_bridge(&b.name, "waiting", |state| state == OutboundState::Waiting)
         .await;
     assert!(
         a.last_error(&b.name).contains("handshake"),

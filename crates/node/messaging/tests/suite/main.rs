@@ -8,9 +8,9 @@
 )]
 
 mod delivery;
+mod fault_injection;
 mod firewall;
 mod hostile;
 mod proton;
-mod storm;
 mod support;
 mod throughput;

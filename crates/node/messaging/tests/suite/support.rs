@@ -13,8 +13,8 @@ use quorate_identity::{
     CertificateAuthority, NodeKeys, SignatureScheme, TlsParty, UnixTime, X500Name,
 };
 use quorate_messaging::{
-    BridgeState, DeliveryError, Epoch, Handle, HostAndPort, Inbound, Incoming, Messaging, Options,
-    OutboundQueue, Outgoing, QueueError, Security,
+    DeliveryError, Epoch, Handle, HostAndPort, Inbound, Incoming, Messaging, Options,
+    OutboundQueue, OutboundState, Outgoing, QueueError, Security,
 };
 use quorate_runtime::{Entropy, Tasks};
 use quorate_testkit::ports::free_port;
@@ -452,10 +452,12 @@ impl Party {
     pub(crate) async fn enter_backoff(&self, other: &X500Name, addresses: &[SocketAddr]) {
         self.send_many(other, 1);
         // Waits for the bridge to start first, because new addresses would cancel its backoff.
-        self.wait_for_bridge(other, "no address", |state| state == BridgeState::NoAddress)
-            .await;
+        self.wait_for_bridge(other, "no address", |state| {
+            state == OutboundState::NoAddress
+        })
+        .await;
         self.add_peer_at(other, addresses);
-        self.wait_for_bridge(other, "waiting", |state| state == BridgeState::Waiting)
+        self.wait_for_bridge(other, "waiting", |state| state == OutboundState::Waiting)
             .await;
     }
 
@@ -479,10 +481,10 @@ impl Party {
             .await;
     }
 
-    pub(crate) fn bridge(&self, to: &X500Name) -> BridgeState {
+    pub(crate) fn bridge(&self, to: &X500Name) -> OutboundState {
         self.handle
             .peer_status(to)
-            .map(|status| status.bridge)
+            .map(|status| status.outbound)
             .unwrap_or_default()
     }
 
@@ -497,7 +499,7 @@ impl Party {
         &self,
         to: &X500Name,
         description: &str,
-        mut condition: impl FnMut(BridgeState) -> bool,
+        mut condition: impl FnMut(OutboundState) -> bool,
     ) {
         let deadline = Instant::now() + TIMEOUT;
         while !condition(self.bridge(to)) {

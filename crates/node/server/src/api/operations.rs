@@ -9,7 +9,7 @@ use quorate_flow::{FlowId, FlowStatus, FlowView};
 use quorate_identity::{Party, SecureHash, X500Name};
 use quorate_ledger::vault::{Cursor, VaultQuery};
 use quorate_ledger::{Attachment, AttachmentId, Timestamp, TxId};
-use quorate_messaging::BridgeState;
+use quorate_messaging::OutboundState;
 use quorate_rpc::{ErrorCode, RpcError, api};
 use quorate_runtime::Shutdown;
 use quorate_runtime::tasks::error_chain;
@@ -554,7 +554,7 @@ impl NodeOperations for ActiveOperations {
             }
             for queue in &mut diagnostics.queues {
                 if let Some(link) = self.router.peer_status(&queue.peer) {
-                    queue.connected = matches!(link.bridge, BridgeState::Connected(..));
+                    queue.connected = matches!(link.outbound, OutboundState::Connected(..));
                     queue.last_error = link.last_error;
                 }
             }

@@ -21,7 +21,7 @@ use futures::future::BoxFuture;
 use quorate_flow::{Envelope, InboxId, SessionMessage};
 use quorate_identity::X500Name;
 use quorate_messaging::{
-    BridgeState, DeliveryError, Epoch, Handle, Inbound, Incoming, OutboundQueue, Outgoing,
+    DeliveryError, Epoch, Handle, Inbound, Incoming, OutboundQueue, OutboundState, Outgoing,
     PeerStatus, QueueError,
 };
 use quorate_runtime::tasks::error_chain;
@@ -239,7 +239,7 @@ impl MessageRouter {
                 waiting += tail.depth.length();
                 let age = tail.depth.since.map(|since| since.elapsed());
                 let connected = self.peer_status(peer).is_some_and(|peer_status| {
-                    matches!(peer_status.bridge, BridgeState::Connected(_))
+                    matches!(peer_status.outbound, OutboundState::Connected(_))
                 });
                 self.inner.metrics.set_peer_queue(
                     peer.as_str(),

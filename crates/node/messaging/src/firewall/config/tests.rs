@@ -126,7 +126,10 @@ fn all_settings_are_decoded() {
                 operations.address = \"localhost:9443\", revocationConfig.mode = OFF, healthCheck = true";
     let float = parse(&format!("{FLOAT}{extra}")).unwrap();
     let millis = Duration::from_millis;
-    assert_eq!(float.reconnect_backoff, (millis(200), millis(400)));
+    assert_eq!(
+        float.reconnect_backoff,
+        Backoff::new(millis(200), millis(400))
+    );
     assert_eq!(float.handshake_timeout, millis(3000));
     assert_eq!(float.connection_ttl, Some(Duration::from_secs(7)));
     assert_eq!(float.statistics_interval, Duration::from_secs(5));
@@ -193,6 +196,11 @@ fn errors_name_the_key_and_remedy() {
             format!("{BRIDGE}outboundConfig.proxyConfig.version = SOCKS4"),
             "outboundConfig.proxyConfig.password",
             "not supported by SOCKS4",
+        ),
+        (
+            format!("{BRIDGE}outboundConfig.proxyConfig.password = \"\""),
+            "outboundConfig.proxyConfig.userName",
+            "requires a password",
         ),
         (
             format!(

@@ -1,6 +1,6 @@
-//! The outbound bridge: one task per peer, which delivers that peer's queued messages.
+//! Sends queued messages, with one [`PeerSender`] task per peer.
 //!
-//! A bridge sleeps until its queue has messages. It then dials the peer's addresses in turn and
+//! A sender sleeps until its queue has messages. It then dials the peer's addresses in turn and
 //! sends the queue over the connection ([`SenderLink`]). Any failure closes the connection. The
 //! next connection resumes after the last accepted message, so messages are never lost or
 //! reordered, but some may be sent twice.
@@ -11,6 +11,10 @@
 //! Only a shutdown timeout cancels the task. That loses at most the report of the last accepted
 //! messages to the queue.
 
+mod backoff;
+mod dial;
+mod link;
+
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
@@ -19,34 +23,37 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use quorate_runtime::Shutdown;
 use quorate_runtime::tasks::error_chain;
-use quorate_runtime::{Entropy, Shutdown};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::dial::{DialError, Link, dial};
-use crate::exchange::{Epoch, QueueError};
-use crate::options::{HostAndPort, Options};
-use crate::sender_link::{CloseReason, RejectedMessage, SenderLink};
-use crate::service::{Peer, Shared};
-use crate::status::{BridgeState, Change, Direction};
+use crate::context::Context;
+use crate::peers::Peer;
+use crate::queues::{Epoch, QueueError};
+use crate::status::{Change, Direction, OutboundState};
+use crate::transport::HostAndPort;
+use backoff::ReconnectBackoff;
+use dial::{DialError, Link, dial};
+use link::{CloseReason, RejectedMessage, SenderLink};
 
 /// How long a connection attempt holds its dial permit and delays the attempt on the peer's next
 /// address.
 const DIAL_STAGGER: Duration = Duration::from_millis(500);
 
-pub(crate) struct Bridge {
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) peer: Arc<Peer>,
-    pub(crate) shutdown: Shutdown,
+/// The task that delivers one peer's queue, across any number of connections.
+pub(crate) struct PeerSender {
+    context: Arc<Context>,
+    peer: Arc<Peer>,
+    shutdown: Shutdown,
     /// The queue epoch of the messages sent so far.
-    pub(crate) epoch: Option<Epoch>,
+    epoch: Option<Epoch>,
     /// The highest sequence number that the peer has accepted.
-    pub(crate) accepted_up_to: u64,
+    accepted_up_to: u64,
     /// The highest accepted sequence number that has been reported to the queue.
-    pub(crate) reported_up_to: u64,
+    reported_up_to: u64,
     /// The index of the peer address to try next.
     next_address: usize,
-    backoff: Backoff,
+    backoff: ReconnectBackoff,
     /// The sequence number of the last rejected message that was logged as an error.
     logged_rejection: Option<u64>,
 }
@@ -59,38 +66,36 @@ enum DialOutcome {
     Stopped,
 }
 
-impl Bridge {
-    pub(crate) fn new(shared: Arc<Shared>, peer: Arc<Peer>, shutdown: Shutdown) -> Self {
+impl PeerSender {
+    pub(crate) fn new(context: Arc<Context>, peer: Arc<Peer>, shutdown: Shutdown) -> Self {
         Self {
-            shared,
+            context,
             peer,
             shutdown,
             epoch: None,
             accepted_up_to: 0,
             reported_up_to: 0,
             next_address: 0,
-            backoff: Backoff::default(),
+            backoff: ReconnectBackoff::default(),
             logged_rejection: None,
         }
     }
 
     pub(crate) async fn run(mut self) {
         loop {
-            self.set_state(BridgeState::Idle);
-            tokio::select! {
-                biased;
-                () = self.shutdown.requested() => break,
-                () = self.peer.wake.notified() => {}
+            self.set_state(OutboundState::Idle);
+            if self.shutdown.run(self.peer.wake.notified()).await.is_none() {
+                break;
             }
             self.deliver_queue().await;
             if self.shutdown.is_requested() {
                 break;
             }
         }
-        self.set_state(BridgeState::Stopped);
+        self.set_state(OutboundState::Stopped);
     }
 
-    /// Connects to the peer and sends queued messages, reconnecting as needed, until the bridge is
+    /// Connects to the peer and sends queued messages, reconnecting as needed, until the sender is
     /// idle or shutdown is requested.
     async fn deliver_queue(&mut self) {
         loop {
@@ -98,7 +103,7 @@ impl Bridge {
             let (delay, is_unreachable) = match outcome {
                 DialOutcome::Stopped => return,
                 DialOutcome::NoAddress => {
-                    self.set_state(BridgeState::NoAddress);
+                    self.set_state(OutboundState::NoAddress);
                     self.set_last_error(format!(
                         "no address of {} is known; check that its node info is in the \
                          network map",
@@ -139,16 +144,17 @@ impl Bridge {
         link: Link,
         address: HostAndPort,
     ) -> Option<(Duration, bool)> {
-        self.set_state(BridgeState::Connected(address.clone()));
-        self.shared.publish(
+        self.set_state(OutboundState::Connected(address.clone()));
+        self.context.peers.publish(
             &self.peer.name,
             Direction::Outbound,
             Change::Connected(address),
         );
         let (started, accepted_before) = (Instant::now(), self.accepted_up_to);
-        let reason = self.send_queue(link).await;
+        let queue = self.context.queue.clone();
+        let reason = SenderLink::new(self, &*queue, link).run().await;
         self.peer.state().unsettled = 0;
-        self.shared.publish(
+        self.context.peers.publish(
             &self.peer.name,
             Direction::Outbound,
             Change::Disconnected(reason.to_string()),
@@ -159,19 +165,19 @@ impl Bridge {
         let made_progress = self.accepted_up_to != accepted_before;
         if made_progress
             || (!matches!(reason, CloseReason::Rejected(_))
-                && started.elapsed() >= self.shared.options.retry_min)
+                && started.elapsed() >= self.context.options.retry_min)
         {
-            self.backoff = Backoff::default();
+            self.backoff = ReconnectBackoff::default();
         }
         match reason {
             CloseReason::Idle => {
-                self.set_state(BridgeState::Idle);
+                self.set_state(OutboundState::Idle);
                 None
             }
             CloseReason::Stopped => None,
             CloseReason::Lost(_) | CloseReason::TimedOut => {
                 self.set_last_error(reason.to_string());
-                self.set_state(BridgeState::Waiting);
+                self.set_state(OutboundState::Waiting);
                 if self.backoff.is_reset() {
                     None
                 } else {
@@ -180,20 +186,21 @@ impl Bridge {
             }
             CloseReason::Rejected(rejected) => {
                 if rejected.too_large && self.replace_oversized(&rejected).await {
-                    self.set_state(BridgeState::Waiting);
+                    self.set_state(OutboundState::Waiting);
                     return None;
                 }
                 let text = rejected.describe(&self.peer);
                 if rejected.retry {
                     tracing::warn!(peer = %self.peer.name, "{text}");
-                    self.set_state(BridgeState::Waiting);
+                    self.set_state(OutboundState::Waiting);
                 } else {
-                    if self.logged_rejection.replace(rejected.sequence) == Some(rejected.sequence) {
+                    let sequence = rejected.sequence;
+                    if self.logged_rejection.replace(sequence) == Some(sequence) {
                         tracing::debug!(peer = %self.peer.name, "{text}");
                     } else {
-                        tracing::error!(peer = %self.peer.name, sequence = rejected.sequence, "{text}");
+                        tracing::error!(peer = %self.peer.name, sequence, "{text}");
                     }
-                    self.set_state(BridgeState::Rejected(rejected.sequence));
+                    self.set_state(OutboundState::Rejected(sequence));
                 }
                 self.set_last_error(text);
                 Some((self.next_delay(!rejected.retry), false))
@@ -210,11 +217,11 @@ impl Bridge {
         if addresses.is_empty() {
             return DialOutcome::NoAddress;
         }
-        let update_state = !matches!(self.peer.state().bridge, BridgeState::Rejected(_));
+        let update_state = !matches!(self.peer.state().outbound, OutboundState::Rejected(_));
         let (outcome, after) = self.race_addresses(&addresses, update_state).await;
         self.next_address = after;
         if matches!(outcome, DialOutcome::Failed) {
-            self.set_state(BridgeState::Waiting);
+            self.set_state(OutboundState::Waiting);
         }
         outcome
     }
@@ -242,13 +249,13 @@ impl Bridge {
                     () = self.shutdown.requested() => return (DialOutcome::Stopped, first),
                     Some((index, dialled)) = attempts.next() => match dialled {
                         Ok(link) => {
-                            let connected = DialOutcome::Connected(Box::new(link), addresses[index].clone());
-                            return (connected, index + 1);
+                            let address = addresses[index].clone();
+                            return (DialOutcome::Connected(Box::new(link), address), index + 1);
                         }
                         Err(error) => {
-                            let address = &addresses[index];
-                            tracing::debug!(peer = %self.peer.name, %address, "{}", error_chain(&error));
-                            self.set_last_error(error_chain(&error));
+                            let (address, error) = (&addresses[index], error_chain(&error));
+                            tracing::debug!(peer = %self.peer.name, %address, "{error}");
+                            self.set_last_error(error);
                             failed.push(index);
                             if more {
                                 break;
@@ -279,12 +286,12 @@ impl Bridge {
     /// after a local failover do not starve other work. An attempt that hangs releases its permit
     /// after `DIAL_STAGGER`.
     async fn dial(&self, address: &HostAndPort, update_state: bool) -> Result<Link, DialError> {
-        let permit = self.shared.dialing.acquire().await;
+        let permit = self.context.dialing.acquire().await;
         let permit = permit.expect("the semaphore is never closed");
         if update_state {
-            self.set_state(BridgeState::Connecting(address.clone()));
+            self.set_state(OutboundState::Connecting(address.clone()));
         }
-        let mut dialled = pin!(dial(&self.shared, &self.peer.name, address));
+        let mut dialled = pin!(dial(&self.context, &self.peer.name, address));
         match timeout(DIAL_STAGGER, &mut dialled).await {
             Ok(dialled) => dialled,
             Err(_) => {
@@ -294,26 +301,10 @@ impl Bridge {
         }
     }
 
-    /// Sends queued messages over `link` until the connection closes, and returns the reason.
-    async fn send_queue(&mut self, link: Link) -> CloseReason {
-        let shared = self.shared.clone();
-        let mut sender = SenderLink::new(self, &*shared.queue, link);
-        let reason = loop {
-            if let Some(reason) = sender.advance().await {
-                break reason;
-            }
-            let event = sender.next_event().await;
-            if let Some(reason) = sender.handle_event(event) {
-                break reason;
-            }
-        };
-        sender.close(reason).await
-    }
-
     /// Requests the queue to replace an oversized message, so that later messages can be sent.
     /// Returns whether the replacement succeeded.
     async fn replace_oversized(&self, rejected: &RejectedMessage) -> bool {
-        let replaced = self.shared.queue.replace_oversized(
+        let replaced = self.context.queue.replace_oversized(
             &self.peer.name,
             rejected.sequence,
             rejected.reason(),
@@ -334,7 +325,7 @@ impl Bridge {
             return;
         }
         match self
-            .shared
+            .context
             .queue
             .settled(&self.peer.name, self.accepted_up_to)
             .await
@@ -344,7 +335,7 @@ impl Bridge {
         }
     }
 
-    pub(crate) fn queue_failed(&self, error: &QueueError) {
+    fn queue_failed(&self, error: &QueueError) {
         let text = format!(
             "the outbound queue to {} failed: {}",
             self.peer.name,
@@ -354,7 +345,7 @@ impl Bridge {
         self.set_last_error(text);
     }
 
-    pub(crate) fn record_accepted(&mut self, sequence: u64) {
+    fn record_accepted(&mut self, sequence: u64) {
         self.accepted_up_to = sequence;
         self.peer.accepted.fetch_add(1, Ordering::Relaxed);
         let mut state = self.peer.state();
@@ -369,135 +360,22 @@ impl Bridge {
     }
 
     fn next_delay(&mut self, grow_immediately: bool) -> Duration {
-        let Shared {
+        let Context {
             options, entropy, ..
-        } = &*self.shared;
+        } = &*self.context;
         self.backoff
             .next_delay(Instant::now(), options, entropy, grow_immediately)
     }
 
-    fn set_state(&self, bridge: BridgeState) {
-        self.peer.state().bridge = bridge;
+    fn set_state(&self, state: OutboundState) {
+        self.peer.state().outbound = state;
     }
 
     fn is_idle(&self) -> bool {
-        self.peer.state().bridge == BridgeState::Idle
+        self.peer.state().outbound == OutboundState::Idle
     }
 
     fn set_last_error(&self, reason: String) {
         self.peer.state().last_error = Some(reason);
-    }
-}
-
-/// The reconnect backoff for one peer. The delay is constant during a grace period, and then
-/// doubles up to a maximum.
-#[derive(Debug, Default)]
-struct Backoff {
-    since: Option<Instant>,
-    doublings: u32,
-    /// The time at which the peer last connected to this node while it was unreachable.
-    last_inbound: Option<Instant>,
-}
-
-impl Backoff {
-    fn is_reset(&self) -> bool {
-        self.since.is_none()
-    }
-
-    /// Resets the exponential backoff if the peer has connected to this node since the last call.
-    /// The peer is then running, and its load balancer or firewall may just not have noticed yet.
-    fn reset_if_reconnected(&mut self, last_inbound: Option<Instant>) {
-        if last_inbound > self.last_inbound {
-            self.last_inbound = last_inbound;
-            self.doublings = 0;
-        }
-    }
-
-    /// Returns the jittered delay that starts at `now`. `grow_immediately` skips the grace period,
-    /// for failures that a quick retry cannot fix.
-    fn next_delay(
-        &mut self,
-        now: Instant,
-        options: &Options,
-        entropy: &Entropy,
-        grow_immediately: bool,
-    ) -> Duration {
-        let since = *self.since.get_or_insert(now);
-        if grow_immediately || now.duration_since(since) > options.retry_grace_period {
-            self.doublings = self.doublings.saturating_add(1);
-        }
-        let factor = 1u32.checked_shl(self.doublings).unwrap_or(u32::MAX);
-        entropy.jitter(
-            options
-                .retry_min
-                .saturating_mul(factor)
-                .min(options.retry_max),
-        )
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::*;
-
-    const SEEDS: u64 = 100;
-
-    /// Checks a sequence of backoff delays, each given as its start time and its length before
-    /// jitter, in seconds. `returns` lists the times at which the peer connects to this node but
-    /// stays unreachable.
-    fn check_delays(grow_immediately: bool, returns: &[u64], delays: &[(u64, u64)]) {
-        let name = "O=PartyA, L=Osaka, C=JP".parse().unwrap();
-        let options = Options {
-            retry_min: Duration::from_secs(1),
-            retry_max: Duration::from_secs(10),
-            retry_grace_period: Duration::from_secs(60),
-            ..Options::new(name, ([127, 0, 0, 1], 0).into())
-        };
-        let started = Instant::now();
-        let mut last = BTreeSet::new();
-        for seed in 0..SEEDS {
-            let (entropy, mut backoff) = (Entropy::seeded(seed), Backoff::default());
-            let mut delay = Duration::ZERO;
-            for &(second, nominal) in delays {
-                let now = started + Duration::from_secs(second);
-                let returned = returns.iter().rfind(|returned| **returned <= second);
-                let returned = returned.map(|returned| started + Duration::from_secs(*returned));
-                backoff.reset_if_reconnected(returned);
-                delay = backoff.next_delay(now, &options, &entropy, grow_immediately);
-                let nominal = Duration::from_secs(nominal);
-                assert!(
-                    (nominal / 2..=nominal).contains(&delay),
-                    "seed {seed}: delay {delay:?} at second {second} is outside the jitter \
-                     range of {nominal:?}"
-                );
-            }
-            last.insert(delay);
-        }
-        // Jitter keeps nodes that lost the same peer from reconnecting at the same time.
-        assert_eq!(last.len() as u64, SEEDS);
-    }
-
-    #[test]
-    fn backoff_grows_after_grace_period_up_to_maximum() {
-        let mut delays = vec![(0, 1), (60, 1), (61, 2), (63, 4), (67, 8), (75, 10)];
-        // The delay does not overflow during a long outage.
-        delays.extend((1..100_u64).map(|more| (75 + 10 * more, 10)));
-        check_delays(false, &[], &delays);
-    }
-
-    #[test]
-    fn backoff_grows_immediately_after_rejection() {
-        check_delays(true, &[], &[(0, 2), (2, 4), (6, 8), (14, 10), (24, 10)]);
-    }
-
-    #[test]
-    fn backoff_resets_when_peer_connects() {
-        let first = [(0, 1), (61, 2), (63, 4), (67, 8)];
-        let second = [(70, 2), (72, 4), (76, 8), (84, 10)];
-        let third = [(90, 2), (92, 4)];
-        let delays = [&first[..], &second, &third].concat();
-        check_delays(false, &[70, 89], &delays);
     }
 }

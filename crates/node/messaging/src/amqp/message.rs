@@ -2,7 +2,7 @@
 //!
 //! | section | field | content |
 //! |---|---|---|
-//! | properties | `message-id` | `<epoch>-<sequence>`, unchanged on a resend so that brokers can deduplicate |
+//! | properties | `message-id` | `<epoch>-<sequence>`, by which brokers can deduplicate |
 //! | properties | `to` | the recipient's address, see [`address_of`] |
 //! | application properties | `version` | uint, [`VERSION`] |
 //! | | `sender`, `recipient` | string, legal names |
@@ -17,7 +17,7 @@ use fe2o3_amqp::types::messaging::{ApplicationProperties, Data, Header, Message,
 use fe2o3_amqp::types::primitives::{Binary, SimpleValue};
 use quorate_identity::X500Name;
 
-use crate::exchange::{Epoch, Outgoing};
+use crate::queues::{Epoch, Outgoing};
 
 /// The version of the AMQP message format.
 pub(crate) const VERSION: u32 = 1;

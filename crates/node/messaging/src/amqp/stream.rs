@@ -15,20 +15,18 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::task::AtomicWaker;
+use quorate_runtime::tasks::lock;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::time::Instant;
-use tokio_rustls::TlsStream;
 
-use crate::guard::{FrameGuard, ReadAhead, Side};
-use crate::service::lock;
+use super::frame_guard::{FrameGuard, ReadAhead, Side};
+use crate::transport::BoxStream;
 
 /// Number of bytes per read from TLS, which is the size of one TLS record.
 const READ_CHUNK_BYTES: usize = 16 * 1024;
 
 /// A handle for monitoring and aborting a stream that the AMQP library owns. Dropping it aborts the
 /// connection.
-#[derive(Debug)]
 pub(crate) struct StreamMonitor {
     state: Arc<SharedState>,
 }
@@ -85,17 +83,9 @@ impl Drop for StreamMonitor {
     }
 }
 
-impl fmt::Debug for SharedState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SharedState")
-            .field("aborted", &self.aborted)
-            .finish_non_exhaustive()
-    }
-}
-
 /// The TLS stream that is given to the AMQP library. It passes all input through the frame guard.
 pub(crate) struct GuardedStream {
-    tls: TlsStream<TcpStream>,
+    tls: BoxStream,
     guard: FrameGuard,
     /// The input buffer. The bytes from `consumed` to `checked` are validated and ready to return,
     /// and the rest is an incomplete frame.
@@ -107,11 +97,7 @@ pub(crate) struct GuardedStream {
 
 impl GuardedStream {
     /// Wraps an established TLS connection, and returns the stream and its monitor.
-    pub(crate) fn new(
-        tls: TlsStream<TcpStream>,
-        side: Side,
-        max_message: u64,
-    ) -> (Self, StreamMonitor) {
+    pub(crate) fn new(tls: BoxStream, side: Side, max_message: u64) -> (Self, StreamMonitor) {
         let read_ahead = Arc::new(ReadAhead::default());
         let state = Arc::new(SharedState {
             started: Instant::now(),
@@ -139,16 +125,15 @@ impl GuardedStream {
         error
     }
 
-    fn is_aborted(&self) -> bool {
-        self.state.aborted.load(Ordering::Acquire)
+    /// Registers `waker` and then checks for an abort. In this order, no wake-up is missed.
+    fn check_aborted(&self, waker: &AtomicWaker, context: &Context<'_>) -> io::Result<()> {
+        waker.register(context.waker());
+        if self.state.aborted.load(Ordering::Acquire) {
+            let kind = io::ErrorKind::ConnectionAborted;
+            return Err(io::Error::new(kind, "the connection was aborted"));
+        }
+        Ok(())
     }
-}
-
-fn aborted_error() -> io::Error {
-    io::Error::new(
-        io::ErrorKind::ConnectionAborted,
-        "the connection was aborted",
-    )
 }
 
 impl AsyncRead for GuardedStream {
@@ -158,12 +143,7 @@ impl AsyncRead for GuardedStream {
         out: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        // Register the waker before checking the state, so that neither an abort nor a consumed
-        // message is missed.
-        this.state.reader.register(context.waker());
-        if this.is_aborted() {
-            return Poll::Ready(Err(aborted_error()));
-        }
+        this.check_aborted(&this.state.reader, context)?;
         loop {
             if this.consumed < this.checked {
                 let length = out.remaining().min(this.checked - this.consumed);
@@ -214,36 +194,25 @@ impl AsyncWrite for GuardedStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        this.state.writer.register(context.waker());
-        if this.is_aborted() {
-            return Poll::Ready(Err(aborted_error()));
-        }
+        this.check_aborted(&this.state.writer, context)?;
         Pin::new(&mut this.tls).poll_write(context, bytes)
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        this.state.writer.register(context.waker());
-        if this.is_aborted() {
-            return Poll::Ready(Err(aborted_error()));
-        }
+        this.check_aborted(&this.state.writer, context)?;
         Pin::new(&mut this.tls).poll_flush(context)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        this.state.writer.register(context.waker());
-        if this.is_aborted() {
-            return Poll::Ready(Err(aborted_error()));
-        }
+        this.check_aborted(&this.state.writer, context)?;
         Pin::new(&mut this.tls).poll_shutdown(context)
     }
 }
 
 impl fmt::Debug for GuardedStream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("GuardedStream")
-            .field("state", &self.state)
-            .finish_non_exhaustive()
+        f.debug_struct("GuardedStream").finish_non_exhaustive()
     }
 }

@@ -12,7 +12,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
-use crate::service::lock;
+use quorate_runtime::tasks::lock;
 
 /// Maximum AMQP frame size in bytes, in both directions. It is small enough for heartbeats and
 /// dispositions to interleave with a large message, and large enough for the framing overhead to be
@@ -42,7 +42,7 @@ const MIN_IDLE_MILLIS: u32 = 200;
 pub(crate) const CREDIT: u32 = 1024;
 /// Maximum total size in bytes of complete, unconsumed messages. Above it, the socket is not read
 /// (backpressure).
-pub(crate) const READ_AHEAD_BYTES: u64 = 32 * 1024 * 1024;
+const READ_AHEAD_BYTES: u64 = 32 * 1024 * 1024;
 
 const FRAME_HEADER_BYTES: usize = 8;
 const FRAME_TYPE_AMQP: u8 = 0;

@@ -1,4 +1,4 @@
-//! Receives messages from peers, with one task per inbound connection.
+//! Receives a peer's messages over one AMQP connection.
 //!
 //! Messages are read from the AMQP link in order, validated against the connection's identity,
 //! passed to [`Inbound`](crate::Inbound) in batches, and acknowledged once they are durable. While
@@ -8,55 +8,55 @@
 //! one and waits for it to finish. After a failover, a peer reconnects while its old connection
 //! still appears open, and message order must not depend on which connection is read first.
 
+use std::error::Error;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-use fe2o3_amqp::acceptor::sasl_acceptor::SaslServerFrame;
 use fe2o3_amqp::acceptor::{
     ConnectionAcceptor, LinkAcceptor, LinkEndpoint, ListenerConnectionHandle,
-    ListenerSessionHandle, SaslAcceptor, SessionAcceptor, SupportedReceiverSettleModes,
+    ListenerSessionHandle, SessionAcceptor, SupportedReceiverSettleModes,
     SupportedSenderSettleModes,
 };
 use fe2o3_amqp::link::delivery::DeliveryInfo;
 use fe2o3_amqp::link::{CreditMode, RecvError};
-use fe2o3_amqp::types::definitions::{self, AmqpError, ConnectionError, LinkError, Role};
-use fe2o3_amqp::types::messaging::{Data, TargetArchetype};
-use fe2o3_amqp::types::primitives::{Array, Symbol};
-use fe2o3_amqp::types::sasl::{SaslCode, SaslInit, SaslOutcome, SaslResponse};
+use fe2o3_amqp::types::definitions::{
+    self, AmqpError, ConnectionError, ErrorCondition, LinkError, Role,
+};
+use fe2o3_amqp::types::messaging::{Data, Message, TargetArchetype};
 use fe2o3_amqp::{Delivery, Receiver};
 use futures::FutureExt;
 use quorate_identity::X500Name;
 use quorate_runtime::Shutdown;
 use quorate_runtime::tasks::error_chain;
-use tokio::net::TcpStream;
-use tokio::time::{MissedTickBehavior, interval, timeout};
-use tokio_rustls::TlsStream;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::dial::{FRAME_QUEUE_CAPACITY, describe_close};
-use crate::exchange::{Epoch, Incoming};
-use crate::guard::{CREDIT, MAX_FRAME_BYTES, Side};
-use crate::message::{ReceivedMessage, address_of, unpack};
-use crate::options::{HostAndPort, MAX_BATCH, MAX_BATCH_BYTES, MESSAGE_OVERHEAD_BYTES};
-use crate::service::{Peer, Shared};
+use crate::amqp::frame_guard::{CREDIT, MAX_FRAME_BYTES, Side};
+use crate::amqp::message::{MalformedMessageError, ReceivedMessage, address_of, unpack};
+use crate::amqp::sasl::ExternalSasl;
+use crate::amqp::stream::{GuardedStream, StreamMonitor};
+use crate::amqp::{
+    CLOSE_TIMEOUT, FRAME_QUEUE_CAPACITY, describe_amqp_error, describe_close, idle_check,
+};
+use crate::context::Context;
+use crate::options::{MAX_WINDOW, Options};
+use crate::peers::Peer;
+use crate::queues::{Epoch, Incoming};
 use crate::status::{Change, Direction};
-use crate::wire::{GuardedStream, StreamMonitor};
+use crate::transport::{BoxStream, HostAndPort};
 
-/// Timeout for the peer's part of a graceful AMQP close.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of messages in one call of [`Inbound::deliver`](crate::Inbound::deliver).
+const MAX_BATCH: usize = 256;
+/// The total body size in bytes at which a batch takes no further messages.
+const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 /// Link credit is replenished once this many messages have been accepted.
 const CREDIT_STEP: u32 = 128;
-/// How many times the connection's idle time is checked per idle timeout.
-const IDLE_CHECKS_PER_TIMEOUT: u32 = 8;
 
 // The peer must have credit for a full window however its messages are batched. The credit has to
 // cover the window, the batch being assembled, and the messages accepted since credit was last
 // replenished.
-const _: () =
-    assert!(CREDIT as usize >= crate::options::MAX_WINDOW + MAX_BATCH + CREDIT_STEP as usize);
+const _: () = assert!(CREDIT as usize >= MAX_WINDOW + MAX_BATCH + CREDIT_STEP as usize);
 
 /// The reason why an inbound connection was closed.
 enum CloseReason {
@@ -73,37 +73,83 @@ enum CloseReason {
     Rejected(String),
 }
 
+/// An error from accepting a peer's AMQP connection, session and link.
+#[derive(Debug, thiserror::Error)]
+enum OpenError {
+    #[error(transparent)]
+    Amqp(Box<dyn Error + Send + Sync>),
+    #[error("the peer has ended the session without opening a link")]
+    NoLink,
+    #[error("this node only receives messages on inbound connections")]
+    NotSender,
+    #[error("this node is not the party with the address `{0}`")]
+    WrongAddress(String),
+    #[error("the peer tried to open a receiving link on this connection")]
+    ReceivingLink,
+}
+
+impl OpenError {
+    fn amqp(error: impl Error + Send + Sync + 'static) -> Self {
+        Self::Amqp(Box::new(error))
+    }
+}
+
+/// The reason why a message is not allowed on its connection. The text is sent to the peer.
+#[derive(Debug, thiserror::Error)]
+enum InvalidMessage {
+    #[error(transparent)]
+    Malformed(#[from] MalformedMessageError),
+    #[error("the message's sender is {sender}, but the connection is authenticated as {peer}")]
+    Sender { sender: X500Name, peer: X500Name },
+    #[error("the message is for {recipient}, but this node is {own}")]
+    Recipient { recipient: X500Name, own: X500Name },
+    #[error("message {sequence} has {size} bytes, and the limit is {limit}")]
+    Size {
+        sequence: u64,
+        size: usize,
+        limit: usize,
+    },
+    #[error("message {sequence} is out of sequence after message {previous}")]
+    Sequence { sequence: u64, previous: u64 },
+}
+
 /// Receives messages on an authenticated peer connection until it closes.
-pub(crate) async fn serve(
-    shared: &Arc<Shared>,
+pub(super) async fn serve(
+    context: &Context,
     shutdown: &Shutdown,
-    tls: TlsStream<TcpStream>,
+    tls: BoxStream,
     name: X500Name,
     from: SocketAddr,
 ) {
-    let max_message = (shared.options.max_message_bytes + MESSAGE_OVERHEAD_BYTES) as u64;
-    let (stream, monitor) = GuardedStream::new(tls, Side::Receiver, max_message);
-    let opened = tokio::select! {
-        biased;
-        () = shutdown.requested() => return,
-        opened = timeout(shared.options.handshake_timeout, open(shared, stream, max_message)) => opened,
-    };
-    let opened = match opened {
-        Ok(Ok(opened)) => opened,
-        Ok(Err(reason)) => {
-            let reason = monitor.failure().unwrap_or(reason);
-            tracing::info!(peer = %name, %from, "a connection failed before its AMQP link was opened: {reason}");
+    let options = &context.options;
+    let (stream, monitor) = GuardedStream::new(tls, Side::Receiver, options.max_encoded_bytes());
+    let opening = timeout(options.handshake_timeout, Box::pin(open(options, stream)));
+    let opened = match shutdown.run(opening).await {
+        None => return,
+        Some(Ok(Ok(opened))) => opened,
+        Some(Ok(Err(error))) => {
+            let reason = monitor.failure().unwrap_or_else(|| error_chain(&error));
+            tracing::info!(
+                peer = %name, %from,
+                "a connection failed before its AMQP link was opened: {reason}"
+            );
             return;
         }
-        Err(_) => {
+        Some(Err(_)) => {
             tracing::info!(peer = %name, %from, "a connection did not open its AMQP link in time");
             return;
         }
     };
     // Supersede the previous connection only after the link is open. A peer that dials several
     // addresses of this node drops all connections but the first to succeed.
-    let peer = shared.peer(&name);
-    shared.on_inbound_connection(&name);
+    let peer = context.peers.get_or_insert(&name);
+    // The connection shows that the peer or its standby is running. Senders that cannot reach that
+    // peer, or a service that it hosts, skip their backoff.
+    for other in context.peers.unreachable() {
+        if context.security.serving_names(&other.name).contains(&name) {
+            other.on_inbound_connection(options.retry_min);
+        }
+    }
     let superseded = peer.supersede();
     let delivery_lock = peer.delivery_lock.clone().lock_owned();
     let _delivery_guard = tokio::select! {
@@ -113,13 +159,13 @@ pub(crate) async fn serve(
         delivery_lock = delivery_lock => delivery_lock,
     };
     peer.state().inbound_connected = true;
-    shared.publish(
+    context.peers.publish(
         &name,
         Direction::Inbound,
         Change::Connected(HostAndPort::from(from)),
     );
     let mut session = ReceiverLink {
-        shared,
+        context,
         peer: &peer,
         monitor,
         link: opened,
@@ -130,8 +176,10 @@ pub(crate) async fn serve(
     let close_reason = session.receive(shutdown, &superseded).await;
     let reason = session.close(close_reason).await;
     peer.state().inbound_connected = false;
-    shared.publish(&name, Direction::Inbound, Change::Disconnected(reason));
-    shared.remove_if_unused(&peer);
+    context
+        .peers
+        .publish(&name, Direction::Inbound, Change::Disconnected(reason));
+    context.peers.remove_if_unused(&peer);
 }
 
 /// An open AMQP link from a peer. The field order ensures that the link is dropped first, then the
@@ -142,83 +190,61 @@ struct InboundLink {
     connection: ListenerConnectionHandle,
 }
 
-/// Accepts the AMQP connection, session and link. Returns the reason on failure.
-async fn open(
-    shared: &Shared,
-    stream: GuardedStream,
-    max_message: u64,
-) -> Result<InboundLink, String> {
-    let idle_timeout_millis =
-        u32::try_from(shared.options.idle_timeout.as_millis()).unwrap_or(u32::MAX);
+/// Accepts the AMQP connection, session and link.
+async fn open(options: &Options, stream: GuardedStream) -> Result<InboundLink, OpenError> {
     let acceptor = ConnectionAcceptor::builder()
-        .container_id(shared.options.own_name.sni_hash())
+        .container_id(options.own_name.sni_hash())
         .sasl_acceptor(ExternalSasl)
         .max_frame_size(MAX_FRAME_BYTES as u32)
         .channel_max(0)
-        .idle_time_out(idle_timeout_millis)
+        .idle_time_out(options.idle_timeout_millis())
         .buffer_size(FRAME_QUEUE_CAPACITY)
         .build();
-    let mut connection = acceptor
-        .accept(stream)
-        .await
-        .map_err(|error| error_chain(&error))?;
+    let mut connection = acceptor.accept(stream).await.map_err(OpenError::amqp)?;
     let mut session = SessionAcceptor::builder()
         .buffer_size(FRAME_QUEUE_CAPACITY)
         .build()
         .accept(&mut connection)
         .await
-        .map_err(|error| error_chain(&error))?;
-    let Some(attach) = session.next_incoming_attach().await else {
-        return Err("the peer has ended the session without opening a link".to_owned());
-    };
+        .map_err(OpenError::amqp)?;
+    let attach = session.next_incoming_attach().await;
+    let attach = attach.ok_or(OpenError::NoLink)?;
     let address = match attach.target.as_deref() {
         Some(TargetArchetype::Target(target)) => target.address.clone().unwrap_or_default(),
         _ => String::new(),
     };
-    let options = &shared.options;
     let is_local_address = std::iter::once(&options.own_name)
         .chain(&options.additional_names)
         .any(|name| address_of(name) == address);
     let fault = if attach.role != Role::Sender {
-        Some((
-            AmqpError::NotImplemented,
-            "this node only receives messages on inbound connections".to_owned(),
-        ))
+        Some((AmqpError::NotImplemented, OpenError::NotSender))
     } else if !is_local_address {
-        Some((
-            AmqpError::NotFound,
-            format!("this node is not the party with the address `{address}`"),
-        ))
+        Some((AmqpError::NotFound, OpenError::WrongAddress(address)))
     } else {
         None
     };
-    if let Some((condition, text)) = fault {
-        let error = definitions::Error::new(condition, text.clone(), None);
+    if let Some((condition, fault)) = fault {
+        let error = definitions::Error::new(condition, fault.to_string(), None);
         let _ = timeout(CLOSE_TIMEOUT, connection.close_with_error(error)).await;
-        return Err(text);
+        return Err(fault);
     }
     let acceptor = LinkAcceptor::builder()
         .supported_sender_settle_modes(SupportedSenderSettleModes::UnsettledAndMixed)
         .supported_receiver_settle_modes(SupportedReceiverSettleModes::First)
-        .max_message_size(max_message)
+        .max_message_size(options.max_encoded_bytes())
         .build();
     match acceptor.accept_incoming_attach(attach, &mut session).await {
         Ok(LinkEndpoint::Receiver(mut receiver)) => {
             receiver.set_credit_mode(CreditMode::Manual);
-            receiver
-                .set_credit(CREDIT)
-                .await
-                .map_err(|error| error_chain(&error))?;
+            receiver.set_credit(CREDIT).await.map_err(OpenError::amqp)?;
             Ok(InboundLink {
                 receiver,
                 _session: session,
                 connection,
             })
         }
-        Ok(LinkEndpoint::Sender(_)) => {
-            Err("the peer tried to open a receiving link on this connection".to_owned())
-        }
-        Err(error) => Err(error_chain(&error)),
+        Ok(LinkEndpoint::Sender(_)) => Err(OpenError::ReceivingLink),
+        Err(error) => Err(OpenError::amqp(error)),
     }
 }
 
@@ -232,7 +258,7 @@ struct Batch {
 }
 
 struct ReceiverLink<'a> {
-    shared: &'a Shared,
+    context: &'a Context,
     peer: &'a Peer,
     monitor: StreamMonitor,
     link: InboundLink,
@@ -248,15 +274,14 @@ impl ReceiverLink<'_> {
         shutdown: &Shutdown,
         superseded: &CancellationToken,
     ) -> CloseReason {
-        let mut idle_check = interval(self.shared.options.idle_timeout / IDLE_CHECKS_PER_TIMEOUT);
-        idle_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut idle_check = idle_check(self.context.options.idle_timeout);
         loop {
             let delivery = tokio::select! {
                 biased;
                 () = shutdown.requested() => return CloseReason::Stopping,
                 () = superseded.cancelled() => return CloseReason::Superseded,
                 _ = idle_check.tick() => {
-                    if self.monitor.idle_time() > self.shared.options.idle_timeout {
+                    if self.monitor.idle_time() > self.context.options.idle_timeout {
                         return CloseReason::TimedOut;
                     }
                     continue;
@@ -286,13 +311,11 @@ impl ReceiverLink<'_> {
             };
             self.monitor.message_consumed();
             let (info, message) = delivery.into_parts();
-            let received = match unpack(message)
-                .map_err(|error| error.to_string())
-                .and_then(|received| self.validate(received))
-            {
+            let received = match self.validate(message) {
                 Ok(received) => received,
                 Err(reason) => {
-                    let error = definitions::Error::new(AmqpError::NotAllowed, reason, None);
+                    let error =
+                        definitions::Error::new(AmqpError::NotAllowed, reason.to_string(), None);
                     if let Some(close_reason) = self.deliver(&mut batch).await {
                         return Some(close_reason);
                     }
@@ -324,34 +347,29 @@ impl ReceiverLink<'_> {
         self.deliver(&mut batch).await.or(stopped_by)
     }
 
-    /// Checks a message's sender, recipient, size and sequence number against this connection.
-    fn validate(&mut self, received: ReceivedMessage) -> Result<ReceivedMessage, String> {
+    /// Decodes a message, and checks its sender, recipient, size and sequence number.
+    fn validate(&mut self, message: Message<Data>) -> Result<ReceivedMessage, InvalidMessage> {
+        let received = unpack(message)?;
+        let options = &self.context.options;
         if received.sender != self.peer.name {
-            return Err(format!(
-                "the message's sender is {}, but the connection is authenticated as {}",
-                received.sender, self.peer.name
-            ));
+            let (sender, peer) = (received.sender, self.peer.name.clone());
+            return Err(InvalidMessage::Sender { sender, peer });
         }
-        if !self.shared.options.is_local_name(&received.recipient) {
-            return Err(format!(
-                "the message is for {}, but this node is {}",
-                received.recipient, self.shared.options.own_name
-            ));
+        if !options.is_local_name(&received.recipient) {
+            let (recipient, own) = (received.recipient, options.own_name.clone());
+            return Err(InvalidMessage::Recipient { recipient, own });
         }
-        let (size, limit) = (received.body.len(), self.shared.options.max_message_bytes);
+        let (sequence, previous) = (received.sequence, self.sequence);
+        let (size, limit) = (received.body.len(), options.max_message_bytes);
         if size > limit {
-            return Err(format!(
-                "message {} has {size} bytes, and the limit is {limit}",
-                received.sequence
-            ));
+            return Err(InvalidMessage::Size {
+                sequence,
+                size,
+                limit,
+            });
         }
-        if self.epoch == Some(received.epoch)
-            && self.sequence.checked_add(1) != Some(received.sequence)
-        {
-            return Err(format!(
-                "message {} is out of sequence after message {}",
-                received.sequence, self.sequence
-            ));
+        if self.epoch == Some(received.epoch) && previous.checked_add(1) != Some(sequence) {
+            return Err(InvalidMessage::Sequence { sequence, previous });
         }
         self.epoch = Some(received.epoch);
         self.sequence = received.sequence;
@@ -375,7 +393,7 @@ impl ReceiverLink<'_> {
         );
         let receiver = &mut self.link.receiver;
         let settled = match self
-            .shared
+            .context
             .inbound
             .deliver(self.peer.name.clone(), epoch, messages)
             .await
@@ -392,7 +410,8 @@ impl ReceiverLink<'_> {
                 receiver.accept_all(deliveries).await
             }
             Err(rejection) => {
-                tracing::warn!(peer = %self.peer.name, "messages up to {last} were rejected: {rejection}");
+                let peer = &self.peer.name;
+                tracing::warn!(%peer, "messages up to {last} were rejected: {rejection}");
                 if !rejection.retry && count > 1 {
                     // One message in the batch is at fault. When the peer resends them, deliver
                     // them one at a time to identify it.
@@ -427,16 +446,14 @@ impl ReceiverLink<'_> {
     }
 
     async fn classify_recv_error(&mut self, error: RecvError) -> CloseReason {
+        let violation = |condition: ErrorCondition, text: String| {
+            CloseReason::ProtocolViolation(definitions::Error::new(condition, text, None))
+        };
         match error {
             RecvError::MessageSizeExceeded(exceeded) => {
-                CloseReason::ProtocolViolation(definitions::Error::new(
-                    LinkError::MessageSizeExceeded,
-                    format!(
-                        "a message has {} bytes, and the limit is {}",
-                        exceeded.size, exceeded.max_size
-                    ),
-                    None,
-                ))
+                let (size, limit) = (exceeded.size, exceeded.max_size);
+                let text = format!("a message has {size} bytes, and the limit is {limit}");
+                violation(LinkError::MessageSizeExceeded.into(), text)
             }
             RecvError::LinkStateError(_) => {
                 match timeout(CLOSE_TIMEOUT, self.link.connection.on_close()).await {
@@ -448,16 +465,11 @@ impl ReceiverLink<'_> {
                     _ => CloseReason::Lost("the peer has closed the connection".to_owned()),
                 }
             }
-            RecvError::MessageDecode(_) => CloseReason::ProtocolViolation(definitions::Error::new(
-                AmqpError::DecodeError,
-                "a message cannot be decoded".to_owned(),
-                None,
-            )),
-            other => CloseReason::ProtocolViolation(definitions::Error::new(
-                AmqpError::NotAllowed,
-                other.to_string(),
-                None,
-            )),
+            RecvError::MessageDecode(_) => {
+                let text = "a message cannot be decoded".to_owned();
+                violation(AmqpError::DecodeError.into(), text)
+            }
+            other => violation(AmqpError::NotAllowed.into(), other.to_string()),
         }
     }
 
@@ -475,18 +487,9 @@ impl ReceiverLink<'_> {
                 self.monitor.abort();
                 None
             }
-            CloseReason::Stopping => Some(definitions::Error::new(
-                ConnectionError::ConnectionForced,
-                "this node is stopping".to_owned(),
-                None,
-            )),
-            CloseReason::Superseded => {
-                let text = "a newer connection from the same party replaced this one".to_owned();
-                Some(definitions::Error::new(
-                    ConnectionError::ConnectionForced,
-                    text,
-                    None,
-                ))
+            CloseReason::Stopping | CloseReason::Superseded => {
+                let condition = ConnectionError::ConnectionForced;
+                Some(definitions::Error::new(condition, reason.clone(), None))
             }
             CloseReason::Rejected(reason) => Some(definitions::Error::new(
                 AmqpError::PreconditionFailed,
@@ -527,40 +530,8 @@ impl fmt::Display for CloseReason {
             Self::TimedOut => {
                 f.write_str("nothing was received from the peer within the idle timeout")
             }
-            Self::ProtocolViolation(error) => f.write_str(&crate::dial::describe_amqp_error(error)),
+            Self::ProtocolViolation(error) => f.write_str(&describe_amqp_error(error)),
             Self::Rejected(reason) => write!(f, "messages were rejected: {reason}"),
         }
-    }
-}
-
-/// Accepts the SASL EXTERNAL mechanism, because the TLS certificate has already authenticated the
-/// peer.
-#[derive(Debug, Clone)]
-struct ExternalSasl;
-
-const EXTERNAL: &str = "EXTERNAL";
-
-impl SaslAcceptor for ExternalSasl {
-    fn mechanisms(&self) -> Array<Symbol> {
-        Array::from(vec![Symbol::from(EXTERNAL)])
-    }
-
-    fn on_init(&mut self, init: SaslInit) -> SaslServerFrame {
-        let code = if init.mechanism.as_str() == EXTERNAL {
-            SaslCode::Ok
-        } else {
-            SaslCode::Auth
-        };
-        SaslServerFrame::Outcome(SaslOutcome {
-            code,
-            additional_data: None,
-        })
-    }
-
-    fn on_response(&mut self, _response: SaslResponse) -> SaslServerFrame {
-        SaslServerFrame::Outcome(SaslOutcome {
-            code: SaslCode::Sys,
-            additional_data: None,
-        })
     }
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, split};
 use tokio::time::{sleep, timeout};
 
-use super::Stream;
-use crate::guard::FrameGuard;
+use crate::amqp::frame_guard::FrameGuard;
+use crate::transport::Stream;
 
 /// Minimum buffer space in bytes for one read.
 const CHUNK_BYTES: usize = 16 * 1024;
@@ -41,8 +41,8 @@ pub(crate) async fn relay(
     let (mut from_inside, mut to_inside) = split(inside);
     let (mut received, mut sent) = (0, 0);
     let reason = {
-        let inward = copy_checked(&mut from_peer, &mut to_inside, guard, &mut received);
-        let outward = copy_unchecked(&mut from_inside, &mut to_peer, &mut sent);
+        let inward = copy(&mut from_peer, &mut to_inside, Some(guard), &mut received);
+        let outward = copy(&mut from_inside, &mut to_peer, None, &mut sent);
         tokio::pin!(inward, outward);
         let describe_close = |side: &str, outcome: io::Result<()>| match outcome {
             Ok(()) => format!("{side} has closed the connection"),
@@ -82,13 +82,9 @@ async fn read_with_timeout(
     buffer: &mut Vec<u8>,
 ) -> io::Result<usize> {
     buffer.reserve(CHUNK_BYTES);
-    match timeout(IDLE_TIMEOUT, from.read_buf(buffer)).await {
-        Ok(read) => read,
-        Err(_) => Err(io::Error::new(
-            io::ErrorKind::TimedOut,
-            "timed out waiting for data",
-        )),
-    }
+    timeout(IDLE_TIMEOUT, from.read_buf(buffer))
+        .await
+        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for data"))?
 }
 
 /// Writes and flushes `bytes`. A side that stops reading is treated as dead after the idle timeout.
@@ -97,35 +93,16 @@ async fn write_with_timeout(to: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) ->
         to.write_all(bytes).await?;
         to.flush().await
     };
-    match timeout(IDLE_TIMEOUT, write).await {
-        Ok(write) => write,
-        Err(_) => Err(io::Error::new(
-            io::ErrorKind::TimedOut,
-            "timed out writing data",
-        )),
-    }
+    timeout(IDLE_TIMEOUT, write)
+        .await
+        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "timed out writing data"))?
 }
 
-async fn copy_unchecked(
+/// Copies until `from` closes. With a `guard`, only complete and valid frames are forwarded.
+async fn copy(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
-    count: &mut u64,
-) -> io::Result<()> {
-    let mut buffer = Vec::new();
-    loop {
-        if read_with_timeout(from, &mut buffer).await? == 0 {
-            return to.shutdown().await;
-        }
-        write_with_timeout(to, &buffer).await?;
-        *count += buffer.len() as u64;
-        buffer.clear();
-    }
-}
-
-async fn copy_checked(
-    from: &mut (impl AsyncRead + Unpin),
-    to: &mut (impl AsyncWrite + Unpin),
-    mut guard: FrameGuard,
+    mut guard: Option<FrameGuard>,
     count: &mut u64,
 ) -> io::Result<()> {
     // The buffer holds at most one incomplete frame plus the latest read.
@@ -134,9 +111,12 @@ async fn copy_checked(
         if read_with_timeout(from, &mut buffer).await? == 0 {
             return to.shutdown().await;
         }
-        let valid_len = guard
-            .check(&mut buffer)
-            .map_err(|violation| io::Error::new(io::ErrorKind::InvalidData, violation))?;
+        let valid_len = match &mut guard {
+            None => buffer.len(),
+            Some(guard) => guard
+                .check(&mut buffer)
+                .map_err(|violation| io::Error::new(io::ErrorKind::InvalidData, violation))?,
+        };
         write_with_timeout(to, &buffer[..valid_len]).await?;
         *count += valid_len as u64;
         buffer.drain(..valid_len);

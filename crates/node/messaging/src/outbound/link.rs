@@ -17,14 +17,15 @@ use fe2o3_amqp::types::messaging::Outcome;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use quorate_runtime::tasks::error_chain;
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep, sleep_until, timeout};
+use tokio::time::{Instant, Interval, sleep, sleep_until, timeout};
 
-use crate::bridge::Bridge;
-use crate::dial::{Link, describe_amqp_error, describe_close};
-use crate::exchange::{Epoch, OutboundQueue, Outgoing, QueueError};
-use crate::message::pack;
+use super::PeerSender;
+use super::dial::Link;
+use crate::amqp::message::pack;
+use crate::amqp::{describe_amqp_error, describe_close, idle_check};
 use crate::options::MESSAGE_OVERHEAD_BYTES;
-use crate::service::Peer;
+use crate::peers::Peer;
+use crate::queues::{Epoch, OutboundQueue, Outgoing, QueueError};
 
 /// Maximum number of messages per fetch from the queue.
 const FETCH_LIMIT: usize = 128;
@@ -47,12 +48,12 @@ const MAX_TRANSFERS: u64 = 1 << 30;
 /// The assumed minimum size of a transfer in bytes, used to estimate the number of transfers
 /// without knowing the peer's frame size.
 const TRANSFER_BYTES: u64 = 4096;
-/// How many times the connection's idle time is checked per idle timeout.
-const IDLE_CHECKS_PER_TIMEOUT: u32 = 8;
+
+const NO_CREDIT: &str = "timed out waiting for link credit from the peer";
 
 /// The reason why an outbound connection was closed.
 #[derive(Debug)]
-pub(crate) enum CloseReason {
+pub(super) enum CloseReason {
     /// There was nothing to send for a long time.
     Idle,
     /// The node is shutting down, and no messages are in flight.
@@ -67,17 +68,17 @@ pub(crate) enum CloseReason {
 }
 
 #[derive(Debug)]
-pub(crate) struct RejectedMessage {
-    pub(crate) sequence: u64,
+pub(super) struct RejectedMessage {
+    pub(super) sequence: u64,
     reason: Option<String>,
-    pub(crate) retry: bool,
+    pub(super) retry: bool,
     /// Whether this specific message is known to exceed the local or the peer's size limit.
-    pub(crate) too_large: bool,
+    pub(super) too_large: bool,
 }
 
 /// The state machine that sends queued messages over one connection to a peer.
-pub(crate) struct SenderLink<'a> {
-    bridge: &'a mut Bridge,
+pub(super) struct SenderLink<'a> {
+    owner: &'a mut PeerSender,
     queue: &'a dyn OutboundQueue,
     link: Link,
     /// Messages that were sent and await their disposition, in order.
@@ -105,11 +106,11 @@ struct InFlight {
     disposition: DeliveryFut<Disposition>,
 }
 
-pub(crate) type Disposition = Result<Outcome, SendError>;
+type Disposition = Result<Outcome, SendError>;
 type FetchFuture<'a> = BoxFuture<'a, Result<(Epoch, Vec<Outgoing>), QueueError>>;
 
 /// An event that a [`SenderLink`] handles.
-pub(crate) enum SenderEvent {
+enum SenderEvent {
     Disposition(Disposition),
     Fetched(Result<(Epoch, Vec<Outgoing>), QueueError>),
     Settled(u64, Result<(), QueueError>),
@@ -134,12 +135,11 @@ enum TransferResult {
 }
 
 impl<'a> SenderLink<'a> {
-    pub(crate) fn new(bridge: &'a mut Bridge, queue: &'a dyn OutboundQueue, link: Link) -> Self {
-        let mut idle_check = interval(bridge.shared.options.idle_timeout / IDLE_CHECKS_PER_TIMEOUT);
-        idle_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    pub(super) fn new(owner: &'a mut PeerSender, queue: &'a dyn OutboundQueue, link: Link) -> Self {
+        let idle_check = idle_check(owner.context.options.idle_timeout);
         Self {
-            fetched_up_to: bridge.accepted_up_to,
-            bridge,
+            fetched_up_to: owner.accepted_up_to,
+            owner,
             queue,
             link,
             in_flight: VecDeque::new(),
@@ -158,9 +158,23 @@ impl<'a> SenderLink<'a> {
         }
     }
 
+    /// Sends queued messages until the connection closes, and returns the reason.
+    pub(super) async fn run(mut self) -> CloseReason {
+        let reason = loop {
+            if let Some(reason) = self.advance().await {
+                break reason;
+            }
+            let event = self.next_event().await;
+            if let Some(reason) = self.handle_event(event) {
+                break reason;
+            }
+        };
+        self.close(reason).await
+    }
+
     /// Processes the available dispositions, starts any pending report or fetch, and sends
     /// messages. Returns a reason if the connection must be closed.
-    pub(crate) async fn advance(&mut self) -> Option<CloseReason> {
+    async fn advance(&mut self) -> Option<CloseReason> {
         // Process all available dispositions in one wake-up.
         while let Some(disposition) = self
             .in_flight
@@ -177,24 +191,24 @@ impl<'a> SenderLink<'a> {
         {
             self.queue_retry_at = None;
         }
-        let (accepted, reported) = (self.bridge.accepted_up_to, self.bridge.reported_up_to);
+        let (accepted, reported) = (self.owner.accepted_up_to, self.owner.reported_up_to);
         if self.settling.is_none() && accepted > reported && self.queue_retry_at.is_none() {
             self.settling = Some((
                 accepted,
-                self.queue.settled(&self.bridge.peer.name, accepted),
+                self.queue.settled(&self.owner.peer.name, accepted),
             ));
         }
         let should_fetch =
             self.may_have_more && self.unsent.len() < self.fetch_limit && !self.stopping;
         if self.fetching.is_none() && should_fetch && self.queue_retry_at.is_none() {
             self.fetching = Some(self.queue.fetch(
-                &self.bridge.peer.name,
+                &self.owner.peer.name,
                 self.fetched_up_to,
                 self.fetch_limit,
             ));
         }
         let close_reason = self.send().await;
-        self.bridge.peer.state().unsettled = self.in_flight.len();
+        self.owner.peer.state().unsettled = self.in_flight.len();
         if close_reason.is_some() {
             return close_reason;
         }
@@ -217,12 +231,12 @@ impl<'a> SenderLink<'a> {
             || !self.unsent.is_empty()
             || !self.in_flight.is_empty()
             || self.settling.is_some()
-            || self.bridge.accepted_up_to > self.bridge.reported_up_to
+            || self.owner.accepted_up_to > self.owner.reported_up_to
     }
 
     /// Sends fetched messages as far as the window and the link credit allow.
     async fn send(&mut self) -> Option<CloseReason> {
-        let options = &self.bridge.shared.options;
+        let options = &self.owner.context.options;
         let (window, window_bytes) = (options.window, options.window_bytes);
         while let Some(outgoing) = self.unsent.front().filter(|_| !self.stopping) {
             let (sequence, bytes) = (outgoing.sequence, outgoing.body.len());
@@ -232,13 +246,11 @@ impl<'a> SenderLink<'a> {
                 return None;
             }
             if self.transfers > MAX_TRANSFERS {
-                let renewed = || {
-                    CloseReason::Lost(
-                        "the connection reached its transfer limit and is being reopened"
-                            .to_owned(),
-                    )
-                };
-                return self.in_flight.is_empty().then(renewed);
+                let text = "the connection reached its transfer limit and is being reopened";
+                return self
+                    .in_flight
+                    .is_empty()
+                    .then(|| CloseReason::Lost(text.to_owned()));
             }
             match self.transfer_next().await {
                 TransferResult::Sent(disposition) => {
@@ -251,18 +263,13 @@ impl<'a> SenderLink<'a> {
                     self.in_flight_bytes += bytes;
                     self.transfers += bytes as u64 / TRANSFER_BYTES + 1;
                     self.no_credit_since = None;
-                    self.bridge.peer.sent.fetch_add(1, Ordering::Relaxed);
+                    self.owner.peer.sent.fetch_add(1, Ordering::Relaxed);
                 }
                 TransferResult::NoCredit => {
                     let since = *self.no_credit_since.get_or_insert_with(Instant::now);
-                    let credit_timeout = self.bridge.shared.options.idle_timeout;
-                    let starved = || {
-                        CloseReason::Lost(
-                            "timed out waiting for link credit from the peer".to_owned(),
-                        )
-                    };
+                    let credit_timeout = self.owner.context.options.idle_timeout;
                     return (self.in_flight.is_empty() && since.elapsed() > credit_timeout)
-                        .then(starved);
+                        .then(|| CloseReason::Lost(NO_CREDIT.to_owned()));
                 }
                 // Wait for the dispositions of the earlier messages first.
                 TransferResult::TooLarge(_) if !self.in_flight.is_empty() => return None,
@@ -283,7 +290,7 @@ impl<'a> SenderLink<'a> {
     /// Returns the largest message body in bytes that both this node and the peer allow. The limit
     /// negotiated on the link also includes the message header.
     fn max_body_bytes(&self) -> usize {
-        let local_limit = self.bridge.shared.options.max_message_bytes;
+        let local_limit = self.owner.context.options.max_message_bytes;
         match self.link.sender.max_message_size() {
             None => local_limit,
             Some(agreed) => usize::try_from(agreed)
@@ -295,10 +302,10 @@ impl<'a> SenderLink<'a> {
 
     /// Passes the first unsent message to the AMQP link.
     async fn transfer_next(&mut self) -> TransferResult {
-        let Some((outgoing, epoch)) = self.unsent.front().zip(self.bridge.epoch) else {
+        let Some((outgoing, epoch)) = self.unsent.front().zip(self.owner.epoch) else {
             return TransferResult::NoCredit;
         };
-        let options = &self.bridge.shared.options;
+        let options = &self.owner.context.options;
         let (size, limit) = (outgoing.body.len(), self.max_body_bytes());
         if size > limit {
             let whose = if limit < options.max_message_bytes {
@@ -315,7 +322,7 @@ impl<'a> SenderLink<'a> {
         } else {
             options.idle_timeout
         };
-        let packed = pack(&options.own_name, &self.bridge.peer.name, epoch, outgoing);
+        let packed = pack(&options.own_name, &self.owner.peer.name, epoch, outgoing);
         match timeout(credit_timeout, self.link.sender.send_batchable(packed)).await {
             Ok(Ok(disposition)) => TransferResult::Sent(disposition),
             Ok(Err(SendError::MessageSizeExceeded(exceeded))) => TransferResult::TooLarge(format!(
@@ -325,17 +332,15 @@ impl<'a> SenderLink<'a> {
             Ok(Err(error)) => TransferResult::Broken(describe_send_error(&error)),
             // A large message may be half sent, and the next message would be read as its
             // continuation, so the connection must close.
-            Err(_) if size > SMALL_MESSAGE_BYTES => {
-                TransferResult::Broken("timed out waiting for link credit from the peer".to_owned())
-            }
+            Err(_) if size > SMALL_MESSAGE_BYTES => TransferResult::Broken(NO_CREDIT.to_owned()),
             Err(_) => TransferResult::NoCredit,
         }
     }
 
     /// Waits for the next event. This method is cancellation-safe.
-    pub(crate) async fn next_event(&mut self) -> SenderEvent {
+    async fn next_event(&mut self) -> SenderEvent {
         let Self {
-            bridge,
+            owner,
             link,
             in_flight,
             fetching,
@@ -346,15 +351,17 @@ impl<'a> SenderLink<'a> {
         let starved = self.no_credit_since.is_some();
         let reading = fetching.is_some();
         let (stopping, retry_at) = (self.stopping, self.queue_retry_at);
+        let oldest = in_flight.front_mut().map(|first| &mut first.disposition);
+        let retry = retry_at.map(|until| Box::pin(sleep_until(until)));
         tokio::select! {
             biased;
-            disposition = await_or_pending(in_flight.front_mut().map(|first| &mut first.disposition)) => SenderEvent::Disposition(disposition),
+            disposition = await_or_pending(oldest) => SenderEvent::Disposition(disposition),
             fetched = await_or_pending(fetching.as_mut()) => SenderEvent::Fetched(fetched),
             settled = await_or_pending(settling.as_mut().map(|(_, settling)| settling)) => {
                 let up_to = settling.as_ref().map_or(0, |(up_to, _)| *up_to);
                 SenderEvent::Settled(up_to, settled)
             }
-            () = bridge.shutdown.requested(), if !stopping => SenderEvent::StopRequested,
+            () = owner.shutdown.requested(), if !stopping => SenderEvent::StopRequested,
             ended = link.connection.on_close() => SenderEvent::Closed(match ended {
                 Ok(()) => "the peer has closed the connection".to_owned(),
                 Err(error) => describe_close(&error),
@@ -362,14 +369,14 @@ impl<'a> SenderLink<'a> {
             detached = link.sender.on_detach() => SenderEvent::Closed(error_chain(&detached)),
             // Leave a wake-up pending during a fetch, because the fetch may not include the message
             // that the wake-up announces.
-            () = bridge.peer.wake.notified(), if !reading => SenderEvent::Woken,
+            () = owner.peer.wake.notified(), if !reading => SenderEvent::Woken,
             _ = idle_check.tick() => SenderEvent::IdleCheck,
-            () = await_or_pending(retry_at.map(|until| Box::pin(sleep_until(until)))) => SenderEvent::Retry,
+            () = await_or_pending(retry) => SenderEvent::Retry,
             () = sleep(CREDIT_POLL_INTERVAL / 10), if starved => SenderEvent::Retry,
         }
     }
 
-    pub(crate) fn handle_event(&mut self, event: SenderEvent) -> Option<CloseReason> {
+    fn handle_event(&mut self, event: SenderEvent) -> Option<CloseReason> {
         match event {
             SenderEvent::Disposition(disposition) => return self.handle_disposition(disposition),
             SenderEvent::Fetched(fetched) => {
@@ -382,7 +389,7 @@ impl<'a> SenderLink<'a> {
             SenderEvent::Settled(up_to, settled) => {
                 self.settling = None;
                 match settled {
-                    Ok(()) => self.bridge.reported_up_to = up_to,
+                    Ok(()) => self.owner.reported_up_to = up_to,
                     Err(error) => self.queue_failed(&error),
                 }
             }
@@ -393,7 +400,7 @@ impl<'a> SenderLink<'a> {
                 self.fetching = None;
             }
             SenderEvent::IdleCheck => {
-                let options = &self.bridge.shared.options;
+                let options = &self.owner.context.options;
                 if self.link.monitor.idle_time() > options.idle_timeout {
                     return Some(CloseReason::TimedOut);
                 }
@@ -411,14 +418,14 @@ impl<'a> SenderLink<'a> {
         // the fetch is still pending.
         self.may_have_more = messages.len() >= self.fetch_limit;
         if self
-            .bridge
+            .owner
             .epoch
             .replace(epoch)
             .is_some_and(|previous| previous != epoch)
         {
             // The sequence numbers of the old epoch are meaningless in the new one.
-            self.bridge.accepted_up_to = 0;
-            self.bridge.reported_up_to = 0;
+            self.owner.accepted_up_to = 0;
+            self.owner.reported_up_to = 0;
             return Some(CloseReason::Lost(
                 "the queue has started a new epoch".to_owned(),
             ));
@@ -446,7 +453,7 @@ impl<'a> SenderLink<'a> {
     }
 
     fn queue_failed(&mut self, error: &QueueError) {
-        self.bridge.queue_failed(error);
+        self.owner.queue_failed(error);
         self.may_have_more = true;
         self.queue_retry_at = Some(Instant::now() + QUEUE_RETRY_DELAY);
     }
@@ -465,7 +472,7 @@ impl<'a> SenderLink<'a> {
         };
         match disposition {
             Ok(Outcome::Accepted(_)) => {
-                self.bridge.record_accepted(first.sequence);
+                self.owner.record_accepted(first.sequence);
                 None
             }
             Ok(Outcome::Rejected(rejected)) => {
@@ -493,9 +500,9 @@ impl<'a> SenderLink<'a> {
 
     /// Closes the connection and returns the close reason, refined by any error that the peer
     /// reported.
-    pub(crate) async fn close(self, close_reason: CloseReason) -> CloseReason {
+    async fn close(self, close_reason: CloseReason) -> CloseReason {
         let Self {
-            bridge,
+            owner,
             link,
             settling,
             ..
@@ -505,8 +512,8 @@ impl<'a> SenderLink<'a> {
             .await;
         if let Some((up_to, settling)) = settling {
             match settling.await {
-                Ok(()) => bridge.reported_up_to = bridge.reported_up_to.max(up_to),
-                Err(error) => bridge.queue_failed(&error),
+                Ok(()) => owner.reported_up_to = owner.reported_up_to.max(up_to),
+                Err(error) => owner.queue_failed(&error),
             }
         }
         match close_reason {
@@ -540,11 +547,11 @@ fn describe_send_error(error: &SendError) -> String {
 }
 
 impl RejectedMessage {
-    pub(crate) fn reason(&self) -> &str {
+    pub(super) fn reason(&self) -> &str {
         self.reason.as_deref().unwrap_or("no reason was given")
     }
 
-    pub(crate) fn describe(&self, peer: &Peer) -> String {
+    pub(super) fn describe(&self, peer: &Peer) -> String {
         let (sequence, name, reason) = (self.sequence, &peer.name, self.reason());
         if self.retry {
             format!("{name} cannot accept message {sequence} at the moment: {reason}")

@@ -1,0 +1,43 @@
+//! The dependencies, limits and peer records that all tasks of a node's messaging service share.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use quorate_runtime::Entropy;
+use quorate_runtime::listener::Slots;
+use tokio::sync::Semaphore;
+
+use crate::options::Options;
+use crate::peers::Peers;
+use crate::queues::{Inbound, OutboundQueue};
+use crate::security::Security;
+use crate::transport::limiter::ConnectionLimiter;
+use crate::tunnel::hub::Hub;
+
+pub(crate) struct Context {
+    pub(crate) options: Options,
+    pub(crate) security: Security,
+    pub(crate) inbound: Arc<dyn Inbound>,
+    pub(crate) queue: Arc<dyn OutboundQueue>,
+    pub(crate) entropy: Entropy,
+    pub(crate) address: SocketAddr,
+    pub(crate) peers: Peers,
+    /// The permits for outbound connection attempts.
+    pub(crate) dialing: Semaphore,
+    /// The inbound connections whose TLS handshake is in progress.
+    pub(crate) pending: Slots,
+    /// The authenticated inbound connections.
+    pub(crate) connections: ConnectionLimiter,
+    /// The hub of connected firewall bridges, if the node is behind a firewall.
+    pub(crate) bridges: Option<Arc<Hub>>,
+}
+
+impl fmt::Debug for Context {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Context")
+            .field("own_name", &self.options.own_name)
+            .field("address", &self.address)
+            .finish()
+    }
+}

@@ -1,0 +1,197 @@
+//! The record of each peer, through which its sending and receiving tasks signal each other and
+//! report their status.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use quorate_identity::X500Name;
+use quorate_runtime::tasks::lock;
+use tokio::sync::{Notify, broadcast};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::status::{Change, Direction, Event, OutboundState, PeerStatus};
+use crate::transport::HostAndPort;
+
+/// Number of connection events that are buffered for a slow subscriber.
+const EVENT_BUFFER: usize = 256;
+
+/// The peers that this node sends to or has received messages from. Their number grows with the
+/// size of the network.
+pub(crate) struct Peers {
+    peers: Mutex<BTreeMap<X500Name, Arc<Peer>>>,
+    events: broadcast::Sender<Event>,
+}
+
+impl Peers {
+    pub(crate) fn new() -> Self {
+        Self {
+            peers: Mutex::default(),
+            events: broadcast::Sender::new(EVENT_BUFFER),
+        }
+    }
+
+    pub(crate) fn status(&self, name: &X500Name) -> Option<PeerStatus> {
+        lock(&self.peers).get(name).map(|peer| peer.status())
+    }
+
+    pub(crate) fn statuses(&self) -> Vec<PeerStatus> {
+        let peers = lock(&self.peers);
+        peers.values().map(|peer| peer.status()).collect()
+    }
+
+    pub(crate) fn subscribe(&self) -> broadcast::Receiver<Event> {
+        self.events.subscribe()
+    }
+
+    /// Returns the record of a peer, creating it if necessary.
+    pub(crate) fn get_or_insert(&self, name: &X500Name) -> Arc<Peer> {
+        lock(&self.peers)
+            .entry(name.clone())
+            .or_insert_with(|| Arc::new(Peer::new(name.clone())))
+            .clone()
+    }
+
+    /// Removes a peer's record if it holds no state. This keeps the map from growing without limit,
+    /// because a network member can issue certificates for any number of names under its own.
+    pub(crate) fn remove_if_unused(&self, peer: &Arc<Peer>) {
+        let mut peers = lock(&self.peers);
+        // With only the map's and the caller's references left, and the map locked, no other task
+        // can obtain the record.
+        let unused = Arc::strong_count(peer) == 2
+            && peer.received.load(Ordering::Relaxed) == 0
+            && peer.unbatched_remaining.load(Ordering::Relaxed) == 0
+            && peer.state().addresses.is_empty();
+        if unused {
+            peers.remove(&peer.name);
+        }
+    }
+
+    /// Returns the peers for which messages are queued but no connection is open.
+    pub(crate) fn unreachable(&self) -> Vec<Arc<Peer>> {
+        let peers = lock(&self.peers);
+        peers
+            .values()
+            .filter(|peer| peer.is_unreachable())
+            .cloned()
+            .collect()
+    }
+
+    /// Logs a connection event and broadcasts it to any subscribers.
+    pub(crate) fn publish(&self, peer: &X500Name, direction: Direction, change: Change) {
+        let event = Event {
+            peer: peer.clone(),
+            direction,
+            change,
+        };
+        tracing::info!(peer = %event.peer, "{event}");
+        let _ = self.events.send(event);
+    }
+}
+
+/// The inbound and outbound state of one peer, and the signals for its tasks.
+pub(crate) struct Peer {
+    pub(crate) name: X500Name,
+    /// Notified when the peer's queue has messages to send.
+    pub(crate) wake: Notify,
+    /// Notified when the peer's addresses change.
+    pub(crate) addresses_changed: Notify,
+    /// Notified when the peer connects to this node while it is unreachable. A stale notification
+    /// from an earlier outage costs one extra connection attempt.
+    pub(crate) reconnected: Notify,
+    pub(crate) sender_started: AtomicBool,
+    pub(crate) sent: AtomicU64,
+    pub(crate) accepted: AtomicU64,
+    pub(crate) received: AtomicU64,
+    /// The number of upcoming messages from this peer to deliver one at a time, to identify the
+    /// message that caused a batch to be rejected.
+    pub(crate) unbatched_remaining: AtomicU64,
+    state: Mutex<PeerState>,
+    /// Held by the one inbound connection of this peer that may deliver messages.
+    pub(crate) delivery_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Cancels the peer's newest inbound connection, which holds the delivery lock or is waiting
+    /// for it.
+    newest_connection: Mutex<CancellationToken>,
+}
+
+/// The parts of a peer's status other than its counters.
+#[derive(Debug, Default)]
+pub(crate) struct PeerState {
+    pub(crate) addresses: Vec<HostAndPort>,
+    pub(crate) outbound: OutboundState,
+    pub(crate) inbound_connected: bool,
+    pub(crate) unsettled: usize,
+    pub(crate) accepted_up_to: u64,
+    pub(crate) last_error: Option<String>,
+    /// The time at which the sender was last notified that the peer had connected to this node.
+    pub(crate) reconnected_at: Option<Instant>,
+}
+
+impl Peer {
+    fn new(name: X500Name) -> Self {
+        Self {
+            name,
+            wake: Notify::new(),
+            addresses_changed: Notify::new(),
+            reconnected: Notify::new(),
+            sender_started: AtomicBool::new(false),
+            sent: AtomicU64::new(0),
+            accepted: AtomicU64::new(0),
+            received: AtomicU64::new(0),
+            unbatched_remaining: AtomicU64::new(0),
+            state: Mutex::default(),
+            delivery_lock: Arc::default(),
+            newest_connection: Mutex::new(CancellationToken::new()),
+        }
+    }
+
+    pub(crate) fn state(&self) -> MutexGuard<'_, PeerState> {
+        lock(&self.state)
+    }
+
+    fn is_unreachable(&self) -> bool {
+        matches!(
+            self.state().outbound,
+            OutboundState::Connecting(_) | OutboundState::Waiting
+        )
+    }
+
+    /// Notifies the sender that the peer has connected to this node, at most once per `interval`.
+    /// Without this limit, an unreachable peer that connects frequently would be dialled in a tight
+    /// loop.
+    pub(crate) fn on_inbound_connection(&self, interval: Duration) {
+        let now = Instant::now();
+        let mut state = self.state();
+        let last = state.reconnected_at;
+        if last.is_none_or(|last| now.duration_since(last) >= interval) {
+            state.reconnected_at = Some(now);
+            self.reconnected.notify_one();
+        }
+    }
+
+    /// Registers a new inbound connection from this peer and cancels the previous one. The returned
+    /// token is cancelled when the new connection is superseded in turn.
+    pub(crate) fn supersede(&self) -> CancellationToken {
+        let token = CancellationToken::new();
+        std::mem::replace(&mut *lock(&self.newest_connection), token.clone()).cancel();
+        token
+    }
+
+    fn status(&self) -> PeerStatus {
+        let state = self.state();
+        PeerStatus {
+            peer: self.name.clone(),
+            addresses: state.addresses.clone(),
+            outbound: state.outbound.clone(),
+            inbound_connected: state.inbound_connected,
+            unsettled: state.unsettled,
+            sent: self.sent.load(Ordering::Relaxed),
+            accepted: self.accepted.load(Ordering::Relaxed),
+            accepted_up_to: state.accepted_up_to,
+            received: self.received.load(Ordering::Relaxed),
+            last_error: state.last_error.clone(),
+        }
+    }
+}

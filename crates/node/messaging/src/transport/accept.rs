@@ -1,0 +1,95 @@
+//! Accepts inbound connections, performs their TLS handshakes and identifies the clients.
+//!
+//! Unauthenticated clients can reach this code. A connection costs a task and a socket until its
+//! certificate is verified, so pending handshakes are limited in number and duration. Load
+//! balancers connect and disconnect without sending data every few seconds, so such connections are
+//! logged only at debug level.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_identity::{X500Name, peer_name};
+use quorate_runtime::listener::{Evicted, Listener, Slot, Slots};
+use quorate_runtime::tasks::error_chain;
+use quorate_runtime::{Shutdown, Tasks};
+use rustls::ServerConfig;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+
+use super::{BoxStream, configure_socket};
+
+/// A port that accepts clients with mutual TLS.
+pub(crate) struct TlsListener {
+    pub(crate) listener: Listener,
+    pub(crate) config: Arc<ServerConfig>,
+    /// The connections whose handshake is in progress.
+    pub(crate) pending: Slots,
+    pub(crate) handshake_timeout: Duration,
+}
+
+impl TlsListener {
+    /// Accepts connections until `tasks` shuts down, and calls `serve` in the connection's task
+    /// with the legal name and address of each authenticated client.
+    pub(crate) async fn serve<F>(
+        self,
+        tasks: Tasks,
+        serve: impl FnOnce(BoxStream, X500Name, SocketAddr) -> F + Clone + Send + 'static,
+    ) where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let (shutdown, limit) = (tasks.shutdown().clone(), self.handshake_timeout);
+        let admit = move |tcp, from| {
+            let slot = self.pending.acquire();
+            let handshake = handshake(TlsAcceptor::from(self.config.clone()), tcp);
+            let (serve, shutdown) = (serve.clone(), shutdown.clone());
+            Some(async move {
+                let client = await_handshake(slot, handshake, limit, from, &shutdown).await;
+                if let Some((stream, name)) = client {
+                    serve(stream, name, from).await;
+                }
+            })
+        };
+        self.listener.serve(tasks, admit).await;
+    }
+}
+
+async fn handshake(acceptor: TlsAcceptor, tcp: TcpStream) -> io::Result<(BoxStream, X500Name)> {
+    configure_socket(&tcp)?;
+    let tls = acceptor.accept(tcp).await?;
+    let name = peer_name(tls.get_ref().1.peer_certificates().unwrap_or_default())
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+    Ok((Box::new(tls), name))
+}
+
+/// Waits for a connection's handshake. Returns `None` on shutdown, or after logging that the
+/// handshake failed, timed out or was evicted.
+pub(crate) async fn await_handshake<T>(
+    slot: Slot,
+    handshake: impl Future<Output = io::Result<T>>,
+    limit: Duration,
+    from: SocketAddr,
+    shutdown: &Shutdown,
+) -> Option<T> {
+    // The handshake's state is large, and each wrapper would hold a copy if it were not boxed.
+    match shutdown
+        .run(slot.run(timeout(limit, Box::pin(handshake))))
+        .await?
+    {
+        Ok(Ok(Ok(client))) => return Some(client),
+        Ok(Ok(Err(error))) if error.kind() == io::ErrorKind::InvalidData => {
+            tracing::info!(%from, "rejected a connection: {}", error_chain(&error));
+        }
+        Ok(Ok(Err(error))) => {
+            tracing::debug!(%from, "a connection was closed during its TLS handshake: {error}");
+        }
+        Ok(Err(_)) => tracing::debug!(%from, "the TLS handshake of a connection timed out"),
+        Err(Evicted) => tracing::debug!(
+            %from,
+            "dropped the oldest pending connection: too many handshakes are in progress"
+        ),
+    }
+    None
+}
