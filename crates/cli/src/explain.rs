@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::{Result, bail};
 use clap::Args;
 use quorate_node::{FailureReason, NodeError};
-use quorate_runtime::http;
+use quorate_runtime::listener::BindError;
 
 use crate::watchdog::{LEASE_HELD, MISCONFIGURED};
 
@@ -25,7 +25,7 @@ pub(crate) fn classify(error: &anyhow::Error) -> FailureReason {
     let shared = || error.downcast_ref::<Arc<NodeError>>().map(Arc::as_ref);
     match error.downcast_ref::<NodeError>().or_else(shared) {
         Some(error) => error.reason(),
-        None if error.is::<http::BindError>() => FailureReason::transient("port"),
+        None if error.is::<BindError>() => FailureReason::transient("port"),
         None => FailureReason::transient("other"),
     }
 }

@@ -14,6 +14,7 @@ use quorate_messaging::firewall::{
     Configuration, FILE_NAME, Firewall, FirewallContext, FirewallHandle, LoadOptions,
 };
 use quorate_runtime::config::OnUnknownKeys;
+use quorate_runtime::listener::Listener;
 use quorate_runtime::operations::{Health, Operations, Readiness, Version};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::telemetry::{self, FileOptions, LogSpec, RollingFile};
@@ -164,8 +165,7 @@ async fn serve(arguments: Arguments, configuration: Configuration) -> Result<Exi
     let (metrics, readiness) = (Metrics::new(), Readiness::new());
     if let Some(address) = &configuration.operations_address {
         let address = address.to_string();
-        let server =
-            in_use::retry_bind(|| http::Server::bind("operations endpoint", &address)).await?;
+        let server = in_use::retry_bind(|| Listener::bind("operations endpoint", &address)).await?;
         show!("Operations address                : {}", server.address());
         let operations = Operations {
             health: Health::new(),
@@ -178,7 +178,7 @@ async fn serve(arguments: Arguments, configuration: Configuration) -> Result<Exi
             },
             clock: Clock::system(),
         };
-        server.serve(&tasks, operations.router());
+        http::serve(server, &tasks, operations.router());
     }
     let audit_log = RollingFile::open(&FileOptions::new(&audit_file))
         .with_context(|| format!("cannot open the audit log {}", audit_file.display()))?;

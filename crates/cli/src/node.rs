@@ -21,6 +21,7 @@ use quorate_node::keys::{BACKUP_SUFFIX, renew_certificates};
 use quorate_node::network::map::node_info_file;
 use quorate_node::{FailureReason, LifecycleEvent, Node, NodeError, NodeOptions};
 use quorate_runtime::config::OnUnknownKeys;
+use quorate_runtime::listener::Listener;
 use quorate_runtime::operations::{Health, Operations, Readiness, Version};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::telemetry::{self, FileOptions, LogSpec};
@@ -449,8 +450,7 @@ async fn serve(
     let readiness = Readiness::new();
     if let Some(address) = &configuration.operations_address {
         let address = address.to_string();
-        let server =
-            in_use::retry_bind(|| http::Server::bind("operations endpoint", &address)).await?;
+        let server = in_use::retry_bind(|| Listener::bind("operations endpoint", &address)).await?;
         show!("Operations address                : {}", server.address());
         let operations = Operations {
             health: health.clone(),
@@ -463,7 +463,7 @@ async fn serve(
             },
             clock: Clock::system(),
         };
-        server.serve(&tasks, operations.router());
+        http::serve(server, &tasks, operations.router());
     }
     let base_directory = configuration.base_directory.clone();
     let node = Node::prepare(NodeOptions {

@@ -37,7 +37,7 @@ pub enum NodeError {
     Messaging(#[from] quorate_messaging::BindError),
     /// The RPC or web port cannot be bound.
     #[error(transparent)]
-    RpcBind(#[from] crate::api::BindError),
+    RpcBind(#[from] quorate_runtime::listener::BindError),
     /// The configured RPC users are invalid.
     #[error("rpcUsers is invalid")]
     Users(#[from] crate::api::UsersError),

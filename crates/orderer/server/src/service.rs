@@ -32,7 +32,7 @@ use quorate_orderer_admin::status::{CertificateExpiry, OrdererOverview, STARTING
 use quorate_runtime::operations::{Health, Readiness, ReadinessReport, Version};
 use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_runtime::telemetry::LogControl;
-use quorate_runtime::{Clock, Entropy, Tasks, in_use};
+use quorate_runtime::{Clock, Entropy, Tasks, in_use, listener};
 use serde_json::json;
 use tonic::service::Routes;
 use tracing::{info, warn};
@@ -54,7 +54,7 @@ use crate::registrar::{
     TrustStore, flatten,
 };
 use crate::transport::grpc::AtomicBroadcastServer;
-use crate::transport::https::Endpoint;
+use crate::transport::https;
 use crate::transport::listener::{ListenError, Listener, ListenerOptions};
 
 const LOG_TARGET: &str = "orderer.common.server";
@@ -141,7 +141,7 @@ pub enum OrdererError {
     Listen(#[from] ListenError),
     /// The port of the operations or admin endpoint cannot be bound.
     #[error(transparent)]
-    Bind(#[from] quorate_runtime::http::BindError),
+    Bind(#[from] listener::BindError),
     /// The ledger directory cannot be opened.
     #[error("cannot open the ledgers in FileLedger.Location")]
     Ledgers(#[from] StoreError),
@@ -276,16 +276,18 @@ impl Orderer {
                 Some(in_use::retry_bind(bind).await?)
             }
         };
-        let bind = || Endpoint::bind("operations endpoint", &options.operations.listen_address);
+        let bind =
+            || listener::Listener::bind("operations endpoint", &options.operations.listen_address);
         let operations_endpoint = in_use::retry_bind(bind).await?;
-        let admin_endpoint =
-            if options.channel_participation.enabled || !options.admin.listen_address.is_empty() {
-                // Bind the endpoint even if the API is disabled, so that it can respond with 503.
-                let bind = || Endpoint::bind("admin endpoint", &options.admin.listen_address);
-                Some(in_use::retry_bind(bind).await?)
-            } else {
-                None
-            };
+        let admin_endpoint = if options.channel_participation.enabled
+            || !options.admin.listen_address.is_empty()
+        {
+            // Bind the endpoint even if the API is disabled, so that it can respond with 503.
+            let bind = || listener::Listener::bind("admin endpoint", &options.admin.listen_address);
+            Some(in_use::retry_bind(bind).await?)
+        } else {
+            None
+        };
 
         // Start the operations endpoint now, so that supervisors get responses during the remaining
         // steps, which may be slow.
@@ -314,7 +316,12 @@ impl Orderer {
             entropy: entropy.clone(),
         };
         let operations_address = operations_endpoint.address();
-        operations_endpoint.serve(&tasks, tls_configs.operations.clone(), operations.router());
+        https::serve(
+            operations_endpoint,
+            &tasks,
+            tls_configs.operations.clone(),
+            operations.router(),
+        );
 
         // Open the ledgers and the WAL.
         let (ledgers, incarnations, log, recovered) = in_use::retry(is_locked, || async {
@@ -436,12 +443,9 @@ impl Orderer {
         let step_service = transport.service(channels.clone());
 
         let addresses = ListenAddresses {
-            general: local_address(&general_listener, "General.ListenPort")?,
-            cluster: match &cluster_listener {
-                Some(listener) => Some(local_address(listener, "General.Cluster.ListenPort")?),
-                None => None,
-            },
-            admin: admin_endpoint.as_ref().map(Endpoint::address),
+            general: general_listener.address(),
+            cluster: cluster_listener.as_ref().map(Listener::address),
+            admin: admin_endpoint.as_ref().map(listener::Listener::address),
             operations: operations_address,
         };
         let routes = Routes::new(client_service);
@@ -459,7 +463,7 @@ impl Orderer {
                 channels.clone(),
                 entropy.clone(),
             );
-            endpoint.serve(&tasks, tls_configs.admin, router);
+            https::serve(endpoint, &tasks, tls_configs.admin, router);
         }
         if options.metrics.provider == MetricsProvider::Statsd {
             statsd::start(&tasks, &options.metrics.statsd, metrics.clone());
@@ -564,16 +568,6 @@ async fn reject_connections(
         },
         None => general.reject_connections().await,
     }
-}
-
-fn local_address(listener: &Listener, key: &'static str) -> Result<SocketAddr, OrdererError> {
-    listener
-        .local_address()
-        .map_err(|source| OrdererError::ReadFile {
-            key,
-            path: PathBuf::new(),
-            source,
-        })
 }
 
 /// Builds the `/readyz` report, including the state of each channel for troubleshooting.

@@ -72,7 +72,7 @@ mod tests {
     use std::future::ready;
 
     use super::*;
-    use crate::http::BindError;
+    use crate::listener::BindError;
 
     /// Retries a bind that fails with `kind` for `duration`. Returns whether it succeeded, and when
     /// it returned.
@@ -80,7 +80,7 @@ mod tests {
         let start = Instant::now();
         let result = retry_bind(|| {
             let error = BindError {
-                endpoint: "endpoint".to_owned(),
+                endpoint: "endpoint",
                 address: "address".to_owned(),
                 source: kind.into(),
             };

@@ -33,7 +33,7 @@ use axum::{Json, Router};
 use futures::future::join_all;
 use serde_json::{Map, Value, json};
 
-use crate::http::{BindError, Server};
+use crate::listener::{BindError, Listener};
 use crate::telemetry::LogControl;
 use crate::{Clock, Metrics, Tasks};
 
@@ -263,9 +263,9 @@ impl Operations {
         tasks: &Tasks,
         address: &str,
     ) -> Result<std::net::SocketAddr, BindError> {
-        let server = Server::bind("operations endpoint", address).await?;
+        let server = Listener::bind("operations endpoint", address).await?;
         let local = server.address();
-        server.serve(tasks, self.router());
+        crate::http::serve(server, tasks, self.router());
         Ok(local)
     }
 

@@ -17,6 +17,7 @@ use quorate_rpc::api;
 use quorate_rpc::wire::proto::node_rpc_server::{NodeRpc, NodeRpcServer};
 use quorate_rpc::wire::{self, WireError, proto};
 use quorate_rpc::{API_VERSION, ErrorCode, MAX_MESSAGE_BYTES, RpcError};
+use quorate_runtime::listener::BindError;
 use quorate_runtime::{Shutdown, Tasks};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
@@ -25,7 +26,7 @@ use super::GRPC_INTERFACE;
 use super::access::{self, Caller};
 use super::dispatcher::{self, RpcDispatcher};
 use super::feed::{FlowFeed, NetworkMapFeed, VaultFeed};
-use super::listen::{BindError, ListenOptions, Listener};
+use super::listen::{ListenOptions, Listener};
 
 /// The keep-alive ping interval for idle clients, and the timeout for their response.
 const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(20));

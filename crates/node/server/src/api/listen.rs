@@ -4,7 +4,6 @@
 //! ones. Slow handshakes and clients that stop reading time out. A load balancer's plain TCP probe
 //! is cheap and causes no warning in the log.
 
-use std::collections::VecDeque;
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
@@ -14,9 +13,9 @@ use std::time::Duration;
 
 use hyper_util::server::graceful::GracefulConnection;
 use quorate_runtime::Tasks;
+use quorate_runtime::listener::{self, BindError, Slots};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::oneshot;
+use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
@@ -30,8 +29,6 @@ const UNREAD_TIMEOUT: Duration = Duration::from_secs(60);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an unauthenticated connection may take to close gracefully when the server stops.
 const UNAUTHENTICATED_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The delay after a failed `accept`, which means that the process has run out of file descriptors.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The address, TLS configuration and connection limits of a server.
 #[derive(Clone)]
@@ -60,61 +57,11 @@ impl ListenOptions {
     }
 }
 
-/// An error returned when a server cannot bind its port.
-#[derive(Debug, thiserror::Error)]
-#[error("the {endpoint} cannot listen on {address}")]
-pub struct BindError {
-    /// The name of the server that tried to bind.
-    pub endpoint: &'static str,
-    /// The configured listen address.
-    pub address: String,
-    /// The underlying I/O error.
-    #[source]
-    pub source: io::Error,
-}
-
 /// A bound TCP listener with its TLS acceptor and connection limit.
 pub(super) struct Listener {
-    listener: TcpListener,
-    address: SocketAddr,
+    listener: listener::Listener,
     tls: Option<TlsAcceptor>,
-    slots: ConnectionSlots,
-}
-
-/// The open connections of a listener, oldest first.
-///
-/// New connections evict old ones instead of waiting for a free slot. Otherwise, anyone who can
-/// reach the port could lock out all other clients. A timeout would not help, because an attacker
-/// can keep reconnecting.
-struct ConnectionSlots {
-    capacity: usize,
-    /// Each connection with the sender that evicts it. A connection that has closed has dropped the
-    /// receiver.
-    occupied: VecDeque<(access::Connection, oneshot::Sender<()>)>,
-}
-
-impl ConnectionSlots {
-    /// Reserves a slot for `connection`, and returns a receiver that fires if the connection is
-    /// evicted.
-    ///
-    /// Returns `None` if authenticated connections occupy all slots, because those are never
-    /// evicted.
-    fn acquire(&mut self, connection: &access::Connection) -> Option<oneshot::Receiver<()>> {
-        if self.occupied.len() >= self.capacity {
-            self.occupied.retain(|(_, eviction)| !eviction.is_closed());
-        }
-        if self.occupied.len() >= self.capacity {
-            let mut occupied = self.occupied.iter();
-            let unauthenticated =
-                occupied.position(|(connection, _)| !connection.has_logged_in())?;
-            let (_, eviction) = self.occupied.remove(unauthenticated)?;
-            // Sending fails only if the connection has just closed.
-            let _ = eviction.send(());
-        }
-        let (eviction, evicted) = oneshot::channel();
-        self.occupied.push_back((connection.clone(), eviction));
-        Some(evicted)
-    }
+    max_connections: usize,
 }
 
 /// The byte stream of a connection, with or without TLS.
@@ -129,21 +76,17 @@ impl Listener {
         options: &ListenOptions,
         protocols: &[&[u8]],
     ) -> Result<Self, BindError> {
-        let bind_error = |source| BindError {
-            endpoint,
-            address: options.address.clone(),
-            source,
-        };
-        let listener = TcpListener::bind(&options.address)
-            .await
-            .map_err(bind_error)?;
+        let listener = listener::Listener::bind(endpoint, &options.address).await?;
         // Accepted connections inherit this option. The kernel starts the timer when the client's
         // receive window is full.
         #[cfg(target_os = "linux")]
         socket2::SockRef::from(&listener)
             .set_tcp_user_timeout(Some(options.unread_timeout))
-            .map_err(bind_error)?;
-        let address = listener.local_addr().map_err(bind_error)?;
+            .map_err(|source| BindError {
+                endpoint,
+                address: options.address.clone(),
+                source,
+            })?;
         let tls = options.tls.as_ref().map(|config| {
             let mut config = rustls::ServerConfig::clone(config);
             config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
@@ -151,17 +94,13 @@ impl Listener {
         });
         Ok(Self {
             listener,
-            address,
             tls,
-            slots: ConnectionSlots {
-                capacity: options.max_connections,
-                occupied: VecDeque::new(),
-            },
+            max_connections: options.max_connections,
         })
     }
 
     pub(super) fn address(&self) -> SocketAddr {
-        self.address
+        self.listener.address()
     }
 
     /// Serves connections until `tasks` is stopped. Requests in progress may then finish within the
@@ -169,51 +108,41 @@ impl Listener {
     ///
     /// `serve_http` runs the HTTP protocol on one connection's byte stream.
     pub(super) fn serve<C>(
-        mut self,
+        self,
         tasks: &Tasks,
         serve_http: impl Fn(Box<dyn IoStream>, access::Connection) -> C + Clone + Send + 'static,
     ) where
         C: GracefulConnection<Error = hyper::Error> + Send + 'static,
     {
-        let owner = tasks.clone();
-        // The accept loop has no work to finish, so it exits as soon as shutdown is requested.
-        tasks.spawn_essential("accept", async move {
-            let shutdown = owner.shutdown().clone();
-            loop {
-                let accepted = tokio::select! {
-                    () = shutdown.requested() => return,
-                    accepted = self.listener.accept() => accepted,
-                };
-                let (stream, peer) = match accepted {
-                    Ok(accepted) => accepted,
-                    Err(error) => {
-                        tracing::warn!(%error, "cannot accept a connection");
-                        sleep(ACCEPT_BACKOFF).await;
-                        continue;
-                    }
-                };
-                let connection = access::Connection::new(peer);
-                let Some(eviction) = self.slots.acquire(&connection) else {
-                    let limit = self.slots.capacity;
-                    tracing::warn!(%peer, limit, "connection rejected: limit reached, and all open connections are \
-                         authenticated");
-                    continue;
-                };
-                let tls = self.tls.clone();
-                let handling = handle_connection(stream, connection, tls, serve_http.clone(), owner.clone());
-                owner.spawn(format!("connection from {peer}"), async move {
-                    let result = tokio::select! {
-                        result = handling => result,
-                        // A receive error only means that the accept loop has exited.
-                        Ok(()) = eviction => Err("evicted to admit a new connection".into()),
-                    };
-                    if let Err(error) = result {
-                        // Probes and disconnected clients are normal, so log at debug level.
-                        tracing::debug!(%peer, %error, "a connection closed early");
-                    }
-                });
-            }
-        });
+        let (owner, limit) = (tasks.clone(), self.max_connections);
+        let slots = Slots::new(limit);
+        let admit = move |stream, peer| {
+            let connection = access::Connection::new(peer);
+            let Some(slot) = slots.try_acquire(connection.clone(), |old| !old.has_logged_in())
+            else {
+                tracing::warn!(
+                    %peer, limit,
+                    "connection rejected: limit reached, and all open connections are authenticated"
+                );
+                return None;
+            };
+            let (tls, serve_http) = (self.tls.clone(), serve_http.clone());
+            let handling = Box::pin(handle_connection(
+                stream,
+                connection,
+                tls,
+                serve_http,
+                owner.clone(),
+            ));
+            Some(async move {
+                let result = slot.run(handling).await;
+                if let Err(error) = result.unwrap_or_else(|evicted| Err(evicted.into())) {
+                    // Probes and disconnected clients are normal, so log at debug level.
+                    tracing::debug!(%peer, %error, "a connection closed early");
+                }
+            })
+        };
+        tasks.spawn_essential("accept", self.listener.serve(tasks.clone(), admit));
     }
 }
 

@@ -31,7 +31,7 @@ use quorate_runtime::{Clock, Entropy, Traces};
 pub use access::{Caller, RpcUser, Users, UsersError};
 pub use dispatcher::RpcDispatcher;
 pub use grpc::RpcServer;
-pub use listen::{BindError, ListenOptions};
+pub use listen::ListenOptions;
 pub use openapi::description as openapi_description;
 pub use web::WebServer;
 

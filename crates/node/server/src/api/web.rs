@@ -26,6 +26,7 @@ use hyper_util::service::TowerToHyperService;
 use quorate_identity::SecureHash;
 use quorate_ledger::vault::{Cursor, VaultQuery};
 use quorate_rpc::{ErrorCode, MAX_MESSAGE_BYTES, Method, RpcError, api};
+use quorate_runtime::listener::BindError;
 use quorate_runtime::{Shutdown, Tasks};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -35,7 +36,7 @@ use super::WEB_INTERFACE;
 use super::access::{self, Caller};
 use super::dispatcher::{self, RpcDispatcher};
 use super::feed::{FlowFeed, NetworkMapFeed, VaultFeed};
-use super::listen::{BindError, ListenOptions, Listener};
+use super::listen::{ListenOptions, Listener};
 use super::openapi::{self, HttpMethod, ROUTES};
 
 /// How long a client may take to send the headers of a request. This also limits the idle time

@@ -14,13 +14,14 @@ use std::time::{Duration, Instant};
 use quorate_flow::standard::SelfCheck;
 use quorate_flow::{Flow, FlowOutcome, FlowStart, FlowStartError, Origin};
 use quorate_ledger::Timestamp;
+use quorate_runtime::listener::accept_loop;
 use quorate_runtime::operations::ReadinessReport;
 use quorate_runtime::{Clock, Tasks};
 use quorate_storage::WriteHealth;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 
 use crate::error::NodeError;
 use crate::flows::driver::{DriverHandle, StartError, failure_message};
@@ -39,9 +40,6 @@ const MAX_CONNECTIONS: usize = 16;
 
 /// The time limit for one control connection, from request to response.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The delay before accepting again after `accept` has failed.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(500);
 
 /// How long a self-check may take before it counts as failed.
 pub const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -364,41 +362,35 @@ impl NodeControl {
         check_not_running(base_directory)?;
         let listener = bind_socket(&path).map_err(NodeError::ControlSocket)?;
         let owner = tasks.child("control");
-        let shutdown = owner.shutdown().clone();
-        let permits = Arc::new(tokio::sync::Semaphore::new(MAX_CONNECTIONS));
         let (control, connection_tasks) = (self.clone(), owner.clone());
         owner.spawn("accept", async move {
-            loop {
-                let accepted = tokio::select! {
-                    () = shutdown.requested() => break,
-                    accepted = listener.accept() => accepted,
-                };
-                let stream = match accepted {
-                    Ok((stream, _)) => stream,
-                    Err(error) => {
-                        tracing::warn!(%error, "cannot accept a connection on the control socket");
-                        tokio::time::sleep(ACCEPT_BACKOFF).await;
-                        continue;
-                    }
-                };
-                let permit = tokio::select! {
-                    () = shutdown.requested() => break,
-                    permit = Arc::clone(&permits).acquire_owned() => permit,
-                };
-                let Ok(permit) = permit else { break };
-                let (control, clock) = (control.clone(), clock.clone());
-                connection_tasks.spawn("connection", async move {
-                    let _permit = permit;
-                    let exchange = serve_connection(stream, &control, &clock);
-                    match tokio::time::timeout(CONNECTION_TIMEOUT, exchange).await {
-                        Ok(Ok(())) => {}
-                        Ok(Err(error)) => {
-                            tracing::debug!(%error, "a control socket connection closed early");
+            // Only the node's own user can connect, so further clients wait and none is evicted.
+            let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+            let accept = || async {
+                let permit = permits.clone().acquire_owned().await;
+                let (stream, _) = listener.accept().await?;
+                Ok(((stream, permit), "a local client"))
+            };
+            accept_loop(
+                "control socket",
+                &connection_tasks,
+                accept,
+                |(stream, permit), _| {
+                    let (control, clock) = (control.clone(), clock.clone());
+                    Some(async move {
+                        let _permit = permit;
+                        let exchange = serve_connection(stream, &control, &clock);
+                        match tokio::time::timeout(CONNECTION_TIMEOUT, exchange).await {
+                            Ok(Ok(())) => {}
+                            Ok(Err(error)) => {
+                                tracing::debug!(%error, "a control socket connection closed early");
+                            }
+                            Err(_) => tracing::debug!("a control socket connection timed out"),
                         }
-                        Err(_) => tracing::debug!("a control socket connection timed out"),
-                    }
-                });
-            }
+                    })
+                },
+            )
+            .await;
             let _ = std::fs::remove_file(&path);
         });
         Ok(())

@@ -237,8 +237,8 @@ const BASE_PATH: &str = "/participation/v1/";
 /// The path of the channel collection.
 const CHANNELS_PATH: &str = "/participation/v1/channels";
 
-/// Builds the participation API's router on top of `participation`. Serve the router with an
-/// [`Endpoint`](crate::transport::https::Endpoint).
+/// Builds the participation API's router on top of `participation`. Serve the router with
+/// `https::serve`.
 pub fn router(
     options: &ChannelParticipation,
     participation: Arc<dyn Participation>,

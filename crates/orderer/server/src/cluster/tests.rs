@@ -230,7 +230,7 @@ impl NodeSetup {
             ..ListenerOptions::default()
         };
         let listener = Listener::bind(&self.address, options).await.unwrap();
-        let address = listener.local_address().unwrap();
+        let address = listener.address();
         let routes = match self.fabric_like {
             true => Routes::new(FabricLikeService(service)),
             false => Routes::new(service),

@@ -63,8 +63,8 @@ pub struct OperationsApi {
 }
 
 impl OperationsApi {
-    /// Builds the operations endpoint's router. Serve it with an
-    /// [`Endpoint`](crate::transport::https::Endpoint).
+    /// Builds the operations endpoint's router. Serve it with
+    /// `https::serve`.
     pub fn router(self) -> Router {
         let operations = Arc::new(self);
         Router::new().fallback(

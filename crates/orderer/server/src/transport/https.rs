@@ -4,19 +4,17 @@
 //! The caller supplies the router. Every request carries a [`ConnectionSecurity`] extension.
 
 use std::io;
-use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
 use hyper::{StatusCode, header};
 use quorate_identity::mutual_tls::{ServerTls, failure_text};
-use quorate_runtime::http::{BindError, ConnectionLimiter, serve_connection};
-use quorate_runtime::{Entropy, Shutdown, Tasks};
+use quorate_runtime::listener::Listener;
+use quorate_runtime::{Entropy, Tasks, http};
 use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -26,10 +24,6 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The timeout for reading a request body.
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The delay after a failed `accept`, which usually means that the process has run out of file
-/// descriptors.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The response that Go's HTTP server sends to a plain HTTP request on a TLS port.
 const PLAIN_HTTP_RESPONSE: &[u8] =
@@ -47,147 +41,43 @@ pub enum ConnectionSecurity {
     },
 }
 
-/// A bound HTTP port that is not serving requests yet.
-#[derive(Debug)]
-pub struct Endpoint {
-    name: &'static str,
-    listener: TcpListener,
-    address: SocketAddr,
-}
-
-impl Endpoint {
-    /// Binds `address` (`host:port`). Port 0 selects a free port, and an empty host binds all
-    /// interfaces. `name` identifies the endpoint in logs and errors.
-    ///
-    /// # Errors
-    /// Returns an error if the address cannot be resolved or is already in use.
-    pub async fn bind(name: &'static str, address: &str) -> Result<Self, BindError> {
-        let bind_error = |source| BindError {
-            endpoint: name.to_owned(),
-            address: address.to_owned(),
-            source,
-        };
-        let listener = if address.starts_with(':') {
-            match TcpListener::bind(format!("[::]{address}")).await {
-                Ok(listener) => Ok(listener),
-                // Fall back to IPv4 on hosts without IPv6.
-                Err(_) => TcpListener::bind(format!("0.0.0.0{address}")).await,
-            }
-        } else {
-            TcpListener::bind(address).await
-        }
-        .map_err(bind_error)?;
-        let local = listener.local_addr().map_err(bind_error)?;
-        Ok(Self {
-            name,
-            listener,
-            address: local,
-        })
-    }
-
-    /// Returns the bound address, including the port that the operating system assigned.
-    pub fn address(&self) -> SocketAddr {
-        self.address
-    }
-
-    /// Serves `router` until `tasks` shut down. Requests in progress at shutdown get a limited time
-    /// to finish.
-    pub fn serve(self, tasks: &Tasks, tls: Option<ServerTls>, router: Router) {
-        let owner = tasks.child(self.name);
-        let connections = owner.clone();
-        owner.spawn_essential("accept", async move {
-            let mut slots = ConnectionLimiter::default();
-            let shutdown = connections.shutdown().clone();
-            let tls = tls.map(Arc::new);
-            loop {
-                let accepted = tokio::select! {
-                    () = shutdown.requested() => return,
-                    accepted = self.listener.accept() => accepted,
-                };
-                match accepted {
-                    Ok((stream, peer)) => {
-                        let connection = serve(stream, tls.clone(), router.clone(), shutdown.clone());
-                        let connection = slots.admit(connection);
-                        let owner = connections.clone();
-                        connections.spawn(format!("connection from {peer}"), async move {
-                            if let Err(reason) = connection.await {
-                                // Health probes and clients that disconnect are not server
-                                // problems, so log at debug level.
-                                tracing::debug!(target: "orderer.operations", %peer, reason, "connection closed early");
-                            }
-                            // Keep the task owner alive until here. Otherwise this task would be
-                            // aborted as soon as the accept loop exits.
-                            drop(owner);
-                        });
-                    }
-                    Err(error) => {
-                        tracing::warn!(target: "orderer.operations", endpoint = self.name, %error, "cannot accept a connection");
-                        tokio::time::sleep(ACCEPT_BACKOFF).await;
-                    }
-                }
-            }
-        });
-    }
-}
-
-async fn serve(
-    stream: TcpStream,
-    tls: Option<Arc<ServerTls>>,
-    router: Router,
-    shutdown: Shutdown,
-) -> Result<(), String> {
+/// Serves `router` until `tasks` shut down. Requests in progress at shutdown get a limited time to
+/// finish.
+pub(crate) fn serve(listener: Listener, tasks: &Tasks, tls: Option<ServerTls>, router: Router) {
     let Some(tls) = tls else {
-        return serve_connection(
-            stream,
-            router.layer(Extension(ConnectionSecurity::Plain)),
-            shutdown,
-        )
-        .await;
+        let router = router.layer(Extension(ConnectionSecurity::Plain));
+        return http::serve(listener, tasks, router);
     };
-    let handshake = tokio::select! {
-        () = shutdown.requested() => return Ok(()),
-        handshake = accept_tls(stream, &tls) => handshake?,
-    };
-    let Some(stream) = handshake else {
-        return Ok(());
-    };
-    let has_client_certificate = stream
-        .get_ref()
-        .1
-        .peer_certificates()
-        .is_some_and(|certificates| !certificates.is_empty());
-    let router = router.layer(Extension(ConnectionSecurity::Tls {
-        has_client_certificate,
-    }));
-    serve_connection(stream, router, shutdown).await
+    http::serve_with(listener, tasks, move |tcp| {
+        let (tls, router) = (tls.clone(), router.clone());
+        async move {
+            let peer = tcp.peer_addr().ok()?;
+            let accepted = accept_tls(tcp, &tls).await.inspect_err(|reason| {
+                // Health probes and clients that disconnect are not server problems.
+                tracing::debug!(target: "orderer.operations", %peer, %reason, "handshake failed");
+            });
+            let stream = accepted.ok()?;
+            let certificates = stream.get_ref().1.peer_certificates();
+            let security = ConnectionSecurity::Tls {
+                has_client_certificate: !certificates.unwrap_or_default().is_empty(),
+            };
+            Some((stream, router.layer(Extension(security))))
+        }
+    });
 }
 
-/// Performs the TLS handshake. If the client sent plain HTTP, responds with status 400 and returns
-/// `None`.
-async fn accept_tls(
-    mut stream: TcpStream,
-    tls: &ServerTls,
-) -> Result<Option<TlsStream<TcpStream>>, String> {
-    let timed_out = |_| "the TLS handshake timed out".to_owned();
+/// Performs the TLS handshake. A client that sends plain HTTP receives status 400.
+async fn accept_tls(mut stream: TcpStream, tls: &ServerTls) -> io::Result<TlsStream<TcpStream>> {
     let mut first_byte = [0];
-    let peeked = timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first_byte)).await;
-    let length = peeked
-        .map_err(timed_out)?
-        .map_err(|error| error.to_string())?;
+    let length = timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first_byte)).await??;
     if length > 0 && first_byte[0].is_ascii_uppercase() {
-        return timeout(HANDSHAKE_TIMEOUT, reject_plain_http(&mut stream))
-            .await
-            .map_err(timed_out)?
-            .map(|()| None)
-            .map_err(|error| error.to_string());
+        timeout(HANDSHAKE_TIMEOUT, reject_plain_http(&mut stream)).await??;
+        return Err(io::Error::other("the client sent plain HTTP"));
     }
     let (config, rejection) = tls.handshake_config();
-    let accepting = TlsAcceptor::from(config).accept(stream);
-    timeout(HANDSHAKE_TIMEOUT, accepting)
-        .await
-        .map_err(timed_out)?
-        .map(Some)
-        .map_err(|error| failure_text(&error, &rejection))
+    timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(config).accept(stream))
+        .await?
+        .map_err(|error| io::Error::new(error.kind(), failure_text(&error, &rejection)))
 }
 
 async fn reject_plain_http(stream: &mut TcpStream) -> io::Result<()> {

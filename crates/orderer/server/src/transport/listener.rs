@@ -12,13 +12,12 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -27,9 +26,10 @@ use quorate_fabric::config::duration::GoDuration;
 use quorate_identity::mutual_tls::{CertificateSummary, ServerTls, failure_text};
 use quorate_orderer_admin::grpc::{MAX_FRAME_BYTES, ReadAheadStream};
 use quorate_runtime::Tasks;
+use quorate_runtime::listener::{self, Slots};
 use quorate_runtime::metrics::IntCounter;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -56,9 +56,6 @@ pub const CONNECTION_WINDOW: u32 = 8 * 1024 * 1024;
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of established connections waiting to be picked up by the gRPC server.
 const ACCEPT_QUEUE_CAPACITY: usize = 64;
-/// The delay after `accept` fails for lack of file descriptors or memory, when an immediate retry
-/// would fail too.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(200);
 
 /// The log target for handshakes, named after the corresponding Fabric logger.
 const LOG_TARGET: &str = "core.comm";
@@ -134,7 +131,7 @@ pub struct ListenError {
 
 /// A bound gRPC port that is not serving requests yet.
 pub struct Listener {
-    socket: TcpListener,
+    socket: listener::Listener,
     options: ListenerOptions,
 }
 
@@ -145,21 +142,18 @@ impl Listener {
     /// # Errors
     /// Returns an error if the address cannot be bound.
     pub async fn bind(address: &str, options: ListenerOptions) -> Result<Self, ListenError> {
-        match TcpListener::bind(address).await {
+        match listener::Listener::bind("gRPC server", address).await {
             Ok(socket) => Ok(Self { socket, options }),
-            Err(source) => Err(ListenError {
-                address: address.to_owned(),
-                source,
+            Err(error) => Err(ListenError {
+                address: error.address,
+                source: error.source,
             }),
         }
     }
 
     /// Returns the bound address, including the assigned port if port 0 was requested.
-    ///
-    /// # Errors
-    /// Returns an error if the operating system cannot report the socket's address.
-    pub fn local_address(&self) -> io::Result<SocketAddr> {
-        self.socket.local_addr()
+    pub fn address(&self) -> SocketAddr {
+        self.socket.address()
     }
 
     /// Accepts and immediately closes every connection, until the future is dropped.
@@ -167,20 +161,14 @@ impl Listener {
     /// The orderer uses this while it replicates its channels at startup, so that clients,
     /// including the orderer itself, try another orderer without waiting for a timeout.
     pub async fn reject_connections(&self) -> Infallible {
-        loop {
-            if self.socket.accept().await.is_err() {
-                sleep(ACCEPT_BACKOFF).await;
-            }
-        }
+        self.socket.reject_connections().await
     }
 
     /// Serves `routes` until `tasks` shut down. Open calls then have [`DRAIN_TIMEOUT`] to finish.
     pub fn serve(self, routes: Routes, metrics: &Grpc, tasks: &Tasks) {
         let (accepted, incoming) = mpsc::channel(ACCEPT_QUEUE_CAPACITY);
         let force_close = CancellationToken::new();
-        let name = self
-            .local_address()
-            .map_or_else(|_| "listener".to_owned(), |address| address.to_string());
+        let name = self.address();
         let mut server = Server::builder()
             .max_concurrent_streams(self.options.max_streams)
             .initial_stream_window_size(STREAM_WINDOW)
@@ -193,7 +181,6 @@ impl Listener {
             accepted,
             force_close: force_close.clone(),
             connections: Arc::default(),
-            pending: Mutex::default(),
             opened: metrics.conn_opened.clone(),
             closed: metrics.conn_closed.clone(),
         });
@@ -232,78 +219,29 @@ struct Acceptor {
     accepted: mpsc::Sender<io::Result<Connection>>,
     force_close: CancellationToken,
     connections: Arc<AtomicUsize>,
-    pending: Mutex<(u64, BTreeMap<u64, CancellationToken>)>,
     opened: IntCounter,
     closed: IntCounter,
 }
 
-async fn accept(socket: TcpListener, acceptor: Arc<Acceptor>, tasks: Tasks) {
+async fn accept(socket: listener::Listener, acceptor: Arc<Acceptor>, tasks: Tasks) {
+    let pending = Slots::new(acceptor.options.max_pending_handshakes);
     let shutdown = tasks.shutdown().clone();
-    loop {
-        let accepted = tokio::select! {
-            biased;
-            () = shutdown.requested() => return,
-            accepted = socket.accept() => accepted,
-        };
-        match accepted {
-            Ok((tcp, from)) => {
-                let (handshake_id, evicted) = acceptor.register_handshake();
-                let acceptor = acceptor.clone();
-                let stopped = shutdown.clone();
-                tasks.spawn(format!("handshake with {from}"), async move {
-                    tokio::select! {
-                        biased;
-                        () = stopped.requested() => {}
-                        () = evicted.cancelled() => {
-                            tracing::debug!(target: LOG_TARGET, remoteaddress = %from, "connection dropped: too many pending handshakes, and this \
-                                 one was the oldest");
-                        }
-                        () = acceptor.establish(tcp, from) => {}
-                    }
-                    acceptor.unregister_handshake(handshake_id);
-                });
+    let admit = move |tcp, from| {
+        let (acceptor, shutdown, slot) = (acceptor.clone(), shutdown.clone(), pending.acquire());
+        Some(async move {
+            let handshake = slot.run(Box::pin(acceptor.establish(tcp, from)));
+            if let Some(Err(_)) = shutdown.run(handshake).await {
+                tracing::debug!(
+                    target: LOG_TARGET, remoteaddress = %from,
+                    "connection dropped: too many pending handshakes, and this one was the oldest"
+                );
             }
-            Err(error) if is_connection_error(&error) => {
-                tracing::debug!(target: LOG_TARGET, "connection closed before it was accepted: {error}");
-            }
-            Err(error) => {
-                tracing::warn!(target: LOG_TARGET, "cannot accept connections: {error}; check the limit on open files");
-                sleep(ACCEPT_BACKOFF).await;
-            }
-        }
-    }
-}
-
-fn is_connection_error(error: &io::Error) -> bool {
-    use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
-    matches!(
-        error.kind(),
-        ConnectionAborted | ConnectionRefused | ConnectionReset
-    )
+        })
+    };
+    socket.serve(tasks, admit).await;
 }
 
 impl Acceptor {
-    /// Registers a pending handshake, evicting the oldest one if the limit is reached. Returns the
-    /// handshake's ID and a token that is cancelled on eviction.
-    fn register_handshake(&self) -> (u64, CancellationToken) {
-        let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
-        if pending.1.len() >= self.options.max_pending_handshakes
-            && let Some((_, oldest)) = pending.1.pop_first()
-        {
-            oldest.cancel();
-        }
-        let handshake_id = pending.0;
-        pending.0 += 1;
-        let evicted = CancellationToken::new();
-        pending.1.insert(handshake_id, evicted.clone());
-        (handshake_id, evicted)
-    }
-
-    fn unregister_handshake(&self, handshake_id: u64) {
-        let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
-        pending.1.remove(&handshake_id);
-    }
-
     /// Performs the handshake and passes the connection to the gRPC server. Dropping the future
     /// closes the connection.
     async fn establish(&self, tcp: TcpStream, from: SocketAddr) {

@@ -147,7 +147,7 @@ impl Orderer {
             ..ListenerOptions::default()
         };
         let listener = Listener::bind("127.0.0.1:0", options).await.unwrap();
-        let address = listener.local_address().unwrap().to_string();
+        let address = listener.address().to_string();
         let tasks = Tasks::new("test");
         listener.serve(Routes::new(service), &metrics.grpc, &tasks);
         Self {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use axum::body::to_bytes;
 use quorate_identity::mutual_tls::{ClientAuth, ClientTls, Credentials, Roots, ServerTls};
+use quorate_runtime::listener::Listener;
 use quorate_runtime::{Metrics, Tasks};
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -13,7 +14,7 @@ use tokio::net::TcpStream;
 use tower::ServiceExt as _;
 
 use super::*;
-use crate::transport::https::{Endpoint, HANDSHAKE_TIMEOUT};
+use crate::transport::https::{self, HANDSHAKE_TIMEOUT};
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../fixtures/fabric");
 
@@ -205,11 +206,11 @@ async fn tls_requires_client_certificate_on_secured_paths() {
         alpn: Vec::new(),
     };
     let tasks = Tasks::new("test");
-    let endpoint = Endpoint::bind("operations endpoint", "127.0.0.1:0")
+    let endpoint = Listener::bind("operations endpoint", "127.0.0.1:0")
         .await
         .unwrap();
     let address = endpoint.address();
-    endpoint.serve(&tasks, Some(server), operations().router());
+    https::serve(endpoint, &tasks, Some(server), operations().router());
 
     for (client_credentials, path, status) in [
         (None, "/healthz", 200),

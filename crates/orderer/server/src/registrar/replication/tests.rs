@@ -169,7 +169,7 @@ async fn serve(index: u64, behaviour: Behaviour, tasks: &Tasks) -> (String, Arc<
         ..ListenerOptions::default()
     };
     let listener = Listener::bind("127.0.0.1:0", options).await.unwrap();
-    let address: SocketAddr = listener.local_address().unwrap();
+    let address: SocketAddr = listener.address();
     listener.serve(Routes::new(service), &metrics, tasks);
     (address.to_string(), behaviour)
 }

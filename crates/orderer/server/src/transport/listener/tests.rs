@@ -16,7 +16,7 @@ async fn start(options: ListenerOptions) -> (SocketAddr, Tasks, Metrics) {
     let (tasks, metrics) = (Tasks::new("listener"), Metrics::new());
     let address = format!("127.0.0.1:{}", free_port());
     let listener = Listener::bind(&address, options).await.unwrap();
-    let address = listener.local_address().unwrap();
+    let address = listener.address();
     listener.serve(
         Routes::default(),
         &crate::metrics::OrdererMetrics::new(&metrics, false).grpc,
