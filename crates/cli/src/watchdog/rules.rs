@@ -8,6 +8,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use quorate_runtime::Backoff;
+
 /// Number of consecutive configuration failures after which the watchdog gives up. It retries at
 /// first, because a file may still be being written.
 const MAX_MISCONFIGURED_STARTS: u32 = 3;
@@ -306,11 +308,7 @@ impl Supervisor {
         if limits.max_restarts != 0 && recent_restarts >= limits.max_restarts {
             return self.finish(Outcome::GaveUp);
         }
-        let factor = 1_u32.checked_shl(recent_restarts).unwrap_or(u32::MAX);
-        let delay = limits
-            .backoff_min
-            .checked_mul(factor)
-            .map_or(limits.backoff_max, |delay| delay.min(limits.backoff_max));
+        let delay = Backoff::new(limits.backoff_min, limits.backoff_max).delay(recent_restarts);
         self.restarts.push_back(now);
         if self.restarts.len() > MAX_RESTARTS as usize {
             self.restarts.pop_front();

@@ -293,8 +293,9 @@ impl Client {
         F: Fn(Stub, Duration) -> R,
         R: Future<Output = Result<tonic::Response<P>, tonic::Status>>,
     {
-        let mut delay = MIN_RETRY_DELAY;
+        let mut retries = 0;
         loop {
+            let delay = connection::backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY, retries);
             let stub = self.wait_for_connection(&call).await?;
             let attempt_deadline = call.deadline.min(Instant::now() + call.attempt_timeout);
             let remaining = attempt_deadline.saturating_duration_since(Instant::now());
@@ -333,7 +334,7 @@ impl Client {
             }
             // The delay also gives the connection task time to detect a broken connection.
             sleep(connection::with_jitter(delay)).await;
-            delay = (delay * 2).min(MAX_RETRY_DELAY);
+            retries += 1;
         }
     }
 

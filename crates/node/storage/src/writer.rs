@@ -16,9 +16,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use quorate_ledger::{StateAndRef, Timestamp};
-use quorate_runtime::Metrics;
 use quorate_runtime::metrics::{BATCH_BUCKETS, DURATION_BUCKETS, Histogram, IntCounter};
 use quorate_runtime::tasks::error_chain;
+use quorate_runtime::{Backoff, Metrics};
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{debug, info, warn};
 
@@ -33,8 +33,8 @@ use crate::unit::{
     CommitError, Committed, LockError, LockRequest, RejectionError, Relevance, UnitOfWork,
 };
 
-/// The initial and maximum backoff before reconnecting to the database.
-const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// The backoff before reconnecting to the database.
+const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 /// How long writes must fail before an outage is reported, so that brief failures are ignored.
 const OUTAGE_REPORT_DELAY: Duration = Duration::from_secs(2);
@@ -444,7 +444,7 @@ impl WriterService {
     async fn persist(&mut self, group: &[Job]) -> Result<BatchResults, AttemptError> {
         let retry_timeout = self.store.database().options().group_commit.retry_timeout;
         let started = Instant::now();
-        let mut backoff = RECONNECT_BACKOFF.0;
+        let mut retries = 0;
         loop {
             let attempt_start = Instant::now();
             let outcome = match self.attempt(group).await {
@@ -468,8 +468,8 @@ impl WriterService {
                     if let Some(metrics) = &self.metrics {
                         metrics.retries.inc();
                     }
-                    tokio::time::sleep(backoff).await;
-                    backoff = (backoff * 2).min(RECONNECT_BACKOFF.1);
+                    tokio::time::sleep(RECONNECT_BACKOFF.delay(retries)).await;
+                    retries += 1;
                 }
                 outcome => {
                     if matches!(outcome, Ok(_) | Err(AttemptError::Rejected(_))) {
@@ -621,7 +621,7 @@ impl WriterService {
             error_chain(&error)
         );
         let retry_timeout = self.store.database().options().group_commit.retry_timeout;
-        let mut backoff = RECONNECT_BACKOFF.0;
+        let mut retries = 0;
         loop {
             let operation = "checking the outcome of an interrupted commit";
             let response_timeout = self.store.database().response_timeout();
@@ -654,8 +654,8 @@ impl WriterService {
                 }
             }
             self.discard_session().await;
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(RECONNECT_BACKOFF.1);
+            tokio::time::sleep(RECONNECT_BACKOFF.delay(retries)).await;
+            retries += 1;
         }
     }
 

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use backon::{BackoffBuilder, ExponentialBuilder};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::client::conn::http2;
@@ -241,21 +242,11 @@ impl Reconnector {
             }
             if failures > 0 && failures.is_multiple_of(self.targets.len()) {
                 let rounds = failures / self.targets.len();
-                delay = delay.max(self.backoff(rounds));
+                let (min, max) = (self.options.backoff_min, self.options.backoff_max);
+                delay = delay.max(backoff(min, max, rounds - 1));
             }
             sleep(with_jitter(delay)).await;
         }
-    }
-
-    fn backoff(&self, rounds: usize) -> Duration {
-        let doublings = u32::try_from(rounds.saturating_sub(1)).unwrap_or(u32::MAX);
-        let factor = 2_u32.saturating_pow(doublings.min(16));
-        let Options {
-            backoff_min,
-            backoff_max,
-            ..
-        } = *self.options;
-        backoff_min.saturating_mul(factor).min(backoff_max)
     }
 
     /// Connects to one address and drives the connection until it closes. Returns the reason for
@@ -402,6 +393,19 @@ fn error_chain(error: &(dyn std::error::Error + 'static)) -> String {
         cause = error.source();
     }
     text
+}
+
+/// Returns the delay after `retries` earlier retries. It starts at `min` and doubles up to `max`.
+pub(super) fn backoff(min: Duration, max: Duration, retries: usize) -> Duration {
+    const MAX_DOUBLINGS: usize = 16;
+    let delays = ExponentialBuilder::new()
+        .with_min_delay(min)
+        .with_max_delay(max)
+        .without_max_times();
+    delays
+        .build()
+        .nth(retries.min(MAX_DOUBLINGS))
+        .unwrap_or(max)
 }
 
 /// Returns a random duration between half of `delay` and `delay`, so that clients do not all retry

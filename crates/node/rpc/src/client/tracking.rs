@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
-use std::time::Duration;
 
 use futures::future::try_join_all;
 use quorate_identity::X500Name;
@@ -14,7 +13,7 @@ use quorate_ledger::vault::Cursor;
 use tokio::time::sleep;
 use tonic::{Response, Status, Streaming};
 
-use super::connection::{Stub, with_jitter};
+use super::connection::{Stub, backoff, with_jitter};
 use super::{
     AttemptError, Client, ClientError, MAX_RETRY_DELAY, MIN_RETRY_DELAY, invalid_response,
 };
@@ -51,7 +50,8 @@ struct ResumableStream<P, M> {
     stream: Option<Streaming<M>>,
     /// Whether the stream has been opened or reopened since the consumer last cleared this flag.
     is_fresh: bool,
-    delay: Duration,
+    /// How often the stream has been reopened since its last message.
+    retries: usize,
 }
 
 impl<P: Copy, M> ResumableStream<P, M> {
@@ -80,7 +80,7 @@ impl<P: Copy, M> ResumableStream<P, M> {
             open_stream,
             stream: Some(stream),
             is_fresh: true,
-            delay: MIN_RETRY_DELAY,
+            retries: 0,
         }
     }
 
@@ -94,7 +94,7 @@ impl<P: Copy, M> ResumableStream<P, M> {
             };
             match stream.message().await {
                 Ok(Some(next_message)) => {
-                    self.delay = MIN_RETRY_DELAY;
+                    self.retries = 0;
                     return Ok(next_message);
                 }
                 Ok(None) => self.stream = None,
@@ -107,7 +107,9 @@ impl<P: Copy, M> ResumableStream<P, M> {
     }
 
     async fn reopen(&mut self, position: P) -> Result<(), ClientError> {
-        back_off(&mut self.delay).await;
+        let delay = backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY, self.retries);
+        sleep(with_jitter(delay)).await;
+        self.retries += 1;
         let stub = wait_until_connected(&self.client, self.method).await?;
         match (self.open_stream)(stub, position).await {
             Ok(response) => {
@@ -391,11 +393,6 @@ impl NetworkMapWatcher {
         self.pending
             .extend(removed.map(|node| NetworkMapChange::Removed { node }));
     }
-}
-
-async fn back_off(delay: &mut Duration) {
-    sleep(with_jitter(*delay)).await;
-    *delay = (*delay * 2).min(MAX_RETRY_DELAY);
 }
 
 /// Waits indefinitely for a connection. Fails only if the node rejects this client.

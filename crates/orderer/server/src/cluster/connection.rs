@@ -13,15 +13,13 @@ use std::time::Duration;
 use quorate_identity::mutual_tls::{CertificateSummary, ClientTls};
 use quorate_orderer_admin::grpc::{ConnectError, Destination, Link, dial};
 use quorate_runtime::metrics::IntGauge;
-use quorate_runtime::{Entropy, Tasks};
+use quorate_runtime::{Backoff, Entropy, Tasks};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// The backoff after the first failed connection attempt.
-pub(crate) const RECONNECT_MIN: Duration = Duration::from_millis(50);
-/// The maximum backoff between connection attempts.
-pub(crate) const RECONNECT_MAX: Duration = Duration::from_secs(1);
+/// The backoff between connection attempts.
+const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 /// A connection that closes sooner than this counts as a failed attempt. In TLS 1.3, a server
 /// rejects the client certificate only after the client has finished its side of the handshake.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
@@ -245,7 +243,7 @@ impl Shared {
         } else {
             tracing::debug!(target: LOG, "Unable to obtain connection to {destination}: {reason}");
         }
-        let backoff = RECONNECT_MAX.min(RECONNECT_MIN * 2u32.saturating_pow(failures.min(16)));
+        let backoff = RECONNECT_BACKOFF.delay(failures);
         self.set(State::Down {
             retry_at: Some(Instant::now() + dialler.entropy.jitter(backoff)),
             reason: reason.0,

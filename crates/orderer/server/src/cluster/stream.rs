@@ -19,6 +19,7 @@ use bytes::Bytes;
 use futures::Stream;
 use quorate_fabric::config::duration::GoDuration;
 use quorate_orderer_admin::grpc::ConnectError;
+use quorate_runtime::Backoff;
 use quorate_runtime::metrics::IntGauge;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, interval_at, timeout_at};
@@ -41,10 +42,8 @@ const STEP: &str = "/orderer.Cluster/Step";
 /// Maximum size of a response on a Step stream, in bytes. A response holds only a status and a line
 /// of text.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
-/// The backoff after a stream that the peer rejected immediately. It doubles up to [`REOPEN_MAX`].
-const REOPEN_MIN: Duration = Duration::from_millis(50);
-/// The maximum backoff before a rejected stream is reopened.
-const REOPEN_MAX: Duration = Duration::from_secs(1);
+/// The backoff before reopening a stream that the peer rejected immediately.
+const REOPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 /// How long to wait for the response headers that confirm support for responses. Fabric's orderers
 /// send no headers until the stream ends.
 const NEGOTIATION_TIMEOUT: Duration = Duration::from_millis(300);
@@ -508,7 +507,7 @@ impl Worker {
         // backoff.
         let already_logged = !connected || slot.reason.as_ref() == Some(&reason);
         if connected && started.elapsed() < ACCEPTED_AFTER {
-            let backoff = REOPEN_MAX.min(REOPEN_MIN * 2u32.saturating_pow(slot.failures.min(16)));
+            let backoff = REOPEN_BACKOFF.delay(slot.failures);
             slot.failures = slot.failures.saturating_add(1);
             slot.not_before = Some(Instant::now() + self.context.dialler.entropy.jitter(backoff));
         } else {

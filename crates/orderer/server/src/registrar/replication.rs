@@ -25,7 +25,7 @@ use quorate_fabric::msp::Signer;
 use quorate_fabric::proto::common::Block;
 use quorate_identity::mutual_tls::ClientTls;
 use quorate_identity::x509::Certificate;
-use quorate_runtime::{Clock, Entropy, Tasks};
+use quorate_runtime::{Backoff, Clock, Entropy, Tasks};
 
 use crate::config;
 use probe::{ProbedOrderer, PullSession, ReceivedBlock};
@@ -315,11 +315,8 @@ impl Puller {
                         }
                         return Err(failure);
                     }
-                    let backoff = self
-                        .options
-                        .retry_timeout
-                        .min(RETRY_MIN * 2u32.saturating_pow(failures.min(16) - 1));
-                    let backoff = self.entropy.jitter(backoff);
+                    let backoff = Backoff::new(RETRY_MIN, self.options.retry_timeout);
+                    let backoff = self.entropy.jitter(backoff.delay(failures - 1));
                     tracing::debug!(target: LOG, %channel, "Failed pulling block [{number}]: {failure}, going to try again in {}", GoDuration::from(backoff));
                     self.clock.sleep(backoff).await;
                 }
