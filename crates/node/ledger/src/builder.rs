@@ -53,28 +53,16 @@ pub struct TransactionBuilder {
 impl TransactionBuilder {
     /// Creates a builder for a transaction that `notary` notarises if notarisation is required.
     pub fn new(notary: Party) -> Self {
-        Self::with_notary(Some(notary))
+        let mut builder = Self::without_notary();
+        builder.parts.notary = Some(notary);
+        builder
     }
 
     /// Creates a builder for a transaction without a notary. Such a transaction cannot have inputs,
     /// reference states or a time window.
     pub fn without_notary() -> Self {
-        Self::with_notary(None)
-    }
-
-    fn with_notary(notary: Option<Party>) -> Self {
         Self {
-            parts: TransactionParts {
-                salt: [0; 32],
-                inputs: Vec::new(),
-                outputs: Vec::new(),
-                commands: Vec::new(),
-                attachments: Vec::new(),
-                notary,
-                time_window: None,
-                references: Vec::new(),
-                parameters: None,
-            },
+            parts: TransactionParts::default(),
         }
     }
 

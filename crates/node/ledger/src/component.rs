@@ -230,24 +230,24 @@ impl RawTransaction {
 
     /// Returns the salt and the component groups. Rejects groups that are unknown, empty,
     /// duplicated, out of order or too large.
-    pub(crate) fn into_groups(self) -> Result<([u8; 32], EncodedGroups), String> {
+    pub(crate) fn into_groups(self) -> Result<([u8; 32], EncodedGroups), DecodeError> {
         let mut groups = EncodedGroups::default();
         let mut last = None;
         for RawGroup { group, components } in self.groups {
-            let kind = ComponentGroup::ALL.get(usize::from(group)).ok_or_else(|| {
-                format!("component group {group} is unknown; it may come from a newer version")
-            })?;
-            if last.is_some_and(|last| last >= group) || components.is_empty() {
-                return Err(format!(
-                    "component group {group} is empty, repeated or out of order"
-                ));
+            let invalid = |problem: &str| {
+                DecodeError::invalid("transaction", format!("component group {group} {problem}"))
+            };
+            let kind = ComponentGroup::ALL.get(usize::from(group));
+            let kind =
+                kind.ok_or_else(|| invalid("is unknown; it may come from a newer version"))?;
+            let (count, limit) = (components.len(), kind.limit());
+            if last.is_some_and(|last| last >= group) || count == 0 {
+                return Err(invalid("is empty, repeated or out of order"));
             }
-            if components.len() > kind.limit() {
-                return Err(format!(
-                    "component group {group} has {} components, but the limit is {}",
-                    components.len(),
-                    kind.limit()
-                ));
+            if count > limit {
+                return Err(invalid(&format!(
+                    "has {count} components, but the limit is {limit}"
+                )));
             }
             last = Some(group);
             groups[kind.number()] = components;

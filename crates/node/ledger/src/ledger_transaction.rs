@@ -15,10 +15,10 @@ use std::{
 use quorate_identity::{Party, PublicKey, SecureHash};
 
 use crate::{
+    canonical::DecodeError,
     limits::MAX_ATTACHMENT_BYTES,
-    notary_change,
     reference::{AttachmentId, StateRef, TxId},
-    state::{ContractRef, ContractState, StateAndRef, StateError, TransactionState},
+    state::{ContractRef, ContractState, StateAndRef, StateError, TransactionState, values_of},
     time::TimeWindow,
     transaction::{Command, WireTransaction},
 };
@@ -71,8 +71,8 @@ impl From<StateError> for ContractViolation {
     }
 }
 
-impl From<crate::DecodeError> for ContractViolation {
-    fn from(error: crate::DecodeError) -> Self {
+impl From<DecodeError> for ContractViolation {
+    fn from(error: DecodeError) -> Self {
         Self::new(error.to_string())
     }
 }
@@ -86,7 +86,12 @@ pub struct ContractRegistry {
 
 /// The error returned when two contracts have the same name and code hash.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("contract {} with code {} is registered twice; two applications must not share a contract's name and code", .0.name, .0.code)]
+#[error(
+    "contract {} with code {} is registered twice; two applications must not share a contract's \
+     name and code",
+    .0.name,
+    .0.code
+)]
 pub struct DuplicateContractError(pub ContractRef);
 
 impl ContractRegistry {
@@ -117,6 +122,21 @@ impl ContractRegistry {
     /// Iterates over all contracts, ordered by name and code hash.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<dyn Contract>> {
         self.by_name.values().flat_map(BTreeMap::values)
+    }
+
+    fn unknown_contract_error(&self, contract: &ContractRef) -> VerificationError {
+        let name = contract.name.clone();
+        match self.by_name.get(&name) {
+            None => VerificationError::UnknownContract { name },
+            Some(versions) => {
+                let known = versions.keys().copied().collect();
+                VerificationError::CodeMismatch {
+                    name,
+                    code: contract.code,
+                    known,
+                }
+            }
+        }
     }
 }
 
@@ -197,7 +217,11 @@ pub struct LedgerTransaction {
 pub enum ResolutionError {
     /// Some states cannot be found, because their transactions are unknown or have no output at
     /// that index.
-    #[error("transaction {tx} refers to {} unknown states, the first is {}", missing.len(), missing[0])]
+    #[error(
+        "transaction {tx} refers to {} unknown states, the first is {}",
+        missing.len(),
+        missing[0]
+    )]
     States {
         /// The ID of the transaction being resolved.
         tx: TxId,
@@ -205,7 +229,11 @@ pub enum ResolutionError {
         missing: Vec<StateRef>,
     },
     /// Some attachments cannot be found.
-    #[error("transaction {tx} refers to {} unknown attachments, the first is {}", missing.len(), missing[0])]
+    #[error(
+        "transaction {tx} refers to {} unknown attachments, the first is {}",
+        missing.len(),
+        missing[0]
+    )]
     Attachments {
         /// The ID of the transaction being resolved.
         tx: TxId,
@@ -335,7 +363,7 @@ impl LedgerTransaction {
     pub fn verify(&self, contracts: &ContractRegistry) -> Result<(), VerificationError> {
         self.check_notary()?;
         if self.wire.is_notary_change() {
-            return notary_change::verify(self);
+            return self.verify_notary_change();
         }
         let states = self
             .inputs
@@ -354,6 +382,26 @@ impl LedgerTransaction {
                     tx: self.id(),
                     source,
                 })?;
+        }
+        Ok(())
+    }
+
+    /// Verifies that each output differs from its input only in the notary, and that every
+    /// participant is a required signer.
+    fn verify_notary_change(&self) -> Result<(), VerificationError> {
+        let signers = self.signers_of(Command::NOTARY_CHANGE);
+        for (index, (input, output)) in self.inputs.iter().zip(self.outputs()).enumerate() {
+            let mut moved = input.state.clone();
+            moved.notary = output.notary.clone();
+            if moved != *output {
+                let reason = format!("output {index} differs from its input");
+                return Err(VerificationError::NotaryChange(reason));
+            }
+            if let Some(key) = moved.participants.iter().find(|key| !signers.contains(key)) {
+                let key = key.to_string_short();
+                let reason = format!("participant {key} of input {index} is not among the signers");
+                return Err(VerificationError::NotaryChange(reason));
+            }
         }
         Ok(())
     }
@@ -483,32 +531,5 @@ impl LedgerTransaction {
             .into_iter()
             .flat_map(|command| &command.signers)
             .collect()
-    }
-}
-
-fn values_of<'a, S: ContractState>(
-    states: impl IntoIterator<Item = &'a TransactionState>,
-) -> Result<Vec<S>, StateError> {
-    states
-        .into_iter()
-        .filter(|state| state.is::<S>())
-        .map(TransactionState::read)
-        .collect()
-}
-
-impl ContractRegistry {
-    fn unknown_contract_error(&self, contract: &ContractRef) -> VerificationError {
-        let name = contract.name.clone();
-        match self.by_name.get(&name) {
-            None => VerificationError::UnknownContract { name },
-            Some(versions) => {
-                let known = versions.keys().copied().collect();
-                VerificationError::CodeMismatch {
-                    name,
-                    code: contract.code,
-                    known,
-                }
-            }
-        }
     }
 }

@@ -50,7 +50,9 @@ pub use signature::{
     sign_transaction, signable, try_sign_batch, try_sign_transaction,
 };
 pub use signed_transaction::{SignaturesError, SignedTransaction};
-pub use state::{ContractRef, ContractState, StateAndRef, StateError, TransactionState};
+pub use state::{
+    ComponentError, ContractRef, ContractState, StateAndRef, StateError, TransactionState,
+};
 pub use tear_off::{FilteredTransaction, TearOffError};
 pub use time::{TimeWindow, TimeWindowError, Timestamp, TimestampError};
-pub use transaction::{BuildError, Command, WireTransaction};
+pub use transaction::{BuildError, Command, NotaryChangeError, WireTransaction};

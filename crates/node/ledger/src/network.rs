@@ -159,21 +159,6 @@ impl PartyAndCertificate {
     pub fn path(&self) -> &CertificatePath {
         &self.path
     }
-
-    /// Validates the certificate path against the trust root. The leaf must have the legal identity
-    /// role or, if `may_be_service` is true, the service identity role.
-    fn validate(
-        &self,
-        trust_root: &Certificate,
-        now: UnixTime,
-        may_be_service: bool,
-    ) -> Result<(), PathError> {
-        let expected = match self.path.leaf().role() {
-            Some(CertRole::ServiceIdentity) if may_be_service => CertRole::ServiceIdentity,
-            _ => CertRole::LegalIdentity,
-        };
-        validate_path(&self.path, trust_root, now, expected).map(drop)
-    }
 }
 
 impl From<&Identity> for PartyAndCertificate {
@@ -203,6 +188,40 @@ enum Versioned<T> {
     V1(T),
 }
 
+/// Decodes the versioned content of a network file.
+fn decode_file<T: BorshSerialize + BorshDeserialize>(
+    what: &'static str,
+    bytes: &[u8],
+) -> Result<T, DecodeError> {
+    let Versioned::V1(value) = canonical::decode(what, bytes, MAX_NETWORK_FILE_BYTES)?;
+    Ok(value)
+}
+
+/// Verifies a signature by the subject of `signer`.
+fn verify_signature(
+    signer: &Certificate,
+    message: &[u8],
+    signature: &Signature,
+) -> Result<(), NetworkError> {
+    let result = signer.public_key().verify(message, signature);
+    result.map_err(|source| NetworkError::Signature {
+        name: signer.subject().clone(),
+        source,
+    })
+}
+
+fn verify_path(
+    path: &CertificatePath,
+    trust_root: &Certificate,
+    now: UnixTime,
+    role: CertRole,
+) -> Result<(), NetworkError> {
+    let name = path.leaf().subject().clone();
+    validate_path(path, trust_root, now, role)
+        .map_err(|source| NetworkError::Path { name, source })?;
+    Ok(())
+}
+
 impl NodeInfo {
     /// Returns the node's own legal identity, by which peers address it.
     pub fn legal_identity(&self) -> Option<&PartyAndCertificate> {
@@ -222,35 +241,27 @@ impl NodeInfo {
     /// Decodes a node info and checks its structure. Certificates are not verified.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "node info";
-        let Versioned::V1(info) =
-            canonical::decode::<Versioned<Self>>(WHAT, bytes, MAX_NETWORK_FILE_BYTES)?;
+        let info: Self = decode_file(WHAT, bytes)?;
         info.validate_fields()
             .map_err(|reason| DecodeError::invalid(WHAT, reason))?;
         Ok(info)
     }
 
-    fn validate_fields(&self) -> Result<(), String> {
-        if !(1..=MAX_ADDRESSES).contains(&self.addresses.len()) {
-            return Err(format!(
-                "{} addresses are listed; expected 1 to {MAX_ADDRESSES}",
-                self.addresses.len()
-            ));
-        }
-        if !(1..=MAX_IDENTITIES).contains(&self.identities.len()) {
-            return Err(format!(
-                "{} identities are listed; expected 1 to {MAX_IDENTITIES}",
-                self.identities.len()
-            ));
-        }
-        for (index, identity) in self.identities.iter().enumerate() {
-            if self.identities[..index]
-                .iter()
-                .any(|other| other.name() == identity.name())
-            {
-                return Err(format!("{} appears twice", identity.name()));
+    fn validate_fields(&self) -> Result<(), FieldError> {
+        for (count, what, max) in [
+            (self.addresses.len(), "addresses", MAX_ADDRESSES),
+            (self.identities.len(), "identities", MAX_IDENTITIES),
+        ] {
+            if !(1..=max).contains(&count) {
+                return Err(FieldError::Count(count, what, max));
             }
         }
-        Ok(())
+        let mut seen = BTreeSet::new();
+        let mut names = self.identities.iter().map(PartyAndCertificate::name);
+        match names.find(|name| !seen.insert(*name)) {
+            Some(name) => Err(FieldError::DuplicateIdentity(name.clone())),
+            None => Ok(()),
+        }
     }
 }
 
@@ -262,6 +273,36 @@ pub struct SignedNodeInfo {
     signatures: Vec<Signature>,
 }
 
+/// A rule that the fields of a node info, of network parameters or of a parameters update violate.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum FieldError {
+    /// A list is empty or too long. Holds its length, its name and the limit.
+    #[error("{0} {1} are listed; expected 1 to {2}")]
+    Count(usize, &'static str, usize),
+    /// Two identities of a node have this name.
+    #[error("{0} appears twice")]
+    DuplicateIdentity(X500Name),
+    /// A version number is zero.
+    #[error("the epoch and the minimum platform version must be at least 1")]
+    ZeroVersion,
+    /// There are too many current or former notaries. Holds the length and name of the list.
+    #[error("{0} {1} exceed the limit of {MAX_NOTARIES}")]
+    TooManyNotaries(usize, &'static str),
+    /// Another notary has the same name as this one.
+    #[error("notary {0} appears twice")]
+    DuplicateNotary(Party),
+    /// A former notary is also a current one.
+    #[error("{0} is listed as both a current and a former notary")]
+    CurrentAndFormer(Party),
+    /// A size limit is out of range. Holds its name, its value, the minimum and the maximum.
+    #[error("{0} is {1} bytes; expected {2} to {3}")]
+    Size(&'static str, u64, usize, usize),
+    /// The description of an update is too long.
+    #[error("the description has {0} bytes, but the limit is {MAX_DESCRIPTION_BYTES}")]
+    Description(usize),
+}
+
 /// An error from signing or verifying a node info or network parameters.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -271,10 +312,10 @@ pub enum NetworkError {
     Content(#[from] DecodeError),
     /// The node info to be signed is invalid.
     #[error("the node info cannot be signed: {0}")]
-    NodeInfo(String),
+    NodeInfo(FieldError),
     /// The network parameters to be signed are invalid.
     #[error("invalid network parameters: {0}")]
-    Parameters(String),
+    Parameters(FieldError),
     /// The number of signatures differs from the number of identities in the node info.
     #[error("the node info of {name} has {signatures} signatures for {identities} identities")]
     Signatures {
@@ -373,20 +414,13 @@ impl SignedNodeInfo {
             info.identities.iter().zip(&self.signatures).enumerate()
         {
             // The first identity must be a legal identity. The others may be service identities.
-            let name = || identity.name().clone();
-            identity
-                .validate(trust_root, now, index > 0)
-                .map_err(|source| NetworkError::Path {
-                    name: name(),
-                    source,
-                })?;
-            identity
-                .owning_key()
-                .verify(&message, signature)
-                .map_err(|source| NetworkError::Signature {
-                    name: name(),
-                    source,
-                })?;
+            let leaf = identity.path.leaf();
+            let role = match leaf.role() {
+                Some(CertRole::ServiceIdentity) if index > 0 => CertRole::ServiceIdentity,
+                _ => CertRole::LegalIdentity,
+            };
+            verify_path(&identity.path, trust_root, now, role)?;
+            verify_signature(leaf, &message, signature)?;
         }
         Ok(info)
     }
@@ -404,10 +438,7 @@ impl SignedNodeInfo {
 
     /// Decodes a signed node info without verifying it.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        const WHAT: &str = "signed node info";
-        let Versioned::V1(signed) =
-            canonical::decode::<Versioned<Self>>(WHAT, bytes, MAX_NETWORK_FILE_BYTES)?;
-        Ok(signed)
+        decode_file("signed node info", bytes)
     }
 }
 
@@ -556,38 +587,26 @@ impl NetworkParameters {
         Ok(parameters)
     }
 
-    fn validate_fields(&self) -> Result<(), String> {
+    fn validate_fields(&self) -> Result<(), FieldError> {
         if self.epoch == 0 || self.minimum_platform_version == 0 {
-            return Err("the epoch and the minimum platform version must be at least 1".to_owned());
+            return Err(FieldError::ZeroVersion);
         }
-        if self.notaries.len() > MAX_NOTARIES {
-            return Err(format!(
-                "{} notaries exceed the limit of {MAX_NOTARIES}",
-                self.notaries.len()
-            ));
+        let (current, former) = (&self.notaries, &self.former_notaries);
+        if current.len() > MAX_NOTARIES {
+            return Err(FieldError::TooManyNotaries(current.len(), "notaries"));
         }
-        for (index, notary) in self.notaries.iter().enumerate() {
-            if self.notaries[..index]
-                .iter()
-                .any(|other| other.identity.name == notary.identity.name)
-            {
-                return Err(format!("notary {} appears twice", notary.identity));
-            }
-        }
-        if self.former_notaries.len() > MAX_NOTARIES {
-            return Err(format!(
-                "{} former notaries exceed the limit of {MAX_NOTARIES}",
-                self.former_notaries.len()
-            ));
-        }
-        if let Some(duplicate) = self
-            .former_notaries
+        let mut seen = BTreeSet::new();
+        if let Some(notary) = current
             .iter()
-            .find(|party| self.is_notary(party))
+            .find(|notary| !seen.insert(&notary.identity.name))
         {
-            return Err(format!(
-                "{duplicate} is listed as both a current and a former notary"
-            ));
+            return Err(FieldError::DuplicateNotary(notary.identity.clone()));
+        }
+        if former.len() > MAX_NOTARIES {
+            return Err(FieldError::TooManyNotaries(former.len(), "former notaries"));
+        }
+        if let Some(party) = former.iter().find(|party| self.is_notary(party)) {
+            return Err(FieldError::CurrentAndFormer(party.clone()));
         }
         for (name, value, min, max) in [
             (
@@ -604,7 +623,7 @@ impl NetworkParameters {
             ),
         ] {
             if value < min as u64 || value > max as u64 {
-                return Err(format!("{name} is {value} bytes; expected {min} to {max}"));
+                return Err(FieldError::Size(name, value, min, max));
             }
         }
         Ok(())
@@ -654,27 +673,13 @@ impl SignedNetworkParameters {
         now: UnixTime,
     ) -> Result<NetworkParameters, NetworkError> {
         let signer = self.path.leaf();
-        let name = || signer.subject().clone();
         let expected = match signer.role() {
             Some(CertRole::NetworkMap) => CertRole::NetworkMap,
             _ => CertRole::NetworkParameters,
         };
-        validate_path(&self.path, trust_root, now, expected).map_err(|source| {
-            NetworkError::Path {
-                name: name(),
-                source,
-            }
-        })?;
-        signer
-            .public_key()
-            .verify(
-                &SignaturePurpose::NetworkParameters.message(&self.raw),
-                &self.signature,
-            )
-            .map_err(|source| NetworkError::Signature {
-                name: name(),
-                source,
-            })?;
+        verify_path(&self.path, trust_root, now, expected)?;
+        let message = SignaturePurpose::NetworkParameters.message(&self.raw);
+        verify_signature(signer, &message, &self.signature)?;
         let parameters = NetworkParameters::decode(&self.raw)?;
         if parameters.minimum_platform_version > PLATFORM_VERSION {
             return Err(NetworkError::PlatformVersion {
@@ -697,10 +702,7 @@ impl SignedNetworkParameters {
 
     /// Decodes signed network parameters without verifying them.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        const WHAT: &str = "signed network parameters";
-        let Versioned::V1(signed) =
-            canonical::decode::<Versioned<Self>>(WHAT, bytes, MAX_NETWORK_FILE_BYTES)?;
-        Ok(signed)
+        decode_file("signed network parameters", bytes)
     }
 }
 
@@ -719,11 +721,9 @@ pub struct ParametersUpdate {
 }
 
 impl ParametersUpdate {
-    fn validate_fields(&self) -> Result<(), String> {
+    fn validate_fields(&self) -> Result<(), FieldError> {
         match self.description.len() {
-            size if size > MAX_DESCRIPTION_BYTES => Err(format!(
-                "the description has {size} bytes, but the limit is {MAX_DESCRIPTION_BYTES}"
-            )),
+            size if size > MAX_DESCRIPTION_BYTES => Err(FieldError::Description(size)),
             _ => Ok(()),
         }
     }
@@ -762,20 +762,10 @@ impl SignedParametersUpdate {
         now: UnixTime,
     ) -> Result<(ParametersUpdate, NetworkParameters), NetworkError> {
         const WHAT: &str = "parameters update";
-        let Versioned::V1(update) = canonical::decode::<Versioned<ParametersUpdate>>(
-            WHAT,
-            &self.raw,
-            MAX_NETWORK_FILE_BYTES,
-        )?;
+        let update: ParametersUpdate = decode_file(WHAT, &self.raw)?;
         let signer = update.parameters.path.leaf();
         let message = SignaturePurpose::ParametersUpdate.message(&self.raw);
-        signer
-            .public_key()
-            .verify(&message, &self.signature)
-            .map_err(|source| NetworkError::Signature {
-                name: signer.subject().clone(),
-                source,
-            })?;
+        verify_signature(signer, &message, &self.signature)?;
         let parameters = update.parameters.verify(trust_root, now)?;
         update
             .validate_fields()
@@ -791,10 +781,7 @@ impl SignedParametersUpdate {
 
     /// Decodes a signed parameters update without verifying it.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        const WHAT: &str = "signed parameters update";
-        let Versioned::V1(signed) =
-            canonical::decode::<Versioned<Self>>(WHAT, bytes, MAX_NETWORK_FILE_BYTES)?;
-        Ok(signed)
+        decode_file("signed parameters update", bytes)
     }
 }
 

@@ -74,6 +74,15 @@ pub enum ColumnValue {
     Null,
 }
 
+/// The reason why a [`ColumnValue`] cannot be stored.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ValueError {
+    #[error("the text contains a NUL character")]
+    Nul,
+    #[error("{0} bytes exceed the limit of {MAX_COLUMN_VALUE_BYTES}")]
+    TooLarge(usize),
+}
+
 impl ColumnValue {
     /// Returns the column type of this value, or `None` for [`ColumnValue::Null`], which fits any
     /// nullable column.
@@ -86,20 +95,16 @@ impl ColumnValue {
         }
     }
 
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), ValueError> {
         let size = match self {
             // PostgreSQL cannot store NUL, and SQLite would truncate the text at it.
-            Self::Text(text) if text.contains('\0') => {
-                return Err("the text contains a NUL character".to_owned());
-            }
+            Self::Text(text) if text.contains('\0') => return Err(ValueError::Nul),
             Self::Text(text) => text.len(),
             Self::Bytes(bytes) => bytes.len(),
             Self::BigInt(_) | Self::Null => 0,
         };
         if size > MAX_COLUMN_VALUE_BYTES {
-            return Err(format!(
-                "{size} bytes exceed the limit of {MAX_COLUMN_VALUE_BYTES}"
-            ));
+            return Err(ValueError::TooLarge(size));
         }
         Ok(())
     }

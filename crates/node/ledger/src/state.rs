@@ -87,7 +87,8 @@ pub struct TransactionState {
 pub enum StateError {
     /// The state has a different type or contract from the requested one.
     #[error(
-        "the state is a {found} of contract {contract}, not a {expected} of contract {expected_contract}"
+        "the state is a {found} of contract {contract}, not a {expected} of contract \
+         {expected_contract}"
     )]
     TypeMismatch {
         /// The requested state type.
@@ -117,6 +118,24 @@ pub enum StateError {
         /// The name of the state type.
         state_type: &'static str,
     },
+}
+
+/// The reason why a state or a command cannot be part of a transaction.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ComponentError {
+    /// A contract name, state type or command kind is invalid. Holds its start and its role.
+    #[error(
+        "{0:?} is not a {1} name: use 1 to {MAX_TYPE_NAME_BYTES} printable ASCII characters \
+         without spaces"
+    )]
+    InvalidName(String, &'static str),
+    /// A state of this type has no participants.
+    #[error("a {0} has no participants; a state must have at least one")]
+    NoParticipants(String),
+    /// A state of this type has too many participants.
+    #[error("a {0} has {1} participants, but the limit is {MAX_PARTICIPANTS}")]
+    TooManyParticipants(String, usize),
 }
 
 /// The versioned encoding of a state outside a transaction.
@@ -192,18 +211,15 @@ impl TransactionState {
     }
 
     /// Checks the state's contract name, type name and number of participants.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), ComponentError> {
         check_type_name("contract", &self.contract.name)?;
         check_type_name("state type", &self.state_type)?;
         match self.participants.len() {
-            0 => Err(format!(
-                "a {} has no participants; a state must have at least one",
-                self.state_type
-            )),
+            0 => Err(ComponentError::NoParticipants(self.state_type.clone())),
             1..=MAX_PARTICIPANTS => Ok(()),
-            count => Err(format!(
-                "a {} has {count} participants, but the limit is {MAX_PARTICIPANTS}",
-                self.state_type
+            count => Err(ComponentError::TooManyParticipants(
+                self.state_type.clone(),
+                count,
             )),
         }
     }
@@ -211,17 +227,27 @@ impl TransactionState {
 
 /// Checks that a contract name, state type or command kind is within the length limit and is
 /// printable ASCII without spaces. These names appear in logs, queries and URLs.
-pub(crate) fn check_type_name(what: &str, name: &str) -> Result<(), String> {
+pub(crate) fn check_type_name(what: &'static str, name: &str) -> Result<(), ComponentError> {
     let is_valid = (1..=MAX_TYPE_NAME_BYTES).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_graphic());
     if is_valid {
         return Ok(());
     }
-    let excerpt: String = name.chars().take(40).collect();
-    Err(format!(
-        "{excerpt:?} is not a {what} name: use 1 to {MAX_TYPE_NAME_BYTES} printable ASCII \
-         characters without spaces"
+    Err(ComponentError::InvalidName(
+        name.chars().take(40).collect(),
+        what,
     ))
+}
+
+/// Decodes the states of type `S`, skipping states of other types.
+pub(crate) fn values_of<'a, S: ContractState>(
+    states: impl IntoIterator<Item = &'a TransactionState>,
+) -> Result<Vec<S>, StateError> {
+    states
+        .into_iter()
+        .filter(|state| state.is::<S>())
+        .map(TransactionState::read)
+        .collect()
 }
 
 /// A state together with the reference that identifies it on the ledger.

@@ -9,14 +9,26 @@ use std::{
     time::Duration,
 };
 
+use ::time::{UtcDateTime, format_description::BorrowedFormatItem, macros::format_description};
 use borsh::{BorshDeserialize, BorshSerialize};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::canonical;
+use crate::{canonical, reference::serde_as_text};
 
 const MICROS_PER_SECOND: i64 = 1_000_000;
-const SECONDS_PER_DAY: i64 = 86_400;
+
+/// The Gregorian calendar repeats every 400 years. A timestamp can be far outside the years that
+/// the `time` crate supports, so it is shifted by whole cycles for conversion.
+const CYCLE_YEARS: i64 = 400;
+const CYCLE_SECONDS: i64 = 146_097 * 86_400;
+
+const INPUT_FORMAT: &[BorrowedFormatItem<'_>] = format_description!(
+    version = 2,
+    "[year]-[month]-[day]T[hour]:[minute]:[second][optional [.[subsecond]]]Z"
+);
+const OUTPUT_AFTER_YEAR: &[BorrowedFormatItem<'_>] =
+    format_description!("-[month]-[day]T[hour]:[minute]:[second]");
 
 /// A point in time, in microseconds since 1970-01-01T00:00:00Z, ignoring leap seconds.
 ///
@@ -88,21 +100,15 @@ impl Sub<Duration> for Timestamp {
 impl fmt::Display for Timestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (seconds, micros) = (self.as_seconds(), self.0.rem_euclid(MICROS_PER_SECOND));
-        let (days, second) = (
-            seconds.div_euclid(SECONDS_PER_DAY),
-            seconds.rem_euclid(SECONDS_PER_DAY),
-        );
-        let (year, month, day) = date_from_days(days);
-        let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
+        let shifted = UtcDateTime::from_unix_timestamp(seconds.rem_euclid(CYCLE_SECONDS));
+        let shifted = shifted.map_err(|_| fmt::Error)?;
+        let year = i64::from(shifted.year()) + seconds.div_euclid(CYCLE_SECONDS) * CYCLE_YEARS;
+        let rest = shifted.format(OUTPUT_AFTER_YEAR).map_err(|_| fmt::Error)?;
         // ISO 8601 requires a sign for years outside 0..=9999.
         match year {
-            0..=9999 => write!(f, "{year:04}")?,
-            _ => write!(f, "{year:+07}")?,
+            0..=9999 => write!(f, "{year:04}{rest}.{micros:06}Z"),
+            _ => write!(f, "{year:+07}{rest}.{micros:06}Z"),
         }
-        write!(
-            f,
-            "-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z"
-        )
     }
 }
 
@@ -133,85 +139,24 @@ impl FromStr for Timestamp {
 }
 
 fn parse(text: &str) -> Option<Timestamp> {
-    let text = text.strip_suffix(['Z', 'z'])?;
-    let (date, clock) = text.split_once(['T', 't', ' '])?;
-    let (sign, date) = match date.as_bytes().first()? {
-        b'-' => (-1, &date[1..]),
-        b'+' => (1, &date[1..]),
-        _ => (1, date),
-    };
-    let mut date = date.split('-');
-    let year = sign * parse_digits(date.next()?, 4, 6)?;
-    let (month, day) = (
-        parse_digits(date.next()?, 2, 2)?,
-        parse_digits(date.next()?, 2, 2)?,
-    );
-    let (clock, fraction) = clock.split_once('.').unwrap_or((clock, "0"));
-    let mut clock = clock.split(':');
-    let (hour, minute, second) = (
-        parse_digits(clock.next()?, 2, 2)?,
-        parse_digits(clock.next()?, 2, 2)?,
-        parse_digits(clock.next()?, 2, 2)?,
-    );
-    if date.next().is_some() || clock.next().is_some() || hour > 23 || minute > 59 || second > 59 {
+    let sign = usize::from(text.starts_with(['+', '-']));
+    let year_digits = text[sign..].find('-')?;
+    let (year, rest) = text.split_at(sign + year_digits);
+    // The length limit rejects more than six decimal places, which would be lost.
+    if !(4..=6).contains(&year_digits) || rest.len() > "-01-31T09:30:00.000000Z".len() {
         return None;
     }
+    let year: i64 = year.parse().ok()?;
+    let rest = rest.to_ascii_uppercase().replace(' ', "T");
+    let shifted = format!("{:04}{rest}", year.rem_euclid(CYCLE_YEARS));
+    let shifted = UtcDateTime::parse(&shifted, INPUT_FORMAT).ok()?;
+    let seconds = shifted.unix_timestamp() + year.div_euclid(CYCLE_YEARS) * CYCLE_SECONDS;
     let micros =
-        parse_digits(fraction, 1, 6)? * 10_i64.pow(6 - u32::try_from(fraction.len()).ok()?);
-    let days = days_from_date(year, month, day);
-    // Reject invalid dates, such as month 13 or 30 February.
-    if date_from_days(days) != (year, month, day) {
-        return None;
-    }
-    let seconds = days * SECONDS_PER_DAY + hour * 3600 + minute * 60 + second;
-    let micros = i128::from(seconds) * i128::from(MICROS_PER_SECOND) + i128::from(micros);
+        i128::from(seconds) * i128::from(MICROS_PER_SECOND) + i128::from(shifted.microsecond());
     Some(Timestamp(i64::try_from(micros).ok()?))
 }
 
-fn parse_digits(text: &str, min_digits: usize, max_digits: usize) -> Option<i64> {
-    let is_valid = (min_digits..=max_digits).contains(&text.len())
-        && text.bytes().all(|byte| byte.is_ascii_digit());
-    is_valid.then(|| text.parse().ok()).flatten()
-}
-
-/// Returns the number of days from 1970-01-01 to a date in the proleptic Gregorian calendar. Years
-/// are counted from March, so that the leap day comes last and month offsets follow a linear
-/// formula.
-fn days_from_date(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let month = (month + 9) % 12;
-    365 * year + year.div_euclid(4) - year.div_euclid(100)
-        + year.div_euclid(400)
-        + (153 * month + 2) / 5
-        + day
-        - 719_469
-}
-
-/// Converts days since 1970-01-01 into a year, month and day. This is the inverse of
-/// [`days_from_date`].
-fn date_from_days(days: i64) -> (i64, i64, i64) {
-    let days = days + 719_468;
-    let (era, day) = (days.div_euclid(146_097), days.rem_euclid(146_097));
-    let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
-    let day = day - (365 * year + year / 4 - year / 100);
-    let month = (5 * day + 2) / 153;
-    let day = day - (153 * month + 2) / 5 + 1;
-    let month = if month < 10 { month + 3 } else { month - 9 };
-    (era * 400 + year + i64::from(month <= 2), month, day)
-}
-
-impl Serialize for Timestamp {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
-}
-
-impl<'de> Deserialize<'de> for Timestamp {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let text = <std::borrow::Cow<'_, str> as Deserialize>::deserialize(deserializer)?;
-        text.parse().map_err(serde::de::Error::custom)
-    }
-}
+serde_as_text!(Timestamp);
 
 /// The period in which a transaction may be notarised. It has an inclusive start, an exclusive end,
 /// or both.
@@ -353,18 +298,20 @@ mod tests {
             (1_769_851_800_123_456, "2026-01-31T09:30:00.123456Z"),
             (253_402_300_799_000_000, "9999-12-31T23:59:59.000000Z"),
             (253_402_300_800_000_000, "+010000-01-01T00:00:00.000000Z"),
+            (-62_167_219_200_000_001, "-000001-12-31T23:59:59.999999Z"),
+            (i64::MAX, "+294247-01-10T04:00:54.775807Z"),
+            (i64::MIN, "-290308-12-21T19:59:05.224192Z"),
         ] {
             assert_eq!(Timestamp::from_micros(micros).to_string(), text);
             assert_eq!(text.parse(), Ok(Timestamp::from_micros(micros)));
         }
-        assert_eq!(
-            "2026-01-31T09:30:00.5Z"
-                .parse::<Timestamp>()
-                .unwrap()
-                .as_micros()
-                % 1_000_000,
-            500_000
-        );
+        for (micros, text) in [
+            (500_000, "1970-01-01T00:00:00.5Z"),
+            (0, "1970-01-01t00:00:00z"),
+            (0, "+1970-01-01 00:00:00Z"),
+        ] {
+            assert_eq!(text.parse(), Ok(Timestamp::from_micros(micros)));
+        }
         for invalid in [
             "",
             "Z",
@@ -372,6 +319,12 @@ mod tests {
             "2026-13-01T00:00:00Z",
             "2026-01-01T24:00:00Z",
             "2026-01-01T00:00:00",
+            "2026-01-01T00:00:00+00:00",
+            "2026-01-01T00:00:00.Z",
+            "2026-01-01T00:00:00.1234567Z",
+            "2016-12-31T23:59:60Z",
+            "2100-02-29T00:00:00Z",
+            "+294247-01-10T04:00:54.775808Z",
             "é",
         ] {
             assert!(invalid.parse::<Timestamp>().is_err(), "{invalid}");

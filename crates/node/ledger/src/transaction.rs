@@ -20,9 +20,11 @@ use crate::{
     canonical::{self, DecodeError, serde_as_base64},
     component::{self, CommandData, Component, ComponentGroup, EncodedGroups, RawTransaction},
     limits::{MAX_SIGNATURES, MAX_SIGNERS_PER_COMMAND, MAX_WIRE_BYTES},
-    notary_change,
     reference::{AttachmentId, StateRef, TxId},
-    state::{ContractState, StateAndRef, StateError, TransactionState, check_type_name},
+    state::{
+        ComponentError, ContractState, StateAndRef, StateError, TransactionState, check_type_name,
+        values_of,
+    },
     time::TimeWindow,
 };
 
@@ -53,6 +55,10 @@ pub struct Command {
 }
 
 impl Command {
+    /// The reserved command kind that marks a transaction as a
+    /// [notary change](crate::notary_change).
+    pub const NOTARY_CHANGE: &str = "quorate.NotaryChange";
+
     /// Creates a command without data.
     pub fn new(kind: impl Into<String>, signers: impl IntoIterator<Item = PublicKey>) -> Self {
         let signers: BTreeSet<_> = signers.into_iter().collect();
@@ -79,13 +85,13 @@ impl Command {
 /// An immutable transaction without signatures. Its encoding and ID are computed once and cached.
 #[derive(Clone)]
 pub struct WireTransaction {
-    pub(crate) parts: TransactionParts,
+    parts: TransactionParts,
     id: TxId,
     bytes: Vec<u8>,
 }
 
 /// The components and salt of a transaction, before validation.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct TransactionParts {
     pub(crate) salt: [u8; 32],
     pub(crate) inputs: Vec<StateRef>,
@@ -183,9 +189,39 @@ pub enum BuildError {
         /// The size of the encoded transaction, in bytes.
         size: usize,
     },
-    /// A component is invalid, or the transaction is a malformed notary change.
+    /// An output or a command is invalid.
+    #[error(transparent)]
+    Component(#[from] ComponentError),
+    /// The transaction is a malformed notary change.
+    #[error(transparent)]
+    NotaryChange(#[from] NotaryChangeError),
+}
+
+/// A structural rule of [notary changes](crate::notary_change) that a transaction violates.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum NotaryChangeError {
+    /// The transaction has more than one command.
+    #[error("a notary change must have no other command")]
+    OtherCommand,
+    /// The command's data is not a party. Holds the text of the decoding error.
     #[error("{0}")]
-    Component(String),
+    InvalidData(String),
+    /// The new notary is the same as the old one.
+    #[error("the states already have notary {0}")]
+    SameNotary(Party),
+    /// The notary of a state differs from that of the first state, which is listed last.
+    #[error("state {0} has notary {1}, but the first state has notary {2}")]
+    MixedNotaries(StateRef, Party, Party),
+    /// The inputs and outputs do not correspond.
+    #[error("a notary change must have at least one input and as many outputs as inputs")]
+    StateCount,
+    /// The transaction has reference states or attachments.
+    #[error("a notary change must have no reference states or attachments")]
+    OtherComponents,
+    /// The output with this index does not have the new notary.
+    #[error("output {0} of a notary change does not name the new notary {1}")]
+    OutputNotary(usize, Party),
 }
 
 impl WireTransaction {
@@ -219,9 +255,7 @@ impl WireTransaction {
     fn from_bytes(bytes: Vec<u8>) -> Result<Self, DecodeError> {
         const WHAT: &str = "transaction";
         let Versioned::V1(raw) = canonical::decode(WHAT, &bytes, MAX_WIRE_BYTES)?;
-        let (salt, groups) = raw
-            .into_groups()
-            .map_err(|reason| DecodeError::invalid(WHAT, reason))?;
+        let (salt, groups) = raw.into_groups()?;
         let parts = TransactionParts::from_groups(salt, &groups)?;
         parts
             .check()
@@ -300,12 +334,7 @@ impl WireTransaction {
     /// # Errors
     /// Returns an error if an output is labelled as an `S` but cannot be decoded.
     pub fn outputs_of<S: ContractState>(&self) -> Result<Vec<S>, StateError> {
-        self.parts
-            .outputs
-            .iter()
-            .filter(|state| state.is::<S>())
-            .map(TransactionState::read)
-            .collect()
+        values_of(self.outputs())
     }
 
     /// Returns true if the transaction must be notarised, because it has inputs, reference states
@@ -316,7 +345,7 @@ impl WireTransaction {
 
     /// Returns true if the transaction only moves states to another notary.
     pub fn is_notary_change(&self) -> bool {
-        notary_change::is_notary_change(&self.parts.commands)
+        self.parts.is_notary_change()
     }
 
     /// Returns the keys that must sign: the signers of all commands, and the notary if notarisation
@@ -327,9 +356,22 @@ impl WireTransaction {
 
     /// Iterates over all components of the transaction, in group order.
     pub fn components(&self) -> impl Iterator<Item = Component> + '_ {
-        ComponentGroup::ALL
-            .into_iter()
-            .flat_map(|group| self.parts.group(group))
+        let parts = &self.parts;
+        let commands = parts.commands.iter().map(|command| CommandData {
+            kind: command.kind.clone(),
+            data: command.data.clone(),
+        });
+        let signers = parts.commands.iter().map(|command| command.signers.clone());
+        let inputs = parts.inputs.iter().copied().map(Component::Input);
+        inputs
+            .chain(parts.outputs.iter().cloned().map(Component::Output))
+            .chain(commands.map(Component::Command))
+            .chain(parts.attachments.iter().copied().map(Component::Attachment))
+            .chain(parts.notary.clone().map(Component::Notary))
+            .chain(parts.time_window.map(Component::TimeWindow))
+            .chain(signers.map(Component::Signers))
+            .chain(parts.references.iter().copied().map(Component::Reference))
+            .chain(parts.parameters.map(Component::Parameters))
     }
 
     pub(crate) fn encode_groups(&self) -> EncodedGroups {
@@ -364,20 +406,17 @@ impl Eq for WireTransaction {}
 
 impl fmt::Debug for WireTransaction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kinds: Vec<_> = self
+            .commands()
+            .iter()
+            .map(|command| &command.kind)
+            .collect();
         // Omit the salt, because logs have a wider audience than transactions.
         f.debug_struct("WireTransaction")
             .field("id", &self.id)
             .field("inputs", &self.parts.inputs)
             .field("outputs", &self.parts.outputs.len())
-            .field(
-                "commands",
-                &self
-                    .parts
-                    .commands
-                    .iter()
-                    .map(|command| &command.kind)
-                    .collect::<Vec<_>>(),
-            )
+            .field("commands", &kinds)
             .finish_non_exhaustive()
     }
 }
@@ -415,29 +454,54 @@ impl TransactionParts {
         distinct(&self.attachments)?;
         self.check_commands()?;
         for output in &self.outputs {
-            output.check().map_err(BuildError::Component)?;
+            output.check()?;
         }
         match &self.notary {
             None if self.needs_notary() => Err(BuildError::NoNotary),
-            _ if notary_change::is_notary_change(&self.commands) => {
-                notary_change::check_structure(self).map_err(BuildError::Component)
-            }
+            _ if self.is_notary_change() => Ok(self.check_notary_change()?),
             Some(expected) => {
                 self.check_notary_is_not_signer(expected)?;
-                let mismatch = self
+                match self
                     .outputs
                     .iter()
-                    .enumerate()
-                    .find(|(_, output)| output.notary != *expected);
-                mismatch.map_or(Ok(()), |(index, output)| {
-                    let (found, expected) = (output.notary.clone(), expected.clone());
-                    Err(BuildError::OutputNotary {
+                    .position(|output| output.notary != *expected)
+                {
+                    Some(index) => Err(BuildError::OutputNotary {
                         index,
-                        found,
-                        expected,
-                    })
-                })
+                        found: self.outputs[index].notary.clone(),
+                        expected: expected.clone(),
+                    }),
+                    None => Ok(()),
+                }
             }
+            None => Ok(()),
+        }
+    }
+
+    fn is_notary_change(&self) -> bool {
+        self.commands
+            .iter()
+            .any(|command| command.kind == Command::NOTARY_CHANGE)
+    }
+
+    /// Checks the notary change rules that do not require the input states to be resolved.
+    fn check_notary_change(&self) -> Result<(), NotaryChangeError> {
+        let [command] = self.commands.as_slice() else {
+            return Err(NotaryChangeError::OtherCommand);
+        };
+        let to = command.read::<Party>();
+        let to = to.map_err(|error| NotaryChangeError::InvalidData(error.to_string()))?;
+        if self.notary.as_ref() == Some(&to) {
+            return Err(NotaryChangeError::SameNotary(to));
+        }
+        if self.inputs.is_empty() || self.inputs.len() != self.outputs.len() {
+            return Err(NotaryChangeError::StateCount);
+        }
+        if !self.references.is_empty() || !self.attachments.is_empty() {
+            return Err(NotaryChangeError::OtherComponents);
+        }
+        match self.outputs.iter().position(|output| output.notary != to) {
+            Some(index) => Err(NotaryChangeError::OutputNotary(index, to)),
             None => Ok(()),
         }
     }
@@ -483,7 +547,7 @@ impl TransactionParts {
             return Err(BuildError::NoCommand);
         }
         for Command { kind, signers, .. } in &self.commands {
-            check_type_name("command", kind).map_err(BuildError::Component)?;
+            check_type_name("command", kind)?;
             let (count, max) = (signers.len(), MAX_SIGNERS_PER_COMMAND);
             if count == 0 {
                 return Err(BuildError::NoSigners { kind: kind.clone() });
@@ -508,58 +572,6 @@ impl TransactionParts {
             });
         }
         Ok(())
-    }
-
-    /// Returns the components of one group.
-    fn group(&self, group: ComponentGroup) -> Vec<Component> {
-        match group {
-            ComponentGroup::Inputs => self.inputs.iter().copied().map(Component::Input).collect(),
-            ComponentGroup::Outputs => self
-                .outputs
-                .iter()
-                .cloned()
-                .map(Component::Output)
-                .collect(),
-            ComponentGroup::Commands => {
-                let data = |command: &Command| CommandData {
-                    kind: command.kind.clone(),
-                    data: command.data.clone(),
-                };
-                self.commands
-                    .iter()
-                    .map(data)
-                    .map(Component::Command)
-                    .collect()
-            }
-            ComponentGroup::Attachments => self
-                .attachments
-                .iter()
-                .copied()
-                .map(Component::Attachment)
-                .collect(),
-            ComponentGroup::Notary => self.notary.iter().cloned().map(Component::Notary).collect(),
-            ComponentGroup::TimeWindow => self
-                .time_window
-                .into_iter()
-                .map(Component::TimeWindow)
-                .collect(),
-            ComponentGroup::Signers => self
-                .commands
-                .iter()
-                .map(|command| Component::Signers(command.signers.clone()))
-                .collect(),
-            ComponentGroup::References => self
-                .references
-                .iter()
-                .copied()
-                .map(Component::Reference)
-                .collect(),
-            ComponentGroup::Parameters => self
-                .parameters
-                .into_iter()
-                .map(Component::Parameters)
-                .collect(),
-        }
     }
 
     /// Returns the canonical encoding of every component, by group.
@@ -598,14 +610,7 @@ impl TransactionParts {
     fn from_groups(salt: [u8; 32], groups: &EncodedGroups) -> Result<Self, DecodeError> {
         let mut parts = Self {
             salt,
-            inputs: Vec::new(),
-            outputs: Vec::new(),
-            commands: Vec::new(),
-            attachments: Vec::new(),
-            notary: None,
-            time_window: None,
-            references: Vec::new(),
-            parameters: None,
+            ..Self::default()
         };
         let mut signers = Vec::new();
         for group in ComponentGroup::ALL {

@@ -259,9 +259,9 @@ impl Criteria {
                     }
                     _ => {}
                 }
-                value.check().map_err(|reason| QueryError::Value {
+                value.check().map_err(|error| QueryError::Value {
                     column: column.clone(),
-                    reason,
+                    reason: error.to_string(),
                 })
             }
             Self::And(parts) | Self::Or(parts) => {

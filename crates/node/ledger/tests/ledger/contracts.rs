@@ -172,7 +172,7 @@ fn notary_change_alters_only_the_notary() {
             .add_input(from.reference)
             .add_output(output)
             .add_command(
-                Command::new(notary_change::KIND, [key(signer).public().clone()])
+                Command::new(Command::NOTARY_CHANGE, [key(signer).public().clone()])
                     .with_data(&party("Other")),
             )
             .build([6; 32])
@@ -194,7 +194,7 @@ fn notary_change_alters_only_the_notary() {
     ));
     assert!(matches!(
         change(coin(100, "Alice"), "Alice"),
-        Err(BuildError::Component(_))
+        Err(BuildError::NotaryChange(_))
     ));
     assert!(notary_change::build(&[], &party("Other"), [0; 32]).is_err());
     assert!(notary_change::build(std::slice::from_ref(&from), &party("Notary"), [0; 32]).is_err());
@@ -208,9 +208,9 @@ fn notary_change_alters_only_the_notary() {
         .add_output(moved(coin(100, "Bob")))
         .add_command(Command::new("coin.Move", [key("Alice").public().clone()]))
         .add_command(
-            Command::new(notary_change::KIND, [key("Alice").public().clone()])
+            Command::new(Command::NOTARY_CHANGE, [key("Alice").public().clone()])
                 .with_data(&party("Other")),
         )
         .build([6; 32]);
-    assert!(matches!(smuggled, Err(BuildError::Component(_))));
+    assert!(matches!(smuggled, Err(BuildError::NotaryChange(_))));
 }
