@@ -58,6 +58,16 @@ impl MemoryBudget {
         })
     }
 
+    /// Replaces `permit` with one for `size` units, or with `None` if they do not fit. A permit
+    /// that already has this size is kept.
+    pub(crate) fn resize(&self, permit: &mut Option<Permit>, party: &X500Name, size: usize) {
+        if permit.as_ref().is_none_or(|permit| permit.size != size) {
+            // Release the old share first, so that it does not count against the new one.
+            *permit = None;
+            *permit = self.try_acquire(party, size);
+        }
+    }
+
     /// Returns the amount in use by all parties.
     pub(crate) fn used(&self) -> usize {
         lock(&self.used).total
@@ -67,12 +77,6 @@ impl MemoryBudget {
     pub(crate) fn used_by(&self, party: &X500Name) -> usize {
         let usage = lock(&self.used);
         usage.by_party.get(party).copied().unwrap_or_default()
-    }
-}
-
-impl Permit {
-    pub(crate) fn size(&self) -> usize {
-        self.size
     }
 }
 

@@ -1,9 +1,9 @@
-//! The API available to a flow body: operations to await and sessions with other parties.
+//! The API for writing flows: the [`Flow`] and [`Responder`] traits, the operations that a body
+//! awaits, and sessions with other parties.
 //!
-//! This module only builds requests and decodes their replies. The flow's [`FlowState`] performs or
-//! replays each request.
+//! This module only builds requests and decodes their replies. The flow's [`SharedState`] performs
+//! or replays each request.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
@@ -21,16 +21,52 @@ use crate::commit::{Finality, Recording, StatesToRecord};
 use crate::error::FlowError;
 use crate::ids::{FlowId, SessionId};
 use crate::journal::{FailoverWait, HostRequest, LockTarget, Reply, Request, SignaturePolicy};
-use crate::registry::Flow;
-use crate::state::{FlowState, Operation};
+use crate::state::SharedState;
+
+/// Returns the value in a reply of the given variant, or an error that names the `expected` type.
+macro_rules! expect_reply {
+    ($reply:expr, $variant:path, $expected:literal) => {
+        match $reply {
+            $variant(value) => Ok(value),
+            other => Err(unexpected_reply($expected, &other)),
+        }
+    };
+}
+
+/// A flow that a client or another flow can start. The fields of the implementing type are the
+/// flow's arguments.
+///
+/// The body may await only the operations of its [`Context`] and [`Session`]s, one at a time. It
+/// must otherwise be deterministic, with no direct use of clocks, randomness or I/O, because it is
+/// replayed from the start with the recorded results after a crash.
+pub trait Flow: Serialize + DeserializeOwned + Send + 'static {
+    /// The name under which the flow is registered and started, such as `cash.Payment`.
+    const NAME: &'static str;
+    /// Whether clients may start the flow by RPC. If false, only other flows can run it.
+    const STARTABLE_BY_RPC: bool = true;
+    /// The type of the flow's result.
+    type Output: Serialize + DeserializeOwned + Send;
+
+    /// Runs the flow body.
+    fn call(self, ctx: Context) -> impl Future<Output = Result<Self::Output, FlowError>> + Send;
+}
+
+/// A flow that the node starts when another party's flow opens a session with it.
+pub trait Responder: 'static {
+    /// The [`Flow::NAME`] of the initiating flow that this responder handles.
+    const INITIATED_BY: &'static str;
+
+    /// Runs the responder body. `session` is connected to the initiating flow.
+    fn call(ctx: Context, session: Session) -> impl Future<Output = Result<(), FlowError>> + Send;
+}
 
 /// A flow's handle to the node. All non-deterministic work, such as messaging, storage, signing and
 /// reading the clock, goes through it.
 #[derive(Clone)]
 pub struct Context {
-    pub(crate) state: Arc<Mutex<FlowState>>,
+    state: SharedState,
     /// The flow name under which this context initiates sessions.
-    pub(crate) flow: &'static str,
+    flow: &'static str,
 }
 
 /// A two-way message channel to a flow on another node or on this node.
@@ -53,14 +89,19 @@ struct ServiceFailover {
 }
 
 impl Context {
+    pub(crate) fn new(state: &SharedState, flow: &'static str) -> Self {
+        let state = state.clone();
+        Self { state, flow }
+    }
+
     /// Returns the ID of this flow.
     pub fn flow_id(&self) -> FlowId {
-        self.lock().flow
+        self.state.lock().flow()
     }
 
     /// Returns the party on whose behalf this node runs the flow.
     pub fn me(&self) -> Party {
-        self.lock().me.clone()
+        self.state.lock().sessions().header().me.clone()
     }
 
     /// Opens a session with `peer`, which runs the responder registered for the current flow.
@@ -75,26 +116,23 @@ impl Context {
             peer: peer.clone(),
             flow: flow.to_owned(),
         };
-        match self.operation(request).await? {
-            Reply::Session(id) => {
-                // If the peer is a service, the session is with one of the service's nodes.
-                let chosen = self
-                    .lock()
-                    .sessions
-                    .get(&id)
-                    .map(|session| session.peer.clone());
-                Ok(self.attach_session(id, chosen.unwrap_or_else(|| peer.clone())))
-            }
-            other => Err(unexpected_reply("a session", &other)),
-        }
+        let reply = self.operation(request).await?;
+        let id = expect_reply!(reply, Reply::Session, "a session")?;
+        // If the peer is a service, the session is with one of the service's nodes.
+        let chosen = self
+            .state
+            .lock()
+            .sessions()
+            .peer(id)
+            .unwrap_or(peer)
+            .clone();
+        Ok(self.attach_session(id, chosen))
     }
 
     /// Returns the node's current time. The time never decreases within a flow.
     pub async fn now(&self) -> Result<Timestamp, FlowError> {
-        match self.operation(Request::Now).await? {
-            Reply::Time(now) => Ok(now),
-            other => Err(unexpected_reply("a time", &other)),
-        }
+        let reply = self.operation(Request::Now).await?;
+        expect_reply!(reply, Reply::Time, "a time")
     }
 
     /// Suspends the flow for `duration`. A crash and restart does not extend the sleep.
@@ -104,15 +142,13 @@ impl Context {
 
     /// Returns 32 unpredictable bytes. A replay of the flow returns the same bytes.
     pub async fn entropy(&self) -> Result<[u8; 32], FlowError> {
-        match self.operation(Request::Entropy).await? {
-            Reply::Entropy(bytes) => Ok(*bytes.as_bytes()),
-            other => Err(unexpected_reply("entropy", &other)),
-        }
+        let reply = self.operation(Request::Entropy).await?;
+        Ok(*expect_reply!(reply, Reply::Entropy, "entropy")?.as_bytes())
     }
 
     /// Reports the flow's current progress step to clients and operators.
     pub fn progress(&self, step: &str) {
-        self.lock().set_progress(step);
+        self.state.lock().set_progress(step);
     }
 
     /// Runs another flow as a sub-flow of this flow. Peers handle the sub-flow's sessions with the
@@ -120,67 +156,48 @@ impl Context {
     pub async fn sub_flow<F: Flow>(&self, flow: F) -> Result<F::Output, FlowError> {
         self.perform(Request::EnterSubFlow { flow: F::NAME })
             .await?;
-        let ctx = Self {
-            state: Arc::clone(&self.state),
-            flow: F::NAME,
-        };
-        flow.call(ctx).await
+        flow.call(Self::new(&self.state, F::NAME)).await
     }
 
     /// Looks up a party in the network map by its legal name.
     pub async fn party(&self, name: &X500Name) -> Result<Party, FlowError> {
-        match self
+        let reply = self
             .operation(Request::Party { name: name.clone() })
-            .await?
-        {
-            Reply::Party(party) => Ok(party),
-            other => Err(unexpected_reply("a party", &other)),
-        }
+            .await?;
+        expect_reply!(reply, Reply::Party, "a party")
     }
 
     /// Looks up a party in the network map by its identity key.
     pub async fn party_of_key(&self, key: &PublicKey) -> Result<Party, FlowError> {
-        match self
-            .operation(Request::PartyOfKey { key: key.clone() })
-            .await?
-        {
-            Reply::Party(party) => Ok(party),
-            other => Err(unexpected_reply("a party", &other)),
-        }
+        let request = Request::PartyOfKey { key: key.clone() };
+        let reply = self.operation(request).await?;
+        expect_reply!(reply, Reply::Party, "a party")
     }
 
     /// Returns the notaries of the network.
     pub async fn notaries(&self) -> Result<Vec<NotaryInfo>, FlowError> {
-        match self.operation(Request::Notaries).await? {
-            Reply::Notaries(notaries) => Ok(notaries),
-            other => Err(unexpected_reply("notaries", &other)),
-        }
+        let reply = self.operation(Request::Notaries).await?;
+        expect_reply!(reply, Reply::Notaries, "notaries")
     }
 
     /// Returns the legal names of the nodes that act for `party`. For a service, these are all the
     /// nodes that provide it.
     pub async fn nodes_of(&self, party: &X500Name) -> Result<Vec<X500Name>, FlowError> {
         let party = party.clone();
-        match self.operation(Request::NodesOf { party }).await? {
-            Reply::Names(names) => Ok(names),
-            other => Err(unexpected_reply("names", &other)),
-        }
+        let reply = self.operation(Request::NodesOf { party }).await?;
+        expect_reply!(reply, Reply::Names, "names")
     }
 
     /// Returns the names of the services that this node provides in addition to its own identity.
     pub(crate) async fn services(&self) -> Result<Vec<X500Name>, FlowError> {
-        match self.operation(Request::Services).await? {
-            Reply::Names(names) => Ok(names),
-            other => Err(unexpected_reply("names", &other)),
-        }
+        let reply = self.operation(Request::Services).await?;
+        expect_reply!(reply, Reply::Names, "names")
     }
 
     /// Returns the hash of the current network parameters, or `None` if the network has none.
     pub async fn network_parameters(&self) -> Result<Option<SecureHash>, FlowError> {
-        match self.operation(Request::Parameters).await? {
-            Reply::Hash(hash) => Ok(hash),
-            other => Err(unexpected_reply("a hash", &other)),
-        }
+        let reply = self.operation(Request::Parameters).await?;
+        expect_reply!(reply, Reply::Hash, "a hash")
     }
 
     /// Returns the name and code hash of the installed contract called `name`.
@@ -188,10 +205,8 @@ impl Context {
         let request = Request::Contract {
             name: name.to_owned(),
         };
-        match self.operation(request).await? {
-            Reply::Contract(contract) => Ok(contract),
-            other => Err(unexpected_reply("a contract", &other)),
-        }
+        let reply = self.operation(request).await?;
+        expect_reply!(reply, Reply::Contract, "a contract")
     }
 
     /// Records transactions, along with the attachments that were received for them. They are
@@ -204,9 +219,11 @@ impl Context {
     ) -> Result<(), FlowError> {
         let attachments = match finality {
             Finality::Void => Vec::new(),
-            Finality::InFlight | Finality::Final => {
-                self.lock().take_received_attachments(&transactions)
-            }
+            Finality::InFlight | Finality::Final => transactions
+                .iter()
+                .flat_map(|transaction| transaction.wire().attachments())
+                .filter_map(|id| self.state.lock().received_attachments().remove(id))
+                .collect(),
         };
         let recordings = transactions
             .into_iter()
@@ -229,10 +246,8 @@ impl Context {
         id: TxId,
         by: Vec<PublicKey>,
     ) -> Result<Vec<TransactionSignature>, FlowError> {
-        match self.host_request(HostRequest::Sign { id, by }).await? {
-            Reply::Signatures(signatures) => Ok(signatures),
-            other => Err(unexpected_reply("signatures", &other)),
-        }
+        let reply = self.host_request(HostRequest::Sign { id, by }).await?;
+        expect_reply!(reply, Reply::Signatures, "signatures")
     }
 
     /// Signs a notarisation request with this node's legal identity key.
@@ -240,13 +255,9 @@ impl Context {
         &self,
         request: NotarisationRequest,
     ) -> Result<RequestSignature, FlowError> {
-        match self
-            .host_request(HostRequest::SignNotarisation { request })
-            .await?
-        {
-            Reply::RequestSignature(signature) => Ok(signature),
-            other => Err(unexpected_reply("a signature", &other)),
-        }
+        let request = HostRequest::SignNotarisation { request };
+        let reply = self.host_request(request).await?;
+        expect_reply!(reply, Reply::RequestSignature, "a signature")
     }
 
     /// Validates a notarisation request and commits its input states. Available only on a notary.
@@ -256,13 +267,9 @@ impl Context {
         message: NotarisationMessage,
     ) -> Result<NotarisationResponse, FlowError> {
         let message = Box::new(message);
-        match self
-            .host_request(HostRequest::Notarise { requester, message })
-            .await?
-        {
-            Reply::NotaryAnswer(response) => Ok(response),
-            other => Err(unexpected_reply("a notarisation response", &other)),
-        }
+        let request = HostRequest::Notarise { requester, message };
+        let reply = self.host_request(request).await?;
+        expect_reply!(reply, Reply::NotaryAnswer, "a notarisation response")
     }
 
     /// Verifies a transaction's signatures, backchain and contracts.
@@ -282,8 +289,12 @@ impl Context {
         dependencies: Vec<SignedTransaction>,
         signatures: SignaturePolicy,
     ) -> Result<(), FlowError> {
-        let all = dependencies.iter().chain(std::iter::once(transaction));
-        let attachments = self.lock().received_attachments_for(all);
+        let attachments = dependencies
+            .iter()
+            .chain([transaction])
+            .flat_map(|transaction| transaction.wire().attachments())
+            .filter_map(|id| self.state.lock().received_attachments().get(id).cloned())
+            .collect();
         let request = HostRequest::Verify {
             transaction: transaction.clone(),
             dependencies,
@@ -295,13 +306,9 @@ impl Context {
 
     /// Returns the IDs in `ids` for which the store has no final transaction.
     pub async fn missing_transactions(&self, ids: Vec<TxId>) -> Result<Vec<TxId>, FlowError> {
-        match self
-            .host_request(HostRequest::MissingTransactions { ids })
-            .await?
-        {
-            Reply::TxIds(ids) => Ok(ids),
-            other => Err(unexpected_reply("transaction ids", &other)),
-        }
+        let request = HostRequest::MissingTransactions { ids };
+        let reply = self.host_request(request).await?;
+        expect_reply!(reply, Reply::TxIds, "transaction ids")
     }
 
     /// Loads final transactions from the store. Unknown IDs are skipped.
@@ -317,10 +324,8 @@ impl Context {
         max_bytes: usize,
     ) -> Result<Vec<SignedTransaction>, FlowError> {
         let request = HostRequest::Transactions { ids, max_bytes };
-        match self.host_request(request).await? {
-            Reply::Transactions(transactions) => Ok(transactions),
-            other => Err(unexpected_reply("transactions", &other)),
-        }
+        let reply = self.host_request(request).await?;
+        expect_reply!(reply, Reply::Transactions, "transactions")
     }
 
     /// Loads transactions that were recorded as in flight earlier than `before`: the one with the
@@ -330,13 +335,9 @@ impl Context {
         id: Option<TxId>,
         before: Timestamp,
     ) -> Result<Vec<SignedTransaction>, FlowError> {
-        match self
-            .host_request(HostRequest::InFlight { id, before })
-            .await?
-        {
-            Reply::Transactions(transactions) => Ok(transactions),
-            other => Err(unexpected_reply("transactions", &other)),
-        }
+        let request = HostRequest::InFlight { id, before };
+        let reply = self.host_request(request).await?;
+        expect_reply!(reply, Reply::Transactions, "transactions")
     }
 
     /// Marks vault states as consumed by transactions that this node does not have, either because
@@ -351,18 +352,14 @@ impl Context {
 
     /// Loads output states of stored transactions. Returns an error if any reference is unknown.
     pub async fn states(&self, refs: Vec<StateRef>) -> Result<Vec<StateAndRef>, FlowError> {
-        match self.host_request(HostRequest::States { refs }).await? {
-            Reply::States(states) => Ok(states),
-            other => Err(unexpected_reply("states", &other)),
-        }
+        let reply = self.host_request(HostRequest::States { refs }).await?;
+        expect_reply!(reply, Reply::States, "states")
     }
 
     /// Queries the vault and returns one page of states.
     pub async fn query(&self, query: VaultQuery) -> Result<Page, FlowError> {
-        match self.host_request(HostRequest::Query(query)).await? {
-            Reply::Page(page) => Ok(page),
-            other => Err(unexpected_reply("a page of states", &other)),
-        }
+        let reply = self.host_request(HostRequest::Query(query)).await?;
+        expect_reply!(reply, Reply::Page, "a page of states")
     }
 
     /// Selects unconsumed, unlocked vault states and soft-locks them until this flow finishes.
@@ -377,10 +374,8 @@ impl Context {
             target,
             max_states,
         };
-        match self.host_request(request).await? {
-            Reply::States(states) => Ok(states),
-            other => Err(unexpected_reply("states", &other)),
-        }
+        let reply = self.host_request(request).await?;
+        expect_reply!(reply, Reply::States, "states")
     }
 
     /// Returns the IDs in `ids` of the attachments that are neither in the store nor already
@@ -389,17 +384,11 @@ impl Context {
         &self,
         ids: Vec<AttachmentId>,
     ) -> Result<Vec<AttachmentId>, FlowError> {
-        match self
-            .host_request(HostRequest::MissingAttachments { ids })
-            .await?
-        {
-            Reply::Attachments(mut ids) => {
-                let state = self.lock();
-                ids.retain(|id| !state.received_attachments.contains_key(id));
-                Ok(ids)
-            }
-            other => Err(unexpected_reply("attachment ids", &other)),
-        }
+        let request = HostRequest::MissingAttachments { ids };
+        let reply = self.host_request(request).await?;
+        let mut ids = expect_reply!(reply, Reply::Attachments, "attachment ids")?;
+        ids.retain(|id| !self.state.lock().received_attachments().contains_key(id));
+        Ok(ids)
     }
 
     /// Holds an attachment received from a peer for the lifetime of this flow.
@@ -407,21 +396,20 @@ impl Context {
     /// The attachment is stored only when a transaction that references it is recorded, so a peer
     /// cannot fill the store by sending transactions that are never recorded.
     pub(crate) fn hold_attachment(&self, attachment: Attachment) {
-        self.lock()
-            .received_attachments
+        self.state
+            .lock()
+            .received_attachments()
             .insert(attachment.id(), attachment);
     }
 
     /// Returns the content of an attachment.
     pub async fn attachment(&self, id: AttachmentId) -> Result<Vec<u8>, FlowError> {
-        let held = self.lock().received_attachments.get(&id).cloned();
+        let held = self.state.lock().received_attachments().get(&id).cloned();
         if let Some(attachment) = held {
             return Ok(attachment.content().to_vec());
         }
-        match self.host_request(HostRequest::Attachment { id }).await? {
-            Reply::Payload(data) => Ok(data),
-            other => Err(unexpected_reply("an attachment", &other)),
-        }
+        let reply = self.host_request(HostRequest::Attachment { id }).await?;
+        expect_reply!(reply, Reply::Payload, "an attachment")
     }
 
     /// Stores an attachment permanently, whether or not a transaction references it.
@@ -445,14 +433,13 @@ impl Context {
             name: name.to_owned(),
             arguments,
         };
-        match self.host_request(request).await? {
-            Reply::Json(json) => serde_json::from_str(&json).map_err(|e| {
-                FlowError::internal(format!(
-                    "cannot deserialise the result of side effect {name}: {e}"
-                ))
-            }),
-            other => Err(unexpected_reply("the result of a side effect", &other)),
-        }
+        let reply = self.host_request(request).await?;
+        let json = expect_reply!(reply, Reply::Json, "the result of a side effect")?;
+        serde_json::from_str(&json).map_err(|e| {
+            FlowError::internal(format!(
+                "cannot deserialise the result of side effect {name}: {e}"
+            ))
+        })
     }
 
     /// Creates a [`Session`] handle for an existing session of this flow.
@@ -478,14 +465,10 @@ impl Context {
     }
 
     async fn operation(&self, request: Request) -> Result<Reply, FlowError> {
-        match Operation::new(&self.state, request).await {
+        match self.state.operation(request).await {
             Reply::Failed(error) => Err(error),
             reply => Ok(reply),
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, FlowState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -577,10 +560,8 @@ impl Session {
             timeout,
             failover,
         };
-        match self.ctx.operation(request).await? {
-            Reply::Payload(payload) => Ok(payload),
-            other => Err(unexpected_reply("a payload", &other)),
-        }
+        let reply = self.ctx.operation(request).await?;
+        expect_reply!(reply, Reply::Payload, "a payload")
     }
 
     /// Sends a value to the peer, encoded as JSON.

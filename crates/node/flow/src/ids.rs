@@ -43,7 +43,7 @@ macro_rules! sixteen_byte_id {
                 &self.0
             }
 
-            fn of_hash(hash: &SecureHash) -> Self {
+            fn from_hash(hash: &SecureHash) -> Self {
                 let mut bytes = [0; 16];
                 bytes.copy_from_slice(&hash.as_bytes()[..16]);
                 Self(bytes)
@@ -52,13 +52,8 @@ macro_rules! sixteen_byte_id {
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                for (i, byte) in self.0.iter().enumerate() {
-                    if matches!(i, 4 | 6 | 8 | 10) {
-                        f.write_str("-")?;
-                    }
-                    write!(f, "{byte:02x}")?;
-                }
-                Ok(())
+                let groups = [0..4, 4..6, 6..8, 8..10, 10..16];
+                f.write_str(&groups.map(|group| hex::encode(&self.0[group])).join("-"))
             }
         }
 
@@ -72,19 +67,10 @@ macro_rules! sixteen_byte_id {
             type Err = IdError;
 
             fn from_str(text: &str) -> Result<Self, IdError> {
-                let refused = || IdError::InvalidFormat(text.chars().take(64).collect());
                 let mut bytes = [0; 16];
-                let mut digits = text.bytes().filter(|b| *b != b'-');
-                for byte in &mut bytes {
-                    for _ in 0..2 {
-                        let digit = digits.next().and_then(|d| (d as char).to_digit(16));
-                        *byte = (*byte << 4) | digit.ok_or_else(refused)? as u8;
-                    }
-                }
-                match digits.next() {
-                    None => Ok(Self(bytes)),
-                    Some(_) => Err(refused()),
-                }
+                hex::decode_to_slice(text.replace('-', ""), &mut bytes)
+                    .map_err(|_| IdError::InvalidFormat(text.chars().take(64).collect()))?;
+                Ok(Self(bytes))
             }
         }
 
@@ -118,7 +104,7 @@ impl FlowId {
     /// Derives the ID of the responder flow for a session. The ID is deterministic, so a duplicate
     /// of the session's first message cannot start a second flow.
     pub fn for_responder(initiator: &X500Name, session: SessionId) -> Self {
-        Self::of_hash(&SecureHash::sha256_parts(&[
+        Self::from_hash(&SecureHash::sha256_parts(&[
             b"quorate responder",
             initiator.to_string().as_bytes(),
             session.as_bytes(),
@@ -129,7 +115,7 @@ impl FlowId {
 impl SessionId {
     /// Derives the ID of session number `index` that `flow` opens on behalf of the party `me`.
     pub fn opened_by(me: &X500Name, flow: FlowId, index: u32) -> Self {
-        Self::of_hash(&SecureHash::sha256_parts(&[
+        Self::from_hash(&SecureHash::sha256_parts(&[
             b"quorate session",
             me.to_string().as_bytes(),
             flow.as_bytes(),

@@ -4,11 +4,12 @@
 //! replay, and the complete reply, to return it again. Entries are versioned JSON, so operators can
 //! read them in the shell.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::num::ParseIntError;
 use std::time::Duration;
 
-use borsh::BorshSerialize;
 use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
+use quorate_ledger::canonical::{self, base64_bytes};
 use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::vault::{Criteria, Page, VaultQuery};
 use quorate_ledger::{
@@ -473,11 +474,11 @@ impl HostRequest {
             }
             Self::MissingAttachments { ids } => {
                 for id in ids {
-                    fingerprint.borsh(id);
+                    fingerprint.bytes(&canonical::encode(id));
                 }
                 fingerprint
             }
-            Self::Attachment { id } => fingerprint.borsh(id),
+            Self::Attachment { id } => fingerprint.bytes(&canonical::encode(id)),
             Self::StoreAttachment { data } => fingerprint.bytes(data),
             Self::SideEffect { name, arguments } => fingerprint.text(name).text(arguments),
         }
@@ -517,11 +518,6 @@ impl Fingerprint {
         self.bytes(&bytes)
     }
 
-    fn borsh(&mut self, value: &impl BorshSerialize) -> &mut Self {
-        let bytes = borsh::to_vec(value).expect("writing to memory cannot fail");
-        self.bytes(&bytes)
-    }
-
     fn finish(&self) -> u64 {
         let hash = SecureHash::sha256(&self.0);
         let mut bytes = [0; 8];
@@ -538,42 +534,58 @@ pub(crate) struct Entry {
     pub(crate) reply: Reply,
 }
 
-#[derive(Serialize)]
-struct StoredEntryRef<'a> {
-    version: u32,
-    op: &'a str,
-    tag: String,
-    reply: &'a Reply,
-}
-
-#[derive(Deserialize)]
-struct StoredEntry {
+#[derive(Serialize, Deserialize)]
+struct StoredEntry<R> {
     version: u32,
     op: String,
     tag: String,
-    reply: Reply,
+    reply: R,
+}
+
+/// The reason why a stored journal or flow header cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FormatError {
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Fingerprint(#[from] ParseIntError),
+    #[error("unsupported format version {0}; this release reads version {ENTRY_VERSION}")]
+    Version(u32),
+    #[error("journal entry {0} is missing")]
+    MissingEntry(usize),
+    #[error("cannot decode journal entry {0}: {1}")]
+    Entry(usize, #[source] Box<FormatError>),
 }
 
 /// Encodes a journal entry as versioned JSON.
 pub(crate) fn encode_entry(kind: &str, tag: u64, reply: &Reply) -> Vec<u8> {
-    serde_json::to_vec(&StoredEntryRef {
+    serde_json::to_vec(&StoredEntry {
         version: ENTRY_VERSION,
-        op: kind,
+        op: kind.to_owned(),
         tag: format!("{tag:016x}"),
         reply,
     })
     .expect("a reply always serialises to JSON")
 }
 
-/// Decodes a journal entry.
-pub(crate) fn decode_entry(bytes: &[u8]) -> Result<Entry, String> {
-    let stored: StoredEntry = decode_versioned(bytes, |stored: &StoredEntry| stored.version)?;
-    let tag = u64::from_str_radix(&stored.tag, 16).map_err(|e| e.to_string())?;
+fn decode_entry(bytes: &[u8]) -> Result<Entry, FormatError> {
+    let stored = decode_versioned(bytes, |stored: &StoredEntry<Reply>| stored.version)?;
     Ok(Entry {
         kind: stored.op,
-        tag,
+        tag: u64::from_str_radix(&stored.tag, 16)?,
         reply: stored.reply,
     })
+}
+
+/// Decodes a flow's journal. Returns an error if an entry is missing or unreadable.
+pub(crate) fn decode_journal(entries: &[(u32, Vec<u8>)]) -> Result<VecDeque<Entry>, FormatError> {
+    let decode = |(index, (number, bytes)): (usize, &(u32, Vec<u8>))| {
+        if *number as usize != index {
+            return Err(FormatError::MissingEntry(index));
+        }
+        decode_entry(bytes).map_err(|error| FormatError::Entry(index, Box::new(error)))
+    };
+    entries.iter().enumerate().map(decode).collect()
 }
 
 /// Decodes versioned JSON. If decoding fails, the version field is still checked, so that data from
@@ -581,7 +593,7 @@ pub(crate) fn decode_entry(bytes: &[u8]) -> Result<Entry, String> {
 pub(crate) fn decode_versioned<T: DeserializeOwned>(
     bytes: &[u8],
     version_of: fn(&T) -> u32,
-) -> Result<T, String> {
+) -> Result<T, FormatError> {
     #[derive(Deserialize)]
     struct VersionProbe {
         version: u32,
@@ -591,12 +603,10 @@ pub(crate) fn decode_versioned<T: DeserializeOwned>(
         Ok(value) => version_of(&value),
         Err(error) => match serde_json::from_slice::<VersionProbe>(bytes) {
             Ok(VersionProbe { version }) if version != ENTRY_VERSION => version,
-            _ => return Err(error.to_string()),
+            _ => return Err(error.into()),
         },
     };
-    Err(format!(
-        "unsupported format version {version}; this release reads version {ENTRY_VERSION}"
-    ))
+    Err(FormatError::Version(version))
 }
 
 /// Summarises an encoded journal entry for display, as its operation and a truncated reply.
@@ -610,30 +620,12 @@ pub fn describe_entry(bytes: &[u8]) -> BTreeMap<&'static str, String> {
                 ("reply", reply.chars().take(MAX_REPLY_CHARS).collect()),
             ])
         }
-        Err(reason) => BTreeMap::from([("unreadable", reason)]),
-    }
-}
-
-/// A serde adapter that encodes bytes as a base64 string.
-pub(crate) mod base64_bytes {
-    use base64::Engine;
-    use base64::engine::general_purpose::STANDARD;
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    pub(crate) fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&STANDARD.encode(bytes))
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Vec<u8>, D::Error> {
-        let text = String::deserialize(deserializer)?;
-        STANDARD.decode(text).map_err(serde::de::Error::custom)
+        Err(error) => BTreeMap::from([("unreadable", error.to_string())]),
     }
 }
 
 /// A serde adapter that encodes a value as the base64 string of its Borsh encoding.
-pub(crate) mod borsh_base64 {
+mod borsh_base64 {
     use borsh::{BorshDeserialize, BorshSerialize};
     use serde::{Deserializer, Serializer};
 

@@ -19,12 +19,15 @@ mod budget;
 mod commit;
 mod context;
 mod error;
+mod header;
 mod ids;
 mod journal;
 mod machine;
+mod mailbox;
 mod message;
-mod messages;
+mod network;
 mod registry;
+mod session;
 pub mod standard;
 mod state;
 mod trace;
@@ -33,14 +36,15 @@ pub use commit::{
     Checkpoint, Finality, FlowOutcome, FlowStart, FlowStatus, InboxId, Origin, Recording,
     StatesToRecord, StepCommit,
 };
-pub use context::{Context, Session};
+pub use context::{Context, Flow, Responder, Session};
 pub use error::{FlowError, HostError};
 pub use ids::{ClientId, FlowId, IdError, MAX_CLIENT_ID_BYTES, SessionId};
 pub use journal::{ENTRY_VERSION, HostRequest, LockTarget, Reply, SignaturePolicy, describe_entry};
 pub use machine::{
-    Action, Event, FlowStartError, FlowTimeout, FlowView, Limits, Machine, NetworkView,
-    RetryPolicy, SigningRetries, TransientFailure,
+    Action, Event, FlowStartError, FlowView, Limits, Machine, RetryPolicy, SigningRetries,
+    TransientFailure,
 };
 pub use message::{Envelope, MessageError, Owner, SessionMessage};
-pub use registry::{App, Flow, FlowRegistry, RegistryError, Responder, SideEffect};
+pub use network::{FlowTimeout, NetworkView};
+pub use registry::{App, FlowRegistry, RegistryError, SideEffect};
 pub use trace::{FlowTrace, TraceContext, TraceContextError};

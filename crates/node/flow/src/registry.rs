@@ -1,4 +1,5 @@
-//! The traits that applications implement, and the registry of installed flows and responders.
+//! Applications, and the registry that creates the bodies of their flows and responders. Start
+//! with [`App`].
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -7,41 +8,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
 
+use quorate_identity::X500Name;
 use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{Contract, TransactionState};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use crate::arguments::legal_name_fields;
-use crate::context::{Context, Session};
+use crate::context::{Context, Flow, Responder, Session};
 use crate::error::{FlowError, HostError};
-
-/// A flow that a client or another flow can start. The fields of the implementing type are the
-/// flow's arguments.
-///
-/// The body may await only the operations of its [`Context`] and [`Session`]s, one at a time. It
-/// must otherwise be deterministic, with no direct use of clocks, randomness or I/O, because it is
-/// replayed from the start with the recorded results after a crash.
-pub trait Flow: Serialize + DeserializeOwned + Send + 'static {
-    /// The name under which the flow is registered and started, such as `cash.Payment`.
-    const NAME: &'static str;
-    /// Whether clients may start the flow by RPC. If false, only other flows can run it.
-    const STARTABLE_BY_RPC: bool = true;
-    /// The type of the flow's result.
-    type Output: Serialize + DeserializeOwned + Send;
-
-    /// Runs the flow body.
-    fn call(self, ctx: Context) -> impl Future<Output = Result<Self::Output, FlowError>> + Send;
-}
-
-/// A flow that the node starts when another party's flow opens a session with it.
-pub trait Responder: 'static {
-    /// The [`Flow::NAME`] of the initiating flow that this responder handles.
-    const INITIATED_BY: &'static str;
-
-    /// Runs the responder body. `session` is connected to the initiating flow.
-    fn call(ctx: Context, session: Session) -> impl Future<Output = Result<(), FlowError>> + Send;
-}
+use crate::state::SharedState;
 
 /// An action outside the ledger that a flow can trigger. Its result is recorded in the flow's
 /// journal.
@@ -101,8 +75,31 @@ pub struct RegistryError {
     pub name: String,
 }
 
+/// The reason why the body of a flow cannot be created.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BodyError {
+    #[error(
+        "the flow '{0}' is no longer installed; install its application and retry, or kill the \
+         flow"
+    )]
+    NotInstalled(String),
+    #[error("the responder flow's checkpoint does not contain its initiating session")]
+    NoInitiatingSession,
+    #[error("cannot deserialise the flow's arguments: {0}")]
+    Arguments(#[from] ArgumentError),
+}
+
+/// The reason why JSON cannot be converted into the arguments of a flow.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ArgumentError {
+    #[error("{}", argument_error_text(.0))]
+    Json(#[from] serde_json::Error),
+    #[error("deserialisation panicked: {0}")]
+    Panicked(String),
+}
+
 pub(crate) type Body = Pin<Box<dyn Future<Output = Result<String, FlowError>> + Send>>;
-type FlowFactory = fn(Context, &str) -> Result<Body, String>;
+type FlowFactory = fn(Context, &str) -> Result<Body, ArgumentError>;
 type ResponderFactory = fn(Context, Session) -> Body;
 
 struct RegisteredFlow {
@@ -131,17 +128,13 @@ impl FlowRegistry {
     pub fn install(&mut self, app: &dyn App) -> Result<(), RegistryError> {
         self.installing = (app.name().to_owned(), app.version());
         app.register_flows(self);
-        match self.conflict.take() {
-            None => Ok(()),
-            Some(error) => Err(error),
-        }
+        self.conflict.take().map_or(Ok(()), Err)
     }
 
     /// Registers a flow of the application being installed.
     pub fn flow<F: Flow>(&mut self) -> &mut Self {
         let factory: FlowFactory = |ctx, arguments| {
-            let flow: F =
-                serde_json::from_str(arguments).map_err(|error| argument_error_text(&error))?;
+            let flow: F = serde_json::from_str(arguments)?;
             Ok(Box::pin(async move {
                 let output = flow.call(ctx).await?;
                 serde_json::to_string(&output).map_err(|error| {
@@ -194,50 +187,56 @@ impl FlowRegistry {
     }
 
     /// Returns true if a responder is registered for the initiating flow with this name.
-    pub fn has_responder(&self, initiating: &str) -> bool {
+    pub(crate) fn has_responder(&self, initiating: &str) -> bool {
         self.responders.contains_key(initiating)
-    }
-
-    /// Returns the registered name of a flow as a `'static` string.
-    pub(crate) fn flow_name(&self, name: &str) -> Option<&'static str> {
-        self.flows.get_key_value(name).map(|(name, _)| *name)
-    }
-
-    /// Returns the name of the initiating flow under which a responder is registered, as a
-    /// `'static` string.
-    pub(crate) fn responder_name(&self, name: &str) -> Option<&'static str> {
-        self.responders.get_key_value(name).map(|(name, _)| *name)
     }
 
     pub(crate) fn is_startable(&self, name: &str) -> bool {
         self.flows.get(name).is_some_and(|flow| flow.startable)
     }
 
-    pub(crate) fn app_version(&self, name: &str) -> u32 {
-        self.flows.get(name).map_or(0, |flow| flow.app_version)
+    /// Returns the version of the application of each flow, keyed by flow name.
+    pub(crate) fn app_versions(&self) -> BTreeMap<&'static str, u32> {
+        self.flows
+            .iter()
+            .map(|(name, flow)| (*name, flow.app_version))
+            .collect()
     }
 
-    /// Creates the body of the flow `name`. Returns `None` if the flow is not installed, and an
-    /// error if the arguments are invalid.
+    /// Creates the body of the flow `class`.
     pub(crate) fn start(
         &self,
-        name: &str,
-        ctx: Context,
+        class: &str,
         arguments: &str,
-    ) -> Option<Result<Body, String>> {
-        let flow = self.flows.get(name)?;
+        state: &SharedState,
+    ) -> Result<Body, BodyError> {
+        let entry = self.flows.get_key_value(class);
+        let (name, flow) = entry.ok_or_else(|| BodyError::NotInstalled(class.to_owned()))?;
+        let ctx = Context::new(state, name);
         // Application code deserialises untrusted client input here, and may panic.
         let result = catch_unwind(AssertUnwindSafe(|| (flow.factory)(ctx, arguments)));
-        Some(result.unwrap_or_else(|panic| {
-            let message = panic_text(panic.as_ref());
-            Err(format!("deserialisation panicked: {message}"))
-        }))
+        Ok(result.map_err(|panic| ArgumentError::Panicked(panic_text(&*panic).to_owned()))??)
     }
 
-    /// Creates the body of the responder for the flow `initiating`.
-    pub(crate) fn respond(&self, initiating: &str, ctx: Context, session: Session) -> Option<Body> {
-        let factory = self.responders.get(initiating)?;
-        Some(factory(ctx, session))
+    /// Creates the body of the responder for the flow `class` of `peer`.
+    pub(crate) fn respond(
+        &self,
+        class: &str,
+        peer: &X500Name,
+        state: &SharedState,
+    ) -> Result<Body, BodyError> {
+        let endpoint = state
+            .lock()
+            .sessions()
+            .header()
+            .endpoints()
+            .find(|(_, initiator)| !initiator);
+        let (id, _) = endpoint.ok_or(BodyError::NoInitiatingSession)?;
+        let entry = self.responders.get_key_value(class);
+        let (name, factory) = entry.ok_or_else(|| BodyError::NotInstalled(class.to_owned()))?;
+        let ctx = Context::new(state, name);
+        let session = ctx.attach_session(id, peer.clone());
+        Ok(factory(ctx, session))
     }
 
     fn record_conflict(&mut self, kind: &'static str, name: &str) {

@@ -3,27 +3,26 @@
 //! Each operation takes the next journal sequence number. If the journal already has an entry with
 //! that number, the flow body receives the recorded reply. Otherwise [`FlowState`] either performs
 //! the operation locally or records a wait condition, which the flow machine then handles.
+//!
+//! Start reading at [`SharedState::operation`].
 
 use std::collections::{BTreeMap, VecDeque};
-use std::future::Future;
-use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
+use std::{future, iter, mem};
 
-use quorate_identity::{Party, SecureHash, X500Name};
-use quorate_ledger::{Attachment, AttachmentId, ContractRef, SignedTransaction, Timestamp};
-use serde::{Deserialize, Serialize};
+use quorate_identity::{SecureHash, X500Name};
+use quorate_ledger::{Attachment, AttachmentId, ContractRef, Timestamp};
 
-use crate::commit::Recording;
+use crate::commit::{InboxId, Recording, StepCommit};
 use crate::error::FlowError;
+use crate::header::FlowHeader;
 use crate::ids::{FlowId, SessionId};
 use crate::journal::{Entry, HostRequest, Reply, Request, encode_entry};
-use crate::machine::NetworkView;
-use crate::message::{Envelope, Owner, SessionMessage, truncate_reason};
-use crate::messages::PendingMessage;
-use crate::registry::FlowRegistry;
-use crate::trace::FlowTrace;
+use crate::message::SessionMessage;
+use crate::network::NetworkView;
+use crate::session::SessionTable;
 
 /// Maximum number of uncommitted journal entries. At this limit the flow yields, commits its step
 /// and then continues.
@@ -37,63 +36,64 @@ const MAX_JOURNAL_ENTRIES: u32 = 100_000;
 /// represent as text.
 const MAX_DEADLINE: Timestamp = Timestamp::from_seconds(253_402_300_799);
 
-/// The future that a flow body awaits for a single operation.
-pub(crate) struct Operation {
-    state: Arc<Mutex<FlowState>>,
-    request: Option<Request>,
-    sequence: Option<u32>,
-}
+/// A [`FlowState`] that the flow body and the flow machine share.
+///
+/// The body accesses the state only while the machine polls it, so the mutex is never contended.
+#[derive(Clone)]
+pub(crate) struct SharedState(Arc<Mutex<FlowState>>);
 
-impl Operation {
-    pub(crate) fn new(state: &Arc<Mutex<FlowState>>, request: Request) -> Self {
-        Self {
-            state: Arc::clone(state),
-            request: Some(request),
-            sequence: None,
-        }
+impl SharedState {
+    /// Creates the state for a body that first replays the journal entries in `replay`.
+    pub(crate) fn new(
+        flow: FlowId,
+        now: Timestamp,
+        seed: [u8; 32],
+        network: Arc<NetworkView>,
+        sessions: SessionTable,
+        replay: VecDeque<Entry>,
+    ) -> Self {
+        Self(Arc::new(Mutex::new(FlowState {
+            flow,
+            network,
+            now,
+            seed,
+            replay,
+            next_sequence: 0,
+            restored_deadline: sessions.header().deadline,
+            sessions,
+            received_attachments: BTreeMap::new(),
+            pending: None,
+            reply: None,
+            misuse: None,
+            yield_requested: false,
+            output: StepOutput::default(),
+        })))
     }
-}
 
-impl Future for Operation {
-    type Output = Reply;
-
-    fn poll(self: Pin<&mut Self>, _: &mut std::task::Context<'_>) -> Poll<Reply> {
-        let this = self.get_mut();
-        let mut state = this.state.lock().unwrap_or_else(PoisonError::into_inner);
-        match this.sequence {
-            None => state.start_operation(&mut this.request, &mut this.sequence),
-            Some(sequence) => state.poll_reply(sequence),
-        }
+    pub(crate) fn lock(&self) -> MutexGuard<'_, FlowState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
 
-/// The local side of a session, as stored in the flow's header.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct SessionState {
-    pub(crate) peer: X500Name,
-    /// The name of the initiating flow, which selects the peer's responder.
-    pub(crate) flow: String,
-    pub(crate) initiator: bool,
-    /// True once the initiator has sent its first message, or once the responder has sent a reply
-    /// or confirmation.
-    pub(crate) opened: bool,
-    pub(crate) sent: u64,
-    pub(crate) received: u64,
-    pub(crate) peer_ended: bool,
-    pub(crate) closed: bool,
+    /// Performs or replays one operation of the flow body.
+    pub(crate) async fn operation(&self, request: Request) -> Reply {
+        let (mut request, mut sequence) = (Some(request), None);
+        future::poll_fn(|_| match sequence {
+            None => self.lock().start_operation(&mut request, &mut sequence),
+            Some(sequence) => self.lock().poll_reply(sequence),
+        })
+        .await
+    }
 }
 
 /// The operation on which a flow is currently suspended.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct PendingOperation {
-    pub(crate) sequence: u32,
-    pub(crate) kind: &'static str,
-    pub(crate) tag: u64,
-    pub(crate) condition: WaitCondition,
+struct PendingOperation {
+    sequence: u32,
+    kind: &'static str,
+    tag: u64,
+    condition: WaitCondition,
 }
 
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) enum WaitCondition {
+enum WaitCondition {
     Message {
         session: SessionId,
         timeout: Option<Duration>,
@@ -104,12 +104,12 @@ pub(crate) enum WaitCondition {
     Time {
         until: Timestamp,
     },
-    Host(Arc<HostRequest>),
+    Host(Box<HostRequest>),
 }
 
 impl PendingOperation {
     /// Returns the time at which the wait expires, if it has a deadline.
-    pub(crate) fn deadline(&self) -> Option<Timestamp> {
+    fn deadline(&self) -> Option<Timestamp> {
         match self.condition {
             WaitCondition::Message { until, .. } => until,
             WaitCondition::Time { until } => Some(until),
@@ -118,49 +118,229 @@ impl PendingOperation {
     }
 }
 
+/// The reason why a flow body has suspended.
+pub(crate) enum Suspension {
+    /// The body broke a rule of flow execution, such as determinism. Holds the error message.
+    Misuse(String),
+    /// The step has reached its size limit and must be committed before the flow continues.
+    StepFull,
+    /// The body needs the reply to a host request.
+    Host { commit_first: bool },
+    /// The body waits for a message or a timer.
+    Waiting { needs_commit: bool },
+}
+
+/// The result of checking whether a flow that waits for a message or a timer can continue.
+pub(crate) enum Readiness {
+    /// The operation has its reply, so the body can be polled.
+    Ready,
+    /// The message has arrived, but its body must be loaded from the inbox.
+    Fetch(InboxId),
+    /// The flow keeps waiting, until the deadline if there is one.
+    Waiting(Option<Timestamp>),
+    /// The flow waits for the host or for a fetch that has already been requested.
+    Busy,
+}
+
+/// The output of the current step, apart from its messages.
+#[derive(Default)]
+struct StepOutput {
+    entries: Vec<(u32, Vec<u8>)>,
+    recordings: Vec<Recording>,
+    attachments: Vec<Attachment>,
+    progress: Option<String>,
+}
+
 /// The mutable state on which a flow's operations act.
-///
-/// The flow machine owns the flow, and the flow body accesses this state only while the machine
-/// polls it, so the mutex around the state is never contended.
 pub(crate) struct FlowState {
-    pub(crate) flow: FlowId,
-    pub(crate) me: Party,
-    pub(crate) owner: Owner,
-    /// The flow's trace context, if the flow is traced.
-    pub(crate) trace: Option<FlowTrace>,
-    pub(crate) registry: Arc<FlowRegistry>,
-    pub(crate) network: Arc<NetworkView>,
-    pub(crate) now: Timestamp,
+    flow: FlowId,
+    network: Arc<NetworkView>,
+    now: Timestamp,
     /// A secret for this execution of the flow body, from which the flow's entropy is derived.
-    pub(crate) seed: [u8; 32],
-    pub(crate) replay: VecDeque<Entry>,
-    pub(crate) next_sequence: u32,
+    seed: [u8; 32],
+    replay: VecDeque<Entry>,
+    next_sequence: u32,
     /// The sequence number and deadline of the pending operation, as restored from the checkpoint.
-    pub(crate) restored_deadline: Option<(u32, Timestamp)>,
-    pub(crate) sessions: BTreeMap<SessionId, SessionState>,
-    pub(crate) next_session: u32,
-    pub(crate) mailboxes: BTreeMap<SessionId, VecDeque<PendingMessage>>,
-    /// Attachments received from peers, held until a transaction that references them is recorded.
-    /// The journal contains the messages that carried them, so a replay rebuilds this map.
-    pub(crate) received_attachments: BTreeMap<AttachmentId, Attachment>,
-    pub(crate) pending: Option<PendingOperation>,
-    pub(crate) reply: Option<Reply>,
-    /// Set if the flow body broke a rule of flow execution, such as determinism. Holds the error
-    /// message.
-    pub(crate) misuse: Option<String>,
-    /// Set when the step has reached its size limit and must be committed before the flow
-    /// continues.
-    pub(crate) yield_requested: bool,
-    // The output of the current step.
-    pub(crate) entries: Vec<(u32, Vec<u8>)>,
-    pub(crate) consumed: Vec<(SessionId, PendingMessage)>,
-    pub(crate) outgoing: Vec<Envelope>,
-    pub(crate) recordings: Vec<Recording>,
-    pub(crate) attachments: Vec<Attachment>,
-    pub(crate) progress: Option<String>,
+    restored_deadline: Option<(u32, Timestamp)>,
+    sessions: SessionTable,
+    received_attachments: BTreeMap<AttachmentId, Attachment>,
+    pending: Option<PendingOperation>,
+    reply: Option<Reply>,
+    /// See [`Suspension::Misuse`].
+    misuse: Option<String>,
+    /// See [`Suspension::StepFull`].
+    yield_requested: bool,
+    output: StepOutput,
 }
 
 impl FlowState {
+    pub(crate) fn flow(&self) -> FlowId {
+        self.flow
+    }
+
+    pub(crate) fn sessions(&mut self) -> &mut SessionTable {
+        &mut self.sessions
+    }
+
+    /// Returns the attachments received from peers, which are held until a transaction that
+    /// references them is recorded. The journal contains the messages that carried them, so a
+    /// replay rebuilds this map.
+    pub(crate) fn received_attachments(&mut self) -> &mut BTreeMap<AttachmentId, Attachment> {
+        &mut self.received_attachments
+    }
+
+    pub(crate) fn set_network(&mut self, network: Arc<NetworkView>) {
+        self.network = network;
+    }
+
+    pub(crate) fn set_progress(&mut self, step: &str) {
+        const MAX_PROGRESS_CHARS: usize = 200;
+        if self.replay.is_empty() {
+            // The text may come from a peer, and some databases reject control characters.
+            let printable = step.chars().filter(|c| !c.is_control());
+            self.output.progress = Some(printable.take(MAX_PROGRESS_CHARS).collect());
+        }
+    }
+
+    /// Must be called before each poll of the flow body.
+    pub(crate) fn prepare_poll(&mut self, now: Timestamp) {
+        self.now = self.now.max(now);
+        self.yield_requested = false;
+    }
+
+    /// Returns the number of journal entries that the body has not replayed yet.
+    pub(crate) fn unreplayed(&self) -> usize {
+        self.replay.len()
+    }
+
+    /// Returns the reason why the last poll of the body returned `Pending`. `is_stored` is false if
+    /// the flow has no durable state yet.
+    pub(crate) fn suspension(&self, is_stored: bool) -> Suspension {
+        if let Some(misuse) = &self.misuse {
+            return Suspension::Misuse(misuse.clone());
+        }
+        let has_recordings = !self.output.recordings.is_empty();
+        let has_output = has_recordings || !self.output.entries.is_empty();
+        let needs_commit = !is_stored || has_output || self.sessions.is_dirty();
+        match self.pending.as_ref().map(|pending| &pending.condition) {
+            None if self.yield_requested => Suspension::StepFull,
+            None => Suspension::Misuse(
+                "the flow awaited something that is not a flow operation; move that work into a \
+                 side effect"
+                    .to_owned(),
+            ),
+            Some(WaitCondition::Host(request)) => Suspension::Host {
+                commit_first: (request.reads_store() && has_recordings)
+                    || (request.has_side_effect() && needs_commit),
+            },
+            Some(_) => Suspension::Waiting { needs_commit },
+        }
+    }
+
+    /// Returns the host request on which the body is suspended, with its sequence number.
+    pub(crate) fn host_request(&self) -> Option<(u32, &HostRequest)> {
+        let pending = self.pending.as_ref()?;
+        match &pending.condition {
+            WaitCondition::Host(request) => Some((pending.sequence, request)),
+            _ => None,
+        }
+    }
+
+    /// Supplies the reply to the pending operation, which the body receives at its next poll.
+    pub(crate) fn set_reply(&mut self, reply: Reply) {
+        self.reply = Some(reply);
+    }
+
+    /// Returns true if the body is waiting for a message on session `id`.
+    pub(crate) fn awaits(&self, id: SessionId) -> bool {
+        match self.pending.as_ref().map(|pending| &pending.condition) {
+            Some(WaitCondition::Message {
+                session, earlier, ..
+            }) => *session == id || earlier.contains(&id),
+            _ => false,
+        }
+    }
+
+    /// Describes the event that the body is waiting for, for operators.
+    pub(crate) fn waiting_for(&self) -> Option<String> {
+        let pending = self.pending.as_ref()?;
+        Some(match &pending.condition {
+            WaitCondition::Message { session, .. } => match self.sessions.peer(*session) {
+                Some(peer) => format!("a message from {peer}"),
+                None => "a message".to_owned(),
+            },
+            WaitCondition::Time { until } => format!("a timer at {until}"),
+            WaitCondition::Host(_) => format!("the node to complete '{}'", pending.kind),
+        })
+    }
+
+    /// Supplies the reply to a pending receive or sleep if its message has arrived or if
+    /// `has_expired` is true for its deadline.
+    pub(crate) fn check_ready(&mut self, has_expired: impl Fn(Timestamp) -> bool) -> Readiness {
+        let Some(pending) = &self.pending else {
+            return Readiness::Busy;
+        };
+        let until = pending.deadline();
+        let has_expired = until.is_some_and(has_expired);
+        let reply = match &pending.condition {
+            WaitCondition::Host(_) => return Readiness::Busy,
+            WaitCondition::Time { .. } => has_expired.then_some(Reply::Done),
+            WaitCondition::Message {
+                session,
+                timeout,
+                earlier,
+                ..
+            } => {
+                let reply = self.sessions.receive(*session, earlier);
+                let awaited = iter::once(session).chain(earlier).copied();
+                if reply.is_none()
+                    && let Some(message) = self.sessions.first_evicted(awaited)
+                {
+                    // The message has arrived, so the timeout no longer applies.
+                    return match message.request_fetch() {
+                        true => Readiness::Fetch(message.inbox.clone()),
+                        false => Readiness::Busy,
+                    };
+                }
+                reply.or_else(|| {
+                    let peer = self
+                        .sessions
+                        .peer(*session)
+                        .filter(|_| has_expired)?
+                        .clone();
+                    let milliseconds = timeout.map_or(0, |timeout| timeout.as_millis() as u64);
+                    Some(Reply::Failed(FlowError::TimedOut { peer, milliseconds }))
+                })
+            }
+        };
+        let Some(reply) = reply else {
+            return Readiness::Waiting(until);
+        };
+        self.set_reply(reply);
+        Readiness::Ready
+    }
+
+    /// Moves the output of the current step into `step`, and returns the header to commit with it.
+    /// A step with an outcome also consumes the flow's remaining messages.
+    pub(crate) fn end_step(&mut self, step: &mut StepCommit) -> FlowHeader {
+        self.sessions.confirm_responder_sessions();
+        if step.outcome.is_some() {
+            self.sessions.mailboxes().consume_all();
+        }
+        let output = mem::take(&mut self.output);
+        step.entries = output.entries;
+        step.recordings = output.recordings;
+        step.attachments = output.attachments;
+        step.progress = output.progress;
+        step.consumed = self.sessions.mailboxes().begin_commit();
+        step.outgoing = self.sessions.take_outgoing();
+        let mut header = self.sessions.header().clone();
+        let pending = self.pending.as_ref();
+        header.deadline = pending.and_then(|pending| Some((pending.sequence, pending.deadline()?)));
+        header.hospital_record = None;
+        header
+    }
+
     /// Handles the first poll of an operation by replaying it from the journal or performing it.
     fn start_operation(
         &mut self,
@@ -178,7 +358,7 @@ impl FlowState {
             );
             return self.record_misuse(message);
         }
-        if self.entries.len() >= MAX_ENTRIES_PER_STEP {
+        if self.output.entries.len() >= MAX_ENTRIES_PER_STEP {
             self.yield_requested = true;
             return Poll::Pending;
         }
@@ -221,7 +401,8 @@ impl FlowState {
         *slot = Some(sequence);
         match self.perform(sequence, requested) {
             Ok(reply) => {
-                self.entries
+                self.output
+                    .entries
                     .push((sequence, encode_entry(kind, tag, &reply)));
                 Poll::Ready(reply)
             }
@@ -241,7 +422,8 @@ impl FlowState {
     fn poll_reply(&mut self, sequence: u32) -> Poll<Reply> {
         match (&self.pending, self.reply.take()) {
             (Some(pending), Some(reply)) if pending.sequence == sequence => {
-                self.entries
+                self.output
+                    .entries
                     .push((sequence, encode_entry(pending.kind, pending.tag, &reply)));
                 self.pending = None;
                 Poll::Ready(reply)
@@ -258,47 +440,6 @@ impl FlowState {
         Poll::Pending
     }
 
-    pub(crate) fn set_progress(&mut self, step: &str) {
-        const MAX_PROGRESS_CHARS: usize = 200;
-        if self.replay.is_empty() {
-            // The text may come from a peer, and some databases reject control characters.
-            let printable = step.chars().filter(|c| !c.is_control());
-            self.progress = Some(printable.take(MAX_PROGRESS_CHARS).collect());
-        }
-    }
-
-    /// Returns copies of the attachments that peers have sent and that `transactions` reference.
-    pub(crate) fn received_attachments_for<'a>(
-        &self,
-        transactions: impl Iterator<Item = &'a SignedTransaction>,
-    ) -> Vec<Attachment> {
-        transactions
-            .flat_map(|transaction| transaction.wire().attachments())
-            .filter_map(|id| self.received_attachments.get(id).cloned())
-            .collect()
-    }
-
-    /// Removes and returns the attachments that peers have sent and that `transactions` reference,
-    /// so that they can be written to the store.
-    pub(crate) fn take_received_attachments(
-        &mut self,
-        transactions: &[SignedTransaction],
-    ) -> Vec<Attachment> {
-        transactions
-            .iter()
-            .flat_map(|transaction| transaction.wire().attachments())
-            .filter_map(|id| self.received_attachments.remove(id))
-            .collect()
-    }
-
-    /// Returns true if the current step has produced output that must be committed.
-    pub(crate) fn is_dirty(&self) -> bool {
-        !(self.entries.is_empty()
-            && self.consumed.is_empty()
-            && self.outgoing.is_empty()
-            && self.recordings.is_empty())
-    }
-
     /// Performs a request that can be completed locally. For any other request, returns the
     /// condition to wait for.
     fn perform(&mut self, sequence: u32, request: Request) -> Result<Reply, WaitCondition> {
@@ -310,21 +451,8 @@ impl FlowState {
                 if self.network.party(&peer).is_none() {
                     return Ok(unknown_party(&peer));
                 }
-                let peer = self.choose_provider(peer);
-                let id = SessionId::opened_by(&self.me.name, self.flow, self.next_session);
-                self.next_session += 1;
-                let state = SessionState {
-                    peer,
-                    flow,
-                    initiator: true,
-                    opened: false,
-                    sent: 0,
-                    received: 0,
-                    peer_ended: false,
-                    closed: false,
-                };
-                self.sessions.insert(id, state);
-                Reply::Session(id)
+                let nodes = self.network.nodes_of(&peer);
+                Reply::Session(self.sessions.open(self.flow, flow, &nodes))
             }
             // An oversized message could be queued, but never delivered.
             Request::Send { payload, .. } if payload.len() > self.network.max_payload() => {
@@ -333,66 +461,45 @@ impl FlowState {
                     most: self.network.max_payload(),
                 })
             }
-            Request::Send { session, payload } => {
-                match self
-                    .closed_error(session)
-                    .or_else(|| self.queued_error(session))
-                {
-                    Some(error) => Reply::Failed(error),
-                    None => {
-                        self.send_payload(session, Some(payload));
-                        Reply::Done
-                    }
-                }
-            }
+            Request::Send { session, payload } => match self.sessions.send(session, payload) {
+                Ok(()) => Reply::Done,
+                Err(error) => Reply::Failed(error),
+            },
             Request::Receive {
                 session,
                 timeout,
                 failover,
             } => {
-                if let Some(error) = self.closed_error(session) {
+                if let Err(error) = self.sessions.prepare_receive(session) {
                     return Ok(Reply::Failed(error));
-                }
-                if self
-                    .sessions
-                    .get(&session)
-                    .is_some_and(|s| s.initiator && !s.opened)
-                {
-                    self.send_payload(session, None);
                 }
                 let (attempt, earlier) = match failover {
                     Some(failover) => (Some(failover.attempt), failover.earlier),
                     None => (None, Vec::new()),
                 };
-                match self.take_message_from_any(session, &earlier) {
-                    Some(reply) => reply,
-                    None => {
-                        let timeout = timeout.or(attempt.map(|attempt| {
-                            let jitter = self.jitter(sequence);
-                            self.network.flow_timeout.for_attempt(attempt, jitter)
-                        }));
-                        let until = match self.restored_deadline.take() {
-                            Some((number, until)) if number == sequence => Some(until),
-                            _ => timeout.map(|timeout| self.deadline(timeout)),
-                        };
-                        return Err(WaitCondition::Message {
-                            session,
-                            timeout,
-                            until,
-                            earlier,
-                        });
-                    }
+                if let Some(reply) = self.sessions.receive(session, &earlier) {
+                    return Ok(reply);
                 }
+                let timeout = timeout.or(attempt.map(|attempt| {
+                    let jitter = self.entropy(b"quorate flow jitter", sequence).as_bytes()[0];
+                    self.network.flow_timeout.for_attempt(attempt, jitter)
+                }));
+                let restored = self.take_restored_deadline(sequence);
+                let until = restored.or(timeout.map(|timeout| self.deadline(timeout)));
+                return Err(WaitCondition::Message {
+                    session,
+                    timeout,
+                    until,
+                    earlier,
+                });
             }
             Request::Close { session } => {
-                self.end_session(session, SessionMessage::End);
+                self.sessions.close(session, SessionMessage::End);
                 Reply::Done
             }
             Request::Sleep { duration } => {
-                let until = match self.restored_deadline.take() {
-                    Some((number, until)) if number == sequence => until,
-                    _ => self.deadline(duration),
-                };
+                let restored = self.take_restored_deadline(sequence);
+                let until = restored.unwrap_or(self.deadline(duration));
                 return Err(WaitCondition::Time { until });
             }
             Request::Now => Reply::Time(self.now),
@@ -402,8 +509,8 @@ impl FlowState {
                 recordings,
                 attachments,
             } => {
-                self.recordings.extend(recordings);
-                self.attachments.extend(attachments);
+                self.output.recordings.extend(recordings);
+                self.output.attachments.extend(attachments);
                 Reply::Done
             }
             Request::Party { name } => match self.network.party(&name) {
@@ -427,7 +534,7 @@ impl FlowState {
                     "contract '{name}' (no installed application provides it)"
                 )),
             },
-            Request::Host(request) => return Err(WaitCondition::Host(Arc::new(request))),
+            Request::Host(request) => return Err(WaitCondition::Host(Box::new(request))),
         })
     }
 
@@ -436,254 +543,12 @@ impl FlowState {
         SecureHash::sha256_parts(&[purpose, &self.seed, self.flow.as_bytes(), &number])
     }
 
-    /// Returns a pseudo-random byte that is used as jitter, so that different flows time out at
-    /// different times.
-    fn jitter(&self, sequence: u32) -> u8 {
-        self.entropy(b"quorate flow jitter", sequence).as_bytes()[0]
-    }
-
-    /// Chooses the node to which a session with the party `requested` is opened.
-    ///
-    /// If several nodes provide the party as a service, they are chosen round-robin, starting at an
-    /// offset derived from the flow ID. The choice is stored with the session.
-    fn choose_provider(&self, requested: X500Name) -> X500Name {
-        let nodes = self.network.nodes_of(&requested);
-        let previous = self.sessions.values();
-        let previous =
-            previous.filter(|session| session.initiator && nodes.contains(&session.peer));
-        let start = usize::from(self.flow.as_bytes()[0]);
-        let chosen = (start + previous.count()) % nodes.len();
-        nodes.get(chosen).cloned().unwrap_or(requested)
+    fn take_restored_deadline(&mut self, sequence: u32) -> Option<Timestamp> {
+        let (number, until) = self.restored_deadline.take()?;
+        (number == sequence).then_some(until)
     }
 
     fn deadline(&self, wait: Duration) -> Timestamp {
         (self.now + wait).min(MAX_DEADLINE)
-    }
-
-    /// Returns an error if the session is unknown or this flow has closed it.
-    fn closed_error(&self, id: SessionId) -> Option<FlowError> {
-        match self.sessions.get(&id) {
-            None => Some(FlowError::unknown(format_args!("session {id}"))),
-            Some(session) if session.closed => Some(FlowError::internal(format!(
-                "the session with {} was closed by this flow",
-                session.peer
-            ))),
-            Some(_) => None,
-        }
-    }
-
-    /// Returns the first error or rejection that is queued in the session's mailbox, which means
-    /// that sending is pointless.
-    fn queued_error(&self, id: SessionId) -> Option<FlowError> {
-        let peer = &self.sessions.get(&id)?.peer;
-        self.mailboxes
-            .get(&id)?
-            .iter()
-            .find_map(|message| peer_error(peer, message.body()?))
-    }
-
-    fn send_payload(&mut self, id: SessionId, payload: Option<Vec<u8>>) {
-        let Some(session) = self.sessions.get_mut(&id) else {
-            return;
-        };
-        let body = if session.initiator && !session.opened {
-            SessionMessage::Initiate {
-                flow: session.flow.clone(),
-                app_version: self.registry.app_version(&session.flow),
-                first: payload,
-            }
-        } else {
-            SessionMessage::Data {
-                payload: payload.unwrap_or_default(),
-                last: false,
-            }
-        };
-        session.opened = true;
-        self.queue_outgoing(id, body);
-    }
-
-    /// Appends a session message to the outgoing messages of the current step.
-    fn queue_outgoing(&mut self, id: SessionId, body: SessionMessage) {
-        let Some(session) = self.sessions.get_mut(&id) else {
-            return;
-        };
-        let mut envelope = Envelope::new(
-            self.me.name.clone(),
-            session.peer.clone(),
-            (id, session.initiator),
-            session.sent,
-            self.owner.clone(),
-            body,
-        );
-        envelope.trace = self.trace.map(|trace| trace.own);
-        session.sent += 1;
-        self.outgoing.push(envelope);
-    }
-
-    /// Consumes the next message of a session and returns the reply to the receive operation.
-    ///
-    /// Returns `None` if the flow must wait, because no message has arrived or because the next
-    /// message must first be loaded from the inbox.
-    pub(crate) fn take_message(&mut self, id: SessionId) -> Option<Reply> {
-        let Some(session) = self.sessions.get_mut(&id) else {
-            return Some(Reply::Failed(FlowError::unknown(format_args!(
-                "session {id}"
-            ))));
-        };
-        let mailbox = self.mailboxes.entry(id).or_default();
-        while let Some(message) = mailbox.front_mut() {
-            let is_local_error = message.is_local_error();
-            let body = message.take()?;
-            session.received = message.sequence.saturating_add(1);
-            let failed = peer_error(&session.peer, &body);
-            self.consumed
-                .extend(mailbox.pop_front().map(|message| (id, message)));
-            if let Some(error) = failed {
-                session.peer_ended = true;
-                if is_local_error {
-                    // The error was raised locally, so the peer's flow is still running and must be
-                    // notified.
-                    self.queue_outgoing(id, body);
-                }
-                return Some(Reply::Failed(error));
-            }
-            match body {
-                SessionMessage::Initiate {
-                    first: Some(payload),
-                    ..
-                } => return Some(Reply::Payload(payload)),
-                SessionMessage::Data { payload, last } => {
-                    session.peer_ended |= last;
-                    return Some(Reply::Payload(payload));
-                }
-                SessionMessage::End => session.peer_ended = true,
-                _ => {}
-            }
-        }
-        let peer = &session.peer;
-        session
-            .peer_ended
-            .then(|| Reply::Failed(FlowError::SessionEnded { peer: peer.clone() }))
-    }
-
-    /// Returns the reply to a receive operation on session `id` or, failing that, a payload from
-    /// one of the `earlier` sessions. Errors from the earlier sessions are ignored.
-    pub(crate) fn take_message_from_any(
-        &mut self,
-        id: SessionId,
-        earlier: &[SessionId],
-    ) -> Option<Reply> {
-        let payload = |reply: &Reply| matches!(reply, Reply::Payload(_));
-        let other = |state: &mut Self| {
-            let mut replies = earlier.iter().map(|id| state.take_message(*id));
-            replies.find_map(|reply| reply.filter(payload))
-        };
-        self.take_message(id).or_else(|| other(self))
-    }
-
-    /// Returns the first message at the head of one of these sessions' mailboxes whose body must be
-    /// loaded from the inbox.
-    pub(crate) fn first_unloaded_message(
-        &mut self,
-        sessions: &[SessionId],
-    ) -> Option<&mut PendingMessage> {
-        let session_id = sessions.iter().find(|id| {
-            let first = self.mailboxes.get(id).and_then(VecDeque::front);
-            first.is_some_and(|message| message.body().is_none())
-        })?;
-        self.mailboxes.get_mut(session_id)?.front_mut()
-    }
-
-    /// Closes the local side of a session. Sends `final_message` unless the session was never
-    /// opened or the peer has already ended it.
-    pub(crate) fn end_session(&mut self, id: SessionId, final_message: SessionMessage) {
-        let Some(session) = self.sessions.get_mut(&id) else {
-            return;
-        };
-        if session.closed {
-            return;
-        }
-        session.closed = true;
-        let is_unnecessary = session.peer_ended || (session.initiator && !session.opened);
-        if is_unnecessary {
-            return;
-        }
-        // Piggyback the end of the session on a payload that this step sends.
-        if final_message == SessionMessage::End {
-            let last_sent = self
-                .outgoing
-                .iter_mut()
-                .rfind(|e| e.session == id && e.from_initiator == session.initiator);
-            if let Some(Envelope {
-                body: SessionMessage::Data { last, .. },
-                ..
-            }) = last_sent
-            {
-                *last = true;
-                return;
-            }
-        }
-        self.queue_outgoing(id, final_message);
-    }
-
-    /// Closes all sessions, sending each peer the message that `final_message` returns for it.
-    pub(crate) fn end_all_sessions(&mut self, final_message: impl Fn(&X500Name) -> SessionMessage) {
-        let final_messages: Vec<(SessionId, SessionMessage)> = self
-            .sessions
-            .iter()
-            .map(|(id, session)| (*id, final_message(&session.peer)))
-            .collect();
-        for (id, final_message) in final_messages {
-            self.end_session(id, final_message);
-        }
-    }
-
-    /// Sends a confirmation to the initiator of each responder session on which nothing has been
-    /// sent yet.
-    pub(crate) fn confirm_responder_sessions(&mut self) {
-        let unconfirmed: Vec<SessionId> = self
-            .sessions
-            .iter()
-            .filter(|(_, session)| !session.initiator && !session.opened)
-            .map(|(id, _)| *id)
-            .collect();
-        for id in unconfirmed {
-            if let Some(session) = self.sessions.get_mut(&id) {
-                session.opened = true;
-            }
-            let already_sent = self
-                .outgoing
-                .iter()
-                .any(|e| e.session == id && !e.from_initiator);
-            if !already_sent {
-                self.queue_outgoing(id, SessionMessage::Confirm);
-            }
-        }
-    }
-
-    /// Returns the messages that an abandoned step consumed to their mailboxes.
-    pub(crate) fn requeue_consumed(&mut self) {
-        for (session, message) in self.consumed.drain(..).rev() {
-            self.mailboxes
-                .entry(session)
-                .or_default()
-                .push_front(message);
-        }
-    }
-}
-
-/// Converts an error or rejection message from `peer` into a flow error. The peer's text is
-/// truncated because it is written to the local journal.
-fn peer_error(peer: &X500Name, body: &SessionMessage) -> Option<FlowError> {
-    match body {
-        SessionMessage::Error { message } => Some(FlowError::Counterparty {
-            peer: peer.clone(),
-            message: truncate_reason(message),
-        }),
-        SessionMessage::Reject { reason: text } => Some(FlowError::Rejected {
-            peer: peer.clone(),
-            reason: truncate_reason(text),
-        }),
-        _ => None,
     }
 }

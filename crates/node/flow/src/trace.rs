@@ -33,15 +33,12 @@ pub struct TraceContextError;
 
 impl fmt::Display for TraceContext {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("00-")?;
-        for byte in self.trace {
-            write!(f, "{byte:02x}")?;
-        }
-        f.write_str("-")?;
-        for byte in self.span {
-            write!(f, "{byte:02x}")?;
-        }
-        f.write_str("-01")
+        write!(
+            f,
+            "00-{}-{}-01",
+            hex::encode(self.trace),
+            hex::encode(self.span)
+        )
     }
 }
 
@@ -49,13 +46,9 @@ impl FromStr for TraceContext {
     type Err = TraceContextError;
 
     fn from_str(text: &str) -> Result<Self, TraceContextError> {
-        fn bytes<const N: usize>(hex: Option<&str>) -> Option<[u8; N]> {
-            let hex = hex.filter(|hex| hex.len() == 2 * N && hex.is_ascii())?;
+        fn bytes<const N: usize>(digits: Option<&str>) -> Option<[u8; N]> {
             let mut bytes = [0; N];
-            for (byte, digits) in bytes.iter_mut().zip(hex.as_bytes().chunks(2)) {
-                let digits = std::str::from_utf8(digits).ok()?;
-                *byte = u8::from_str_radix(digits, 16).ok()?;
-            }
+            hex::decode_to_slice(digits?, &mut bytes).ok()?;
             // An all-zero ID is invalid.
             (bytes != [0; N]).then_some(bytes)
         }

@@ -1,12 +1,10 @@
 //! The inputs, outputs and settings of the flow machine, as plain data.
 
-use std::collections::BTreeMap;
+use std::error::Error;
 use std::time::Duration;
 
-use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
+use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
-use quorate_ledger::limits::ENVELOPE_OVERHEAD_BYTES;
-use quorate_ledger::network::NotaryInfo;
 use serde::Serialize;
 
 use crate::commit::{Checkpoint, FlowStart, FlowStatus, InboxId, Origin, StepCommit};
@@ -14,113 +12,8 @@ use crate::error::HostError;
 use crate::ids::{ClientId, FlowId};
 use crate::journal::{HostRequest, Reply};
 use crate::message::Envelope;
+use crate::network::MAX_BACKOFF_STEPS;
 use crate::trace::FlowTrace;
-
-/// A snapshot of the network information that flows can look up without I/O.
-#[derive(Debug, Clone)]
-pub struct NetworkView {
-    /// The party on whose behalf this node acts.
-    pub me: Party,
-    /// Additional identities for which this node acts, such as a notary service.
-    pub services: Vec<Party>,
-    /// The network map: all addressable parties, keyed by legal name.
-    pub parties: BTreeMap<X500Name, Party>,
-    /// The nodes that provide each shared service, keyed by the service's name. A request may go to
-    /// any of these nodes.
-    pub providers: BTreeMap<X500Name, Vec<X500Name>>,
-    /// The timeout after which a flow fails over to another node of a service.
-    pub flow_timeout: FlowTimeout,
-    /// The notaries of the network.
-    pub notaries: Vec<NotaryInfo>,
-    /// The hash of the current network parameters.
-    pub parameters: Option<SecureHash>,
-    /// The maximum size of an encoded outgoing envelope, in bytes.
-    pub max_message_size: usize,
-    /// The code hash of each installed contract, keyed by contract name.
-    pub contracts: BTreeMap<String, SecureHash>,
-}
-
-impl NetworkView {
-    /// Returns this node's own or service identity with the given name.
-    pub(super) fn local_identity(&self, name: &X500Name) -> Option<&Party> {
-        std::iter::once(&self.me)
-            .chain(&self.services)
-            .find(|party| party.name == *name)
-    }
-
-    /// Returns the maximum payload size of a message, in bytes.
-    pub(crate) fn max_payload(&self) -> usize {
-        self.max_message_size
-            .saturating_sub(ENVELOPE_OVERHEAD_BYTES)
-    }
-
-    /// Returns the nodes that act for `party`: the providers if it is a shared service, and
-    /// otherwise the party itself.
-    pub(crate) fn nodes_of(&self, party: &X500Name) -> Vec<X500Name> {
-        match self.providers.get(party) {
-            Some(nodes) if !nodes.is_empty() => nodes.clone(),
-            _ => vec![party.clone()],
-        }
-    }
-
-    pub(crate) fn party_of_key(&self, key: &PublicKey) -> Option<&Party> {
-        std::iter::once(&self.me)
-            .chain(&self.services)
-            .chain(self.parties.values())
-            .chain(self.notaries.iter().map(|notary| &notary.identity))
-            .find(|party| party.owning_key == *key)
-    }
-
-    pub(crate) fn party(&self, name: &X500Name) -> Option<&Party> {
-        if *name == self.me.name {
-            return Some(&self.me);
-        }
-        self.parties.get(name).or_else(|| {
-            self.notaries
-                .iter()
-                .map(|notary| &notary.identity)
-                .find(|party| party.name == *name)
-        })
-    }
-}
-
-/// Controls when a flow that is waiting for a service, such as a notary, fails over to another node
-/// of that service.
-#[derive(Debug, Clone, PartialEq)]
-pub struct FlowTimeout {
-    /// The timeout of the first attempt, before jitter.
-    pub timeout: Duration,
-    /// The number of attempts after which the timeout stops growing. The request is never
-    /// abandoned, because it may already have succeeded.
-    pub max_restart_count: u32,
-    /// The factor by which the timeout grows with each attempt. Values below 1 are treated as 1.
-    pub backoff_base: f64,
-}
-
-impl Default for FlowTimeout {
-    fn default() -> Self {
-        Self {
-            timeout: Duration::from_secs(30),
-            max_restart_count: 6,
-            backoff_base: 1.8,
-        }
-    }
-}
-
-/// The upper limit on the failover timeout, regardless of the configured backoff.
-const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-
-impl FlowTimeout {
-    /// Returns the timeout for the zero-based `attempt`. `jitter` adds up to 50 %, so that flows
-    /// that lost the same node do not all retry at once.
-    pub(crate) fn for_attempt(&self, attempt: u32, jitter: u8) -> Duration {
-        let exponent = attempt.min(self.max_restart_count).min(MAX_BACKOFF_STEPS);
-        let factor = self.backoff_base.max(1.0).powi(exponent as i32);
-        let seconds = self.timeout.as_secs_f64() * factor * (1.0 + 0.5 * f64::from(jitter) / 255.0);
-        Duration::try_from_secs_f64(seconds)
-            .map_or(MAX_TIMEOUT, |duration| duration.min(MAX_TIMEOUT))
-    }
-}
 
 /// The retry and backoff policy for host requests that fail transiently.
 #[derive(Debug, Clone)]
@@ -168,9 +61,6 @@ impl Default for RetryPolicy {
         }
     }
 }
-
-/// Limit on the backoff exponent. By this many steps, any delay has reached its maximum.
-const MAX_BACKOFF_STEPS: u32 = 64;
 
 impl RetryPolicy {
     pub(super) fn backoff_after(&self, failures: u32) -> Duration {
@@ -273,7 +163,7 @@ pub enum Event {
         /// The ID of the message in the inbox.
         inbox: InboxId,
         /// The message, or the reason why it could not be read.
-        result: Result<Box<Envelope>, String>,
+        result: Result<Box<Envelope>, Box<dyn Error + Send + Sync>>,
     },
     /// Reports the result of an [`Action::Execute`]. Each such action must get exactly one result,
     /// however long it takes. Otherwise the flow never makes another request.

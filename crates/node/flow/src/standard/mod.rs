@@ -29,7 +29,8 @@ use std::sync::Arc;
 
 use quorate_ledger::Contract;
 
-use crate::registry::{App, Flow, FlowRegistry};
+use crate::context::Flow;
+use crate::registry::{App, FlowRegistry};
 
 pub use exchange::{
     MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, ReceivedTransaction, receive_transaction,

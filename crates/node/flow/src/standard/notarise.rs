@@ -9,10 +9,9 @@ use quorate_ledger::{
 };
 
 use crate::commit::{Finality, StatesToRecord};
-use crate::context::{Context, Session};
+use crate::context::{Context, Responder, Session};
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
-use crate::registry::Responder;
 use crate::standard::exchange::{accept, resolve_backchain, serve_backchain};
 use crate::standard::signatures::add_signatures;
 

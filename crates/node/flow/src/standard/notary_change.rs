@@ -7,10 +7,9 @@ use quorate_ledger::{SignedTransaction, StateRef, TxId, notary_change};
 use serde::{Deserialize, Serialize};
 
 use crate::commit::StatesToRecord;
-use crate::context::{Context, Session};
+use crate::context::{Context, Flow, Responder, Session};
 use crate::error::FlowError;
 use crate::journal::LockTarget;
-use crate::registry::{Flow, Responder};
 use crate::standard::finality::{finalise, receive_finality};
 use crate::standard::signatures::{add_signatures, collect_signatures, sign_transaction};
 use quorate_ledger::vault::Criteria;

@@ -6,9 +6,8 @@ use quorate_identity::X500Name;
 use quorate_ledger::{NotarisationRequest, TimeWindow, TransactionBuilder};
 use serde::{Deserialize, Serialize};
 
-use crate::context::Context;
+use crate::context::{Context, Flow};
 use crate::error::FlowError;
-use crate::registry::Flow;
 use crate::standard::notarise::{is_validating, send_request, verify_response};
 use crate::standard::recovery::build_probe;
 

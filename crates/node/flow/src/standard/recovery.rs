@@ -18,10 +18,9 @@ use quorate_ledger::{
 use serde::{Deserialize, Serialize};
 
 use crate::commit::{Finality, StatesToRecord};
-use crate::context::Context;
+use crate::context::{Context, Flow};
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
-use crate::registry::Flow;
 use crate::standard::notarise::notarise_within;
 use crate::standard::signatures::add_signatures;
 

@@ -3,9 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::context::{Context, Session};
+use crate::context::{Context, Flow, Responder, Session};
 use crate::error::FlowError;
-use crate::registry::{Flow, Responder};
 
 /// A flow that sends a message to its own node and waits for the echo.
 #[derive(Debug, Clone, Serialize, Deserialize)]

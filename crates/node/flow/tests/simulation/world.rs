@@ -369,7 +369,7 @@ impl World {
                 let found = self.nodes[incarnation.0].store.inbox.get(&inbox).cloned();
                 let result = found
                     .map(Box::new)
-                    .ok_or_else(|| "the message is missing".to_owned());
+                    .ok_or_else(|| "the message is missing".into());
                 let event = Event::Fetched {
                     flow,
                     inbox,

@@ -127,7 +127,7 @@ fn failed_reload_hospitalises_flow() {
     let actions = harness.handle(Event::Fetched {
         flow,
         inbox: inbox.clone(),
-        result: Err("gone".to_owned()),
+        result: Err("gone".into()),
     });
     assert_eq!(only_commit(&actions).status, FlowStatus::Hospitalised);
 }

@@ -278,7 +278,7 @@ impl FlowDriver {
             } => self.handle_event(Event::Fetched {
                 flow,
                 inbox,
-                result,
+                result: result.map_err(Into::into),
             }),
             DriverCommand::InboxReplayed => {
                 self.context.machine.set_replaying_inbox(false);

@@ -1,0 +1,97 @@
+//! The stored format of a flow's header, the part of its checkpoint that each commit replaces. The
+//! other part is the append-only [journal](crate::journal).
+
+use std::collections::BTreeMap;
+
+use quorate_identity::{Party, X500Name};
+use quorate_ledger::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::ids::SessionId;
+use crate::journal::{ENTRY_VERSION, FormatError, decode_versioned};
+use crate::trace::FlowTrace;
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct FlowHeader {
+    version: u32,
+    /// The party on whose behalf the flow runs.
+    pub(crate) me: Party,
+    pub(crate) sessions: BTreeMap<SessionId, SessionState>,
+    pub(crate) next_session: u32,
+    /// The sequence number and deadline of the operation on which the flow is suspended.
+    pub(crate) deadline: Option<(u32, Timestamp)>,
+    pub(crate) hospital_record: Option<HospitalRecord>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) trace: Option<FlowTrace>,
+}
+
+impl FlowHeader {
+    pub(crate) fn new(me: Party, trace: Option<FlowTrace>) -> Self {
+        Self {
+            version: ENTRY_VERSION,
+            me,
+            sessions: BTreeMap::new(),
+            next_session: 0,
+            deadline: None,
+            hospital_record: None,
+            trace,
+        }
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("a flow header always serialises to JSON")
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, FormatError> {
+        decode_versioned(bytes, |header: &Self| header.version)
+    }
+
+    /// Returns the flow's side of each of its sessions.
+    pub(crate) fn endpoints(&self) -> impl Iterator<Item = SessionEndpoint> {
+        self.sessions
+            .iter()
+            .map(|(id, session)| (*id, session.initiator))
+    }
+}
+
+/// One side of a session. The flag is true for the initiator's side.
+pub(crate) type SessionEndpoint = (SessionId, bool);
+
+/// The local side of a session.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct SessionState {
+    pub(crate) peer: X500Name,
+    /// The name of the initiating flow, which selects the peer's responder.
+    pub(crate) flow: String,
+    pub(crate) initiator: bool,
+    /// True once the initiator has sent its first message, or once the responder has sent a reply
+    /// or confirmation.
+    pub(crate) opened: bool,
+    pub(crate) sent: u64,
+    pub(crate) received: u64,
+    pub(crate) peer_ended: bool,
+    pub(crate) closed: bool,
+}
+
+impl SessionState {
+    pub(crate) fn new(peer: X500Name, flow: String, initiator: bool) -> Self {
+        Self {
+            peer,
+            flow,
+            initiator,
+            opened: false,
+            sent: 0,
+            received: 0,
+            peer_ended: false,
+            closed: false,
+        }
+    }
+}
+
+/// Records why and when a flow was admitted to the flow hospital.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct HospitalRecord {
+    pub(crate) reason: String,
+    pub(crate) since: Timestamp,
+    pub(crate) visits: u32,
+}

@@ -1,0 +1,44 @@
+//! The settings, budgets and outputs that all flows of a machine share.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_ledger::Timestamp;
+
+use super::interface::{Action, Limits, RetryPolicy};
+use crate::budget::MemoryBudget;
+use crate::commit::InboxId;
+use crate::header::SessionEndpoint;
+use crate::ids::FlowId;
+use crate::network::NetworkView;
+use crate::registry::FlowRegistry;
+use crate::session::SenderInfo;
+
+/// Everything outside a flow that the flow's state transitions read or write.
+pub(super) struct Environment {
+    pub(super) registry: Arc<FlowRegistry>,
+    pub(super) network: Arc<NetworkView>,
+    pub(super) sender: Arc<SenderInfo>,
+    pub(super) limits: Limits,
+    pub(super) retries: RetryPolicy,
+    /// The memory used by pending messages and suspended flows, in bytes.
+    pub(super) memory_budget: MemoryBudget,
+    /// The bytes stored on behalf of each peer's flows. There is a quota per peer but no overall
+    /// limit.
+    pub(super) storage_usage: MemoryBudget,
+    /// The flow that receives the messages for each local side of a session.
+    pub(super) routes: BTreeMap<SessionEndpoint, FlowId>,
+    /// True until all messages that were in the inbox at start-up have been delivered.
+    pub(super) replaying_inbox: bool,
+    /// The time of the current event.
+    pub(super) now: Timestamp,
+    /// The actions that the current event has produced so far.
+    pub(super) actions: Vec<Action>,
+}
+
+impl Environment {
+    /// Deletes a message from the inbox without a reply.
+    pub(super) fn discard(&mut self, inbox: InboxId) {
+        self.actions.push(Action::Discard { inbox, reply: None });
+    }
+}

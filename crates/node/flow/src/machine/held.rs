@@ -1,0 +1,136 @@
+//! Queues for incoming messages that cannot be routed to a mailbox yet, because their responder
+//! cannot start or their flow's sessions are unknown.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use quorate_identity::X500Name;
+
+use crate::ids::SessionId;
+use crate::mailbox::{EnqueueResult, PendingMessage};
+use crate::trace::TraceContext;
+
+/// Maximum number of incoming sessions that are held while no responder can start. Further sessions
+/// are rejected.
+const MAX_HELD_SESSIONS: usize = 10_000;
+
+/// An incoming message with the information needed to route it.
+pub(super) struct Delivery {
+    pub(super) sender: X500Name,
+    pub(super) recipient: X500Name,
+    pub(super) session: SessionId,
+    pub(super) from_initiator: bool,
+    pub(super) trace: Option<TraceContext>,
+    /// The name of the initiating flow, if this is the first message of a session.
+    pub(super) initiating_flow: Option<String>,
+    pub(super) message: PendingMessage,
+    pub(super) seed: [u8; 32],
+}
+
+/// Incoming sessions for which no responder can start yet, each with the messages received so far.
+#[derive(Default)]
+pub(super) struct HeldSessions {
+    /// The held sessions of each peer, keyed by arrival order.
+    peers: BTreeMap<X500Name, BTreeMap<u64, DeliveryQueue>>,
+    arrival_by_session: BTreeMap<(X500Name, SessionId), u64>,
+    arrivals: u64,
+    messages: usize,
+}
+
+/// Messages that are queued until they can be routed to a flow.
+pub(super) type DeliveryQueue = VecDeque<Delivery>;
+
+impl HeldSessions {
+    pub(super) fn messages(&self) -> usize {
+        self.messages
+    }
+
+    /// Returns true if the session of `delivery` is held.
+    pub(super) fn contains(&self, delivery: &Delivery) -> bool {
+        let key = (delivery.sender.clone(), delivery.session);
+        self.arrival_by_session.contains_key(&key)
+    }
+
+    /// Adds a further message to a held session.
+    pub(super) fn append(&mut self, delivery: Delivery, limit: usize) -> EnqueueResult {
+        let key = (delivery.sender.clone(), delivery.session);
+        let arrival = self.arrival_by_session.get(&key);
+        let Some(queue) = arrival.and_then(|arrival| self.peers.get_mut(&key.0)?.get_mut(arrival))
+        else {
+            return EnqueueResult::Rejected(delivery.message.inbox);
+        };
+        let result = enqueue(queue, delivery, limit);
+        self.messages += usize::from(matches!(result, EnqueueResult::Queued));
+        result
+    }
+
+    /// Returns true if another session of `peer` can be held. A peer may hold no more sessions than
+    /// there are free slots.
+    pub(super) fn has_capacity_for(&self, peer: &X500Name) -> bool {
+        let held = self.peers.get(peer).map_or(0, BTreeMap::len);
+        held + self.arrival_by_session.len() < MAX_HELD_SESSIONS
+    }
+
+    pub(super) fn hold(&mut self, first: Delivery) {
+        self.arrivals += 1;
+        self.messages += 1;
+        let (peer, session) = (first.sender.clone(), first.session);
+        self.arrival_by_session
+            .insert((peer.clone(), session), self.arrivals);
+        let held = self.peers.entry(peer).or_default();
+        held.insert(self.arrivals, VecDeque::from([first]));
+    }
+
+    /// Returns the peer, arrival number and initiating flow name of each peer's oldest held
+    /// session.
+    pub(super) fn oldest_per_peer(&self) -> impl Iterator<Item = (&X500Name, u64, &str)> {
+        self.peers.iter().filter_map(|(peer, held)| {
+            let (arrival, deliveries) = held.first_key_value()?;
+            Some((
+                peer,
+                *arrival,
+                deliveries.front()?.initiating_flow.as_deref()?,
+            ))
+        })
+    }
+
+    pub(super) fn pop(&mut self, peer: &X500Name) -> Option<DeliveryQueue> {
+        let held = self.peers.get_mut(peer)?;
+        let (_, deliveries) = held.pop_first()?;
+        if held.is_empty() {
+            self.peers.remove(peer);
+        }
+        self.messages -= deliveries.len();
+        if let Some(first) = deliveries.front() {
+            self.arrival_by_session
+                .remove(&(peer.clone(), first.session));
+        }
+        Some(deliveries)
+    }
+}
+
+/// Appends a message to a queue of unrouted messages. The first message that exceeds a limit is
+/// replaced by an error, which ends the session.
+pub(super) fn enqueue(
+    queued: &mut DeliveryQueue,
+    mut delivery: Delivery,
+    limit: usize,
+) -> EnqueueResult {
+    let inbox = &delivery.message.inbox;
+    if queued.iter().any(|waiting| waiting.message.inbox == *inbox) {
+        return EnqueueResult::Duplicate;
+    }
+    let same_session = |waiting: &&Delivery| waiting.session == delivery.session;
+    let queued_count = queued.iter().filter(same_session).count();
+    let last = queued.iter().rfind(same_session);
+    if queued_count > limit || last.is_some_and(|last| last.message.is_last()) {
+        return EnqueueResult::Rejected(inbox.clone());
+    }
+    if queued_count == limit || !delivery.message.has_permits() {
+        delivery.message.replace_with_overflow_error(limit);
+    }
+    delivery.message.evict_if_over_budget();
+    // Only the first message of a session may start a responder.
+    delivery.initiating_flow = None;
+    queued.push_back(delivery);
+    EnqueueResult::Queued
+}

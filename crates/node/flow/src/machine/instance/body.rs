@@ -1,0 +1,172 @@
+//! The in-memory part of a flow: its future and operation state while it is loaded, and its pending
+//! messages at all times.
+
+use std::collections::VecDeque;
+use std::mem;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, MutexGuard};
+use std::task::{Context, Poll, Waker};
+
+use quorate_identity::X500Name;
+use quorate_ledger::Timestamp;
+
+use crate::budget::{MemoryBudget, Permit};
+use crate::commit::{FlowStart, Origin};
+use crate::error::FlowError;
+use crate::header::FlowHeader;
+use crate::ids::FlowId;
+use crate::journal::Entry;
+use crate::machine::environment::Environment;
+use crate::mailbox::Mailboxes;
+use crate::registry::{Body, BodyError, panic_text};
+use crate::session::SessionTable;
+use crate::state::{FlowState, SharedState};
+
+/// The approximate memory used by a flow body in addition to its journalled replies, in bytes.
+const BODY_OVERHEAD_BYTES: usize = 2_048;
+
+/// The result of running a flow body.
+pub(super) enum Polled {
+    Suspended,
+    Finished(Result<String, FlowError>),
+    /// The flow must be hospitalised for this reason.
+    NeedsOperator(String),
+}
+
+pub(super) struct FlowBody(Residency);
+
+enum Residency {
+    Loaded {
+        state: SharedState,
+        future: Body,
+        /// The share of the memory budget that the body holds while suspended.
+        permit: Option<Permit>,
+    },
+    Unloaded {
+        mailboxes: Mailboxes,
+        /// Set if the body was evicted because the memory budget was exhausted. Describes the event
+        /// that the flow is waiting for, which triggers a reload.
+        evicted_wait: Option<String>,
+    },
+}
+
+impl FlowBody {
+    pub(super) fn unloaded(mailboxes: Mailboxes) -> Self {
+        Self(Residency::Unloaded {
+            mailboxes,
+            evicted_wait: None,
+        })
+    }
+
+    pub(super) fn is_loaded(&self) -> bool {
+        matches!(self.0, Residency::Loaded { .. })
+    }
+
+    pub(super) fn is_evicted(&self) -> bool {
+        matches!(&self.0, Residency::Unloaded { evicted_wait, .. } if evicted_wait.is_some())
+    }
+
+    /// Returns the operation state, if the body is loaded.
+    pub(super) fn state(&self) -> Option<MutexGuard<'_, FlowState>> {
+        match &self.0 {
+            Residency::Loaded { state, .. } => Some(state.lock()),
+            Residency::Unloaded { .. } => None,
+        }
+    }
+
+    pub(super) fn with_mailboxes<R>(&mut self, action: impl FnOnce(&mut Mailboxes) -> R) -> R {
+        match &mut self.0 {
+            Residency::Loaded { state, .. } => action(state.lock().sessions().mailboxes()),
+            Residency::Unloaded { mailboxes, .. } => action(mailboxes),
+        }
+    }
+
+    /// Describes the event that the flow is waiting for, for operators.
+    pub(super) fn waiting_for(&self) -> Option<String> {
+        match &self.0 {
+            Residency::Loaded { state, .. } => state.lock().waiting_for(),
+            Residency::Unloaded { evicted_wait, .. } => evicted_wait.clone(),
+        }
+    }
+
+    /// Creates a body that first replays the journal entries in `replay`.
+    pub(super) fn load(
+        &mut self,
+        flow: FlowId,
+        start: &FlowStart,
+        header: FlowHeader,
+        seed: [u8; 32],
+        replay: VecDeque<Entry>,
+        env: &Environment,
+    ) -> Result<(), BodyError> {
+        let sessions = SessionTable::new(Arc::clone(&env.sender), header, Mailboxes::default());
+        let network = Arc::clone(&env.network);
+        let state = SharedState::new(flow, env.now, seed, network, sessions, replay);
+        let future = match &start.origin {
+            Origin::Peer { name } => env.registry.respond(&start.class, name, &state)?,
+            _ => env.registry.start(&start.class, &start.arguments, &state)?,
+        };
+        *state.lock().sessions().mailboxes() = self.with_mailboxes(mem::take);
+        self.0 = Residency::Loaded {
+            state,
+            future,
+            permit: None,
+        };
+        Ok(())
+    }
+
+    /// Drops the body and its uncommitted step, but keeps its pending messages.
+    pub(super) fn unload(&mut self) {
+        let mut mailboxes = self.with_mailboxes(mem::take);
+        if self.is_loaded() {
+            mailboxes.abandon_step();
+        }
+        *self = Self::unloaded(mailboxes);
+    }
+
+    /// Runs the body until it suspends or finishes. Returns `None` if the body is not loaded.
+    pub(super) fn poll(&mut self, now: Timestamp) -> Option<Polled> {
+        let Residency::Loaded { state, future, .. } = &mut self.0 else {
+            return None;
+        };
+        state.lock().prepare_poll(now);
+        let mut context = Context::from_waker(Waker::noop());
+        let polled = catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(&mut context)));
+        let remaining = state.lock().unreplayed();
+        Some(match polled {
+            Err(panic) => {
+                let message = panic_text(&*panic);
+                Polled::NeedsOperator(format!("the flow's code panicked: {message}"))
+            }
+            Ok(Poll::Ready(Err(FlowError::NeedsOperator(reason)))) => Polled::NeedsOperator(reason),
+            Ok(Poll::Ready(_)) if remaining > 0 => Polled::NeedsOperator(format!(
+                "the flow is not deterministic: its code finished although its journal has \
+                 {remaining} more operations; kill the flow, or install the application version \
+                 that started it and retry"
+            )),
+            Ok(Poll::Ready(result)) => Polled::Finished(result),
+            Ok(Poll::Pending) => Polled::Suspended,
+        })
+    }
+
+    /// Charges a suspended body to the share of `party` in the memory budget, or evicts the body if
+    /// it does not fit.
+    pub(super) fn reserve_memory_or_evict(
+        &mut self,
+        budget: &MemoryBudget,
+        party: &X500Name,
+        journal_bytes: usize,
+    ) {
+        let Residency::Loaded { permit, .. } = &mut self.0 else {
+            return;
+        };
+        budget.resize(permit, party, BODY_OVERHEAD_BYTES + journal_bytes);
+        if permit.is_none() {
+            let description = self.waiting_for().unwrap_or_default();
+            self.unload();
+            if let Residency::Unloaded { evicted_wait, .. } = &mut self.0 {
+                *evicted_wait = Some(description);
+            }
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! Tracks what the store holds for a flow, and the commit that is in progress.
+//!
+//! A commit starts with one of the `begin_` methods and ends with [`Commits::succeed`] or
+//! [`Commits::fail`]. A flow has at most one commit in progress.
+
+use super::Command;
+use crate::commit::{Checkpoint, FlowStatus, StepCommit};
+use crate::header::{FlowHeader, HospitalRecord, SessionEndpoint};
+use crate::ids::SessionId;
+
+/// The last committed header of a flow. A header that cannot be decoded is preserved as raw bytes.
+pub(super) enum DurableHeader {
+    Decoded(Box<FlowHeader>),
+    Unreadable {
+        bytes: Vec<u8>,
+        /// The sessions that the flow could have opened, at most one per journal entry.
+        sessions: Vec<SessionId>,
+    },
+}
+
+/// What a flow does once its commit is durable.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum AfterCommit {
+    /// Wait for a message or a timer.
+    Wait,
+    /// Send the pending request to the host.
+    Execute,
+    /// Continue running the flow body.
+    Continue,
+    /// Leave the machine, because the flow has finished.
+    End,
+    /// Do nothing, because the flow was paused or hospitalised.
+    StayStopped,
+}
+
+struct PendingCommit {
+    after: AfterCommit,
+    /// The new header, unless the commit keeps the current one.
+    header: Option<Box<FlowHeader>>,
+    new_entries: usize,
+}
+
+pub(super) struct Commits {
+    /// True once the flow's first commit is durable.
+    is_stored: bool,
+    /// The status written by the flow's last commit.
+    status: FlowStatus,
+    header: DurableHeader,
+    /// The number of journal entries that are durable.
+    entries: usize,
+    journal_bytes: usize,
+    /// True if the stored checkpoint is corrupt. Only the commit that ends the flow may overwrite
+    /// it.
+    read_only: bool,
+    pending: Option<PendingCommit>,
+    /// An operator command that arrived during a commit and is applied after it.
+    deferred: Option<Command>,
+}
+
+impl Commits {
+    /// Creates the state of a flow that has committed nothing yet.
+    pub(super) fn new(header: DurableHeader) -> Self {
+        Self {
+            is_stored: false,
+            status: FlowStatus::Runnable,
+            header,
+            entries: 0,
+            journal_bytes: 0,
+            read_only: false,
+            pending: None,
+            deferred: None,
+        }
+    }
+
+    pub(super) fn restored(checkpoint: &Checkpoint, header: DurableHeader) -> Self {
+        Self {
+            is_stored: true,
+            status: checkpoint.status,
+            entries: checkpoint.entries.len(),
+            journal_bytes: size_of_entries(&checkpoint.entries),
+            read_only: checkpoint.damage.is_some(),
+            ..Self::new(header)
+        }
+    }
+
+    pub(super) fn is_stored(&self) -> bool {
+        self.is_stored
+    }
+
+    pub(super) fn is_stored_as_suspended(&self) -> bool {
+        self.status == FlowStatus::Suspended
+    }
+
+    pub(super) fn in_progress(&self) -> bool {
+        self.pending.is_some()
+    }
+
+    /// Returns the size of the journal in bytes, which approximates the memory used by the body.
+    pub(super) fn journal_bytes(&self) -> usize {
+        self.journal_bytes
+    }
+
+    /// Returns the durable header, unless it is unreadable.
+    pub(super) fn header(&self) -> Option<&FlowHeader> {
+        match &self.header {
+            DurableHeader::Decoded(header) => Some(header),
+            DurableHeader::Unreadable { .. } => None,
+        }
+    }
+
+    /// Returns the durable sessions whose messages are routed to this flow.
+    pub(super) fn endpoints(&self) -> Vec<SessionEndpoint> {
+        match &self.header {
+            DurableHeader::Decoded(header) => header.endpoints().collect(),
+            DurableHeader::Unreadable { sessions, .. } => {
+                sessions.iter().map(|id| (*id, true)).collect()
+            }
+        }
+    }
+
+    /// Returns true if `checkpoint` predates the flow's last commit. A corrupt checkpoint may lack
+    /// entries but must still be reported, so it never counts as stale.
+    pub(super) fn is_stale(&self, checkpoint: &Checkpoint) -> bool {
+        checkpoint.damage.is_none() && checkpoint.entries.len() < self.entries
+    }
+
+    /// Begins the commit of a step of the flow body, and returns the encoded header.
+    pub(super) fn begin_step(
+        &mut self,
+        step: &StepCommit,
+        header: FlowHeader,
+        after: AfterCommit,
+    ) -> Vec<u8> {
+        self.status = step.status;
+        self.journal_bytes += size_of_entries(&step.entries);
+        self.begin(after, Some(header), step.entries.len())
+    }
+
+    /// Begins the commit that pauses or hospitalises the flow, and returns the encoded header.
+    /// Returns `None` if the stored checkpoint is corrupt and must not be overwritten.
+    pub(super) fn begin_stop(
+        &mut self,
+        status: FlowStatus,
+        record: Option<&HospitalRecord>,
+    ) -> Option<Vec<u8>> {
+        self.status = status;
+        if self.read_only {
+            return None;
+        }
+        let mut header = self.header().cloned();
+        if let Some(header) = &mut header {
+            header.hospital_record = record.cloned();
+        }
+        Some(self.begin(AfterCommit::StayStopped, header, 0))
+    }
+
+    /// Begins the commit that kills the flow, and returns the encoded header.
+    pub(super) fn begin_kill(&mut self) -> Vec<u8> {
+        self.begin(AfterCommit::End, None, 0)
+    }
+
+    fn begin(
+        &mut self,
+        after: AfterCommit,
+        header: Option<FlowHeader>,
+        new_entries: usize,
+    ) -> Vec<u8> {
+        let header = header.map(Box::new);
+        let encoded = match (&header, &self.header) {
+            (Some(header), _) | (None, DurableHeader::Decoded(header)) => header.encode(),
+            (None, DurableHeader::Unreadable { bytes, .. }) => bytes.clone(),
+        };
+        self.pending = Some(PendingCommit {
+            after,
+            header,
+            new_entries,
+        });
+        encoded
+    }
+
+    /// Records that the commit is durable. Returns `None` if no commit was in progress.
+    pub(super) fn succeed(&mut self) -> Option<AfterCommit> {
+        let commit = self.pending.take()?;
+        self.is_stored = true;
+        self.entries += commit.new_entries;
+        if let Some(header) = commit.header {
+            self.header = DurableHeader::Decoded(header);
+        }
+        Some(commit.after)
+    }
+
+    /// Records that the commit failed, and also returns the sessions that it would have created.
+    /// Returns `None` if no commit was in progress.
+    pub(super) fn fail(&mut self) -> Option<(AfterCommit, Vec<SessionEndpoint>)> {
+        let commit = self.pending.take()?;
+        let mut lost = Vec::new();
+        if let (Some(header), Some(durable)) = (&commit.header, self.header()) {
+            lost.extend(
+                header
+                    .endpoints()
+                    .filter(|(id, _)| !durable.sessions.contains_key(id)),
+            );
+        }
+        Some((commit.after, lost))
+    }
+
+    /// Defers an operator command until the commit completes. The latest command wins, except that
+    /// a kill is never overridden.
+    pub(super) fn defer(&mut self, command: Command) {
+        if self.deferred != Some(Command::Kill) {
+            self.deferred = Some(command);
+        }
+    }
+
+    pub(super) fn take_deferred(&mut self) -> Option<Command> {
+        self.deferred.take()
+    }
+}
+
+fn size_of_entries(entries: &[(u32, Vec<u8>)]) -> usize {
+    entries.iter().map(|(_, entry)| entry.len()).sum()
+}

@@ -1,0 +1,736 @@
+//! The state machine of a single unfinished flow.
+//!
+//! [`FlowInstance`] coordinates four parts, each of which hides its own state: the in-memory
+//! [`FlowBody`], the [`Commits`] to the store, the [`Loads`] from the store, and the
+//! [`HostRequests`]. Routing and the limits on the number of flows are left to the machine.
+//!
+//! Start reading at [`FlowInstance::advance`], which runs one step.
+
+mod body;
+mod commits;
+mod host_requests;
+mod loads;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::error::Error;
+use std::sync::Arc;
+use std::{iter, mem};
+
+use quorate_identity::X500Name;
+use quorate_ledger::Timestamp;
+
+use super::environment::Environment;
+use super::held::{self, Delivery, DeliveryQueue};
+use super::interface::{Action, FlowView, TransientFailure};
+use crate::budget::Permit;
+use crate::commit::{Checkpoint, FlowOutcome, FlowStart, FlowStatus, InboxId, Origin, StepCommit};
+use crate::error::{FlowError, HostError};
+use crate::header::{FlowHeader, HospitalRecord};
+use crate::ids::{FlowId, SessionId};
+use crate::journal::{Entry, Reply, decode_journal};
+use crate::mailbox::{EnqueueResult, Mailboxes};
+use crate::message::{Envelope, SessionMessage, truncate_reason};
+use crate::network::NetworkView;
+use crate::session::SessionTable;
+use crate::standard;
+use crate::state::{Readiness, Suspension};
+use crate::trace::FlowTrace;
+
+use body::{FlowBody, Polled};
+use commits::{AfterCommit, Commits, DurableHeader};
+use host_requests::{HostRequests, RequestState, Verdict};
+use loads::Loads;
+
+/// A command from an operator.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Command {
+    Kill,
+    Pause,
+    Retry,
+}
+
+/// Whether a flow stays in the machine after a commit.
+#[derive(PartialEq, Eq)]
+pub(super) enum Lifecycle {
+    Continues,
+    Ended,
+}
+
+/// One execution of a flow, from its start or restoration until its final commit.
+pub(super) struct FlowInstance {
+    id: FlowId,
+    start: FlowStart,
+    /// The entropy seed, kept to restart the body of a flow that has no durable state yet.
+    seed: [u8; 32],
+    /// Never a terminal status, because a flow is removed as soon as its final commit is durable.
+    status: FlowStatus,
+    since: Timestamp,
+    progress: Option<String>,
+    hospital_record: Option<HospitalRecord>,
+    timer: Option<Timestamp>,
+    body: FlowBody,
+    commits: Commits,
+    loads: Loads,
+    host: HostRequests,
+    /// Messages for a flow whose header is unreadable and whose sessions are therefore unknown.
+    unrouted: DeliveryQueue,
+    /// Charges a responder's journal to the storage quota of the initiating peer.
+    storage_permit: Option<Permit>,
+}
+
+// Starting, restoring and removing.
+impl FlowInstance {
+    /// Creates a flow and runs its first step.
+    pub(super) fn start(
+        id: FlowId,
+        start: FlowStart,
+        header: FlowHeader,
+        mailboxes: Mailboxes,
+        seed: [u8; 32],
+        env: &mut Environment,
+    ) -> Self {
+        let commits = Commits::new(DurableHeader::Decoded(Box::new(header)));
+        let mut instance = Self::new(id, start, seed, commits, env);
+        instance.body = FlowBody::unloaded(mailboxes);
+        instance.load_body(VecDeque::new(), env);
+        instance
+    }
+
+    /// Resumes a stored flow, or hospitalises it if its checkpoint is unreadable. `previous` is the
+    /// instance that requested the load, if any.
+    pub(super) fn restore(
+        checkpoint: Checkpoint,
+        seed: [u8; 32],
+        previous: Option<Self>,
+        env: &mut Environment,
+    ) -> Self {
+        let (id, entries) = (checkpoint.flow, &checkpoint.entries);
+        let (header, replay) = match FlowHeader::decode(&checkpoint.header) {
+            Ok(header) => (
+                DurableHeader::Decoded(Box::new(header)),
+                decode_journal(entries),
+            ),
+            Err(error) => {
+                let bytes = checkpoint.header.clone();
+                let sessions = possible_sessions(&env.network, id, entries.len());
+                (DurableHeader::Unreadable { bytes, sessions }, Err(error))
+            }
+        };
+        let commits = Commits::restored(&checkpoint, header);
+        let mut instance = Self::new(id, checkpoint.start, seed, commits, env);
+        instance.status = checkpoint.status;
+        instance.progress = checkpoint.progress;
+        let stays_paused = checkpoint.status == FlowStatus::Paused && previous.is_none();
+        if let Some(mut previous) = previous {
+            previous.unload();
+            instance.body = previous.body;
+            instance.host = previous.host;
+            instance.loads = previous.loads;
+            // Keep the hospital record in case the header is still unreadable.
+            instance.hospital_record = previous.hospital_record;
+        }
+        if let Some(header) = instance.commits.header() {
+            instance.hospital_record.clone_from(&header.hospital_record);
+        }
+        match (checkpoint.damage, replay.map_err(|error| error.to_string())) {
+            (Some(reason), _) | (None, Err(reason)) => {
+                let reason = format!("cannot read the flow's checkpoint: {reason}");
+                instance.hospitalise(&reason, env);
+            }
+            (None, Ok(_)) if stays_paused => {}
+            (None, Ok(replay)) => instance.load_body(replay, env),
+        }
+        instance
+    }
+
+    fn new(
+        id: FlowId,
+        start: FlowStart,
+        seed: [u8; 32],
+        commits: Commits,
+        env: &mut Environment,
+    ) -> Self {
+        let endpoints = commits.endpoints().into_iter();
+        env.routes.extend(endpoints.map(|endpoint| (endpoint, id)));
+        let mut instance = Self {
+            id,
+            start,
+            seed,
+            status: FlowStatus::Runnable,
+            since: env.now,
+            progress: None,
+            hospital_record: None,
+            timer: None,
+            body: FlowBody::unloaded(Mailboxes::default()),
+            commits,
+            loads: Loads::default(),
+            host: HostRequests::default(),
+            unrouted: DeliveryQueue::new(),
+            storage_permit: None,
+        };
+        instance.charge_storage(env);
+        instance
+    }
+
+    /// Accounts for a completed load. Returns false if `checkpoint` must be ignored, because the
+    /// load was cancelled or is stale.
+    pub(super) fn accept_reload(&mut self, checkpoint: &Checkpoint) -> bool {
+        self.loads.complete();
+        self.awaits_load() && !self.commits.is_stale(checkpoint)
+    }
+
+    /// Accounts for a failed load, and hospitalises the flow if no other load can succeed.
+    pub(super) fn on_not_restored(&mut self, cause: &str, env: &mut Environment) {
+        self.loads.complete();
+        if self.awaits_load() && self.loads.outstanding() == 0 {
+            let reason = format!("cannot load the flow from the store: {cause}");
+            self.hospitalise(&reason, env);
+        }
+    }
+
+    /// Removes the routes to this instance, and returns the messages that must be routed again.
+    pub(super) fn unroute(&mut self, env: &mut Environment) -> DeliveryQueue {
+        for endpoint in self.commits.endpoints() {
+            env.routes.remove(&endpoint);
+        }
+        mem::take(&mut self.unrouted)
+    }
+
+    /// Discards the messages of a flow that has ended. They arrived during its final commit.
+    pub(super) fn discard_messages(mut self, env: &mut Environment) {
+        self.unload();
+        self.consume_all_messages()
+            .into_iter()
+            .for_each(|inbox| env.discard(inbox));
+    }
+
+    fn awaits_load(&self) -> bool {
+        !self.body.is_loaded() && !self.commits.in_progress() && self.loads.is_wanted()
+    }
+
+    fn request_load(&mut self, env: &mut Environment) {
+        self.loads.request();
+        env.actions.push(Action::Load { flow: self.id });
+    }
+
+    /// Creates the flow's body and runs it, replaying the journal entries in `replay` first.
+    fn load_body(&mut self, replay: VecDeque<Entry>, env: &mut Environment) {
+        let Some(header) = self.commits.header().cloned() else {
+            return;
+        };
+        match self
+            .body
+            .load(self.id, &self.start, header, self.seed, replay, env)
+        {
+            Ok(()) => self.resume(env),
+            Err(error) => self.hospitalise(&error.to_string(), env),
+        }
+    }
+
+    /// Drops the flow body and whatever it was waiting for, but keeps its pending messages.
+    fn unload(&mut self) {
+        self.body.unload();
+        self.host.abandon();
+        self.loads.cancel();
+        self.timer = None;
+    }
+
+    fn charge_storage(&mut self, env: &Environment) {
+        if let Some(peer) = charged_peer(&self.start) {
+            let size = self.commits.journal_bytes();
+            env.storage_usage
+                .resize(&mut self.storage_permit, peer, size);
+        }
+    }
+}
+
+// Running and committing steps.
+impl FlowInstance {
+    /// Polls the flow body until it suspends or finishes, and commits the step if necessary.
+    fn advance(&mut self, env: &mut Environment) {
+        self.timer = None;
+        match self.body.poll(env.now) {
+            None => {}
+            Some(Polled::Suspended) => self.suspend(env),
+            Some(Polled::Finished(result)) => self.finish(result, env),
+            Some(Polled::NeedsOperator(reason)) => self.hospitalise(&reason, env),
+        }
+    }
+
+    fn resume(&mut self, env: &mut Environment) {
+        self.set_status(FlowStatus::Runnable, env);
+        self.advance(env);
+    }
+
+    fn set_status(&mut self, status: FlowStatus, env: &Environment) {
+        self.status = status;
+        self.since = env.now;
+    }
+
+    fn suspend(&mut self, env: &mut Environment) {
+        let is_stored = self.commits.is_stored();
+        let Some(suspension) = self.body.state().map(|state| state.suspension(is_stored)) else {
+            return;
+        };
+        let (status, after) = match suspension {
+            Suspension::Misuse(reason) => return self.hospitalise(&reason, env),
+            Suspension::StepFull => (FlowStatus::Runnable, AfterCommit::Continue),
+            Suspension::Host { commit_first } if commit_first => {
+                (FlowStatus::Runnable, AfterCommit::Execute)
+            }
+            Suspension::Host { .. } => return self.dispatch_host_request(env),
+            Suspension::Waiting { needs_commit } => {
+                if !needs_commit && self.commits.is_stored_as_suspended() {
+                    // The flow was restored, and the store already has it as suspended.
+                    self.status = FlowStatus::Suspended;
+                    return self.resume_if_due(env);
+                }
+                (FlowStatus::Suspended, AfterCommit::Wait)
+            }
+        };
+        self.set_status(status, env);
+        self.commit(self.empty_step(status), after, env);
+    }
+
+    fn finish(&mut self, result: Result<String, FlowError>, env: &mut Environment) {
+        if let Some(mut state) = self.body.state() {
+            state.sessions().close_all(|peer| match &result {
+                Ok(_) => SessionMessage::End,
+                Err(error) => SessionMessage::Error {
+                    message: truncate_reason(&error.message_for_peer(peer, self.id)),
+                },
+            });
+        }
+        // Recorded transactions are committed even if the flow fails. The body saw the recording
+        // succeed, and the outcome must not depend on step boundaries.
+        let (status, outcome) = match result {
+            Ok(result) => (FlowStatus::Completed, FlowOutcome::Completed { result }),
+            Err(error) => {
+                let error =
+                    serde_json::to_string(&error).expect("a flow error always serialises to JSON");
+                (FlowStatus::Failed, FlowOutcome::Failed { error })
+            }
+        };
+        let mut step = self.empty_step(status);
+        step.outcome = Some(outcome);
+        self.set_status(FlowStatus::Runnable, env);
+        self.commit(step, AfterCommit::End, env);
+    }
+
+    /// Fills `step` with the output of the flow body, and emits its commit.
+    fn commit(&mut self, mut step: StepCommit, after: AfterCommit, env: &mut Environment) {
+        let Some(header) = self.body.state().map(|mut state| state.end_step(&mut step)) else {
+            return;
+        };
+        env.routes
+            .extend(header.endpoints().map(|endpoint| (endpoint, self.id)));
+        step.checkpoint = self.commits.begin_step(&step, header, after);
+        if step.progress.is_some() {
+            self.progress.clone_from(&step.progress);
+        }
+        self.hospital_record = None;
+        self.charge_storage(env);
+        env.actions.push(Action::Commit(Box::new(step)));
+    }
+
+    fn empty_step(&self, status: FlowStatus) -> StepCommit {
+        StepCommit {
+            flow: self.id,
+            start: (!self.commits.is_stored()).then(|| self.start.clone()),
+            status,
+            checkpoint: Vec::new(),
+            progress: None,
+            entries: Vec::new(),
+            consumed: Vec::new(),
+            outgoing: Vec::new(),
+            recordings: Vec::new(),
+            attachments: Vec::new(),
+            outcome: None,
+        }
+    }
+
+    pub(super) fn on_committed(&mut self, env: &mut Environment) -> Lifecycle {
+        let Some(after) = self.commits.succeed() else {
+            return Lifecycle::Continues;
+        };
+        self.body.with_mailboxes(Mailboxes::commit_succeeded);
+        if after == AfterCommit::End {
+            return Lifecycle::Ended;
+        }
+        if !self.apply_deferred_command(env) {
+            match after {
+                AfterCommit::Wait => self.resume_if_due(env),
+                AfterCommit::Continue => self.advance(env),
+                AfterCommit::Execute => self.dispatch_host_request(env),
+                AfterCommit::StayStopped | AfterCommit::End => {}
+            }
+        }
+        Lifecycle::Continues
+    }
+
+    pub(super) fn on_commit_failed(&mut self, reason: &str, env: &mut Environment) -> Lifecycle {
+        let Some((after, lost_sessions)) = self.commits.fail() else {
+            return Lifecycle::Continues;
+        };
+        self.body.with_mailboxes(Mailboxes::commit_failed);
+        for endpoint in lost_sessions {
+            env.routes.remove(&endpoint);
+        }
+        if !self.commits.is_stored() && !self.is_responder() {
+            // The start failed, and the requester is notified of that.
+            return Lifecycle::Ended;
+        }
+        if after == AfterCommit::StayStopped {
+            // The stopped status could not be committed. The flow stays stopped in memory.
+            self.apply_deferred_command(env);
+        } else {
+            let reason = format!("the store rejected the flow's step: {reason}");
+            self.hospitalise(&reason, env);
+        }
+        Lifecycle::Continues
+    }
+}
+
+// Waiting for the host, for timers and for messages.
+impl FlowInstance {
+    /// Sends the flow's pending request to the host. If an earlier request is still outstanding,
+    /// the new request is sent when that one completes.
+    fn dispatch_host_request(&mut self, env: &mut Environment) {
+        if let Some(state) = self.body.state()
+            && let Some((sequence, request)) = state.host_request()
+            && self.host.try_begin()
+        {
+            env.actions.push(Action::Execute {
+                flow: self.id,
+                sequence,
+                request: request.clone(),
+            });
+        }
+    }
+
+    pub(super) fn on_host_result(
+        &mut self,
+        sequence: u32,
+        result: Result<Reply, HostError>,
+        env: &mut Environment,
+    ) {
+        match self.host.end() {
+            RequestState::InFlight => {}
+            RequestState::Abandoned if !self.commits.in_progress() => {
+                return self.dispatch_host_request(env);
+            }
+            RequestState::Abandoned | RequestState::Idle => return,
+        }
+        let operation = match self.pending_host_request() {
+            Some((pending, operation)) if pending == sequence => operation,
+            _ => return,
+        };
+        match self.host.evaluate(operation, result, &env.retries, env.now) {
+            Verdict::Reply(reply) => {
+                if let Some(mut state) = self.body.state() {
+                    state.set_reply(reply);
+                }
+                self.advance(env);
+            }
+            Verdict::RetryAt(at) => self.timer = Some(at),
+            Verdict::GiveUp(reason) => self.hospitalise(&reason, env),
+        }
+    }
+
+    /// Returns the sequence number and kind of the host request on which the body is suspended.
+    fn pending_host_request(&self) -> Option<(u32, &'static str)> {
+        let state = self.body.state()?;
+        let (sequence, request) = state.host_request()?;
+        Some((sequence, request.kind()))
+    }
+
+    pub(super) fn on_timer(&mut self, env: &mut Environment) {
+        self.timer = None;
+        match self.pending_host_request() {
+            Some(_) => self.dispatch_host_request(env),
+            None => self.resume_if_due(env),
+        }
+    }
+
+    /// Resumes a suspended flow if its message has arrived or its deadline has passed.
+    fn resume_if_due(&mut self, env: &mut Environment) {
+        if self.body.is_evicted() && !self.loads.is_wanted() {
+            return self.request_load(env);
+        }
+        if self.commits.in_progress() {
+            return;
+        }
+        let has_expired = |until| until <= env.now && !env.replaying_inbox;
+        let readiness = self
+            .body
+            .state()
+            .map(|mut state| state.check_ready(has_expired));
+        let flow = self.id;
+        match readiness {
+            None | Some(Readiness::Busy) => {}
+            Some(Readiness::Ready) => self.resume(env),
+            Some(Readiness::Fetch(inbox)) => env.actions.push(Action::Fetch { flow, inbox }),
+            Some(Readiness::Waiting(until)) => {
+                self.timer = until;
+                let party = charged_peer(&self.start).unwrap_or(&env.network.me.name);
+                let size = self.commits.journal_bytes();
+                self.body
+                    .reserve_memory_or_evict(&env.memory_budget, party, size);
+            }
+        }
+    }
+
+    /// Queues a message for the flow, and resumes the flow if it was waiting for the message.
+    pub(super) fn deliver(&mut self, delivery: Delivery, env: &mut Environment) {
+        let limit = env.limits.messages_per_session;
+        let (id, inbox) = (delivery.session, delivery.message.inbox.clone());
+        let result = match self.with_header(|header| header.sessions.get(&id).cloned()) {
+            None => held::enqueue(&mut self.unrouted, delivery, limit),
+            Some(Some(session)) if session.peer == delivery.sender => {
+                let message = delivery.message;
+                self.body
+                    .with_mailboxes(|mailboxes| mailboxes.enqueue(id, &session, message, limit))
+            }
+            Some(_) => EnqueueResult::Rejected(delivery.message.inbox),
+        };
+        match result {
+            EnqueueResult::Queued => {
+                self.resume_if_due(env);
+                self.park_message(id, &inbox);
+            }
+            EnqueueResult::Duplicate => {}
+            EnqueueResult::Rejected(inbox) => env.discard(inbox),
+        }
+    }
+
+    /// Evicts the body of an unconsumed message from memory if only an operator can resume the
+    /// flow, or if the memory budget is exhausted.
+    pub(super) fn park_message(&mut self, session: SessionId, inbox: &InboxId) {
+        let is_stopped =
+            !(self.body.is_loaded() || self.body.is_evicted() || self.loads.is_wanted());
+        self.body
+            .with_mailboxes(|mailboxes| match mailboxes.find_mut(session, inbox) {
+                Some(message) if is_stopped => message.evict(),
+                Some(message) => message.evict_if_over_budget(),
+                None => {}
+            });
+    }
+
+    /// Handles the result of loading a message body from the inbox.
+    pub(super) fn on_fetched(
+        &mut self,
+        inbox: &InboxId,
+        result: Result<Box<Envelope>, Box<dyn Error + Send + Sync>>,
+        env: &mut Environment,
+    ) {
+        let Some(session) = self.body.with_mailboxes(|all| all.session_of(inbox)) else {
+            return;
+        };
+        let (body, error) = match result {
+            // If the flow is no longer running, the message is fetched again when it is needed.
+            Ok(envelope) => (self.body.is_loaded().then_some(envelope.body), None),
+            Err(error) => (None, Some(error)),
+        };
+        self.body.with_mailboxes(|mailboxes| {
+            if let Some(message) = mailboxes.find_mut(session, inbox) {
+                message.complete_fetch(body, &env.memory_budget);
+            }
+        });
+        if let Some(error) = error
+            && !self.commits.in_progress()
+            && self.body.state().is_some_and(|state| state.awaits(session))
+        {
+            let InboxId { sequence, peer } = inbox;
+            let reason =
+                format!("cannot read message {sequence} from {peer} in the inbox: {error}");
+            return self.hospitalise(&reason, env);
+        }
+        self.resume_if_due(env);
+        self.park_message(session, inbox);
+    }
+
+    fn consume_all_messages(&mut self) -> Vec<InboxId> {
+        self.body.with_mailboxes(|mailboxes| {
+            mailboxes.consume_all();
+            mailboxes.begin_commit()
+        })
+    }
+}
+
+// The flow hospital and operator commands.
+impl FlowInstance {
+    /// Abandons the flow's current step and admits the flow to the flow hospital.
+    fn hospitalise(&mut self, cause: &str, env: &mut Environment) {
+        self.hospital_record = Some(HospitalRecord {
+            reason: truncate_reason(cause),
+            since: env.now,
+            visits: self.admissions().saturating_add(1),
+        });
+        self.stop(FlowStatus::Hospitalised, env);
+    }
+
+    fn admissions(&self) -> u32 {
+        self.hospital_record
+            .as_ref()
+            .map_or(0, |record| record.visits)
+    }
+
+    /// Unloads the flow's body and commits `status`.
+    fn stop(&mut self, status: FlowStatus, env: &mut Environment) {
+        self.unload();
+        self.set_status(status, env);
+        let record = self.hospital_record.as_ref();
+        if let Some(checkpoint) = self.commits.begin_stop(status, record) {
+            let mut step = self.empty_step(status);
+            step.checkpoint = checkpoint;
+            env.actions.push(Action::Commit(Box::new(step)));
+        }
+    }
+
+    pub(super) fn on_command(&mut self, command: Command, env: &mut Environment) {
+        match command {
+            _ if self.commits.in_progress() => self.commits.defer(command),
+            Command::Kill => self.kill(env),
+            // Cancel a retry that may be in progress.
+            Command::Pause if self.status == FlowStatus::Paused => self.loads.cancel(),
+            Command::Pause => self.stop(FlowStatus::Paused, env),
+            Command::Retry if self.body.is_loaded() => {}
+            Command::Retry if self.commits.is_stored() => self.request_load(env),
+            // Nothing was ever committed, not even the hospital record, so there is nothing to
+            // load.
+            Command::Retry => self.load_body(VecDeque::new(), env),
+        }
+    }
+
+    /// Applies an operator command that arrived during a commit. Returns false if there was no
+    /// command or it no longer applies.
+    fn apply_deferred_command(&mut self, env: &mut Environment) -> bool {
+        match self.commits.take_deferred() {
+            None => false,
+            Some(Command::Retry) if self.body.is_loaded() => false,
+            Some(command) => {
+                self.on_command(command, env);
+                true
+            }
+        }
+    }
+
+    fn kill(&mut self, env: &mut Environment) {
+        self.unload();
+        self.set_status(FlowStatus::Runnable, env);
+        let mut step = self.empty_step(FlowStatus::Killed);
+        step.checkpoint = self.commits.begin_kill();
+        step.consumed = self.consume_all_messages();
+        step.outcome = Some(FlowOutcome::Killed);
+        // Use the durable session state, because messages of an abandoned step were never sent.
+        if let Some(header) = self.commits.header() {
+            let sender = Arc::clone(&env.sender);
+            let mut sessions = SessionTable::new(sender, header.clone(), Mailboxes::default());
+            sessions.close_all(|_| SessionMessage::Error {
+                message: format!("flow {} was killed by an operator", self.id),
+            });
+            step.outgoing = sessions.take_outgoing();
+        }
+        env.actions.push(Action::Commit(Box::new(step)));
+    }
+}
+
+// Queries.
+impl FlowInstance {
+    pub(super) fn class(&self) -> &str {
+        &self.start.class
+    }
+
+    pub(super) fn status(&self) -> FlowStatus {
+        self.status
+    }
+
+    /// Returns the time at which [`Self::on_timer`] is due.
+    pub(super) fn timer(&self) -> Option<Timestamp> {
+        self.timer
+    }
+
+    pub(super) fn is_responder(&self) -> bool {
+        matches!(self.start.origin, Origin::Peer { .. })
+    }
+
+    /// Returns true if the flow's stored header cannot be decoded.
+    pub(super) fn is_unreadable(&self) -> bool {
+        self.commits.header().is_none()
+    }
+
+    pub(super) fn charged_peer(&self) -> Option<&X500Name> {
+        charged_peer(&self.start)
+    }
+
+    pub(super) fn outstanding_loads(&self) -> u32 {
+        self.loads.outstanding()
+    }
+
+    pub(super) fn transient_failure(&self) -> Option<&TransientFailure> {
+        self.host.failure()
+    }
+
+    pub(super) fn trace(&self) -> Option<FlowTrace> {
+        self.commits.header()?.trace
+    }
+
+    pub(super) fn set_network(&self, network: &Arc<NetworkView>) {
+        if let Some(mut state) = self.body.state() {
+            state.set_network(Arc::clone(network));
+        }
+    }
+
+    pub(super) fn view(&self) -> FlowView {
+        let peers = self.with_header(|header| {
+            let sessions = header.sessions.values();
+            let open = sessions.filter(|session| !session.closed && !session.peer_ended);
+            open.map(|session| session.peer.clone())
+                .collect::<BTreeSet<_>>()
+        });
+        let record = self.hospital_record.as_ref();
+        FlowView {
+            flow: self.id,
+            class: self.start.class.clone(),
+            client_id: self.start.client_id.clone(),
+            origin: self.start.origin.clone(),
+            status: self.status,
+            progress: self.progress.clone(),
+            waiting_for: self.body.waiting_for(),
+            started_at: self.start.started_at,
+            since: self.since,
+            hospital_reason: record.map(|record| record.reason.clone()),
+            admissions: self.admissions(),
+            transient_failure: self.host.failure().cloned(),
+            peers: peers.into_iter().flatten().collect(),
+        }
+    }
+
+    /// Reads the header of the loaded body, or else the durable header. Returns `None` if the
+    /// header is unreadable.
+    fn with_header<R>(&self, read: impl FnOnce(&FlowHeader) -> R) -> Option<R> {
+        match self.body.state() {
+            Some(mut state) => Some(read(state.sessions().header())),
+            None => self.commits.header().map(read),
+        }
+    }
+}
+
+/// Returns the peer whose quotas a responder flow counts against. Locally started flows and system
+/// flows have none.
+fn charged_peer(start: &FlowStart) -> Option<&X500Name> {
+    match &start.origin {
+        Origin::Peer { name } if !standard::is_system(&start.class) => Some(name),
+        _ => None,
+    }
+}
+
+/// Returns the IDs of all sessions that a local flow could have opened in the given number of
+/// operations.
+fn possible_sessions(network: &NetworkView, flow: FlowId, operations: usize) -> Vec<SessionId> {
+    let operations = u32::try_from(operations).unwrap_or(u32::MAX);
+    iter::once(&network.me)
+        .chain(&network.services)
+        .flat_map(|party| (0..operations).map(|n| SessionId::opened_by(&party.name, flow, n)))
+        .collect()
+}

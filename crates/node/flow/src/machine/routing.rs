@@ -1,0 +1,227 @@
+//! Routes incoming messages. Each message is delivered to a flow, starts a responder, is held, or
+//! is rejected.
+
+use quorate_identity::X500Name;
+
+use super::Machine;
+use super::held::{Delivery, DeliveryQueue};
+use super::instance::FlowInstance;
+use super::interface::Action;
+use super::table::Category;
+use crate::commit::{FlowStart, InboxId, Origin};
+use crate::header::{FlowHeader, SessionState};
+use crate::ids::FlowId;
+use crate::mailbox::{EnqueueResult, Mailboxes, PendingMessage, evictable_size};
+use crate::message::{Envelope, SessionMessage};
+use crate::standard;
+use crate::trace::FlowTrace;
+
+impl Machine {
+    pub(super) fn on_deliver(&mut self, inbox: InboxId, envelope: Envelope, seed: [u8; 32]) {
+        let initiating_flow = match &envelope.body {
+            SessionMessage::Initiate { flow, .. }
+                if envelope.from_initiator && envelope.sequence == 0 =>
+            {
+                Some(flow.clone())
+            }
+            _ => None,
+        };
+        // Responses to local flows do not count towards the peer's storage quota.
+        let bytes = match envelope.from_initiator {
+            true => evictable_size(&envelope.body),
+            false => 0,
+        };
+        let permits = match bytes > 0 && self.is_over_storage_quota(&envelope.sender) {
+            true => None,
+            false => self.message_budget.try_acquire(&envelope.sender, 1),
+        };
+        let permits = permits.zip(self.env.storage_usage.try_acquire(&envelope.sender, bytes));
+        let budget = &self.env.memory_budget;
+        let message = PendingMessage::new(inbox, envelope.sequence, envelope.body, permits, budget);
+        let delivery = Delivery {
+            sender: envelope.sender,
+            recipient: envelope.recipient,
+            session: envelope.session,
+            from_initiator: envelope.from_initiator,
+            trace: envelope.trace,
+            initiating_flow,
+            message,
+            seed,
+        };
+        self.route(delivery);
+    }
+
+    /// Routes a message to the flow that owns its session, or starts a responder if the message
+    /// opens a session.
+    fn route(&mut self, delivery: Delivery) {
+        let key = (delivery.session, !delivery.from_initiator);
+        let known = self.env.routes.get(&key).copied();
+        let flow = known.or_else(|| self.unreadable_responder(&delivery));
+        if let Some(flow) = flow {
+            if self.flows.get(flow).is_none() {
+                return self.env.discard(delivery.message.inbox);
+            }
+            self.flows
+                .update(flow, |instance| instance.deliver(delivery, &mut self.env));
+            return;
+        }
+        if delivery.from_initiator {
+            if self.held.contains(&delivery) {
+                let limit = self.env.limits.messages_per_session;
+                if let EnqueueResult::Rejected(inbox) = self.held.append(delivery, limit) {
+                    self.env.discard(inbox);
+                }
+                return;
+            }
+            if delivery.initiating_flow.is_some() {
+                self.on_initiate(delivery);
+                return;
+            }
+        }
+        // The session's flow has finished or never existed.
+        self.env.discard(delivery.message.inbox);
+    }
+
+    /// Returns the responder for the message's session if that flow's checkpoint is unreadable. The
+    /// sessions of such a flow are unknown, so it is matched by its derived flow ID.
+    fn unreadable_responder(&self, delivery: &Delivery) -> Option<FlowId> {
+        if !self.flows.has_unreadable() || !delivery.from_initiator {
+            return None;
+        }
+        let flow = FlowId::for_responder(&delivery.sender, delivery.session);
+        self.flows.get(flow)?.is_unreadable().then_some(flow)
+    }
+
+    /// Handles the first message of a session by starting a responder, holding the session or
+    /// rejecting it.
+    fn on_initiate(&mut self, mut delivery: Delivery) {
+        let class = delivery.initiating_flow.as_deref().unwrap_or_default();
+        let flow = FlowId::for_responder(&delivery.sender, delivery.session);
+        if self
+            .env
+            .network
+            .local_identity(&delivery.recipient)
+            .is_none()
+            || self.flows.get(flow).is_some()
+        {
+            self.env.discard(delivery.message.inbox);
+        } else if !self.env.registry.has_responder(class) {
+            // Reject immediately instead of waiting for the application to be installed, because
+            // the initiator may hold soft locks.
+            let reason = format!(
+                "no responder for the flow '{}' is installed on the receiving node; its \
+                 operator must install the application",
+                class.chars().take(100).collect::<String>()
+            );
+            self.reject(delivery, reason);
+        } else if !delivery.message.has_permits() && self.is_over_storage_quota(&delivery.sender) {
+            let reason = "your unfinished flows have used up your storage quota on the receiving \
+                 node; try again when some of them have finished";
+            self.reject(delivery, reason.to_owned());
+        } else if self.can_start_responder(&delivery.sender, class) {
+            self.start_responder(flow, delivery);
+        } else if self.held.has_capacity_for(&delivery.sender) && delivery.message.has_permits() {
+            delivery.message.evict_if_over_budget();
+            self.held.hold(delivery);
+        } else {
+            let reason = "the receiving node cannot start flows now and too many sessions are \
+                 already waiting; try again later";
+            self.reject(delivery, reason.to_owned());
+        }
+    }
+
+    /// Returns true if `peer` has used up its storage quota. Local identities have no quota.
+    fn is_over_storage_quota(&self, peer: &X500Name) -> bool {
+        self.env.storage_usage.used_by(peer) >= self.env.limits.peer_bytes
+            && self.env.network.local_identity(peer).is_none()
+    }
+
+    /// Returns true if a slot is available for a responder to a flow of `peer`.
+    fn can_start_responder(&self, peer: &X500Name, class: &str) -> bool {
+        let is_local = self.env.network.local_identity(peer).is_some();
+        if is_local && standard::is_system(class) {
+            return self.flows.in_category(Category::SystemResponder)
+                < self.env.limits.system_flows;
+        }
+        let responders = self.flows.in_category(Category::Responder);
+        let free = self.env.limits.flows.saturating_sub(responders);
+        match is_local {
+            true => free > 0,
+            false => !self.draining && self.flows.responders_for(peer) < free,
+        }
+    }
+
+    /// Starts the responder flow for a new session.
+    fn start_responder(&mut self, flow: FlowId, delivery: Delivery) {
+        let (peer, id) = (delivery.sender, delivery.session);
+        let me = self
+            .env
+            .network
+            .local_identity(&delivery.recipient)
+            .cloned();
+        let (Some(class), Some(me)) = (delivery.initiating_flow, me) else {
+            return;
+        };
+        let trace = delivery
+            .trace
+            .map(|parent| FlowTrace::new(flow, Some(parent)));
+        let mut header = FlowHeader::new(me, trace);
+        let session = SessionState::new(peer.clone(), class.clone(), false);
+        header.sessions.insert(id, session);
+        let start = FlowStart {
+            class,
+            arguments: serde_json::json!({ "session": id }).to_string(),
+            client_id: None,
+            origin: Origin::Peer { name: peer },
+            started_at: self.env.now,
+        };
+        let inbox = delivery.message.inbox.clone();
+        let mailboxes = Mailboxes::with_first(id, delivery.message);
+        let (seed, env) = (delivery.seed, &mut self.env);
+        let mut instance = FlowInstance::start(flow, start, header, mailboxes, seed, env);
+        instance.park_message(id, &inbox);
+        self.flows.insert(flow, instance);
+    }
+
+    fn reject(&mut self, delivery: Delivery, reason: String) {
+        let reply = Envelope::new(
+            delivery.recipient,
+            delivery.sender,
+            (delivery.session, false),
+            0,
+            self.env.sender.owner.clone(),
+            SessionMessage::Reject { reason },
+        );
+        self.env.actions.push(Action::Discard {
+            inbox: delivery.message.inbox,
+            reply: Some(Box::new(reply)),
+        });
+    }
+
+    /// Routes messages that were held, or that were queued for a flow with an unreadable
+    /// checkpoint.
+    pub(super) fn reroute(&mut self, deliveries: DeliveryQueue) {
+        for delivery in deliveries {
+            self.route(delivery);
+        }
+    }
+
+    /// Starts responders for held sessions while slots are available. Local sessions go first, then
+    /// those of the peers with the fewest running responders, in order of arrival.
+    pub(super) fn release_held(&mut self) {
+        while self.held.messages() > 0 {
+            let next = self
+                .held
+                .oldest_per_peer()
+                .filter(|(peer, _, class)| self.can_start_responder(peer, class))
+                .min_by_key(|(peer, arrival, _)| {
+                    let is_remote = self.env.network.local_identity(peer).is_none();
+                    (is_remote, self.flows.responders_for(peer), *arrival)
+                });
+            let Some((peer, ..)) = next else { return };
+            let peer = peer.clone();
+            let deliveries = self.held.pop(&peer).unwrap_or_default();
+            self.reroute(deliveries);
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! The table of unfinished flows, with the counters and timers that are derived from it.
+//!
+//! A flow can be changed only through [`FlowTable::update`], so the derived data is always current.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_identity::X500Name;
+use quorate_ledger::Timestamp;
+
+use super::instance::FlowInstance;
+use crate::commit::FlowStatus;
+use crate::ids::FlowId;
+use crate::standard;
+
+/// Maximum number of tombstones. A load may fail without a result, so some tombstones are never
+/// consumed.
+const MAX_TOMBSTONES: usize = 1_000;
+
+/// A category of flows. Each category has its own limit, so that it cannot starve the others.
+#[derive(Clone, Copy)]
+pub(super) enum Category {
+    Started,
+    Responder,
+    SystemStarted,
+    SystemResponder,
+}
+
+impl Category {
+    fn of(instance: &FlowInstance) -> Self {
+        match (
+            instance.is_responder(),
+            standard::is_system(instance.class()),
+        ) {
+            (false, false) => Self::Started,
+            (false, true) => Self::SystemStarted,
+            (true, false) => Self::Responder,
+            (true, true) => Self::SystemResponder,
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct FlowTable {
+    flows: BTreeMap<FlowId, FlowInstance>,
+    by_status: [usize; FlowStatus::ALL.len()],
+    by_category: [usize; 4],
+    /// The number of responder flows that count against each peer.
+    by_peer: BTreeMap<X500Name, usize>,
+    unreadable: usize,
+    /// The wake-up times of flows, at most one per flow.
+    timers: BTreeSet<(Timestamp, FlowId)>,
+    /// The flows that finished while a load from the store was outstanding, each with the number of
+    /// outstanding loads. They prevent a stale load from resurrecting the flow.
+    tombstones: BTreeMap<FlowId, u32>,
+}
+
+impl FlowTable {
+    pub(super) fn get(&self, flow: FlowId) -> Option<&FlowInstance> {
+        self.flows.get(&flow)
+    }
+
+    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = &FlowInstance> {
+        self.flows.values()
+    }
+
+    pub(super) fn insert(&mut self, flow: FlowId, instance: FlowInstance) {
+        self.by_status[instance.status() as usize] += 1;
+        self.by_category[Category::of(&instance) as usize] += 1;
+        if let Some(peer) = instance.charged_peer() {
+            *self.by_peer.entry(peer.clone()).or_default() += 1;
+        }
+        self.unreadable += usize::from(instance.is_unreadable());
+        self.timers.extend(instance.timer().map(|at| (at, flow)));
+        self.flows.insert(flow, instance);
+    }
+
+    pub(super) fn remove(&mut self, flow: FlowId) -> Option<FlowInstance> {
+        let instance = self.flows.remove(&flow)?;
+        self.by_status[instance.status() as usize] -= 1;
+        self.by_category[Category::of(&instance) as usize] -= 1;
+        if let Some(peer) = instance.charged_peer()
+            && let Some(count) = self.by_peer.get_mut(peer)
+        {
+            *count -= 1;
+            if *count == 0 {
+                self.by_peer.remove(peer);
+            }
+        }
+        self.unreadable -= usize::from(instance.is_unreadable());
+        if let Some(at) = instance.timer() {
+            self.timers.remove(&(at, flow));
+        }
+        Some(instance)
+    }
+
+    /// Applies a state transition to a flow. Returns `None` if the flow is not in the table.
+    pub(super) fn update<R>(
+        &mut self,
+        flow: FlowId,
+        transition: impl FnOnce(&mut FlowInstance) -> R,
+    ) -> Option<R> {
+        let instance = self.flows.get_mut(&flow)?;
+        let (status, timer) = (instance.status(), instance.timer());
+        let result = transition(instance);
+        self.by_status[status as usize] -= 1;
+        self.by_status[instance.status() as usize] += 1;
+        if let Some(at) = timer {
+            self.timers.remove(&(at, flow));
+        }
+        self.timers.extend(instance.timer().map(|at| (at, flow)));
+        Some(result)
+    }
+
+    pub(super) fn with_status(&self, status: FlowStatus) -> usize {
+        self.by_status[status as usize]
+    }
+
+    pub(super) fn in_category(&self, category: Category) -> usize {
+        self.by_category[category as usize]
+    }
+
+    pub(super) fn responders_for(&self, peer: &X500Name) -> usize {
+        self.by_peer.get(peer).copied().unwrap_or_default()
+    }
+
+    /// Returns true if the header of any flow is unreadable.
+    pub(super) fn has_unreadable(&self) -> bool {
+        self.unreadable > 0
+    }
+
+    pub(super) fn next_timer(&self) -> Option<(Timestamp, FlowId)> {
+        self.timers.first().copied()
+    }
+
+    /// Records that `flow` has finished while `loads` loads from the store were outstanding.
+    pub(super) fn add_tombstone(&mut self, flow: FlowId, loads: u32) {
+        if loads > 0 {
+            self.tombstones.insert(flow, loads);
+        }
+        if self.tombstones.len() > MAX_TOMBSTONES {
+            self.tombstones.pop_first();
+        }
+    }
+
+    /// Accounts for one completed load of `flow`. Returns true if the flow has a tombstone, in
+    /// which case the load's result must be ignored.
+    pub(super) fn consume_tombstone(&mut self, flow: FlowId) -> bool {
+        let Some(loads) = self.tombstones.remove(&flow) else {
+            return false;
+        };
+        self.add_tombstone(flow, loads - 1);
+        true
+    }
+}
