@@ -7,6 +7,9 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{Rng as _, SeedableRng as _};
+
 /// A source of random bytes. Cheap to clone.
 #[derive(Clone)]
 pub struct Entropy {
@@ -16,7 +19,7 @@ pub struct Entropy {
 #[derive(Clone)]
 enum Source {
     System,
-    Seeded(Arc<Mutex<u64>>),
+    Seeded(Arc<Mutex<Xoshiro256PlusPlus>>),
 }
 
 impl Entropy {
@@ -31,7 +34,9 @@ impl Entropy {
     /// from the same sequence.
     pub fn seeded(seed: u64) -> Self {
         Self {
-            source: Source::Seeded(Arc::new(Mutex::new(seed))),
+            source: Source::Seeded(Arc::new(Mutex::new(Xoshiro256PlusPlus::seed_from_u64(
+                seed,
+            )))),
         }
     }
 
@@ -41,11 +46,9 @@ impl Entropy {
             Source::System => {
                 aws_lc_rs::rand::fill(buffer).expect("the operating system's RNG does not fail");
             }
-            Source::Seeded(state) => {
-                let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
-                for chunk in buffer.chunks_mut(8) {
-                    chunk.copy_from_slice(&splitmix64(&mut state).to_le_bytes()[..chunk.len()]);
-                }
+            Source::Seeded(rng) => {
+                let mut rng = rng.lock().unwrap_or_else(PoisonError::into_inner);
+                rng.fill_bytes(buffer);
             }
         }
     }
@@ -88,15 +91,6 @@ impl fmt::Debug for Entropy {
     }
 }
 
-/// Advances the SplitMix64 generator and returns its next output.
-fn splitmix64(state: &mut u64) -> u64 {
-    *state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
-    let mut mixed = *state;
-    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    mixed ^ (mixed >> 31)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -107,11 +101,11 @@ mod tests {
         assert_eq!(first.bytes::<33>(), second.bytes::<33>());
         let clone = first.clone();
         assert_ne!(first.bytes::<8>(), clone.bytes::<8>());
-        // SplitMix64's published first output for seed 0. A different generator would silently
-        // change every simulation.
+        // The first output of xoshiro256++ for seed 0. A different generator would silently change
+        // every simulation.
         assert_eq!(
             u64::from_le_bytes(Entropy::seeded(0).bytes()),
-            0xE220_A839_7B1D_CDAF
+            5_987_356_902_031_041_503
         );
     }
 
