@@ -223,7 +223,7 @@ pub fn build(options: &Options) -> Result<(Dispatch, LogControl), Error> {
                 path: file.path.clone(),
                 source,
             })?;
-            Some(layer(writer, &options.layout))
+            Some(layer(Arc::new(writer), &options.layout))
         }
     };
     let counter_layer = options.metrics.as_ref().map(EntryCounterLayer::new);

@@ -1,23 +1,25 @@
 //! Size-based log file rotation.
+//!
+//! The `file-rotate` crate is unsuitable. It panics if an operator has deleted a rotated file or if
+//! the directory cannot be listed, and it silently discards lines after a failed rotation.
 
 use std::ffi::OsString;
-use std::fmt;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-use tracing_subscriber::fmt::MakeWriter;
+use std::sync::{Mutex, PoisonError};
 
 use super::FileOptions;
 
 /// A log file that is rotated when it reaches a size limit.
 ///
 /// Writes are unbuffered, so the last line before a crash is not lost.
+#[derive(Debug)]
 pub struct RollingFile {
     open: Mutex<OpenFile>,
 }
 
+#[derive(Debug)]
 struct OpenFile {
     options: FileOptions,
     file: File,
@@ -54,26 +56,10 @@ impl RollingFile {
     }
 }
 
-impl fmt::Debug for RollingFile {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RollingFile").finish_non_exhaustive()
-    }
-}
-
-impl<'a> MakeWriter<'a> for RollingFile {
-    type Writer = LineWriter<'a>;
-
-    fn make_writer(&'a self) -> LineWriter<'a> {
-        LineWriter(self.open.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-}
-
-/// Holds the log file's lock while one line is written.
-pub struct LineWriter<'a>(MutexGuard<'a, OpenFile>);
-
-impl Write for LineWriter<'_> {
+/// Each call of `write` must pass whole lines, as `tracing-subscriber` does.
+impl Write for &RollingFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.write_line(bytes)?;
+        self.write_line(bytes)?;
         Ok(bytes.len())
     }
 
@@ -142,8 +128,7 @@ mod tests {
             // the limit.
             RollingFile::open(&options)
                 .unwrap()
-                .make_writer()
-                .write_all(text.as_bytes())
+                .write_line(text.as_bytes())
                 .unwrap();
         }
         let read = |path: &Path| fs::read_to_string(path).unwrap();
