@@ -16,7 +16,8 @@
 //! * [`in_use`]: waiting at startup for the ports and locks of a process that was just killed.
 //!
 //! This crate does not read environment variables or command-line arguments. The binary passes both
-//! in. Start reading at [`Tasks`].
+//! in. The exception is the OTLP library, which reads extra request headers from the environment.
+//! Start reading at [`Tasks`].
 
 pub mod backoff;
 pub mod clock;

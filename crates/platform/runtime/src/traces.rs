@@ -5,18 +5,25 @@
 //! sends spans in batches. An unreachable collector only causes spans to be lost. The exporter uses
 //! plain HTTP, and relies on a collector on the same host for encryption.
 //!
-//! The few OTLP messages needed (OpenTelemetry's `traces.proto`, version 1) are encoded by hand,
-//! because the SDK and its exporters would add their own clients and runtimes.
+//! `opentelemetry-otlp` encodes, sends and retries the requests. The SDK's tracer and batch
+//! processor are not used, because spans arrive with their ids already chosen, and because the
+//! processor runs its own thread and does not expose the number of dropped spans.
 
 use std::fmt;
-use std::io;
 use std::str::FromStr;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
+use hyper::Uri;
+use opentelemetry::trace::{SpanContext, SpanId, Status, TraceFlags, TraceId, TraceState};
+use opentelemetry::{InstrumentationScope, KeyValue};
+use opentelemetry_otlp::{Protocol, RetryPolicy, SpanExporter, WithExportConfig, WithHttpConfig};
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanExporter as _, SpanLinks};
 use prometheus::IntCounter;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+pub use opentelemetry::trace::SpanKind;
 
 use crate::{Metrics, Shutdown, Tasks};
 
@@ -29,29 +36,21 @@ const MAX_BATCH_SPANS: usize = 512;
 /// How long the exporter waits for more spans before it sends a partial batch.
 const BATCH_DELAY: Duration = Duration::from_millis(500);
 
-/// The timeout for one export request.
+/// The timeout for one export request. A batch is not retried after this time either.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time allowed for an export request after shutdown is requested.
+/// The time allowed for exporting the queued spans after shutdown is requested.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The maximum number of attempts to send one batch.
-const MAX_ATTEMPTS: u32 = 3;
+const MAX_RETRIES: usize = 2;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// The maximum number of bytes read from the response's status line.
-const MAX_STATUS_LINE_BYTES: u64 = 256;
 
 /// Attribute values are truncated to this many characters.
 const MAX_ATTRIBUTE_CHARS: usize = 256;
 
-/// The address of an OTLP collector.
+/// The URL at which an OTLP collector accepts spans.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Endpoint {
-    host: String,
-    port: u16,
-    path: String,
-}
+pub struct Endpoint(Uri);
 
 /// The error returned for an invalid collector address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -78,62 +77,40 @@ impl FromStr for Endpoint {
             text: text.chars().take(100).collect(),
             reason,
         };
-        let Some(rest) = text.strip_prefix("http://") else {
+        if !text.starts_with("http://") {
             return Err(invalid(
                 "only http:// is supported (use a local collector for encryption)",
             ));
-        };
-        let (authority, path) = match rest.split_once('/') {
-            Some((authority, path)) => (authority, format!("/{path}")),
-            None => (rest, String::new()),
-        };
-        let (host, port) = match authority.rsplit_once(':') {
-            Some((host, port)) if !port.ends_with(']') => {
-                let port = port.parse().map_err(|_| invalid("the port is invalid"))?;
-                (host, port)
-            }
-            _ => (authority, OTLP_HTTP_PORT),
-        };
-        let is_illegal = |c: char| c.is_ascii_whitespace() || c.is_control();
-        if host.is_empty() || host.contains(is_illegal) || path.contains(is_illegal) {
-            return Err(invalid(
-                "the host is missing, or the URL contains whitespace or control characters",
-            ));
         }
-        let host = host.trim_start_matches('[').trim_end_matches(']');
-        let path = match path.as_str() {
-            "" | "/" => TRACES_PATH.to_owned(),
-            _ => path,
+        let malformed =
+            || invalid("the host is missing, or the URL contains whitespace or control characters");
+        let uri: Uri = text.parse().map_err(|_| malformed())?;
+        let (Some(authority), Some(host)) = (uri.authority(), uri.host().filter(|h| !h.is_empty()))
+        else {
+            return Err(malformed());
         };
-        Ok(Self {
-            host: host.to_owned(),
-            port,
-            path,
-        })
+        let port = match uri.port_u16() {
+            Some(port) => port,
+            None if authority == host => OTLP_HTTP_PORT,
+            None => return Err(invalid("the port is invalid")),
+        };
+        let path = match uri.path_and_query().map(|path| path.as_str()) {
+            None | Some("" | "/") => TRACES_PATH,
+            Some(path) => path,
+        };
+        let url = format!("http://{host}:{port}{path}");
+        url.parse().map(Self).map_err(|_| malformed())
     }
 }
 
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "http://{}:{}{}", self.host, self.port, self.path)
+        self.0.fmt(f)
     }
 }
 
-/// The OpenTelemetry span kind, which gives the span's role in an exchange between processes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SpanKind {
-    /// An operation within the process.
-    Internal = 1,
-    /// The handling of a request from a client.
-    Server = 2,
-    /// The sending of a message.
-    Producer = 4,
-    /// The receipt of a message.
-    Consumer = 5,
-}
-
 /// A finished, timed operation in a distributed trace.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Span {
     /// The id of the trace that the span belongs to.
     pub trace_id: [u8; 16],
@@ -151,6 +128,44 @@ pub struct Span {
     pub attributes: Vec<(&'static str, String)>,
     /// The error message, if the operation failed.
     pub error: Option<String>,
+}
+
+impl From<Span> for SpanData {
+    fn from(span: Span) -> Self {
+        let time = |micros| UNIX_EPOCH + Duration::from_micros(u64::try_from(micros).unwrap_or(0));
+        let (start, end) = span.times;
+        Self {
+            span_context: SpanContext::new(
+                TraceId::from_bytes(span.trace_id),
+                SpanId::from_bytes(span.span_id),
+                TraceFlags::SAMPLED,
+                false,
+                TraceState::NONE,
+            ),
+            parent_span_id: span.parent_id.map_or(SpanId::INVALID, SpanId::from_bytes),
+            parent_span_is_remote: false,
+            span_kind: span.kind,
+            name: span.name.into(),
+            start_time: time(start),
+            end_time: time(end.max(start)),
+            attributes: span.attributes.iter().map(attribute).collect(),
+            dropped_attributes_count: 0,
+            events: SpanEvents::default(),
+            links: SpanLinks::default(),
+            status: span
+                .error
+                .map_or(Status::Unset, |error| Status::error(truncate(&error))),
+            instrumentation_scope: InstrumentationScope::builder("quorate").build(),
+        }
+    }
+}
+
+fn attribute((key, value): &(&'static str, String)) -> KeyValue {
+    KeyValue::new(*key, truncate(value))
+}
+
+fn truncate(text: &str) -> String {
+    text.chars().take(MAX_ATTRIBUTE_CHARS).collect()
 }
 
 /// A handle for recording spans. Cheap to clone. If tracing is disabled, spans are discarded.
@@ -191,11 +206,27 @@ impl Traces {
             "quorate_traces_sent_total",
             "Spans accepted by the collector.",
         );
+        // Explicit settings take precedence over `OTEL_*` variables, and the empty resource builder
+        // does not read them.
+        let retries = RetryPolicy::recommended()
+            .with_max_retries(MAX_RETRIES)
+            .with_initial_delay(RETRY_DELAY);
+        let mut client = SpanExporter::builder()
+            .with_http()
+            .with_endpoint(endpoint.to_string())
+            .with_protocol(Protocol::HttpBinary)
+            .with_timeout(REQUEST_TIMEOUT)
+            .with_retry_policy(retries)
+            .build()
+            .expect("the endpoint is a valid URL and the other settings are fixed");
+        let resource = Resource::builder_empty().with_attributes(resource.iter().map(attribute));
+        client.set_resource(&resource.build());
         let (queue, spans) = mpsc::channel(MAX_QUEUED_SPANS);
         let exporter = Exporter {
             endpoint,
-            resource,
+            client,
             spans,
+            in_flight: 0,
             sent,
             dropped: dropped.clone(),
         };
@@ -221,214 +252,68 @@ impl Traces {
 
 struct Exporter {
     endpoint: Endpoint,
-    resource: Vec<(&'static str, String)>,
+    client: SpanExporter,
     spans: mpsc::Receiver<Span>,
+    /// The number of spans in the request in progress.
+    in_flight: u64,
     sent: IntCounter,
     dropped: IntCounter,
 }
 
 impl Exporter {
-    /// Exports batches until shutdown is requested, then sends one final batch of queued spans.
+    /// Exports spans until shutdown, and counts those that miss [`SHUTDOWN_TIMEOUT`] as dropped.
     async fn run(mut self, shutdown: Shutdown) {
+        let deadline = async {
+            shutdown.requested().await;
+            sleep(SHUTDOWN_TIMEOUT).await;
+        };
+        tokio::select! {
+            () = self.export_batches(&shutdown) => {}
+            () = deadline => {}
+        }
+        self.spans.close();
+        self.dropped
+            .inc_by(self.in_flight + self.spans.len() as u64);
+    }
+
+    /// Returns when the queue is empty after shutdown was requested.
+    async fn export_batches(&mut self, shutdown: &Shutdown) {
         let mut outage_logged = false;
         loop {
             let mut batch = Vec::new();
-            let stopping = tokio::select! {
-                () = shutdown.requested() => true,
-                received = self.spans.recv_many(&mut batch, MAX_BATCH_SPANS) => received == 0,
-            };
-            if !stopping && batch.len() < MAX_BATCH_SPANS {
-                tokio::select! {
-                    () = shutdown.requested() => {}
-                    () = tokio::time::sleep(BATCH_DELAY) => {}
+            let fill = async {
+                if self.spans.recv_many(&mut batch, MAX_BATCH_SPANS).await < MAX_BATCH_SPANS {
+                    sleep(BATCH_DELAY).await;
                 }
+            };
+            tokio::select! {
+                () = shutdown.requested() => {}
+                () = fill => {}
             }
             while batch.len() < MAX_BATCH_SPANS
                 && let Ok(span) = self.spans.try_recv()
             {
                 batch.push(span);
             }
-            if !batch.is_empty() {
-                let outcome = self.send(&batch, &shutdown).await;
-                match outcome {
-                    Ok(()) => {
-                        self.sent.inc_by(batch.len() as u64);
-                        outage_logged = false;
-                    }
-                    Err(error) => {
-                        self.dropped.inc_by(batch.len() as u64);
-                        // Warn only once per outage, because only spans are lost.
-                        if !std::mem::replace(&mut outage_logged, true) {
-                            tracing::warn!(collector = %self.endpoint, %error, "cannot export spans; dropping them");
-                        }
-                    }
-                }
-            }
-            if stopping {
+            if batch.is_empty() {
                 return;
             }
-        }
-    }
-
-    async fn send(&self, batch: &[Span], shutdown: &Shutdown) -> io::Result<()> {
-        let body = request(&self.resource, batch);
-        let mut attempt = 1;
-        loop {
-            let shutdown_timeout = async {
-                shutdown.requested().await;
-                tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
+            self.in_flight = batch.len() as u64;
+            let batch = batch.into_iter().map(SpanData::from).collect();
+            let result = self.client.export(batch).await;
+            let counter = if result.is_ok() {
+                &self.sent
+            } else {
+                &self.dropped
             };
-            let post_result = tokio::select! {
-                post_result = tokio::time::timeout(REQUEST_TIMEOUT, self.post(&body)) => post_result,
-                () = shutdown_timeout => Ok(Err(io::ErrorKind::TimedOut.into())),
-            };
-            let error = match post_result {
-                Ok(Ok(())) => return Ok(()),
-                Ok(Err(error)) => error,
-                Err(_) => io::ErrorKind::TimedOut.into(),
-            };
-            // Do not retry a request that the collector rejected as invalid.
-            if error.kind() == io::ErrorKind::InvalidData
-                || attempt == MAX_ATTEMPTS
-                || shutdown.is_requested()
-            {
-                return Err(error);
+            counter.inc_by(std::mem::take(&mut self.in_flight));
+            // Warn only once per outage, because only spans are lost.
+            if let (Err(error), false) = (&result, outage_logged) {
+                let collector = &self.endpoint;
+                tracing::warn!(%collector, %error, "cannot export spans; dropping them");
             }
-            attempt += 1;
-            tokio::select! {
-                () = shutdown.requested() => {}
-                () = tokio::time::sleep(RETRY_DELAY) => {}
-            }
+            outage_logged = result.is_err();
         }
-    }
-
-    /// Sends one request on a new connection. Requests are infrequent, about two per second, so
-    /// connections are not reused.
-    async fn post(&self, body: &[u8]) -> io::Result<()> {
-        let Endpoint { host, port, path } = &self.endpoint;
-        let mut stream = TcpStream::connect((host.as_str(), *port)).await?;
-        let head = format!(
-            "POST {path} HTTP/1.1\r\nhost: {host}:{port}\r\ncontent-type: application/x-protobuf\r\n\
-             content-length: {}\r\nconnection: close\r\n\r\n",
-            body.len()
-        );
-        stream.write_all(head.as_bytes()).await?;
-        stream.write_all(body).await?;
-        let mut line = Vec::new();
-        let mut response = stream.take(MAX_STATUS_LINE_BYTES);
-        while !line.contains(&b'\n') && response.read_buf(&mut line).await? > 0 {}
-        let line = String::from_utf8_lossy(&line);
-        let status = line.split(' ').nth(1).unwrap_or_default();
-        match status.as_bytes().first() {
-            Some(b'2') => Ok(()),
-            Some(b'5') => Err(io::Error::other(format!(
-                "the collector returned HTTP status {status}"
-            ))),
-            _ if status == "429" => Err(io::Error::other("the collector is overloaded")),
-            _ => Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                format!(
-                    "unexpected response from the collector: '{}'",
-                    line.lines().next().unwrap_or_default()
-                ),
-            )),
-        }
-    }
-}
-
-/// A minimal protobuf encoder.
-#[derive(Default)]
-struct ProtoWriter(Vec<u8>);
-
-impl ProtoWriter {
-    fn varint(&mut self, mut value: u64) {
-        while value >= 0x80 {
-            self.0.push((value as u8 & 0x7f) | 0x80);
-            value >>= 7;
-        }
-        self.0.push(value as u8);
-    }
-
-    fn number(&mut self, field: u64, value: u64) -> &mut Self {
-        self.varint(field << 3);
-        self.varint(value);
-        self
-    }
-
-    fn fixed(&mut self, field: u64, value: u64) -> &mut Self {
-        self.varint(field << 3 | 1);
-        self.0.extend_from_slice(&value.to_le_bytes());
-        self
-    }
-
-    fn bytes(&mut self, field: u64, value: &[u8]) -> &mut Self {
-        self.varint(field << 3 | 2);
-        self.varint(value.len() as u64);
-        self.0.extend_from_slice(value);
-        self
-    }
-
-    fn message(&mut self, field: u64, fill: impl FnOnce(&mut Self)) -> &mut Self {
-        let mut inner = Self::default();
-        fill(&mut inner);
-        self.bytes(field, &inner.0)
-    }
-
-    /// Encodes an OTLP `KeyValue` with a string value.
-    fn attribute(&mut self, field: u64, key: &str, value: &str) -> &mut Self {
-        let value: String = value.chars().take(MAX_ATTRIBUTE_CHARS).collect();
-        self.message(field, |pair| {
-            pair.bytes(1, key.as_bytes());
-            pair.message(2, |any| {
-                any.bytes(1, value.as_bytes());
-            });
-        })
-    }
-}
-
-/// The OTLP status code of a failed span.
-const STATUS_ERROR: u64 = 2;
-
-/// Encodes an OTLP `ExportTraceServiceRequest`.
-fn request(resource: &[(&'static str, String)], spans: &[Span]) -> Vec<u8> {
-    let mut request = ProtoWriter::default();
-    request.message(1, |resource_spans| {
-        resource_spans.message(1, |resource_message| {
-            for (key, value) in resource {
-                resource_message.attribute(1, key, value);
-            }
-        });
-        resource_spans.message(2, |scope_spans| {
-            scope_spans.message(1, |scope| {
-                scope.bytes(1, b"quorate");
-            });
-            for span in spans {
-                scope_spans.message(2, |message| write_span(message, span));
-            }
-        });
-    });
-    request.0
-}
-
-fn write_span(message: &mut ProtoWriter, span: &Span) {
-    let nanos = |micros: i64| u64::try_from(micros).unwrap_or(0).saturating_mul(1_000);
-    message.bytes(1, &span.trace_id).bytes(2, &span.span_id);
-    if let Some(parent) = &span.parent_id {
-        message.bytes(4, parent);
-    }
-    message
-        .bytes(5, span.name.as_bytes())
-        .number(6, span.kind as u64)
-        .fixed(7, nanos(span.times.0))
-        .fixed(8, nanos(span.times.1.max(span.times.0)));
-    for (key, value) in &span.attributes {
-        message.attribute(9, key, value);
-    }
-    if let Some(error) = &span.error {
-        let error: String = error.chars().take(MAX_ATTRIBUTE_CHARS).collect();
-        message.message(15, |status| {
-            status.bytes(2, error.as_bytes()).number(3, STATUS_ERROR);
-        });
     }
 }
 
@@ -441,6 +326,7 @@ mod tests {
         for (text, expected) in [
             ("http://127.0.0.1:4318", "http://127.0.0.1:4318/v1/traces"),
             ("http://collector", "http://collector:4318/v1/traces"),
+            ("http://[::1]/", "http://[::1]:4318/v1/traces"),
             ("http://c:80/otlp/v1/traces", "http://c:80/otlp/v1/traces"),
         ] {
             assert_eq!(text.parse::<Endpoint>().unwrap().to_string(), expected);
@@ -448,5 +334,29 @@ mod tests {
         for text in ["https://c", "c:4318", "http://", "http://c:x", "http://a b"] {
             assert!(text.parse::<Endpoint>().is_err(), "{text}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hung_collector_loses_spans_without_delaying_shutdown() {
+        let collector = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", collector.local_addr().unwrap());
+        let (metrics, tasks) = (Metrics::new(), Tasks::new(""));
+        let traces = Traces::start(url.parse().unwrap(), Vec::new(), &metrics, &tasks);
+        let count = MAX_QUEUED_SPANS + 1;
+        for _ in 0..count {
+            traces.record(Span {
+                trace_id: [1; 16],
+                span_id: [2; 8],
+                parent_id: None,
+                name: "span".to_owned(),
+                kind: SpanKind::Internal,
+                times: (-1, i64::MAX),
+                attributes: Vec::new(),
+                error: None,
+            });
+        }
+        assert!(tasks.stop(SHUTDOWN_TIMEOUT * 2).await.is_clean());
+        let text = metrics.render();
+        assert!(text.contains(&format!("dropped_total {count}\n")), "{text}");
     }
 }
