@@ -20,7 +20,7 @@
 //!
 //! [`crate::config`] decodes the tree into typed options.
 
-mod read;
+mod parser;
 mod resolve;
 mod value;
 
@@ -179,7 +179,8 @@ fn parse(
     dir: Option<PathBuf>,
     environment: &Environment,
 ) -> Result<Value, Error> {
-    let (root, missing) = read::Parser::new(text, source.clone(), dir, environment).parse_root()?;
+    let (root, missing) =
+        parser::Parser::new(text, source.clone(), dir, environment).parse_root()?;
     let start = Origin {
         source,
         line: 1,

@@ -12,10 +12,10 @@
 //!
 //! The binary calls [`init`] once at startup. Tests use [`build`].
 
+mod corda;
 mod fabric;
-mod file;
-mod format;
-mod levels;
+mod filter;
+mod rolling_file;
 mod spec;
 
 use std::fmt;
@@ -30,10 +30,10 @@ use tracing_subscriber::{Layer, Registry, reload};
 
 use crate::Metrics;
 use crate::metrics::families::IntCounterVec;
-use levels::LevelFilterLayer;
+use filter::LevelFilterLayer;
 
 pub use fabric::{FabricFormat, FormatError};
-pub use file::RollingFile;
+pub use rolling_file::RollingFile;
 pub use spec::{Level, LogSpec, SpecError};
 
 /// The default size, in bytes, at which a log file is rotated.
@@ -219,7 +219,7 @@ pub fn build(options: &Options) -> Result<(Dispatch, LogControl), Error> {
     let file = match &options.file {
         None => None,
         Some(file) => {
-            let writer = file::RollingFile::open(file).map_err(|source| Error::File {
+            let writer = RollingFile::open(file).map_err(|source| Error::File {
                 path: file.path.clone(),
                 source,
             })?;
@@ -254,7 +254,7 @@ where
         .with_ansi(false)
         .log_internal_errors(false);
     match layout {
-        Layout::Corda => Box::new(layer.event_format(format::CordaFormatter)),
+        Layout::Corda => Box::new(layer.event_format(corda::CordaFormatter)),
         Layout::Json => Box::new(layer.json()),
         Layout::Fabric(format) => Box::new(
             layer

@@ -20,8 +20,8 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, FormattedFields};
 use tracing_subscriber::registry::LookupSpan;
 
-use super::format::EscapingWriter;
-use super::levels::logger;
+use super::corda::EscapingWriter;
+use super::filter::logger;
 
 /// Fabric's default log format pattern.
 const DEFAULT_FORMAT: &str = "%{color}%{time:2006-01-02 15:04:05.000 MST} [%{module}] %{shortfunc} -> %{level:.4s} %{id:03x}%{color:reset} %{message}";

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use tracing::level_filters::LevelFilter;
 
-use super::levels::LevelFilterLayer;
+use super::filter::LevelFilterLayer;
 
 /// The maximum length of a logging specification, in bytes.
 const MAX_SPEC_BYTES: usize = 8 * 1024;

@@ -39,7 +39,7 @@ where
             .map_err(|_| fmt::Error)?;
         let thread = std::thread::current();
         let target = event.metadata().target();
-        let logger = super::levels::logger(target);
+        let logger = super::filter::logger(target);
         write!(
             out,
             "[{level}] {now} [{}] {logger} - ",

@@ -2,7 +2,7 @@
 //! strings and `include` directives.
 
 mod include;
-mod text;
+mod strings;
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::resolve::{Assignment, Expression, Piece, Slot, Substitution};
 use super::{Environment, Error, Kind, MAX_DEPTH, MissingVariables, Origin, Value};
-use text::classify_unquoted;
+use strings::classify_unquoted;
 
 /// Characters that end an unquoted string, in addition to whitespace and `//`.
 const RESERVED_CHARS: &str = "$\"{}[]:=,+#`^?!@*&\\";
