@@ -7,7 +7,7 @@
 //! configuration can be displayed with secrets redacted.
 //!
 //! Call [`crate::hocon::parse_file`], [`expand_dotted_keys`] and [`apply_environment`] in that
-//! order, then decode the sections.
+//! order, then decode the sections. The orderer builds the same tree from YAML instead.
 
 mod environment;
 mod nearest;
@@ -145,6 +145,7 @@ pub struct Setting {
 #[derive(Debug, Default)]
 pub struct Report {
     on_unknown_keys: OnUnknownKeys,
+    ignores_case: bool,
     problems: RefCell<Vec<Problem>>,
     warnings: RefCell<Vec<Problem>>,
     notes: RefCell<Vec<Problem>>,
@@ -169,6 +170,13 @@ impl Report {
             on_unknown_keys,
             ..Self::default()
         }
+    }
+
+    /// Makes keys match in any letter case, as Fabric's do. If a key is given in several spellings,
+    /// one is used and the others count as unknown.
+    pub fn ignoring_case(mut self) -> Self {
+        self.ignores_case = true;
+        self
     }
 
     /// Records an error, which makes [`Report::finish`] fail.

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use super::Report;
-use super::nearest::nearest;
 use crate::hocon::{Environment, Kind, MAX_DEPTH, Object, Origin, Value, parse_str};
 
 /// The prefixes that mark an environment variable as an override. A prefix is case-insensitive and
@@ -223,26 +222,4 @@ pub fn expand_dotted_keys(value: Value) -> Value {
         scalar => scalar,
     };
     Value { origin, kind }
-}
-
-/// Builds the message for an unknown key, suggesting a similar known key if there is one.
-pub(super) fn unknown_key_message<'a>(
-    key: &str,
-    known: impl Iterator<Item = &'a str> + Clone,
-) -> String {
-    /// If no known key is similar, the message lists the known keys, provided there are at most
-    /// this many.
-    const MAX_LISTED_KEYS: usize = 12;
-    if let Some(suggestion) = nearest(key, known.clone()) {
-        return format!("is not a known key; did you mean `{suggestion}`?");
-    }
-    let known: Vec<&str> = known.collect();
-    match known.len() {
-        1..=MAX_LISTED_KEYS => format!(
-            "is not a known key; this section accepts {}; remove the key or move it to the \
-             right section",
-            known.join(", ")
-        ),
-        _ => "is not a known key; remove it, or check its section and spelling".to_owned(),
-    }
 }

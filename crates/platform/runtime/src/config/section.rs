@@ -7,9 +7,8 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::environment::unknown_key_message;
 use super::units::{parse_bytes, parse_duration};
-use super::{OnUnknownKeys, REDACTED, Report, Secret};
+use super::{OnUnknownKeys, REDACTED, Report, Secret, nearest};
 use crate::hocon::{Kind, Object, Origin, Value};
 use crate::tasks::error_chain;
 
@@ -54,12 +53,16 @@ impl<'a> Section<'a> {
     }
 
     /// Returns a section for `value`, which was parsed from the file that `key` names. Keys of the
-    /// new section are reported as children of `key`.
-    pub fn external_section<'b>(&self, key: &str, value: &'b Value) -> Section<'b>
+    /// new section are reported as children of `key`. Without a value, the section is absent.
+    pub fn external_section<'b>(
+        &self,
+        key: &str,
+        value: impl Into<Option<&'b Value>>,
+    ) -> Section<'b>
     where
         'a: 'b,
     {
-        Section::new(self.report, self.full_key(key), Some(value))
+        Section::new(self.report, self.full_key(key), value.into())
     }
 
     /// Returns whether the section exists in the configuration.
@@ -76,17 +79,40 @@ impl<'a> Section<'a> {
     /// checked.
     pub fn value(&self, key: &str) -> Option<&'a Value> {
         self.known.borrow_mut().insert(key.to_owned());
+        let (_, value) = self.member(key)?;
+        (value.kind != Kind::Null).then_some(value)
+    }
+
+    fn member(&self, key: &str) -> Option<(&'a String, &'a Value)> {
         let members = self.members?;
-        let found = members.get(key).or_else(|| {
-            // Keys that come from environment variables match case-insensitively.
-            members
-                .iter()
-                .find(|(name, value)| {
-                    value.origin.environment_variable().is_some() && name.eq_ignore_ascii_case(key)
-                })
-                .map(|(_, value)| value)
-        });
-        found.filter(|value| value.kind != Kind::Null)
+        members.get_key_value(key).or_else(|| {
+            // Keys that come from environment variables always match case-insensitively.
+            members.iter().find(|(name, value)| {
+                (self.report.ignores_case || value.origin.environment_variable().is_some())
+                    && name.eq_ignore_ascii_case(key)
+            })
+        })
+    }
+
+    /// Returns the members that have not been requested so far, sorted by name.
+    pub fn unknown_members(&self) -> impl Iterator<Item = (&'a String, &'a Value)> + use<'a> {
+        let known = self.known.borrow();
+        let used: BTreeSet<&String> = known
+            .iter()
+            .filter_map(|key| Some(self.member(key)?.0))
+            .collect();
+        let members = self.members.into_iter().flatten();
+        members.filter(move |(name, _)| !used.contains(name))
+    }
+
+    /// Returns the requested key that is most similar to `name`, if any is close.
+    pub fn similar_key(&self, name: &str) -> Option<String> {
+        nearest(name, self.known.borrow().iter().map(String::as_str)).map(str::to_owned)
+    }
+
+    /// Returns the full dotted path of this section, which is empty for the root.
+    pub fn path(&self) -> &str {
+        &self.path
     }
 
     /// Returns the source location of `key`, or that of the section if the key is absent.
@@ -437,6 +463,23 @@ impl<'a> Section<'a> {
         })
     }
 
+    fn unknown_key_message(&self, key: &str) -> String {
+        /// If no known key is similar, the message lists the known keys, up to this many.
+        const MAX_LISTED_KEYS: usize = 12;
+        if let Some(suggestion) = self.similar_key(key) {
+            return format!("is not a known key; did you mean `{suggestion}`?");
+        }
+        let known: Vec<String> = self.known.borrow().iter().cloned().collect();
+        match known.len() {
+            1..=MAX_LISTED_KEYS => format!(
+                "is not a known key; this section accepts {}; remove the key or move it to the \
+                 right section",
+                known.join(", ")
+            ),
+            _ => "is not a known key; remove it, or check its section and spelling".to_owned(),
+        }
+    }
+
     fn record_list_setting<T: fmt::Display>(&self, key: &str, list: &[T]) {
         let display_value: Vec<String> = list.iter().map(ToString::to_string).collect();
         self.record_setting(key, format!("[{}]", display_value.join(", ")));
@@ -451,17 +494,10 @@ impl<'a> Section<'a> {
 
 impl Drop for Section<'_> {
     fn drop(&mut self) {
-        let Some(members) = self.members else { return };
-        let known = self.known.borrow();
-        for (key, value) in members {
+        for (key, value) in self.unknown_members() {
             let from_environment = value.origin.environment_variable().is_some();
-            let is_known = known.contains(key)
-                || from_environment && known.iter().any(|known| known.eq_ignore_ascii_case(key));
-            if is_known {
-                continue;
-            }
             let origin = Some(value.origin.clone());
-            let reason = unknown_key_message(key, known.iter().map(String::as_str));
+            let reason = self.unknown_key_message(key);
             match self.report.on_unknown_keys {
                 OnUnknownKeys::Fail if !from_environment => {
                     self.report.add_problem(origin, self.full_key(key), reason);
