@@ -11,6 +11,7 @@
 //! * [`listener`] and [`backoff`]: the accept loop of every server, and the delay between retries.
 //! * [`http`] and [`operations`]: a small HTTP server with resource limits, and the operations
 //!   endpoint built on it.
+//! * [`go_json`]: JSON responses that match Fabric's byte for byte.
 //! * [`traces`]: export of OpenTelemetry spans.
 //! * [`host`]: the host name.
 //! * [`in_use`]: waiting at startup for the ports and locks of a process that was just killed.
@@ -23,6 +24,7 @@ pub mod backoff;
 pub mod clock;
 pub mod config;
 pub mod entropy;
+pub mod go_json;
 pub mod hocon;
 pub mod host;
 pub mod http;

@@ -17,6 +17,9 @@
 //! Components register their checks with [`Health`], and the code that manages the process's role
 //! sets the [`Readiness`] report. The endpoint is available in every role. It opens before the
 //! other listeners and closes after them.
+//!
+//! The node and the firewall serve [`Operations::router`]. The orderer dispatches requests itself,
+//! because Fabric's access rules and error responses differ, and calls the same handlers.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,24 +28,25 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
+use axum::Router;
 use axum::extract::{DefaultBodyLimit, RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use axum::{Json, Router};
 use futures::future::join_all;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::listener::{BindError, Listener};
 use crate::telemetry::LogControl;
-use crate::{Clock, Metrics, Tasks};
+use crate::{Clock, Metrics, Tasks, go_json};
 
 /// The timeout for a health check. A check that takes longer counts as failed.
-pub const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum size of a request body, in bytes. The only body is the logging specification sent to
 /// `/logspec`.
-const MAX_BODY_BYTES: usize = 16 * 1024;
+pub const MAX_BODY_BYTES: usize = 16 * 1024;
 
 type CheckFuture = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
 type HealthCheck = Arc<dyn Fn() -> CheckFuture + Send + Sync>;
@@ -82,7 +86,7 @@ impl Health {
             .remove(component);
     }
 
-    /// Runs all checks concurrently, limited by [`CHECK_TIMEOUT`], and returns each component's
+    /// Runs all checks concurrently, for at most five seconds, and returns each component's
     /// result. A panic in a check aborts the request but not the process.
     pub async fn run(&self) -> BTreeMap<String, Result<(), String>> {
         self.run_with_timeout(CHECK_TIMEOUT).await
@@ -245,10 +249,13 @@ impl Operations {
         Router::new()
             .route("/healthz", get(healthz))
             .route("/healthz/detailed", get(healthz_detailed))
-            .route("/readyz", get(readyz))
+            .route("/readyz", get(async |state: Shared| state.readyz()))
             .route("/metrics", get(metrics))
-            .route("/logspec", get(read_logspec).put(write_logspec))
-            .route("/version", get(version))
+            .route(
+                "/logspec",
+                get(async |state: Shared| state.logspec()).put(write_logspec),
+            )
+            .route("/version", get(async |state: Shared| state.version()))
             .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
             .with_state(Arc::new(self))
     }
@@ -269,98 +276,106 @@ impl Operations {
         Ok(local)
     }
 
-    fn time(&self) -> String {
-        self.clock.rfc3339()
+    /// Handles `GET /healthz`, ignoring the checks of the `excluded` components.
+    pub async fn healthz(&self, excluded: &[&str]) -> Response {
+        // A struct keeps the fields in Fabric's order.
+        #[derive(Serialize)]
+        struct Body {
+            status: &'static str,
+            time: String,
+            #[serde(skip_serializing_if = "Vec::is_empty")]
+            failed_checks: Vec<Value>,
+        }
+        let outcomes = self.health.run().await.into_iter();
+        let failed_checks: Vec<Value> = outcomes
+            .filter(|(component, _)| !excluded.contains(&component.as_str()))
+            .filter_map(|(component, outcome)| {
+                Some(json!({"component": component, "reason": outcome.err()?}))
+            })
+            .collect();
+        let (code, status) = availability(failed_checks.is_empty());
+        let body = Body {
+            status,
+            time: self.clock.rfc3339(),
+            failed_checks,
+        };
+        go_json::response(code, &body)
+    }
+
+    /// Handles `GET /readyz`.
+    pub fn readyz(&self) -> Response {
+        let report = self.readiness.report();
+        go_json::response(availability(report.ready).0, &report.to_json())
+    }
+
+    /// Handles `GET /logspec`.
+    pub fn logspec(&self) -> Response {
+        let spec = self.logs.spec().to_string();
+        go_json::line_response(StatusCode::OK, &json!({"spec": spec}))
+    }
+
+    /// Handles `GET /version`.
+    pub fn version(&self) -> Response {
+        let Version { version, commit } = &self.version;
+        go_json::response(
+            StatusCode::OK,
+            &json!({"CommitSHA": commit, "Version": version}),
+        )
     }
 }
 
-async fn healthz(State(operations): State<Arc<Operations>>, RawQuery(query): RawQuery) -> Response {
+type Shared = State<Arc<Operations>>;
+
+fn availability(is_available: bool) -> (StatusCode, &'static str) {
+    if is_available {
+        (StatusCode::OK, "OK")
+    } else {
+        (StatusCode::SERVICE_UNAVAILABLE, "Service Unavailable")
+    }
+}
+
+async fn healthz(State(operations): Shared, RawQuery(query): RawQuery) -> Response {
     let query = query.unwrap_or_default();
-    let is_excluded = |component: &str| {
-        let mut parts = query.split('&');
-        parts.any(|part| part.strip_prefix("exclude=") == Some(component))
-    };
-    let failed: Vec<Value> = operations
-        .health
-        .run()
-        .await
-        .into_iter()
-        .filter(|(component, _)| !is_excluded(component))
-        .filter_map(|(component, outcome)| {
-            outcome
-                .err()
-                .map(|reason| json!({"component": component, "reason": reason}))
-        })
+    let excluded: Vec<&str> = query
+        .split('&')
+        .filter_map(|part| part.strip_prefix("exclude="))
         .collect();
-    if failed.is_empty() {
-        return Json(json!({"status": "OK", "time": operations.time()})).into_response();
-    }
-    let body = json!({"status": "Service Unavailable", "time": operations.time(), "failed_checks": failed});
-    (StatusCode::SERVICE_UNAVAILABLE, Json(body)).into_response()
+    operations.healthz(&excluded).await
 }
 
-async fn healthz_detailed(State(operations): State<Arc<Operations>>) -> Response {
+async fn healthz_detailed(State(operations): Shared) -> Response {
     let outcomes = operations.health.run().await;
-    let healthy = outcomes.values().all(Result::is_ok);
-    let checks: Map<String, Value> = outcomes
-        .into_iter()
+    let (code, status) = availability(outcomes.values().all(Result::is_ok));
+    let checks: BTreeMap<&String, &str> = outcomes
+        .iter()
         .map(|(component, outcome)| {
             (
                 component,
-                Value::from(outcome.err().unwrap_or_else(|| "OK".to_owned())),
+                outcome.as_ref().err().map_or("OK", String::as_str),
             )
         })
         .collect();
     let body = json!({
-        "status": if healthy { "OK" } else { "Service Unavailable" },
-        "time": operations.time(),
+        "status": status,
+        "time": operations.clock.rfc3339(),
         "checks": checks,
         "readiness": operations.readiness.report().to_json(),
     });
-    (
-        if healthy {
-            StatusCode::OK
-        } else {
-            StatusCode::SERVICE_UNAVAILABLE
-        },
-        Json(body),
-    )
-        .into_response()
+    go_json::response(code, &body)
 }
 
-async fn readyz(State(operations): State<Arc<Operations>>) -> Response {
-    let report = operations.readiness.report();
-    let status = if report.ready {
-        StatusCode::OK
-    } else {
-        StatusCode::SERVICE_UNAVAILABLE
-    };
-    (status, Json(report.to_json())).into_response()
+async fn metrics(State(operations): Shared) -> Response {
+    let content_type = [(header::CONTENT_TYPE, "text/plain; version=0.0.4")];
+    (content_type, operations.metrics.render()).into_response()
 }
 
-async fn metrics(State(operations): State<Arc<Operations>>) -> Response {
-    (
-        [(header::CONTENT_TYPE, "text/plain; version=0.0.4")],
-        operations.metrics.render(),
-    )
-        .into_response()
-}
-
-async fn read_logspec(State(operations): State<Arc<Operations>>) -> Response {
-    Json(json!({"spec": operations.logs.spec().to_string()})).into_response()
-}
-
-#[derive(serde::Deserialize)]
+#[derive(Deserialize)]
 struct LogSpecRequest {
     spec: String,
 }
 
-async fn write_logspec(
-    State(operations): State<Arc<Operations>>,
-    body: axum::body::Bytes,
-) -> Response {
-    let bad_request =
-        |reason: String| (StatusCode::BAD_REQUEST, Json(json!({"error": reason}))).into_response();
+async fn write_logspec(State(operations): Shared, body: axum::body::Bytes) -> Response {
+    let bad_request = |reason: String| go_json::error_response(StatusCode::BAD_REQUEST, reason);
     let request: LogSpecRequest = match serde_json::from_slice(&body) {
         Ok(request) => request,
         Err(error) => {
@@ -384,11 +399,6 @@ async fn write_logspec(
         }
         Err(error) => bad_request(format!("{error}")),
     }
-}
-
-async fn version(State(operations): State<Arc<Operations>>) -> Response {
-    Json(json!({"CommitSHA": operations.version.commit, "Version": operations.version.version}))
-        .into_response()
 }
 
 #[cfg(test)]
