@@ -8,6 +8,9 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
 
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt as _, SeedableRng as _};
+
 use crate::tier;
 
 /// The maximum number of bytes by which one mutation may grow an input.
@@ -136,7 +139,7 @@ fn seed_from_name(name: &str) -> u64 {
 
 /// Generates mutated copies of sample inputs. The same seed yields the same sequence.
 pub struct Mutator<'a> {
-    state: u64,
+    rng: Xoshiro256PlusPlus,
     format: InputFormat,
     samples: &'a [Vec<u8>],
 }
@@ -209,28 +212,20 @@ impl<'a> Mutator<'a> {
     #[must_use]
     pub fn new(seed: u64, format: InputFormat, samples: &'a [Vec<u8>]) -> Self {
         Self {
-            state: seed,
+            rng: Xoshiro256PlusPlus::seed_from_u64(seed),
             format,
             samples,
         }
     }
 
-    fn next_u64(&mut self) -> u64 {
-        self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.state;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
     /// Returns a random number in `0..bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: usize) -> usize {
-        usize::try_from(self.next_u64() % (bound.max(1) as u64)).unwrap_or(0)
+        self.rng.random_range(0..bound.max(1))
     }
 
     fn interesting_number(&mut self) -> u64 {
         match self.below(3) {
-            0 => self.next_u64(),
+            0 => self.rng.random(),
             _ => BOUNDARY_NUMBERS[self.below(BOUNDARY_NUMBERS.len())],
         }
     }
@@ -335,7 +330,7 @@ impl<'a> Mutator<'a> {
             }
             4 => {
                 let count = 1 + self.below(16);
-                let noise: Vec<u8> = (0..count).map(|_| self.next_u64() as u8).collect();
+                let noise: Vec<u8> = (0..count).map(|_| self.rng.random()).collect();
                 bytes.splice(position..position, noise);
             }
             5 => {
@@ -367,7 +362,7 @@ impl<'a> Mutator<'a> {
                 bytes[position..end].fill(fill);
             }
             _ => {
-                let noise: Vec<u8> = (0..self.below(64)).map(|_| self.next_u64() as u8).collect();
+                let noise: Vec<u8> = (0..self.below(64)).map(|_| self.rng.random()).collect();
                 bytes.extend(noise);
             }
         }

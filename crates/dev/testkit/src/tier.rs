@@ -11,6 +11,9 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Range;
 use std::sync::OnceLock;
 
+use rand::SeedableRng as _;
+use rand::rngs::Xoshiro256PlusPlus;
+
 const TIER_VARIABLE: &str = "TEST_TIER";
 const SEED_VARIABLE: &str = "TEST_SEED";
 
@@ -55,6 +58,12 @@ pub fn seed() -> u64 {
     let tier = scale("default", "full");
     println!("to repeat this run, set {TIER_VARIABLE}={tier} {SEED_VARIABLE}={seed}");
     seed
+}
+
+/// Returns a generator seeded with [`seed`], which yields the same numbers on every platform.
+#[must_use]
+pub fn rng() -> Xoshiro256PlusPlus {
+    Xoshiro256PlusPlus::seed_from_u64(seed())
 }
 
 /// Returns consecutive seeds starting at [`seed`]. The count is `default` in the default tier and

@@ -16,6 +16,8 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{RawNode, SnapshotStatus, StateRole};
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt as _, SeedableRng as _};
 
 pub use self::membership::MAX_MEMBERSHIP_CONTEXT_BYTES;
 use self::recovery::{TermProbe, is_term_probe};
@@ -778,12 +780,10 @@ impl Group {
         if role != self.reported_role {
             *role_changes += 1;
         }
-        let mut mixed = *seed ^ raft.id.rotate_left(32) ^ raft.term.rotate_left(16) ^ *role_changes;
-        for _ in 0..2 {
-            mixed = (mixed ^ (mixed >> 31)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        }
+        let mixed = *seed ^ raft.id.rotate_left(32) ^ raft.term.rotate_left(16) ^ *role_changes;
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(mixed);
         let ticks = self.options.election_tick;
-        raft.set_randomized_election_timeout(ticks + (mixed >> 33) as usize % ticks);
+        raft.set_randomized_election_timeout(rng.random_range(ticks..2 * ticks));
     }
 }
 

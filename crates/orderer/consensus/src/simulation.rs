@@ -4,40 +4,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt as _, SeedableRng as _};
+
 use crate::disk::{Disk, File};
 
 /// The unit, in bytes, in which unsynced data survives a crash or is lost.
 const SECTOR_BYTES: usize = 512;
-
-/// A small deterministic random number generator (SplitMix64) for simulations.
-#[derive(Clone, Debug)]
-pub struct SimRng(u64);
-
-impl SimRng {
-    /// Creates a generator. The same seed always yields the same sequence.
-    pub fn new(seed: u64) -> Self {
-        Self(seed ^ 0x9e37_79b9_7f4a_7c15)
-    }
-
-    /// Returns the next random number.
-    pub fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    /// Returns a random number in `0..bound`. `bound` must not be 0.
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.next_u64() % bound
-    }
-
-    /// Returns `true` with a probability of `percent` per cent.
-    pub fn gen_percent(&mut self, percent: u64) -> bool {
-        self.below(100) < percent
-    }
-}
 
 /// An in-memory disk on which a crash loses unsynced data, either completely or sector by sector.
 /// Cheap to clone, and clones share the same disk.
@@ -47,7 +20,7 @@ pub struct SimDisk {
 }
 
 struct Inner {
-    rng: SimRng,
+    rng: Xoshiro256PlusPlus,
     /// The number of crashes and restarts so far. File handles from an earlier epoch are invalid.
     epoch: u64,
     names: BTreeMap<String, usize>,
@@ -87,7 +60,7 @@ impl SimDisk {
     pub fn new(seed: u64) -> Self {
         Self {
             inner: Arc::new(Mutex::new(Inner {
-                rng: SimRng::new(seed),
+                rng: Xoshiro256PlusPlus::seed_from_u64(seed),
                 epoch: 0,
                 names: BTreeMap::new(),
                 durable_names: BTreeMap::new(),
@@ -117,19 +90,19 @@ impl SimDisk {
         } = &mut *inner;
         for content in files.iter_mut() {
             let mut after = std::mem::take(&mut content.durable);
-            let keep = rng.below(4);
+            let keep = rng.random_range(0..4);
             for change in content.unsynced.drain(..) {
                 match change {
                     UnsyncedChange::Write(offset, bytes) => {
                         for (sector_index, sector) in bytes.chunks(SECTOR_BYTES).enumerate() {
                             // Keep all unsynced sectors, none of them, or a random subset.
-                            if keep == 0 || (keep > 1 && rng.gen_percent(50)) {
+                            if keep == 0 || (keep > 1 && rng.random_bool(0.5)) {
                                 write(&mut after, offset + sector_index * SECTOR_BYTES, sector);
                             }
                         }
                     }
                     UnsyncedChange::Truncate(length) => {
-                        if rng.gen_percent(50) {
+                        if rng.random_bool(0.5) {
                             after.truncate(length);
                         }
                     }
@@ -140,12 +113,12 @@ impl SimDisk {
         }
         let mut after = durable_names.clone();
         for (name, &file) in names.iter() {
-            if !durable_names.contains_key(name) && rng.gen_percent(50) {
+            if !durable_names.contains_key(name) && rng.random_bool(0.5) {
                 after.insert(name.clone(), file);
             }
         }
         for name in durable_names.keys() {
-            if !names.contains_key(name) && rng.gen_percent(50) {
+            if !names.contains_key(name) && rng.random_bool(0.5) {
                 after.remove(name);
             }
         }
@@ -317,7 +290,7 @@ impl File for SimFile {
             let result = inner.count_operation();
             if result.is_err() {
                 // A failed write may be partially applied.
-                let written_length = inner.rng.below(bytes.len() as u64 + 1) as usize;
+                let written_length = inner.rng.random_range(0..=bytes.len());
                 bytes = &bytes[..written_length];
             }
             let content = &mut inner.files[self.file];

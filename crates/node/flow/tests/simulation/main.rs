@@ -13,7 +13,6 @@
 mod app;
 mod host;
 mod oracle;
-mod rng;
 mod store;
 mod world;
 
@@ -21,6 +20,8 @@ use std::panic::{catch_unwind, resume_unwind};
 
 use quorate_flow::Flow;
 use quorate_testkit::tier;
+use rand::RngExt as _;
+use rand::seq::IndexedRandom as _;
 
 use crate::app::{Chat, ChatMode, Cheat, Chores, Issue, Pay, Swap};
 use crate::oracle::RunStats;
@@ -29,45 +30,45 @@ use crate::world::World;
 /// Generates a workload from the seed, runs it and checks the invariants.
 fn simulate(seed: u64, trace: bool) -> RunStats {
     let mut world = World::new(seed, trace);
-    let skip_locking = world.rng().permille(200);
+    let skip_locking = world.rng().random_bool(0.2);
     let json = |flow: &dyn erased::Arguments| flow.json();
     let nodes = 3;
     for node in 0..nodes {
-        let amount = world.rng().between(80, 300);
+        let amount = world.rng().random_range(80..=300);
         world.request((0, 100_000), node, Issue::NAME, json(&Issue { amount }));
     }
-    for _ in 0..3 + world.rng().below(7) {
-        let node = world.rng().below(3) as usize;
-        let other = world.rng().below(3) as usize;
+    for _ in 0..world.rng().random_range(3..10) {
+        let node = world.rng().random_range(0..3);
+        let other = world.rng().random_range(0..3);
         let with = world.name(other).clone();
-        let (class, arguments) = match world.rng().below(10) {
+        let (class, arguments) = match world.rng().random_range(0..10) {
             0..4 => {
                 let mut to = vec![with];
-                if !world.has_low_flow_limit() && world.rng().permille(300) {
-                    let another = world.rng().below(3) as usize;
+                if !world.has_low_flow_limit() && world.rng().random_bool(0.3) {
+                    let another = world.rng().random_range(0..3);
                     to.push(world.name(another).clone());
                 }
                 let pay = Pay {
                     to,
-                    amount: world.rng().between(1, 70),
-                    skip_locking: skip_locking && world.rng().permille(500),
+                    amount: world.rng().random_range(1..=70),
+                    skip_locking: skip_locking && world.rng().random_bool(0.5),
                 };
                 (Pay::NAME, json(&pay))
             }
             4..6 => {
                 let swap = Swap {
                     with,
-                    give: world.rng().between(1, 60),
-                    take: world.rng().between(1, 60),
+                    give: world.rng().random_range(1..=60),
+                    take: world.rng().random_range(1..=60),
                 };
                 (Swap::NAME, json(&swap))
             }
             6 => (Cheat::NAME, json(&Cheat {})),
             7 => {
-                let sleeps_ms = (0..world.rng().below(4))
-                    .map(|_| world.rng().below(800))
+                let sleeps_ms = (0..world.rng().random_range(0..4))
+                    .map(|_| world.rng().random_range(0..800))
                     .collect();
-                let long = world.rng().permille(20);
+                let long = world.rng().random_bool(0.02);
                 let chores = Chores {
                     sleeps_ms,
                     clock_reads: if long { 2_100 } else { 2 },
@@ -75,10 +76,10 @@ fn simulate(seed: u64, trace: bool) -> RunStats {
                 (Chores::NAME, json(&chores))
             }
             _ => {
-                let questions = 1 + world.rng().below(5);
-                let at = world.rng().below(questions);
-                let wait = world.rng().below(120);
-                let mode = *world.rng().pick(&[
+                let questions = 1 + world.rng().random_range(0..5);
+                let at = world.rng().random_range(0..questions);
+                let wait = world.rng().random_range(0..120);
+                let mode = *[
                     ChatMode::Alternating,
                     ChatMode::Burst,
                     ChatMode::ResponderFails(at),
@@ -87,7 +88,9 @@ fn simulate(seed: u64, trace: bool) -> RunStats {
                     ChatMode::TrailingSend,
                     ChatMode::WithTimeout(wait),
                     ChatMode::NoResponder,
-                ]);
+                ]
+                .choose(world.rng())
+                .unwrap();
                 let chat = Chat {
                     with,
                     questions,

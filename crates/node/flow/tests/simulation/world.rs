@@ -22,10 +22,12 @@ use quorate_flow::{
 use quorate_identity::X500Name;
 use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::{NotarisationMessage, NotarisationResponse, NotaryError, Timestamp};
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::seq::IndexedRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::app::SimulatedApp;
 use crate::host::{self, Effects, participants};
-use crate::rng::Rng;
 use crate::store::Store;
 
 const NODES: usize = 3;
@@ -104,7 +106,7 @@ pub(crate) struct Node {
 }
 
 pub(crate) struct World {
-    rng: Rng,
+    rng: Xoshiro256PlusPlus,
     now: Timestamp,
     queue: BTreeMap<(Timestamp, u64), SimEvent>,
     events: u64,
@@ -143,8 +145,8 @@ fn registry() -> Arc<FlowRegistry> {
 
 impl World {
     pub(crate) fn new(seed: u64, trace: bool) -> Self {
-        let mut rng = Rng::new(seed);
-        let pick = |rng: &mut Rng, choices: &[u64]| *rng.pick(choices);
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+        let pick = |rng: &mut Xoshiro256PlusPlus, choices: &[u64]| *choices.choose(rng).unwrap();
         let faults = Faults {
             crash: pick(&mut rng, &[0, 5, 20, 60]),
             reject_commit: pick(&mut rng, &[0, 0, 10, 40]),
@@ -156,8 +158,8 @@ impl World {
             overload: pick(&mut rng, &[0, 0, 200]),
             crashes: 40,
         };
-        let (kills, validating) = (rng.permille(100), rng.permille(300));
-        let flows = if validating || rng.permille(800) {
+        let (kills, validating) = (rng.random_bool(0.1), rng.random_bool(0.3));
+        let flows = if validating || rng.random_bool(0.8) {
             1_000
         } else {
             3
@@ -185,7 +187,7 @@ impl World {
             })
             .collect();
         let mut world = Self {
-            notary_node: rng.below(NODES as u64) as usize,
+            notary_node: rng.random_range(0..NODES),
             rng,
             now: Timestamp::from_seconds(1_750_000_000),
             queue: BTreeMap::new(),
@@ -211,7 +213,7 @@ impl World {
         world
     }
 
-    pub(crate) fn rng(&mut self) -> &mut Rng {
+    pub(crate) fn rng(&mut self) -> &mut Xoshiro256PlusPlus {
         &mut self.rng
     }
 
@@ -239,7 +241,7 @@ impl World {
             arguments,
             client: ClientId::new(format!("request {number}")).expect("a client id"),
         });
-        let wait = self.rng.between(from, until);
+        let wait = self.rng.random_range(from..=until);
         self.schedule(wait, SimEvent::Client(number));
     }
 
@@ -249,16 +251,16 @@ impl World {
         for round in 1..=ROUNDS {
             self.schedule(6_000_000 + round * 1_000_000, SimEvent::RetryRound);
         }
-        for _ in 0..self.rng.below(12) {
-            let wait = self.rng.between(0, 5_000_000);
-            let node = self.rng.below(NODES as u64) as usize;
+        for _ in 0..self.rng.random_range(0..12) {
+            let wait = self.rng.random_range(0..=5_000_000);
+            let node = self.rng.random_range(0..NODES);
             self.schedule(wait, SimEvent::OperatorCommand(node));
         }
-        if self.rng.permille(300) {
-            let wait = self.rng.between(0, 3_000_000);
-            let node = self.rng.below(NODES as u64) as usize;
+        if self.rng.random_bool(0.3) {
+            let wait = self.rng.random_range(0..=3_000_000);
+            let node = self.rng.random_range(0..NODES);
             self.schedule(wait, SimEvent::Drain(node, true));
-            let until = wait + self.rng.between(0, 2_000_000);
+            let until = wait + self.rng.random_range(0..=2_000_000);
             self.schedule(until, SimEvent::Drain(node, false));
         }
         self.run_to_quiescence();
@@ -308,7 +310,7 @@ impl World {
     }
 
     fn should_inject(&mut self, permille: u64) -> bool {
-        !self.faults_stopped && self.rng.permille(permille)
+        !self.faults_stopped && self.rng.random_range(0..1_000) < permille
     }
 
     /// Crashes the node with the configured probability. Returns whether it crashed.
@@ -323,7 +325,7 @@ impl World {
         let state = &mut self.nodes[node];
         state.machine = None;
         state.incarnation += 1;
-        let wait = self.rng.between(1_000, 800_000);
+        let wait = self.rng.random_range(1_000..=800_000);
         self.schedule(wait, SimEvent::Restart(node));
         true
     }
@@ -358,9 +360,9 @@ impl World {
                 if let Some(checkpoint) = self.nodes[incarnation.0].store.checkpoint(flow) {
                     let event = Event::Restore {
                         checkpoint: Box::new(checkpoint),
-                        seed: self.rng.bytes(),
+                        seed: self.rng.random(),
                     };
-                    let wait = self.rng.between(0, 3_000);
+                    let wait = self.rng.random_range(0..=3_000);
                     self.schedule(wait, SimEvent::Feed(incarnation, event));
                 }
             }
@@ -375,7 +377,7 @@ impl World {
                     inbox,
                     result,
                 };
-                let wait = self.rng.between(0, 3_000);
+                let wait = self.rng.random_range(0..=3_000);
                 self.schedule(wait, SimEvent::Feed(incarnation, event));
             }
             SimEvent::Wake(incarnation) if self.is_current(incarnation) => {
@@ -470,7 +472,7 @@ impl World {
         let flows: Vec<FlowId> = self.nodes[node].store.flows.keys().copied().collect();
         for flow in flows {
             if let Some(checkpoint) = self.nodes[node].store.checkpoint(flow) {
-                let seed = self.rng.bytes();
+                let seed = self.rng.random();
                 let checkpoint = Box::new(checkpoint);
                 self.feed(node, Event::Restore { checkpoint, seed });
             }
@@ -511,7 +513,7 @@ impl World {
         let incarnation = self.incarnation(node);
         for action in actions {
             self.trace_line(node, || truncate(&format!("  -> {action:?}")));
-            let wait = self.rng.between(50, 4_000);
+            let wait = self.rng.random_range(50..=4_000);
             match action {
                 Action::Commit(step) => {
                     self.check_hospital_reason(node, &step);
@@ -584,7 +586,7 @@ impl World {
             }
             None
         };
-        let wait = self.rng.between(0, 1_000);
+        let wait = self.rng.random_range(0..=1_000);
         if let Some(reason) = rejection {
             self.trace_line(node, || format!("rejects a step of {flow}"));
             self.schedule(
@@ -635,9 +637,9 @@ impl World {
             return;
         }
         let wait = if self.should_inject(50) {
-            self.rng.between(0, 300_000)
+            self.rng.random_range(0..=300_000)
         } else {
-            self.rng.between(0, 2_000)
+            self.rng.random_range(0..=2_000)
         };
         let event = Event::HostResult {
             flow,
@@ -655,11 +657,11 @@ impl World {
             && envelope.recipient == participants().notary.name
             && matches!(&envelope.body, SessionMessage::Initiate { flow, .. } if flow == NOTARISE);
         if for_notary {
-            let wait = self.rng.between(100, 5_000);
+            let wait = self.rng.random_range(100..=5_000);
             self.schedule(wait, SimEvent::Notarise(self.incarnation(node), id));
             return;
         }
-        let seed = self.rng.bytes();
+        let seed = self.rng.random();
         let event = Event::Deliver {
             inbox: id,
             envelope: Box::new(envelope),
@@ -736,9 +738,9 @@ impl World {
     fn network_delay(&mut self) -> i64 {
         let slow = self.faults.slow;
         if self.should_inject(slow) {
-            self.rng.between(50_000, 1_500_000)
+            self.rng.random_range(50_000..=1_500_000)
         } else {
-            self.rng.between(100, 20_000)
+            self.rng.random_range(100..=20_000)
         }
     }
 
@@ -749,7 +751,7 @@ impl World {
         if self.nodes[from].machine.is_none() {
             return;
         }
-        let size = 1 + self.rng.below(4) as usize;
+        let size = 1 + self.rng.random_range(0..4);
         let outbox = self.nodes[from].store.outbox.get(self.name(to));
         let behind = |sent: u64| -> Vec<(u64, Vec<u8>)> {
             let waiting = outbox.into_iter().flat_map(|outbox| &outbox.waiting);
@@ -825,19 +827,19 @@ impl World {
         if flows.is_empty() {
             return;
         }
-        let flow = *self.rng.pick(&flows);
-        if self.kills && self.rng.permille(500) {
+        let flow = *flows.choose(&mut self.rng).unwrap();
+        if self.kills && self.rng.random_bool(0.5) {
             self.killed += 1;
             self.feed(node, Event::Kill { flow });
             return;
         }
         self.feed(node, Event::Pause { flow });
         let incarnation = self.incarnation(node);
-        for _ in 0..1 + self.rng.below(2) {
-            let wait = self.rng.between(0, 30_000);
+        for _ in 0..self.rng.random_range(1..=2) {
+            let wait = self.rng.random_range(0..=30_000);
             self.schedule(wait, SimEvent::Feed(incarnation, Event::Retry { flow }));
-            if self.rng.permille(300) {
-                let wait = self.rng.between(0, 30_000);
+            if self.rng.random_bool(0.3) {
+                let wait = self.rng.random_range(0..=30_000);
                 self.schedule(wait, SimEvent::Feed(incarnation, Event::Pause { flow }));
             }
         }
@@ -872,7 +874,8 @@ impl World {
                             },
                             started_at: self.now,
                         };
-                        let (flow, seed) = (FlowId::from_bytes(self.rng.bytes()), self.rng.bytes());
+                        let (flow, seed) =
+                            (FlowId::from_bytes(self.rng.random()), self.rng.random());
                         self.feed(
                             node,
                             Event::Start {
@@ -888,7 +891,7 @@ impl World {
                 }
             }
         }
-        let wait = self.rng.between(50_000, 400_000);
+        let wait = self.rng.random_range(50_000..=400_000);
         self.schedule(wait, SimEvent::Client(number));
     }
 }

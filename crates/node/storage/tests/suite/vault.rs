@@ -16,6 +16,8 @@ use quorate_ledger::{
 };
 use quorate_storage::{Engine, Error, LockRequest, UnitOfWork};
 use quorate_testkit::tier;
+use rand::SeedableRng as _;
+use rand::rngs::Xoshiro256PlusPlus;
 use rstest::rstest;
 
 use crate::support::*;
@@ -288,13 +290,8 @@ async fn backchain_state_recorded_later_is_consumed(#[case] engine: Engine) {
 
 /// Generates a transaction graph in which each transaction consumes up to two earlier outputs.
 fn random_graph(size: usize, seed: u64) -> Vec<SignedTransaction> {
-    let mut random = seed;
-    let mut next = |bound: usize| {
-        random = random
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        (random >> 33) as usize % bound
-    };
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+    let mut next = |bound: usize| rng.random_range(0..bound);
     let mut free: Vec<StateRef> = Vec::new();
     let mut all = Vec::new();
     for _ in 0..size {

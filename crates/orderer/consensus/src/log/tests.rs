@@ -9,12 +9,14 @@ use std::sync::mpsc::channel;
 use bytes::Bytes;
 use quorate_testkit::tier;
 use raft::eraftpb::{Entry, HardState};
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::journal::WalWriter;
 use super::recovery::segment_name;
 use super::*;
 use crate::disk::DirectoryDisk;
-use crate::simulation::{Fault, SimRng};
+use crate::simulation::Fault;
 
 /// A small segment size, so that segment rollover and relocation happen often.
 const SEGMENT_BYTES: u64 = 2000;
@@ -42,7 +44,7 @@ impl Model {
     }
 
     /// Generates a random valid write and applies it to the model.
-    fn random_write(&mut self, rng: &mut SimRng) -> WalWrite {
+    fn random_write(&mut self, rng: &mut Xoshiro256PlusPlus) -> WalWrite {
         let mut write = WalWrite::default();
         if self.recovery_state.is_none() {
             *self = Self {
@@ -53,14 +55,14 @@ impl Model {
             write.recovery_state = self.recovery_state;
             return write;
         }
-        match rng.below(12) {
+        match rng.random_range(0..12) {
             0 => {
-                let index = self.last() + 1 + rng.below(5);
+                let index = self.last() + 1 + rng.random_range(0..5);
                 let snapshot = Snapshot {
                     index,
                     term: self.term() + 1,
                     members: vec![1, 2, 3],
-                    data: Bytes::from(vec![7; rng.below(300) as usize]),
+                    data: Bytes::from(vec![7; rng.random_range(0..300)]),
                 };
                 (self.first, self.prev_term) = (index + 1, snapshot.term);
                 self.entries.clear();
@@ -70,8 +72,10 @@ impl Model {
             }
             1 | 2 if self.last() > self.snapshot.as_ref().map_or(0, |snapshot| snapshot.index) => {
                 let snapshot_index = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
-                let index = snapshot_index + 1 + rng.below(self.last() - snapshot_index);
-                let keep_from = (index + 1).saturating_sub(rng.below(3)).max(self.first);
+                let index = snapshot_index + 1 + rng.random_range(0..self.last() - snapshot_index);
+                let keep_from = (index + 1)
+                    .saturating_sub(rng.random_range(0..3))
+                    .max(self.first);
                 let term_of = |index: u64| match index.checked_sub(self.first) {
                     Some(at) => self.entries[at as usize].term,
                     None => self.prev_term,
@@ -80,7 +84,7 @@ impl Model {
                     index,
                     term: term_of(index),
                     members: vec![1],
-                    data: Bytes::from(vec![9; rng.below(100) as usize]),
+                    data: Bytes::from(vec![9; rng.random_range(0..100)]),
                 };
                 let prev_term = term_of(keep_from - 1);
                 self.entries.drain(..(keep_from - self.first) as usize);
@@ -100,11 +104,12 @@ impl Model {
             5 => return write,
             _ => {
                 let snapshot_index = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
-                let from = self.last() + 1 - rng.below(3).min(self.last() - snapshot_index);
+                let from =
+                    self.last() + 1 - rng.random_range(0..3_u64).min(self.last() - snapshot_index);
                 self.entries.truncate((from - self.first) as usize);
-                let term = self.term() + rng.below(2);
-                for index in from..=from + rng.below(3) {
-                    let data = vec![index as u8; rng.below(200) as usize];
+                let term = self.term() + rng.random_range(0..2);
+                for index in from..=from + rng.random_range(0..3) {
+                    let data = vec![index as u8; rng.random_range(0..200)];
                     let entry = Entry {
                         index,
                         term,
@@ -177,7 +182,7 @@ fn group_id(id: u64) -> GroupId {
 /// Repeatedly writes batches, crashes at a random point and recovers. The recovered state must be a
 /// prefix of the writes that includes every write reported as durable.
 fn run_crash_simulation(seed: u64) {
-    let mut rng = SimRng::new(seed);
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let disk = SimDisk::new(seed);
     let mut durable_models = Models::new();
     for _ in 0..4 {
@@ -189,18 +194,19 @@ fn run_crash_simulation(seed: u64) {
             ),
         };
         assert_eq!(found(&writer, recovered), durable_models, "seed {seed}");
-        let fault = [Fault::Stop, Fault::Stop, Fault::Broken, Fault::Full][rng.below(4) as usize];
-        disk.fail_after(rng.below(120), fault);
+        let fault = [Fault::Stop, Fault::Stop, Fault::Broken, Fault::Full][rng.random_range(0..4)];
+        disk.fail_after(rng.random_range(0..120), fault);
         // The valid recovery outcomes: the state after the last successful flush, or after any
         // later write.
         let mut valid_outcomes = vec![durable_models.clone()];
         'life: for _ in 0..60 {
             let start = valid_outcomes.len() - 1;
             let mut models = valid_outcomes[start].clone();
-            for _ in 0..=rng.below(4) {
+            for _ in 0..=rng.random_range(0..4) {
                 // Groups with higher ids write rarely, so they pin old segments.
-                let group = group_id(rng.below(3) + if rng.gen_percent(3) { 3 } else { 0 });
-                if rng.gen_percent(1) && models.remove(&group).is_some() {
+                let group =
+                    group_id(rng.random_range(0..3) + if rng.random_bool(0.03) { 3 } else { 0 });
+                if rng.random_bool(0.01) && models.remove(&group).is_some() {
                     writer.remove(group);
                 } else {
                     let model = models.entry(group).or_default();
@@ -227,7 +233,7 @@ fn run_crash_simulation(seed: u64) {
             }
         }
         drop(writer);
-        if rng.gen_percent(50) {
+        if rng.random_bool(0.5) {
             disk.restart();
         } else {
             disk.crash();
@@ -246,7 +252,7 @@ fn run_crash_simulation(seed: u64) {
         );
         durable_models = after;
         drop(writer);
-        if rng.gen_percent(50) {
+        if rng.random_bool(0.5) {
             // Recovered state must survive another crash.
             disk.crash();
         }
@@ -279,7 +285,7 @@ fn segments(disk: &SimDisk) -> Vec<String> {
 /// Appends `writes` random writes, one per batch. Returns the segment name and offset at which the
 /// last batch starts.
 fn fill_wal(disk: &SimDisk, writes: u64) -> (String, u64) {
-    let mut rng = SimRng::new(1);
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
     let (mut writer, _) = open(disk).unwrap();
     let mut models = Models::new();
     let wal_index = writer.wal_index();
@@ -291,7 +297,7 @@ fn fill_wal(disk: &SimDisk, writes: u64) -> (String, u64) {
     let mut last = newest();
     for _ in 0..writes {
         let before = newest();
-        let group = group_id(rng.below(3));
+        let group = group_id(rng.random_range(0..3));
         let write = models.entry(group).or_default().random_write(&mut rng);
         writer.append(group, write);
         writer.flush().unwrap();
@@ -307,16 +313,16 @@ fn fill_wal(disk: &SimDisk, writes: u64) -> (String, u64) {
 
 #[test]
 fn bit_flip_in_durable_data_is_reported_with_location() {
-    let mut rng = SimRng::new(2);
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(2);
     let (mut rejected, mut truncated) = (0, 0);
     for round in 0..400 {
         let disk = SimDisk::new(3);
         let (newest, batch) = fill_wal(&disk, 30 + round % 20);
         let names = segments(&disk);
-        let name = &names[rng.below(names.len() as u64) as usize];
+        let name = &names[rng.random_range(0..names.len())];
         let length = disk.open(name).unwrap().length().unwrap();
-        let offset = rng.below(length);
-        disk.flip_bit(name, offset as usize, rng.next_u64() as u8);
+        let offset = rng.random_range(0..length);
+        disk.flip_bit(name, offset as usize, rng.random());
         match open(&disk) {
             Err(WalError::Corrupt {
                 file,
@@ -494,7 +500,7 @@ fn idle_group_does_not_pin_segments() {
     let (mut writer, _) = open(&disk).unwrap();
     let idle = group_id(100);
     let mut idle_model = Model::default();
-    let mut rng = SimRng::new(6);
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(6);
     writer.append(idle, idle_model.random_write(&mut rng));
     let entry = Entry {
         index: 1,

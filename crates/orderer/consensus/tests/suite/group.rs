@@ -6,11 +6,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_consensus::MAX_CACHED_BYTES;
 use quorate_consensus::eraftpb::{Entry, EntryType, Message, MessageType};
-use quorate_consensus::simulation::SimRng;
 use quorate_consensus::{
     CommittedKind, Group, GroupError, GroupId, GroupState, MembershipChange, Options, Snapshot, Wal,
 };
 use quorate_testkit::tier;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt as _, SeedableRng as _};
 
 struct Node {
     group: Group,
@@ -609,7 +610,7 @@ fn invalid_messages_are_rejected() {
 }
 
 /// Generates a nearly valid message, such as a faulty or malicious member could send.
-fn forged(rng: &mut SimRng, to: u64) -> Message {
+fn forged(rng: &mut Xoshiro256PlusPlus, to: u64) -> Message {
     let kinds = [
         MessageType::MsgHup,
         MessageType::MsgBeat,
@@ -631,39 +632,39 @@ fn forged(rng: &mut SimRng, to: u64) -> Message {
         MessageType::MsgRequestPreVote,
         MessageType::MsgRequestPreVoteResponse,
     ];
-    let number = |rng: &mut SimRng| match rng.below(40) {
+    let number = |rng: &mut Xoshiro256PlusPlus| match rng.random_range(0..40) {
         0 => u64::MAX,
         1 => u64::MAX / 2,
-        _ => rng.below(14),
+        _ => rng.random_range(0..14),
     };
     let mut message = Message {
         to,
-        from: rng.below(5),
+        from: rng.random_range(0..5),
         term: number(rng),
         log_term: number(rng),
         index: number(rng),
         commit: number(rng),
         commit_term: number(rng),
-        reject: rng.gen_percent(40),
+        reject: rng.random_bool(0.4),
         reject_hint: number(rng),
-        request_snapshot: rng.below(3),
+        request_snapshot: rng.random_range(0..3),
         priority: -1,
         ..Default::default()
     };
-    message.set_msg_type(kinds[rng.below(kinds.len() as u64) as usize]);
-    if rng.gen_percent(10) {
+    message.set_msg_type(kinds[rng.random_range(0..kinds.len())]);
+    if rng.random_bool(0.1) {
         message.context = Bytes::from_static(b"CampaignTransfer");
     }
-    if message.get_msg_type() == MessageType::MsgAppend || rng.gen_percent(5) {
+    if message.get_msg_type() == MessageType::MsgAppend || rng.random_bool(0.05) {
         let mut entries = Vec::new();
-        for offset in 1..=rng.below(4) {
+        for offset in 1..=rng.random_range(0..4) {
             let mut entry = Entry {
-                index: if rng.gen_percent(95) {
+                index: if rng.random_bool(0.95) {
                     message.index.wrapping_add(offset)
                 } else {
                     number(rng)
                 },
-                term: if rng.gen_percent(80) {
+                term: if rng.random_bool(0.8) {
                     message.log_term.max(1)
                 } else {
                     number(rng)
@@ -671,9 +672,9 @@ fn forged(rng: &mut SimRng, to: u64) -> Message {
                 ..Default::default()
             };
             entry.set_entry_type(
-                [EntryType::EntryNormal, EntryType::EntryConfChange][rng.below(2) as usize],
+                [EntryType::EntryNormal, EntryType::EntryConfChange][rng.random_range(0..2)],
             );
-            entry.data = match rng.below(4) {
+            entry.data = match rng.random_range(0..4) {
                 0 => Bytes::new(),
                 1 => Bytes::from_static(&[0x08, 0, 0x10, 0, 0x18, 4]),
                 2 => Bytes::from_static(&[0x08, 0, 0x10, 1, 0x18, 1]),
@@ -686,9 +687,11 @@ fn forged(rng: &mut SimRng, to: u64) -> Message {
     if message.get_msg_type() == MessageType::MsgSnapshot {
         let metadata = message.mut_snapshot().mut_metadata();
         metadata.index = number(rng);
-        metadata.term = rng.below(8);
-        metadata.mut_conf_state().voters = (0..rng.below(4)).map(|_| rng.below(5)).collect();
-        if rng.gen_percent(10) {
+        metadata.term = rng.random_range(0..8);
+        metadata.mut_conf_state().voters = (0..rng.random_range(0..4))
+            .map(|_| rng.random_range(0..5))
+            .collect();
+        if rng.random_bool(0.1) {
             metadata.mut_conf_state().learners = vec![4];
         }
     }
@@ -712,38 +715,38 @@ fn replay_seed() {
 }
 
 fn send_forged_messages(seed: u64) {
-    let mut rng = SimRng::new(seed);
-    let size = 1 + rng.below(3);
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+    let size = 1 + rng.random_range(0..3);
     let mut cluster = Cluster::new(&(1..=size).collect::<Vec<_>>());
-    if rng.gen_percent(70) {
+    if rng.random_bool(0.7) {
         cluster.elect(1);
         cluster.propose(1, "a");
     }
-    if rng.gen_percent(20) {
+    if rng.random_bool(0.2) {
         cluster.join(4);
     }
-    if rng.gen_percent(20) {
+    if rng.random_bool(0.2) {
         cluster.wipe(size);
     }
     for _ in 0..60 {
-        let to = if rng.gen_percent(10) {
+        let to = if rng.random_bool(0.1) {
             4
         } else {
-            1 + rng.below(size)
+            1 + rng.random_range(0..size)
         };
         let Some(node) = cluster.nodes.get_mut(&to) else {
             continue;
         };
-        match rng.below(10) {
+        match rng.random_range(0..10) {
             0 => {
                 node.group.tick();
                 node.group.probe_term(&Vec::from_iter(1..=size));
             }
             1 => drop(node.group.propose(Bytes::from_static(b"b"))),
-            2 => drop(
-                node.group
-                    .propose_membership(MembershipChange::Add(1 + rng.below(4)), Bytes::new()),
-            ),
+            2 => drop(node.group.propose_membership(
+                MembershipChange::Add(1 + rng.random_range(0..4)),
+                Bytes::new(),
+            )),
             3 => node.group.campaign(),
             _ => {
                 let message = forged(&mut rng, to);
@@ -755,7 +758,7 @@ fn send_forged_messages(seed: u64) {
                 assert!(stepped.is_ok(), "seed {seed}: {text} at {status:?}");
             }
         }
-        if rng.gen_percent(60) {
+        if rng.random_bool(0.6) {
             // Forged messages may break consensus, but must not cause a panic.
             let id = to;
             if let Err(panic) =

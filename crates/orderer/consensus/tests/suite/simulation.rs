@@ -14,12 +14,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_consensus::eraftpb::{Message, MessageType};
-use quorate_consensus::simulation::{Fault, SimDisk, SimRng};
+use quorate_consensus::simulation::{Fault, SimDisk};
 use quorate_consensus::{
     CommittedEntry, CommittedKind, Group, GroupError, GroupId, GroupState, MembershipChange,
     Options, Wal, WalError, WalOptions, WalWrite,
 };
 use quorate_testkit::tier;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt as _, SeedableRng as _};
 
 /// The number of rounds with faults. Most members tick once per round.
 const FAULT_ROUNDS: u64 = 120;
@@ -95,7 +97,7 @@ struct InFlightMessage {
 
 struct Simulation {
     seed: u64,
-    rng: SimRng,
+    rng: Xoshiro256PlusPlus,
     round: u64,
     faults_stopped: bool,
     /// Whether nodes can lose their WAL. If so, membership is fixed, because a change could leave
@@ -134,8 +136,8 @@ fn last(store: &[CommittedEntry]) -> u64 {
 
 impl Simulation {
     fn new(seed: u64) -> Self {
-        let mut rng = SimRng::new(seed);
-        let size = [1, 3, 5][rng.below(3) as usize];
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+        let size = [1, 3, 5][rng.random_range(0..3)];
         let initial_members: Vec<u64> = (1..=size).collect();
         let mut world = Self {
             seed,
@@ -245,7 +247,8 @@ impl Simulation {
         node.pending.clear();
         for group in 0..GROUPS {
             if let Some(mut replica) = node.replicas[group].take() {
-                while machine && last(&replica.store) > replica.synced && self.rng.gen_percent(50) {
+                while machine && last(&replica.store) > replica.synced && self.rng.random_bool(0.5)
+                {
                     replica.store.pop();
                 }
                 node.stores[group] = (replica.store, replica.synced);
@@ -279,7 +282,7 @@ impl Simulation {
         self.network
             .retain(|in_flight| in_flight.message.from != id && in_flight.message.to != id);
         let node = self.nodes.get_mut(&id).unwrap();
-        node.disk = SimDisk::new(self.rng.next_u64());
+        node.disk = SimDisk::new(self.rng.random());
         node.wiped = true;
         self.events.insert("lost log");
         self.start(id);
@@ -384,7 +387,7 @@ impl Simulation {
             if receiver.recv().unwrap().is_err() {
                 self.events.insert("failed write");
                 // A failed write terminates the process, and sometimes the whole machine.
-                let machine = self.rng.gen_percent(50);
+                let machine = self.rng.random_bool(0.5);
                 self.stop(id, machine);
                 return;
             }
@@ -401,16 +404,16 @@ impl Simulation {
         for message in messages {
             assert_ne!(message.get_msg_type(), MessageType::MsgPropose);
             let lost = self.cut.contains(&(message.from, message.to))
-                || (!self.faults_stopped && self.rng.gen_percent(10));
+                || (!self.faults_stopped && self.rng.random_bool(0.1));
             if message.get_msg_type() == MessageType::MsgSnapshot {
-                let reported = !(lost && self.rng.gen_percent(50));
+                let reported = !(lost && self.rng.random_bool(0.5));
                 let sender = self.nodes.get_mut(&message.from).unwrap();
                 if let Some(replica) = sender.replicas[group].as_mut() {
                     replica.group.report_snapshot(message.to, reported);
                 }
             }
             if lost {
-                if self.rng.gen_percent(20) {
+                if self.rng.random_bool(0.2) {
                     let sender = self.nodes.get_mut(&message.from).unwrap();
                     if let Some(replica) = sender.replicas[group].as_mut() {
                         replica.group.report_unreachable(message.to);
@@ -418,16 +421,16 @@ impl Simulation {
                 }
                 continue;
             }
-            let copies = if !self.faults_stopped && self.rng.gen_percent(5) {
+            let copies = if !self.faults_stopped && self.rng.random_bool(0.05) {
                 2
             } else {
                 1
             };
             for _ in 0..copies {
-                let delay = match self.rng.below(20) {
+                let delay = match self.rng.random_range(0..20) {
                     _ if self.faults_stopped => 0,
-                    0 => self.rng.below(30),
-                    _ => self.rng.below(2),
+                    0 => self.rng.random_range(0..30),
+                    _ => self.rng.random_range(0..2),
                 };
                 self.network.push(InFlightMessage {
                     due: self.round + delay,
@@ -450,7 +453,7 @@ impl Simulation {
             let at = if self.faults_stopped {
                 due[0]
             } else {
-                due[self.rng.below(due.len() as u64) as usize]
+                due[self.rng.random_range(0..due.len())]
             };
             let in_flight = self.network.remove(at);
             let to = in_flight.message.to;
@@ -470,8 +473,8 @@ impl Simulation {
             self.settle(to);
             if self.faults_stopped {
                 self.flush(to, u64::MAX);
-            } else if self.rng.gen_percent(60) {
-                let count = self.rng.below(3);
+            } else if self.rng.random_bool(0.6) {
+                let count = self.rng.random_range(0..3);
                 self.flush(to, count);
             }
         }
@@ -484,20 +487,24 @@ impl Simulation {
     /// Randomly issues proposals, snapshots, membership changes and leadership transfers.
     fn work(&mut self, id: u64) {
         for group in 0..GROUPS {
-            let roll = self.rng.below(100);
+            let roll = self.rng.random_range(0..100);
             let (history, proposals) = (&mut self.history[group], &mut self.proposals);
             let node = self.nodes.get_mut(&id).unwrap();
             let Some(replica) = node.replicas[group].as_mut() else {
                 continue;
             };
             let status = replica.group.status();
-            if self.rng.gen_percent(20) {
+            if self.rng.random_bool(0.2) {
                 replica.synced = last(&replica.store);
             }
             if roll < 8 && last(&replica.store) > 0 {
                 // The application state must be durable before the WAL discards the entries that
                 // produced it.
-                let index = last(&replica.store) - self.rng.below(3).min(last(&replica.store) - 1);
+                let index = last(&replica.store)
+                    - self
+                        .rng
+                        .random_range(0..3_u64)
+                        .min(last(&replica.store) - 1);
                 if let Ok(write) = replica
                     .group
                     .take_snapshot(index, Bytes::from(index.to_string()))
@@ -519,13 +526,13 @@ impl Simulation {
                 let data = format!(
                     "{group}/{}/{}",
                     proposals,
-                    "x".repeat(self.rng.below(90) as usize)
+                    "x".repeat(self.rng.random_range(0..90))
                 );
                 let _ = replica.group.propose(data.into());
             } else if roll < 44 && !self.faults_stopped && !self.wipes {
                 let members: Vec<u64> = status.members.iter().map(|member| member.id).collect();
-                let change = if self.rng.gen_percent(50) && members.len() > 2 {
-                    MembershipChange::Remove(members[self.rng.below(members.len() as u64) as usize])
+                let change = if self.rng.random_bool(0.5) && members.len() > 2 {
+                    MembershipChange::Remove(members[self.rng.random_range(0..members.len())])
                 } else if history.max_id < MAX_NODES && members.len() < 5 {
                     MembershipChange::Add(history.max_id + 1)
                 } else {
@@ -540,7 +547,7 @@ impl Simulation {
                     history.max_id = added;
                 }
             } else if roll < 47 {
-                let to = status.members[self.rng.below(status.members.len() as u64) as usize].id;
+                let to = status.members[self.rng.random_range(0..status.members.len())].id;
                 replica.group.transfer_leader(to);
             }
         }
@@ -589,13 +596,13 @@ impl Simulation {
 
     fn inject_fault(&mut self) {
         let ids = self.ids();
-        let id = ids[self.rng.below(ids.len() as u64) as usize];
-        match self.rng.below(100) {
+        let id = ids[self.rng.random_range(0..ids.len())];
+        match self.rng.random_range(0..100) {
             0..3 if self.is_up(id) => {
-                let machine = self.rng.gen_percent(60);
+                let machine = self.rng.random_bool(0.6);
                 self.stop(id, machine);
             }
-            3 if self.rng.gen_percent(20) => {
+            3 if self.rng.random_bool(0.2) => {
                 self.events.insert("cluster crash");
                 for id in ids {
                     if self.is_up(id) {
@@ -605,8 +612,8 @@ impl Simulation {
             }
             4..6 => {
                 let fault = [Fault::Stop, Fault::Stop, Fault::Broken, Fault::Full]
-                    [self.rng.below(4) as usize];
-                let after = self.rng.below(30);
+                    [self.rng.random_range(0..4)];
+                let after = self.rng.random_range(0..30);
                 self.nodes[&id].disk.fail_after(after, fault);
             }
             6..9 => {
@@ -615,14 +622,14 @@ impl Simulation {
                 let side: BTreeSet<u64> = ids
                     .iter()
                     .copied()
-                    .filter(|_| self.rng.gen_percent(50))
+                    .filter(|_| self.rng.random_bool(0.5))
                     .collect();
                 for &a in &ids {
                     for &b in &ids {
                         if side.contains(&a) && !side.contains(&b) {
                             self.cut.insert((a, b));
                             self.events.insert("partition");
-                            if self.rng.gen_percent(90) {
+                            if self.rng.random_bool(0.9) {
                                 self.cut.insert((b, a));
                             }
                         }
@@ -633,13 +640,13 @@ impl Simulation {
             14..18 => {
                 self.events.insert("pause");
                 self.nodes.get_mut(&id).unwrap().paused_until =
-                    FAULT_ROUNDS.min(self.round + self.rng.below(30))
+                    FAULT_ROUNDS.min(self.round + self.rng.random_range(0..30))
             }
             18..30 if self.wipes => self.wipe(id),
             _ => {}
         }
         for id in self.ids() {
-            if !self.is_up(id) && self.rng.gen_percent(10) {
+            if !self.is_up(id) && self.rng.random_bool(0.1) {
                 // Repair the disk, keeping its contents.
                 self.nodes[&id].disk.fail_after(u64::MAX, Fault::Stop);
                 self.start(id);
@@ -656,7 +663,7 @@ impl Simulation {
             if !self.is_up(id) || self.round < self.nodes[&id].paused_until {
                 continue;
             }
-            if self.faults_stopped || self.rng.gen_percent(90) {
+            if self.faults_stopped || self.rng.random_bool(0.9) {
                 let node = self.nodes.get_mut(&id).unwrap();
                 for replica in node.replicas.iter_mut().flatten() {
                     replica.group.tick();
@@ -671,7 +678,7 @@ impl Simulation {
                 let count = if self.faults_stopped {
                     u64::MAX
                 } else {
-                    self.rng.below(4)
+                    self.rng.random_range(0..4)
                 };
                 self.flush(id, count);
             }

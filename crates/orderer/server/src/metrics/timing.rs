@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use quorate_runtime::metrics::Histogram;
 use quorate_runtime::metrics::families::HistogramVec;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt as _, SeedableRng as _};
 
 /// The maximum number of samples per series kept between two StatsD writes. Beyond this, reservoir
 /// sampling keeps a uniform subset.
@@ -69,11 +71,21 @@ impl Timing {
     }
 }
 
-#[derive(Default)]
 struct Reservoir {
     seen: u64,
     samples: Vec<f64>,
-    rng_state: u64,
+    rng: Xoshiro256PlusPlus,
+}
+
+impl Default for Reservoir {
+    fn default() -> Self {
+        Self {
+            seen: 0,
+            samples: Vec::new(),
+            // The choice of samples need not be unpredictable.
+            rng: Xoshiro256PlusPlus::seed_from_u64(0),
+        }
+    }
 }
 
 impl Reservoir {
@@ -83,13 +95,8 @@ impl Reservoir {
             self.samples.push(value);
             return;
         }
-        // Reservoir sampling: the n-th value is kept with probability MAX_SAMPLES / n. The choice
-        // need not be unpredictable, so a linear congruential generator is sufficient.
-        self.rng_state = self
-            .rng_state
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        let slot = (self.rng_state >> 11) % self.seen;
+        // Reservoir sampling: the n-th value is kept with probability MAX_SAMPLES / n.
+        let slot = self.rng.random_range(0..self.seen);
         if let Some(slot) = usize::try_from(slot)
             .ok()
             .and_then(|slot| self.samples.get_mut(slot))

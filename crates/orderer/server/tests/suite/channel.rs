@@ -10,6 +10,7 @@ use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::proto::common::Block;
 use quorate_orderer::channel::{Ack, Halt};
 use quorate_testkit::tier;
+use rand::RngExt as _;
 use serde_json::Value;
 
 use crate::simulated::{
@@ -464,7 +465,7 @@ impl FaultRun {
                 return;
             }
             self.number += 1;
-            let node = ids[self.world.rng.below(ids.len() as u64) as usize];
+            let node = ids[self.world.rng.random_range(0..ids.len())];
             let ack = if self.number.is_multiple_of(3) {
                 Ack::Enqueued
             } else {
@@ -485,7 +486,7 @@ impl FaultRun {
         if ids.is_empty() {
             return;
         }
-        let node = ids[self.world.rng.below(ids.len() as u64) as usize];
+        let node = ids[self.world.rng.random_range(0..ids.len())];
         let Some(view) = &self.world.nodes[&node].view else {
             return;
         };
@@ -515,9 +516,9 @@ impl FaultRun {
 
     fn inject_fault(&mut self) {
         let world = &mut self.world;
-        let victim = world.rng.below(4) + 1;
+        let victim = world.rng.random_range(0..4) + 1;
         let alive = world.nodes.contains_key(&victim);
-        match world.rng.below(24) {
+        match world.rng.random_range(0..24) {
             0 if world.down.is_empty() && alive => {
                 world.crash(victim);
                 self.faults.insert(Fault::Crash);
@@ -536,14 +537,14 @@ impl FaultRun {
                 world.break_disk(victim);
                 self.faults.extend(alive.then_some(Fault::DiskFailure));
             }
-            7 if world.rng.gen_percent(10) => {
+            7 if world.rng.random_bool(0.1) => {
                 let all: Vec<u64> = world.nodes.keys().copied().collect();
                 all.into_iter().for_each(|id| world.crash(id));
                 self.faults.insert(Fault::CrashAll);
             }
             8 => self.update(),
             _ => {
-                let count = world.rng.below(8);
+                let count = world.rng.random_range(0..8);
                 self.send(count);
             }
         }
@@ -569,7 +570,7 @@ fn run_schedule(seed: u64) -> BTreeSet<Fault> {
     for _ in 0..60 {
         run.inject_fault();
         run.start_new_consenter();
-        let delay = run.world.rng.below(900);
+        let delay = run.world.rng.random_range(0..900);
         run.world.advance(delay);
     }
     run.world.check_chains();

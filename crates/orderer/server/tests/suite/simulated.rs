@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_blockstore::StoredBlock;
-use quorate_consensus::simulation::{Fault, SimDisk, SimRng};
+use quorate_consensus::simulation::{Fault, SimDisk};
 use quorate_consensus::{Group, GroupId, Options, Wal, WalOptions, WalWrite};
 use quorate_fabric::block;
 use quorate_fabric::config::{ChannelConfig, compute_update, sign_update};
@@ -32,6 +32,8 @@ use quorate_orderer::channel::core::{
 };
 use quorate_orderer::channel::{Ack, ForwardError, Submission, SubmitError, Transaction};
 use quorate_runtime::Entropy;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt as _, SeedableRng as _};
 
 /// 2026-11-20, a few hours after the fixtures were recorded.
 pub(crate) const WALL: UnixTime = UnixTime(1_795_200_000);
@@ -114,7 +116,7 @@ pub(crate) struct Simulation {
     pub(crate) nodes: BTreeMap<u64, Node>,
     pub(crate) down: BTreeMap<u64, (Vec<StoredBlock>, Arc<SimDisk>)>,
     pub(crate) now: Duration,
-    pub(crate) rng: SimRng,
+    pub(crate) rng: Xoshiro256PlusPlus,
     /// The percentage of consensus messages that are lost.
     pub(crate) loss: u64,
     /// The percentage of consensus messages that are duplicated.
@@ -238,7 +240,7 @@ impl Simulation {
             nodes: BTreeMap::new(),
             down: BTreeMap::new(),
             now: Duration::from_secs(1),
-            rng: SimRng::new(seed),
+            rng: Xoshiro256PlusPlus::seed_from_u64(seed),
             loss: 0,
             duplicates: 0,
             delay: 3,
@@ -346,17 +348,18 @@ impl Simulation {
         let mut node = self.nodes.remove(&id).unwrap();
         // Any prefix of the pending WAL writes may have reached the disk.
         while let Some((_, write)) = node.unwritten.pop_front() {
-            if self.rng.gen_percent(40) {
+            if self.rng.random_bool(0.4) {
                 break;
             }
-            if self.rng.gen_percent(40) {
-                node.disk.fail_after(self.rng.below(3), Fault::Stop);
+            if self.rng.random_bool(0.4) {
+                node.disk
+                    .fail_after(self.rng.random_range(0..3), Fault::Stop);
             }
             node.log.append(GROUP, write, Box::new(|_| ()));
         }
         node.disk.crash();
         let unsynced = (node.chain.len() - node.synced) as u64;
-        let lost = self.rng.below(unsynced + 1) as usize;
+        let lost = self.rng.random_range(0..=unsynced) as usize;
         let keep = node.chain.len() - lost;
         node.chain.truncate(keep);
         self.down.insert(id, (node.chain, node.disk));
@@ -424,14 +427,14 @@ impl Simulation {
             channel_id: "fixture".to_owned(),
             ..ChannelHeader::default()
         };
-        let nonce = self.rng.next_u64().to_be_bytes();
+        let nonce = self.rng.random::<u64>().to_be_bytes();
         envelope::sign(&header, data.to_vec(), &nonce, &*CLIENT).unwrap()
     }
 
     /// Submits a message to a node, randomly marked as verified or unverified, and returns its
     /// index in `outcomes`.
     pub(crate) fn submit(&mut self, node: u64, envelope: RawEnvelope, ack: Ack) -> usize {
-        if self.rng.gen_percent(UNVERIFIED) {
+        if self.rng.random_range(0..100) < UNVERIFIED {
             return self.submit_unverified(node, envelope, ack);
         }
         let validated_at = self.nodes[&node].view.as_ref().unwrap().config.sequence();
@@ -474,7 +477,7 @@ impl Simulation {
 
     fn validate_update(&mut self, node: u64, update: &RawEnvelope) -> Result<Submission, String> {
         let view = self.nodes[&node].view.clone().unwrap();
-        let entropy = Entropy::seeded(self.rng.next_u64());
+        let entropy = Entropy::seeded(self.rng.random());
         let context = UpdateContext {
             config: &view.config,
             consenters: &view.consenters,
@@ -536,7 +539,7 @@ impl Simulation {
             Delivery::Pull(..) => self.pull_delay,
             _ => self.delay,
         };
-        let delay = Duration::from_micros(500 + self.rng.below(longest * 1000));
+        let delay = Duration::from_micros(500 + self.rng.random_range(0..longest * 1000));
         self.next_due += 1;
         self.due.insert(
             (self.now + delay, self.next_due),
@@ -650,10 +653,10 @@ impl Simulation {
             }
             Delivery::Probe(leader, timeout, _) => {
                 // A partition only sometimes breaks the connection visibly.
-                let apart = self.is_cut(to, leader) && self.rng.gen_percent(30);
+                let apart = self.is_cut(to, leader) && self.rng.random_bool(0.3);
                 if self.nodes.contains_key(&leader)
                     && !apart
-                    && !self.rng.gen_percent(self.false_alarm_percent)
+                    && self.rng.random_range(0..100) >= self.false_alarm_percent
                 {
                     self.schedule_probe(to, leader, timeout);
                     return;
@@ -811,10 +814,10 @@ impl Simulation {
                     metadata,
                 } => {
                     let payload = Bytes::from(payload.concat());
-                    if self.is_cut(id, to) || self.rng.gen_percent(self.loss) {
+                    if self.is_cut(id, to) || self.rng.random_range(0..100) < self.loss {
                         continue;
                     }
-                    let copies = 1 + usize::from(self.rng.gen_percent(self.duplicates));
+                    let copies = 1 + usize::from(self.rng.random_range(0..100) < self.duplicates);
                     for _ in 0..copies {
                         let message = Delivery::Message {
                             from: id,
@@ -838,7 +841,8 @@ impl Simulation {
                     let demanding = validated_at.is_none() || term.is_some();
                     let result = if self.is_cut(id, to) || !self.nodes.contains_key(&to) {
                         Err(ForwardError::Failed("no connection".to_owned()))
-                    } else if demanding && self.rng.gen_percent(self.basic_leader_percent) {
+                    } else if demanding && self.rng.random_range(0..100) < self.basic_leader_percent
+                    {
                         Err(ForwardError::Unsupported)
                     } else {
                         let envelope = RawEnvelope::decode(envelope).unwrap();
@@ -952,8 +956,8 @@ impl Simulation {
     /// Schedules a disk failure after a random number of operations. The failure crashes the node.
     pub(crate) fn break_disk(&mut self, id: u64) {
         let (after, fault) = (
-            self.rng.below(20),
-            [Fault::Broken, Fault::Full, Fault::Stop][self.rng.below(3) as usize],
+            self.rng.random_range(0..20),
+            [Fault::Broken, Fault::Full, Fault::Stop][self.rng.random_range(0..3)],
         );
         if let Some(node) = self.nodes.get(&id) {
             node.disk.fail_after(after, fault);

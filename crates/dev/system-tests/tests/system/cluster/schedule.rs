@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use prost::Message as _;
 use quorate_testkit::tier;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::members::latest_config;
@@ -11,7 +13,7 @@ use crate::cluster::support::checker::check_ledgers;
 use crate::cluster::support::client::Load;
 use crate::cluster::support::network::{ChannelSettings, Network};
 use crate::cluster::support::switch::Interruption;
-use crate::cluster::support::{SeededRng, until};
+use crate::cluster::support::until;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
@@ -70,11 +72,11 @@ async fn five_orderers_lose_no_acknowledged_envelope() {
 }
 
 /// Returns `count` faults: each kind once in random order, then random kinds.
-fn random_schedule(kinds: &[Fault], count: usize, rng: &mut SeededRng) -> Vec<Fault> {
+fn random_schedule(kinds: &[Fault], count: usize, rng: &mut Xoshiro256PlusPlus) -> Vec<Fault> {
     let mut unused = kinds.to_vec();
     let next = |_| match unused.len() {
-        0 => kinds[rng.below(kinds.len())],
-        left => unused.remove(rng.below(left)),
+        0 => kinds[rng.random_range(0..kinds.len())],
+        left => unused.remove(rng.random_range(0..left)),
     };
     (0..count).map(next).collect()
 }
@@ -83,7 +85,7 @@ fn random_schedule(kinds: &[Fault], count: usize, rng: &mut SeededRng) -> Vec<Fa
 /// nothing acknowledged is lost.
 async fn run_fault_schedule(orderers: usize, kinds: &[Fault], faults: usize) {
     let seed = tier::seed();
-    let rng = &mut SeededRng::new(seed);
+    let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
     let schedule = random_schedule(kinds, faults, rng);
     let rules = ChannelSettings {
         election_tick: 5,
@@ -98,8 +100,10 @@ async fn run_fault_schedule(orderers: usize, kinds: &[Fault], faults: usize) {
     for (number, fault) in schedule.iter().enumerate() {
         let leader = network.leader(&all).await;
         // The fault must hit envelopes that are in flight.
-        load.at_high_rate(sleep(rng.millis(tier::scale(100, 300))))
-            .await;
+        load.at_high_rate(sleep(Duration::from_millis(
+            rng.random_range(0..tier::scale(100, 300)),
+        )))
+        .await;
         let start = Instant::now();
         let served = inject(*fault, &mut network, &load, &all, leader, rng).await;
         network.wait_for_sync(&all).await;
@@ -129,10 +133,10 @@ async fn inject(
     load: &Load,
     all: &[usize],
     leader: usize,
-    rng: &mut SeededRng,
+    rng: &mut Xoshiro256PlusPlus,
 ) -> Duration {
     // In a one-orderer cluster, all roles are the same orderer.
-    let follower = (leader + 1 + rng.below((all.len() - 1).max(1))) % all.len();
+    let follower = (leader + 1 + rng.random_range(0..(all.len() - 1).max(1))) % all.len();
     let another = all
         .iter()
         .copied()
@@ -150,7 +154,7 @@ async fn inject(
                 Fault::Silence => Interruption::Silent,
                 _ => Interruption::Cut,
             };
-            let one = [leader, another][rng.below(2)];
+            let one = [leader, another][rng.random_range(0..2)];
             let apart = [one, follower].into_iter().take(minority);
             network.switch.isolate(apart, how);
             let served = load.wait_for_progress(20).await;
@@ -160,7 +164,7 @@ async fn inject(
         Fault::KillAll => {
             let mut order = all.to_vec();
             while !order.is_empty() {
-                let number = order.remove(rng.below(order.len()));
+                let number = order.remove(rng.random_range(0..order.len()));
                 network.orderers[number].kill();
             }
             for number in all {

@@ -10,6 +10,8 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use rand::RngExt as _;
+use rand::rngs::Xoshiro256PlusPlus;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
@@ -20,7 +22,7 @@ use crate::faults::support::network::{
     Engine, Network, NodePlan, SHORT_WAIT_INTERVAL, TAKEOVER_LIMIT, run,
 };
 use crate::faults::support::payments::{Load, Payer, issue};
-use crate::faults::support::{SeededRng, TIMEOUT, millis, until};
+use crate::faults::support::{TIMEOUT, millis, until};
 
 /// Each of the two instances is suspended once inside a transaction and once between transactions.
 const ROUNDS: usize = 4;
@@ -43,7 +45,7 @@ async fn suspended_holder_is_fenced_on_postgres() -> Result<()> {
 
 async fn check_fencing(engine: Engine) -> Result<()> {
     let _machine = machine::shared();
-    let mut rng = SeededRng::seeded();
+    let mut rng = tier::rng();
     let (in_flight, coins) = tier::scale((3, 6), (8, 30));
     let node = NodePlan::hot_cold("PartyB", &["whenLost = EXIT", "whenLost = STANDBY"]);
     let plan = [
@@ -86,7 +88,7 @@ async fn check_fencing(engine: Engine) -> Result<()> {
 async fn suspend_and_resume(
     network: &mut Network,
     load: &Load,
-    rng: &mut SeededRng,
+    rng: &mut Xoshiro256PlusPlus,
     in_transaction: bool,
 ) -> Result<Duration> {
     let labels = ["PartyB/1", "PartyB/2"];
@@ -97,7 +99,7 @@ async fn suspend_and_resume(
     };
     load.wait_for_payments(1).await?;
     if tier::is_full() {
-        sleep(rng.between(LOAD_DURATION.0, LOAD_DURATION.1)).await;
+        sleep(rng.random_range(LOAD_DURATION.0..=LOAD_DURATION.1)).await;
     }
 
     let mut database = NodeDatabase::open(&network.machine(hot).database).await?;
@@ -202,7 +204,7 @@ async fn suspend(
     network: &mut Network,
     hot: &str,
     database: &mut NodeDatabase,
-    rng: &mut SeededRng,
+    rng: &mut Xoshiro256PlusPlus,
     in_transaction: bool,
 ) -> Result<()> {
     let machine = network.machine(hot);
@@ -215,7 +217,7 @@ async fn suspend(
             return Ok(());
         }
         machine.signal(Signal::CONT)?;
-        sleep(rng.between(Duration::from_millis(1), Duration::from_millis(20))).await;
+        sleep(rng.random_range(Duration::from_millis(1)..=Duration::from_millis(20))).await;
     }
     bail!(
         "{hot} was never stopped {}",

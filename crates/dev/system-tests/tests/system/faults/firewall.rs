@@ -10,12 +10,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use quorate_testkit::ports::free_port;
 use quorate_testkit::{machine, tier};
+use rand::RngExt as _;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::faults::support::network::{Engine, Network, NodePlan, get, quorate, run};
 use crate::faults::support::payments::{Load, Payer, issue};
-use crate::faults::support::{SeededRng, TIMEOUT, ledger_dump, millis, until};
+use crate::faults::support::{TIMEOUT, choose_victim, ledger_dump, millis, until};
 
 /// What each coin is worth, in minor units.
 const COIN_VALUE: i64 = 1_000_000;
@@ -266,7 +267,7 @@ fn payer(network: &mut Network, payer: &str, payee: &str, prefix: &'static str) 
 /// Kills every process once, and then random ones until each party has made `payments`.
 async fn kills(engine: Engine, payments: u64) -> Result<()> {
     let _machine = machine::shared();
-    let mut rng = SeededRng::seeded();
+    let mut rng = tier::rng();
     let (in_flight, coins) = tier::scale((2, 4), (6, 30));
     let pause = Duration::from_millis(tier::scale(200, 1));
     let FirewalledNetwork {
@@ -296,10 +297,10 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
         if first_round {
             loads[0].wait_for_payments(1).await?;
         } else {
-            sleep(rng.between(KILL_INTERVAL.0, KILL_INTERVAL.1)).await;
+            sleep(rng.random_range(KILL_INTERVAL.0..=KILL_INTERVAL.1)).await;
         }
-        let victim = rng.victim(kills, victims);
-        let downtime = rng.between(DOWNTIME.0, DOWNTIME.1);
+        let victim = choose_victim(&mut rng, kills, victims);
+        let downtime = rng.random_range(DOWNTIME.0..=DOWNTIME.1);
         match firewalls.get_mut(victim) {
             Some(firewall) => {
                 firewall.kill()?;

@@ -13,6 +13,9 @@ use anyhow::{Context, Result, bail, ensure};
 use quorate_ledger::TxId;
 use quorate_rpc::{Client, Event, TrackFrom};
 use quorate_testkit::{machine, tier};
+use rand::RngExt as _;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::seq::SliceRandom as _;
 use rustix::process::Signal;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -24,7 +27,7 @@ use crate::faults::support::network::{
     Engine, Network, NodePlan, PROMPT_TAKEOVER, SHORT_WAIT_INTERVAL, run,
 };
 use crate::faults::support::payments::{Load, Payer, Settled, issue};
-use crate::faults::support::{SeededRng, TIMEOUT, millis, until};
+use crate::faults::support::{TIMEOUT, millis, until};
 
 /// Intervals between the payments of the two clients.
 const B_PAYS_EVERY: Duration = Duration::from_millis(150);
@@ -140,8 +143,11 @@ async fn payments_survive_database_server_and_peer_faults() -> Result<()> {
 
 /// Injects each of `kinds` once, alternating between the two nodes.
 async fn inject_once(kinds: &[FaultKind]) -> Result<()> {
-    let mut rng = SeededRng::seeded();
-    let nodes = NODES.into_iter().cycle().skip(rng.below(NODES.len()));
+    let mut rng = tier::rng();
+    let nodes = NODES
+        .into_iter()
+        .cycle()
+        .skip(rng.random_range(0..NODES.len()));
     let faults = kinds.iter().zip(nodes).map(|(kind, node)| {
         let hits_all = FaultKind::NETWORK_WIDE_FAULTS.contains(kind);
         (*kind, if hits_all { "all" } else { node })
@@ -159,7 +165,7 @@ async fn payments_survive_all_faults() -> Result<()> {
     let schedule = node_faults
         .flat_map(|kind| NODES.map(|node| (kind, node)))
         .chain(FaultKind::NETWORK_WIDE_FAULTS.map(|kind| (kind, "all")));
-    let times = inject(schedule.collect(), SeededRng::seeded()).await?;
+    let times = inject(schedule.collect(), tier::rng()).await?;
     let all: Vec<Duration> = times.into_values().flatten().collect();
     let late = all
         .iter()
@@ -170,11 +176,9 @@ async fn payments_survive_all_faults() -> Result<()> {
 }
 
 /// Injects the faults in random order while payments flow, and then checks the databases.
-async fn inject(mut schedule: Schedule, mut rng: SeededRng) -> Result<Takeovers> {
+async fn inject(mut schedule: Schedule, mut rng: Xoshiro256PlusPlus) -> Result<Takeovers> {
     let _machine = machine::shared();
-    for last in (1..schedule.len()).rev() {
-        schedule.swap(last, rng.below(last + 1));
-    }
+    schedule.shuffle(&mut rng);
     // Each in-flight payment needs its own coin.
     let (in_flight, coins) = tier::scale((2, 6), (30, 100));
     let plan = [
@@ -212,12 +216,12 @@ async fn inject(mut schedule: Schedule, mut rng: SeededRng) -> Result<Takeovers>
     let mut number = 0;
     while let Some((kind, node)) = schedule.pop() {
         number += 1;
-        sleep(rng.between(FAULT_DELAY.0, FAULT_DELAY.1)).await;
+        sleep(rng.random_range(FAULT_DELAY.0..=FAULT_DELAY.1)).await;
         let at = started.elapsed();
         let fault = Fault {
             kind,
             node,
-            duration: rng.between(FAULT_DURATION.0, FAULT_DURATION.1),
+            duration: rng.random_range(FAULT_DURATION.0..=FAULT_DURATION.1),
         };
         let description = format!(
             "fault {number}: {kind:?} of {node} for {}",
@@ -233,8 +237,11 @@ async fn inject(mut schedule: Schedule, mut rng: SeededRng) -> Result<Takeovers>
         });
         // Sometimes the next fault hits another node before this node has recovered.
         let next = schedule.last().map_or(node, |(_, next)| *next);
-        let overlapping =
-            !degraded && node != "all" && next != node && next != "all" && rng.below(3) == 0;
+        let overlapping = !degraded
+            && node != "all"
+            && next != node
+            && next != "all"
+            && rng.random_range(0..3) == 0;
         degraded = overlapping;
         let healed = if overlapping {
             "no time to recover".to_owned()

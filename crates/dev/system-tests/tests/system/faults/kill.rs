@@ -4,13 +4,14 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use rand::RngExt as _;
 use tokio::time::{Instant, sleep};
 
 use quorate_testkit::{machine, tier};
 
 use crate::faults::support::network::{Engine, Network, NodePlan};
 use crate::faults::support::payments::{Load, Payer, issue};
-use crate::faults::support::{SeededRng, ledger_dump, millis};
+use crate::faults::support::{choose_victim, ledger_dump, millis};
 
 /// What each coin is worth, in minor units.
 const COIN_VALUE: i64 = 1_000_000;
@@ -34,7 +35,7 @@ async fn payments_survive_kills_on_postgres() -> Result<()> {
 /// settled.
 async fn kills(engine: Engine) -> Result<()> {
     let _machine = machine::shared();
-    let mut rng = SeededRng::seeded();
+    let mut rng = tier::rng();
     let (payments, in_flight, coins) = tier::scale((0, 4, 8), (1_000, 12, 40));
     let nodes = ["Notary", "PartyA", "PartyB"];
     let mut network = Network::new(engine, &nodes.map(NodePlan::single)).await?;
@@ -55,11 +56,11 @@ async fn kills(engine: Engine) -> Result<()> {
             // recovery.
             load.wait_for_payments(2).await?;
         } else {
-            sleep(rng.between(KILL_INTERVAL.0, KILL_INTERVAL.1)).await;
+            sleep(rng.random_range(KILL_INTERVAL.0..=KILL_INTERVAL.1)).await;
         }
-        let victim = network.machine(nodes[rng.victim(kills, nodes.len())]);
+        let victim = network.machine(nodes[choose_victim(&mut rng, kills, nodes.len())]);
         victim.kill()?;
-        sleep(rng.between(DOWNTIME.0, DOWNTIME.1)).await;
+        sleep(rng.random_range(DOWNTIME.0..=DOWNTIME.1)).await;
         victim.spawn()?;
         victim.wait_until_active().await?;
         kills += 1;

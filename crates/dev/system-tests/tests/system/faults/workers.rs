@@ -4,13 +4,14 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use rand::RngExt as _;
 use tokio::time::{Instant, sleep};
 
 use quorate_testkit::{machine, tier};
 
 use crate::faults::support::network::{Engine, Network, NodePlan};
 use crate::faults::support::payments::{Load, Payer, issue};
-use crate::faults::support::{SeededRng, TIMEOUT, ledger_dump, millis, until};
+use crate::faults::support::{TIMEOUT, choose_victim, ledger_dump, millis, until};
 
 /// What each coin is worth, in minor units.
 const COIN_VALUE: i64 = 1_000_000;
@@ -112,7 +113,7 @@ async fn payments_continue_with_remaining_worker() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn payments_survive_worker_kills_on_postgres() -> Result<()> {
     let _machine = machine::shared();
-    let mut rng = SeededRng::seeded();
+    let mut rng = tier::rng();
     let (payments, in_flight, coins) = tier::scale((0, 3, 6), (100, 8, 20));
     let mut network = Network::new(Engine::Postgres, &plan()).await?;
     network.start().await?;
@@ -126,16 +127,16 @@ async fn payments_survive_worker_kills_on_postgres() -> Result<()> {
             // recovery.
             load.wait_for_payments(2).await?;
         } else {
-            sleep(rng.between(KILL_INTERVAL.0, KILL_INTERVAL.1)).await;
+            sleep(rng.random_range(KILL_INTERVAL.0..=KILL_INTERVAL.1)).await;
         }
         // Kill only one worker at a time, so that the notary stays available.
-        let victim = network.machine(["Worker1", "Worker2"][rng.victim(kills, 2)]);
+        let victim = network.machine(["Worker1", "Worker2"][choose_victim(&mut rng, kills, 2)]);
         victim.kill()?;
         if kills < 2 {
             // At least one of these payments starts and ends without the victim.
             load.wait_for_payments(in_flight as u64 + 1).await?;
         } else {
-            sleep(rng.between(DOWNTIME.0, DOWNTIME.1)).await;
+            sleep(rng.random_range(DOWNTIME.0..=DOWNTIME.1)).await;
         }
         victim.spawn()?;
         victim.wait_until_active().await?;

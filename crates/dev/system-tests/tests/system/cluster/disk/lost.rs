@@ -2,10 +2,12 @@
 
 use std::fs;
 use std::ops::Range;
+use std::time::Duration;
 
 use prost::Message as _;
 use quorate_testkit::directory;
 use quorate_testkit::tier;
+use rand::RngExt as _;
 use tokio::time::sleep;
 
 use super::{command, wait_until_voting};
@@ -13,7 +15,7 @@ use crate::cluster::support::checker::check_ledgers;
 use crate::cluster::support::client::{Load, Submissions};
 use crate::cluster::support::network::{CHANNEL, ChannelSettings, Network};
 use crate::cluster::support::switch::Interruption;
-use crate::cluster::support::{SeededRng, until};
+use crate::cluster::support::until;
 
 const BUFFER: &str = "GENERAL_CLUSTER_REPLICATIONBUFFERSIZE";
 
@@ -224,10 +226,10 @@ async fn lagging_consenter_fetches_missing_blocks() {
     // Catch-up resumes after a kill.
     network.orderers[away].kill();
     submissions.extend(fill(&network, leader, missed..missed + again).await);
-    let mut rng = SeededRng::new(tier::seed());
+    let mut rng = tier::rng();
     for _ in 0..kills {
         network.run(away).await;
-        sleep(rng.millis(100)).await;
+        sleep(Duration::from_millis(rng.random_range(0..100))).await;
         network.orderers[away].kill();
     }
     network.run(away).await;
@@ -274,10 +276,10 @@ async fn replication_resumes_after_kill() {
     network.switch.heal();
     network.run(1).await;
 
-    let mut rng = SeededRng::new(tier::seed());
+    let mut rng = tier::rng();
     let mut heights = vec![shown.height];
     for _ in 1..kills {
-        sleep(rng.millis(60)).await;
+        sleep(Duration::from_millis(rng.random_range(0..60))).await;
         heights.push(network.orderers[1].height().await);
         network.orderers[1].kill();
         network.run(1).await;

@@ -18,13 +18,15 @@ use quorate_orderer_admin::grpc::{
     AtomicBroadcastClient, DeliverResponse, SeekRequest, SeekTarget,
 };
 use quorate_testkit::tier;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 
 use super::network::{CHANNEL, Network};
-use super::{SeededRng, now_micros, until};
+use super::{now_micros, until};
 
 /// Maximum gRPC message size, in bytes.
 const MAX_MESSAGE_BYTES: usize = 100 * 1024 * 1024;
@@ -252,10 +254,10 @@ impl Load {
             let (mut rate, acknowledged) = (rate.subscribe(), acknowledged.clone());
             let errors = errors.clone();
             let (connections, signer) = (connections.clone(), network.admin.clone());
-            let mut rng = SeededRng::new(seed ^ (client as u64) << 32);
+            let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed ^ (client as u64) << 32);
             tokio::spawn(async move {
                 let mut submissions = Submissions::new();
-                let mut current = rng.below(connections.len());
+                let mut current = rng.random_range(0..connections.len());
                 while next_turn(&mut rate, client).await {
                     let name =
                         format!("client {client} envelope {} seed {seed}", submissions.len());
@@ -268,15 +270,15 @@ impl Load {
                     match result.unwrap_or_else(|_| Err("no response".to_owned())) {
                         Ok(()) => {
                             acknowledged.send_modify(|times| times.push(submitted));
-                            if rng.below(10) == 0 {
-                                current = rng.below(connections.len());
+                            if rng.random_range(0..10) == 0 {
+                                current = rng.random_range(0..connections.len());
                             }
                             submissions.push((name, SubmitOutcome::Acknowledged));
                             sleep(SUBMIT_INTERVAL).await;
                         }
                         Err(reason) => {
                             errors.lock().unwrap().push(reason);
-                            current = rng.below(connections.len());
+                            current = rng.random_range(0..connections.len());
                             submissions.push((name, SubmitOutcome::Unknown));
                             sleep(BACKOFF).await;
                         }

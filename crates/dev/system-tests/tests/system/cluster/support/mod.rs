@@ -40,27 +40,3 @@ pub(crate) fn now_micros() -> i64 {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_micros();
     i64::try_from(now).unwrap()
 }
-
-/// A seeded pseudo-random number generator.
-pub(crate) struct SeededRng(u64);
-
-impl SeededRng {
-    pub(crate) fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-
-    /// Returns a random number below `end`.
-    pub(crate) fn below(&mut self, end: usize) -> usize {
-        // SplitMix64.
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        usize::try_from((z ^ (z >> 31)) % end as u64).unwrap()
-    }
-
-    /// Returns a random duration of less than `end` milliseconds.
-    pub(crate) fn millis(&mut self, end: usize) -> Duration {
-        Duration::from_millis(self.below(end) as u64)
-    }
-}
