@@ -1,7 +1,7 @@
 //! `quorate node obfuscate-config`: obfuscates the marked secrets in a configuration file.
 
 use std::fs;
-use std::io::Write as _;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -31,15 +31,9 @@ pub(crate) fn run(key: &ObfuscationKey, file: &Path, target: Option<&Path>) -> R
 /// Atomically replaces `target` with a file that contains `text` and has the permissions of
 /// `source`.
 fn replace_file(source: &Path, target: &Path, text: &str) -> Result<()> {
-    let dir = match target.parent() {
-        Some(dir) if !dir.as_os_str().is_empty() => dir,
-        _ => Path::new("."),
-    };
-    let mut temp_file = tempfile::NamedTempFile::new_in(dir)?;
-    temp_file.write_all(text.as_bytes())?;
-    let file = temp_file.as_file();
-    file.set_permissions(fs::metadata(source)?.permissions())?;
-    file.sync_all()?;
-    temp_file.persist(target)?;
+    let permissions = fs::metadata(source)?.permissions();
+    quorate_atomic_file::replace(target, text.as_bytes(), permissions.mode())?;
+    // Restore any permissions that the umask removed.
+    fs::set_permissions(target, permissions)?;
     Ok(())
 }

@@ -11,14 +11,15 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::fs::{self, File};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use argon2::{Algorithm, Argon2, Params, Version};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use quorate_atomic_file::SECRET_MODE;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -278,10 +279,13 @@ impl KeyStore {
                 count: self.entries.len(),
             });
         }
-        write_secret_file(path, &self.seal(password)).map_err(|source| KeyStoreError::Io {
-            path: path.to_owned(),
-            action: "written",
-            source,
+        let sealed = self.seal(password);
+        quorate_atomic_file::replace(path, &sealed, SECRET_MODE).map_err(|source| {
+            KeyStoreError::Io {
+                path: path.to_owned(),
+                action: "written",
+                source,
+            }
         })
     }
 
@@ -658,40 +662,4 @@ pub(crate) fn create_private_dir(directory: &Path) -> io::Result<()> {
     #[cfg(unix)]
     std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
     builder.create(directory)
-}
-
-/// Atomically replaces a file with one that only its owner can read. The file is durable when this
-/// function returns.
-fn write_secret_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut unique = [0; 8];
-    aws_lc_rs::rand::fill(&mut unique).expect("the system random generator does not fail");
-    let name = path
-        .file_name()
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the path has no file name"))?;
-    let mut temporary = std::ffi::OsString::from(".");
-    temporary.push(name);
-    temporary.push(format!(".{}.tmp", hex::encode(unique)));
-    let temporary = path.with_file_name(temporary);
-
-    let mut options = OpenOptions::new();
-    options.write(true).create_new(true);
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    let written = options.open(&temporary).and_then(|mut file| {
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)
-    });
-    if let Err(error) = written {
-        // Do not leave secrets behind in a temporary file. Report the original error even if the
-        // removal fails.
-        let _ = fs::remove_file(&temporary);
-        return Err(error);
-    }
-    // The rename is only durable once the directory is synced.
-    let directory = match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
-    };
-    File::open(directory)?.sync_all()
 }

@@ -6,12 +6,12 @@
 
 use std::path::{Path, PathBuf};
 
+use quorate_atomic_file::SECRET_MODE;
 use quorate_identity::{Certificate, CertificateAuthority, KeyStoreError, UnixTime, X500Name};
 use quorate_runtime::{Entropy, Secret};
 
 use super::plan::NetworkPlan;
 use super::{BootstrapError, IDENTITY_SCHEME};
-use crate::network::map::files::{SECRET_MODE, write};
 
 /// The name of the file that holds the keys of a network's private CA.
 const CA_FILE: &str = "authority.json";
@@ -118,7 +118,7 @@ impl NetworkCa {
             return Ok(());
         };
         let password_file = file.with_file_name(PASSWORD_FILE);
-        write(&password_file, password.expose().as_bytes(), SECRET_MODE)
+        quorate_atomic_file::replace(&password_file, password.expose().as_bytes(), SECRET_MODE)
             .map_err(BootstrapError::io(&password_file, "write"))?;
         self.ca
             .save(file, password.expose())

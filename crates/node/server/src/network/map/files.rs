@@ -1,7 +1,7 @@
 //! The files of the network map: names, size-limited reads, atomic writes and change detection.
 
-use std::fs::{self, File, Metadata, OpenOptions};
-use std::io::{self, Read, Write};
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -12,7 +12,6 @@ use quorate_ledger::network::{
     NetworkError, NetworkParameters, NodeInfo, SignedNetworkParameters, SignedNodeInfo,
     SignedParametersUpdate,
 };
-use quorate_runtime::Entropy;
 
 use super::parameters::ParametersProposal;
 
@@ -30,9 +29,6 @@ pub const PARAMETERS_UPDATE_FILE: &str = "network-parameters-update";
 
 /// The file mode for node infos and other public files: readable by all users.
 const PUBLIC_MODE: u32 = 0o644;
-
-/// The file mode for secrets: readable only by the owner.
-pub(crate) const SECRET_MODE: u32 = 0o600;
 
 /// Returns the file name for a node's node info.
 ///
@@ -200,46 +196,7 @@ fn read(path: &Path, expected: &'static str) -> Result<Vec<u8>, NetworkFileError
 
 /// Atomically replaces a world-readable file. The file is durable when this function returns.
 pub(crate) fn write_public(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    write(path, bytes, PUBLIC_MODE)
-}
-
-/// Atomically and durably replaces a file, like [`write_public`], with the permissions in `mode`.
-pub(crate) fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    let name = path
-        .file_name()
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the path has no file name"))?;
-    let unique: [u8; 8] = Entropy::system().bytes();
-    let mut temporary = std::ffi::OsString::from(".");
-    temporary.push(name);
-    temporary.push(format!(".{}.tmp", hex::encode(unique)));
-    let temporary = path.with_file_name(temporary);
-
-    let mut options = OpenOptions::new();
-    options.write(true).create_new(true);
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, mode);
-    #[cfg(not(unix))]
-    let _ = mode;
-    let written = options.open(&temporary).and_then(|mut file| {
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)
-    });
-    if let Err(error) = written {
-        // Ignore a failed cleanup and report the original error.
-        let _ = fs::remove_file(&temporary);
-        return Err(error);
-    }
-    sync_directory_of(path)
-}
-
-/// Syncs the parent directory of `path`, so that a creation, rename or removal is durable.
-pub(crate) fn sync_directory_of(path: &Path) -> io::Result<()> {
-    let directory = match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
-    };
-    File::open(directory)?.sync_all()
+    quorate_atomic_file::replace(path, bytes, PUBLIC_MODE)
 }
 
 /// A file that is polled for changes and read only when it has changed.

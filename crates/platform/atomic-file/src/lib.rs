@@ -1,0 +1,81 @@
+//! Atomic and durable file writes: after a crash, a path has either its old or its new content.
+//!
+//! The content goes to a temporary file in the same directory, which is synced and renamed. Then
+//! the directory is synced. The temporary file is removed after an error, but not after a crash.
+//!
+//! The `atomicwrites` crate leaves a directory behind after a crash. `atomic-write-file` cannot
+//! refuse to overwrite, and its temporary names are too long for the longest channel names.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write as _};
+use std::path::Path;
+
+use tempfile::NamedTempFile;
+
+/// The end of the name of every temporary file, as in Fabric. The name starts with a dot.
+pub const TEMPORARY_SUFFIX: &str = "~";
+
+/// The mode of a file that only its owner can read.
+pub const SECRET_MODE: u32 = 0o600;
+
+/// Creates or replaces the file at `path`, with the Unix permissions `mode` minus the umask.
+///
+/// # Errors
+/// Returns the first I/O error. The file may have been replaced, but not durably.
+pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    write(path, bytes, mode, |file| file.persist(path))
+}
+
+/// Like [`replace`], but never overwrites a file.
+///
+/// # Errors
+/// Returns [`io::ErrorKind::AlreadyExists`] if `path` exists, or the first I/O error.
+pub fn create_new(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    write(path, bytes, mode, |file| file.persist_noclobber(path))
+}
+
+fn write(
+    path: &Path,
+    bytes: &[u8],
+    mode: u32,
+    rename: impl FnOnce(NamedTempFile) -> Result<File, tempfile::PersistError>,
+) -> io::Result<()> {
+    let dir = match path.parent() {
+        Some(dir) if !dir.as_os_str().is_empty() => dir,
+        _ => Path::new("."),
+    };
+    let mut options = OpenOptions::new();
+    options.write(true).create_new(true);
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, mode);
+    // `make_in` and `as_file_mut` keep the temporary name out of error messages.
+    let mut file = tempfile::Builder::new()
+        .suffix(TEMPORARY_SUFFIX)
+        .make_in(dir, |temporary| options.open(temporary))?;
+    file.as_file_mut().write_all(bytes)?;
+    file.as_file().sync_all()?;
+    rename(file)?;
+    File::open(dir)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn only_replace_overwrites_and_no_temporary_file_remains() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("x".repeat(255));
+        create_new(&path, b"first", 0o644).unwrap();
+        replace(&path, b"second", SECRET_MODE).unwrap();
+        let error = create_new(&path, b"third", 0o644).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
+        assert_eq!(fs::read(&path).unwrap(), b"second");
+        let mode = fs::metadata(&path).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o600);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+}
