@@ -193,10 +193,6 @@ fn every_key_sets_its_option() {
             max_send_msg_size: 104_857_602,
             bootstrap_method: BootstrapMethod::None,
             bootstrap_file: path("/etc/orderer/some.block"),
-            profile: Profile {
-                enabled: false,
-                address: "127.0.0.1:6061".to_owned(),
-            },
             local_msp_dir: path("/etc/orderer/my/msp"),
             local_msp_id: "OrdererMSP".to_owned(),
             bccsp: Bccsp {
@@ -432,8 +428,14 @@ fn fabric_v3_keys_are_accepted() {
     ReplicationPolicy: consensus
 ";
     let loaded = parse(text, Path::new(CONFIG_DIR), &BTreeMap::new()).unwrap();
-    assert_eq!(loaded.options.general.throttling, Throttling::default());
-    assert_eq!(loaded.options.general.cluster, Cluster::default());
+    assert_eq!(
+        loaded.options.general.throttling,
+        Options::default().general.throttling
+    );
+    assert_eq!(
+        loaded.options.general.cluster,
+        Options::default().general.cluster
+    );
     let is_warning = |notice: &ConfigNotice| matches!(notice, ConfigNotice::Warning(_));
     assert!(
         !loaded.notices.iter().any(is_warning),

@@ -2,13 +2,21 @@
 
 use std::time::Duration;
 
+use quorate_fabric::config::duration::GoDuration;
+
 /// An invalid configuration value. The message describes the expected format.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub(super) struct ValueError(String);
-
-fn invalid<T>(text: impl Into<String>) -> Result<T, ValueError> {
-    Err(ValueError(text.into()))
+pub(super) enum ValueError {
+    #[error("is not a duration; use for example 5s, 250ms or 1m0s")]
+    Duration,
+    #[error("must not be negative")]
+    Negative,
+    #[error("is not a whole number from 0 to {max}")]
+    Number { max: u64 },
+    #[error("is not a size of at most {max} bytes; use for example 1048576, 512 KB or 1 MB")]
+    Size { max: u64 },
+    #[error("is neither true nor false")]
+    Boolean,
 }
 
 /// Parses a duration in the format of Go's `time.ParseDuration` (`1m0s`, `250ms`, `1.5h`). As in
@@ -20,74 +28,10 @@ pub(super) fn parse_duration(text: &str) -> Result<(Duration, bool), ValueError>
         return Ok((Duration::from_nanos(nanos), nanos != 0));
     }
     if trimmed.starts_with('-') {
-        return invalid("must not be negative");
+        return Err(ValueError::Negative);
     }
-    let mut rest = trimmed.strip_prefix('+').unwrap_or(trimmed);
-    let mut total: u128 = 0;
-    if rest.is_empty() {
-        return invalid_duration();
-    }
-    while !rest.is_empty() {
-        let digits = rest
-            .find(|c: char| !c.is_ascii_digit() && c != '.')
-            .unwrap_or(rest.len());
-        let (digits_text, after) = rest.split_at(digits);
-        let end = after
-            .find(|c: char| c.is_ascii_digit() || c == '.')
-            .unwrap_or(after.len());
-        let (unit, after) = after.split_at(end);
-        let nanos: u128 = match unit {
-            "ns" => 1,
-            // Accept both the micro sign (U+00B5) and the Greek letter mu (U+03BC).
-            "us" | "\u{b5}s" | "\u{3bc}s" => 1_000,
-            "ms" => 1_000_000,
-            "s" => 1_000_000_000,
-            "m" => 60_000_000_000,
-            "h" => 3_600_000_000_000,
-            _ => return invalid_duration(),
-        };
-        let Some(part) = scale_decimal(digits_text, nanos) else {
-            return invalid_duration();
-        };
-        total = total.saturating_add(part);
-        rest = after;
-    }
-    // Go stores a duration as nanoseconds in an i64, which allows up to 292 years.
-    match i64::try_from(total) {
-        Ok(nanos) => Ok((Duration::from_nanos(nanos.unsigned_abs()), false)),
-        Err(_) => invalid_duration(),
-    }
-}
-
-fn invalid_duration<T>() -> Result<T, ValueError> {
-    invalid("is not a duration; use for example 5s, 250ms or 1m0s")
-}
-
-/// Multiplies the decimal number in `decimal`, which may have a fraction, by `unit`. Uses integer
-/// arithmetic so that 0.1 s is exactly 100 ms.
-fn scale_decimal(decimal: &str, unit: u128) -> Option<u128> {
-    /// The maximum number of digits parsed on each side of the decimal point, which covers Go's
-    /// precision.
-    const MAX_DIGITS: usize = 19;
-    let (whole, fraction) = decimal.split_once('.').unwrap_or((decimal, ""));
-    if (whole.is_empty() && fraction.is_empty())
-        || fraction.contains('.')
-        || whole.len() > MAX_DIGITS
-    {
-        return None;
-    }
-    let whole: u128 = if whole.is_empty() {
-        0
-    } else {
-        whole.parse().ok()?
-    };
-    let mut total = whole.checked_mul(unit)?;
-    let mut place_value = unit;
-    for digit in fraction.chars().take(MAX_DIGITS) {
-        place_value /= 10;
-        total += u128::from(digit.to_digit(10)?) * place_value;
-    }
-    Some(total)
+    let duration = trimmed.parse().ok().and_then(GoDuration::to_std);
+    Ok((duration.ok_or(ValueError::Duration)?, false))
 }
 
 /// Parses an integer of at most `max`, like Go's `strconv.ParseUint` with base 0. An empty string
@@ -107,7 +51,7 @@ pub(super) fn parse_number(text: &str, max: u64) -> Result<u64, ValueError> {
     };
     match u64::from_str_radix(digits, base) {
         Ok(parsed) if parsed <= max && !digits.starts_with('+') => Ok(parsed),
-        _ => invalid(format!("is not a whole number from 0 to {max}")),
+        _ => Err(ValueError::Number { max }),
     }
 }
 
@@ -123,7 +67,7 @@ pub(super) fn parse_size(text: &str, max: u64) -> Result<u64, ValueError> {
         "k" | "kb" => 10,
         "m" | "mb" => 20,
         "g" | "gb" => 30,
-        _ => return parse_number(trimmed, max).map_err(|_| invalid_size(max)),
+        _ => return parse_number(trimmed, max).map_err(|_| ValueError::Size { max }),
     };
     let bytes = count
         .parse::<u64>()
@@ -131,14 +75,8 @@ pub(super) fn parse_size(text: &str, max: u64) -> Result<u64, ValueError> {
         .and_then(|count| count.checked_mul(1 << shift));
     match bytes {
         Some(bytes) if bytes <= max => Ok(bytes),
-        _ => Err(invalid_size(max)),
+        _ => Err(ValueError::Size { max }),
     }
-}
-
-fn invalid_size(max: u64) -> ValueError {
-    ValueError(format!(
-        "is not a size of at most {max} bytes; use for example 1048576, 512 KB or 1 MB"
-    ))
 }
 
 /// Parses a boolean in the formats of Go's `strconv.ParseBool` and YAML 1.1. An empty string is
@@ -147,7 +85,7 @@ pub(super) fn parse_bool(text: &str) -> Result<bool, ValueError> {
     match text.trim().to_ascii_lowercase().as_str() {
         "1" | "t" | "true" | "y" | "yes" | "on" => Ok(true),
         "0" | "f" | "false" | "n" | "no" | "off" | "" => Ok(false),
-        _ => invalid("is neither true nor false"),
+        _ => Err(ValueError::Boolean),
     }
 }
 

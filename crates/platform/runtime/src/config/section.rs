@@ -27,8 +27,8 @@ pub struct Section<'a> {
 
 impl<'a> Section<'a> {
     /// Returns the section for the top-level object of a configuration.
-    pub fn root(value: &'a Value, report: &'a Report) -> Self {
-        Self::new(report, String::new(), Some(value))
+    pub fn root(value: impl Into<Option<&'a Value>>, report: &'a Report) -> Self {
+        Self::new(report, String::new(), value.into())
     }
 
     fn new(report: &'a Report, path: String, value: Option<&'a Value>) -> Self {

@@ -208,7 +208,7 @@ async fn responses_match_fabric_recordings() {
         }
         let options = ChannelParticipation {
             enabled: !name.starts_with("disabled"),
-            ..ChannelParticipation::default()
+            ..crate::config::Options::default().channel_participation
         };
         let router = router(&options, registrar.clone(), Entropy::seeded(1));
         let response = router
@@ -276,7 +276,7 @@ async fn truncated_form_is_rejected() {
         let router = router(
             &ChannelParticipation {
                 enabled: true,
-                ..ChannelParticipation::default()
+                ..crate::config::Options::default().channel_participation
             },
             Arc::new(ScriptedRegistrar::default()),
             Entropy::seeded(1),
