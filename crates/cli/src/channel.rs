@@ -24,7 +24,6 @@ use clap::{Args, Subcommand};
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::{ClientTls, Credentials, Roots};
 use quorate_runtime::Clock;
-use tempfile::Builder;
 
 #[derive(Args)]
 pub(crate) struct Arguments {
@@ -82,9 +81,6 @@ enum IfExists {
 /// With [`IfExists::Fail`], an existing file causes an `AlreadyExists` error. With
 /// [`IfExists::Replace`], a special file such as a pipe is written to directly.
 fn write_atomically(path: &Path, bytes: &[u8], if_exists: IfExists) -> std::io::Result<()> {
-    use std::io::Write as _;
-    use std::os::unix::fs::PermissionsExt as _;
-
     // Resolve symbolic links so that a link such as `/dev/stdout` is not replaced by a regular
     // file.
     let path = &fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
@@ -93,21 +89,11 @@ fn write_atomically(path: &Path, bytes: &[u8], if_exists: IfExists) -> std::io::
     {
         return fs::write(path, bytes);
     }
-    let dir = match path.parent() {
-        Some(dir) if dir != Path::new("") => dir,
-        _ => Path::new("."),
-    };
     // Blocks are not secret, so use the usual mode and let the umask restrict it.
-    let mut file = Builder::new()
-        .permissions(fs::Permissions::from_mode(0o666))
-        .tempfile_in(dir)?;
-    file.write_all(bytes)?;
-    file.as_file().sync_all()?;
     match if_exists {
-        IfExists::Fail => file.persist_noclobber(path)?,
-        IfExists::Replace => file.persist(path)?,
-    };
-    fs::File::open(dir)?.sync_all()
+        IfExists::Fail => quorate_atomic_file::create_new(path, bytes, 0o666),
+        IfExists::Replace => quorate_atomic_file::replace(path, bytes, 0o666),
+    }
 }
 
 /// Loads the TLS settings for connecting to an orderer.

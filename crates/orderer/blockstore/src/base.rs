@@ -12,20 +12,18 @@
 //!
 //! A chain without a base file starts with block 0 in block file 0, as in Fabric.
 
-use std::fs::{self, OpenOptions};
-use std::io::{ErrorKind, Write as _};
+use std::fs;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use bytes::Bytes;
 
-use super::files::sync_dir;
 use super::{StoreError, StoredBlock};
 
 /// The name of the base file in a channel's directory. Fabric ignores it because the name does not
 /// start with `blockfile_`.
 pub(super) const FILE_NAME: &str = "base.quorate";
 
-const TEMP_FILE_NAME: &str = "base.quorate~";
 const MAGIC: [u8; 8] = *b"QRTBAS\x00\x01";
 const FIXED_BYTES: usize = 8 + 4 + 8 + 4 + 32 + 4;
 
@@ -67,19 +65,9 @@ impl ChainBase {
 
     /// Atomically and durably writes the base file in `dir`.
     pub(super) fn write(&self, dir: &Path) -> Result<(), StoreError> {
-        let (path, temp_path) = (dir.join(FILE_NAME), dir.join(TEMP_FILE_NAME));
-        let write = || -> std::io::Result<()> {
-            let mut file = OpenOptions::new()
-                .write(true)
-                .create(true)
-                .truncate(true)
-                .open(&temp_path)?;
-            file.write_all(&self.encode())?;
-            file.sync_all()?;
-            fs::rename(&temp_path, &path)
-        };
-        write().map_err(|error| StoreError::io("write", &path, error))?;
-        sync_dir(dir)
+        let path = dir.join(FILE_NAME);
+        quorate_atomic_file::replace(&path, &self.encode(), 0o666)
+            .map_err(|error| StoreError::io("write", &path, error))
     }
 
     /// Returns the retained block with this number, if any.

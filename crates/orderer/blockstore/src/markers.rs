@@ -5,17 +5,15 @@
 //! are written atomically through a temporary file whose name ends in a tilde. Leftover temporary
 //! files are deleted at the next startup.
 
-use std::fs::{self, OpenOptions};
-use std::io::{ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use quorate_atomic_file::{SECRET_MODE, TEMPORARY_SUFFIX};
 
 use super::StoreError;
 use super::files::sync_dir;
-
-const FILE_MODE: u32 = 0o600;
 
 /// A directory of marker files of one kind, with at most one file per channel.
 pub struct MarkerFiles {
@@ -30,8 +28,8 @@ impl MarkerFiles {
         fs::create_dir_all(&dir).map_err(|error| StoreError::io("create", &dir, error))?;
         sync_dir(parent)?;
         let markers = Self { dir, kind };
-        for name in markers.names(&format!(".{kind}~"))? {
-            let path = markers.dir.join(format!("{name}.{kind}~"));
+        for name in markers.names(TEMPORARY_SUFFIX)? {
+            let path = markers.dir.join(format!("{name}{TEMPORARY_SUFFIX}"));
             fs::remove_file(&path).map_err(|error| StoreError::io("remove", &path, error))?;
         }
         sync_dir(&markers.dir)?;
@@ -41,20 +39,8 @@ impl MarkerFiles {
     /// Atomically and durably writes a channel's marker file, replacing any existing one.
     pub fn save(&self, channel: &str, content: &[u8]) -> Result<(), StoreError> {
         let path = self.path(channel);
-        let temp_path = self.dir.join(format!("{channel}.{}~", self.kind));
-        let write = || -> std::io::Result<()> {
-            let mut file = OpenOptions::new()
-                .write(true)
-                .create(true)
-                .truncate(true)
-                .mode(FILE_MODE)
-                .open(&temp_path)?;
-            file.write_all(content)?;
-            file.sync_all()?;
-            fs::rename(&temp_path, &path)
-        };
-        write().map_err(|error| StoreError::io("write", &path, error))?;
-        sync_dir(&self.dir)
+        quorate_atomic_file::replace(&path, content, SECRET_MODE)
+            .map_err(|error| StoreError::io("write", &path, error))
     }
 
     /// Returns the content of a channel's marker file, or `None` if the file does not exist.
