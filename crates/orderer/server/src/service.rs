@@ -29,7 +29,7 @@ use quorate_identity::mutual_tls::{
 };
 use quorate_identity::x509::{self, Certificate, ChainOptions, ExtendedUsage, Pool};
 use quorate_orderer_admin::status::{CertificateExpiry, OrdererOverview, STARTING};
-use quorate_runtime::operations::{Health, Readiness, ReadinessReport, Version};
+use quorate_runtime::operations::{Health, Operations, Readiness, ReadinessReport, Version};
 use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_runtime::telemetry::LogControl;
 use quorate_runtime::{Clock, Entropy, Tasks, in_use, listener};
@@ -307,12 +307,15 @@ impl Orderer {
                 version.version.clone(),
                 clock.clone(),
             ),
-            health: health.clone(),
-            readiness: readiness.clone(),
+            shared: Operations {
+                health: health.clone(),
+                readiness: readiness.clone(),
+                metrics: metrics.registry().clone(),
+                logs,
+                version,
+                clock: clock.clone(),
+            },
             metrics: serve_prometheus.then(|| metrics.clone()),
-            logs,
-            version,
-            clock: clock.clone(),
             entropy: entropy.clone(),
         };
         let operations_address = operations_endpoint.address();

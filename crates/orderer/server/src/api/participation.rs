@@ -20,12 +20,11 @@ use quorate_blockstore::PruneSummary;
 use quorate_fabric::envelope::ChannelId;
 use quorate_orderer_admin::status::Progress;
 use quorate_runtime::Entropy;
+use quorate_runtime::go_json::{error_response, line_response};
 use serde::Serialize;
 
 use crate::config::ChannelParticipation;
-use crate::transport::https::{
-    REQUEST_ID_HEADER, go_json, json_error, json_response, new_request_id, not_found,
-};
+use crate::transport::https::{REQUEST_ID_HEADER, new_request_id, not_found};
 
 /// The channel operations behind the channel participation API.
 pub trait Participation: Send + Sync + 'static {
@@ -314,7 +313,7 @@ impl ParticipationApi {
         };
         let id = request.headers().get(REQUEST_ID_HEADER).cloned();
         let mut response = if !self.enabled {
-            json_error(
+            error_response(
                 StatusCode::SERVICE_UNAVAILABLE,
                 "channel participation API is disabled",
             )
@@ -350,7 +349,7 @@ impl ParticipationApi {
             return not_found();
         };
         if !self.enabled {
-            return json_error(
+            return error_response(
                 StatusCode::SERVICE_UNAVAILABLE,
                 "channel participation API is disabled",
             );
@@ -359,7 +358,7 @@ impl ParticipationApi {
             return method_not_allowed(format_args!("invalid request method: {method}"), "POST");
         }
         if let Err(error) = ChannelId::new(name) {
-            return json_error(
+            return error_response(
                 StatusCode::BAD_REQUEST,
                 format_args!("invalid channel ID: {error}"),
             );
@@ -371,16 +370,18 @@ impl ParticipationApi {
             value?.parse().ok()
         });
         let Some(below) = below else {
-            return json_error(
+            return error_response(
                 StatusCode::BAD_REQUEST,
                 "missing or invalid query parameter below=NUMBER: specify the first block to \
                  keep",
             );
         };
         match self.participation.prune(name, below).await {
-            Ok(pruned) => with_no_store(json_response(StatusCode::OK, go_json(&pruned) + "\n")),
-            Err(error @ PruneError::ChannelNotExist) => json_error(StatusCode::NOT_FOUND, error),
-            Err(error) => json_error(StatusCode::INTERNAL_SERVER_ERROR, error),
+            Ok(pruned) => with_no_store(line_response(StatusCode::OK, &pruned)),
+            Err(error @ PruneError::ChannelNotExist) => {
+                error_response(StatusCode::NOT_FOUND, error)
+            }
+            Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, error),
         }
     }
 
@@ -417,7 +418,7 @@ impl ParticipationApi {
             return rejection;
         }
         if let Err(error) = ChannelId::new(name) {
-            return json_error(
+            return error_response(
                 StatusCode::BAD_REQUEST,
                 format_args!("invalid channel ID: {error}"),
             );
@@ -437,7 +438,7 @@ impl ParticipationApi {
                     };
                     with_no_store(info_response(StatusCode::OK, &info, progress))
                 }
-                None => json_error(StatusCode::NOT_FOUND, "channel does not exist"),
+                None => error_response(StatusCode::NOT_FOUND, "channel does not exist"),
             }
         }
     }
@@ -453,19 +454,19 @@ impl ParticipationApi {
             system_channel: list.system_channel.as_deref().map(ChannelJson::new),
             channels: Some(channels).filter(|channels| !channels.is_empty()),
         };
-        with_no_store(json_response(StatusCode::OK, go_json(&json) + "\n"))
+        with_no_store(line_response(StatusCode::OK, &json))
     }
 
     async fn join(&self, request: Request<Body>) -> Response {
         if let Err(rejection) = form::check_content_type(request.headers()) {
-            return json_error(StatusCode::BAD_REQUEST, rejection);
+            return error_response(StatusCode::BAD_REQUEST, rejection);
         }
         if let Some(rejection) = reject_unless_json_accepted(request.headers()) {
             return rejection;
         }
         let block = match form::read_config_block(request, self.max_body_bytes).await {
             Ok(block) => block,
-            Err(rejection) => return json_error(StatusCode::BAD_REQUEST, rejection),
+            Err(rejection) => return error_response(StatusCode::BAD_REQUEST, rejection),
         };
         match self.participation.join(block).await {
             Ok(info) => {
@@ -491,29 +492,29 @@ fn info_response(
         height: info.height,
         replication,
     };
-    json_response(status, go_json(&json) + "\n")
+    line_response(status, &json)
 }
 
 fn join_error_response(error: &JoinError) -> Response {
     match error {
         JoinError::ChannelExists => method_not_allowed(error, "GET, DELETE"),
         JoinError::SystemChannelExists => method_not_allowed(error, "GET"),
-        JoinError::ApplicationChannelsExist => json_error(StatusCode::FORBIDDEN, error),
-        JoinError::PendingRemoval => json_error(StatusCode::CONFLICT, error),
-        JoinError::RemovalFailed => json_error(StatusCode::INTERNAL_SERVER_ERROR, error),
+        JoinError::ApplicationChannelsExist => error_response(StatusCode::FORBIDDEN, error),
+        JoinError::PendingRemoval => error_response(StatusCode::CONFLICT, error),
+        JoinError::RemovalFailed => error_response(StatusCode::INTERNAL_SERVER_ERROR, error),
         JoinError::NotABlock(_) | JoinError::InvalidBlock(_) | JoinError::Failed(_) => {
-            json_error(StatusCode::BAD_REQUEST, error)
+            error_response(StatusCode::BAD_REQUEST, error)
         }
     }
 }
 
 fn remove_error_response(error: &RemoveError) -> Response {
     match error {
-        RemoveError::ChannelNotExist => json_error(StatusCode::NOT_FOUND, error),
+        RemoveError::ChannelNotExist => error_response(StatusCode::NOT_FOUND, error),
         RemoveError::SystemChannelExists => method_not_allowed(error, "GET"),
-        RemoveError::PendingRemoval => json_error(StatusCode::CONFLICT, error),
-        RemoveError::RemovalFailed => json_error(StatusCode::INTERNAL_SERVER_ERROR, error),
-        RemoveError::Failed(_) => json_error(StatusCode::BAD_REQUEST, error),
+        RemoveError::PendingRemoval => error_response(StatusCode::CONFLICT, error),
+        RemoveError::RemovalFailed => error_response(StatusCode::INTERNAL_SERVER_ERROR, error),
+        RemoveError::Failed(_) => error_response(StatusCode::BAD_REQUEST, error),
     }
 }
 
@@ -529,7 +530,7 @@ fn reject_unless_json_accepted(headers: &HeaderMap) -> Option<Response> {
             .iter()
             .any(|media_type| accepted.contains(media_type));
     (!accepts_json).then(|| {
-        json_error(
+        error_response(
             StatusCode::NOT_ACCEPTABLE,
             "response Content-Type is application/json only",
         )
@@ -537,7 +538,7 @@ fn reject_unless_json_accepted(headers: &HeaderMap) -> Option<Response> {
 }
 
 fn method_not_allowed(error: impl fmt::Display, allowed: &'static str) -> Response {
-    let mut response = json_error(StatusCode::METHOD_NOT_ALLOWED, error);
+    let mut response = error_response(StatusCode::METHOD_NOT_ALLOWED, error);
     set_header(&mut response, header::ALLOW, allowed);
     response
 }

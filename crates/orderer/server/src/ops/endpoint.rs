@@ -12,6 +12,9 @@
 //! With TLS enabled, `/logspec`, `/metrics` and `/healthz/detailed` require a client certificate
 //! and return 401 without one. The other paths need none, so that load balancers can use them. Log
 //! specifications use Fabric's syntax.
+//!
+//! This module holds Fabric's access rules and error responses. The handlers that all servers have
+//! in common are those of [`Operations`].
 
 use std::sync::Arc;
 
@@ -21,22 +24,15 @@ use axum::{Extension, Router};
 use futures::future::BoxFuture;
 use hyper::{Method, Request, StatusCode, header};
 use quorate_orderer_admin::status::OrdererOverview;
-use quorate_runtime::operations::{Health, Readiness, Version};
-use quorate_runtime::telemetry::{LogControl, LogSpec};
-use quorate_runtime::{Clock, Entropy};
-use serde::Serialize;
-use serde_json::Value;
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
+use quorate_runtime::operations::{MAX_BODY_BYTES, Operations};
+use quorate_runtime::telemetry::{LogSpec, SpecError};
+use quorate_runtime::{Entropy, go_json};
+use serde_json::{Value, json};
 
 use crate::metrics::OrdererMetrics;
 use crate::transport::https::{
-    ConnectionSecurity, REQUEST_ID_HEADER, go_json, json_error, json_response, new_request_id,
-    not_found, read_body,
+    BodyError, ConnectionSecurity, REQUEST_ID_HEADER, new_request_id, not_found, read_body,
 };
-
-/// The maximum size of a request body, in bytes. The only body accepted is a log specification.
-const MAX_BODY_BYTES: usize = 16 * 1024;
 
 /// A function that produces the orderer's current status overview.
 pub type OverviewProvider = Arc<dyn Fn() -> BoxFuture<'static, OrdererOverview> + Send + Sync>;
@@ -44,20 +40,12 @@ pub type OverviewProvider = Arc<dyn Fn() -> BoxFuture<'static, OrdererOverview> 
 /// The state that the operations endpoint reports and modifies.
 #[derive(Clone)]
 pub struct OperationsApi {
-    /// The health checks that `/healthz` runs.
-    pub health: Health,
-    /// The readiness report that `/readyz` returns.
-    pub readiness: Readiness,
+    /// The health checks, readiness, log levels and version.
+    pub shared: Operations,
     /// Produces the response of `/healthz/detailed`.
     pub overview: OverviewProvider,
     /// The metrics that `/metrics` returns, or `None` if the metrics provider is not Prometheus.
     pub metrics: Option<OrdererMetrics>,
-    /// The log levels that `/logspec` reads and sets.
-    pub logs: LogControl,
-    /// The version and commit that `/version` returns.
-    pub version: Version,
-    /// The clock that provides the timestamps in responses.
-    pub clock: Clock,
     /// The source of randomness for request IDs.
     pub entropy: Entropy,
 }
@@ -87,16 +75,29 @@ impl OperationsApi {
             return StatusCode::UNAUTHORIZED.into_response();
         }
         let id = request.headers().get(REQUEST_ID_HEADER).cloned();
-        let mut response = match path {
-            "/healthz" => self.healthz(request.method()).await,
-            "/healthz/detailed" => {
-                let method = request.method().clone();
-                self.healthz_detailed(&method).await
+        let method = request.method().clone();
+        let invalid_method = || format!("invalid request method: {method}");
+        let mut response = match (path, &method) {
+            ("/healthz", &Method::GET) => self.shared.healthz(&[]).await,
+            // Always return 200, because this path is a report and not a health check.
+            ("/healthz/detailed", &Method::GET) => {
+                go_json::line_response(StatusCode::OK, &(self.overview)().await)
             }
-            "/version" => self.version(request.method()),
-            "/logspec" => self.logspec(request).await,
-            "/readyz" => self.readyz(request.method()),
-            "/metrics" => match &self.metrics {
+            ("/readyz", &Method::GET) => self.shared.readyz(),
+            ("/healthz" | "/healthz/detailed" | "/readyz", _) => {
+                StatusCode::METHOD_NOT_ALLOWED.into_response()
+            }
+            ("/version", &Method::GET) => self.shared.version(),
+            ("/version", _) => {
+                go_json::response(StatusCode::BAD_REQUEST, &json!({"Error": invalid_method()}))
+            }
+            ("/logspec", &Method::GET) => self.shared.logspec(),
+            ("/logspec", &Method::PUT) => match self.set_logspec(request.into_body()).await {
+                Ok(()) => StatusCode::NO_CONTENT.into_response(),
+                Err(error) => go_json::error_response(StatusCode::BAD_REQUEST, error),
+            },
+            ("/logspec", _) => go_json::error_response(StatusCode::BAD_REQUEST, invalid_method()),
+            ("/metrics", _) => match &self.metrics {
                 Some(metrics) => metrics_response(metrics),
                 None => return not_found(),
             },
@@ -109,131 +110,34 @@ impl OperationsApi {
         response
     }
 
-    async fn healthz(&self, method: &Method) -> Response {
-        #[derive(Serialize)]
-        struct FailedCheck {
-            component: String,
-            reason: String,
-        }
-        #[derive(Serialize)]
-        struct HealthBody {
-            status: &'static str,
-            time: String,
-            #[serde(skip_serializing_if = "Vec::is_empty")]
-            failed_checks: Vec<FailedCheck>,
-        }
-        if method != Method::GET {
-            return StatusCode::METHOD_NOT_ALLOWED.into_response();
-        }
-        let failed_checks: Vec<FailedCheck> = self
-            .health
-            .run()
-            .await
-            .into_iter()
-            .filter_map(|(component, outcome)| {
-                let reason = outcome.err()?;
-                Some(FailedCheck { component, reason })
-            })
-            .collect();
-        let (code, status) = if failed_checks.is_empty() {
-            (StatusCode::OK, "OK")
-        } else {
-            (StatusCode::SERVICE_UNAVAILABLE, "Service Unavailable")
-        };
-        let time =
-            OffsetDateTime::from_unix_timestamp_nanos(i128::from(self.clock.now_micros()) * 1000)
-                .ok()
-                .and_then(|time| time.format(&Rfc3339).ok())
-                .unwrap_or_default();
-        json_response(
-            code,
-            go_json(&HealthBody {
-                status,
-                time,
-                failed_checks,
-            }),
-        )
+    async fn set_logspec(&self, body: Body) -> Result<(), LogSpecError> {
+        let body = read_body(body, MAX_BODY_BYTES).await?;
+        let spec = LogSpec::fabric(&parse_log_spec(&body)?)?;
+        tracing::info!(
+            target: "flogging.httpadmin",
+            %spec,
+            "log levels changed through the operations endpoint"
+        );
+        self.shared.logs.set(spec);
+        Ok(())
     }
+}
 
-    async fn healthz_detailed(&self, method: &Method) -> Response {
-        if *method != Method::GET {
-            return StatusCode::METHOD_NOT_ALLOWED.into_response();
-        }
-        // Always return 200, because this path is an informational report and not a health check.
-        json_response(StatusCode::OK, go_json(&(self.overview)().await) + "\n")
-    }
-
-    fn version(&self, method: &Method) -> Response {
-        #[derive(Serialize)]
-        #[serde(rename_all = "PascalCase")]
-        struct ResponseBody<'a> {
-            #[serde(rename = "CommitSHA")]
-            commit: &'a str,
-            version: &'a str,
-        }
-        #[derive(Serialize)]
-        #[serde(rename_all = "PascalCase")]
-        struct ErrorBody {
-            error: String,
-        }
-        if method != Method::GET {
-            let error = format!("invalid request method: {method}");
-            return json_response(StatusCode::BAD_REQUEST, go_json(&ErrorBody { error }));
-        }
-        json_response(
-            StatusCode::OK,
-            go_json(&ResponseBody {
-                commit: &self.version.commit,
-                version: &self.version.version,
-            }),
-        )
-    }
-
-    fn readyz(&self, method: &Method) -> Response {
-        if method != Method::GET {
-            return StatusCode::METHOD_NOT_ALLOWED.into_response();
-        }
-        let report = self.readiness.report();
-        let status = if report.ready {
-            StatusCode::OK
-        } else {
-            StatusCode::SERVICE_UNAVAILABLE
-        };
-        json_response(status, go_json(&report.to_json()))
-    }
-
-    async fn logspec(&self, request: Request<Body>) -> Response {
-        #[derive(Serialize)]
-        struct ResponseBody {
-            spec: String,
-        }
-        match *request.method() {
-            Method::GET => {
-                let spec = self.logs.spec().to_string();
-                json_response(StatusCode::OK, go_json(&ResponseBody { spec }) + "\n")
-            }
-            Method::PUT => {
-                let body = match read_body(request.into_body(), MAX_BODY_BYTES).await {
-                    Ok(body) => body,
-                    Err(error) => return json_error(StatusCode::BAD_REQUEST, error),
-                };
-                let spec = parse_log_spec(&body)
-                    .and_then(|text| LogSpec::fabric(&text).map_err(|error| error.to_string()));
-                match spec {
-                    Ok(spec) => {
-                        tracing::info!(target: "flogging.httpadmin", %spec, "log levels changed through the operations endpoint");
-                        self.logs.set(spec);
-                        StatusCode::NO_CONTENT.into_response()
-                    }
-                    Err(error) => json_error(StatusCode::BAD_REQUEST, error),
-                }
-            }
-            ref other => json_error(
-                StatusCode::BAD_REQUEST,
-                format_args!("invalid request method: {other}"),
-            ),
-        }
-    }
+/// The reason why a `PUT /logspec` request is rejected. The client receives the message.
+#[derive(Debug, thiserror::Error)]
+enum LogSpecError {
+    #[error(transparent)]
+    Body(#[from] BodyError),
+    #[error("EOF")]
+    Empty,
+    #[error("the request body is not valid JSON: {0}")]
+    Json(serde_json::Error),
+    #[error("json: cannot unmarshal {0} into Go value of type httpadmin.LogSpec")]
+    NotAnObject(&'static str),
+    #[error("json: cannot unmarshal {0} into Go struct field LogSpec.spec of type string")]
+    NotAString(&'static str),
+    #[error(transparent)]
+    Spec(#[from] SpecError),
 }
 
 fn metrics_response(metrics: &OrdererMetrics) -> Response {
@@ -251,7 +155,7 @@ fn metrics_response(metrics: &OrdererMetrics) -> Response {
 /// Extracts the log specification from a JSON request body, with the leniency and error messages of
 /// Go's JSON decoder. Trailing data and unknown fields are ignored, field names are
 /// case-insensitive, and `null` yields an empty string.
-fn parse_log_spec(body: &[u8]) -> Result<String, String> {
+fn parse_log_spec(body: &[u8]) -> Result<String, LogSpecError> {
     let go_type_name = |value: &Value| match value {
         Value::Bool(_) => "bool",
         Value::Number(_) => "number",
@@ -263,19 +167,16 @@ fn parse_log_spec(body: &[u8]) -> Result<String, String> {
         .into_iter::<Value>()
         .next()
     {
-        None => return Err("EOF".to_owned()),
+        None => return Err(LogSpecError::Empty),
         Some(Ok(value)) => value,
-        Some(Err(error)) if error.is_eof() => return Err("unexpected EOF".to_owned()),
-        Some(Err(error)) => return Err(format!("the request body is not valid JSON: {error}")),
+        Some(Err(error)) if error.is_eof() => return Err(BodyError::Incomplete.into()),
+        Some(Err(error)) => return Err(LogSpecError::Json(error)),
     };
     let members = match value {
         Value::Object(members) => members,
         Value::Null => return Ok(String::new()),
         other => {
-            return Err(format!(
-                "json: cannot unmarshal {} into Go value of type httpadmin.LogSpec",
-                go_type_name(&other)
-            ));
+            return Err(LogSpecError::NotAnObject(go_type_name(&other)));
         }
     };
     match members
@@ -284,10 +185,7 @@ fn parse_log_spec(body: &[u8]) -> Result<String, String> {
     {
         None | Some((_, Value::Null)) => Ok(String::new()),
         Some((_, Value::String(spec))) => Ok(spec),
-        Some((_, other)) => Err(format!(
-            "json: cannot unmarshal {} into Go struct field LogSpec.spec of type string",
-            go_type_name(&other)
-        )),
+        Some((_, other)) => Err(LogSpecError::NotAString(go_type_name(&other))),
     }
 }
 

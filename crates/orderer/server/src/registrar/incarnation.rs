@@ -16,7 +16,7 @@ use quorate_consensus::GroupId;
 use quorate_runtime::Entropy;
 use serde::{Deserialize, Serialize};
 
-/// The name of the directory in `FileLedger.RecordLocation`, and the extension of its files.
+/// The name of the directory in `FileLedger.Location`, and the extension of its files.
 const KIND: &str = "incarnation";
 const VERSION: u32 = 1;
 /// Larger files are rejected as corrupt.
@@ -66,7 +66,7 @@ struct IncarnationFile {
 }
 
 impl Incarnations {
-    /// Opens the incarnation directory in `FileLedger.RecordLocation`, creating it if necessary.
+    /// Opens the incarnation directory in `FileLedger.Location`, creating it if necessary.
     ///
     /// # Errors
     /// Returns an error if the directory cannot be created or opened.

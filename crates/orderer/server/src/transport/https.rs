@@ -12,7 +12,6 @@ use hyper::{StatusCode, header};
 use quorate_identity::mutual_tls::{ServerTls, failure_text};
 use quorate_runtime::listener::Listener;
 use quorate_runtime::{Entropy, Tasks, http};
-use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -111,39 +110,6 @@ pub(crate) fn new_request_id(entropy: &Entropy) -> String {
         &digits[16..20],
         &digits[20..]
     )
-}
-
-/// Serialises `value` like Go's JSON encoder: without whitespace, and with HTML-sensitive
-/// characters escaped.
-pub(crate) fn go_json(value: &impl Serialize) -> String {
-    let plain = serde_json::to_string(value)
-        .expect("plain data with string keys always serialises to JSON");
-    let mut escaped = String::with_capacity(plain.len());
-    for character in plain.chars() {
-        match character {
-            '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => {
-                escaped.push_str(&format!("\\u{:04x}", u32::from(character)));
-            }
-            other => escaped.push(other),
-        }
-    }
-    escaped
-}
-
-/// Builds a response with a JSON body.
-pub(crate) fn json_response(status: StatusCode, body: String) -> Response {
-    (status, [(header::CONTENT_TYPE, "application/json")], body).into_response()
-}
-
-/// Builds a response with the body `{"error": …}` and a trailing newline, like most of Fabric's
-/// handlers.
-pub(crate) fn json_error(status: StatusCode, error: impl std::fmt::Display) -> Response {
-    #[derive(Serialize)]
-    struct Body {
-        error: String,
-    }
-    let error = error.to_string();
-    json_response(status, go_json(&Body { error }) + "\n")
 }
 
 /// Builds the 404 response that Go's HTTP server sends for an unknown path.

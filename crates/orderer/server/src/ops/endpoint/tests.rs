@@ -7,7 +7,9 @@ use std::time::Duration;
 use axum::body::to_bytes;
 use quorate_identity::mutual_tls::{ClientAuth, ClientTls, Credentials, Roots, ServerTls};
 use quorate_runtime::listener::Listener;
-use quorate_runtime::{Metrics, Tasks};
+use quorate_runtime::operations::{Health, Readiness, ReadinessReport, Version};
+use quorate_runtime::telemetry::LogControl;
+use quorate_runtime::{Clock, Metrics, Tasks};
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -30,15 +32,18 @@ fn operations() -> OperationsApi {
                 channels: Default::default(),
             }))
         }),
-        health: Health::new(),
-        readiness: Readiness::new(),
         metrics: Some(OrdererMetrics::new(&Metrics::new(), false)),
-        logs: LogControl::detached(),
-        version: Version {
-            version: "latest".to_owned(),
-            commit: "development build".to_owned(),
+        shared: Operations {
+            health: Health::new(),
+            readiness: Readiness::new(),
+            metrics: Metrics::new(),
+            logs: LogControl::detached(),
+            version: Version {
+                version: "latest".to_owned(),
+                commit: "development build".to_owned(),
+            },
+            clock: Clock::system(),
         },
-        clock: Clock::system(),
         entropy: Entropy::seeded(1),
     }
 }
@@ -122,9 +127,10 @@ async fn responses_match_fabric_recordings() {
 async fn failed_checks_and_readiness_are_reported() {
     let operations = operations();
     operations
+        .shared
         .health
         .register("disk", || async { Err("full <99%>".to_owned()) });
-    let readiness = operations.readiness.clone();
+    let readiness = operations.shared.readiness.clone();
     let router = operations.router();
     let get = |path: &str| {
         let request = Request::builder()
@@ -150,9 +156,7 @@ async fn failed_checks_and_readiness_are_reported() {
         )
     );
     assert_eq!(get("/readyz").await.0, 503);
-    readiness.set(quorate_runtime::operations::ReadinessReport::new(
-        true, "active",
-    ));
+    readiness.set(ReadinessReport::new(true, "active"));
     let (status, body) = get("/readyz").await;
     assert!(status == 200 && body.contains("\"active\""), "{body}");
 }
