@@ -3,7 +3,7 @@
 //!
 //! A request is either queued or, under overload, rejected with a retry delay. The service
 //! validates the tear-off, the requester's signature and the notary's identity, and adds the
-//! request to a batch. A [`UniquenessProvider`] provider commits the batch's inputs together with
+//! request to a batch. A [`UniquenessProvider`] commits the batch's inputs together with
 //! the responses, and the notary signs the batch's Merkle root once. Responses go through the
 //! outbox, so they are sent if and only if the commit is durable.
 //!
@@ -20,9 +20,9 @@ mod uniqueness;
 
 pub use metrics::NotaryMetrics;
 pub use queue::NotaryHandle;
+pub use responses::Identity;
 pub use service::{
-    BATCH_INPUT_STATES, BATCH_SIZE, Directory, ETA_THRESHOLD, Identity, Options, QUEUE_SIZE,
-    Service, Sink,
+    BATCH_INPUT_STATES, BATCH_SIZE, Directory, ETA_THRESHOLD, Options, QUEUE_SIZE, Service, Sink,
 };
 pub use uniqueness::{
     Batch, LocalDatabaseProvider, SharedDatabaseProvider, UniquenessError, UniquenessProvider,

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_flow::{Envelope, SessionMessage};
-use quorate_identity::SigningError;
+use quorate_flow::{Envelope, Owner, SessionMessage};
+use quorate_identity::{Party, SigningError, SigningKey};
 use quorate_ledger::{
     NotarisationResponse, NotaryError, TimeWindow, Timestamp, TransactionSignature, TxId,
     try_sign_batch,
@@ -12,7 +12,17 @@ use quorate_storage::NotaryResult;
 
 use crate::metrics::NotaryMetrics;
 use crate::queue::ReturnAddress;
-use crate::service::Identity;
+
+/// The identity and signing key of the notary service.
+#[derive(Debug, Clone)]
+pub struct Identity {
+    /// The party that transactions specify as their notary.
+    pub party: Party,
+    /// The key with which the notary signs transactions.
+    pub key: SigningKey,
+    /// The node instance and lease generation that are recorded in response envelopes.
+    pub owner: Owner,
+}
 
 /// Records whether a request was included in a batch or rejected beforehand.
 pub(crate) enum RequestStatus {

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_flow::{InboxId, Owner};
-use quorate_identity::{Party, SigningKey, X500Name};
+use quorate_flow::InboxId;
+use quorate_identity::{Party, SigningError, X500Name};
 use quorate_ledger::{NotarisationMessage, NotarisationResponse, NotaryError, Timestamp};
-use quorate_runtime::tasks::{self, error_chain};
+use quorate_runtime::tasks::{self, TaskFailure, error_chain};
 use quorate_runtime::{Clock, Shutdown, Tasks};
 use quorate_storage::{NotaryEntry, NotaryResult, Queued, ResponseBuilder};
 use tokio::sync::oneshot;
@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use crate::check::{ValidatedRequest, full_transaction_required, validate_request};
 use crate::metrics::NotaryMetrics;
 use crate::queue::{DeclinedRequest, Job, NotaryHandle, Queue, QueueLimits, ReturnAddress, queue};
-use crate::responses::{BatchResponder, RequestStatus};
+use crate::responses::{BatchResponder, Identity, RequestStatus};
 use crate::uniqueness::{Batch, UniquenessError, UniquenessProvider};
 
 /// The default maximum number of requests in a batch (`notary.jpa.maxBatchSize`).
@@ -76,17 +76,6 @@ impl Default for Options {
     }
 }
 
-/// The identity and signing key of the notary service.
-#[derive(Debug, Clone)]
-pub struct Identity {
-    /// The party that transactions specify as their notary.
-    pub party: Party,
-    /// The key with which the notary signs transactions.
-    pub key: SigningKey,
-    /// The node instance and lease generation that are recorded in response envelopes.
-    pub owner: Owner,
-}
-
 /// A callback that looks up a party in the network map by its legal name.
 pub type Directory = Arc<dyn Fn(&X500Name) -> Option<Party> + Send + Sync>;
 
@@ -124,6 +113,27 @@ struct RequestData {
 
 /// Signals that the notary service must stop.
 struct FatalError;
+
+/// The reason why one attempt to commit a batch failed.
+#[derive(Debug, thiserror::Error)]
+enum AttemptError {
+    #[error(transparent)]
+    Key(#[from] SigningError),
+    #[error(transparent)]
+    Probe(#[from] TaskFailure),
+    #[error(transparent)]
+    Commit(#[from] UniquenessError),
+}
+
+impl AttemptError {
+    fn is_transient(&self) -> bool {
+        match self {
+            Self::Key(error) => error.is_transient(),
+            Self::Probe(_) => false,
+            Self::Commit(error) => error.transient,
+        }
+    }
+}
 
 impl Service {
     /// Creates a notary service that commits through `provider`, and a handle for submitting
@@ -371,15 +381,8 @@ impl Service {
         let mut consumed = Vec::new();
         let mut sessions = Vec::new();
         let mut callers = Vec::new();
-        for (
-            index,
-            RequestData {
-                validation,
-                message,
-            },
-        ) in requests.iter().enumerate()
-        {
-            let status = match validation {
+        for (index, request) in requests.iter().enumerate() {
+            let status = match &request.validation {
                 Ok(checked) => {
                     let entry = checked.entry_at(now);
                     transactions.push((entry.tx, checked.window));
@@ -388,7 +391,7 @@ impl Service {
                 }
                 Err(error) => RequestStatus::Rejected(error.clone()),
             };
-            match message {
+            match &request.message {
                 Some((inbox, return_address)) => {
                     consumed.push(inbox.clone());
                     sessions.push((return_address.clone(), status));
@@ -405,11 +408,7 @@ impl Service {
         });
         let respond: ResponseBuilder = {
             let responses = Arc::clone(&responses);
-            Arc::new(move |results| {
-                responses
-                    .envelopes(results)
-                    .map_err(|error| error.to_string())
-            })
+            Arc::new(move |results| responses.envelopes(results))
         };
         let batch = || Batch {
             entries: entries.clone(),
@@ -442,25 +441,21 @@ impl Service {
         Ok(Ok(()))
     }
 
-    /// Checks that the HSM can sign before a batch is committed. Responses are signed during the
-    /// commit, where an unresponsive HSM would block all database writers and eventually cause the
-    /// loss of the lease.
+    /// Makes one attempt to commit a batch.
     ///
-    /// The error consists of a flag that is true for a transient failure, and a message.
-    async fn probe_key(&self) -> Result<(), (bool, String)> {
-        if !self.identity.key.is_remote() {
-            return Ok(());
+    /// A key in an HSM is probed first. Responses are signed during the commit, where an
+    /// unresponsive HSM would block all database writers and eventually cause the loss of the
+    /// lease.
+    async fn attempt(
+        &self,
+        batch: Batch,
+    ) -> Result<(Vec<NotaryResult>, Vec<Queued>), AttemptError> {
+        if self.identity.key.is_remote() {
+            let key = self.identity.key.clone();
+            let probe = move || key.sign(KEY_PROBE_MESSAGE);
+            tasks::blocking("probing the notary's signing key", probe).await??;
         }
-        let key = self.identity.key.clone();
-        match tasks::blocking("probing the notary's signing key", move || {
-            key.sign(KEY_PROBE_MESSAGE)
-        })
-        .await
-        {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(error)) => Err((error.is_transient(), error.to_string())),
-            Err(failure) => Err((false, failure.to_string())),
-        }
+        Ok(self.provider.commit(batch).await?)
     }
 
     /// Commits a batch through the provider and retries transient failures. The inner error means
@@ -472,13 +467,10 @@ impl Service {
     ) -> Result<Result<(Vec<NotaryResult>, Vec<Queued>), UniquenessError>, FatalError> {
         let mut attempt = 0;
         loop {
-            let (transient, error) = match self.probe_key().await {
-                Err(key_error) => key_error,
-                Ok(()) => match self.provider.commit(batch()).await {
-                    Ok(committed) => return Ok(Ok(committed)),
-                    Err(error) if error.is_rejection() => return Ok(Err(error)),
-                    Err(error) => (error.transient, error_chain(&error)),
-                },
+            let (transient, error) = match self.attempt(batch()).await {
+                Ok(committed) => return Ok(Ok(committed)),
+                Err(AttemptError::Commit(error)) if error.is_rejection() => return Ok(Err(error)),
+                Err(error) => (error.is_transient(), error_chain(&error)),
             };
             if !transient || attempt == MAX_RETRIES || shutdown.is_requested() {
                 // The requests stay in the inbox for the next active instance.
@@ -522,15 +514,10 @@ impl PendingRequest {
 
 impl From<DeclinedRequest> for PendingRequest {
     fn from(declined: DeclinedRequest) -> Self {
-        let DeclinedRequest {
-            inbox,
-            return_address,
-            error,
-        } = declined;
         Self {
             data: RequestData {
-                validation: Err(error),
-                message: Some((inbox, return_address)),
+                validation: Err(declined.error),
+                message: Some((declined.inbox, declined.return_address)),
             },
             reply: None,
         }

@@ -3,8 +3,9 @@
 use quorate_runtime::tasks::error_chain;
 
 use crate::Store;
-use crate::error::{Error, ErrorContext};
-use crate::sql::{Engine, values};
+use crate::error::Error;
+use crate::options::Engine;
+use crate::sql::{Row, values};
 
 /// An error from running an operator's ad hoc SQL query.
 #[derive(Debug, thiserror::Error)]
@@ -33,7 +34,7 @@ impl Store {
         let limit = i64::from(limit);
         let operation = "running an ad hoc query";
         let found = self.database().snapshot(async |connection| {
-            connection.enable_custom_plans().await.context(operation)?;
+            connection.enable_custom_plans(operation).await?;
             // As a subquery, the statement cannot be a command or modify data.
             let sql = match connection.engine() {
                 Engine::Postgres => {
@@ -41,11 +42,10 @@ impl Store {
                 }
                 Engine::Sqlite => format!("SELECT * FROM ({statement}\n) LIMIT $1"),
             };
-            let rows = connection.fetch_dynamic(sql, values![limit]).await;
-            let rows = rows.context(operation)?.into_iter();
-            rows.map(|row| row.json())
-                .collect::<Result<Vec<String>, _>>()
-                .context(operation)
+            let rows = connection
+                .fetch_dynamic(operation, sql, values![limit])
+                .await?;
+            rows.iter().map(Row::json).collect()
         });
         found
             .await

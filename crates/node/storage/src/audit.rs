@@ -3,10 +3,9 @@
 use quorate_ledger::Timestamp;
 
 use crate::Store;
-use crate::apply::epoch;
-use crate::error::{Error, ErrorContext};
+use crate::error::Error;
 use crate::reads::MAX_ROWS;
-use crate::sql::{Row, fixed_bytes, values};
+use crate::sql::{Row, values};
 use crate::unit::{Cleanup, Epoch, InvocationId, Outdated};
 
 /// Maximum number of outdated rows that one database transaction deletes.
@@ -82,7 +81,7 @@ impl Store {
             .fetch_rows(operation, "SELECT {now}", values![])
             .await?;
         let micros = rows.first().map_or(Ok(0), |row| row.int(0));
-        Ok(Timestamp::from_micros(micros.context(operation)?))
+        Ok(Timestamp::from_micros(micros?))
     }
 
     /// Returns a cleanup that deletes the oldest RPC audit records written before `before`, at most
@@ -94,8 +93,8 @@ impl Store {
         let parameters = values![before.as_micros(), MAX_CLEANUP_ROWS];
         let mut found = Vec::new();
         for row in self.fetch_rows(operation, sql, parameters).await? {
-            let at = Timestamp::from_micros(row.int(0).context(operation)?);
-            found.push((at, invocation_id(row.bytes(1).context(operation)?)?));
+            let at = row.timestamp(0)?;
+            found.push((at, row.array(1, "RPC invocation id")?));
         }
         Ok(Cleanup(Outdated::RpcAudit(found)))
     }
@@ -117,12 +116,7 @@ impl Store {
             .await?;
         let read = |rows: Vec<Row>| -> Result<Vec<(String, Epoch)>, Error> {
             rows.iter()
-                .map(|row| {
-                    Ok((
-                        row.text(0).context(operation)?,
-                        epoch(row.bytes(1).context(operation)?)?,
-                    ))
-                })
+                .map(|row| Ok((row.text(0)?, row.epoch(1)?)))
                 .collect()
         };
         Ok(Cleanup(Outdated::Epochs {
@@ -134,18 +128,13 @@ impl Store {
 }
 
 fn audit_record(row: &Row) -> Result<RpcAuditRecord, Error> {
-    let operation = "reading the RPC audit log";
     Ok(RpcAuditRecord {
-        recorded_at: Timestamp::from_micros(row.int(0).context(operation)?),
-        id: invocation_id(row.bytes(1).context(operation)?)?,
-        username: row.text(2).context(operation)?,
-        interface: row.text(3).context(operation)?,
-        action: row.text(4).context(operation)?,
-        parameters: row.text(5).context(operation)?,
-        allowed: row.int(6).context(operation)? != 0,
+        recorded_at: row.timestamp(0)?,
+        id: row.array(1, "RPC invocation id")?,
+        username: row.text(2)?,
+        interface: row.text(3)?,
+        action: row.text(4)?,
+        parameters: row.text(5)?,
+        allowed: row.int(6)? != 0,
     })
-}
-
-fn invocation_id(bytes: Vec<u8>) -> Result<InvocationId, Error> {
-    fixed_bytes("RPC invocation id", bytes)
 }

@@ -2,19 +2,17 @@
 //!
 //! Only the application can map a state to a row. A migration run by the binary therefore backfills
 //! the tables itself, whereas a manually run SQL script can only mark them as needing a backfill.
-//! The next instance to become active runs [`Backfill`] under its fence before any other work, so
-//! states that an older release recorded after the migration also get their rows.
+//! The next instance to become active runs [`Backfill`](crate::migrate::Backfill) under its fence
+//! before any other work, so states that an older release recorded after the migration also get
+//! their rows.
 
 use quorate_ledger::TransactionState;
 use quorate_ledger::schema::SchemaError;
-use tracing::{info, warn};
+use tracing::warn;
 
-use crate::Store;
-use crate::error::{Error, ErrorContext};
-use crate::migrate;
-use crate::query::Schemas;
+use crate::error::Error;
+use crate::schemas::{Schemas, component_name};
 use crate::sql::{Connection, Value, values};
-use crate::unit::{Cleanup, Outdated, UnitOfWork};
 
 /// Number of vault states that are mapped per page.
 const PAGE_SIZE: u32 = 500;
@@ -30,7 +28,7 @@ pub(crate) struct BackfillPage {
     state_keys: Vec<Value>,
     rows: Vec<Value>,
     /// Whether this page reaches the end of the vault.
-    is_last: bool,
+    pub(crate) is_last: bool,
 }
 
 impl BackfillPage {
@@ -43,15 +41,17 @@ impl BackfillPage {
     ) -> Result<u64, Error> {
         let mapped = &schemas.mapped[self.schema];
         let removed = connection
-            .execute_batch(&mapped.remove, &[], self.state_keys.clone())
-            .await
-            .context(OPERATION)?;
+            .execute_batch(OPERATION, &mapped.remove, &[], self.state_keys.clone())
+            .await?;
         connection
-            .execute_batch(&mapped.insert, &[], self.rows.clone())
-            .await
-            .context(OPERATION)?;
+            .execute_batch(OPERATION, &mapped.insert, &[], self.rows.clone())
+            .await?;
         if self.is_last {
-            migrate::mark_backfilled(connection, &mapped.schema).await?;
+            let operation = "marking an application table as backfilled";
+            let sql = "UPDATE quorate_migrations SET applied_at = -applied_at
+                       WHERE component = $1 AND applied_at < 0";
+            let component = values![component_name(&mapped.schema)];
+            connection.execute(operation, sql, component).await?;
         }
         Ok(removed)
     }
@@ -59,7 +59,7 @@ impl BackfillPage {
 
 /// The progress of the scan through the vault that backfills one table.
 #[derive(Debug)]
-struct TableScan {
+pub(crate) struct TableScan {
     schema: usize,
     /// The key of the last state that was mapped.
     after: (Vec<u8>, i64),
@@ -68,7 +68,7 @@ struct TableScan {
 }
 
 impl TableScan {
-    fn new(schema: usize) -> Self {
+    pub(crate) fn new(schema: usize) -> Self {
         Self {
             schema,
             after: (Vec::new(), -1),
@@ -78,7 +78,7 @@ impl TableScan {
     }
 
     /// Reads the next page of vault states and maps them to rows.
-    async fn next_page(
+    pub(crate) async fn next_page(
         &mut self,
         schemas: &Schemas,
         connection: &mut Connection,
@@ -86,11 +86,11 @@ impl TableScan {
         let sql = "SELECT tx_id, idx, state FROM vault_states WHERE (tx_id, idx) > ($1, $2) ORDER BY tx_id, idx LIMIT $3";
         let found = connection
             .fetch(
+                OPERATION,
                 sql,
                 values![self.after.0.as_slice(), self.after.1, PAGE_SIZE],
             )
-            .await
-            .context(OPERATION)?;
+            .await?;
         let mut page = BackfillPage {
             schema: self.schema,
             state_keys: Vec::new(),
@@ -98,18 +98,10 @@ impl TableScan {
             is_last: found.len() < PAGE_SIZE as usize,
         };
         for row in &found {
-            self.after = (
-                row.bytes(0).context(OPERATION)?,
-                row.int(1).context(OPERATION)?,
-            );
+            self.after = (row.bytes(0)?, row.int(1)?);
             let key = values![self.after.0.as_slice(), self.after.1];
-            let state =
-                TransactionState::decode(&row.bytes(2).context(OPERATION)?).map_err(|error| {
-                    Error::Corrupt {
-                        what: "vault state".into(),
-                        reason: error.to_string(),
-                    }
-                })?;
+            let state = TransactionState::decode(&row.bytes(2)?)
+                .map_err(|error| Error::corrupt("vault state", error))?;
             let (mapped_rows, error) = schemas.rows(&state);
             if let Some(error) = error {
                 self.mapping_error_count += 1;
@@ -151,45 +143,5 @@ pub(crate) async fn backfill_table(
         if page.is_last {
             return Ok(());
         }
-    }
-}
-
-/// Backfills, page by page, the application tables that a migration left incomplete. It can be
-/// interrupted at any point, and the next backfill then starts again from the first state.
-#[derive(Debug)]
-pub struct Backfill {
-    store: Store,
-    remaining: Vec<TableScan>,
-}
-
-impl Backfill {
-    /// Finds the application tables that need a backfill. Usually there are none.
-    pub async fn new(store: &Store) -> Result<Self, Error> {
-        let schemas = migrate::pending_backfills(store).await?;
-        for schema in &schemas {
-            info!(
-                table = store.schemas().mapped[*schema].table.name,
-                "backfilling an application table from the vault, because its migration ran \
-                 by hand"
-            );
-        }
-        Ok(Self {
-            store: store.clone(),
-            remaining: schemas.into_iter().map(TableScan::new).collect(),
-        })
-    }
-
-    /// Returns the next unit of work of the backfill, or `None` when all tables are complete. The
-    /// caller must commit each unit before requesting the next.
-    pub async fn next_unit(&mut self) -> Result<Option<UnitOfWork>, Error> {
-        let Some(scan) = self.remaining.last_mut() else {
-            return Ok(None);
-        };
-        let mut reader = self.store.database().reader().await?;
-        let page = scan.next_page(self.store.schemas(), &mut reader).await?;
-        if page.is_last {
-            self.remaining.pop();
-        }
-        Ok(Some(UnitOfWork::cleanup(Cleanup(Outdated::Mapped(page)))))
     }
 }

@@ -15,8 +15,8 @@ use sqlx::{ConnectOptions, Connection as _, Pool, Postgres, Sqlite};
 use tracing::{info, warn};
 
 use crate::error::{Error, ErrorClass, ErrorContext, classify};
-use crate::options::{DatabaseUrl, Options, Tls};
-use crate::sql::{Connection, ConnectionHandle, Engine, Pooled, STATEMENT_CACHE, values};
+use crate::options::{DatabaseUrl, Engine, Options, Tls};
+use crate::sql::{Connection, ConnectionHandle, Pooled, STATEMENT_CACHE, values};
 
 /// Size of the connection pool for lease operations. It is separate from the reader pool, so that
 /// heavy query load cannot delay a lease renewal.
@@ -321,11 +321,8 @@ impl Database {
         let operation = "reading the server's settings";
         let sql = "SELECT name, setting FROM pg_settings
                    WHERE name IN ('fsync', 'full_page_writes', 'synchronous_commit', 'server_version')";
-        for row in connection.fetch(sql, values![]).await.context(operation)? {
-            let (name, setting) = (
-                row.text(0).context(operation)?,
-                row.text(1).context(operation)?,
-            );
+        for row in connection.fetch(operation, sql, values![]).await? {
+            let (name, setting) = (row.text(0)?, row.text(1)?);
             if name == "server_version" {
                 info!("connected to PostgreSQL {setting} at {}", self.name);
             } else if setting == "off" {
@@ -520,11 +517,11 @@ mod tests {
             let operation = "reading the plan cache mode";
             let mode = database.snapshot(async |connection| {
                 if ad_hoc {
-                    connection.enable_custom_plans().await.context(operation)?;
+                    connection.enable_custom_plans(operation).await?;
                 }
                 let sql = "SELECT current_setting('plan_cache_mode')";
-                let rows = connection.fetch(sql, values![]).await.context(operation)?;
-                rows[0].text(0).context(operation)
+                let rows = connection.fetch(operation, sql, values![]).await?;
+                rows[0].text(0)
             });
             modes.push(mode.await.unwrap());
         }

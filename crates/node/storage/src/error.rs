@@ -314,6 +314,21 @@ fn sqlite_code(code: &str) -> Option<u32> {
 }
 
 impl Error {
+    pub(crate) fn corrupt(what: impl Into<String>, reason: impl fmt::Display) -> Self {
+        Self::Corrupt {
+            what: what.into(),
+            reason: reason.to_string(),
+        }
+    }
+
+    /// Returns the driver's message for a database error, without the name of the operation.
+    pub(crate) fn cause(&self) -> &dyn fmt::Display {
+        match self {
+            Self::Database { source, .. } => source,
+            other => other,
+        }
+    }
+
     /// Classifies this error by its cause.
     pub(crate) fn class(&self) -> ErrorClass {
         match self {

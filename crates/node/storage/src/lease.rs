@@ -22,7 +22,8 @@ use tracing::{info, warn};
 use crate::Store;
 use crate::database::{APPLICATION_NAME, ConnectionPurpose};
 use crate::error::{Error, ErrorClass, ErrorContext, classify};
-use crate::sql::{Connection, Engine, Row, int, values};
+use crate::options::Engine;
+use crate::sql::{Connection, Row, int, values};
 
 /// How long a takeover waits for the previous holder's transaction before it terminates that
 /// session or process. A healthy transaction takes milliseconds.
@@ -30,6 +31,8 @@ pub const TAKEOVER_GRACE: Duration = Duration::from_millis(300);
 
 /// How long a takeover waits in total for the SQLite write lock before it fails.
 pub const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
+
+const TAKEOVER: &str = "taking over the lease";
 
 /// Poll interval while a takeover is blocked.
 const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -360,9 +363,8 @@ impl Candidate {
                    VALUES ($1, $2, $3, $4, $5, $6, $7, {now}, {now}, 0, 0, 0)
                    ON CONFLICT (resource) DO NOTHING";
         let inserted = connection
-            .execute(sql, self.row_values(generation))
-            .await
-            .context("creating the lease")?;
+            .execute("creating the lease", sql, self.row_values(generation))
+            .await?;
         self.commit_acquisition(connection, inserted, generation)
             .await
     }
@@ -386,24 +388,21 @@ impl Candidate {
         let force = self.policy == Policy::Always;
         parameters.extend(values![int(observed.generation)?, observed.renewals, force]);
         let updated = match connection.engine() {
-            Engine::Sqlite => connection.fetch_one(sql, parameters).await,
+            Engine::Sqlite => connection.fetch_one(TAKEOVER, sql, parameters).await,
             Engine::Postgres => {
                 self.run_takeover_statement(&mut connection, sql, parameters)
                     .await
             }
         };
-        let updated = updated.context("taking over the lease")?;
+        let updated = updated?;
         if let Some(row) = &updated {
             // Keep the previous holder's last batch number, so that it can determine whether its
             // last commit succeeded.
-            let last_batch = row.int(0).context("taking over the lease")?;
+            let last_batch = row.int(0)?;
             let sql =
                 "UPDATE lease_history SET last_batch = $3 WHERE resource = $1 AND generation = $2";
             let parameters = values![&*self.resource, int(observed.generation)?, last_batch];
-            connection
-                .execute(sql, parameters)
-                .await
-                .context("taking over the lease")?;
+            connection.execute(TAKEOVER, sql, parameters).await?;
         }
         self.commit_acquisition(connection, updated.is_some().into(), generation)
             .await
@@ -422,9 +421,12 @@ impl Candidate {
         let sql = "INSERT INTO lease_history (resource, generation, machine, base_directory, process_id,
                        process_started, host, acquired_at) VALUES ($1, $2, $3, $4, $5, $6, $7, {now})";
         connection
-            .execute(sql, self.row_values(generation))
-            .await
-            .context("writing the lease history")?;
+            .execute(
+                "writing the lease history",
+                sql,
+                self.row_values(generation),
+            )
+            .await?;
         connection.commit().await.context("committing the lease")?;
         connection.close().await;
         self.fence(generation).map(Some)
@@ -441,24 +443,11 @@ impl Candidate {
         let mut killed = false;
         loop {
             match connection.begin().await {
-                Ok(()) => return Ok(()),
                 Err(error)
                     if connection.engine() == Engine::Sqlite
-                        && classify(&error) == ErrorClass::Temporary =>
-                {
-                    if started.elapsed() > TAKEOVER_TIMEOUT {
-                        return Err(Error::Database {
-                            operation: "starting the lease takeover transaction",
-                            source: error.into(),
-                        });
-                    }
-                }
-                Err(source) => {
-                    return Err(Error::Database {
-                        operation: "starting the lease takeover transaction",
-                        source: source.into(),
-                    });
-                }
+                        && classify(&error) == ErrorClass::Temporary
+                        && started.elapsed() <= TAKEOVER_TIMEOUT => {}
+                result => return result.context("starting the lease takeover transaction"),
             }
             if let Some(lease) = observed
                 && !killed
@@ -533,12 +522,19 @@ impl Candidate {
         connection: &mut Connection,
         sql: &'static str,
         parameters: Vec<crate::sql::Value>,
-    ) -> Result<Option<Row>, sqlx::Error> {
+    ) -> Result<Option<Row>, Error> {
         let backend_pid = connection
-            .fetch_one("SELECT CAST(pg_backend_pid() AS BIGINT)", values![])
+            .fetch_one(
+                TAKEOVER,
+                "SELECT CAST(pg_backend_pid() AS BIGINT)",
+                values![],
+            )
             .await?;
-        let backend_pid = backend_pid.ok_or(sqlx::Error::RowNotFound)?.int(0)?;
-        let statement = connection.fetch_one(sql, parameters);
+        let backend_pid = backend_pid
+            .ok_or(sqlx::Error::RowNotFound)
+            .context(TAKEOVER)?
+            .int(0)?;
+        let statement = connection.fetch_one(TAKEOVER, sql, parameters);
         tokio::pin!(statement);
         if let Ok(result) = tokio::time::timeout(TAKEOVER_GRACE, &mut statement).await {
             return result;
@@ -559,13 +555,14 @@ impl Candidate {
                    WHERE pid = ANY (pg_blocking_pids(CAST($1 AS INTEGER)))
                      AND datname = current_database() AND application_name = $2";
         let terminated = control
-            .fetch(sql, values![backend_pid, APPLICATION_NAME])
-            .await
-            .context("terminating the previous lease holder's session")?;
+            .fetch(
+                "terminating the previous lease holder's session",
+                sql,
+                values![backend_pid, APPLICATION_NAME],
+            )
+            .await?;
         for row in terminated {
-            let session = row
-                .int(0)
-                .context("terminating the previous lease holder's session")?;
+            let session = row.int(0)?;
             warn!(resource = %self.resource, session, "terminated a session of the previous holder that kept the lease locked");
         }
         Ok(())
@@ -588,11 +585,10 @@ async fn next_generation(
 ) -> Result<i64, Error> {
     let sql = "SELECT COALESCE(MAX(generation), 0) FROM lease_history WHERE resource = $1";
     let row = connection
-        .fetch_one(sql, values![resource])
-        .await
-        .context("reading the lease history")?;
+        .fetch_one("reading the lease history", sql, values![resource])
+        .await?;
     let last = match row {
-        Some(row) => row.int(0).context("reading the lease history")?,
+        Some(row) => row.int(0)?,
         None => 0,
     };
     last.max(observed)
@@ -606,11 +602,7 @@ pub async fn current(store: &Store, resource: &str) -> Result<Option<Lease>, Err
     let sql = "SELECT generation, machine, base_directory, process_id, process_started, host,
                    acquired_at, renewed_at, renewals, released, {now} FROM leases WHERE resource = $1";
     let mut control = store.database().control().await?;
-    let Some(row) = control
-        .fetch_one(sql, values![resource])
-        .await
-        .context(operation)?
-    else {
+    let Some(row) = control.fetch_one(operation, sql, values![resource]).await? else {
         return Ok(None);
     };
     let read = || {
@@ -618,18 +610,18 @@ pub async fn current(store: &Store, resource: &str) -> Result<Option<Lease>, Err
             resource: resource.to_owned(),
             generation: row.count(0)?,
             holder: holder(&row, 1)?,
-            acquired_at: Timestamp::from_micros(row.int(6)?),
-            renewed_at: Timestamp::from_micros(row.int(7)?),
+            acquired_at: row.timestamp(6)?,
+            renewed_at: row.timestamp(7)?,
             renewals: row.int(8)?,
             released: row.int(9)? != 0,
-            database_now: Timestamp::from_micros(row.int(10)?),
+            database_now: row.timestamp(10)?,
         })
     };
-    let lease = read().map_err(|error: sqlx::Error| corrupt(resource, error))?;
+    let lease = read().map_err(|error: Error| corrupt(resource, error.cause()))?;
     Ok(Some(lease))
 }
 
-fn holder(row: &Row, from: usize) -> Result<Holder, sqlx::Error> {
+fn holder(row: &Row, from: usize) -> Result<Holder, Error> {
     Ok(Holder {
         machine: row.text(from)?,
         base_directory: row.text(from + 1)?,
@@ -649,19 +641,17 @@ pub async fn history(store: &Store, resource: &str, limit: u32) -> Result<Vec<Le
                FROM lease_history WHERE resource = $1 ORDER BY generation DESC LIMIT $2";
     let mut control = store.database().control().await?;
     let rows = control
-        .fetch(sql, values![resource, limit])
-        .await
-        .context(operation)?;
+        .fetch(operation, sql, values![resource, limit])
+        .await?;
     rows.iter()
         .map(|row| {
             Ok(LeaseTerm {
                 generation: row.count(0)?,
                 holder: holder(row, 1)?,
-                acquired_at: Timestamp::from_micros(row.int(6)?),
+                acquired_at: row.timestamp(6)?,
             })
         })
-        .collect::<Result<_, sqlx::Error>>()
-        .context(operation)
+        .collect()
 }
 
 /// Renews the lease with a heartbeat and returns the database's time.
@@ -675,11 +665,14 @@ pub async fn renew(store: &Store, fence: &Fence) -> Result<Timestamp, Error> {
                WHERE resource = $1 AND generation = $2 AND released = 0 RETURNING renewed_at";
     let mut control = store.database().control().await?;
     let row = control
-        .fetch_one(sql, values![fence.resource(), int(fence.generation)?])
-        .await
-        .context(operation)?;
+        .fetch_one(
+            operation,
+            sql,
+            values![fence.resource(), int(fence.generation)?],
+        )
+        .await?;
     match row {
-        Some(row) => Ok(Timestamp::from_micros(row.int(0).context(operation)?)),
+        Some(row) => Ok(row.timestamp(0)?),
         None => Err(fenced_error(&mut control, fence).await),
     }
 }
@@ -692,9 +685,8 @@ pub async fn release(store: &Store, fence: &Fence) -> Result<(), Error> {
     let mut control = store.database().control().await?;
     let parameters = values![fence.resource(), int(fence.generation)?];
     let released = control
-        .execute(sql, parameters)
-        .await
-        .context("releasing the lease")?;
+        .execute("releasing the lease", sql, parameters)
+        .await?;
     if released > 0 {
         info!(
             resource = fence.resource(),
@@ -710,7 +702,8 @@ pub async fn release(store: &Store, fence: &Fence) -> Result<(), Error> {
 pub(crate) async fn fenced_error(connection: &mut Connection, fence: &Fence) -> Error {
     let sql =
         "SELECT generation, machine, base_directory, released FROM leases WHERE resource = $1";
-    let current_holder = match connection.fetch_one(sql, values![fence.resource()]).await {
+    let row = connection.fetch_one("reading the lease", sql, values![fence.resource()]);
+    let current_holder = match row.await {
         Ok(Some(row)) => match (row.int(0), row.text(1), row.text(2), row.int(3)) {
             (Ok(generation), Ok(machine), Ok(dir), Ok(0)) => {
                 format!("generation {generation} of {machine}:{dir}")

@@ -16,17 +16,20 @@ mod adhoc_query;
 mod apply;
 mod audit;
 mod backfill;
+mod columns;
 mod database;
 mod error;
+mod filter;
 pub mod lease;
 pub mod migrate;
 mod options;
 mod prepare;
-mod query;
 mod reads;
+mod schemas;
 mod spent;
 mod sql;
 mod unit;
+mod vault;
 mod writer;
 
 use std::sync::Arc;
@@ -35,27 +38,24 @@ use quorate_ledger::schema::MappedSchema;
 
 pub use adhoc_query::AdHocQueryError;
 pub use audit::{MAX_CLEANUP_ROWS, RpcAuditFilter, RpcAuditRecord};
-pub use backfill::Backfill;
 pub use error::{DbMessage, Error, SchemaError};
 pub use lease::Fence;
-pub use options::{DatabaseUrl, GroupCommit, Options, Tls, UrlError};
-pub use query::MAX_UPDATES;
+pub use options::{DatabaseUrl, Engine, GroupCommit, Options, Tls, UrlError};
 pub use reads::{
     AttachmentFilter, AttachmentRecord, FlowRecord, InFlightTransaction, InboxMessage, MAX_ROWS,
     OutboxPage, OutboxPeer, StoredAttachment, StoredTransaction, UnfinishedFlows,
 };
 pub use spent::SpentState;
-pub use sql::Engine;
 pub use unit::{
     Cleanup, CommitError, Committed, Epoch, InvocationId, LockError, LockRequest, NewAttachment,
     NotaryCommit, NotaryEntry, NotaryResult, Queued, ReceiveOutcome, Received, RejectionError,
     Relevance, ResponseBuilder, RpcInvocation, UnitOfWork,
 };
+pub use vault::MAX_UPDATES;
 pub use writer::{Outage, WriteHealth, Writer, WriterExit, WriterService};
 
 use database::Database;
-use error::ErrorContext;
-use query::Schemas;
+use schemas::Schemas;
 use sql::{Row, Value};
 
 /// A handle to an open database. It is cheap to clone.
@@ -113,6 +113,6 @@ impl Store {
         parameters: Vec<Value>,
     ) -> Result<Vec<Row>, Error> {
         let mut reader = self.database.reader().await?;
-        reader.fetch(sql, parameters).await.context(operation)
+        reader.fetch(operation, sql, parameters).await
     }
 }

@@ -18,17 +18,16 @@ use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, SchemaChange};
 use tracing::info;
 
 use crate::Store;
-use crate::backfill;
+use crate::backfill::{self, TableScan};
 use crate::database::ConnectionPurpose;
 use crate::error::{Error, ErrorClass, ErrorContext, SchemaError, classify};
-use crate::query::Schemas;
-use crate::sql::{Connection, Engine, Value, values};
+use crate::options::Engine;
+use crate::schemas::{Schemas, component_name};
+use crate::sql::{Connection, Value, values};
+use crate::unit::{Cleanup, Outdated, UnitOfWork};
 
 /// The component name of Quorate's core tables.
 const CORE: &str = "quorate";
-
-/// The prefix of the component names of application schemas.
-const APP_PREFIX: &str = "app:";
 
 /// The description and SQL of each core migration, oldest first.
 const CORE_VERSIONS: [(&str, &str); 4] = [
@@ -52,31 +51,6 @@ const CORE_VERSIONS: [(&str, &str); 4] = [
 pub(crate) fn core_sql() -> String {
     CORE_VERSIONS.map(|(_, sql)| sql).concat()
 }
-
-/// Table names that are reserved for the node and that applications cannot use.
-pub(crate) const CORE_TABLES: [&str; 21] = [
-    "attachments",
-    "counters",
-    "flows",
-    "inbound_marks",
-    "inbox",
-    "journal",
-    "lease_history",
-    "leases",
-    "notary_states",
-    "notary_transactions",
-    "outbox",
-    "outbox_peers",
-    "quorate_migrations",
-    "rpc_audit",
-    "settings",
-    "transactions",
-    "vault_consumptions",
-    "vault_locks",
-    "vault_states",
-    "vault_unconsumed",
-    "vault_updates",
-];
 
 /// A lease holder whose last heartbeat is within this many microseconds may still be active.
 const ACTIVE_HEARTBEAT_MICROS: i64 = 600_000_000;
@@ -213,7 +187,7 @@ fn application_migrations(
     for (change, version) in schema.versions.iter().zip(1..) {
         let (description, sql) = change_sql(schema, change);
         all.push(KnownMigration {
-            component: format!("{APP_PREFIX}{}", schema.name),
+            component: component_name(schema),
             version,
             // The checksum covers the description instead of the SQL, so that it is the same on
             // both database engines.
@@ -330,16 +304,15 @@ async fn read_applied(connection: &mut Connection) -> Result<Vec<AppliedMigratio
         }
     };
     if connection
-        .fetch_one(exists, values![])
-        .await
-        .context(operation)?
+        .fetch_one(operation, exists, values![])
+        .await?
         .is_none()
     {
         return Ok(Vec::new());
     }
     let sql = "SELECT component, version, checksum, description, applied_at FROM quorate_migrations
                ORDER BY component, version";
-    let rows = connection.fetch(sql, values![]).await.context(operation)?;
+    let rows = connection.fetch(operation, sql, values![]).await?;
     rows.iter()
         .map(|row| {
             let applied_at = row.int(4)?;
@@ -352,8 +325,7 @@ async fn read_applied(connection: &mut Connection) -> Result<Vec<AppliedMigratio
                 needs_backfill: applied_at < 0,
             })
         })
-        .collect::<Result<_, sqlx::Error>>()
-        .context(operation)
+        .collect()
 }
 
 /// Returns the state of every migration that this binary contains or the database records. Core
@@ -438,7 +410,7 @@ fn check_history(migrations: &[Migration]) -> Result<(), SchemaError> {
 }
 
 /// Checks that the database schema is the one that this binary requires. A pending backfill is not
-/// an error, because an instance runs [`Backfill`](crate::Backfill) before it starts serving.
+/// an error, because an instance runs [`Backfill`] before it starts serving.
 pub async fn check_current(store: &Store) -> Result<(), Error> {
     check(store, |state| state == MigrationState::Pending).await
 }
@@ -480,10 +452,7 @@ async fn check(store: &Store, is_missing: fn(MigrationState) -> bool) -> Result<
 /// an empty string if no migration is pending.
 pub async fn dry_run(store: &Store) -> Result<String, Error> {
     let known = known(store);
-    let migrations = compare(
-        &known,
-        read_applied(&mut store.database().control().await?).await?,
-    );
+    let migrations = status(store).await?;
     check_history(&migrations)?;
     let mut script = String::new();
     for known_migration in pending(&known, &migrations) {
@@ -525,33 +494,46 @@ fn schemas_to_backfill(versions: &[&KnownMigration]) -> Vec<usize> {
     schemas
 }
 
-/// Returns the indexes of the application schemas whose backfill is pending.
-pub(crate) async fn pending_backfills(store: &Store) -> Result<Vec<usize>, Error> {
-    let known = known(store);
-    let migrations = compare(
-        &known,
-        read_applied(&mut store.database().control().await?).await?,
-    );
-    let needs_backfill = |state| matches!(state, MigrationState::BackfillPending(_));
-    Ok(schemas_to_backfill(&select(
-        &known,
-        &migrations,
-        needs_backfill,
-    )))
+/// Backfills, page by page, the application tables that a migration left incomplete. It can be
+/// interrupted at any point, and the next backfill then starts again from the first state.
+#[derive(Debug)]
+pub struct Backfill {
+    store: Store,
+    remaining: Vec<TableScan>,
 }
 
-/// Records that the backfill of the schema's table is complete.
-pub(crate) async fn mark_backfilled(
-    connection: &mut Connection,
-    schema: &MappedSchema,
-) -> Result<(), Error> {
-    let sql = "UPDATE quorate_migrations SET applied_at = -applied_at WHERE component = $1 AND applied_at < 0";
-    let component = format!("{APP_PREFIX}{}", schema.name);
-    connection
-        .execute(sql, values![component])
-        .await
-        .context("marking an application table as backfilled")?;
-    Ok(())
+impl Backfill {
+    /// Finds the application tables that need a backfill. Usually there are none.
+    pub async fn new(store: &Store) -> Result<Self, Error> {
+        let needs_backfill = |state| matches!(state, MigrationState::BackfillPending(_));
+        let migrations = status(store).await?;
+        let schemas = schemas_to_backfill(&select(&known(store), &migrations, needs_backfill));
+        for schema in &schemas {
+            info!(
+                table = store.schemas().mapped[*schema].table.name,
+                "backfilling an application table from the vault, because its migration ran \
+                 by hand"
+            );
+        }
+        Ok(Self {
+            store: store.clone(),
+            remaining: schemas.into_iter().map(TableScan::new).collect(),
+        })
+    }
+
+    /// Returns the next unit of work of the backfill, or `None` when all tables are complete. The
+    /// caller must commit each unit before requesting the next.
+    pub async fn next_unit(&mut self) -> Result<Option<UnitOfWork>, Error> {
+        let Some(scan) = self.remaining.last_mut() else {
+            return Ok(None);
+        };
+        let mut reader = self.store.database().reader().await?;
+        let page = scan.next_page(self.store.schemas(), &mut reader).await?;
+        if page.is_last {
+            self.remaining.pop();
+        }
+        Ok(Some(UnitOfWork::cleanup(Cleanup(Outdated::Mapped(page)))))
+    }
 }
 
 /// Applies all pending migrations atomically, and returns them with the state that they had
@@ -592,10 +574,12 @@ async fn migrate(store: &Store, connection: &mut Connection) -> Result<Vec<Migra
     if let Some(schema) = store.database().options().postgres_schema() {
         let operation = "creating the schema";
         let sql = "SELECT nspname::TEXT FROM pg_namespace WHERE nspname = $1";
-        let existing = connection.fetch_one(sql, values![schema]).await;
+        let existing = connection
+            .fetch_one(operation, sql, values![schema])
+            .await?;
         // `CREATE SCHEMA IF NOT EXISTS` requires the privilege to create schemas even if the schema
         // exists.
-        if existing.context(operation)?.is_none() {
+        if existing.is_none() {
             let sql = format!("CREATE SCHEMA \"{schema}\"");
             connection.script(&sql).await.context(operation)?;
         }
@@ -639,9 +623,13 @@ async fn migrate(store: &Store, connection: &mut Connection) -> Result<Vec<Migra
 async fn has_active_instance(connection: &mut Connection) -> Result<bool, Error> {
     let sql = "SELECT resource FROM leases WHERE released = 0 AND renewed_at > {now} - $1 LIMIT 1";
     let active = connection
-        .fetch_one(sql, values![ACTIVE_HEARTBEAT_MICROS])
+        .fetch_one(
+            "checking for active instances",
+            sql,
+            values![ACTIVE_HEARTBEAT_MICROS],
+        )
         .await;
-    Ok(active.context("checking for active instances")?.is_some())
+    Ok(active?.is_some())
 }
 
 /// Starts the migration transaction and takes the lock that prevents concurrent migrations.
@@ -668,27 +656,19 @@ async fn lock(store: &Store, connection: &mut Connection) -> Result<(), Error> {
     }
     let sql = "SELECT CAST(pg_try_advisory_xact_lock(CAST($1 AS INTEGER), hashtext($2)) AS TEXT)";
     let row = connection
-        .fetch_one(sql, lock_key(store))
-        .await
-        .context(operation)?;
-    if row
-        .map_or(Ok("false".to_owned()), |row| row.text(0))
-        .context(operation)?
-        == "true"
+        .fetch_one(operation, sql, lock_key(store))
+        .await?;
+    if let Some(row) = row
+        && row.text(0)? == "true"
     {
         return Ok(());
     }
     let holders = connection
-        .fetch(LOCK_HOLDERS, lock_key(store))
-        .await
-        .context(operation)?;
+        .fetch(operation, LOCK_HOLDERS, lock_key(store))
+        .await?;
     let mut names = Vec::new();
     for row in holders {
-        names.push(format!(
-            "session {} since {}",
-            row.int(0).context(operation)?,
-            row.text(1).context(operation)?
-        ));
+        names.push(format!("session {} since {}", row.int(0)?, row.text(1)?));
     }
     Err(locked(names.join(", ")))
 }
@@ -716,16 +696,12 @@ pub async fn release_lock(store: &Store) -> Result<u64, Error> {
     }
     let mut connection = store.database().control().await?;
     let holders = connection
-        .fetch(LOCK_HOLDERS, lock_key(store))
-        .await
-        .context(operation)?;
+        .fetch(operation, LOCK_HOLDERS, lock_key(store))
+        .await?;
     for row in &holders {
-        let pid = row.int(0).context(operation)?;
+        let pid = row.int(0)?;
         let sql = "SELECT CAST(pg_terminate_backend(CAST($1 AS INTEGER)) AS TEXT)";
-        connection
-            .fetch_one(sql, values![pid])
-            .await
-            .context(operation)?;
+        connection.fetch_one(operation, sql, values![pid]).await?;
     }
     Ok(holders.len() as u64)
 }

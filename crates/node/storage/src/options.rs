@@ -7,8 +7,6 @@ use std::time::Duration;
 
 use quorate_runtime::Secret;
 
-use crate::sql::Engine;
-
 /// Default number of connections in the reader pool.
 const DEFAULT_READERS: u32 = 4;
 /// Default timeout for opening a connection or acquiring one from a pool.
@@ -19,6 +17,15 @@ const DEFAULT_STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 const DEFAULT_IDLE_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The default TCP port of PostgreSQL.
 const DEFAULT_POSTGRES_PORT: u16 = 5432;
+
+/// A supported database engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Engine {
+    /// PostgreSQL, running as a separate server.
+    Postgres,
+    /// SQLite, stored in a local file.
+    Sqlite,
+}
 
 /// The TLS mode of connections to PostgreSQL.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -11,7 +11,8 @@ use quorate_identity::X500Name;
 use quorate_ledger::vault::{Criteria, QueryError};
 use quorate_ledger::{SignedTransaction, StateAndRef, StateRef, TxId};
 
-use crate::query::{Filter, Schemas};
+use crate::filter::Filter;
+use crate::schemas::Schemas;
 use crate::sql::Value;
 use crate::unit::{
     Cleanup, LockRequest, NewAttachment, NotaryCommit, Received, Relevance, RpcInvocation,
@@ -166,39 +167,18 @@ impl PreparedUnit {
             let arguments = step.start.as_ref().map_or(0, |start| start.arguments.len());
             step.checkpoint.len() + entries + arguments
         });
-        let outputs = |recording: &PreparedRecording| {
-            recording
-                .outputs
-                .iter()
-                .map(|output| output.bytes.len())
-                .sum::<usize>()
-        };
-        steps.sum::<usize>()
-            + self
-                .received
-                .iter()
-                .map(|message| message.envelope.len())
-                .sum::<usize>()
-            + self
-                .outgoing
-                .iter()
-                .map(|message| message.envelope.len())
-                .sum::<usize>()
-            + self
-                .recordings
-                .iter()
-                .map(|recording| recording.bytes.len() + outputs(recording))
-                .sum::<usize>()
-            + self
-                .attachments
-                .iter()
-                .map(|attachment| attachment.bytes.len())
-                .sum::<usize>()
-            + self
-                .rpc_audit
-                .iter()
-                .map(|invocation| invocation.action.len() + invocation.parameters.len())
-                .sum::<usize>()
+        let recordings = self.recordings.iter().map(|recording| {
+            let outputs = recording.outputs.iter().map(|output| output.bytes.len());
+            recording.bytes.len() + outputs.sum::<usize>()
+        });
+        let audit = self.rpc_audit.iter();
+        steps
+            .chain(recordings)
+            .chain(self.received.iter().map(|message| message.envelope.len()))
+            .chain(self.outgoing.iter().map(|message| message.envelope.len()))
+            .chain(self.attachments.iter().map(|stored| stored.bytes.len()))
+            .chain(audit.map(|call| call.action.len() + call.parameters.len()))
+            .sum()
     }
 }
 

@@ -13,10 +13,10 @@ use quorate_ledger::{
 };
 
 use crate::Store;
-use crate::apply::{epoch, flow_id, tx_id, unpack};
+use crate::apply::unpack;
 use crate::database::retry_if_disconnected;
 use crate::error::{Error, ErrorContext};
-use crate::sql::{Row, batch, fixed_bytes, int, values};
+use crate::sql::{Row, batch, int, values};
 use crate::unit::Epoch;
 
 /// Maximum number of rows in one page of results.
@@ -160,11 +160,9 @@ pub struct AttachmentRecord {
 }
 
 fn name(row: &Row, column: usize) -> Result<X500Name, Error> {
-    let text = row.text(column).context("reading a legal name")?;
-    text.parse().map_err(|error| Error::Corrupt {
-        what: format!("name '{text}'"),
-        reason: format!("{error}"),
-    })
+    let text = row.text(column)?;
+    text.parse()
+        .map_err(|error| Error::corrupt(format!("name '{text}'"), error))
 }
 
 fn page_limit(limit: u32) -> i64 {
@@ -187,9 +185,8 @@ impl Store {
             self.database()
                 .reader()
                 .await?
-                .fetch_batch(&READ_TRANSACTIONS, &[], keys)
+                .fetch_batch(operation, &READ_TRANSACTIONS, &[], keys)
                 .await
-                .context(operation)
         })
         .await?;
         stored_transactions(&rows)
@@ -216,8 +213,8 @@ impl Store {
         rows.iter()
             .map(|row| {
                 Ok(InFlightTransaction {
-                    since: Timestamp::from_micros(row.int(0).context(operation)?),
-                    tx: tx_id(row.bytes(1).context(operation)?)?,
+                    since: row.timestamp(0)?,
+                    tx: row.tx_id(1)?,
                 })
             })
             .collect()
@@ -263,50 +260,34 @@ impl Store {
                      WHERE finished_at IS NULL AND flow_id > $1 ORDER BY flow_id LIMIT $2"
                 );
                 let rows = connection
-                    .fetch_dynamic(sql, values![after, limit])
-                    .await
-                    .context(operation)?;
-                let ids = rows.iter().map(|row| row.bytes(0));
-                let mut ids = ids.collect::<Result<Vec<_>, _>>().context(operation)?;
-                let mut result = UnfinishedFlows::default();
-                if ids.len() as i64 == limit {
-                    result.next = ids.last().cloned().map(flow_id).transpose()?;
-                }
-                let keys =
-                    |ids: &[Vec<u8>]| ids.iter().flat_map(|id| values![id.as_slice()]).collect();
+                    .fetch_dynamic(operation, sql, values![after, limit])
+                    .await?;
+                let ids = rows.iter().map(|row| row.flow_id(0));
+                let mut ids = ids.collect::<Result<Vec<_>, _>>()?;
+                let keys = |ids: &[FlowId]| ids.iter().map(|id| id.as_bytes().into()).collect();
                 let mut sizes = BTreeMap::new();
-                for row in connection
-                    .fetch_batch(&WEIGH_JOURNALS, &[], keys(&ids))
-                    .await
-                    .context(operation)?
-                {
-                    sizes.insert(
-                        row.bytes(0).context(operation)?,
-                        row.count(1).context(operation)?,
-                    );
+                let found = connection.fetch_batch(operation, &WEIGH_JOURNALS, &[], keys(&ids));
+                for row in found.await? {
+                    sizes.insert(row.flow_id(0)?, row.count(1)?);
                 }
                 let page_len = count_within_page(
                     ids.iter()
                         .map(|id| sizes.get(id).copied().unwrap_or_default()),
                 );
-                if page_len < ids.len() {
-                    ids.truncate(page_len);
-                    result.next = ids.last().cloned().map(flow_id).transpose()?;
-                }
-                let mut journals: BTreeMap<Vec<u8>, Vec<Row>> = BTreeMap::new();
-                for row in connection
-                    .fetch_batch(&READ_JOURNALS, &[], keys(&ids))
-                    .await
-                    .context(operation)?
-                {
-                    journals
-                        .entry(row.bytes(0).context(operation)?)
-                        .or_default()
-                        .push(row);
+                let has_more = page_len < ids.len() || ids.len() as i64 == limit;
+                ids.truncate(page_len);
+                let mut result = UnfinishedFlows {
+                    flows: Vec::new(),
+                    next: ids.last().copied().filter(|_| has_more),
+                };
+                let mut journals: BTreeMap<FlowId, Vec<Row>> = BTreeMap::new();
+                let found = connection.fetch_batch(operation, &READ_JOURNALS, &[], keys(&ids));
+                for row in found.await? {
+                    journals.entry(row.flow_id(0)?).or_default().push(row);
                 }
                 for (row, id) in rows.iter().zip(ids) {
                     let journal = journals.remove(&id).unwrap_or_default();
-                    result.flows.push(checkpoint(flow_id(id)?, row, &journal));
+                    result.flows.push(checkpoint(id, row, &journal));
                 }
                 Ok(result)
             })
@@ -323,16 +304,12 @@ impl Store {
                     "SELECT {FLOW_COLUMNS}, checkpoint FROM flows WHERE finished_at IS NULL AND flow_id = $1"
                 );
                 let rows = connection
-                    .fetch_dynamic(sql, values![flow.as_bytes()])
-                    .await
-                    .context(operation)?;
+                    .fetch_dynamic(operation, sql, values![flow.as_bytes()]).await?;
                 let Some(row) = rows.first() else {
                     return Ok(None);
                 };
                 let journal = connection
-                    .fetch_batch(&READ_JOURNALS, &[], values![flow.as_bytes()])
-                    .await
-                    .context(operation)?;
+                    .fetch_batch(operation, &READ_JOURNALS, &[], values![flow.as_bytes()]).await?;
                 Ok(Some(checkpoint(flow, row, &journal)))
             })
             .await
@@ -365,10 +342,7 @@ impl Store {
         limit: u32,
     ) -> Result<Vec<FlowRecord>, Error> {
         let origin = origin.map(serde_json::to_string).transpose();
-        let origin = origin.map_err(|error| Error::Corrupt {
-            what: "flow origin".to_owned(),
-            reason: error.to_string(),
-        })?;
+        let origin = origin.map_err(|error| Error::corrupt("flow origin", error))?;
         let after = after.map_or("", ClientId::as_str);
         let condition = "finished_at IS NOT NULL AND client_id > $1 AND ($2 IS NULL OR origin = $2)
                          ORDER BY client_id LIMIT $3";
@@ -386,9 +360,8 @@ impl Store {
             self.database()
                 .reader()
                 .await?
-                .fetch_dynamic(sql.clone(), parameters.clone())
+                .fetch_dynamic("reading flows", sql.clone(), parameters.clone())
                 .await
-                .context("reading flows")
         })
         .await?;
         rows.iter().map(flow_record).collect()
@@ -410,36 +383,35 @@ impl Store {
         let sql = "SELECT peer, sequence, CAST(LENGTH(envelope) AS BIGINT) FROM inbox WHERE (peer, sequence) > ($1, $2)
                    ORDER BY peer, sequence LIMIT $3";
         let size_rows = reader
-            .fetch(sql, values![peer, sequence, page_limit(limit)])
-            .await
-            .context(operation)?;
+            .fetch(operation, sql, values![peer, sequence, page_limit(limit)])
+            .await?;
         let sizes = size_rows.iter().map(|row| row.count(2));
-        let sizes = sizes.collect::<Result<Vec<_>, _>>().context(operation)?;
+        let sizes = sizes.collect::<Result<Vec<_>, _>>()?;
         let Some(last) = count_within_page(sizes)
             .checked_sub(1)
             .and_then(|last| size_rows.get(last))
         else {
             return Ok(Vec::new());
         };
-        let (last_peer, last_sequence) = (
-            last.text(0).context(operation)?,
-            last.int(1).context(operation)?,
-        );
+        let (last_peer, last_sequence) = (last.text(0)?, last.int(1)?);
         let sql = "SELECT peer, sequence, envelope FROM inbox
                    WHERE (peer, sequence) > ($1, $2) AND (peer, sequence) <= ($3, $4) ORDER BY peer, sequence";
         let rows = reader
-            .fetch(sql, values![peer, sequence, last_peer, last_sequence])
-            .await
-            .context(operation)?;
+            .fetch(
+                operation,
+                sql,
+                values![peer, sequence, last_peer, last_sequence],
+            )
+            .await?;
         rows.iter()
             .map(|row| {
                 let id = InboxId {
                     peer: name(row, 0)?,
-                    sequence: row.count(1).context(operation)?,
+                    sequence: row.count(1)?,
                 };
                 Ok(InboxMessage {
                     id,
-                    envelope: row.bytes(2).context(operation)?.into(),
+                    envelope: row.bytes(2)?.into(),
                 })
             })
             .collect()
@@ -453,7 +425,7 @@ impl Store {
         let parameters = values![id.peer.as_str(), int(id.sequence)?];
         let rows = self.fetch_rows(operation, sql, parameters).await?;
         let envelope = rows.first().map(|row| row.bytes(0)).transpose();
-        Ok(envelope.context(operation)?.map(Into::into))
+        Ok(envelope?.map(Into::into))
     }
 
     /// Returns a page of the messages queued for `peer` with sequence numbers greater than `after`,
@@ -471,31 +443,31 @@ impl Store {
             let sql = "SELECT COALESCE(
                            (SELECT o.epoch FROM outbox o WHERE o.peer = p.peer ORDER BY o.sequence LIMIT 1), p.epoch)
                        FROM outbox_peers p WHERE p.peer = $1";
-            let Some(row) = reader.fetch_one(sql, values![peer.as_str()]).await.context(operation)? else {
+            let Some(row) = reader.fetch_one(operation, sql, values![peer.as_str()]).await? else {
                 return Ok(OutboxPage { epoch: None, messages: Vec::new(), truncated: false });
             };
-            let epoch = epoch(row.bytes(0).context(operation)?)?;
+            let epoch = row.epoch(0)?;
             let sql = "SELECT o.sequence, CAST(LENGTH(o.envelope) AS BIGINT), COALESCE(o.epoch, p.epoch)
                        FROM outbox o JOIN outbox_peers p ON p.peer = o.peer
                        WHERE o.peer = $1 AND o.sequence > $2 ORDER BY o.sequence LIMIT $3";
-            let size_rows = reader.fetch(sql, values![peer.as_str(), after, page_limit(limit)]).await.context(operation)?;
+            let size_rows = reader.fetch(operation, sql, values![peer.as_str(), after, page_limit(limit)]).await?;
             let mut sizes = Vec::with_capacity(size_rows.len());
             for row in &size_rows {
-                if row.bytes(2).context(operation)? != epoch {
+                if row.bytes(2)? != epoch {
                     break;
                 }
-                sizes.push(row.count(1).context(operation)?);
+                sizes.push(row.count(1)?);
             }
             let page_len = count_within_page(sizes);
             // Select by sequence range instead of by count, because the first messages may have
             // been deleted since their sizes were read.
             let last = page_len.checked_sub(1).and_then(|last| size_rows.get(last));
-            let last = last.map_or(Ok(after), |row| row.int(0)).context(operation)?;
+            let last = last.map_or(Ok(after), |row| row.int(0))?;
             let sql = "SELECT sequence, envelope FROM outbox
                        WHERE peer = $1 AND sequence > $2 AND sequence <= $3 ORDER BY sequence";
-            let rows = reader.fetch(sql, values![peer.as_str(), after, last]).await.context(operation)?;
+            let rows = reader.fetch(operation, sql, values![peer.as_str(), after, last]).await?;
             let messages = rows.iter().map(|row| Ok((row.count(0)?, row.bytes(1)?.into())));
-            let messages = messages.collect::<Result<_, sqlx::Error>>().context(operation)?;
+            let messages = messages.collect::<Result<_, Error>>()?;
             Ok(OutboxPage { epoch: Some(epoch), messages, truncated: page_len < size_rows.len() })
         })
         .await
@@ -512,13 +484,10 @@ impl Store {
             .map(|row| {
                 Ok(OutboxPeer {
                     peer: name(row, 0)?,
-                    epoch: epoch(row.bytes(1).context(operation)?)?,
-                    last_sequence: row.count(2).context(operation)?,
-                    waiting: row.count(3).context(operation)?,
-                    oldest_at: row
-                        .opt_int(4)
-                        .context(operation)?
-                        .map(Timestamp::from_micros),
+                    epoch: row.epoch(1)?,
+                    last_sequence: row.count(2)?,
+                    waiting: row.count(3)?,
+                    oldest_at: row.opt_timestamp(4)?,
                 })
             })
             .collect()
@@ -535,9 +504,9 @@ impl Store {
             return Ok(None);
         };
         Ok(Some(StoredAttachment {
-            bytes: row.bytes(0).context(operation)?,
-            uploader: row.text(1).context(operation)?,
-            stored_at: Timestamp::from_micros(row.int(2).context(operation)?),
+            bytes: row.bytes(0)?,
+            uploader: row.text(1)?,
+            stored_at: row.timestamp(2)?,
         }))
     }
 
@@ -559,12 +528,12 @@ impl Store {
         let rows = self.fetch_rows(operation, sql, parameters).await?;
         rows.iter()
             .map(|row| {
-                let id = fixed_bytes("attachment id", row.bytes(0).context(operation)?)?;
+                let id = row.array(0, "attachment id")?;
                 Ok(AttachmentRecord {
                     id: AttachmentId::new(SecureHash::from_bytes(id)),
-                    size: row.count(1).context(operation)?,
-                    uploader: row.text(2).context(operation)?,
-                    stored_at: Timestamp::from_micros(row.int(3).context(operation)?),
+                    size: row.count(1)?,
+                    uploader: row.text(2)?,
+                    stored_at: row.timestamp(3)?,
                 })
             })
             .collect()
@@ -579,14 +548,12 @@ impl Store {
         let mut reader = self.database().reader().await?;
         let keys = ids.iter().flat_map(|id| values![id.as_bytes()]).collect();
         let rows = reader
-            .fetch_batch(&READ_ATTACHMENTS, &[], keys)
-            .await
-            .context(operation)?;
+            .fetch_batch(operation, &READ_ATTACHMENTS, &[], keys)
+            .await?;
         let found = rows
             .iter()
             .map(|row| row.bytes(0))
-            .collect::<Result<Vec<_>, _>>()
-            .context(operation)?;
+            .collect::<Result<Vec<_>, _>>()?;
         Ok(ids
             .iter()
             .filter(|id| {
@@ -603,10 +570,7 @@ impl Store {
         let operation = "reading a setting";
         let sql = "SELECT value FROM settings WHERE name = $1";
         let rows = self.fetch_rows(operation, sql, values![name]).await?;
-        rows.first()
-            .map(|row| row.text(0))
-            .transpose()
-            .context(operation)
+        rows.first().map(|row| row.text(0)).transpose()
     }
 
     /// Returns the values of up to [`MAX_ROWS`] settings whose names start with `prefix`, ordered
@@ -619,30 +583,29 @@ impl Store {
             .fetch_rows(operation, sql, values![names, MAX_ROWS])
             .await?;
         let values = rows.iter().map(|row| row.text(0));
-        values.collect::<Result<Vec<_>, _>>().context(operation)
+        values.collect()
     }
 
     /// Checks that the database responds, by reading one row.
     pub async fn ping(&self) -> Result<(), Error> {
         let mut control = self.database().control().await?;
         control
-            .fetch_one("SELECT value FROM counters WHERE name = 'vault'", values![])
-            .await
-            .context("running a health check query")?;
+            .fetch_one(
+                "running a health check query",
+                "SELECT value FROM counters WHERE name = 'vault'",
+                values![],
+            )
+            .await?;
         Ok(())
     }
 }
 
 fn stored_transactions(rows: &[Row]) -> Result<BTreeMap<TxId, StoredTransaction>, Error> {
-    let operation = "reading transactions";
     let mut found = BTreeMap::new();
     for row in rows {
-        let tx = tx_id(row.bytes(0).context(operation)?)?;
-        let corrupt = |reason: String| Error::Corrupt {
-            what: format!("transaction {tx}"),
-            reason,
-        };
-        let transaction = SignedTransaction::decode(&row.bytes(3).context(operation)?)
+        let tx = row.tx_id(0)?;
+        let corrupt = |reason: String| Error::corrupt(format!("transaction {tx}"), reason);
+        let transaction = SignedTransaction::decode(&row.bytes(3)?)
             .map_err(|error| corrupt(error.to_string()))?;
         // Detect corrupt storage: the decoded transaction must have the id under which it is
         // stored.
@@ -654,8 +617,8 @@ fn stored_transactions(rows: &[Row]) -> Result<BTreeMap<TxId, StoredTransaction>
         }
         let stored = StoredTransaction {
             transaction,
-            is_final: row.int(1).context(operation)? != 0,
-            recorded_at: Timestamp::from_micros(row.int(2).context(operation)?),
+            is_final: row.int(1)? != 0,
+            recorded_at: row.timestamp(2)?,
         };
         found.insert(tx, stored);
     }
@@ -682,14 +645,14 @@ fn count_within_page(sizes: impl IntoIterator<Item = u64>) -> usize {
 fn checkpoint(flow: FlowId, row: &Row, journal: &[Row]) -> Checkpoint {
     let mut damage = None;
     let header = row.bytes(12).unwrap_or_else(|error| {
-        damage = Some(format!("its header: {error}"));
+        damage = Some(format!("its header: {}", error.cause()));
         Vec::new()
     });
     let mut entries = Vec::new();
     for row in journal {
         match journal_entries(row) {
             Ok(decoded) => entries.extend(decoded),
-            Err(error) => damage = Some(format!("its journal: {error}")),
+            Err(error) => damage = Some(format!("its journal: {}", error.cause())),
         }
     }
     entries.sort_by_key(|(number, _)| *number);
@@ -726,29 +689,22 @@ fn checkpoint(flow: FlowId, row: &Row, journal: &[Row]) -> Checkpoint {
 }
 
 /// Decodes the entries in a journal row, and returns them with their entry numbers.
-fn journal_entries(row: &Row) -> Result<Vec<(u32, Vec<u8>)>, sqlx::Error> {
-    let damaged = || sqlx::Error::Decode("the journal entries of a step are corrupt".into());
-    let first = u32::try_from(row.int(1)?).map_err(|_| damaged())?;
-    let entries = unpack(&row.bytes(2)?).ok_or_else(damaged)?;
+fn journal_entries(row: &Row) -> Result<Vec<(u32, Vec<u8>)>, Error> {
+    let (Ok(first), Some(entries)) = (u32::try_from(row.int(1)?), unpack(&row.bytes(2)?)) else {
+        let damaged = sqlx::Error::Decode("the journal entries of a step are corrupt".into());
+        return Err(damaged).context("reading a flow");
+    };
     Ok((first..=u32::MAX).zip(entries).collect())
 }
 
 fn flow_record(row: &Row) -> Result<FlowRecord, Error> {
-    let operation = "reading a flow";
-    let flow = flow_id(row.bytes(0).context(operation)?)?;
-    let corrupt = |reason: String| Error::Corrupt {
-        what: format!("flow {flow}"),
-        reason,
-    };
-    let status = row.text(5).context(operation)?;
+    let flow = row.flow_id(0)?;
+    let corrupt = |reason: String| Error::corrupt(format!("flow {flow}"), reason);
+    let status = row.text(5)?;
     let status = FlowStatus::from_name(&status)
         .ok_or_else(|| corrupt(format!("its status is '{status}'")))?;
-    let client_id = row
-        .opt_text(3)
-        .context(operation)?
-        .map(ClientId::new)
-        .transpose();
-    let outcome = row.opt_text(7).context(operation)?;
+    let client_id = row.opt_text(3)?.map(ClientId::new).transpose();
+    let outcome = row.opt_text(7)?;
     let outcome = match status {
         FlowStatus::Completed => Some(FlowOutcome::Completed {
             result: outcome.unwrap_or_default(),
@@ -765,22 +721,19 @@ fn flow_record(row: &Row) -> Result<FlowRecord, Error> {
     Ok(FlowRecord {
         flow,
         start: FlowStart {
-            class: row.text(1).context(operation)?,
-            arguments: row.text(2).context(operation)?,
+            class: row.text(1)?,
+            arguments: row.text(2)?,
             client_id: client_id.map_err(|error| corrupt(error.to_string()))?,
-            origin: serde_json::from_str(&row.text(4).context(operation)?)
+            origin: serde_json::from_str(&row.text(4)?)
                 .map_err(|error| corrupt(error.to_string()))?,
-            started_at: Timestamp::from_micros(row.int(8).context(operation)?),
+            started_at: row.timestamp(8)?,
         },
         status,
-        progress: row.opt_text(6).context(operation)?,
+        progress: row.opt_text(6)?,
         outcome,
-        finished_at: row
-            .opt_int(9)
-            .context(operation)?
-            .map(Timestamp::from_micros),
-        owner: row.text(10).context(operation)?,
-        generation: row.count(11).context(operation)?,
+        finished_at: row.opt_timestamp(9)?,
+        owner: row.text(10)?,
+        generation: row.count(11)?,
     })
 }
 
@@ -788,9 +741,9 @@ fn flow_record(row: &Row) -> Result<FlowRecord, Error> {
 #[cfg(test)]
 pub(crate) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![
-        &*READ_TRANSACTIONS,
-        &*READ_JOURNALS,
-        &*WEIGH_JOURNALS,
-        &*READ_ATTACHMENTS,
+        &READ_TRANSACTIONS,
+        &READ_JOURNALS,
+        &WEIGH_JOURNALS,
+        &READ_ATTACHMENTS,
     ]
 }

@@ -4,8 +4,7 @@ use quorate_identity::X500Name;
 use quorate_ledger::{StateRef, Timestamp, TxId};
 
 use crate::Store;
-use crate::apply::{state_ref, tx_id};
-use crate::error::{Error, ErrorContext};
+use crate::error::Error;
 use crate::reads::MAX_ROWS;
 use crate::sql::{Row, Value, values};
 
@@ -67,27 +66,20 @@ impl Store {
 }
 
 fn spent_state(row: &Row) -> Result<SpentState, Error> {
-    let operation = "reading spent states";
-    let requester = row.opt_text(3).context(operation)?;
-    let committed_at = row.opt_int(4).context(operation)?;
+    let requester = row.opt_text(3)?;
+    let committed_at = row.opt_int(4)?;
     let request = match (requester, committed_at) {
         (Some(requester), Some(at)) => {
             let name = requester
                 .parse::<X500Name>()
-                .map_err(|error| Error::Corrupt {
-                    what: format!("requester '{requester}'"),
-                    reason: error.to_string(),
-                })?;
+                .map_err(|error| Error::corrupt(format!("requester '{requester}'"), error))?;
             Some((name, Timestamp::from_micros(at)))
         }
         _ => None,
     };
     Ok(SpentState {
-        state: state_ref(
-            row.bytes(0).context(operation)?,
-            row.count(1).context(operation)?,
-        )?,
-        consumed_by: tx_id(row.bytes(2).context(operation)?)?,
+        state: row.state_ref(0)?,
+        consumed_by: row.tx_id(2)?,
         request,
     })
 }

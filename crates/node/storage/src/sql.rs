@@ -10,6 +10,8 @@
 //! * `{fleeting}`: the option for a table whose rows are too short-lived to be worth compressing.
 //! * `{rows}`: in a [`BatchStatement`], the input rows as a table named `d`.
 //!
+//! Statements take the name of their operation, such as "reading the inbox", for error messages.
+//!
 //! sqlx's `Any` driver is not used. It can be configured only by URL, which rules out session
 //! settings and puts the password in a string. It also rejects computed columns and lacks arrays,
 //! which let PostgreSQL take any number of rows in one prepared statement.
@@ -29,7 +31,8 @@ use sqlx::{
 };
 use tokio::runtime::Handle;
 
-use crate::error::{Error, ErrorClass, classify, is_read_only};
+use crate::error::{Error, ErrorClass, ErrorContext, classify, is_read_only};
+use crate::options::Engine;
 
 /// The numbers of rows per statement on SQLite. Using a few fixed sizes lets each statement be
 /// prepared once and cached.
@@ -41,15 +44,6 @@ const POSTGRES_CHUNK: usize = 4_096;
 
 /// Number of prepared statements that each connection caches.
 pub(crate) const STATEMENT_CACHE: usize = 512;
-
-/// A supported database engine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Engine {
-    /// PostgreSQL, running as a separate server.
-    Postgres,
-    /// SQLite, stored in a local file.
-    Sqlite,
-}
 
 impl Engine {
     /// Expands the engine-specific placeholders in a SQL text.
@@ -173,15 +167,6 @@ pub(crate) use values;
 /// Converts a count or sequence number to the database's signed integer type, failing on overflow.
 pub(crate) fn int(value: u64) -> Result<i64, Error> {
     i64::try_from(value).map_err(|_| Error::NumberTooLarge { value })
-}
-
-/// Converts a binary column value to an array of exactly `N` bytes. `what` names the value in the
-/// error.
-pub(crate) fn fixed_bytes<const N: usize>(what: &str, bytes: Vec<u8>) -> Result<[u8; N], Error> {
-    <[u8; N]>::try_from(bytes).map_err(|bytes| Error::Corrupt {
-        what: what.to_owned(),
-        reason: format!("it has {} bytes instead of {N}", bytes.len()),
-    })
 }
 
 /// A SQL statement that processes many input rows at once. The SQL reads them from `{rows}`, and
@@ -531,9 +516,14 @@ impl Connection {
     /// Runs a statement and returns the number of affected rows.
     pub(crate) async fn execute(
         &mut self,
+        operation: &'static str,
         sql: &'static str,
         values: Vec<Value>,
-    ) -> SqlResult<u64> {
+    ) -> Result<u64, Error> {
+        self.execute_static(sql, values).await.context(operation)
+    }
+
+    async fn execute_static(&mut self, sql: &'static str, values: Vec<Value>) -> SqlResult<u64> {
         let values = Parameters::new(self.engine(), values)?;
         self.execute_with(prepare(self.engine(), sql), values).await
     }
@@ -541,30 +531,34 @@ impl Connection {
     /// Runs a statement and returns its rows.
     pub(crate) async fn fetch(
         &mut self,
+        operation: &'static str,
         sql: &'static str,
         values: Vec<Value>,
-    ) -> SqlResult<Vec<Row>> {
-        let values = Parameters::new(self.engine(), values)?;
-        self.fetch_with(prepare(self.engine(), sql), values).await
+    ) -> Result<Vec<Row>, Error> {
+        let values = Parameters::new(self.engine(), values).context(operation)?;
+        self.fetch_with(operation, prepare(self.engine(), sql), values)
+            .await
     }
 
     /// Runs a statement and returns its first row, if any.
     pub(crate) async fn fetch_one(
         &mut self,
+        operation: &'static str,
         sql: &'static str,
         values: Vec<Value>,
-    ) -> SqlResult<Option<Row>> {
-        Ok(self.fetch(sql, values).await?.into_iter().next())
+    ) -> Result<Option<Row>, Error> {
+        Ok(self.fetch(operation, sql, values).await?.into_iter().next())
     }
 
     /// Like [`fetch`](Self::fetch), for SQL built at run time from validated identifiers.
     pub(crate) async fn fetch_dynamic(
         &mut self,
+        operation: &'static str,
         sql: String,
         values: Vec<Value>,
-    ) -> SqlResult<Vec<Row>> {
-        let values = Parameters::new(self.engine(), values)?;
-        self.fetch_with(AssertSqlSafe(sql).into_sql_str(), values)
+    ) -> Result<Vec<Row>, Error> {
+        let values = Parameters::new(self.engine(), values).context(operation)?;
+        self.fetch_with(operation, AssertSqlSafe(sql).into_sql_str(), values)
             .await
     }
 
@@ -582,20 +576,23 @@ impl Connection {
         }
     }
 
-    async fn fetch_with(&mut self, sql: SqlStr, values: Parameters) -> SqlResult<Vec<Row>> {
+    async fn fetch_with(
+        &mut self,
+        operation: &'static str,
+        sql: SqlStr,
+        values: Parameters,
+    ) -> Result<Vec<Row>, Error> {
+        let row = |row| Row { row, operation };
         Ok(match (self, values) {
             (Self::Postgres(handle), Parameters::Postgres(values)) => {
-                let rows = handle.fetch(sql, values).await?;
-                rows.into_iter().map(Row::Postgres).collect()
+                let rows = handle.fetch(sql, values).await.context(operation)?;
+                rows.into_iter().map(DriverRow::Postgres).map(row).collect()
             }
             (Self::Sqlite(handle), Parameters::Sqlite(values)) => {
                 let rows = (&mut **handle).fetch_all(sqlx::query_with(sql, values));
                 let rows = rows.await;
-                handle
-                    .check_broken(rows)?
-                    .into_iter()
-                    .map(Row::Sqlite)
-                    .collect()
+                let rows = handle.check_broken(rows).context(operation)?;
+                rows.into_iter().map(DriverRow::Sqlite).map(row).collect()
             }
             _ => unreachable!("the parameters are built for the connection's engine"),
         })
@@ -613,14 +610,15 @@ impl Connection {
     /// Runs `batch` over `rows`, given in row-major order, and returns the number of affected rows.
     pub(crate) async fn execute_batch(
         &mut self,
+        operation: &'static str,
         batch: &BatchStatement,
         scalars: &[Value],
         rows: Vec<Value>,
-    ) -> SqlResult<u64> {
+    ) -> Result<u64, Error> {
         let mut changed = 0;
         let mut chunks = Chunks::new(self.engine(), batch, scalars, rows);
-        while let Some((sql, values)) = chunks.next()? {
-            changed += self.execute_with(sql, values).await?;
+        while let Some((sql, values)) = chunks.next().context(operation)? {
+            changed += self.execute_with(sql, values).await.context(operation)?;
         }
         Ok(changed)
     }
@@ -628,14 +626,16 @@ impl Connection {
     /// Runs independent writes and returns the number of rows affected by each. No write may depend
     /// on the changes of another. On PostgreSQL, they are combined into one statement, because a
     /// round trip costs as much as most writes.
-    pub(crate) async fn execute_combined(&mut self, writes: Vec<Write>) -> SqlResult<Vec<u64>> {
+    pub(crate) async fn execute_combined(&mut self, writes: Vec<Write>) -> Result<Vec<u64>, Error> {
+        let operation = "writing a batch";
         let fits_one_chunk =
             |write: &Write| write.rows.len() <= POSTGRES_CHUNK * write.statement.columns.len();
         if writes.len() < 2 || self.engine() == Engine::Sqlite || !writes.iter().all(fits_one_chunk)
         {
             let mut changed = Vec::with_capacity(writes.len());
             for write in writes {
-                let result = self.execute_batch(&write.statement, &write.scalars, write.rows);
+                let result =
+                    self.execute_batch(operation, &write.statement, &write.scalars, write.rows);
                 changed.push(result.await?);
             }
             return Ok(changed);
@@ -650,26 +650,32 @@ impl Connection {
         {
             let mut chunks = Chunks::new(Engine::Postgres, &statement, &scalars, rows);
             let row_count = chunks.rows.len() / statement.columns.len();
-            chunks.add_arrays(row_count, &mut arguments)?;
+            chunks
+                .add_arrays(row_count, &mut arguments)
+                .context(operation)?;
         }
         let changed = self
-            .fetch_with(sql, Parameters::Postgres(arguments))
+            .fetch_with(operation, sql, Parameters::Postgres(arguments))
             .await?;
-        let changed = changed.first().ok_or(sqlx::Error::RowNotFound)?;
+        let changed = changed
+            .first()
+            .ok_or(sqlx::Error::RowNotFound)
+            .context(operation)?;
         (0..count).map(|column| changed.count(column)).collect()
     }
 
     /// Runs `batch` over `rows` and returns the result rows in no particular order.
     pub(crate) async fn fetch_batch(
         &mut self,
+        operation: &'static str,
         batch: &BatchStatement,
         scalars: &[Value],
         rows: Vec<Value>,
-    ) -> SqlResult<Vec<Row>> {
+    ) -> Result<Vec<Row>, Error> {
         let mut results = Vec::new();
         let mut chunks = Chunks::new(self.engine(), batch, scalars, rows);
-        while let Some((sql, values)) = chunks.next()? {
-            results.extend(self.fetch_with(sql, values).await?);
+        while let Some((sql, values)) = chunks.next().context(operation)? {
+            results.extend(self.fetch_with(operation, sql, values).await?);
         }
         Ok(results)
     }
@@ -700,27 +706,32 @@ impl Connection {
     /// Makes PostgreSQL plan each remaining query in this transaction from its parameter values and
     /// the table sizes. By default, reader connections use generic plans, because their queries are
     /// fixed.
-    pub(crate) async fn enable_custom_plans(&mut self) -> SqlResult<()> {
+    pub(crate) async fn enable_custom_plans(
+        &mut self,
+        operation: &'static str,
+    ) -> Result<(), Error> {
         if self.engine() == Engine::Postgres {
             let sql = "SELECT set_config('plan_cache_mode', 'auto', true), set_config('enable_seqscan', 'on', true),
                               set_config('enable_hashjoin', 'on', true), set_config('enable_mergejoin', 'on', true)";
-            self.fetch(sql, Vec::new()).await?;
+            self.fetch(operation, sql, Vec::new()).await?;
         }
         Ok(())
     }
 
     pub(crate) async fn commit(&mut self) -> SqlResult<()> {
-        self.execute("COMMIT", Vec::new()).await.map(drop)
+        self.execute_static("COMMIT", Vec::new()).await.map(drop)
     }
 
     /// Commits and starts the next transaction in one round trip. Use this only on PostgreSQL,
     /// where starting a transaction takes no locks.
     pub(crate) async fn commit_and_chain(&mut self) -> SqlResult<()> {
-        self.execute("COMMIT AND CHAIN", Vec::new()).await.map(drop)
+        self.execute_static("COMMIT AND CHAIN", Vec::new())
+            .await
+            .map(drop)
     }
 
     pub(crate) async fn rollback(&mut self) -> SqlResult<()> {
-        self.execute("ROLLBACK", Vec::new()).await.map(drop)
+        self.execute_static("ROLLBACK", Vec::new()).await.map(drop)
     }
 
     /// Closes a connection that may still be inside a transaction, without returning it to a pool.
@@ -732,11 +743,7 @@ impl Connection {
                     let _ = connection.close_hard().await;
                 }
             }
-            Self::Sqlite(handle) => {
-                if let Some(connection) = handle.detach() {
-                    let _ = connection.close().await;
-                }
-            }
+            Self::Sqlite(_) => self.close().await,
         }
     }
 
@@ -757,10 +764,6 @@ impl Connection {
     }
 }
 
-fn bad_argument(error: sqlx::error::BoxDynError) -> sqlx::Error {
-    sqlx::Error::Encode(error)
-}
-
 fn add_pg_arguments(arguments: &mut PgArguments, values: Vec<Value>) -> SqlResult<()> {
     for value in values {
         match value {
@@ -768,7 +771,7 @@ fn add_pg_arguments(arguments: &mut PgArguments, values: Vec<Value>) -> SqlResul
             Value::Text(value) => arguments.add(value),
             Value::Bytes(value) => arguments.add(value),
         }
-        .map_err(bad_argument)?;
+        .map_err(sqlx::Error::Encode)?;
     }
     Ok(())
 }
@@ -781,7 +784,7 @@ fn sqlite_arguments(values: Vec<Value>) -> SqlResult<SqliteArguments> {
             Value::Text(value) => Arguments::add(&mut arguments, value),
             Value::Bytes(value) => Arguments::add(&mut arguments, value),
         }
-        .map_err(bad_argument)?;
+        .map_err(sqlx::Error::Encode)?;
     }
     Ok(arguments)
 }
@@ -901,25 +904,32 @@ impl<'a> Chunks<'a> {
                 Array::Text(array) => arguments.add(array),
                 Array::Bytes(array) => arguments.add(array),
             }
-            .map_err(bad_argument)?;
+            .map_err(sqlx::Error::Encode)?;
         }
         Ok(())
     }
 }
 
 /// A result row from either database engine. Column indexes start at 0.
-pub(crate) enum Row {
+pub(crate) struct Row {
+    row: DriverRow,
+    /// The operation that read the row. Errors from decoding a column name it.
+    operation: &'static str,
+}
+
+enum DriverRow {
     Postgres(PgRow),
     Sqlite(SqliteRow),
 }
 
 macro_rules! getter {
     ($name:ident, $of:ty) => {
-        pub(crate) fn $name(&self, column: usize) -> SqlResult<$of> {
-            match self {
-                Self::Postgres(row) => row.try_get(column),
-                Self::Sqlite(row) => row.try_get(column),
+        pub(crate) fn $name(&self, column: usize) -> Result<$of, Error> {
+            match &self.row {
+                DriverRow::Postgres(row) => row.try_get(column),
+                DriverRow::Sqlite(row) => row.try_get(column),
             }
+            .context(self.operation)
         }
     };
 }
@@ -934,39 +944,43 @@ impl Row {
 
     /// Returns the row as a JSON object. On PostgreSQL, the query must already return that object
     /// in its first column.
-    pub(crate) fn json(&self) -> SqlResult<String> {
-        let row = match self {
-            Self::Postgres(row) => return row.try_get(0),
-            Self::Sqlite(row) => row,
-        };
-        let mut fields = Vec::with_capacity(row.columns().len());
-        for (index, column) in row.columns().iter().enumerate() {
-            let kind = row.try_get_raw(index)?.type_info().name().to_owned();
-            let value = match kind.as_str() {
-                "NULL" => serde_json::Value::Null,
-                "INTEGER" => row.try_get::<i64, _>(index)?.into(),
-                "REAL" => row.try_get::<f64, _>(index)?.into(),
-                "BLOB" => {
-                    let bytes: Vec<u8> = row.try_get(index)?;
-                    let digits = bytes.iter().map(|byte| format!("{byte:02x}"));
-                    format!("\\x{}", digits.collect::<String>()).into()
-                }
-                _ => row.try_get::<String, _>(index)?.into(),
-            };
-            fields.push(format!(
-                "{}:{value}",
-                serde_json::Value::from(column.name())
-            ));
+    pub(crate) fn json(&self) -> Result<String, Error> {
+        match &self.row {
+            DriverRow::Postgres(_) => self.text(0),
+            DriverRow::Sqlite(row) => sqlite_json(row).context(self.operation),
         }
-        Ok(format!("{{{}}}", fields.join(",")))
     }
 
     /// Returns a column that holds a count or sequence number, failing if it is negative.
-    pub(crate) fn count(&self, column: usize) -> SqlResult<u64> {
+    pub(crate) fn count(&self, column: usize) -> Result<u64, Error> {
         let value = self.int(column)?;
-        u64::try_from(value).map_err(|_| sqlx::Error::ColumnDecode {
+        let count = u64::try_from(value).map_err(|_| sqlx::Error::ColumnDecode {
             index: column.to_string(),
             source: format!("{value} is negative").into(),
-        })
+        });
+        count.context(self.operation)
     }
+}
+
+fn sqlite_json(row: &SqliteRow) -> SqlResult<String> {
+    let mut fields = Vec::with_capacity(row.columns().len());
+    for (index, column) in row.columns().iter().enumerate() {
+        let kind = row.try_get_raw(index)?.type_info().name().to_owned();
+        let value = match kind.as_str() {
+            "NULL" => serde_json::Value::Null,
+            "INTEGER" => row.try_get::<i64, _>(index)?.into(),
+            "REAL" => row.try_get::<f64, _>(index)?.into(),
+            "BLOB" => {
+                let bytes: Vec<u8> = row.try_get(index)?;
+                let digits = bytes.iter().map(|byte| format!("{byte:02x}"));
+                format!("\\x{}", digits.collect::<String>()).into()
+            }
+            _ => row.try_get::<String, _>(index)?.into(),
+        };
+        fields.push(format!(
+            "{}:{value}",
+            serde_json::Value::from(column.name())
+        ));
+    }
+    Ok(format!("{{{}}}", fields.join(",")))
 }

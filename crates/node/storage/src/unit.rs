@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use quorate_flow::{ClientId, Envelope, FlowId, InboxId, LockTarget, Recording, StepCommit};
-use quorate_identity::{PublicKey, X500Name};
+use quorate_identity::{PublicKey, SigningError, X500Name};
 use quorate_ledger::vault::{Criteria, VaultUpdate};
 use quorate_ledger::{AttachmentId, ConsumingTx, StateRef, Timestamp, TxId};
 
@@ -73,7 +73,7 @@ pub struct UnitOfWork {
     /// RPC calls to record in the audit log before they are executed.
     pub rpc_audit: Vec<RpcInvocation>,
     /// Outdated rows to delete or replace, as found by methods such as
-    /// [`crate::Store::outdated_rpc_audit`] or by [`Backfill`](crate::Backfill).
+    /// [`crate::Store::outdated_rpc_audit`] or by [`Backfill`](crate::migrate::Backfill).
     pub cleanup: Option<Cleanup>,
     /// Whether to record that the database was restored from a backup. See
     /// [`UnitOfWork::restored()`].
@@ -308,9 +308,9 @@ pub enum NotaryResult {
 ///
 /// The callback runs inside the database transaction, so a response is queued if and only if its
 /// decision is durable. It must be fast, and it runs again if the transaction is retried. If it
-/// cannot build the responses, it returns the reason, and nothing in the unit is written.
+/// cannot sign the responses, it returns the error, and nothing in the unit is written.
 pub type ResponseBuilder =
-    Arc<dyn Fn(&[NotaryResult]) -> Result<Vec<Envelope>, String> + Send + Sync>;
+    Arc<dyn Fn(&[NotaryResult]) -> Result<Vec<Envelope>, SigningError> + Send + Sync>;
 
 /// Notarisation requests that are decided in order and committed together with their responses.
 pub struct NotaryCommit {
@@ -468,8 +468,8 @@ pub enum RejectionError {
     #[error("the query for the states to lock is invalid")]
     Query(#[source] quorate_ledger::vault::QueryError),
     /// The notary could not build its responses, so its decisions were not written either.
-    #[error("cannot build the notary's responses: {0}")]
-    ResponseFailed(String),
+    #[error("cannot build the notary's responses")]
+    ResponseFailed(#[source] SigningError),
     /// The database rejected a statement of the unit, for example because of a constraint
     /// violation.
     #[error("the database rejected a statement")]

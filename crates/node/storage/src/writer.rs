@@ -27,8 +27,9 @@ use crate::apply::{self, Batch, BatchError, BatchResults};
 use crate::database::{APPLICATION_NAME, ConnectionPurpose};
 use crate::error::{Error, ErrorClass, ErrorContext};
 use crate::lease::{self, Fence};
+use crate::options::Engine;
 use crate::prepare::{PreparedLock, PreparedUnit};
-use crate::sql::{Connection, Engine, int, response_timeout_error, values};
+use crate::sql::{Connection, int, response_timeout_error, values};
 use crate::unit::{
     CommitError, Committed, LockError, LockRequest, RejectionError, Relevance, UnitOfWork,
 };
@@ -673,23 +674,19 @@ impl WriterService {
         let sql = "UPDATE leases SET last_batch = last_batch WHERE resource = $1 AND generation = $2 RETURNING last_batch";
         if let Some(row) = session
             .connection
-            .fetch_one(sql, values![resource, generation])
-            .await
-            .context(operation)?
+            .fetch_one(operation, sql, values![resource, generation])
+            .await?
         {
-            return Ok(Some(row.int(0).context(operation)? >= batch));
+            return Ok(Some(row.int(0)? >= batch));
         }
         // Another instance has taken over the lease, and has recorded this writer's last batch
         // number in the lease history.
         let sql = "SELECT last_batch FROM lease_history WHERE resource = $1 AND generation = $2";
         let row = session
             .connection
-            .fetch_one(sql, values![resource, generation])
-            .await
-            .context(operation)?;
-        let last = row
-            .map_or(Ok(None), |row| row.opt_int(0))
-            .context(operation)?;
+            .fetch_one(operation, sql, values![resource, generation])
+            .await?;
+        let last = row.map_or(Ok(None), |row| row.opt_int(0))?;
         Ok(last.map(|last| last >= batch))
     }
 
@@ -722,29 +719,25 @@ impl WriterService {
                     abandoned_backend.started.as_str(),
                     APPLICATION_NAME
                 ];
-                connection.fetch(sql, parameters).await.context(operation)?;
+                connection.fetch(operation, sql, parameters).await?;
             }
             let sql =
                 "SELECT CAST(pid AS BIGINT), CAST(backend_start AS TEXT) FROM pg_stat_activity
                        WHERE pid = pg_backend_pid()";
-            if let Some(row) = connection
-                .fetch_one(sql, values![])
-                .await
-                .context(operation)?
-            {
+            if let Some(row) = connection.fetch_one(operation, sql, values![]).await? {
                 backend = Some(Backend {
-                    pid: row.int(0).context(operation)?,
-                    started: row.text(1).context(operation)?,
+                    pid: row.int(0)?,
+                    started: row.text(1)?,
                 });
             }
             // A successful commit must be on disk, regardless of the server's default.
             let sql = "SELECT set_config('synchronous_commit', 'on', false)
                        WHERE current_setting('synchronous_commit') = 'off'";
-            connection.fetch(sql, values![]).await.context(operation)?;
+            connection.fetch(operation, sql, values![]).await?;
             // Use READ COMMITTED regardless of the server's default, so that a read after waiting
             // for a lock sees the previous lock holder's changes.
             let sql = "SELECT set_config('default_transaction_isolation', 'read committed', false)";
-            connection.fetch(sql, values![]).await.context(operation)?;
+            connection.fetch(operation, sql, values![]).await?;
         }
         self.abandoned_backend = None;
         self.session = Some(Session {
@@ -789,17 +782,15 @@ async fn check_fence(
                WHERE resource = $1 AND generation = $2 AND released = 0 RETURNING last_batch, renewed_at";
     let generation = int(fence.generation()).map_err(AttemptError::Fenced)?;
     let row = connection
-        .fetch_one(sql, values![fence.resource(), generation])
+        .fetch_one(operation, sql, values![fence.resource(), generation])
         .await;
-    let Some(row) = row.context(operation).map_err(AttemptError::NotCommitted)? else {
+    let Some(row) = row.map_err(AttemptError::NotCommitted)? else {
         return Err(AttemptError::Fenced(
             lease::fenced_error(connection, fence).await,
         ));
     };
-    let read = || Ok::<_, sqlx::Error>((row.int(0)?, Timestamp::from_micros(row.int(1)?)));
-    read()
-        .context(operation)
-        .map_err(AttemptError::NotCommitted)
+    let read = || Ok((row.int(0)?, row.timestamp(1)?));
+    read().map_err(AttemptError::NotCommitted)
 }
 
 fn send_results(

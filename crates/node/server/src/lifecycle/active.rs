@@ -22,8 +22,9 @@ use quorate_notary::{
 };
 use quorate_runtime::tasks::StopReport;
 use quorate_runtime::{Shutdown, Tasks, Traces, in_use};
+use quorate_storage::migrate::Backfill;
 use quorate_storage::{
-    Backfill, CommitError, Fence, Relevance, Store, UnitOfWork, WriteHealth, Writer, WriterExit,
+    CommitError, Fence, Relevance, Store, UnitOfWork, WriteHealth, Writer, WriterExit,
 };
 use tokio::sync::{Mutex, watch};
 

@@ -73,5 +73,5 @@ fn epoch_rows(epochs: &[(String, Epoch)]) -> Vec<Value> {
 /// Returns this module's batch statements, for the query plan tests.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
-    vec![&*DELETE_RPC_AUDIT, &*DATE_EPOCHS, &*DELETE_EPOCHS]
+    vec![&DELETE_RPC_AUDIT, &DATE_EPOCHS, &DELETE_EPOCHS]
 }

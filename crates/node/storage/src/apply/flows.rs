@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use quorate_flow::{ClientId, FlowId, FlowOutcome, FlowStart, FlowStatus};
 
-use super::{Batch, BatchError, WriteHandle, flow_id};
-use crate::error::{Error, ErrorContext};
+use super::{Batch, BatchError, WriteHandle};
+use crate::error::Error;
 use crate::prepare::PreparedUnit;
 use crate::sql::{Value, batch, int, values};
 use crate::unit::{Committed, RejectionError};
@@ -176,11 +176,8 @@ async fn write_flows(
                 Some(_),
             ) => {}
             (Some(start), outcome) => {
-                let origin =
-                    serde_json::to_string(&start.origin).map_err(|error| Error::Corrupt {
-                        what: format!("origin of flow {flow}"),
-                        reason: error.to_string(),
-                    })?;
+                let origin = serde_json::to_string(&start.origin)
+                    .map_err(|error| Error::corrupt(format!("origin of flow {flow}"), error))?;
                 inserted.extend(values![
                     flow.as_bytes(),
                     start.class.as_str(),
@@ -226,9 +223,9 @@ async fn write_flows(
     ];
     batch
         .connection
-        .execute_batch(&INSERT_FLOWS, &scalars, inserted)
+        .execute_batch("starting flows", &INSERT_FLOWS, &scalars, inserted)
         .await
-        .map_err(|source| classify_insert_error(source, changes))?;
+        .map_err(|error| classify_insert_error(error, changes))?;
     let mut existing = changes.iter().filter(|(_, change)| change.start.is_none());
     Ok(PendingSteps {
         update_count,
@@ -241,11 +238,11 @@ async fn write_flows(
 }
 
 /// Converts an error from inserting flows into a failure, recognising a duplicate client id.
-fn classify_insert_error(
-    source: sqlx::Error,
-    changes: &BTreeMap<FlowId, FlowChange<'_>>,
-) -> BatchError {
-    let is_duplicate = source.as_database_error().is_some_and(|error| {
+fn classify_insert_error(error: Error, changes: &BTreeMap<FlowId, FlowChange<'_>>) -> BatchError {
+    let Error::Database { source, .. } = &error else {
+        return error.into();
+    };
+    let is_duplicate = source.0.as_database_error().is_some_and(|error| {
         error.constraint() == Some("flows_client_id")
             || error.message().ends_with("flows.client_id")
     });
@@ -256,11 +253,7 @@ fn classify_insert_error(
         Some(id) if is_duplicate => {
             BatchError::UnidentifiedUnit(RejectionError::ClientIdTaken(id.clone()))
         }
-        _ => Error::Database {
-            operation: "starting flows",
-            source: source.into(),
-        }
-        .into(),
+        _ => error.into(),
     }
 }
 
@@ -337,7 +330,7 @@ pub(super) async fn delete_results(
         .collect();
     let mut removed = BTreeSet::new();
     for row in batch.read(operation, &FORGET_RESULTS, &[], rows).await? {
-        removed.insert(flow_id(row.bytes(0).context(operation)?)?);
+        removed.insert(row.flow_id(0)?);
     }
     for (unit, committed) in units.iter().zip(committed) {
         let deleted = unit.forgotten.iter().filter(|flow| removed.contains(*flow));
@@ -350,14 +343,14 @@ pub(super) async fn delete_results(
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![
-        &*INSERT_FLOWS,
-        &*UPDATE_FLOWS,
-        &*FORGET_FLOWS,
-        &*FINISH_FLOWS,
-        &*INSERT_JOURNAL,
-        &*DELETE_JOURNAL,
-        &*DELETE_LOCKS,
-        &*FORGET_RESULTS,
+        &INSERT_FLOWS,
+        &UPDATE_FLOWS,
+        &FORGET_FLOWS,
+        &FINISH_FLOWS,
+        &INSERT_JOURNAL,
+        &DELETE_JOURNAL,
+        &DELETE_LOCKS,
+        &FORGET_RESULTS,
     ]
 }
 

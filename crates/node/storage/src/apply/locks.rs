@@ -11,12 +11,11 @@ use std::sync::Arc;
 use quorate_flow::{FlowId, LockTarget};
 use quorate_ledger::{StateAndRef, StateRef};
 
-use super::notary::state_ref;
 use super::{Batch, BatchError};
-use crate::error::{Error, ErrorContext};
+use crate::columns::decode_state;
+use crate::error::Error;
 use crate::prepare::PreparedLock;
-use crate::query::decode_state;
-use crate::sql::{Row, batch, fixed_bytes, int, values};
+use crate::sql::{Row, batch, int, values};
 use crate::unit::LockError;
 
 /// Maximum number of unconsumed states that the index walk examines for one condition in one batch,
@@ -166,13 +165,9 @@ async fn unfinished_flows(
         .collect();
     let mut unfinished = BTreeSet::new();
     for row in batch.read(operation, &READ_FLOWS, &[], rows).await? {
-        unfinished.insert(flow_id(row.bytes(0).context(operation)?)?);
+        unfinished.insert(row.flow_id(0)?);
     }
     Ok(unfinished)
-}
-
-pub(crate) fn flow_id(bytes: Vec<u8>) -> Result<FlowId, Error> {
-    fixed_bytes("flow id", bytes).map(FlowId::from_bytes)
 }
 
 /// Returns the states already locked by the same requests, because a flow repeats its request when
@@ -193,18 +188,11 @@ async fn existing_locks(
         .collect();
     let mut found: BTreeMap<(FlowId, u32), Vec<LockableState>> = BTreeMap::new();
     for row in batch.read(operation, &READ_LOCKS, &[], rows).await? {
-        let flow = flow_id(row.bytes(0).context(operation)?)?;
-        let seq = row
-            .count(1)
-            .context(operation)?
-            .try_into()
-            .unwrap_or(u32::MAX);
-        let reference = state_ref(
-            row.bytes(3).context(operation)?,
-            row.count(4).context(operation)?,
-        )?;
-        let order = (row.int(2).context(operation)?, reference.index);
-        let state = row.bytes(5).context(operation)?;
+        let flow = row.flow_id(0)?;
+        let seq = row.count(1)?.try_into().unwrap_or(u32::MAX);
+        let reference = row.state_ref(3)?;
+        let order = (row.int(2)?, reference.index);
+        let state = row.bytes(5)?;
         found.entry((flow, seq)).or_default().push(LockableState {
             order,
             amount: 0,
@@ -238,20 +226,13 @@ async fn read_referenced(
         .collect();
     let mut found = BTreeMap::new();
     for row in batch.read(operation, &READ_NAMED, &[], rows).await? {
-        let reference = state_ref(
-            row.bytes(0).context(operation)?,
-            row.count(1).context(operation)?,
-        )?;
-        let holder = row
-            .opt_bytes(4)
-            .context(operation)?
-            .map(flow_id)
-            .transpose()?;
+        let reference = row.state_ref(0)?;
+        let holder = row.optional(4, Row::flow_id)?;
         let candidate = LockableState {
-            order: (row.int(3).context(operation)?, reference.index),
+            order: (row.int(3)?, reference.index),
             amount: 1,
             reference,
-            state: row.bytes(2).context(operation)?,
+            state: row.bytes(2)?,
             is_held: holder.is_some(),
         };
         found.insert(reference, (candidate, holder));
@@ -335,15 +316,11 @@ impl<'a> StatePool<'a> {
                 .walk(batch.schemas, state_type, self.after, limit, amount);
         let rows = batch
             .connection
-            .fetch_dynamic(sql, values)
-            .await
-            .context(operation)?;
+            .fetch_dynamic(operation, sql, values)
+            .await?;
         for row in &rows {
-            self.after = (
-                row.int(3).context(operation)?,
-                row.int(1).context(operation)?,
-            );
-            if row.int(6).context(operation)? == 1 {
+            self.after = (row.int(3)?, row.int(1)?);
+            if row.int(6)? == 1 {
                 self.add_row(row)?;
             }
         }
@@ -380,14 +357,10 @@ impl<'a> StatePool<'a> {
         let (sql, values) = filter.select(batch.schemas, &columns, &rest);
         let rows = batch
             .connection
-            .fetch_dynamic(sql, values)
-            .await
-            .context(operation)?;
+            .fetch_dynamic(operation, sql, values)
+            .await?;
         for row in &rows {
-            self.after = (
-                row.int(3).context(operation)?,
-                row.int(1).context(operation)?,
-            );
+            self.after = (row.int(3)?, row.int(1)?);
             self.add_row(row)?;
         }
         self.is_exhausted = rows.len() < self.page_size || self.seen.len() >= MAX_SCANNED;
@@ -395,17 +368,13 @@ impl<'a> StatePool<'a> {
     }
 
     fn add_row(&mut self, row: &Row) -> Result<(), BatchError> {
-        let operation = "reading a state to lock";
-        let reference = state_ref(
-            row.bytes(0).context(operation)?,
-            row.count(1).context(operation)?,
-        )?;
+        let reference = row.state_ref(0)?;
         if self.seen.insert(reference) {
             self.candidates.push(LockableState {
-                order: (row.int(3).context(operation)?, reference.index),
-                amount: row.opt_int(5).context(operation)?.unwrap_or(0),
-                is_held: row.opt_bytes(4).context(operation)?.is_some(),
-                state: row.bytes(2).context(operation)?,
+                order: (row.int(3)?, reference.index),
+                amount: row.opt_int(5)?.unwrap_or(0),
+                is_held: row.opt_bytes(4)?.is_some(),
+                state: row.bytes(2)?,
                 reference,
             });
         }
@@ -474,5 +443,5 @@ impl<'a> StatePool<'a> {
 /// Returns this module's batch statements, for the query plan tests.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
-    vec![&*READ_FLOWS, &*READ_LOCKS, &*WRITE_LOCKS, &*READ_NAMED]
+    vec![&READ_FLOWS, &READ_LOCKS, &WRITE_LOCKS, &READ_NAMED]
 }

@@ -17,19 +17,16 @@ mod queues;
 mod recordings;
 
 pub(crate) use flows::unpack;
-pub(crate) use locks::flow_id;
-pub(crate) use notary::{state_ref, tx_id};
-pub(crate) use queues::epoch;
 
 use std::sync::Arc;
 
 use quorate_flow::FlowStatus;
 use quorate_ledger::{StateAndRef, Timestamp};
 
-use crate::error::{Error, ErrorContext};
+use crate::error::Error;
 use crate::lease::Fence;
 use crate::prepare::{Outgoing, PreparedLock, PreparedUnit};
-use crate::query::Schemas;
+use crate::schemas::Schemas;
 use crate::sql::{Connection, Row, Value, Write, batch, int, values};
 use crate::unit::{Committed, LockError, RejectionError};
 
@@ -101,8 +98,9 @@ impl<'a> Batch<'a> {
         scalars: &[Value],
         rows: Vec<Value>,
     ) -> Result<u64, Error> {
-        let affected_rows = self.connection.execute_batch(statement, scalars, rows);
-        affected_rows.await.context(operation)
+        self.connection
+            .execute_batch(operation, statement, scalars, rows)
+            .await
     }
 
     /// Queues a statement over `rows` until [`flush_deferred`](Self::flush_deferred), which saves
@@ -129,9 +127,8 @@ impl<'a> Batch<'a> {
     async fn flush_deferred(&mut self) -> Result<(), Error> {
         let writes = std::mem::take(&mut self.deferred);
         if !writes.is_empty() {
-            let affected_rows = self.connection.execute_combined(writes).await;
-            self.affected_rows
-                .extend(affected_rows.context("writing a batch")?);
+            let affected_rows = self.connection.execute_combined(writes).await?;
+            self.affected_rows.extend(affected_rows);
         }
         Ok(())
     }
@@ -150,8 +147,9 @@ impl<'a> Batch<'a> {
         scalars: &[Value],
         rows: Vec<Value>,
     ) -> Result<Vec<Row>, Error> {
-        let found = self.connection.fetch_batch(statement, scalars, rows);
-        found.await.context(operation)
+        self.connection
+            .fetch_batch(operation, statement, scalars, rows)
+            .await
     }
 }
 
@@ -228,9 +226,7 @@ async fn record_restore(
     ] {
         batch
             .connection
-            .execute(sql, parameters)
-            .await
-            .context("recording the restore from a backup")?;
+            .execute("recording the restore from a backup", sql, parameters).await?;
     }
     Ok(())
 }
@@ -241,9 +237,8 @@ async fn pause_flows(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Resu
         let sql = "UPDATE flows SET status = $1 WHERE finished_at IS NULL";
         batch
             .connection
-            .execute(sql, values![FlowStatus::Paused.name()])
-            .await
-            .context("pausing all flows")?;
+            .execute("pausing all flows", sql, values![FlowStatus::Paused.name()])
+            .await?;
     }
     Ok(())
 }
@@ -281,24 +276,21 @@ async fn write_settings(
 ) -> Result<(), BatchError> {
     // Settings change rarely, so they are written one at a time, in order.
     for (name, value) in units.iter().flat_map(|unit| &unit.settings) {
-        let name = name.as_str();
-        match value {
-            Some(value) => {
-                let sql = "INSERT INTO settings (name, value) VALUES ($1, $2)
-                           ON CONFLICT (name) DO UPDATE SET value = excluded.value";
-                batch
-                    .connection
-                    .execute(sql, values![name, value.as_str()])
-                    .await
-            }
-            None => {
-                batch
-                    .connection
-                    .execute("DELETE FROM settings WHERE name = $1", values![name])
-                    .await
-            }
-        }
-        .context("writing a setting")?;
+        let (sql, parameters) = match value {
+            Some(value) => (
+                "INSERT INTO settings (name, value) VALUES ($1, $2)
+                 ON CONFLICT (name) DO UPDATE SET value = excluded.value",
+                values![name.as_str(), value.as_str()],
+            ),
+            None => (
+                "DELETE FROM settings WHERE name = $1",
+                values![name.as_str()],
+            ),
+        };
+        batch
+            .connection
+            .execute("writing a setting", sql, parameters)
+            .await?;
     }
     Ok(())
 }
@@ -340,7 +332,11 @@ mod tests {
         for statement in statements() {
             for rows in [1, 4, 16, 256] {
                 let explain = statement.sqlite_explain(rows);
-                for line in connection.fetch_dynamic(explain, values![]).await.unwrap() {
+                for line in connection
+                    .fetch_dynamic("planning", explain, values![])
+                    .await
+                    .unwrap()
+                {
                     let line = line.text(3).unwrap();
                     let allowed_scans = [
                         "SCAN d",
@@ -379,7 +375,7 @@ mod tests {
             let [prepare, explain] = statement.postgres_explain(&format!("s{number}"));
             connection.script(&prepare).await.unwrap();
             let plan: Vec<String> = connection
-                .fetch_dynamic(explain, values![])
+                .fetch_dynamic("planning", explain, values![])
                 .await
                 .unwrap()
                 .iter()

@@ -13,13 +13,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_identity::SecureHash;
 use quorate_ledger::{ConsumingTx, StateRef, TxId};
 
 use super::{Batch, BatchError};
-use crate::error::{Error, ErrorContext};
 use crate::prepare::{Outgoing, PreparedUnit};
-use crate::sql::{batch, fixed_bytes, values};
+use crate::sql::{batch, values};
 use crate::unit::{Committed, NotaryEntry, NotaryResult, RejectionError};
 
 batch!(READ_COMMITTED, 0, [tx: Bytes],
@@ -36,19 +34,6 @@ batch!(INSERT_TRANSACTIONS, 1, [tx: Bytes, requester: Text, evidence: Bytes],
 /// batches.
 const ACQUIRE_NOTARY_LOCK: &str = "INSERT INTO counters (name, value) VALUES ('notary', 1)
      ON CONFLICT (name) DO UPDATE SET value = counters.value + 1";
-
-pub(crate) fn tx_id(bytes: Vec<u8>) -> Result<TxId, Error> {
-    let bytes = fixed_bytes("transaction id", bytes)?;
-    Ok(TxId::new(SecureHash::from_bytes(bytes)))
-}
-
-pub(crate) fn state_ref(tx: Vec<u8>, index: u64) -> Result<StateRef, Error> {
-    let index = u32::try_from(index).map_err(|_| Error::Corrupt {
-        what: "state reference".into(),
-        reason: format!("{index} is not a valid output index"),
-    })?;
-    Ok(StateRef::new(tx_id(tx)?, index))
-}
 
 pub(super) async fn apply(
     batch: &mut Batch<'_>,
@@ -68,9 +53,8 @@ pub(super) async fn apply(
     }
     batch
         .connection
-        .execute(ACQUIRE_NOTARY_LOCK, values![])
-        .await
-        .context(operation)?;
+        .execute(operation, ACQUIRE_NOTARY_LOCK, values![])
+        .await?;
     let requested: BTreeSet<TxId> = requests().map(|entry| entry.tx).collect();
     let rows = requested
         .iter()
@@ -78,7 +62,7 @@ pub(super) async fn apply(
         .collect();
     let mut notarised = BTreeSet::new();
     for row in batch.read(operation, &READ_COMMITTED, &[], rows).await? {
-        notarised.insert(tx_id(row.bytes(0).context(operation)?)?);
+        notarised.insert(row.tx_id(0)?);
     }
     let used: BTreeSet<&StateRef> = requests()
         .filter(|entry| !notarised.contains(&entry.tx))
@@ -90,11 +74,8 @@ pub(super) async fn apply(
         .collect();
     let mut spent: BTreeMap<StateRef, TxId> = BTreeMap::new();
     for row in batch.read(operation, &READ_SPENT, &[], rows).await? {
-        let state = state_ref(
-            row.bytes(0).context(operation)?,
-            row.count(1).context(operation)?,
-        )?;
-        spent.insert(state, tx_id(row.bytes(2).context(operation)?)?);
+        let state = row.state_ref(0)?;
+        spent.insert(state, row.tx_id(2)?);
     }
     let (mut states, mut transactions) = (Vec::new(), Vec::new());
     for (index, unit) in units.iter().enumerate() {
@@ -169,9 +150,9 @@ fn decide(
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![
-        &*READ_COMMITTED,
-        &*READ_SPENT,
-        &*INSERT_STATES,
-        &*INSERT_TRANSACTIONS,
+        &READ_COMMITTED,
+        &READ_SPENT,
+        &INSERT_STATES,
+        &INSERT_TRANSACTIONS,
     ]
 }

@@ -8,9 +8,9 @@ use quorate_flow::InboxId;
 use quorate_identity::X500Name;
 
 use super::{Batch, BatchError, WriteHandle};
-use crate::error::{Error, ErrorContext};
+use crate::error::Error;
 use crate::prepare::{Outgoing, PreparedUnit};
-use crate::sql::{batch, fixed_bytes, int, values};
+use crate::sql::{batch, int, values};
 use crate::unit::{Committed, Epoch, Queued, ReceiveOutcome, RejectionError};
 
 batch!(READ_MARKS, 0, [peer: Text, epoch: Bytes],
@@ -75,17 +75,14 @@ pub(super) async fn receive(
         .flat_map(|(peer, epoch)| values![peer.as_str(), *epoch])
         .collect();
     for row in batch.read(operation, &READ_MARKS, &[], keys).await? {
-        let (peer, epoch) = (
-            row.text(0).context(operation)?,
-            row.bytes(1).context(operation)?,
-        );
+        let (peer, epoch) = (row.text(0)?, row.bytes(1)?);
         let found = marks
             .iter_mut()
             .find(|((p, e), _)| p.as_str() == peer && e[..] == epoch[..]);
         if let Some((_, mark)) = found {
-            mark.last = row.count(2).context(operation)?;
-            mark.allows_gap = row.opt_int(3).context(operation)?.is_some();
-            mark.base = row.count(4).context(operation)?.saturating_sub(mark.last);
+            mark.last = row.count(2)?;
+            mark.allows_gap = row.opt_int(3)?.is_some();
+            mark.base = row.count(4)?.saturating_sub(mark.last);
         }
     }
     let mut rows = Vec::new();
@@ -229,23 +226,19 @@ pub(super) async fn send(
     }
     let mut numbers: BTreeMap<String, (Epoch, u64)> = BTreeMap::new();
     for row in batch.read(operation, &NUMBER_OUTBOX, &[], rows).await? {
-        let (peer, last) = (
-            row.text(0).context(operation)?,
-            row.count(2).context(operation)?,
-        );
-        let epoch = epoch(row.bytes(1).context(operation)?)?;
+        let (peer, last) = (row.text(0)?, row.count(2)?);
+        let epoch = row.epoch(1)?;
         numbers.insert(peer, (epoch, last));
     }
     // Derive the first sequence number of this batch from each peer's new last sequence number.
     let mut next: BTreeMap<&X500Name, (Epoch, u64)> = BTreeMap::new();
     for (peer, count) in counts {
-        let (epoch, last) = numbers
-            .get(peer.as_str())
-            .copied()
-            .ok_or_else(|| Error::Corrupt {
-                what: format!("outbox of {peer}"),
-                reason: "no sequence numbers were allocated".into(),
-            })?;
+        let (epoch, last) = numbers.get(peer.as_str()).copied().ok_or_else(|| {
+            Error::corrupt(
+                format!("outbox of {peer}"),
+                "no sequence numbers were allocated",
+            )
+        })?;
         next.insert(peer, (epoch, last - count + 1));
     }
     let mut rows = Vec::new();
@@ -270,10 +263,6 @@ pub(super) async fn send(
     }
     batch.defer_write(&INSERT_OUTBOX, &[batch.now()], rows);
     Ok(())
-}
-
-pub(crate) fn epoch(bytes: Vec<u8>) -> Result<Epoch, Error> {
-    fixed_bytes("queue epoch", bytes)
 }
 
 pub(super) async fn replace(
@@ -315,13 +304,13 @@ pub(super) fn settle(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![
-        &*READ_MARKS,
-        &*WRITE_MARKS,
-        &*INSERT_INBOX,
-        &*DELETE_INBOX,
-        &*NUMBER_OUTBOX,
-        &*INSERT_OUTBOX,
-        &*REPLACE_OUTBOX,
-        &*DELETE_OUTBOX,
+        &READ_MARKS,
+        &WRITE_MARKS,
+        &INSERT_INBOX,
+        &DELETE_INBOX,
+        &NUMBER_OUTBOX,
+        &INSERT_OUTBOX,
+        &REPLACE_OUTBOX,
+        &DELETE_OUTBOX,
     ]
 }

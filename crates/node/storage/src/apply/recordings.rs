@@ -14,11 +14,9 @@ use quorate_flow::{Finality, StatesToRecord};
 use quorate_ledger::vault::{Cursor, VaultUpdate};
 use quorate_ledger::{SignedTransaction, StateAndRef, StateRef, TxId};
 
-use super::notary::{state_ref, tx_id};
 use super::{Batch, BatchError};
-use crate::error::{Error, ErrorContext};
+use crate::error::Error;
 use crate::prepare::{PreparedOutput, PreparedRecording, PreparedUnit};
-use crate::query::state_and_ref;
 use crate::sql::{Value, batch, int, values};
 use crate::unit::{Committed, RejectionError};
 
@@ -133,17 +131,14 @@ async fn store_transactions<'a>(
     let rows = ids.iter().flat_map(|tx| values![tx.as_bytes()]).collect();
     let mut stored: BTreeMap<TxId, TransactionRow> = BTreeMap::new();
     for row in batch.read(operation, &READ_TRANSACTIONS, &[], rows).await? {
-        let tx = tx_id(row.bytes(0).context(operation)?)?;
-        let (status, visibility) = (
-            row.int(1).context(operation)?,
-            row.int(2).context(operation)?,
-        );
+        let tx = row.tx_id(0)?;
+        let (status, visibility) = (row.int(1)?, row.int(2)?);
         stored.insert(
             tx,
             TransactionRow {
                 status,
                 visibility,
-                bytes: row.bytes(3).context(operation)?,
+                bytes: row.bytes(3)?,
                 changed: false,
             },
         );
@@ -282,14 +277,10 @@ async fn update_vault(
     let position_count = int((effects.len() + max_late) as u64)?;
     let row = batch
         .connection
-        .fetch_one(sql, values![position_count])
-        .await
-        .context(operation)?;
-    let corrupt = || Error::Corrupt {
-        what: "vault counter".into(),
-        reason: "the row is missing".into(),
-    };
-    let first = row.ok_or_else(corrupt)?.int(0).context(operation)? - position_count + 1;
+        .fetch_one(operation, sql, values![position_count])
+        .await?;
+    let corrupt = || Error::corrupt("vault counter", "the row is missing");
+    let first = row.ok_or_else(corrupt)?.int(0)? - position_count + 1;
     let mut late_position = first + effects.len() as i64;
 
     let now = batch.now;
@@ -388,11 +379,8 @@ async fn read_consumptions(
         .collect();
     let mut consumed = BTreeMap::new();
     for row in batch.read(operation, &READ_CONSUMPTIONS, &[], rows).await? {
-        let state = state_ref(
-            row.bytes(0).context(operation)?,
-            row.count(1).context(operation)?,
-        )?;
-        consumed.insert(state, tx_id(row.bytes(2).context(operation)?)?);
+        let state = row.state_ref(0)?;
+        consumed.insert(state, row.tx_id(2)?);
     }
     Ok(consumed)
 }
@@ -404,7 +392,7 @@ async fn consume(batch: &mut Batch<'_>, rows: Vec<Value>) -> Result<Vec<StateAnd
         .await?;
     let mut states: Vec<StateAndRef> = rows
         .iter()
-        .map(|row| state_and_ref(row, 0))
+        .map(|row| row.state(0))
         .collect::<Result<_, _>>()?;
     states.sort_by_key(|state| state.reference);
     Ok(states)
@@ -454,12 +442,12 @@ fn insert_states(batch: &mut Batch<'_>, new: BTreeMap<StateRef, NewState<'_>>) {
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![
-        &*READ_TRANSACTIONS,
-        &*WRITE_TRANSACTIONS,
-        &*FORGET_TRANSACTIONS,
-        &*READ_CONSUMPTIONS,
-        &*WRITE_CONSUMPTIONS,
-        &*CONSUME,
-        &*INSERT_STATES,
+        &READ_TRANSACTIONS,
+        &WRITE_TRANSACTIONS,
+        &FORGET_TRANSACTIONS,
+        &READ_CONSUMPTIONS,
+        &WRITE_CONSUMPTIONS,
+        &CONSUME,
+        &INSERT_STATES,
     ]
 }

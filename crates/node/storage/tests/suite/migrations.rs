@@ -3,8 +3,8 @@
 use quorate_flow::StatesToRecord;
 use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, SchemaChange};
 use quorate_ledger::vault::{Cmp, Criteria, VaultQuery};
-use quorate_storage::migrate::{self, MigrationState};
-use quorate_storage::{Backfill, Engine, Error, SchemaError, Store, lease};
+use quorate_storage::migrate::{self, Backfill, MigrationState};
+use quorate_storage::{Engine, Error, SchemaError, Store, lease};
 use rstest::rstest;
 
 use crate::support::*;

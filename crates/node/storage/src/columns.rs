@@ -1,0 +1,75 @@
+//! Decodes ids, times and states from the columns of a result row.
+
+use quorate_flow::FlowId;
+use quorate_identity::SecureHash;
+use quorate_ledger::{StateAndRef, StateRef, Timestamp, TransactionState, TxId};
+
+use crate::error::Error;
+use crate::sql::Row;
+
+impl Row {
+    /// Returns a binary column of exactly `N` bytes. `what` names the value in the error.
+    pub(crate) fn array<const N: usize>(
+        &self,
+        column: usize,
+        what: &str,
+    ) -> Result<[u8; N], Error> {
+        <[u8; N]>::try_from(self.bytes(column)?).map_err(|bytes| {
+            Error::corrupt(what, format!("it has {} bytes instead of {N}", bytes.len()))
+        })
+    }
+
+    /// Decodes a nullable binary column with `decode`.
+    pub(crate) fn optional<T>(
+        &self,
+        column: usize,
+        decode: impl FnOnce(&Self, usize) -> Result<T, Error>,
+    ) -> Result<Option<T>, Error> {
+        let present = self.opt_bytes(column)?;
+        present.map(|_| decode(self, column)).transpose()
+    }
+
+    pub(crate) fn timestamp(&self, column: usize) -> Result<Timestamp, Error> {
+        self.int(column).map(Timestamp::from_micros)
+    }
+
+    pub(crate) fn opt_timestamp(&self, column: usize) -> Result<Option<Timestamp>, Error> {
+        Ok(self.opt_int(column)?.map(Timestamp::from_micros))
+    }
+
+    pub(crate) fn epoch(&self, column: usize) -> Result<[u8; 16], Error> {
+        self.array(column, "queue epoch")
+    }
+
+    pub(crate) fn flow_id(&self, column: usize) -> Result<FlowId, Error> {
+        self.array(column, "flow id").map(FlowId::from_bytes)
+    }
+
+    pub(crate) fn tx_id(&self, column: usize) -> Result<TxId, Error> {
+        let hash = self.array(column, "transaction id")?;
+        Ok(TxId::new(SecureHash::from_bytes(hash)))
+    }
+
+    /// Decodes the columns `tx_id` and `idx`, starting at column `first`.
+    pub(crate) fn state_ref(&self, first: usize) -> Result<StateRef, Error> {
+        let index = self.count(first + 1)?;
+        let index = u32::try_from(index).map_err(|_| {
+            Error::corrupt(
+                "state reference",
+                format!("{index} is not a valid output index"),
+            )
+        })?;
+        Ok(StateRef::new(self.tx_id(first)?, index))
+    }
+
+    /// Decodes the columns `tx_id`, `idx` and `state`, starting at column `first`.
+    pub(crate) fn state(&self, first: usize) -> Result<StateAndRef, Error> {
+        decode_state(self.state_ref(first)?, &self.bytes(first + 2)?)
+    }
+}
+
+pub(crate) fn decode_state(reference: StateRef, bytes: &[u8]) -> Result<StateAndRef, Error> {
+    let state = TransactionState::decode(bytes)
+        .map_err(|error| Error::corrupt(format!("state {reference}"), error))?;
+    Ok(StateAndRef::new(state, reference))
+}

@@ -1,0 +1,278 @@
+//! Translates the criteria of vault queries and soft lock requests into SQL with bind parameters.
+//!
+//! A criterion on a column matches only states that have a row in that application's table. A state
+//! without a row matches neither a comparison nor its opposite, and a null column matches only
+//! comparisons with null. `Not` is the exact complement of the criterion that it wraps. Table and
+//! column names are inserted into SQL only after they have been found in the installed schemas.
+
+use quorate_ledger::schema::{ColumnKind, ColumnValue};
+use quorate_ledger::vault::{Cmp, Criteria, QueryError, SoftLockFilter, StateStatus};
+
+use crate::options::Engine;
+use crate::schemas::{Schemas, to_sql_value};
+use crate::sql::Value;
+
+/// Maximum number of bind parameters in one query, slightly below the limits of both database
+/// engines.
+const MAX_QUERY_PARAMETERS: usize = 30_000;
+
+const TRUE: &str = "1 = 1";
+const FALSE: &str = "1 = 0";
+
+/// A SQL condition on vault states (alias `v`), their soft locks (`l`) and application tables
+/// (`s0`, `s1`, …).
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Filter {
+    condition: String,
+    joins: Vec<usize>,
+    values: Vec<Value>,
+}
+
+impl Filter {
+    pub(crate) fn new(schemas: &Schemas, criteria: &Criteria) -> Result<Self, QueryError> {
+        criteria.validate()?;
+        let mut filter = Self {
+            condition: String::new(),
+            joins: Vec::new(),
+            values: Vec::new(),
+        };
+        filter.condition = filter.translate(schemas, criteria)?;
+        if filter.values.len() > MAX_QUERY_PARAMETERS {
+            return Err(QueryError::TooManyValues {
+                count: filter.values.len(),
+            });
+        }
+        Ok(filter)
+    }
+
+    /// Binds a value and returns its placeholder.
+    pub(crate) fn bind(&mut self, value: impl Into<Value>) -> String {
+        self.values.push(value.into());
+        format!("${}", self.values.len())
+    }
+
+    /// Returns the SQL expression for a column of an application table, and adds the table to the
+    /// joins.
+    pub(crate) fn column(
+        &mut self,
+        schemas: &Schemas,
+        schema: &str,
+        column: &str,
+    ) -> Result<String, QueryError> {
+        let (index, column) = schemas.column(schema, column)?;
+        if !self.joins.contains(&index) {
+            self.joins.push(index);
+        }
+        Ok(format!("s{index}.\"{}\"", column.name))
+    }
+
+    /// Like [`column`](Self::column), but fails unless the column is numeric.
+    pub(crate) fn numeric_column(
+        &mut self,
+        schemas: &Schemas,
+        schema: &str,
+        column: &str,
+    ) -> Result<String, QueryError> {
+        if schemas.column(schema, column)?.1.kind != ColumnKind::BigInt {
+            let reason = "only numeric columns can be summed".to_owned();
+            return Err(QueryError::Value {
+                column: column.to_owned(),
+                reason,
+            });
+        }
+        self.column(schemas, schema, column)
+    }
+
+    fn any_of(&mut self, column: &str, values: Vec<Value>) -> String {
+        let values: Vec<String> = values.into_iter().map(|value| self.bind(value)).collect();
+        match &values[..] {
+            [] => FALSE.into(),
+            [value] => format!("{column} = {value}"),
+            _ => format!("{column} IN ({})", values.join(", ")),
+        }
+    }
+
+    fn translate(&mut self, schemas: &Schemas, criteria: &Criteria) -> Result<String, QueryError> {
+        Ok(match criteria {
+            Criteria::All | Criteria::Status(StateStatus::All) => TRUE.into(),
+            Criteria::Status(StateStatus::Unconsumed) => "v.status = 0".into(),
+            Criteria::Status(StateStatus::Consumed) => "v.status = 1".into(),
+            Criteria::StateTypes(types) => self.any_of(
+                "v.state_type",
+                types.iter().map(|name| name.as_str().into()).collect(),
+            ),
+            Criteria::Notaries(names) => self.any_of(
+                "v.notary",
+                names.iter().map(|name| name.as_str().into()).collect(),
+            ),
+            Criteria::Refs(refs) => {
+                let conditions = refs.iter().map(|state| {
+                    let (tx, index) = (self.bind(state.tx.as_bytes()), self.bind(state.index));
+                    format!("(v.tx_id = {tx} AND v.idx = {index})")
+                });
+                join(conditions.collect(), " OR ", FALSE)
+            }
+            Criteria::RecordedBetween { from, until } => {
+                let mut parts = vec![TRUE.to_owned()];
+                if let Some(from) = from {
+                    parts.push(format!("v.recorded_at >= {}", self.bind(from.as_micros())));
+                }
+                if let Some(until) = until {
+                    parts.push(format!("v.recorded_at < {}", self.bind(until.as_micros())));
+                }
+                parts.join(" AND ")
+            }
+            Criteria::SoftLocked(SoftLockFilter::Unlocked) => "l.flow_id IS NULL".into(),
+            Criteria::SoftLocked(SoftLockFilter::Locked) => "l.flow_id IS NOT NULL".into(),
+            Criteria::SoftLocked(SoftLockFilter::LockedBy(holder)) => {
+                format!(
+                    "(l.flow_id IS NOT NULL AND l.flow_id = {})",
+                    self.bind(holder.as_bytes())
+                )
+            }
+            Criteria::SoftLocked(SoftLockFilter::UnlockedOr(holder)) => {
+                format!(
+                    "(l.flow_id IS NULL OR l.flow_id = {})",
+                    self.bind(holder.as_bytes())
+                )
+            }
+            Criteria::Participants(keys) => {
+                let conditions = keys.iter().map(|key| {
+                    let hash = self.bind(key.hash().as_bytes());
+                    match schemas.engine {
+                        Engine::Postgres => format!("position({hash} IN v.participants) > 0"),
+                        Engine::Sqlite => format!("instr(v.participants, {hash}) > 0"),
+                    }
+                });
+                join(conditions.collect(), " OR ", FALSE)
+            }
+            Criteria::Column {
+                schema,
+                column,
+                op,
+                value,
+            } => self.compare(schemas, (schema, column), *op, value)?,
+            Criteria::And(parts) => join(self.translate_all(schemas, parts)?, " AND ", TRUE),
+            Criteria::Or(parts) => join(self.translate_all(schemas, parts)?, " OR ", FALSE),
+            Criteria::Not(part) => format!("NOT ({})", self.translate(schemas, part)?),
+        })
+    }
+
+    fn translate_all(
+        &mut self,
+        schemas: &Schemas,
+        parts: &[Criteria],
+    ) -> Result<Vec<String>, QueryError> {
+        let parts = parts.iter();
+        parts.map(|part| self.translate(schemas, part)).collect()
+    }
+
+    fn compare(
+        &mut self,
+        schemas: &Schemas,
+        (schema, name): (&str, &str),
+        op: Cmp,
+        value: &ColumnValue,
+    ) -> Result<String, QueryError> {
+        let (index, declared) = schemas.column(schema, name)?;
+        let column = self.column(schemas, schema, name)?;
+        if *value == ColumnValue::Null {
+            let null = if op == Cmp::NotEqual {
+                "IS NOT NULL"
+            } else {
+                "IS NULL"
+            };
+            return Ok(format!("(s{index}.tx_id IS NOT NULL AND {column} {null})"));
+        }
+        if value.kind() != Some(declared.kind) {
+            return Err(QueryError::Comparison {
+                column: name.to_owned(),
+                op,
+            });
+        }
+        let value = self.bind(to_sql_value(value.clone(), declared));
+        let comparison = match op {
+            Cmp::Equal => format!("{column} = {value}"),
+            Cmp::NotEqual => format!("{column} <> {value}"),
+            Cmp::Less => format!("{column} < {value}"),
+            Cmp::LessOrEqual => format!("{column} <= {value}"),
+            Cmp::Greater => format!("{column} > {value}"),
+            Cmp::GreaterOrEqual => format!("{column} >= {value}"),
+            Cmp::StartsWith => format!("substr({column}, 1, length({value})) = {value}"),
+        };
+        // The null check keeps the result from being SQL `NULL`, so that `NOT` gives the exact
+        // complement.
+        Ok(format!("({column} IS NOT NULL AND {comparison})"))
+    }
+
+    /// Builds the `FROM` clause, which joins `states` (alias `v`) with the tables that the
+    /// condition uses.
+    fn tables(&self, schemas: &Schemas, states: &str) -> String {
+        // A soft lock on a consumed state is ignored. It is deleted when its flow finishes.
+        let mut from = format!(
+            "{states} v LEFT JOIN vault_locks l ON l.tx_id = v.tx_id AND l.idx = v.idx AND v.status = 0"
+        );
+        for index in &self.joins {
+            let table = schemas.mapped[*index].table.name;
+            from.push_str(&format!(
+                " LEFT JOIN \"{table}\" s{index} ON s{index}.tx_id = v.tx_id AND s{index}.idx = v.idx"
+            ));
+        }
+        from
+    }
+
+    /// Builds `SELECT columns FROM … WHERE condition` followed by `rest`, and returns it with its
+    /// parameters.
+    pub(crate) fn select(
+        &self,
+        schemas: &Schemas,
+        columns: &str,
+        rest: &str,
+    ) -> (String, Vec<Value>) {
+        let from = self.tables(schemas, "vault_states");
+        let sql = format!(
+            "SELECT {columns} FROM {from} WHERE {} {rest}",
+            self.condition
+        );
+        (sql, self.values.clone())
+    }
+
+    /// Builds a query for the next `limit` unconsumed states of one type after the position
+    /// `after`, whether or not they match the condition. The result columns are `tx_id`, `idx`,
+    /// `state` (only if it matches), the position, the holder of the soft lock, `amount`, and
+    /// whether the state matches.
+    ///
+    /// The query reads states in index order, so it needs no sort, and `limit` caps its cost
+    /// however the database plans the condition.
+    pub(crate) fn walk(
+        mut self,
+        schemas: &Schemas,
+        state_type: &str,
+        after: (i64, i64),
+        limit: i64,
+        amount: &str,
+    ) -> (String, Vec<Value>) {
+        let matches = format!("({}) AND l.flow_id IS NULL", self.condition);
+        let (state_type, limit) = (self.bind(state_type), self.bind(limit));
+        let (position, index) = (self.bind(after.0), self.bind(after.1));
+        let states = format!(
+            "(SELECT * FROM vault_states WHERE status = 0 AND state_type = {state_type}
+              AND (produced_seq, idx) > ({position}, {index}) ORDER BY produced_seq, idx LIMIT {limit})"
+        );
+        let sql = format!(
+            "SELECT v.tx_id, v.idx, CASE WHEN {matches} THEN v.state END, v.produced_seq, l.flow_id,
+                    CAST({amount} AS BIGINT), CAST(CASE WHEN {matches} THEN 1 ELSE 0 END AS BIGINT)
+             FROM {} ORDER BY v.produced_seq, v.idx",
+            self.tables(schemas, &states)
+        );
+        (sql, self.values)
+    }
+}
+
+/// Combines conditions with `operator`. Returns `empty` if there are none.
+fn join(conditions: Vec<String>, operator: &str, empty: &str) -> String {
+    if conditions.is_empty() {
+        return empty.into();
+    }
+    format!("({})", conditions.join(operator))
+}

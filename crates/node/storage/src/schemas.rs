@@ -1,0 +1,259 @@
+//! The tables that applications declare, and the mapping of states to their rows.
+
+use quorate_ledger::TransactionState;
+use quorate_ledger::schema::{
+    Column, ColumnKind, ColumnValue, MappedSchema, SchemaError as MappingError, TableDescription,
+};
+use quorate_ledger::vault::QueryError;
+
+use crate::error::{Error, SchemaError};
+use crate::options::Engine;
+use crate::sql::{BatchStatement, Kind, Value};
+
+/// Table names that are reserved for the node and that applications cannot use.
+const CORE_TABLES: [&str; 21] = [
+    "attachments",
+    "counters",
+    "flows",
+    "inbound_marks",
+    "inbox",
+    "journal",
+    "lease_history",
+    "leases",
+    "notary_states",
+    "notary_transactions",
+    "outbox",
+    "outbox_peers",
+    "quorate_migrations",
+    "rpc_audit",
+    "settings",
+    "transactions",
+    "vault_consumptions",
+    "vault_locks",
+    "vault_states",
+    "vault_unconsumed",
+    "vault_updates",
+];
+
+/// Maximum total size in bytes of the columns of one index entry in an application table.
+/// PostgreSQL's limit is 2,704 bytes including its own overhead.
+const MAX_INDEXED_BYTES: usize = 2_560;
+
+/// An application's schema, with the table description and SQL statements derived from it.
+#[derive(Debug)]
+pub(crate) struct MappedTable {
+    pub(crate) schema: MappedSchema,
+    pub(crate) table: TableDescription,
+    /// Inserts rows, given as `tx_id`, `idx` and the application's columns.
+    pub(crate) insert: BatchStatement,
+    /// Deletes the rows of states, given as `tx_id` and `idx`.
+    pub(crate) remove: BatchStatement,
+}
+
+/// The schemas of the installed applications.
+#[derive(Debug)]
+pub(crate) struct Schemas {
+    pub(crate) engine: Engine,
+    pub(crate) mapped: Vec<MappedTable>,
+}
+
+impl Schemas {
+    pub(crate) fn new(engine: Engine, schemas: Vec<MappedSchema>) -> Result<Self, Error> {
+        let mut tables: Vec<MappedTable> = Vec::new();
+        for schema in schemas {
+            let invalid = |reason: String| SchemaError::Invalid {
+                schema: schema.name.to_owned(),
+                reason,
+            };
+            let table = schema
+                .describe()
+                .map_err(|error| invalid(error.to_string()))?;
+            if CORE_TABLES.contains(&schema.table) {
+                return Err(invalid(format!(
+                    "the table name {} is reserved for the node",
+                    schema.table
+                ))
+                .into());
+            }
+            if tables
+                .iter()
+                .any(|other| other.schema.name == schema.name || other.schema.table == schema.table)
+            {
+                return Err(invalid(
+                    "another application has a schema or table with the same name".into(),
+                )
+                .into());
+            }
+            tables.push(MappedTable {
+                insert: insert_statement(&table),
+                remove: remove_statement(&table),
+                schema,
+                table,
+            });
+        }
+        Ok(Self {
+            engine,
+            mapped: tables,
+        })
+    }
+
+    /// Returns the index of the named schema and its named column.
+    pub(crate) fn column(
+        &self,
+        schema: &str,
+        column: &str,
+    ) -> Result<(usize, &Column), QueryError> {
+        let found = self.mapped.iter().enumerate().find_map(|(index, mapped)| {
+            (mapped.schema.name == schema).then_some(())?;
+            Some((index, mapped.table.column(column)?))
+        });
+        found.ok_or_else(|| QueryError::UnknownColumn {
+            schema: schema.to_owned(),
+            column: column.to_owned(),
+        })
+    }
+
+    /// Returns the state types that the named application schema maps.
+    pub(crate) fn state_types(&self, schema: &str) -> Vec<String> {
+        let mapped = self
+            .mapped
+            .iter()
+            .find(|mapped| mapped.schema.name == schema);
+        mapped.map_or(Vec::new(), |mapped| {
+            mapped
+                .schema
+                .state_types
+                .iter()
+                .map(|name| (*name).to_owned())
+                .collect()
+        })
+    }
+
+    /// Maps a state to its row in each application table that covers it. Also returns an error if a
+    /// mapping fails.
+    ///
+    /// A row that fails to map is omitted. Counterparties create states too, and they must not be
+    /// able to keep a transaction out of the vault with values that the application's mapping does
+    /// not expect.
+    pub(crate) fn rows(
+        &self,
+        state: &TransactionState,
+    ) -> (Vec<(usize, Vec<Value>)>, Option<MappingError>) {
+        let (mut rows, mut mapping_error) = (Vec::new(), None);
+        for (index, mapped) in self.mapped.iter().enumerate() {
+            match mapped.row(state) {
+                Ok(Some(row)) => {
+                    let values = row.into_iter().zip(&mapped.table.columns);
+                    let bound_values = values.map(|(value, column)| to_sql_value(value, column));
+                    rows.push((index, bound_values.collect()));
+                }
+                Ok(None) => {}
+                Err(error) => mapping_error = Some(error),
+            }
+        }
+        (rows, mapping_error)
+    }
+}
+
+impl MappedTable {
+    fn row(&self, state: &TransactionState) -> Result<Option<Vec<ColumnValue>>, MappingError> {
+        let Some(row) = self.schema.row(&self.table, state)? else {
+            return Ok(None);
+        };
+        for index in &self.table.indexes {
+            let columns = self.table.columns.iter().zip(&row);
+            let indexed = columns.filter(|(column, _)| index.columns.contains(&column.name));
+            let bytes: usize = indexed.map(|(_, value)| indexed_bytes(value)).sum();
+            if bytes > MAX_INDEXED_BYTES {
+                return Err(MappingError::Row {
+                    schema: self.schema.name.to_owned(),
+                    state_type: state.state_type.clone(),
+                    reason: format!(
+                        "{bytes} bytes in the columns of index {} exceed the limit of \
+                         {MAX_INDEXED_BYTES}",
+                        index.name
+                    ),
+                });
+            }
+        }
+        Ok(Some(row))
+    }
+}
+
+fn indexed_bytes(value: &ColumnValue) -> usize {
+    let content = match value {
+        ColumnValue::Text(text) => text.len(),
+        ColumnValue::Bytes(bytes) => bytes.len(),
+        ColumnValue::BigInt(_) | ColumnValue::Null => 0,
+    };
+    // Eight bytes cover an integer, or the length prefix and alignment of a variable-length value.
+    content + 8
+}
+
+fn kind(kind: ColumnKind) -> Kind {
+    match kind {
+        ColumnKind::Text => Kind::Text,
+        ColumnKind::BigInt => Kind::Int,
+        ColumnKind::Bytes => Kind::Bytes,
+    }
+}
+
+pub(crate) fn to_sql_value(value: ColumnValue, column: &Column) -> Value {
+    match (value, kind(column.kind)) {
+        (ColumnValue::Text(text), _) => text.into(),
+        (ColumnValue::BigInt(number), _) => number.into(),
+        (ColumnValue::Bytes(bytes), _) => bytes.into(),
+        (ColumnValue::Null, Kind::Int) => Value::Int(None),
+        (ColumnValue::Null, Kind::Text) => Value::Text(None),
+        (ColumnValue::Null, Kind::Bytes) => Value::Bytes(None),
+    }
+}
+
+fn insert_statement(table: &TableDescription) -> BatchStatement {
+    // The input rows use generated column names, which cannot collide with the table's columns.
+    let mut columns = vec![
+        ("tx".to_owned(), Kind::Bytes),
+        ("number".to_owned(), Kind::Int),
+    ];
+    columns.extend(
+        table
+            .columns
+            .iter()
+            .enumerate()
+            .map(|(i, column)| (format!("c{i}"), kind(column.kind))),
+    );
+    let source_columns: Vec<String> = columns
+        .iter()
+        .map(|(name, _)| format!("d.{name}"))
+        .collect();
+    let names: Vec<String> = table
+        .columns
+        .iter()
+        .map(|column| format!(", \"{}\"", column.name))
+        .collect();
+    let sql = format!(
+        "INSERT INTO \"{}\" (tx_id, idx{}) SELECT {} FROM {{rows}} WHERE true ON CONFLICT (tx_id, idx) DO NOTHING",
+        table.name,
+        names.concat(),
+        source_columns.join(", "),
+    );
+    let columns: Vec<(&str, Kind)> = columns
+        .iter()
+        .map(|(name, kind)| (name.as_str(), *kind))
+        .collect();
+    BatchStatement::new(&sql, 0, &columns)
+}
+
+fn remove_statement(table: &TableDescription) -> BatchStatement {
+    let name = table.name;
+    let sql = format!(
+        "DELETE FROM \"{name}\" WHERE (tx_id, idx) IN
+            (SELECT a.tx_id, a.idx FROM {{rows}} JOIN \"{name}\" a ON a.tx_id = d.tx AND a.idx = d.number)"
+    );
+    BatchStatement::new(&sql, 0, &[("tx", Kind::Bytes), ("number", Kind::Int)])
+}
+
+/// Returns the component name under which `quorate_migrations` records the schema's migrations.
+pub(crate) fn component_name(schema: &MappedSchema) -> String {
+    format!("app:{}", schema.name)
+}
