@@ -20,7 +20,8 @@ use quorate_storage::{CommitError, Store, UnitOfWork, Writer};
 use crate::metrics::MaintenanceMetrics;
 
 pub use period::{Period, PeriodError};
-pub use schedule::{MAX_OVERLAPS, Overlap, Schedule, ScheduleError};
+use schedule::Overlap;
+pub use schedule::{Schedule, ScheduleError};
 
 /// The longest sleep between checks of the wall clock, which may be adjusted at any time.
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(30);

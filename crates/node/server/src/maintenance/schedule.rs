@@ -6,108 +6,77 @@
 //!
 //! As in cron, a day matches if either of the two day fields matches it. If one of those fields
 //! starts with `*` or `?`, both must match.
+//!
+//! Parsing and searching are left to `croner`, without its extensions (`L`, `W`, `#` and `+`).
 
+use std::cmp::Ordering;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use croner::parser::{CronParser, Seconds, Year};
+use croner::{
+    CivilDate, CivilDateTime, CivilTime, Cron, CronDateTime, CronError, Resolution, Weekday,
+};
 use quorate_ledger::Timestamp;
-use time::{Date, OffsetDateTime, Time};
+use time::{Date, Month, OffsetDateTime};
 
-/// The number of days searched for the next matching day. The longest possible gap is 40 years: 29
-/// February on a given weekday, across a century year that is not a leap year.
-const MAX_SEARCH_DAYS: u32 = 41 * 366;
+/// The time from which a new schedule is searched for a match: 4950-01-01.
+///
+/// `croner` searches until the year 5000, so a late start keeps a failed search short. The longest
+/// possible gap is 40 years: 29 February on a given weekday, across a century year that is not a
+/// leap year.
+const FIRST_MATCH_SEARCH_START: i64 = 94_039_747_200;
 
 /// The maximum number of windows checked for overlaps. This covers more than a week at one window
 /// every ten seconds.
 const MAX_WINDOWS: usize = 70_000;
 
 /// The maximum number of overlaps that are reported individually.
-pub const MAX_OVERLAPS: usize = 5;
+const MAX_OVERLAPS: usize = 5;
 
 /// The maximum length of a cron expression, in bytes.
 const MAX_BYTES: usize = 1024;
+
+/// The name and the allowed values of each field.
+const FIELDS: [(&str, &str); 6] = [
+    ("seconds", "0 to 59"),
+    ("minutes", "0 to 59"),
+    ("hours", "0 to 23"),
+    ("days of the month", "1 to 31"),
+    ("months", "1 to 12 or a name from JAN to DEC"),
+    ("days of the week", "0 to 7 or a name from SUN to SAT"),
+];
 
 /// A six-field cron expression that matches at least one time.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Schedule {
     text: String,
-    seconds: NumberSet,
-    minutes: NumberSet,
-    hours: NumberSet,
-    days: NumberSet,
-    months: NumberSet,
-    weekdays: NumberSet,
-    /// Whether a day must match both the day-of-month and the day-of-week field.
-    match_both_day_fields: bool,
+    cron: Box<Cron>,
 }
-
-/// A bit set of numbers below 64.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct NumberSet(u64);
-
-impl NumberSet {
-    fn contains(self, number: u8) -> bool {
-        self.0 >> number & 1 == 1
-    }
-
-    /// Returns the smallest member that is greater than or equal to `min`.
-    fn first_at_least(self, min: u8) -> Option<u8> {
-        let rest = self.0.checked_shr(u32::from(min)).unwrap_or(0);
-        let next = u32::from(min) + rest.trailing_zeros();
-        (rest != 0).then_some(next as u8)
-    }
-}
-
-/// The name and allowed values of one cron field.
-struct FieldSpec {
-    name: &'static str,
-    min: u8,
-    max: u8,
-    /// Symbolic names for the field's values, starting at `min`.
-    names: &'static [&'static str],
-}
-
-const FIELDS: [FieldSpec; 6] = [
-    FieldSpec::new("seconds", 0, 59, &[]),
-    FieldSpec::new("minutes", 0, 59, &[]),
-    FieldSpec::new("hours", 0, 23, &[]),
-    FieldSpec::new("days of the month", 1, 31, &[]),
-    FieldSpec::new(
-        "months",
-        1,
-        12,
-        &[
-            "JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC",
-        ],
-    ),
-    // As in cron, both 0 and 7 mean Sunday.
-    FieldSpec::new(
-        "days of the week",
-        0,
-        7,
-        &["SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT"],
-    ),
-];
 
 /// An error returned for a string that is not a valid schedule.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ScheduleError {
     /// The expression does not have six fields.
     #[error(
-        "has {0} fields but must have 6: seconds, minutes, hours, days of the month, months, days of the week, as in \
-         \"00 30 14,15 * * 5\""
+        "has {0} fields but must have 6: seconds, minutes, hours, days of the month, months, \
+         days of the week, as in \"00 30 14,15 * * 5\""
     )]
     FieldCount(usize),
     /// One field of the expression is invalid.
-    #[error("'{part}' in the {field} field {reason}")]
+    #[error(
+        "'{part}' in the {field} field is not a number from {values}, a range or `*`; split a \
+         descending range in two, as in 22-23,0-2, and put a positive step only after a range \
+         or `*`, as in 10-59/5"
+    )]
     InvalidField {
         /// The name of the invalid field.
         field: &'static str,
         /// The invalid list element within the field.
         part: String,
-        /// The reason why the element is invalid.
-        reason: String,
+        /// The values that the field allows.
+        values: &'static str,
     },
     /// The expression matches no date, for example 30 February.
     #[error("never matches: none of its months has such a day")]
@@ -117,84 +86,42 @@ pub enum ScheduleError {
     TooLong,
 }
 
-impl FieldSpec {
-    const fn new(name: &'static str, min: u8, max: u8, names: &'static [&'static str]) -> Self {
-        Self {
-            name,
-            min,
-            max,
-            names,
-        }
-    }
+/// Parses six fields. Returns `None` if they are invalid or use one of `croner`'s extensions.
+fn parse(fields: [&str; 6]) -> Option<Cron> {
+    let text = fields.join(" ").replace('?', "*");
+    // By default, `croner` does not count `*/2` as a wildcard in a day field.
+    let match_both_day_fields = [fields[3], fields[5]]
+        .iter()
+        .any(|field| field.starts_with(['*', '?']));
+    let parser = CronParser::builder()
+        .seconds(Seconds::Required)
+        .year(Year::Disallowed)
+        .dom_and_dow(match_both_day_fields);
+    let cron = parser.build().parse(&text).ok()?;
+    let (days, weekdays) = (&cron.pattern.days, &cron.pattern.days_of_week);
+    let is_extended = text.contains('+') || days.has_modifiers() || weekdays.has_modifiers();
+    (!is_extended).then_some(cron)
+}
 
-    fn error(&self, part: &str, reason: impl Into<String>) -> ScheduleError {
-        ScheduleError::InvalidField {
-            field: self.name,
-            part: part.to_owned(),
-            reason: reason.into(),
-        }
-    }
-
-    fn parse(&self, text: &str) -> Result<NumberSet, ScheduleError> {
-        let mut bits = 0;
-        for part in text.split(',') {
-            let (range, step) = match part.split_once('/') {
-                None => (part, None),
-                Some((range, step)) => {
-                    let step = step.parse::<u8>().ok().filter(|step| *step > 0);
-                    let step = step.ok_or_else(|| {
-                        self.error(
-                            part,
-                            "has an invalid step; put a positive number after the '/'",
-                        )
-                    })?;
-                    (range, Some(step))
-                }
-            };
-            let (first, last) = match (range, range.split_once('-')) {
-                ("*" | "?", _) => (self.min, self.max),
-                (_, Some((first, last))) => {
-                    let endpoints = (self.number(part, first)?, self.number(part, last)?);
-                    if endpoints.0 > endpoints.1 {
-                        let reason = "is a descending range; split it in two, as in 22-23,0-2";
-                        return Err(self.error(part, reason));
-                    }
-                    endpoints
-                }
-                (_, None) => {
-                    let first = self.number(part, range)?;
-                    if step.is_some() {
-                        let reason = "has a step after a single number; use a range, as in 10-59/5";
-                        return Err(self.error(part, reason));
-                    }
-                    (first, first)
-                }
-            };
-            for number in (first..=last).step_by(usize::from(step.unwrap_or(1))) {
-                bits |= 1_u64 << number;
-            }
-        }
-        Ok(NumberSet(bits))
-    }
-
-    fn number(&self, part: &str, text: &str) -> Result<u8, ScheduleError> {
-        let upper = text.to_ascii_uppercase();
-        if let Some(index) = self.names.iter().position(|name| *name == upper) {
-            return Ok(self.min + index as u8);
-        }
-        let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        let number = text.parse::<u8>().ok().filter(|_| digits);
-        number
-            .filter(|number| (self.min..=self.max).contains(number))
-            .ok_or_else(|| {
-                let names = match (self.names.first(), self.names.last()) {
-                    (Some(first), Some(last)) => format!(" or a name from {first} to {last}"),
-                    _ => String::new(),
-                };
-                let (min, max) = (self.min, self.max);
-                self.error(part, format!("is not a number from {min} to {max}{names}"))
+/// Finds the invalid list element by parsing each one alone, because `croner`'s errors do not name
+/// the field.
+fn invalid_field(fields: [&str; 6]) -> Option<ScheduleError> {
+    FIELDS
+        .into_iter()
+        .enumerate()
+        .find_map(|(index, (field, values))| {
+            let part = fields[index].split(',').find(|part| {
+                let mut alone = ["*"; 6];
+                alone[index] = part;
+                parse(alone).is_none()
+            })?;
+            let part = part.to_owned();
+            Some(ScheduleError::InvalidField {
+                field,
+                part,
+                values,
             })
-    }
+        })
 }
 
 impl FromStr for Schedule {
@@ -204,30 +131,17 @@ impl FromStr for Schedule {
         if text.len() > MAX_BYTES {
             return Err(ScheduleError::TooLong);
         }
-        let fields: Vec<&str> = text.split_ascii_whitespace().collect();
-        let Ok([seconds, minutes, hours, days, months, weekdays]) =
-            <[&str; 6]>::try_from(fields.as_slice())
-        else {
-            return Err(ScheduleError::FieldCount(fields.len()));
+        let fields: Vec<&str> = text.split_whitespace().collect();
+        let fields = <[&str; 6]>::try_from(fields)
+            .map_err(|fields| ScheduleError::FieldCount(fields.len()))?;
+        let Some(cron) = parse(fields) else {
+            return Err(invalid_field(fields).unwrap_or(ScheduleError::NeverMatches));
         };
-        let is_wildcard = |field: &str| field.starts_with(['*', '?']);
-        let match_both_day_fields = is_wildcard(days) || is_wildcard(weekdays);
-        let mut of_week = FIELDS[5].parse(weekdays)?;
-        // Normalise Sunday from 7 to 0.
-        of_week.0 = of_week.0 & 0x7f | of_week.0 >> 7;
         let schedule = Self {
             text: fields.join(" "),
-            seconds: FIELDS[0].parse(seconds)?,
-            minutes: FIELDS[1].parse(minutes)?,
-            hours: FIELDS[2].parse(hours)?,
-            days: FIELDS[3].parse(days)?,
-            months: FIELDS[4].parse(months)?,
-            weekdays: of_week,
-            match_both_day_fields,
+            cron: Box::new(cron),
         };
-        // A schedule that matches at all does so within any 41 years, so the starting point does
-        // not matter.
-        match schedule.next_after(Timestamp::EPOCH) {
+        match schedule.next_after(Timestamp::from_seconds(FIRST_MATCH_SEARCH_START)) {
             Some(_) => Ok(schedule),
             None => Err(ScheduleError::NeverMatches),
         }
@@ -249,35 +163,24 @@ impl fmt::Debug for Schedule {
 /// Two consecutive maintenance windows, where the second starts before the first is expected to
 /// finish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Overlap {
+pub(super) struct Overlap {
     /// The start time of the first window.
-    pub first: Timestamp,
+    pub(super) first: Timestamp,
     /// The start time of the second window.
-    pub second: Timestamp,
+    pub(super) second: Timestamp,
 }
 
 impl Schedule {
-    /// Returns the first matching time after `time`. Returns `None` only at the end of the
-    /// calendar's range.
-    pub fn next_after(&self, time: Timestamp) -> Option<Timestamp> {
-        let second = time.as_seconds().checked_add(1)?;
-        let start = OffsetDateTime::from_unix_timestamp(second).ok()?;
-        let (mut date, mut since) = (start.date(), start.time());
-        for _ in 0..MAX_SEARCH_DAYS {
-            if self.matches_day(date)
-                && let Some(due) = self.time_of_day(since)
-            {
-                let due = OffsetDateTime::new_utc(date, due).unix_timestamp();
-                return Some(Timestamp::from_seconds(due));
-            }
-            date = date.next_day()?;
-            since = Time::MIDNIGHT;
-        }
-        None
+    /// Returns the first matching time after `time`. Returns `None` only outside the years 1 to
+    /// 5000.
+    pub(super) fn next_after(&self, time: Timestamp) -> Option<Timestamp> {
+        let start = Utc(OffsetDateTime::from_unix_timestamp(time.as_seconds()).ok()?);
+        let Utc(due) = self.cron.find_next_occurrence(&start, false).ok()?;
+        Some(Timestamp::from_seconds(due.unix_timestamp()))
     }
 
     /// Returns, in order, the matching times after `time`, up to and including `last`.
-    pub fn between(
+    pub(super) fn between(
         &self,
         time: Timestamp,
         last: Timestamp,
@@ -290,7 +193,7 @@ impl Schedule {
     /// including `last`.
     ///
     /// Returns the first [`MAX_OVERLAPS`] overlaps and the total count.
-    pub fn overlaps(
+    pub(super) fn overlaps(
         &self,
         time: Timestamp,
         last: Timestamp,
@@ -311,41 +214,47 @@ impl Schedule {
         }
         (overlaps, count)
     }
+}
 
-    fn matches_day(&self, date: Date) -> bool {
-        let of_month = self.days.contains(date.day());
-        let of_week = self
-            .weekdays
-            .contains(date.weekday().number_days_from_sunday());
-        self.months.contains(u8::from(date.month()))
-            && if self.match_both_day_fields {
-                of_month && of_week
-            } else {
-                of_month || of_week
-            }
+/// Lets `croner` calculate with the `time` crate, so that it needs neither `chrono` nor `jiff`.
+#[derive(Clone)]
+struct Utc(OffsetDateTime);
+
+impl CronDateTime for Utc {
+    fn to_civil(&self) -> CivilDateTime {
+        let (year, month, day) = self.0.to_calendar_date();
+        let (hour, minute, second) = self.0.time().as_hms();
+        CivilDateTime::new(
+            CivilDate::from_parts_unchecked(year, u8::from(month).into(), day.into()),
+            CivilTime::from_parts_unchecked(hour.into(), minute.into(), second.into()),
+        )
     }
 
-    /// Returns the first matching time of day at or after `since`.
-    fn time_of_day(&self, since: Time) -> Option<Time> {
-        let (mut hour, mut minute, mut second) = since.as_hms();
-        loop {
-            let due = self.hours.first_at_least(hour)?;
-            if due > hour {
-                (hour, minute, second) = (due, 0, 0);
-            }
-            let Some(due) = self.minutes.first_at_least(minute) else {
-                (hour, minute, second) = (hour + 1, 0, 0);
-                continue;
-            };
-            if due > minute {
-                (minute, second) = (due, 0);
-            }
-            let Some(due) = self.seconds.first_at_least(second) else {
-                (minute, second) = (minute + 1, 0);
-                continue;
-            };
-            return Time::from_hms(hour, minute, due).ok();
-        }
+    fn civil_weekday(&self) -> Weekday {
+        Weekday::from_days_from_sunday(self.0.weekday().number_days_from_sunday().into())
+    }
+
+    fn resolve_civil(&self, at: CivilDateTime) -> Result<Resolution<Self>, CronError> {
+        let resolve = || {
+            let date = Date::from_calendar_date(
+                at.year(),
+                Month::try_from(at.month() as u8)?,
+                at.day() as u8,
+            )?;
+            let time = date.with_hms(at.hour() as u8, at.minute() as u8, at.second() as u8)?;
+            Ok(Resolution::Single(Self(time.assume_utc())))
+        };
+        resolve().map_err(|_: time::error::ComponentRange| CronError::InvalidDate)
+    }
+
+    fn checked_add_seconds(&self, seconds: i64) -> Option<Self> {
+        self.0
+            .checked_add(time::Duration::seconds(seconds))
+            .map(Self)
+    }
+
+    fn cmp_instant(&self, other: &Self) -> Ordering {
+        self.0.cmp(&other.0)
     }
 }
 
@@ -427,6 +336,17 @@ mod tests {
                 "2026-11-13T00:00:00Z",
             ),
             (
+                "0 0 0 */2 * 5",
+                "2026-11-14T00:00:00Z",
+                "2026-11-27T00:00:00Z",
+            ),
+            // The longest gap: 29 February on a Sunday.
+            (
+                "0 0 0 29 2 */7",
+                "2088-03-01T00:00:00Z",
+                "2128-02-29T00:00:00Z",
+            ),
+            (
                 "0 0 0 * * 7",
                 "2026-11-20T00:00:00Z",
                 "2026-11-22T00:00:00Z",
@@ -480,6 +400,15 @@ mod tests {
             ("0 */0 * * * *", "step"),
             ("0 */x * * * *", "step"),
             ("0 5/10 * * * *", "range"),
+            ("0 */65536 * * * *", "step"),
+            ("0 1-2/65535 * * * *", "step"),
+            ("0 0 0 L * *", "'L' in the days of the month"),
+            ("0 0 0 1,15W * *", "'15W'"),
+            ("0 0 0 * * 5#2", "'5#2'"),
+            ("0 0 0 1 * +5", "'+5'"),
+            ("0 0 0 * ß€ *", "months"),
+            ("@daily", "has 1 fields"),
+            ("* * * 31 2 */2", "never matches"),
             ("0 0 0 30 2 *", "never matches"),
             ("0 0 0 31 4,6,9,11 *", "never matches"),
         ] {
@@ -594,7 +523,7 @@ mod tests {
         }
 
         #[test]
-        fn parser_never_panics(text in "[-0-9*/,?A-Za-z ]{0,60}") {
+        fn parser_never_panics(text in "([-0-9*/,?#+@LWa-zé]{1,5} |\\* |[0-9] ){6}|\\PC{0,60}") {
             if let Ok(schedule) = text.parse::<Schedule>() {
                 prop_assert!(schedule.next_after(Timestamp::from_seconds(1_800_000_000)).is_some());
             }
