@@ -18,9 +18,9 @@ use quorate_notary::{
     UniquenessError, UniquenessProvider,
 };
 use quorate_runtime::{Clock, ManualClock, Metrics, Shutdown, Tasks};
-use quorate_storage::lease::{AcquireOutcome, Candidate, Holder, Policy};
+use quorate_storage::lease::{Candidate, Holder, Policy};
 use quorate_storage::{
-    CommitError, DatabaseUrl, Engine, Error, NotaryResult, Queued, ReceiveOutcome, Received,
+    CommitError, DatabaseUrl, Engine, Error, Fence, NotaryResult, Queued, ReceiveOutcome, Received,
     RejectionError, Relevance, Store, UnitOfWork, Writer, migrate,
 };
 use quorate_testkit::postgres::Postgres;
@@ -66,6 +66,19 @@ pub(crate) async fn database(engine: Engine) -> TestDatabase {
         options,
         _directory: directory,
         _server: server,
+    }
+}
+
+impl TestDatabase {
+    /// Migrates the database and takes the lease `resource`.
+    pub(crate) async fn acquire(&self, resource: &str) -> (Store, Fence) {
+        let store = Store::connect(self.options.clone(), Vec::new()).await;
+        let store = store.unwrap();
+        migrate::execute(&store).await.unwrap();
+        let holder = Holder::this_process(resource, "/opt/notary");
+        let mut candidate = Candidate::new(&store, resource, holder, Policy::Always);
+        let fence = candidate.acquire().await.unwrap();
+        (store, fence)
     }
 }
 
@@ -268,15 +281,7 @@ pub(crate) struct TestNotary {
 
 impl TestNotary {
     pub(crate) async fn open(db: &TestDatabase, options: Options) -> Self {
-        let store = Store::connect(db.options.clone(), Vec::new())
-            .await
-            .unwrap();
-        migrate::execute(&store).await.unwrap();
-        let holder = Holder::this_process("a", "/opt/notary");
-        let mut candidate = Candidate::new(&store, "node", holder, Policy::Always);
-        let AcquireOutcome::Acquired(fence) = candidate.try_acquire().await.unwrap() else {
-            panic!("the lease is unexpectedly held");
-        };
+        let (store, fence) = db.acquire("node").await;
         let owner = Owner {
             instance: fence.instance().to_owned(),
             generation: fence.generation(),
@@ -433,11 +438,9 @@ impl TestNotary {
             else {
                 panic!("not a response: {:?}", envelope.body);
             };
-            let wait_for_response = NotarisationResponse::decode(&payload).unwrap();
+            let response = NotarisationResponse::decode(&payload).unwrap();
             assert!(
-                responses
-                    .insert(envelope.session, wait_for_response)
-                    .is_none(),
+                responses.insert(envelope.session, response).is_none(),
                 "a session has two responses"
             );
         }
@@ -456,8 +459,8 @@ impl TestNotary {
             .await
             .expect("the response arrives in time")
             .unwrap();
-        let wait_for_response = self.responses(from).await.remove(&session);
-        wait_for_response.expect("a sent response is in the outbox")
+        let response = self.responses(from).await.remove(&session);
+        response.expect("a sent response is in the outbox")
     }
 
     pub(crate) async fn wait_for_response(&self, session: SessionId) -> NotarisationResponse {

@@ -8,8 +8,7 @@ use futures::future::join_all;
 use quorate_identity::SecureHash;
 use quorate_ledger::{StateRef, TxId};
 use quorate_notary::{Batch, SharedDatabaseProvider, UniquenessProvider};
-use quorate_storage::lease::{AcquireOutcome, Candidate, Holder, Policy};
-use quorate_storage::{Engine, NotaryEntry, NotaryResult, Relevance, Store, Writer, migrate};
+use quorate_storage::{Engine, NotaryEntry, NotaryResult, Relevance, Writer};
 use quorate_testkit::tier;
 use rstest::rstest;
 
@@ -25,15 +24,7 @@ const WORKERS: usize = 3;
 
 /// Acquires the lease `resource` and returns a writer for the database.
 async fn writer(db: &TestDatabase, resource: &str) -> Writer {
-    let store = Store::connect(db.options.clone(), Vec::new())
-        .await
-        .unwrap();
-    migrate::execute(&store).await.unwrap();
-    let holder = Holder::this_process(resource, "/opt/notary");
-    let mut candidate = Candidate::new(&store, resource, holder, Policy::Always);
-    let AcquireOutcome::Acquired(fence) = candidate.try_acquire().await.unwrap() else {
-        panic!("the lease is unexpectedly held");
-    };
+    let (store, fence) = db.acquire(resource).await;
     let (writer, service) = store.writer(fence, Relevance::default());
     tokio::spawn(async move { drop(service.run().await) });
     writer

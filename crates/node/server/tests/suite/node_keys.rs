@@ -3,9 +3,7 @@
 use std::path::Path;
 
 use quorate_identity::{CertificateAuthority, NodeKeys, SignatureScheme, UnixTime, X500Name};
-use quorate_node::keys::{
-    KeyOptions, NodeKeysError, expiring_certificates, load_or_create, renew_certificates,
-};
+use quorate_node::keys::{KeyOptions, expiring_certificates, load_or_create, renew_certificates};
 use quorate_runtime::Secret;
 
 const NOW: UnixTime = UnixTime(1_800_000_000);
@@ -26,9 +24,9 @@ fn development_options<'a>(directory: &'a Path, legal_name: &'a X500Name) -> Key
     }
 }
 
-/// Formats an error with all its causes.
-fn error_text(error: NodeKeysError) -> String {
-    quorate_runtime::tasks::error_chain(&error)
+/// Returns the error from loading the keys, with all its causes.
+fn load_error(options: &KeyOptions<'_>, now: UnixTime) -> String {
+    quorate_runtime::tasks::error_chain(&load_or_create(options, now).unwrap_err())
 }
 
 /// Saves production keys in `directory`, with the passwords `one` and `two`.
@@ -94,7 +92,7 @@ fn development_keys_are_generated_once() {
         notary_service: Some(&other),
         ..options
     };
-    let error = error_text(load_or_create(&options, NOW).unwrap_err());
+    let error = load_error(&options, NOW);
     assert!(
         error.contains("O: configured \"Another Service\", in the certificate \"Notary Service\""),
         "{error}"
@@ -133,9 +131,7 @@ fn only_incomplete_development_keys_are_regenerated() {
     load_or_create(&development_options(directory.path(), &party), NOW).unwrap();
 
     std::fs::remove_file(directory.path().join("sslkeystore.json")).unwrap();
-    let error = error_text(
-        load_or_create(&development_options(directory.path(), &party), NOW).unwrap_err(),
-    );
+    let error = load_error(&development_options(directory.path(), &party), NOW);
     assert!(error.contains("sslkeystore.json is missing"), "{error}");
 
     let real = tempfile::tempdir().unwrap();
@@ -147,7 +143,7 @@ fn only_incomplete_development_keys_are_regenerated() {
         ..passwords.production_options(real.path(), &party)
     };
     let before = std::fs::read(real.path().join("truststore.json")).unwrap();
-    let error = error_text(load_or_create(&options, NOW).unwrap_err());
+    let error = load_error(&options, NOW);
     assert!(error.contains("nodekeystore.json is missing"), "{error}");
     assert_eq!(
         std::fs::read(real.path().join("truststore.json")).unwrap(),
@@ -161,7 +157,7 @@ fn production_mode_requires_existing_keys() {
     let party = name("PartyA");
     let passwords = Passwords::new("one", "two");
     let options = passwords.production_options(directory.path(), &party);
-    let error = error_text(load_or_create(&options, NOW).unwrap_err());
+    let error = load_error(&options, NOW);
     for word in [
         "nodekeystore.json",
         "quorate network bootstrap",
@@ -179,14 +175,14 @@ fn production_mode_requires_existing_keys() {
         notary_service: Some(&service),
         ..options
     };
-    let error = error_text(load_or_create(&notary, NOW).unwrap_err());
+    let error = load_error(&notary, NOW);
     assert!(error.contains("holds no key of that service"), "{error}");
 
     let without = KeyOptions {
         key_store_password: None,
         ..options
     };
-    let error = error_text(load_or_create(&without, NOW).unwrap_err());
+    let error = load_error(&without, NOW);
     assert!(
         error.contains("keyStorePassword is not configured"),
         "{error}"
@@ -199,9 +195,7 @@ fn production_mode_rejects_development_keys() {
     let party = name("PartyA");
     load_or_create(&development_options(directory.path(), &party), NOW).unwrap();
     let passwords = Passwords::new("cordacadevpass", "trustpass");
-    let error = error_text(
-        load_or_create(&passwords.production_options(directory.path(), &party), NOW).unwrap_err(),
-    );
+    let error = load_error(&passwords.production_options(directory.path(), &party), NOW);
     assert!(error.contains("INSECURE development root"), "{error}");
 }
 
@@ -213,9 +207,7 @@ fn mismatched_keys_are_rejected_with_details() {
     let passwords = Passwords::new("one", "two");
 
     let typo = X500Name::new("PartyA", "Londn", "GB").unwrap();
-    let error = error_text(
-        load_or_create(&passwords.production_options(directory.path(), &typo), NOW).unwrap_err(),
-    );
+    let error = load_error(&passwords.production_options(directory.path(), &typo), NOW);
     assert!(
         error.contains("L: configured \"Londn\", in the certificate \"London\""),
         "{error}"
@@ -226,9 +218,7 @@ fn mismatched_keys_are_rejected_with_details() {
         (Passwords::new("three", "two"), "sslkeystore.json"),
         (Passwords::new("one", "three"), "truststore.json"),
     ] {
-        let error = error_text(
-            load_or_create(&wrong.production_options(directory.path(), &party), NOW).unwrap_err(),
-        );
+        let error = load_error(&wrong.production_options(directory.path(), &party), NOW);
         assert!(
             error.contains("wrong password for the key store") && error.contains(file),
             "{error}"
@@ -237,20 +227,18 @@ fn mismatched_keys_are_rejected_with_details() {
     }
 
     let expiry = keys.expires_at();
-    let late = load_or_create(
+    let error = load_error(
         &passwords.production_options(directory.path(), &party),
         expiry.plus_seconds(1),
     );
-    let error = error_text(late.unwrap_err());
     assert!(
         error.contains("expired at") && error.contains("new certificates"),
         "{error}"
     );
-    let early = load_or_create(
+    let error = load_error(
         &passwords.production_options(directory.path(), &party),
         NOW.plus_days(-30),
     );
-    let error = error_text(early.unwrap_err());
     assert!(error.contains("check this host's clock"), "{error}");
 
     assert_eq!(expiring_certificates(&keys, NOW), []);
@@ -266,9 +254,8 @@ fn mismatched_keys_are_rejected_with_details() {
         directory.path().join("truststore.json"),
     )
     .unwrap();
-    let error =
-        load_or_create(&passwords.production_options(directory.path(), &party), NOW).unwrap_err();
-    assert!(error_text(error).contains("must come from the same network"));
+    let error = load_error(&passwords.production_options(directory.path(), &party), NOW);
+    assert!(error.contains("must come from the same network"));
 }
 
 #[test]
@@ -279,7 +266,7 @@ fn expired_certificates_can_be_renewed() {
     let passwords = Passwords::new("one", "two");
     let options = passwords.production_options(directory.path(), &party);
     let late = keys.expires_at().plus_days(1);
-    let error = error_text(load_or_create(&options, late).unwrap_err());
+    let error = load_error(&options, late);
     assert!(error.contains("quorate node renew-certificates"), "{error}");
     assert!(renew_certificates(&options, late).unwrap() > late);
     let renewed = load_or_create(&options, late).unwrap();

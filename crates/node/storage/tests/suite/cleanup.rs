@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use quorate_flow::InboxId;
 use quorate_ledger::Timestamp;
 use quorate_storage::{
     Engine, MAX_CLEANUP_ROWS, ReceiveOutcome, RpcAuditFilter, RpcInvocation, UnitOfWork, migrate,
@@ -21,13 +20,6 @@ fn invocation(number: u64, username: &str, action: &str) -> RpcInvocation {
         action: action.into(),
         parameters: format!("number: {number}"),
         allowed: !number.is_multiple_of(3),
-    }
-}
-
-fn inbox(sequence: u64) -> InboxId {
-    InboxId {
-        peer: them().name,
-        sequence,
     }
 }
 
@@ -316,7 +308,7 @@ async fn migration_from_v1_keeps_data(#[case] engine: Engine) {
     );
     assert_eq!(node.store.inbox(None, 10).await.unwrap().len(), 4);
     let query = quorate_ledger::vault::VaultQuery::default();
-    assert_eq!(node.store.vault_query(&query).await.unwrap().total, 2);
+    assert_eq!(node.count(&query).await, 2);
     node.issue("USD", &[3]).await;
     node.commit(UnitOfWork::rpc_invocation(invocation(1, "ops", "new")))
         .await;

@@ -61,14 +61,7 @@ async fn flow_is_stored_from_first_step_to_result(#[case] engine: Engine) {
     );
 
     node.commit(UnitOfWork::step(end(flow(1), "42"))).await;
-    assert!(
-        node.store
-            .unfinished_flows(None, 10)
-            .await
-            .unwrap()
-            .flows
-            .is_empty()
-    );
+    assert!(node.unfinished().await.is_empty());
     assert_eq!(journal_rows(&node).await, r#"{"n":0}"#);
     let id = ClientId::new("payment-1").unwrap();
     let record = node.store.flow_by_client_id(&id).await.unwrap().unwrap();
@@ -130,14 +123,8 @@ async fn finished_flow_without_client_id_is_deleted(#[case] engine: Engine) {
     assert_eq!(node.store.flow(flow(1)).await.unwrap(), None);
     assert_eq!(journal_rows(&node).await, r#"{"n":0}"#);
     // A finished flow accepts no more steps.
-    let error = node
-        .writer
-        .commit(UnitOfWork::step(step(flow(1))))
-        .await
-        .unwrap_err();
-    let CommitError::Rejected(rejection) = error else {
-        panic!("{error}")
-    };
+    let error = node.commit_error(UnitOfWork::step(step(flow(1)))).await;
+    let rejection = rejection(error);
     assert!(
         matches!(*rejection, RejectionError::NoSuchFlow(id) if id == flow(1)),
         "{rejection}"
@@ -166,11 +153,9 @@ async fn a_client_id_belongs_to_one_flow(#[case] engine: Engine) {
         .iter()
         .find_map(|result| result.as_ref().err())
         .unwrap();
-    let CommitError::Rejected(rejection) = rejected else {
-        panic!("{rejected}")
-    };
+    let rejection = rejection(rejected.clone());
     assert!(
-        matches!(&**rejection, RejectionError::ClientIdTaken(id) if id.as_str() == "same"),
+        matches!(&*rejection, RejectionError::ClientIdTaken(id) if id.as_str() == "same"),
         "{rejection}"
     );
 }
@@ -356,17 +341,14 @@ async fn attachments_and_settings_are_kept(#[case] engine: Engine) {
         assert_eq!(listed.len(), found, "{filter:?}");
     }
     assert_eq!(node.store.setting("draining").await.unwrap(), None);
-    node.commit(UnitOfWork::setting("draining", Some("true".into())))
-        .await;
-    node.commit(UnitOfWork::setting("draining", Some("false".into())))
-        .await;
+    node.set("draining", "true").await;
+    node.set("draining", "false").await;
     assert_eq!(
         node.store.setting("draining").await.unwrap().as_deref(),
         Some("false")
     );
     for (name, value) in [("draught-2", "two"), ("draught-1", "one")] {
-        node.commit(UnitOfWork::setting(name, Some(value.into())))
-            .await;
+        node.set(name, value).await;
     }
     assert_eq!(
         node.store.settings("draught-").await.unwrap(),

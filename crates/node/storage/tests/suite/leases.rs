@@ -5,6 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quorate_flow::{Checkpoint, FlowId};
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{
     Engine, Error, NotaryCommit, Options, Store, UnitOfWork, WriterExit, migrate,
@@ -25,6 +26,10 @@ fn exclusive(wait_millis: u64) -> Policy {
     }
 }
 
+fn ids(flows: &[Checkpoint]) -> Vec<FlowId> {
+    flows.iter().map(|checkpoint| checkpoint.flow).collect()
+}
+
 /// Returns a holder on another host, whose liveness cannot be checked locally.
 fn remote_holder(machine: &str) -> Holder {
     let mut holder = holder(machine);
@@ -41,10 +46,7 @@ async fn corrupt_lease_error_gives_working_remedy(#[case] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
     let mut first = Candidate::new(&store, "node", remote_holder("a"), exclusive(60_000));
-    assert!(matches!(
-        first.try_acquire().await,
-        Ok(AcquireOutcome::Acquired(_))
-    ));
+    acquired(first.try_acquire().await);
     db.run_sql("UPDATE leases SET generation = -1").await;
     let mut second = Candidate::new(&store, "node", remote_holder("b"), exclusive(60_000));
     let message = second.try_acquire().await.unwrap_err().to_string();
@@ -55,9 +57,7 @@ async fn corrupt_lease_error_gives_working_remedy(#[case] engine: Engine) {
         .split_once(", and")
         .expect("the remedy is an SQL statement");
     db.run_sql(remedy).await;
-    let AcquireOutcome::Acquired(fence) = second.try_acquire().await.unwrap() else {
-        panic!("the lease is free")
-    };
+    let fence = acquired(second.try_acquire().await);
     assert_eq!(fence.generation(), 2);
 }
 
@@ -70,9 +70,7 @@ async fn lease_is_held_until_expired_or_released(#[case] engine: Engine) {
     let store = db.store().await;
     assert_eq!(lease::current(&store, "node").await.unwrap(), None);
     let mut first = Candidate::new(&store, "node", remote_holder("a"), exclusive(60_000));
-    let AcquireOutcome::Acquired(fence) = first.try_acquire().await.unwrap() else {
-        panic!("the lease is free")
-    };
+    let fence = acquired(first.try_acquire().await);
     assert_eq!((fence.generation(), fence.instance()), (1, "a:/opt/node"));
 
     let mut second = Candidate::new(&store, "node", remote_holder("b"), exclusive(60_000));
@@ -89,9 +87,7 @@ async fn lease_is_held_until_expired_or_released(#[case] engine: Engine) {
         lease::renew(&store, &fence).await,
         Err(Error::Fenced { .. })
     ));
-    let AcquireOutcome::Acquired(fence) = second.try_acquire().await.unwrap() else {
-        panic!("the lease was released")
-    };
+    let fence = acquired(second.try_acquire().await);
     assert_eq!(fence.generation(), 2);
     let terms = lease::history(&store, "node", 10).await.unwrap();
     let terms: Vec<_> = terms
@@ -108,14 +104,11 @@ async fn lease_is_held_until_expired_or_released(#[case] engine: Engine) {
 async fn takeover_waits_for_lease_expiry(#[case] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
-    let AcquireOutcome::Acquired(fence) =
+    let fence = acquired(
         Candidate::new(&store, "node", remote_holder("a"), exclusive(600))
             .try_acquire()
-            .await
-            .unwrap()
-    else {
-        panic!("the lease is free")
-    };
+            .await,
+    );
     let mut second = Candidate::new(&store, "node", remote_holder("b"), exclusive(600));
     let mut renewed = Instant::now();
     // A stalled host can let the lease expire between a renewal and the next attempt. So the test
@@ -155,18 +148,13 @@ async fn dead_local_holder_is_replaced_immediately(#[case] engine: Engine) {
     dead.process.id = child.id();
     child.wait().unwrap();
     let policy = exclusive(3_600_000);
-    assert!(matches!(
+    acquired(
         Candidate::new(&store, "node", dead, policy)
             .try_acquire()
-            .await
-            .unwrap(),
-        AcquireOutcome::Acquired(_)
-    ));
+            .await,
+    );
     let mut second = Candidate::new(&store, "node", holder("a"), policy);
-    assert!(matches!(
-        second.try_acquire().await.unwrap(),
-        AcquireOutcome::Acquired(_)
-    ));
+    acquired(second.try_acquire().await);
     // The new holder is this process, which is alive.
     let mut third = Candidate::new(&store, "node", holder("b"), policy);
     assert!(matches!(
@@ -219,10 +207,8 @@ async fn old_generation_is_fenced(#[case] engine: Engine) {
     old.start_flow(flow(1)).await;
     let fence = take_lease(&old.store, "b").await;
     let error = old
-        .writer
-        .commit(UnitOfWork::step(start(flow(2), None)))
-        .await
-        .unwrap_err();
+        .commit_error(UnitOfWork::step(start(flow(2), None)))
+        .await;
     assert!(is_fenced(&error), "{error}");
     let WriterExit::Fenced(reason) = old.service.await.unwrap() else {
         panic!("the writer must stop")
@@ -239,14 +225,8 @@ async fn old_generation_is_fenced(#[case] engine: Engine) {
     );
     let new = with_fence(old.store.clone(), fence);
     new.start_flow(flow(3)).await;
-    let flows = new.store.unfinished_flows(None, 10).await.unwrap().flows;
-    assert_eq!(
-        flows
-            .iter()
-            .map(|checkpoint| checkpoint.flow)
-            .collect::<Vec<_>>(),
-        [flow(1), flow(3)]
-    );
+    let flows = new.unfinished().await;
+    assert_eq!(ids(&flows), [flow(1), flow(3)]);
     let record = new.store.flow(flow(3)).await.unwrap().unwrap();
     assert_eq!(
         (record.owner.as_str(), record.generation),
@@ -257,10 +237,7 @@ async fn old_generation_is_fenced(#[case] engine: Engine) {
         .await
         .unwrap();
     assert!(is_fenced(
-        &new.writer
-            .commit(UnitOfWork::step(step(flow(3))))
-            .await
-            .unwrap_err()
+        &new.commit_error(UnitOfWork::step(step(flow(3)))).await
     ));
 }
 
@@ -276,10 +253,7 @@ async fn generation_is_not_reused_after_row_deletion(#[case] engine: Engine) {
     let fence = take_lease(&old.store, "b").await;
     assert_eq!(fence.generation(), 2);
     assert!(is_fenced(
-        &old.writer
-            .commit(UnitOfWork::step(step(flow(1))))
-            .await
-            .unwrap_err()
+        &old.commit_error(UnitOfWork::step(step(flow(1)))).await
     ));
 }
 
@@ -297,14 +271,11 @@ async fn child_process() {
     options.idle_transaction_timeout = Duration::from_secs(3_600);
     let store = Store::connect(options, vec![coins()]).await.unwrap();
     migrate::check_current(&store).await.unwrap();
-    let AcquireOutcome::Acquired(fence) =
+    let fence = acquired(
         Candidate::new(&store, "node", holder("a"), exclusive(60_000))
             .try_acquire()
-            .await
-            .unwrap()
-    else {
-        panic!("the lease is free")
-    };
+            .await,
+    );
     let node = with_fence(store, fence);
     node.start_flow(flow(1)).await;
     if std::env::var(CHILD_MODE).unwrap() == "flood" {
@@ -438,14 +409,8 @@ async fn suspended_holder_does_not_block_takeover(#[case] engine: Engine) {
             Some(9)
         );
     }
-    let flows = node.store.unfinished_flows(None, 10).await.unwrap().flows;
-    assert_eq!(
-        flows
-            .iter()
-            .map(|checkpoint| checkpoint.flow)
-            .collect::<Vec<_>>(),
-        [flow(1), flow(3)]
-    );
+    let flows = node.unfinished().await;
+    assert_eq!(ids(&flows), [flow(1), flow(3)]);
     node.start_flow(flow(4)).await;
 }
 
@@ -477,20 +442,8 @@ async fn a_killed_writer_leaves_whole_units(#[case] engine: Engine) {
         let fence = timeout(TAKEOVER_TIMEOUT, candidate.acquire()).await;
         let fence = fence.expect("a dead process is known to be dead").unwrap();
         let node = with_fence(store, fence);
-        let flows = node
-            .store
-            .unfinished_flows(None, 10_000)
-            .await
-            .unwrap()
-            .flows
-            .len() as u64;
-        let messages = node
-            .store
-            .outbox(&them().name, 0, 10_000)
-            .await
-            .unwrap()
-            .messages
-            .len() as u64;
+        let flows = node.unfinished().await.len() as u64;
+        let messages = node.queued_after(0).await as u64;
         assert_eq!(flows, messages + 1);
         assert!(
             messages >= confirmed - 9,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_flow::{LockTarget, StatesToRecord};
+use quorate_flow::LockTarget;
 use quorate_ledger::vault::{Criteria, SoftLockFilter, VaultQuery};
 use quorate_ledger::{StateAndRef, StateRef};
 use quorate_storage::{CommitError, Engine, LockError, LockRequest, RejectionError, UnitOfWork};
@@ -32,6 +32,18 @@ fn amounts(states: &[StateAndRef]) -> Vec<i64> {
     states.iter().map(|state| amount(&state.state)).collect()
 }
 
+/// Returns the available and the requested amount.
+#[track_caller]
+fn shortage(error: LockError) -> (i64, i64) {
+    match error {
+        LockError::Insufficient {
+            available,
+            requested,
+        } => (available, requested),
+        other => panic!("{other}"),
+    }
+}
+
 #[rstest]
 #[case(Engine::Sqlite)]
 #[case(Engine::Postgres)]
@@ -44,62 +56,22 @@ async fn coins_are_locked_until_their_flow_ends(#[case] engine: Engine) {
     for number in 1..=3 {
         node.start_flow(flow(number)).await;
     }
-    let first = node
-        .writer
-        .lock_states(request(1, 0, sum(6)))
-        .await
-        .unwrap();
+    let first = node.lock(request(1, 0, sum(6))).await;
     assert_eq!(amounts(&first), [5, 3]);
     // A repeated request, as after a crash, gets the same coins. A different request cannot get
     // them.
-    assert_eq!(
-        node.writer
-            .lock_states(request(1, 0, sum(6)))
-            .await
-            .unwrap(),
-        first
-    );
-    let error = node
-        .writer
-        .lock_states(request(2, 0, sum(6)))
-        .await
-        .unwrap_err();
-    assert!(
-        matches!(
-            error,
-            LockError::Insufficient {
-                available: 4,
-                requested: 6
-            }
-        ),
-        "{error}"
-    );
-    let error = node
-        .writer
-        .lock_states(request(1, 1, sum(6)))
-        .await
-        .unwrap_err();
+    assert_eq!(node.lock(request(1, 0, sum(6))).await, first);
+    let error = node.lock_error(request(2, 0, sum(6))).await;
+    assert_eq!(shortage(error), (4, 6));
+    let error = node.lock_error(request(1, 1, sum(6))).await;
     assert!(
         matches!(error, LockError::Insufficient { available: 4, .. }),
         "{error}"
     );
 
     node.commit(UnitOfWork::step(end(flow(1), "1"))).await;
-    assert_eq!(
-        amounts(
-            &node
-                .writer
-                .lock_states(request(2, 0, sum(6)))
-                .await
-                .unwrap()
-        ),
-        [5, 3]
-    );
-    let error = node
-        .writer
-        .lock_states(request(1, 2, sum(1)))
-        .await
-        .unwrap_err();
+    assert_eq!(amounts(&node.lock(request(2, 0, sum(6))).await), [5, 3]);
+    let error = node.lock_error(request(1, 2, sum(1))).await;
     assert!(matches!(error, LockError::FlowEnded(_)), "{error}");
     node.commit(UnitOfWork {
         unlocked: vec![flow(2)],
@@ -107,24 +79,11 @@ async fn coins_are_locked_until_their_flow_ends(#[case] engine: Engine) {
     })
     .await;
     assert_eq!(
-        amounts(
-            &node
-                .writer
-                .lock_states(request(3, 0, LockTarget::Count(3)))
-                .await
-                .unwrap()
-        ),
+        amounts(&node.lock(request(3, 0, LockTarget::Count(3))).await),
         [5, 3, 4]
     );
     let locked = Criteria::SoftLocked(SoftLockFilter::LockedBy((*flow(3).as_bytes()).into()));
-    assert_eq!(
-        node.store
-            .vault_query(&VaultQuery::new(locked))
-            .await
-            .unwrap()
-            .total,
-        3
-    );
+    assert_eq!(node.count(&VaultQuery::new(locked)).await, 3);
 }
 
 #[rstest]
@@ -140,65 +99,19 @@ async fn specific_states_are_locked_atomically(#[case] engine: Engine) {
     let references = |indexes: &[u32]| {
         LockTarget::References(indexes.iter().map(|i| output(&issue, *i)).collect())
     };
-    let locked = node
-        .writer
-        .lock_states(request(1, 0, references(&[2, 0])))
-        .await
-        .unwrap();
+    let locked = node.lock(request(1, 0, references(&[2, 0]))).await;
     assert_eq!(amounts(&locked), [1, 3]);
-    assert_eq!(
-        node.writer
-            .lock_states(request(1, 0, references(&[2, 0])))
-            .await
-            .unwrap(),
-        locked
-    );
-    let error = node
-        .writer
-        .lock_states(request(2, 0, references(&[1, 2])))
-        .await
-        .unwrap_err();
-    assert!(
-        matches!(
-            error,
-            LockError::Insufficient {
-                available: 1,
-                requested: 2
-            }
-        ),
-        "{error}"
-    );
+    assert_eq!(node.lock(request(1, 0, references(&[2, 0]))).await, locked);
+    let error = node.lock_error(request(2, 0, references(&[1, 2]))).await;
+    assert_eq!(shortage(error), (1, 2));
     // A flow may lock states that it already holds. No flow can lock a consumed state.
     assert_eq!(
-        amounts(
-            &node
-                .writer
-                .lock_states(request(1, 1, references(&[0, 1])))
-                .await
-                .unwrap()
-        ),
+        amounts(&node.lock(request(1, 1, references(&[0, 1]))).await),
         [1, 2]
     );
-    node.record(
-        &transaction(&[output(&issue, 0)], []),
-        StatesToRecord::OnlyRelevant,
-    )
-    .await;
-    let error = node
-        .writer
-        .lock_states(request(1, 2, references(&[0])))
-        .await
-        .unwrap_err();
-    assert!(
-        matches!(
-            error,
-            LockError::Insufficient {
-                available: 0,
-                requested: 1
-            }
-        ),
-        "{error}"
-    );
+    node.record(&transaction(&[output(&issue, 0)], [])).await;
+    let error = node.lock_error(request(1, 2, references(&[0]))).await;
+    assert_eq!(shortage(error), (0, 1));
 }
 
 #[rstest]
@@ -216,31 +129,15 @@ async fn selection_falls_back_to_largest_coins(#[case] engine: Engine) {
         max_states: 3,
         ..request(1, 0, sum(at_least))
     };
-    let error = node.writer.lock_states(few(93)).await.unwrap_err();
-    assert!(
-        matches!(
-            error,
-            LockError::Insufficient {
-                available: 152,
-                requested: 93
-            }
-        ),
-        "{error}"
-    );
-    assert_eq!(
-        amounts(&node.writer.lock_states(few(92)).await.unwrap()),
-        [50, 2, 40]
-    );
+    let error = node.lock_error(few(93)).await;
+    assert_eq!(shortage(error), (152, 93));
+    assert_eq!(amounts(&node.lock(few(92)).await), [50, 2, 40]);
     let text = LockTarget::Sum {
         schema: "coin".into(),
         column: "currency".into(),
         at_least: 1,
     };
-    let error = node
-        .writer
-        .lock_states(request(1, 1, text))
-        .await
-        .unwrap_err();
+    let error = node.lock_error(request(1, 1, text)).await;
     let LockError::Commit(CommitError::Rejected(rejection)) = error else {
         panic!("{error}")
     };

@@ -1,6 +1,5 @@
 //! Tests schema migrations, backfills and their errors.
 
-use quorate_flow::StatesToRecord;
 use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, SchemaChange};
 use quorate_ledger::vault::{Cmp, Criteria, VaultQuery};
 use quorate_storage::migrate::{self, Backfill, MigrationState};
@@ -14,6 +13,11 @@ fn schema_error(error: Error) -> SchemaError {
         Error::Schema(error) => error,
         other => panic!("{other}"),
     }
+}
+
+async fn assert_all_pending(store: &Store) {
+    let status = migrate::status(store).await.unwrap();
+    assert!(status.iter().all(|m| m.state == MigrationState::Pending));
 }
 
 #[rstest]
@@ -50,13 +54,7 @@ async fn empty_database_is_migrated_once(#[case] engine: Engine) {
             && script.contains("\"coin_states_by_currency\""),
         "{script}"
     );
-    assert!(
-        migrate::status(&store)
-            .await
-            .unwrap()
-            .iter()
-            .all(|m| m.state == MigrationState::Pending)
-    );
+    assert_all_pending(&store).await;
 
     // Of two concurrent runs, one migrates. The other waits, reports the lock or finds nothing to
     // do.
@@ -132,9 +130,7 @@ async fn application_script_runs_before_or_after_core_migrations(
         assert!(!rest.contains("coin_states"), "{rest}");
         db.run_sql(&rest).await;
     } else {
-        let bare = Store::connect(db.options.clone(), Vec::new())
-            .await
-            .unwrap();
+        let bare = db.store_with(Vec::new()).await;
         migrate::execute(&bare).await.unwrap();
         db.run_sql(&script).await;
     }
@@ -203,13 +199,7 @@ async fn migration_is_atomic(#[case] engine: Engine) {
     // The last table that the migration creates already exists.
     db.run_sql("CREATE TABLE settings (x BIGINT)").await;
     migrate::execute(&store).await.unwrap_err();
-    assert!(
-        migrate::status(&store)
-            .await
-            .unwrap()
-            .iter()
-            .all(|m| m.state == MigrationState::Pending)
-    );
+    assert_all_pending(&store).await;
     db.run_sql("DROP TABLE settings").await;
     migrate::execute(&store).await.unwrap();
     migrate::check_current(&store).await.unwrap();
@@ -264,12 +254,9 @@ async fn new_columns_are_backfilled(#[case] engine: Engine) {
     let node = node(&db).await;
     node.issue("USD", &[5, 6]).await;
     let transaction = transaction(&[], [coin(7, "USD", &us())]);
-    node.record(&transaction, StatesToRecord::OnlyRelevant)
-        .await;
+    node.record(&transaction).await;
 
-    let store = Store::connect(db.options.clone(), next_release())
-        .await
-        .unwrap();
+    let store = db.store_with(next_release()).await;
     let error = schema_error(migrate::check_current(&store).await.unwrap_err());
     let pending = ["app:coin 3", "app:late 1", "app:late 2"]
         .map(str::to_owned)
@@ -307,9 +294,7 @@ async fn manual_migration_defers_backfill(#[case] engine: Engine, #[case] serves
     // More states than fit in one backfill batch.
     let amounts: Vec<i64> = (1..=600).collect();
     previous.issue("USD", &amounts).await;
-    let store = Store::connect(db.options.clone(), next_release())
-        .await
-        .unwrap();
+    let store = db.store_with(next_release()).await;
     db.run_sql(&migrate::dry_run(&store).await.unwrap()).await;
     // The previous release keeps running, unaware of the migration.
     previous.issue("USD", &[601]).await;
@@ -391,14 +376,7 @@ async fn custom_schema_works_with_restricted_user() {
     db.options.schema = Some("party_b".into());
     let node = node(&db).await;
     node.issue("USD", &[1, 2]).await;
-    assert_eq!(
-        node.store
-            .vault_query(&VaultQuery::default())
-            .await
-            .unwrap()
-            .total,
-        2
-    );
+    assert_eq!(node.count(&VaultQuery::default()).await, 2);
     let server = db.server.clone().unwrap();
     let name = db.name.clone();
     let sql = "SELECT COUNT(*) FROM party_b.vault_states";

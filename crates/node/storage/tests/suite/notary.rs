@@ -113,15 +113,7 @@ async fn states_are_spent_once_and_requests_are_idempotent(#[case] engine: Engin
         })
         .collect();
     assert_eq!(responses, [1, 2, 1, 2, 3, 1, 1, 1]);
-    assert_eq!(
-        node.store
-            .outbox(&them().name, 0, 100)
-            .await
-            .unwrap()
-            .messages
-            .len(),
-        9
-    );
+    assert_eq!(node.queued_after(0).await, 9);
     // A notarised transaction is confirmed again, even after its reference state is spent and its
     // time window has passed.
     node.commit(request(vec![entry("g", &["r"], &[])])).await;

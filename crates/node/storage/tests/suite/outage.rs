@@ -9,16 +9,7 @@ use tokio::sync::watch;
 
 use crate::support::*;
 
-/// A read-only server simulates a full disk.
-#[tokio::test(flavor = "multi_thread")]
-async fn write_outage_is_reported_until_recovery() {
-    let mut db = database(Engine::Postgres).await;
-    db.options.group_commit.retry_timeout = Duration::from_millis(500);
-    let node = node(&db).await;
-    node.commit(UnitOfWork::setting("a", Some("1".into())))
-        .await;
-    assert_eq!(node.writer.health().outage(), None);
-
+async fn reject_writes(db: &Db) {
     let name = &db.name;
     let read_only = format!("ALTER DATABASE {name} SET default_transaction_read_only = on");
     db.run_sql(&read_only).await;
@@ -28,10 +19,31 @@ async fn write_outage_is_reported_until_recovery() {
          WHERE datname = current_database() AND pid <> pg_backend_pid()",
     )
     .await;
+}
+
+async fn accept_writes(db: &Db) {
+    let reset = format!(
+        "ALTER DATABASE {} RESET default_transaction_read_only",
+        db.name
+    );
+    db.run_sql(&format!("BEGIN READ WRITE; {reset}; COMMIT"))
+        .await;
+}
+
+/// A read-only server simulates a full disk.
+#[tokio::test(flavor = "multi_thread")]
+async fn write_outage_is_reported_until_recovery() {
+    let mut db = database(Engine::Postgres).await;
+    db.options.group_commit.retry_timeout = Duration::from_millis(500);
+    let node = node(&db).await;
+    node.set("a", "1").await;
+    assert_eq!(node.writer.health().outage(), None);
+
+    reject_writes(&db).await;
     let started = Instant::now();
     let outage = loop {
         let unit = UnitOfWork::setting("a", Some("2".into()));
-        let rejected = node.writer.commit(unit).await.unwrap_err();
+        let rejected = node.commit_error(unit).await;
         assert!(
             matches!(rejected, CommitError::Transient(_)),
             "{rejected:?}"
@@ -51,12 +63,8 @@ async fn write_outage_is_reported_until_recovery() {
         outage.reason
     );
 
-    db.run_sql(&format!(
-        "BEGIN READ WRITE; ALTER DATABASE {name} RESET default_transaction_read_only; COMMIT"
-    ))
-    .await;
-    node.commit(UnitOfWork::setting("a", Some("3".into())))
-        .await;
+    accept_writes(&db).await;
+    node.set("a", "3").await;
     assert_eq!(node.writer.health().outage(), None);
 }
 
@@ -66,14 +74,7 @@ async fn lease_renewal_recovers_after_outage() {
     let db = database(Engine::Postgres).await;
     let store = db.store().await;
     let fence = take_lease(&store, "a").await;
-    let name = &db.name;
-    let read_only = format!("ALTER DATABASE {name} SET default_transaction_read_only = on");
-    db.run_sql(&read_only).await;
-    db.run_sql(
-        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
-         WHERE datname = current_database() AND pid <> pg_backend_pid()",
-    )
-    .await;
+    reject_writes(&db).await;
     let started = Instant::now();
     loop {
         let error = lease::renew(&store, &fence).await.unwrap_err();
@@ -82,10 +83,7 @@ async fn lease_renewal_recovers_after_outage() {
         }
         assert!(started.elapsed() < Duration::from_secs(60), "{error:?}");
     }
-    db.run_sql(&format!(
-        "BEGIN READ WRITE; ALTER DATABASE {name} RESET default_transaction_read_only; COMMIT"
-    ))
-    .await;
+    accept_writes(&db).await;
     lease::renew(&store, &fence).await.unwrap();
 }
 

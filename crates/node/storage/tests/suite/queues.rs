@@ -1,17 +1,10 @@
 //! Tests exactly-once delivery through the inbox and outbox.
 
-use quorate_flow::{FlowStatus, InboxId};
-use quorate_storage::{CommitError, Engine, ReceiveOutcome, RejectionError, UnitOfWork};
+use quorate_flow::FlowStatus;
+use quorate_storage::{Engine, ReceiveOutcome, RejectionError, UnitOfWork};
 use rstest::rstest;
 
 use crate::support::*;
-
-fn inbox(sequence: u64) -> InboxId {
-    InboxId {
-        peer: them().name,
-        sequence,
-    }
-}
 
 /// Inbox pages are limited in bytes, regardless of the requested message count.
 #[rstest]
@@ -36,13 +29,6 @@ async fn large_messages_are_read_in_small_pages(#[case] engine: Engine) {
     let one = node.store.inbox_message(&inbox(2)).await.unwrap();
     assert_eq!(one.as_deref(), Some(&*first[1].envelope));
     assert_eq!(node.store.inbox_message(&inbox(4)).await.unwrap(), None);
-}
-
-fn rejection(error: CommitError) -> std::sync::Arc<RejectionError> {
-    match error {
-        CommitError::Rejected(rejection) => rejection,
-        other => panic!("{other}"),
-    }
 }
 
 #[rstest]
@@ -91,19 +77,12 @@ async fn a_message_is_received_once_and_consumed_once(#[case] engine: Engine) {
     // Only one committed step can consume a message.
     let mut again = UnitOfWork::step(start(flow(1), None));
     again.steps[0].consumed = vec![inbox(2)];
-    let error = node.writer.commit(again).await.unwrap_err();
+    let error = node.commit_error(again).await;
     assert!(matches!(
         *rejection(error),
         RejectionError::AlreadyConsumed { count: 1 }
     ));
-    assert!(
-        node.store
-            .unfinished_flows(None, 10)
-            .await
-            .unwrap()
-            .flows
-            .is_empty()
-    );
+    assert!(node.unfinished().await.is_empty());
     let results = tokio::join!(
         node.writer.commit(consume(&[1, 3])),
         node.writer.commit(consume(&[3]))
@@ -126,10 +105,8 @@ async fn sequence_gap_is_rejected(#[case] engine: Engine) {
     // A peer's queue may predate this database, so its first sequence number is arbitrary.
     node.commit(UnitOfWork::receive(vec![received(1, 5)])).await;
     let error = node
-        .writer
-        .commit(UnitOfWork::receive(vec![received(1, 6), received(1, 8)]))
-        .await
-        .unwrap_err();
+        .commit_error(UnitOfWork::receive(vec![received(1, 6), received(1, 8)]))
+        .await;
     assert!(matches!(
         *rejection(error),
         RejectionError::SequenceGap {
@@ -141,10 +118,8 @@ async fn sequence_gap_is_rejected(#[case] engine: Engine) {
     // No part of the rejected unit was stored.
     assert_eq!(node.store.inbox(None, 10).await.unwrap().len(), 1);
     let absurd = node
-        .writer
-        .commit(UnitOfWork::receive(vec![received(2, u64::MAX)]))
-        .await
-        .unwrap_err();
+        .commit_error(UnitOfWork::receive(vec![received(2, u64::MAX)]))
+        .await;
     assert!(matches!(*rejection(absurd), RejectionError::Database(_)));
 }
 
@@ -231,15 +206,7 @@ async fn concurrent_sends_leave_no_sequence_gaps(#[case] engine: Engine) {
         page.messages.iter().map(|(n, _)| *n).collect::<Vec<_>>(),
         (31..=50).collect::<Vec<u64>>()
     );
-    assert_eq!(
-        node.store
-            .outbox(&them().name, 79, 20)
-            .await
-            .unwrap()
-            .messages
-            .len(),
-        1
-    );
+    assert_eq!(node.queued_after(79).await, 1);
     let peer_queue = async || {
         let peers = node.store.outbox_peers().await.unwrap();
         let mut peers = peers.into_iter();
@@ -287,7 +254,7 @@ async fn queues_continue_after_restore(#[case] engine: Engine) {
     node.commit(UnitOfWork::receive(vec![received(1, 1)])).await;
 
     node.commit(UnitOfWork::restored()).await;
-    let flows = node.store.unfinished_flows(None, 10).await.unwrap().flows;
+    let flows = node.unfinished().await;
     assert_eq!(flows[0].status, FlowStatus::Paused);
     let new = send(1).await;
     let current = Some(new[0].epoch);

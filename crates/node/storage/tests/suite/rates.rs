@@ -93,11 +93,8 @@ async fn rates(engine: Engine) {
                 let (started, mut done) = (Instant::now(), 0);
                 while started.elapsed() < DURATION {
                     done += 1;
-                    node.record(
-                        &transaction(&[], [coin(10, "USD", &us())]),
-                        StatesToRecord::OnlyRelevant,
-                    )
-                    .await;
+                    node.record(&transaction(&[], [coin(10, "USD", &us())]))
+                        .await;
                 }
                 done
             }
@@ -128,7 +125,7 @@ async fn rates(engine: Engine) {
                         target,
                         max_states: 10,
                     };
-                    let coins = node.writer.lock_states(request).await.unwrap();
+                    let coins = node.lock(request).await;
                     let inputs: Vec<StateRef> = coins.iter().map(|coin| coin.reference).collect();
                     let change = coins.iter().map(|coin| amount(&coin.state)).sum::<i64>() - 7;
                     let mut outputs = vec![coin(7, "USD", &them())];

@@ -4,20 +4,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_flow::{
-    ClientId, Envelope, Finality, FlowId, FlowOutcome, FlowStart, FlowStatus, Origin, Owner,
-    Recording, SessionId, SessionMessage, StatesToRecord, StepCommit,
+    Checkpoint, ClientId, Envelope, Finality, FlowId, FlowOutcome, FlowStart, FlowStatus, InboxId,
+    Origin, Owner, Recording, SessionId, SessionMessage, StatesToRecord, StepCommit,
 };
 use quorate_identity::{KeyPair, Party, PublicKey, SecureHash, SignatureScheme, X500Name};
 use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, SchemaChange};
-use quorate_ledger::vault::Criteria;
+use quorate_ledger::vault::{Criteria, VaultQuery};
 use quorate_ledger::{
-    Command, ContractRef, SignedTransaction, StateRef, Timestamp, TransactionBuilder,
+    Command, ContractRef, SignedTransaction, StateAndRef, StateRef, Timestamp, TransactionBuilder,
     TransactionState,
 };
 use quorate_storage::lease::{AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{
-    CommitError, Committed, DatabaseUrl, Engine, Fence, Options, Received, Relevance, Store,
-    UnitOfWork, Writer, WriterExit, migrate,
+    CommitError, Committed, DatabaseUrl, Engine, Error, Fence, LockError, LockRequest, MAX_ROWS,
+    Options, Received, RejectionError, Relevance, Store, UnitOfWork, Writer, WriterExit, migrate,
 };
 use quorate_testkit::postgres::Postgres;
 use tokio::task::JoinHandle;
@@ -68,10 +68,12 @@ pub(crate) async fn database(engine: Engine) -> Db {
 }
 
 impl Db {
+    pub(crate) async fn store_with(&self, schemas: Vec<MappedSchema>) -> Store {
+        Store::connect(self.options.clone(), schemas).await.unwrap()
+    }
+
     pub(crate) async fn empty_store(&self) -> Store {
-        Store::connect(self.options.clone(), vec![coins()])
-            .await
-            .unwrap()
+        self.store_with(vec![coins()]).await
     }
 
     pub(crate) async fn store(&self) -> Store {
@@ -79,9 +81,7 @@ impl Db {
         migrate::execute(&store).await.unwrap();
         store
     }
-}
 
-impl Db {
     /// Runs `sql` in a separate PostgreSQL session. The task returns whether the SQL succeeded.
     pub(crate) fn session(&self, sql: &str) -> tokio::task::JoinHandle<bool> {
         let server = self.server.clone().expect("SQLite has no sessions");
@@ -121,7 +121,12 @@ pub(crate) fn holder(machine: &str) -> Holder {
 
 pub(crate) async fn take_lease(store: &Store, machine: &str) -> Fence {
     let mut candidate = Candidate::new(store, "node", holder(machine), Policy::Always);
-    match candidate.try_acquire().await.unwrap() {
+    acquired(candidate.try_acquire().await)
+}
+
+#[track_caller]
+pub(crate) fn acquired(attempt: Result<AcquireOutcome, Error>) -> Fence {
+    match attempt.unwrap() {
         AcquireOutcome::Acquired(fence) => fence,
         other => panic!("{other:?}"),
     }
@@ -155,21 +160,49 @@ impl Node {
         self.writer.commit(unit).await.unwrap()
     }
 
-    pub(crate) async fn record(
-        &self,
-        transaction: &SignedTransaction,
-        states: StatesToRecord,
-    ) -> Committed {
-        self.commit(recording(transaction, states, Finality::Final))
-            .await
+    pub(crate) async fn commit_error(&self, unit: UnitOfWork) -> CommitError {
+        self.writer.commit(unit).await.unwrap_err()
+    }
+
+    /// Records a final transaction with its relevant states.
+    pub(crate) async fn record(&self, transaction: &SignedTransaction) -> Committed {
+        let unit = recording(transaction, StatesToRecord::OnlyRelevant, Finality::Final);
+        self.commit(unit).await
+    }
+
+    pub(crate) async fn set(&self, name: &str, value: &str) {
+        let unit = UnitOfWork::setting(name, Some(value.into()));
+        self.commit(unit).await;
+    }
+
+    pub(crate) async fn lock(&self, request: LockRequest) -> Vec<StateAndRef> {
+        self.writer.lock_states(request).await.unwrap()
+    }
+
+    pub(crate) async fn lock_error(&self, request: LockRequest) -> LockError {
+        self.writer.lock_states(request).await.unwrap_err()
+    }
+
+    pub(crate) async fn unfinished(&self) -> Vec<Checkpoint> {
+        let page = self.store.unfinished_flows(None, MAX_ROWS).await;
+        page.unwrap().flows
+    }
+
+    /// Counts the messages queued for [`them`] after this sequence number.
+    pub(crate) async fn queued_after(&self, sequence: u64) -> usize {
+        let page = self.store.outbox(&them().name, sequence, MAX_ROWS).await;
+        page.unwrap().messages.len()
+    }
+
+    pub(crate) async fn count(&self, query: &VaultQuery) -> u64 {
+        self.store.vault_query(query).await.unwrap().total
     }
 
     /// Issues coins of the given amounts into the vault, in one transaction.
     pub(crate) async fn issue(&self, currency: &str, amounts: &[i64]) -> SignedTransaction {
         let outputs = amounts.iter().map(|amount| coin(*amount, currency, &us()));
         let transaction = transaction(&[], outputs);
-        self.record(&transaction, StatesToRecord::OnlyRelevant)
-            .await;
+        self.record(&transaction).await;
         transaction
     }
 
@@ -388,4 +421,18 @@ pub(crate) fn public_key() -> PublicKey {
 
 pub(crate) fn is_fenced(error: &CommitError) -> bool {
     matches!(error, CommitError::Fenced(_))
+}
+
+pub(crate) fn inbox(sequence: u64) -> InboxId {
+    InboxId {
+        peer: them().name,
+        sequence,
+    }
+}
+
+pub(crate) fn rejection(error: CommitError) -> Arc<RejectionError> {
+    match error {
+        CommitError::Rejected(rejection) => rejection,
+        other => panic!("{other}"),
+    }
 }

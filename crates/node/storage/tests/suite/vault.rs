@@ -12,7 +12,8 @@ use quorate_ledger::vault::{
     VaultState,
 };
 use quorate_ledger::{
-    SignedTransaction, StateRef, Timestamp, TransactionState, UniqueId, sign_transaction,
+    SignedTransaction, StateAndRef, StateRef, Timestamp, TransactionState, UniqueId,
+    sign_transaction,
 };
 use quorate_storage::{Engine, Error, LockRequest, UnitOfWork};
 use quorate_testkit::tier;
@@ -35,6 +36,10 @@ async fn unconsumed(node: &Node) -> BTreeSet<StateRef> {
         .collect()
 }
 
+fn references(states: &[StateAndRef]) -> Vec<StateRef> {
+    states.iter().map(|state| state.reference).collect()
+}
+
 /// After a restore from an old backup, the notary may report that a state was consumed by a
 /// transaction that the node lacks.
 #[rstest]
@@ -45,7 +50,7 @@ async fn state_is_consumed_by_unknown_transaction(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     let issue = transaction(&[], [coin(5, "USD", &us()), coin(7, "USD", &us())]);
-    node.record(&issue, StatesToRecord::OnlyRelevant).await;
+    node.record(&issue).await;
     let spend = transaction(&[output(&issue, 0)], [coin(5, "USD", &us())]);
     let consumed = || {
         let states = vec![(output(&issue, 0), spend.id())];
@@ -57,7 +62,7 @@ async fn state_is_consumed_by_unknown_transaction(#[case] engine: Engine) {
     assert_eq!(unconsumed(&node).await, [output(&issue, 1)].into());
     assert_eq!(consumed().await.vault_updates, []);
     // The consuming transaction arrives later.
-    let updates = node.record(&spend, StatesToRecord::OnlyRelevant).await;
+    let updates = node.record(&spend).await;
     assert_eq!(updates.vault_updates[0].consumed, []);
     let left = [output(&issue, 1), output(&spend, 0)];
     assert_eq!(unconsumed(&node).await, left.into());
@@ -71,7 +76,7 @@ async fn only_final_transactions_update_vault(#[case] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     let issue = transaction(&[], [coin(5, "USD", &us()), coin(7, "USD", &them())]);
-    node.record(&issue, StatesToRecord::OnlyRelevant).await;
+    node.record(&issue).await;
     let spend = transaction(
         &[output(&issue, 0)],
         [coin(4, "USD", &them()), coin(1, "USD", &us())],
@@ -116,30 +121,13 @@ async fn only_final_transactions_update_vault(#[case] engine: Engine) {
         BTreeMap::new()
     );
 
-    let updates = node
-        .record(&theirs, StatesToRecord::OnlyRelevant)
-        .await
-        .vault_updates;
+    let updates = node.record(&theirs).await.vault_updates;
     let [update] = &updates[..] else {
         panic!("{updates:?}")
     };
     assert_eq!(update.tx, spend.id());
-    assert_eq!(
-        update
-            .produced
-            .iter()
-            .map(|state| state.reference)
-            .collect::<Vec<_>>(),
-        [output(&spend, 1)]
-    );
-    assert_eq!(
-        update
-            .consumed
-            .iter()
-            .map(|state| state.reference)
-            .collect::<Vec<_>>(),
-        [output(&issue, 0)]
-    );
+    assert_eq!(references(&update.produced), [output(&spend, 1)]);
+    assert_eq!(references(&update.consumed), [output(&issue, 0)]);
     assert_eq!(unconsumed(&node).await, [output(&spend, 1)].into());
     // Both recordings' signatures are kept.
     let stored = &node.store.transactions(&[spend.id()]).await.unwrap()[&spend.id()];
@@ -151,12 +139,7 @@ async fn only_final_transactions_update_vault(#[case] engine: Engine) {
     );
 
     // Recording the transaction again, as final or in flight, changes nothing.
-    assert_eq!(
-        node.record(&theirs, StatesToRecord::OnlyRelevant)
-            .await
-            .vault_updates,
-        []
-    );
+    assert_eq!(node.record(&theirs).await.vault_updates, []);
     node.commit(recording(
         &ours,
         StatesToRecord::OnlyRelevant,
@@ -166,17 +149,14 @@ async fn only_final_transactions_update_vault(#[case] engine: Engine) {
     assert!(node.store.transactions(&[spend.id()]).await.unwrap()[&spend.id()].is_final);
     // Recording with `AllVisible` adds only the missing states.
     let updates = node
-        .record(&spend, StatesToRecord::AllVisible)
+        .commit(recording(
+            &spend,
+            StatesToRecord::AllVisible,
+            Finality::Final,
+        ))
         .await
         .vault_updates;
-    assert_eq!(
-        updates[0]
-            .produced
-            .iter()
-            .map(|s| s.reference)
-            .collect::<Vec<_>>(),
-        [output(&spend, 0)]
-    );
+    assert_eq!(references(&updates[0].produced), [output(&spend, 0)]);
     assert_eq!(
         unconsumed(&node).await,
         [output(&spend, 0), output(&spend, 1)].into()
@@ -217,7 +197,7 @@ async fn unmappable_state_is_still_stored(#[case] engine: Engine) {
     ];
     let outputs = currencies.iter().map(|currency| coin(5, currency, &us()));
     let issue = transaction(&[], outputs);
-    let updates = node.record(&issue, StatesToRecord::OnlyRelevant).await;
+    let updates = node.record(&issue).await;
     assert_eq!(updates.vault_updates[0].produced.len(), 4);
     let all: BTreeSet<StateRef> = (0..4).map(|index| output(&issue, index)).collect();
     assert_eq!(unconsumed(&node).await, all);
@@ -234,8 +214,7 @@ async fn unmappable_state_is_still_stored(#[case] engine: Engine) {
     assert_eq!(found, [output(&issue, 3)]);
     // They can be consumed like any other.
     let inputs: Vec<StateRef> = all.into_iter().collect();
-    node.record(&transaction(&inputs, []), StatesToRecord::OnlyRelevant)
-        .await;
+    node.record(&transaction(&inputs, [])).await;
     assert!(unconsumed(&node).await.is_empty());
 }
 
@@ -261,10 +240,7 @@ async fn backchain_state_recorded_later_is_consumed(#[case] engine: Engine) {
         ..UnitOfWork::default()
     };
     assert_eq!(node.commit(unit).await.vault_updates, []);
-    let updates = node
-        .record(&issue, StatesToRecord::OnlyRelevant)
-        .await
-        .vault_updates;
+    let updates = node.record(&issue).await.vault_updates;
     let expected = [(issue.id(), 1, 0), (spend.id(), 0, 1)];
     let summary = |updates: &[quorate_ledger::vault::VaultUpdate]| {
         updates
@@ -274,7 +250,7 @@ async fn backchain_state_recorded_later_is_consumed(#[case] engine: Engine) {
     };
     assert_eq!(summary(&updates), expected);
     assert_eq!(unconsumed(&node).await, BTreeSet::new());
-    node.record(&spend, StatesToRecord::OnlyRelevant).await;
+    node.record(&spend).await;
     assert_eq!(unconsumed(&node).await, [output(&spend, 0)].into());
     let stream = node
         .store
@@ -665,15 +641,13 @@ async fn queries_match_reference_model(#[case] engine: Engine) {
             note,
         ];
         let t = transaction(&[], outputs);
-        node.record(&t, StatesToRecord::AllVisible).await;
+        node.commit(recording(&t, StatesToRecord::AllVisible, Finality::Final))
+            .await;
         created.push(t);
     }
     for t in created.iter().step_by(3) {
-        node.record(
-            &transaction(&[output(t, 0), output(t, 2)], []),
-            StatesToRecord::OnlyRelevant,
-        )
-        .await;
+        node.record(&transaction(&[output(t, 0), output(t, 2)], []))
+            .await;
     }
     for number in [1, 2] {
         node.start_flow(flow(number)).await;
@@ -684,7 +658,7 @@ async fn queries_match_reference_model(#[case] engine: Engine) {
             target: LockTarget::Count(4),
             max_states: 10,
         };
-        node.writer.lock_states(request).await.unwrap();
+        node.lock(request).await;
     }
     let everything = VaultQuery {
         page: PageRequest {
