@@ -46,7 +46,7 @@ pub(crate) struct ActiveOperations {
     pub(crate) acceptor: Arc<ParametersAcceptor>,
     pub(crate) writer: Writer,
     pub(crate) host: Arc<FlowHost>,
-    pub(crate) router: MessageRouter,
+    pub(crate) router: Arc<MessageRouter>,
     /// Publishes whether draining mode is on. The lock is held while the mode changes.
     pub(crate) draining: Arc<tokio::sync::Mutex<watch::Sender<bool>>>,
     /// The audit recorder, if RPC calls are audited.

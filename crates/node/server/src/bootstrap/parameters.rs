@@ -14,7 +14,7 @@ use super::authority::NetworkCa;
 use super::plan::NetworkPlan;
 use super::report::ParametersChange;
 use super::{BootstrapError, BootstrapOptions, ProposalOptions};
-use crate::network::map::files::{read_parameters, read_proposal};
+use crate::network::map::files::read_parameters;
 use crate::network::map::{
     NETWORK_PARAMETERS_FILE, NetworkFileError, PARAMETERS_UPDATE_FILE, ParametersProposal,
 };
@@ -41,7 +41,7 @@ impl ExistingParameters {
         let mut proposed: Option<ParametersProposal> = None;
         for node in &plan.nodes {
             let path = node.directory.join(PARAMETERS_UPDATE_FILE);
-            if let Ok(found) = read_proposal(&path, ca.root(), now)
+            if let Ok(found) = ParametersProposal::read(&path, ca.root(), now)
                 && proposed
                     .as_ref()
                     .is_none_or(|known| found.parameters.epoch > known.parameters.epoch)

@@ -22,7 +22,8 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use quorate_flow::{
     Action, Checkpoint, ClientId, Envelope, Event, FlowError, FlowId, FlowOutcome, FlowStart,
-    FlowStatus, FlowTrace, HostError, Machine, Origin, Recording, StepCommit, standard,
+    FlowStatus, FlowTrace, HostError, HostRequest, Machine, Origin, Recording, StepCommit,
+    standard,
 };
 use quorate_ledger::Timestamp;
 use quorate_runtime::tasks::{error_chain, panic_text};
@@ -31,7 +32,7 @@ use quorate_runtime::{Clock, Entropy, Tasks, Traces};
 use quorate_storage::{CommitError, Committed, FlowRecord, Store, UnitOfWork, Writer};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use self::handle::{CommandChannel, DriverCommand};
+use self::handle::{CommandChannel, DriverCommand, ReadError};
 pub(crate) use self::handle::{DriverHandle, OperatorAction, command_channel};
 pub(crate) use self::starts::{StartError, client_flow_start, is_owner, rpc_origin};
 use self::starts::{StartRegistry, StartRequest, StartedFlow};
@@ -73,7 +74,7 @@ pub(crate) struct DriverContext {
     pub(crate) writer: Writer,
     pub(crate) store: Store,
     pub(crate) host: Arc<FlowHost>,
-    pub(crate) router: MessageRouter,
+    pub(crate) router: Arc<MessageRouter>,
     pub(crate) clock: Clock,
     pub(crate) entropy: Entropy,
     pub(crate) metrics: FlowMetrics,
@@ -89,6 +90,7 @@ struct CommitResult {
 }
 
 /// The parts of a flow step that the driver needs again after the step is committed.
+#[derive(Default)]
 struct StepSummary {
     outcome: Option<FlowOutcome>,
     recorded: Vec<Recording>,
@@ -268,7 +270,10 @@ impl FlowDriver {
             }
             DriverCommand::Loaded { flow, result, .. } => match result {
                 Ok(checkpoint) => self.restore(checkpoint),
-                Err(reason) => self.handle_event(Event::NotRestored { flow, reason }),
+                Err(error) => {
+                    let reason = error_chain(&error);
+                    self.handle_event(Event::NotRestored { flow, reason });
+                }
             },
             DriverCommand::Fetched {
                 flow,
@@ -384,11 +389,7 @@ impl FlowDriver {
                     };
                     CommitResult {
                         flow: None,
-                        summary: StepSummary {
-                            outcome: None,
-                            recorded: Vec::new(),
-                            span: None,
-                        },
+                        summary: StepSummary::default(),
                         result: commit_with_retries(&writer, unit).await,
                     }
                 }));
@@ -397,46 +398,7 @@ impl FlowDriver {
                 flow,
                 sequence,
                 request,
-            } => {
-                let host = Arc::clone(&self.context.host);
-                let category = self.flow_category(flow);
-                let (cancel, cancelled) = oneshot::channel();
-                self.request_cancellers.insert(flow, cancel);
-                let commands = self.channel.flows.commands.clone();
-                let timer = self.context.metrics.start_request_timer(request.kind());
-                self.context.tasks.spawn("request", async move {
-                    // Box the future: it is large, and a task is moved several times before it
-                    // starts.
-                    let response_future = Box::pin(host.handle_request(flow, category, sequence, request));
-                    let response = async {
-                        tokio::select! {
-                            response = response_future => response,
-                            Ok(()) = cancelled => {
-                                Err(HostError::Transient("an operator cancelled the request".to_owned()))
-                            }
-                        }
-                    };
-                    let response = AssertUnwindSafe(response);
-                    // Turn a panic into an error, because the state machine waits indefinitely for
-                    // a result.
-                    let result = response.catch_unwind().await.unwrap_or_else(|panic| {
-                        let reason = format!(
-                            "the handler of operation {sequence} panicked: {}",
-                            panic_text(panic.as_ref())
-                        );
-                        tracing::error!(%flow, "{reason}");
-                        Err(FlowError::NeedsOperator(reason).into())
-                    });
-                    drop(timer);
-                    let _ = commands
-                        .send(DriverCommand::HostResult {
-                            flow,
-                            sequence,
-                            result,
-                        })
-                        .await;
-                });
-            }
+            } => self.spawn_request(flow, sequence, request),
             Action::Load { flow } => {
                 let store = self.context.store.clone();
                 let read = move || {
@@ -461,15 +423,54 @@ impl FlowDriver {
                     DriverCommand::Fetched {
                         flow,
                         inbox,
-                        result: bytes.and_then(|bytes| match Envelope::decode(&bytes) {
-                            Ok(envelope) => Ok(Box::new(envelope)),
-                            Err(error) => Err(error_chain(&error)),
-                        }),
+                        result: bytes.and_then(|bytes| Ok(Box::new(Envelope::decode(&bytes)?))),
                         _permit,
                     }
                 });
             }
         }
+    }
+
+    /// Spawns a task that handles a host request and sends the result back to the driver.
+    fn spawn_request(&mut self, flow: FlowId, sequence: u32, request: HostRequest) {
+        let host = Arc::clone(&self.context.host);
+        let category = self.flow_category(flow);
+        let (cancel, cancelled) = oneshot::channel();
+        self.request_cancellers.insert(flow, cancel);
+        let commands = self.channel.flows.commands.clone();
+        let timer = self.context.metrics.start_request_timer(request.kind());
+        self.context.tasks.spawn("request", async move {
+            // Box the future: it is large, and a task is moved several times before it
+            // starts.
+            let response_future = Box::pin(host.handle_request(flow, category, sequence, request));
+            let response = async {
+                tokio::select! {
+                    response = response_future => response,
+                    Ok(()) = cancelled => {
+                        Err(HostError::Transient("an operator cancelled the request".to_owned()))
+                    }
+                }
+            };
+            let response = AssertUnwindSafe(response);
+            // Turn a panic into an error, because the state machine waits indefinitely for
+            // a result.
+            let result = response.catch_unwind().await.unwrap_or_else(|panic| {
+                let reason = format!(
+                    "the handler of operation {sequence} panicked: {}",
+                    panic_text(panic.as_ref())
+                );
+                tracing::error!(%flow, "{reason}");
+                Err(FlowError::NeedsOperator(reason).into())
+            });
+            drop(timer);
+            let _ = commands
+                .send(DriverCommand::HostResult {
+                    flow,
+                    sequence,
+                    result,
+                })
+                .await;
+        });
     }
 
     /// Spawns a task that reads data for a flow, retrying while the database is unavailable. The
@@ -478,7 +479,7 @@ impl FlowDriver {
         &self,
         task_name: &'static str,
         read: impl Fn() -> F + Send + 'static,
-        into_command: impl FnOnce(Result<T, String>, OwnedSemaphorePermit) -> DriverCommand
+        into_command: impl FnOnce(Result<T, ReadError>, OwnedSemaphorePermit) -> DriverCommand
         + Send
         + 'static,
     ) where
@@ -501,11 +502,11 @@ impl FlowDriver {
                 attempt += 1;
                 match read().await {
                     Ok(Some(found)) => break Ok(found),
-                    Ok(None) => break Err("the record is no longer in the database".to_owned()),
+                    Ok(None) => break Err(ReadError::Missing),
                     Err(error) if error.is_transient() && attempt < MAX_READ_ATTEMPTS => {
                         tracing::warn!(error = %error_chain(&error), "cannot {task_name}, retrying");
                     }
-                    Err(error) => break Err(error_chain(&error)),
+                    Err(error) => break Err(ReadError::Store(error)),
                 }
                 tokio::select! {
                     () = shutdown.requested() => return,

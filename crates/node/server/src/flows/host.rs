@@ -5,7 +5,6 @@
 //! either changes nothing or is deduplicated by flow id and operation number.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use quorate_flow::{
@@ -13,21 +12,20 @@ use quorate_flow::{
     SignaturePolicy,
 };
 use quorate_identity::{Party, PublicKey, SigningError, SigningKey};
-use quorate_ledger::network::NetworkParameters;
 use quorate_ledger::vault::VaultUpdate;
 use quorate_ledger::{
-    Attachment, AttachmentId, ContractRegistry, LedgerTransaction, NotarisationRequest,
-    SignedTransaction, StateAndRef, StateRef, Timestamp, TransactionState, TxId, WireTransaction,
-    try_sign_transaction,
+    Attachment, ContractRegistry, NotarisationRequest, SignedTransaction, StateAndRef, StateRef,
+    Timestamp, TxId, try_sign_transaction,
 };
 use quorate_notary::NotaryHandle as Notary;
-use quorate_runtime::tasks::{blocking, error_chain, panic_text};
+use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_storage::{
     CommitError, InFlightTransaction, LockError, LockRequest, NewAttachment, Store, UnitOfWork,
     Writer,
 };
 use tokio::sync::{Semaphore, broadcast, watch};
 
+use super::verification::{ResolvedReferences, check_network_rules, verify_transaction};
 use crate::flows::applications::Applications;
 use crate::network::agreement::SeenParameters;
 use crate::network::map::NetworkSnapshot;
@@ -109,12 +107,6 @@ pub(crate) struct FlowHost {
     in_flight_cursor: tokio::sync::Mutex<Option<InFlightTransaction>>,
     /// The network parameter hashes seen in transactions so far.
     parameters: Mutex<SeenParameters>,
-}
-
-/// The states and attachments that a transaction refers to.
-struct ResolvedReferences {
-    states: HashMap<StateRef, TransactionState>,
-    attachments: HashMap<AttachmentId, Attachment>,
 }
 
 /// A FIFO cache of recently recorded transactions.
@@ -309,13 +301,9 @@ impl FlowHost {
             HostRequest::InFlight { id, before } => self.in_flight(id, before).await,
             HostRequest::MarkConsumed { states } => {
                 let unit = UnitOfWork::consumed_elsewhere(states);
-                match self.writer.commit(unit).await {
-                    Ok(committed) => {
-                        self.publish_vault_updates(&committed.vault_updates);
-                        Ok(Reply::Done)
-                    }
-                    Err(error) => Err(commit_error(&error)),
-                }
+                let committed = self.writer.commit(unit).await.map_err(commit_error)?;
+                self.publish_vault_updates(&committed.vault_updates);
+                Ok(Reply::Done)
             }
             HostRequest::States { refs } => self.states(&refs).await,
             HostRequest::Query(query) => {
@@ -343,7 +331,7 @@ impl FlowHost {
                     Err(LockError::FlowEnded(flow)) => {
                         Err(FlowError::internal(format!("flow {flow} has already finished")).into())
                     }
-                    Err(LockError::Commit(error)) => Err(commit_error(&error)),
+                    Err(LockError::Commit(error)) => Err(commit_error(error)),
                 }
             }
             HostRequest::MissingAttachments { ids } => {
@@ -364,10 +352,8 @@ impl FlowHost {
                     bytes: attachment.content().into(),
                     uploader: format!("flow {flow}"),
                 });
-                match self.writer.commit(unit).await {
-                    Ok(_) => Ok(Reply::Done),
-                    Err(error) => Err(commit_error(&error)),
-                }
+                self.writer.commit(unit).await.map_err(commit_error)?;
+                Ok(Reply::Done)
             }
             HostRequest::SideEffect { name, arguments } => {
                 self.perform_side_effect(flow, sequence, &name, &arguments)
@@ -586,11 +572,15 @@ impl FlowHost {
             } else {
                 &SignaturePolicy::All
             };
-            self.verify_one(item, &resolved, policy)
-                .map_err(|reason| FlowError::Verification {
-                    tx: item.id(),
-                    reason,
-                })?;
+            let network = Arc::clone(&self.network.borrow());
+            verify_transaction(
+                item,
+                &resolved,
+                policy,
+                network.parameters(),
+                &self.contracts,
+            )
+            .map_err(|error| error.into_flow_error(item.id()))?;
             known.insert(item.id(), item.clone());
             // Yield, so that a long backchain does not block other tasks on this thread.
             tokio::task::yield_now().await;
@@ -647,95 +637,15 @@ impl FlowHost {
         transaction: &SignedTransaction,
     ) -> Result<(), HostError> {
         let result = check_network_rules(transaction, self.network.borrow().parameters());
-        let Err(reason) = result else {
+        let Err(error) = result else {
             return Ok(());
         };
         let tx = transaction.id();
         let stored = self.store.transactions(&[tx]).await.map_err(store_error)?;
         match stored.is_empty() {
-            true => Err(FlowError::Verification { tx, reason }.into()),
+            true => Err(error.into_flow_error(tx).into()),
             false => Ok(()),
         }
-    }
-
-    fn verify_one(
-        &self,
-        transaction: &SignedTransaction,
-        resolved: &ResolvedReferences,
-        policy: &SignaturePolicy,
-    ) -> Result<(), String> {
-        // Accept former notaries too, because the backchain may predate the current network
-        // parameters.
-        let is_trusted = |party: &Party| self.network.borrow().parameters().is_or_was_notary(party);
-        check_notaries(transaction.wire(), is_trusted)?;
-        // Exempt the notary's key only if the transaction needs notarisation. Otherwise the notary
-        // is never contacted, so any signature that it owes as an ordinary party must already be
-        // present.
-        let wire = transaction.wire();
-        let notary = || {
-            wire.notary()
-                .filter(|_| wire.needs_notary())
-                .map(|notary| notary.owning_key.clone())
-        };
-        let exempt: Vec<PublicKey> = match policy {
-            SignaturePolicy::All => Vec::new(),
-            SignaturePolicy::AllButNotary => notary().into_iter().collect(),
-            SignaturePolicy::AllBut(keys) => keys.iter().cloned().chain(notary()).collect(),
-        };
-        transaction
-            .verify_signatures_except(&exempt)
-            .map_err(|error| error_chain(&error))?;
-        let ledger = LedgerTransaction::resolve(
-            Arc::clone(transaction.wire()),
-            |reference| resolved.states.get(reference).cloned(),
-            |id| resolved.attachments.get(id).cloned(),
-        )
-        .map_err(|error| error_chain(&error))?;
-        // The transaction is untrusted input to application code. If a contract panics on it, the
-        // transaction is invalid.
-        let verified = catch_unwind(AssertUnwindSafe(|| ledger.verify(&self.contracts)));
-        match verified {
-            Ok(result) => result.map_err(|error| error_chain(&error)),
-            Err(panic) => Err(format!(
-                "a contract panicked: {}",
-                panic_text(panic.as_ref())
-            )),
-        }
-    }
-}
-
-/// Checks a new transaction against the size limit and the notary list of the network parameters.
-fn check_network_rules(
-    transaction: &SignedTransaction,
-    parameters: &NetworkParameters,
-) -> Result<(), String> {
-    let (size, max) = (transaction.encode().len(), parameters.max_transaction_size);
-    if size as u64 > max {
-        return Err(format!(
-            "the transaction has {size} bytes, but the network parameters allow at most \
-             {max} (maxTransactionSize); split it into smaller transactions, or raise the \
-             network's limit"
-        ));
-    }
-    check_notaries(transaction.wire(), |party| parameters.is_notary(party))
-}
-
-/// Checks that `is_trusted` accepts the transaction's notary and the notary of every output. A
-/// party that is wrongly trusted as a notary could allow double spends.
-fn check_notaries(
-    transaction: &WireTransaction,
-    is_trusted: impl Fn(&Party) -> bool,
-) -> Result<(), String> {
-    let outputs = transaction.outputs().iter().map(|state| &state.notary);
-    let mut notaries = transaction.notary().into_iter().chain(outputs);
-    match notaries.find(|party| !is_trusted(party)) {
-        Some(untrusted) => Err(format!(
-            "the transaction names {untrusted} (key {}), which is not a notary of the \
-             network according to this node's network parameters; use a listed notary, or \
-             give this node the latest parameters",
-            untrusted.owning_key.to_string_short()
-        )),
-        None => Ok(()),
     }
 }
 
@@ -745,9 +655,9 @@ fn store_error(error: quorate_storage::Error) -> HostError {
     HostError::Transient(error_chain(&error))
 }
 
-pub(crate) fn commit_error(error: &CommitError) -> HostError {
+pub(crate) fn commit_error(error: CommitError) -> HostError {
     match error {
-        CommitError::Rejected(_) => HostError::Failed(FlowError::internal(error_chain(error))),
-        _ => HostError::Transient(error_chain(error)),
+        CommitError::Rejected(_) => HostError::Failed(FlowError::internal(error_chain(&error))),
+        _ => HostError::Transient(error_chain(&error)),
     }
 }

@@ -11,3 +11,4 @@ pub(crate) mod driver;
 pub(crate) mod host;
 pub(crate) mod node_info_exchange;
 pub(crate) mod system;
+mod verification;

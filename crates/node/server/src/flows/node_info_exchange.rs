@@ -123,6 +123,8 @@ impl NodeInfoExchange {
 
     /// Imports node infos received from a peer. Returns once the accepted ones are durable and
     /// visible to flows. This operation is idempotent.
+    ///
+    /// The inner result, including the text of a rejection, is stored in the flow's journal.
     async fn import(
         &self,
         infos: Vec<SignedNodeInfo>,
@@ -147,8 +149,7 @@ impl NodeInfoExchange {
                 unit.settings.push((node_info_file(name), Some(stored)));
                 tracing::info!(node = %name, "received a node info from a peer");
             }
-            let committed = self.writer.commit(unit).await;
-            committed.map_err(|error| commit_error(&error))?;
+            self.writer.commit(unit).await.map_err(commit_error)?;
         }
         Ok(match rejection {
             Some(reason) => Err(reason),

@@ -9,7 +9,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use quorate_flow::standard::{CheckNotary, FinalityOutcome, RecoverFinality, RecoveryResult};
-use quorate_flow::{Flow, FlowError, FlowOutcome, FlowStart, Origin};
+use quorate_flow::{Flow, FlowOutcome, FlowStart, Origin};
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
 use quorate_runtime::tasks::error_chain;
@@ -18,7 +18,7 @@ use quorate_storage::Store;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use crate::flows::driver::DriverHandle;
+use crate::flows::driver::{DriverHandle, StartError, failure_message};
 use crate::metrics::{InFlightMetrics, NotaryCheckMetrics};
 use crate::network::map::NetworkSnapshot;
 
@@ -51,6 +51,44 @@ impl NotaryHealthCheck {
     }
 }
 
+/// The reason why a flow that the node started returned no result.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SystemFlowError {
+    #[error(transparent)]
+    Start(#[from] StartError),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    /// The flow failed with this stored error.
+    #[error("{}", failure_message(.0))]
+    Failed(String),
+    #[error("an operator killed the flow")]
+    Killed,
+    #[error("the flow's outcome is unknown")]
+    Unknown,
+}
+
+/// Starts a flow on behalf of the node and waits for its result.
+pub(crate) async fn run_flow<F: Flow>(
+    flows: &DriverHandle,
+    clock: &Clock,
+    flow: &F,
+) -> Result<F::Output, SystemFlowError> {
+    let start = FlowStart {
+        class: F::NAME.to_owned(),
+        arguments: serde_json::to_string(flow)?,
+        client_id: None,
+        origin: Origin::Service,
+        started_at: Timestamp::from_micros(clock.now_micros()),
+    };
+    let started = flows.start(start).await?;
+    match flows.wait_for_outcome(started.flow).await {
+        Some(FlowOutcome::Completed { result }) => Ok(serde_json::from_str(&result)?),
+        Some(FlowOutcome::Failed { error }) => Err(SystemFlowError::Failed(error)),
+        Some(FlowOutcome::Killed) => Err(SystemFlowError::Killed),
+        None => Err(SystemFlowError::Unknown),
+    }
+}
+
 /// Starts the node's own periodic flows.
 #[derive(Clone)]
 pub(crate) struct SystemFlows {
@@ -60,29 +98,6 @@ pub(crate) struct SystemFlows {
 }
 
 impl SystemFlows {
-    /// Starts a flow and waits for its result.
-    async fn run<F: Flow>(&self, flow: &F) -> Result<F::Output, String> {
-        let start = FlowStart {
-            class: F::NAME.to_owned(),
-            arguments: serde_json::to_string(flow).map_err(|error| error.to_string())?,
-            client_id: None,
-            origin: Origin::Service,
-            started_at: Timestamp::from_micros(self.clock.now_micros()),
-        };
-        let started = self.flows.start(start).await.map_err(|e| error_chain(&e))?;
-        match self.flows.wait_for_outcome(started.flow).await {
-            Some(FlowOutcome::Completed { result }) => {
-                serde_json::from_str(&result).map_err(|error| error.to_string())
-            }
-            Some(FlowOutcome::Failed { error }) => {
-                Err(serde_json::from_str::<FlowError>(&error)
-                    .map_or(error, |error| error.to_string()))
-            }
-            Some(FlowOutcome::Killed) => Err("an operator killed the flow".to_owned()),
-            None => Err("the flow's outcome is unknown".to_owned()),
-        }
-    }
-
     /// Periodically runs the recovery flow for overdue in-flight transactions, until shutdown is
     /// requested.
     pub(crate) async fn recover_in_flight(self, store: Store, metrics: InFlightMetrics) {
@@ -115,7 +130,7 @@ impl SystemFlows {
                 };
                 tokio::select! {
                     () = self.shutdown.requested() => return,
-                    recovered = self.run(&recovery) => log_recovery(recovered),
+                    recovered = run_flow(&self.flows, &self.clock, &recovery) => log_recovery(recovered),
                 }
                 count = count_overdue().await;
             }
@@ -136,7 +151,7 @@ impl SystemFlows {
         // The result of each worker's last check, and the checks in progress.
         let mut last_results: BTreeMap<Target, bool> = BTreeMap::new();
         let mut in_progress: BTreeSet<Target> = BTreeSet::new();
-        let mut running: FuturesUnordered<BoxFuture<'_, (Target, Result<u64, String>)>> =
+        let mut running: FuturesUnordered<BoxFuture<'_, (Target, Result<u64, SystemFlowError>)>> =
             FuturesUnordered::new();
         loop {
             tokio::select! {
@@ -147,6 +162,7 @@ impl SystemFlows {
                     metrics.record_check(notary.as_str(), node.as_str(), result.as_ref().ok().copied());
                     match &result {
                         Err(error) if was_healthy != Some(false) => {
+                            let error = error_chain(error);
                             tracing::warn!(%notary, %node, error, "a notary worker failed its health check");
                         }
                         Ok(millis) if was_healthy == Some(false) => {
@@ -181,7 +197,7 @@ impl SystemFlows {
                         };
                         let this = &self;
                         running.push(Box::pin(async move {
-                            let checked = this.run(&flow).await;
+                            let checked = run_flow(&this.flows, &this.clock, &flow).await;
                             (target, checked.map(|checked| checked.milliseconds))
                         }));
                     }
@@ -191,10 +207,11 @@ impl SystemFlows {
     }
 }
 
-fn log_recovery(recovered: Result<Vec<RecoveryResult>, String>) {
+fn log_recovery(recovered: Result<Vec<RecoveryResult>, SystemFlowError>) {
     let recovered = match recovered {
         Ok(recovered) => recovered,
         Err(error) => {
+            let error = error_chain(&error);
             tracing::warn!(error, "cannot recover in-flight transactions");
             return;
         }

@@ -11,23 +11,23 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use quorate_flow::FlowStartError;
 use quorate_flow::standard::SelfCheck;
-use quorate_flow::{Flow, FlowOutcome, FlowStart, FlowStartError, Origin};
-use quorate_ledger::Timestamp;
 use quorate_runtime::listener::accept_loop;
 use quorate_runtime::operations::ReadinessReport;
 use quorate_runtime::{Clock, Tasks};
-use quorate_storage::WriteHealth;
+use quorate_storage::{Outage, WriteHealth};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Notify, Semaphore, watch};
 
 use crate::error::NodeError;
-use crate::flows::driver::{DriverHandle, StartError, failure_message};
+use crate::flows::driver::{DriverHandle, StartError};
+use crate::flows::system::{SystemFlowError, run_flow};
 
 /// The file name of the control socket in the node's base directory.
-pub const CONTROL_SOCKET: &str = "control.sock";
+const CONTROL_SOCKET: &str = "control.sock";
 
 /// The maximum length of a Unix socket path on Linux, in bytes.
 const MAX_SOCKET_PATH_BYTES: usize = 107;
@@ -116,6 +116,37 @@ pub struct UnreachableError {
     /// The underlying I/O error.
     #[source]
     pub source: io::Error,
+}
+
+/// The reason why a control request failed. Its text is sent to the operator.
+#[derive(Debug, thiserror::Error)]
+enum RequestError {
+    #[error("this instance is {0}, not a standby")]
+    NotStandby(String),
+    #[error("this instance is {0}, not active")]
+    NotActive(String),
+    #[error(
+        "cannot hand over: no instance would be active, because \
+         enterpriseConfiguration.mutualExclusionConfiguration.on is not true and so there is no \
+         standby"
+    )]
+    NoStandby,
+    #[error("this instance has not stepped down yet; see its log")]
+    StillActive,
+    #[error("this instance is {0}")]
+    InTransition(String),
+    /// The standby has published this reason why it could not take over.
+    #[error("{0}")]
+    CannotTakeOver(String),
+    #[error("the self-check failed: {0}")]
+    CheckFailed(SystemFlowError),
+    #[error("the self-check failed: the check was interrupted")]
+    CheckInterrupted,
+    #[error("the self-check did not finish within {SELF_CHECK_TIMEOUT:?}: {}", match .0 {
+        Some(outage) => format!("{outage} [errorCode=database]"),
+        None => "flows, messages or the database are stuck".to_owned(),
+    })]
+    CheckTimedOut(Option<Outage>),
 }
 
 /// An in-process handle for querying and controlling the node's role. Cheap to clone.
@@ -210,7 +241,7 @@ impl NodeControl {
         let report = self.inner.report.borrow().clone();
         let (ok, message) = match outcome {
             Ok(message) => (true, message),
-            Err(message) => (false, message),
+            Err(error) => (false, error.to_string()),
         };
         ControlResponse {
             ok,
@@ -224,9 +255,9 @@ impl NodeControl {
         self.inner.report.borrow().status.clone()
     }
 
-    fn promote(&self, force: bool) -> Result<String, String> {
+    fn promote(&self, force: bool) -> Result<String, RequestError> {
         if self.role() != "standby" {
-            return Err(format!("this instance is {}, not a standby", self.role()));
+            return Err(RequestError::NotStandby(self.role()));
         }
         *self.promotion_slot() = Some(if force {
             Promotion::Force
@@ -243,15 +274,12 @@ impl NodeControl {
         })
     }
 
-    async fn hand_over(&self) -> Result<String, String> {
+    async fn hand_over(&self) -> Result<String, RequestError> {
         if self.role() != "active" {
-            return Err(format!("this instance is {}, not active", self.role()));
+            return Err(RequestError::NotActive(self.role()));
         }
         if !self.inner.exclusive {
-            return Err("cannot hand over: no instance would be active, because \
-                 enterpriseConfiguration.mutualExclusionConfiguration.on is not true and so \
-                 there is no standby"
-                .to_owned());
+            return Err(RequestError::NoStandby);
         }
         let mut report = self.inner.report.subscribe();
         self.inner.handover.notify_one();
@@ -260,7 +288,7 @@ impl NodeControl {
             .await
             .is_ok_and(|report| report.is_ok());
         if !stepped_down {
-            return Err("this instance has not stepped down yet; see its log".to_owned());
+            return Err(RequestError::StillActive);
         }
         let taken_over = report.wait_for(|report| !report.detail.contains_key(HANDED_OVER_KEY));
         let _ = tokio::time::timeout(SUCCESSOR_TIMEOUT, taken_over).await;
@@ -284,57 +312,33 @@ impl NodeControl {
 
     /// Runs the self-check. An active instance runs a flow that sends messages to its own node. A
     /// standby reports anything that would prevent it from taking over.
-    async fn check(&self, clock: &Clock) -> Result<String, String> {
+    async fn check(&self, clock: &Clock) -> Result<String, RequestError> {
         let Some((flows, writes)) = self.serving_slot().clone() else {
             return match self.role().as_str() {
                 "standby" => match (self.standby_failure(), self.no_active_instance_notice()) {
-                    (Some(failure), _) => Err(failure),
+                    (Some(failure), _) => Err(RequestError::CannotTakeOver(failure)),
                     (None, notice) => Ok(notice.unwrap_or_else(|| "standing by".to_owned())),
                 },
                 READ_ONLY => Ok("serving read-only queries".to_owned()),
-                role => Err(format!("this instance is {role}")),
+                role => Err(RequestError::InTransition(role.to_owned())),
             };
         };
         let start_time = Instant::now();
-        let checked = async {
-            let started = flows
-                .start(FlowStart {
-                    class: SelfCheck::NAME.to_owned(),
-                    arguments: "{}".to_owned(),
-                    client_id: None,
-                    origin: Origin::Service,
-                    started_at: Timestamp::from_micros(clock.now_micros()),
-                })
-                .await;
-            match started {
-                // A draining node rejects new flows but is healthy.
-                Err(StartError::Rejected(FlowStartError::Draining)) => {
-                    Ok("draining: running flows finish, and no new flows start")
-                }
-                Err(error) => Err(error.to_string()),
-                Ok(started) => match flows.wait_for_outcome(started.flow).await {
-                    Some(FlowOutcome::Completed { .. }) => Ok("flows, messages and database work"),
-                    Some(FlowOutcome::Failed { error }) => Err(failure_message(&error)),
-                    Some(FlowOutcome::Killed) | None => Err("the check was interrupted".to_owned()),
-                },
+        let checked = run_flow(&flows, clock, &SelfCheck {});
+        let summary = match tokio::time::timeout(SELF_CHECK_TIMEOUT, checked).await {
+            Ok(Ok(())) => "flows, messages and database work",
+            // A draining node rejects new flows but is healthy.
+            Ok(Err(SystemFlowError::Start(StartError::Rejected(FlowStartError::Draining)))) => {
+                "draining: running flows finish, and no new flows start"
             }
+            Ok(Err(SystemFlowError::Killed | SystemFlowError::Unknown)) => {
+                return Err(RequestError::CheckInterrupted);
+            }
+            Ok(Err(error)) => return Err(RequestError::CheckFailed(error)),
+            Err(_) => return Err(RequestError::CheckTimedOut(writes.outage())),
         };
-        match tokio::time::timeout(SELF_CHECK_TIMEOUT, checked).await {
-            Ok(Ok(summary)) => Ok(format!(
-                "{summary} ({} ms)",
-                start_time.elapsed().as_millis()
-            )),
-            Ok(Err(reason)) => Err(format!("the self-check failed: {reason}")),
-            Err(_) => {
-                let reason = writes.outage().map_or_else(
-                    || "flows, messages or the database are stuck".to_owned(),
-                    |failure| format!("{failure} [errorCode=database]"),
-                );
-                Err(format!(
-                    "the self-check did not finish within {SELF_CHECK_TIMEOUT:?}: {reason}"
-                ))
-            }
-        }
+        let millis = start_time.elapsed().as_millis();
+        Ok(format!("{summary} ({millis} ms)"))
     }
 
     /// Opens the control socket in `base_directory` and serves requests until `tasks` is stopped.

@@ -11,6 +11,7 @@ mod notary;
 mod prepared;
 mod restore;
 mod roles;
+mod startup;
 
 pub use active::ListenAddresses;
 pub use instance::{Node, NodeOptions, write_node_info};

@@ -17,7 +17,7 @@ use quorate_runtime::operations::ReadinessReport;
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Tasks, Traces};
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Lease, Policy};
-use quorate_storage::{CommitError, Fence};
+use quorate_storage::{CommitError, Fence, Store};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -195,11 +195,7 @@ impl Node {
         });
         let (rpc, web) =
             start_rpc_servers(&self.prepared, operations, Traces::disabled(), tasks).await?;
-        let store = self.prepared.store.clone();
-        self.health.register("database", move || {
-            let store = store.clone();
-            async move { store.ping().await.map_err(|error| error_chain(&error)) }
-        });
+        self.register_ping("database", &self.prepared.store);
         self.publish(self.report(true, READ_ONLY));
         on_event(LifecycleEvent::ReadOnly { rpc, web });
         shutdown.requested().await;
@@ -623,6 +619,14 @@ impl Node {
         });
     }
 
+    fn register_ping(&self, component: &'static str, store: &Store) {
+        let store = store.clone();
+        self.health.register(component, move || {
+            let store = store.clone();
+            async move { store.ping().await.map_err(|error| error_chain(&error)) }
+        });
+    }
+
     fn register_health_checks(&self, active: &ActiveNode) {
         let (store, writes) = (self.prepared.store.clone(), active.writes().clone());
         self.health.register("database", move || {
@@ -637,11 +641,7 @@ impl Node {
             }
         });
         if let Some(notary_database) = &self.prepared.notary_database {
-            let store = notary_database.store.clone();
-            self.health.register(NOTARY_DATABASE, move || {
-                let store = store.clone();
-                async move { store.ping().await.map_err(|error| error_chain(&error)) }
-            });
+            self.register_ping(NOTARY_DATABASE, &notary_database.store);
         }
         let flows = active.flows().clone();
         self.health.register("flows", move || {

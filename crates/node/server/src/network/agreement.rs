@@ -54,15 +54,27 @@ struct StoredAgreement {
     accepted: Option<SignedParametersUpdate>,
 }
 
+/// The reason why a stored [`AgreementState`] is unusable.
+#[derive(Debug, thiserror::Error)]
+enum StoredAgreementError {
+    #[error(transparent)]
+    Malformed(#[from] serde_json::Error),
+    #[error(transparent)]
+    Rejected(#[from] NetworkError),
+}
+
 impl AgreementState {
     /// Returns the accepted proposal that is waiting for its deadline.
     pub(crate) fn accepted(&self) -> Option<&Arc<ParametersProposal>> {
         self.accepted.as_ref()
     }
 
-    fn from_json(stored: &str, trust_root: &Certificate, now: UnixTime) -> Result<Self, String> {
-        let stored: StoredAgreement =
-            serde_json::from_str(stored).map_err(|error| error.to_string())?;
+    fn from_json(
+        stored: &str,
+        trust_root: &Certificate,
+        now: UnixTime,
+    ) -> Result<Self, StoredAgreementError> {
+        let stored: StoredAgreement = serde_json::from_str(stored)?;
         let current = stored.current.map(|signed| {
             let parameters = signed.verify(trust_root, now)?;
             Ok::<_, NetworkError>(Arc::new(VerifiedParameters { signed, parameters }))
@@ -71,8 +83,8 @@ impl AgreementState {
             .accepted
             .map(|signed| ParametersProposal::verify(signed, trust_root, now).map(Arc::new));
         Ok(Self {
-            current: current.transpose().map_err(|error| error_chain(&error))?,
-            accepted: accepted.transpose().map_err(|error| error_chain(&error))?,
+            current: current.transpose()?,
+            accepted: accepted.transpose()?,
         })
     }
 
@@ -138,7 +150,7 @@ impl AgreementFollower {
         Ok(
             AgreementState::from_json(&stored, &self.trust_root, now).unwrap_or_else(|error| {
                 tracing::error!(
-                    error,
+                    error = error_chain(&error),
                     "the accepted network parameters are no longer usable; the node keeps \
                      its current parameters"
                 );
@@ -403,7 +415,7 @@ mod tests {
         let root = CertificateAuthority::development().root().clone();
         for state in [state, AgreementState::default()] {
             let read = AgreementState::from_json(&state.to_json(), &root, UnixTime(NOW));
-            assert_eq!(read, Ok(state));
+            assert_eq!(read.unwrap(), state);
         }
     }
 }

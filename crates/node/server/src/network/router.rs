@@ -11,14 +11,15 @@
 //! inbox commit is unknown, this instance must stop. The resent batch would otherwise count as a
 //! duplicate and never be dispatched.
 
+mod cache;
 pub(crate) mod spans;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockWriteGuard};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
-use quorate_flow::{Envelope, InboxId, SessionMessage};
+use quorate_flow::{Envelope, InboxId, MessageError, SessionMessage};
 use quorate_identity::X500Name;
 use quorate_messaging::{
     DeliveryError, Epoch, Handle, Inbound, Incoming, OutboundQueue, OutboundState, Outgoing,
@@ -31,19 +32,10 @@ use quorate_storage::{
 };
 use tokio::sync::{mpsc, watch};
 
+use self::cache::TailCache;
 use self::spans::MessageSpans;
 use crate::metrics::RouterMetrics;
 use crate::network::map::NetworkSnapshot;
-
-/// The maximum number of outgoing messages cached per peer. Older messages are read from the
-/// database.
-const MAX_TAIL_MESSAGES: usize = 2_048;
-
-/// The maximum size, in bytes, of the outgoing messages cached per peer.
-const MAX_TAIL_BYTES: usize = 16 * 1024 * 1024;
-
-/// The maximum size, in bytes, of the outgoing messages cached for all peers together.
-const MAX_TOTAL_TAIL_BYTES: usize = 4 * MAX_TAIL_BYTES;
 
 /// The number of inbox messages read per query when the inbox is replayed.
 const INBOX_PAGE_SIZE: u32 = 1_000;
@@ -61,12 +53,6 @@ const OLD_EPOCH_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The delay before retrying a failed delivery of loopback messages.
 const LOOPBACK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Routes messages between the durable queues, peers, flows and the notary. Cheap to clone.
-#[derive(Clone)]
-pub(crate) struct MessageRouter {
-    inner: Arc<Inner>,
-}
-
 /// Processes messages that are durable in the inbox.
 pub(crate) trait InboxConsumer: Send + Sync {
     /// Takes over `messages` in order. The future stays pending to apply backpressure.
@@ -79,116 +65,48 @@ pub(crate) struct RouterContext {
     pub(crate) writer: Writer,
     pub(crate) consumer: Box<dyn InboxConsumer>,
     pub(crate) network: watch::Receiver<Arc<NetworkSnapshot>>,
-    /// The names under which this node receives messages.
+    /// The names under which this node receives messages: its legal name and its notary service's
+    /// name.
     pub(crate) own_names: BTreeSet<X500Name>,
     pub(crate) metrics: RouterMetrics,
     pub(crate) spans: MessageSpans,
 }
 
-struct Inner {
-    store: Store,
-    writer: Writer,
-    consumer: Box<dyn InboxConsumer>,
-    network: watch::Receiver<Arc<NetworkSnapshot>>,
-    /// The names under which this node receives messages: its legal name and its notary service's
-    /// name.
-    own_names: BTreeSet<X500Name>,
+/// Routes messages between the durable queues, peers, flows and the notary.
+pub(crate) struct MessageRouter {
+    context: RouterContext,
     /// The messaging handle, present while the router is open. Messaging also holds the router, so
     /// this must be cleared to break the cycle.
     messaging: RwLock<Option<Handle>>,
     tails: Mutex<TailCache>,
     loopback: mpsc::Sender<()>,
-    metrics: RouterMetrics,
-    spans: MessageSpans,
     /// Stops all services of the active instance.
     shutdown: Shutdown,
 }
 
-/// The cached newest messages of every peer's outbound queue.
-#[derive(Default)]
-struct TailCache {
-    by_peer: BTreeMap<X500Name, QueueTail>,
-    bytes: usize,
-}
-
-/// An in-memory cache of the newest messages in one peer's outbound queue.
-#[derive(Default)]
-struct QueueTail {
-    epoch: Epoch,
-    messages: BTreeMap<u64, CachedMessage>,
-    bytes: usize,
-    /// The sequence number of the newest queued message, even if it is no longer cached. A reader
-    /// that has reached it has read the whole queue. `None` if the database may hold newer messages
-    /// that this cache has not seen.
-    newest: Option<u64>,
-    depth: QueueDepth,
-}
-
-struct CachedMessage {
-    body: Arc<[u8]>,
-    queued_at: Instant,
-}
-
-/// The length and age of a peer's outbound queue, for metrics.
-#[derive(Default)]
-struct QueueDepth {
-    /// The sequence number of the last queued message. `settled` is that of the last acknowledged
-    /// message.
-    queued: u64,
-    settled: u64,
-    /// The time since which the queue has been non-empty without any acknowledgement.
-    since: Option<Instant>,
-}
-
-impl QueueDepth {
-    fn length(&self) -> u64 {
-        self.queued.saturating_sub(self.settled)
-    }
-
-    fn queued(&mut self, sequence: u64) {
-        self.queued = self.queued.max(sequence);
-        // The router may learn of a message only after the peer has acknowledged it.
-        if self.length() > 0 {
-            self.since.get_or_insert_with(Instant::now);
-        }
-    }
-
-    fn settled(&mut self, up_to: u64) {
-        self.settled = self.settled.max(up_to);
-        // Restart the age at each acknowledgement, because the time of each message is not tracked.
-        self.since = (self.length() > 0).then(Instant::now);
-    }
+/// The reason why loopback messages did not reach the inbox.
+#[derive(Debug, thiserror::Error)]
+enum LoopbackError {
+    #[error(transparent)]
+    Read(#[from] quorate_storage::Error),
+    #[error(transparent)]
+    Decode(#[from] MessageError),
+    #[error(transparent)]
+    Commit(#[from] CommitError),
 }
 
 impl MessageRouter {
     /// Creates a router and spawns its background tasks in `tasks`.
-    pub(crate) fn new(context: RouterContext, tasks: &Tasks) -> Self {
-        let RouterContext {
-            store,
-            writer,
-            consumer,
-            network,
-            own_names,
-            metrics,
-            spans,
-        } = context;
+    pub(crate) fn new(context: RouterContext, tasks: &Tasks) -> Arc<Self> {
         let (loopback, wake) = mpsc::channel(1);
         let shutdown = tasks.shutdown().clone();
-        let router = Self {
-            inner: Arc::new(Inner {
-                store,
-                writer,
-                consumer,
-                network,
-                own_names,
-                messaging: RwLock::new(None),
-                tails: Mutex::default(),
-                loopback,
-                metrics,
-                spans,
-                shutdown: shutdown.clone(),
-            }),
-        };
+        let router = Arc::new(Self {
+            context,
+            messaging: RwLock::new(None),
+            tails: Mutex::default(),
+            loopback,
+            shutdown: shutdown.clone(),
+        });
         let (metrics_router, stopping) = (router.clone(), shutdown.clone());
         tasks.spawn("queue metrics", async move {
             tokio::select! {
@@ -214,41 +132,31 @@ impl MessageRouter {
         // Set the handle first, so that every message is either found by the query below or wakes
         // its sender.
         *self.messaging_slot() = Some(messaging);
-        let waiting = self.inner.store.outbox_peers().await?;
+        let waiting = self.context.store.outbox_peers().await?;
         for queue in waiting.into_iter().filter(|queue| queue.waiting > 0) {
-            {
-                let mut tails = self.tails();
-                let depth = &mut tails.by_peer.entry(queue.peer.clone()).or_default().depth;
-                depth.queued(queue.last_sequence);
-                let settled = queue.last_sequence - queue.waiting.min(queue.last_sequence);
-                depth.settled = depth.settled.max(settled);
-            }
+            self.tails().count_stored(&queue);
             self.wake(&queue.peer);
         }
         Ok(())
     }
 
     /// Updates the queue gauges periodically.
-    async fn update_metrics(self) {
+    async fn update_metrics(&self) {
         loop {
             tokio::time::sleep(METRICS_INTERVAL).await;
             let bridges = self.messaging().and_then(|messaging| messaging.bridges());
-            self.inner.metrics.bridges(bridges.unwrap_or_default());
+            self.context.metrics.bridges(bridges.unwrap_or_default());
             let mut waiting = 0;
-            for (peer, tail) in &self.tails().by_peer {
-                waiting += tail.depth.length();
-                let age = tail.depth.since.map(|since| since.elapsed());
+            for (peer, length, age) in self.tails().depths() {
+                waiting += length;
                 let connected = self.peer_status(peer).is_some_and(|peer_status| {
                     matches!(peer_status.outbound, OutboundState::Connected(_))
                 });
-                self.inner.metrics.set_peer_queue(
-                    peer.as_str(),
-                    tail.depth.length(),
-                    age,
-                    connected,
-                );
+                self.context
+                    .metrics
+                    .set_peer_queue(peer.as_str(), length, age, connected);
             }
-            self.inner.metrics.outbound_total(waiting);
+            self.context.metrics.outbound_total(waiting);
         }
     }
 
@@ -258,7 +166,7 @@ impl MessageRouter {
         let (mut count, mut after) = (0, None);
         loop {
             let page = self
-                .inner
+                .context
                 .store
                 .inbox(after.as_ref(), INBOX_PAGE_SIZE)
                 .await?;
@@ -280,14 +188,14 @@ impl MessageRouter {
                     ),
                 }
             }
-            self.inner.consumer.consume(messages).await;
+            self.context.consumer.consume(messages).await;
         }
     }
 
     /// Caches messages that a commit has just queued, and wakes their senders.
     pub(crate) fn enqueued(&self, queued: Vec<Queued>) {
         let mut peers = BTreeSet::new();
-        self.inner.spans.start_send_spans(&queued);
+        self.context.spans.start_send_spans(&queued);
         {
             let mut tails = self.tails();
             for message in queued {
@@ -306,12 +214,12 @@ impl MessageRouter {
     }
 
     fn messaging_slot(&self) -> RwLockWriteGuard<'_, Option<Handle>> {
-        let slot = self.inner.messaging.write();
+        let slot = self.messaging.write();
         slot.unwrap_or_else(PoisonError::into_inner)
     }
 
     fn messaging(&self) -> Option<Handle> {
-        let slot = self.inner.messaging.read();
+        let slot = self.messaging.read();
         slot.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -325,19 +233,16 @@ impl MessageRouter {
             // The message stays in the database until the router is opened.
             return;
         };
-        if self.inner.own_names.contains(peer) {
+        if self.context.own_names.contains(peer) {
             // One pending wake-up is enough.
-            let _ = self.inner.loopback.try_send(());
+            let _ = self.loopback.try_send(());
         } else {
             messaging.notify(peer);
         }
     }
 
     fn tails(&self) -> MutexGuard<'_, TailCache> {
-        self.inner
-            .tails
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.tails.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Writes messages to the inbox and dispatches those that are not duplicates.
@@ -359,16 +264,17 @@ impl MessageRouter {
                 ReceiveOutcome::Duplicate => None,
             })
             .collect();
-        self.inner.consumer.consume(new).await;
+        self.context.consumer.consume(new).await;
         Ok(())
     }
 
     async fn run_loopback(&self, mut wake: mpsc::Receiver<()>) {
         let mut last_delivered = BTreeMap::new();
         while wake.recv().await.is_some() {
-            for own_name in &self.inner.own_names {
+            for own_name in &self.context.own_names {
                 let last_delivered = last_delivered.entry(own_name).or_default();
                 while let Err(error) = self.deliver_loopback_queue(own_name, last_delivered).await {
+                    let error = error_chain(&error);
                     tracing::warn!(error, "cannot deliver loopback messages, retrying");
                     tokio::time::sleep(LOOPBACK_RETRY_DELAY).await;
                 }
@@ -382,20 +288,18 @@ impl MessageRouter {
         &self,
         own_name: &X500Name,
         last_delivered: &mut u64,
-    ) -> Result<(), String> {
+    ) -> Result<(), LoopbackError> {
         loop {
             let (epoch, batch) = self
                 .next_messages(own_name, *last_delivered, LOOPBACK_BATCH_SIZE)
-                .await
-                .map_err(|error| error_chain(&error))?;
+                .await?;
             let Some(last) = batch.last().map(|message| message.sequence) else {
                 return Ok(());
             };
             let mut received = Vec::with_capacity(batch.len());
             let mut envelopes = Vec::with_capacity(batch.len());
             for message in batch {
-                let envelope =
-                    Envelope::decode(&message.body).map_err(|error| error_chain(&error))?;
+                let envelope = Envelope::decode(&message.body)?;
                 envelopes.push(envelope);
                 received.push(Received {
                     peer: own_name.clone(),
@@ -405,8 +309,7 @@ impl MessageRouter {
                 });
             }
             self.receive(received, envelopes, Some((own_name.clone(), last)))
-                .await
-                .map_err(|error| error_chain(&error))?;
+                .await?;
             self.acknowledge(own_name, last);
             *last_delivered = last;
         }
@@ -418,17 +321,12 @@ impl MessageRouter {
         after: u64,
         limit: usize,
     ) -> Result<(Epoch, Vec<Outgoing>), quorate_storage::Error> {
-        if let Some(found) = self
-            .tails()
-            .by_peer
-            .get(peer)
-            .and_then(|tail| tail.after(after, limit))
-        {
+        if let Some(found) = self.tails().after(peer, after, limit) {
             return Ok(found);
         }
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
         let stored = loop {
-            let stored = self.inner.store.outbox(peer, after, limit).await?;
+            let stored = self.context.store.outbox(peer, after, limit).await?;
             if !(stored.truncated && stored.messages.is_empty()) {
                 break stored;
             }
@@ -495,120 +393,20 @@ impl MessageRouter {
     /// Commits a change to the queues. If the outcome is unknown, the queue contents are unknown
     /// too, so the instance stops serving.
     async fn commit(&self, unit: UnitOfWork) -> Result<Committed, CommitError> {
-        let outcome = self.inner.writer.commit(unit).await;
+        let outcome = self.context.writer.commit(unit).await;
         if let Err(error @ CommitError::Unknown(_)) = &outcome {
-            self.inner.shutdown.fail(Arc::new(error.clone()));
+            self.shutdown.fail(Arc::new(error.clone()));
         }
         outcome
     }
 
     fn acknowledge(&self, peer: &X500Name, up_to: u64) {
-        self.inner.spans.finish_send_spans(peer, up_to);
+        self.context.spans.finish_send_spans(peer, up_to);
         let accepted = self.tails().acknowledge(peer, up_to);
         for message in accepted.values() {
             let waited = message.queued_at.elapsed();
-            self.inner.metrics.send.observe(waited.as_secs_f64());
+            self.context.metrics.send.observe(waited.as_secs_f64());
         }
-    }
-}
-
-impl TailCache {
-    fn push(&mut self, message: Queued) {
-        let tail = self.by_peer.entry(message.peer).or_default();
-        let before = tail.bytes;
-        tail.push(message.epoch, message.sequence, message.envelope);
-        self.bytes = self.bytes - before + tail.bytes;
-        while self.bytes > MAX_TOTAL_TAIL_BYTES {
-            // Evict the largest tail. It most likely belongs to a peer that has been unreachable
-            // for a long time.
-            let Some(largest) = self.by_peer.values_mut().max_by_key(|tail| tail.bytes) else {
-                return;
-            };
-            self.bytes -= largest.clear();
-        }
-    }
-
-    fn clear(&mut self, peer: &X500Name) {
-        let cleared = self.by_peer.get_mut(peer).map(QueueTail::clear);
-        self.bytes -= cleared.unwrap_or_default();
-    }
-
-    fn acknowledge(&mut self, peer: &X500Name, up_to: u64) -> BTreeMap<u64, CachedMessage> {
-        let Some(tail) = self.by_peer.get_mut(peer) else {
-            return BTreeMap::new();
-        };
-        let before = tail.bytes;
-        let removed = tail.acknowledge(up_to);
-        self.bytes = self.bytes - before + tail.bytes;
-        removed
-    }
-}
-
-impl QueueTail {
-    fn push(&mut self, epoch: Epoch, sequence: u64, body: Arc<[u8]>) {
-        if self.epoch != epoch {
-            *self = Self {
-                epoch,
-                depth: std::mem::take(&mut self.depth),
-                ..Self::default()
-            };
-        }
-        self.depth.queued(sequence);
-        self.newest = self.newest.max(Some(sequence));
-        self.bytes += body.len();
-        let queued_at = Instant::now();
-        self.messages
-            .insert(sequence, CachedMessage { body, queued_at });
-        while self.messages.len() > MAX_TAIL_MESSAGES || self.bytes > MAX_TAIL_BYTES {
-            match self.messages.pop_first() {
-                Some((_, message)) => self.bytes -= message.body.len(),
-                None => return,
-            }
-        }
-    }
-
-    /// Drops the cached messages, which remain in the database. Returns the number of bytes freed.
-    fn clear(&mut self) -> usize {
-        self.messages.clear();
-        std::mem::take(&mut self.bytes)
-    }
-
-    /// Returns up to `limit` consecutive messages after sequence number `after`. Returns `None` if
-    /// the database must be queried, because the first message is not cached or the cache has a
-    /// gap.
-    fn after(&self, after: u64, limit: usize) -> Option<(Epoch, Vec<Outgoing>)> {
-        if self.newest == Some(after) {
-            return Some((self.epoch, Vec::new()));
-        }
-        let mut expected = after + 1;
-        let found: Vec<Outgoing> = self
-            .messages
-            .range(expected..)
-            .take(limit)
-            .take_while(|(sequence, _)| {
-                let consecutive = **sequence == expected;
-                expected += 1;
-                consecutive
-            })
-            .map(|(sequence, message)| Outgoing {
-                sequence: *sequence,
-                body: Arc::clone(&message.body),
-            })
-            .collect();
-        let complete = found.len() == limit || Some(found.last()?.sequence) == self.newest;
-        complete.then_some((self.epoch, found))
-    }
-
-    /// Removes and returns the cached messages up to and including sequence number `up_to`.
-    fn acknowledge(&mut self, up_to: u64) -> BTreeMap<u64, CachedMessage> {
-        self.depth.settled(up_to);
-        let remaining = self.messages.split_off(&(up_to + 1));
-        let removed = std::mem::replace(&mut self.messages, remaining);
-        self.bytes -= removed
-            .values()
-            .map(|message| message.body.len())
-            .sum::<usize>();
-        removed
     }
 }
 
@@ -636,7 +434,7 @@ impl OutboundQueue for MessageRouter {
         let peer = peer.clone();
         Box::pin(async move {
             let unit = UnitOfWork::settle(peer.clone(), up_to);
-            self.inner.writer.commit(unit).await.map_err(|error| {
+            self.context.writer.commit(unit).await.map_err(|error| {
                 QueueError::with_source(
                     format!(
                         "cannot remove acknowledged messages from the outbound queue for {peer}"
@@ -668,18 +466,18 @@ impl Inbound for MessageRouter {
         batch: Vec<Incoming>,
     ) -> BoxFuture<'_, Result<(), DeliveryError>> {
         Box::pin(async move {
-            let timer = self.inner.metrics.receive.start_timer();
-            self.inner.metrics.received.inc_by(batch.len() as u64);
-            let _arriving = self.inner.metrics.inbound(batch.len());
+            let timer = self.context.metrics.receive.start_timer();
+            self.context.metrics.received.inc_by(batch.len() as u64);
+            let _arriving = self.context.metrics.inbound(batch.len());
             let mut received = Vec::with_capacity(batch.len());
             let mut envelopes = Vec::with_capacity(batch.len());
             {
-                let network = self.inner.network.borrow();
+                let network = self.context.network.borrow();
                 check_member(&from, &network)?;
                 for message in batch {
                     let envelope = Envelope::decode(&message.body)
                         .map_err(|error| DeliveryError::permanent(error_chain(&error)))?;
-                    check_addresses(&envelope, &from, &self.inner.own_names, &network)?;
+                    check_addresses(&envelope, &from, &self.context.own_names, &network)?;
                     received.push(Received {
                         peer: from.clone(),
                         epoch,
@@ -689,10 +487,10 @@ impl Inbound for MessageRouter {
                     envelopes.push(envelope);
                 }
             }
-            let receive_spans = self.inner.spans.start_receive_spans(&envelopes);
+            let receive_spans = self.context.spans.start_receive_spans(&envelopes);
             let outcome = self.receive(received, envelopes, None).await;
             if outcome.is_ok() {
-                self.inner.spans.finish_spans(receive_spans);
+                self.context.spans.finish_spans(receive_spans);
             }
             timer.observe_duration();
             outcome.map_err(|error| match error {
@@ -759,109 +557,8 @@ mod tests {
         ADDITIONAL_NODE_INFOS_DIRECTORY, LocalNodeInfo, NETWORK_PARAMETERS_FILE, NetworkMap,
     };
 
-    const EPOCH: Epoch = [7; 16];
-
     fn name(organisation: &str) -> X500Name {
         X500Name::new(organisation, "London", "GB").unwrap()
-    }
-
-    fn tail(sequences: &[u64]) -> QueueTail {
-        let mut tail = QueueTail::default();
-        for sequence in sequences {
-            tail.push(EPOCH, *sequence, Arc::from([0; 8].as_slice()));
-        }
-        tail
-    }
-
-    fn after(tail: &QueueTail, after: u64, limit: usize) -> Option<Vec<u64>> {
-        let (epoch, messages) = tail.after(after, limit)?;
-        assert_eq!(epoch, EPOCH);
-        Some(messages.iter().map(|message| message.sequence).collect())
-    }
-
-    #[test]
-    fn tail_serves_only_contiguous_ranges() {
-        // Commits may be reported in any order.
-        let contiguous = tail(&[5, 4, 6]);
-        assert_eq!(after(&contiguous, 3, 10), Some(vec![4, 5, 6]));
-        assert_eq!(after(&contiguous, 3, 2), Some(vec![4, 5]));
-        assert_eq!(after(&contiguous, 6, 10), Some(vec![]));
-        assert_eq!(
-            after(&contiguous, 7, 10),
-            None,
-            "message 7 has not been reported"
-        );
-        assert_eq!(
-            after(&contiguous, 2, 10),
-            None,
-            "message 3 may be in the database"
-        );
-        // A short batch means that the queue is empty after it, so message 5 would never be
-        // fetched.
-        let gap = tail(&[4, 6]);
-        assert_eq!(after(&gap, 3, 10), None);
-        assert_eq!(after(&gap, 3, 1), Some(vec![4]));
-        assert_eq!(after(&gap, 5, 10), Some(vec![6]));
-    }
-
-    #[test]
-    fn tail_keeps_newest_and_drops_acknowledged() {
-        let limit = MAX_TAIL_MESSAGES as u64;
-        let mut full = tail(&(1..=limit + 3).collect::<Vec<_>>());
-        assert_eq!(full.messages.len(), MAX_TAIL_MESSAGES);
-        assert_eq!(
-            after(&full, 0, 10),
-            None,
-            "the oldest messages are only in the database"
-        );
-        assert_eq!(after(&full, 3, 2), Some(vec![4, 5]));
-        full.acknowledge(limit + 2);
-        assert_eq!(after(&full, limit + 2, 10), Some(vec![limit + 3]));
-        assert_eq!(full.bytes, 8);
-        // Clearing keeps the newest sequence number, even if older messages are reported late.
-        let mut cleared = tail(&[4, 6]);
-        cleared.clear();
-        cleared.push(EPOCH, 5, Arc::from([0; 8].as_slice()));
-        assert_eq!(
-            after(&cleared, 4, 10),
-            None,
-            "message 6 is only in the database"
-        );
-        assert_eq!(
-            after(&cleared, 5, 10),
-            None,
-            "message 6 is only in the database"
-        );
-        // A new epoch discards the messages of the previous one.
-        full.push([8; 16], 1, Arc::from([0; 8].as_slice()));
-        assert_eq!(full.messages.len(), 1);
-    }
-
-    #[test]
-    fn tail_cache_respects_total_limit() {
-        let mut tails = TailCache::default();
-        let peer = |number: usize| name(&format!("Party {number}"));
-        let body: Arc<[u8]> = Arc::from(vec![0; 1024 * 1024]);
-        let megabytes = 2 * MAX_TOTAL_TAIL_BYTES / body.len();
-        for number in 0..megabytes {
-            // One peer has far more messages than the others.
-            let peer = peer(if number % 4 == 0 { number } else { 1 });
-            tails.push(Queued {
-                peer,
-                sequence: number as u64 + 1,
-                epoch: EPOCH,
-                envelope: Arc::clone(&body),
-            });
-            assert!(tails.bytes <= MAX_TOTAL_TAIL_BYTES);
-            let sum: usize = tails.by_peer.values().map(|tail| tail.bytes).sum();
-            assert_eq!(tails.bytes, sum);
-        }
-        // The small tails were not evicted.
-        assert_eq!(tails.by_peer[&peer(0)].messages.len(), 1);
-        tails.acknowledge(&peer(0), 1);
-        assert_eq!(tails.by_peer[&peer(0)].messages.len(), 0);
-        let sum: usize = tails.by_peer.values().map(|tail| tail.bytes).sum();
-        assert_eq!(tails.bytes, sum);
     }
 
     /// Builds PartyA's network map, which contains PartyB and Worker. Worker provides the service

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quorate_flow::{
     Checkpoint, ClientId, Envelope, FlowId, FlowOutcome, FlowStart, FlowView, HostError, InboxId,
-    NetworkView, Origin, Reply, TraceContext,
+    MessageError, NetworkView, Origin, Reply, TraceContext,
 };
 use quorate_runtime::{Clock, Tasks};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
@@ -27,6 +27,17 @@ pub(crate) enum OperatorAction {
     Retry,
 }
 
+/// The reason why a checkpoint or message could not be read for a flow.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReadError {
+    #[error("the record is no longer in the database")]
+    Missing,
+    #[error(transparent)]
+    Store(quorate_storage::Error),
+    #[error(transparent)]
+    Decode(#[from] MessageError),
+}
+
 pub(super) enum DriverCommand {
     Start(StartRequest),
     Deliver {
@@ -43,13 +54,13 @@ pub(super) enum DriverCommand {
     },
     Loaded {
         flow: FlowId,
-        result: Result<Box<Checkpoint>, String>,
+        result: Result<Box<Checkpoint>, ReadError>,
         _permit: OwnedSemaphorePermit,
     },
     Fetched {
         flow: FlowId,
         inbox: InboxId,
-        result: Result<Box<Envelope>, String>,
+        result: Result<Box<Envelope>, ReadError>,
         _permit: OwnedSemaphorePermit,
     },
     /// All messages that were in the inbox at startup have been delivered.
@@ -80,6 +91,21 @@ pub(crate) struct DriverHandle {
 }
 
 impl DriverHandle {
+    /// Sends a command. It is dropped if the driver has stopped.
+    async fn send(&self, command: DriverCommand) {
+        let _ = self.commands.send(command).await;
+    }
+
+    /// Sends a command and waits for its reply. Returns `None` if the driver has stopped.
+    async fn request<T>(
+        &self,
+        command: impl FnOnce(oneshot::Sender<T>) -> DriverCommand,
+    ) -> Option<T> {
+        let (reply, response) = oneshot::channel();
+        self.send(command(reply)).await;
+        response.await.ok()
+    }
+
     /// Starts a flow and waits until the start is durable.
     pub(crate) async fn start(&self, start: FlowStart) -> Result<StartedFlow, StartError> {
         self.start_with_parent(start, None).await
@@ -91,34 +117,28 @@ impl DriverHandle {
         start: FlowStart,
         parent: Option<TraceContext>,
     ) -> Result<StartedFlow, StartError> {
-        let (reply, response) = oneshot::channel();
-        self.commands
-            .send(DriverCommand::Start(StartRequest {
+        let command = |reply| {
+            DriverCommand::Start(StartRequest {
                 start,
                 parent,
                 reply,
-            }))
-            .await
-            .map_err(|_| StartError::Stopping)?;
-        response.await.map_err(|_| StartError::Stopping)?
+            })
+        };
+        self.request(command).await.ok_or(StartError::Stopping)?
     }
 
     /// Restores flows from their stored checkpoints. All flows must be restored before the first
     /// message is delivered.
     pub(crate) async fn restore(&self, flows: Vec<Checkpoint>) {
-        let (done, restored) = oneshot::channel();
-        let _ = self
-            .commands
-            .send(DriverCommand::Restore(flows, done))
-            .await;
         // Wait for each batch, so that the checkpoints are not all queued in memory at once.
-        let _ = restored.await;
+        self.request(|done| DriverCommand::Restore(flows, done))
+            .await;
     }
 
     /// Notifies the driver that all inbox messages have been delivered, so that flow timers may
     /// fire.
     pub(crate) async fn notify_inbox_replayed(&self) {
-        let _ = self.commands.send(DriverCommand::InboxReplayed).await;
+        self.send(DriverCommand::InboxReplayed).await;
     }
 
     /// Delivers a message that is already durable in the inbox.
@@ -135,45 +155,33 @@ impl DriverHandle {
             _budget_permit,
         };
         // If the driver has stopped, the message stays in the inbox.
-        let _ = self.commands.send(message).await;
+        self.send(message).await;
     }
 
     /// Kills, pauses or retries a flow. Returns `false` if no such flow is running.
     pub(crate) async fn apply_action(&self, flow: FlowId, action: OperatorAction) -> bool {
-        let (reply, response) = oneshot::channel();
-        let sent = self
-            .commands
-            .send(DriverCommand::OperatorAction {
-                flow,
-                action,
-                reply,
-            })
-            .await;
-        sent.is_ok() && response.await.unwrap_or(false)
+        let command = |reply| DriverCommand::OperatorAction {
+            flow,
+            action,
+            reply,
+        };
+        self.request(command).await.unwrap_or(false)
     }
 
     /// Turns draining mode on or off.
     pub(crate) async fn set_draining(&self, draining: bool) {
-        let _ = self
-            .commands
-            .send(DriverCommand::SetDraining(draining))
-            .await;
+        self.send(DriverCommand::SetDraining(draining)).await;
     }
 
     /// Replaces the view of the network that flows see.
     pub(crate) async fn set_network_view(&self, network_view: Arc<NetworkView>) {
-        let _ = self
-            .commands
-            .send(DriverCommand::SetNetworkView(network_view))
-            .await;
+        self.send(DriverCommand::SetNetworkView(network_view)).await;
     }
 
     /// Returns all unfinished flows and the number of the latest change that they reflect, or
     /// `None` if the driver has stopped.
     pub(crate) async fn snapshot(&self) -> Option<(u64, Vec<FlowView>)> {
-        let (reply, response) = oneshot::channel();
-        let _ = self.commands.send(DriverCommand::Snapshot(reply)).await;
-        response.await.ok()
+        self.request(DriverCommand::Snapshot).await
     }
 
     /// Returns all unfinished flows.
@@ -183,9 +191,8 @@ impl DriverHandle {
 
     /// Returns the views of the given flows, omitting those that have finished.
     pub(crate) async fn views_of(&self, flows: Vec<FlowId>) -> Vec<FlowView> {
-        let (reply, response) = oneshot::channel();
-        let _ = self.commands.send(DriverCommand::Views(flows, reply)).await;
-        response.await.unwrap_or_default()
+        let command = |reply| DriverCommand::Views(flows, reply);
+        self.request(command).await.unwrap_or_default()
     }
 
     /// Returns the view of a flow, or `None` if it is unknown or has finished.
@@ -195,10 +202,8 @@ impl DriverHandle {
 
     /// Returns the id and origin of the running flow that has this client id.
     pub(crate) async fn find_by_client_id(&self, client_id: &ClientId) -> Option<(FlowId, Origin)> {
-        let (reply, response) = oneshot::channel();
-        let command = DriverCommand::FindByClientId(client_id.clone(), reply);
-        let _ = self.commands.send(command).await;
-        response.await.ok().flatten()
+        let command = |reply| DriverCommand::FindByClientId(client_id.clone(), reply);
+        self.request(command).await.flatten()
     }
 
     /// Waits for a flow without a client id to finish and returns its outcome. Returns `None` if
@@ -215,12 +220,8 @@ impl DriverHandle {
 
     /// Returns whether the driver still processes commands.
     pub(crate) async fn is_responsive(&self) -> bool {
-        let (reply, response) = oneshot::channel();
-        let sent = self
-            .commands
-            .send(DriverCommand::Views(Vec::new(), reply))
-            .await;
-        sent.is_ok() && response.await.is_ok()
+        let command = |reply| DriverCommand::Views(Vec::new(), reply);
+        self.request(command).await.is_some()
     }
 
     /// Returns the log of flow changes.

@@ -75,7 +75,7 @@ struct TrackedFlow {
 }
 
 /// The result of looking up a client id in the database.
-pub(super) type LookupResult = Result<Option<FlowRecord>, String>;
+pub(super) type LookupResult = Result<Option<FlowRecord>, quorate_storage::Error>;
 
 /// The unfinished flows, excluding responder flows.
 pub(super) struct StartRegistry {
@@ -162,7 +162,7 @@ impl StartRegistry {
             let store = self.store.clone();
             self.lookups.push(Box::pin(async move {
                 let stored = store.flow_by_client_id(&client_id).await;
-                (client_id, stored.map_err(|error| error_chain(&error)))
+                (client_id, stored)
             }));
         }
         None
@@ -194,7 +194,7 @@ impl StartRegistry {
         let result = match stored {
             Ok(None) => return Some(request),
             Ok(Some(record)) => match_existing(record.flow, &record.start, &request.start),
-            Err(error) => Err(StartError::Store(error.clone())),
+            Err(error) => Err(StartError::Store(error_chain(error))),
         };
         let _ = request.reply.send(result);
         None

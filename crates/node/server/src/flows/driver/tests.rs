@@ -2,12 +2,11 @@
 //! application.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use quorate_flow::{
-    App, Context, Finality, Flow, FlowRegistry, FlowTimeout, HostRequest, InboxId, Limits, Owner,
-    Recording, Reply, RetryPolicy, SideEffect, SignaturePolicy, StatesToRecord,
+    App, Context, Finality, Flow, FlowRegistry, FlowTimeout, InboxId, Limits, Owner, Recording,
+    Reply, RetryPolicy, SideEffect, SignaturePolicy, StatesToRecord,
 };
 use quorate_identity::{
     CertificateAuthority, KeyPair, NodeKeys, Party, SecureHash, SignatureScheme, UnixTime, X500Name,
@@ -18,7 +17,7 @@ use quorate_ledger::{
     Command, Contract, ContractRef, SignedTransaction, TransactionBuilder, TransactionState, TxId,
 };
 use quorate_runtime::Metrics;
-use quorate_storage::lease::{AcquireOutcome, Candidate, Holder, Policy};
+use quorate_storage::lease::{Candidate, Holder, Policy};
 use quorate_storage::{Options, Relevance, WriterExit, migrate};
 use quorate_testkit::log_capture::LogCapture;
 use serde::{Deserialize, Serialize};
@@ -41,78 +40,44 @@ struct Recorder {
     transactions: Vec<SignedTransaction>,
 }
 
-/// A flow whose side effect panics.
+/// A flow that performs the named side effect.
 #[derive(Serialize, Deserialize)]
-struct Panicking {}
-
-struct PanickingEffect;
-
-impl SideEffect for PanickingEffect {
-    fn perform(
-        &self,
-        _: String,
-        _: serde_json::Value,
-    ) -> Pin<Box<dyn Future<Output = Result<serde_json::Value, HostError>> + Send>> {
-        panic!("bang");
-    }
+struct Perform {
+    effect: String,
 }
 
-/// A flow whose side effect hangs on the first attempt.
-#[derive(Serialize, Deserialize)]
-struct Hanging {}
+enum FaultyEffect {
+    Panic,
+    HangOnce(AtomicBool),
+    Unavailable,
+}
 
-#[derive(Default)]
-struct HangingEffect(std::sync::atomic::AtomicBool);
-
-impl SideEffect for HangingEffect {
+impl SideEffect for FaultyEffect {
     fn perform(
         &self,
         _: String,
         _: serde_json::Value,
-    ) -> Pin<Box<dyn Future<Output = Result<serde_json::Value, HostError>> + Send>> {
-        let again = self.0.swap(true, std::sync::atomic::Ordering::Relaxed);
-        Box::pin(async move {
-            match again {
-                true => Ok(serde_json::Value::Null),
-                false => std::future::pending().await,
+    ) -> BoxFuture<'static, Result<serde_json::Value, HostError>> {
+        match self {
+            Self::Panic => panic!("bang"),
+            Self::HangOnce(hung) if !hung.swap(true, Ordering::Relaxed) => {
+                Box::pin(std::future::pending())
             }
-        })
+            Self::HangOnce(_) => Box::pin(async { Ok(serde_json::Value::Null) }),
+            Self::Unavailable => {
+                Box::pin(async { Err(HostError::Transient("the printer is offline".to_owned())) })
+            }
+        }
     }
 }
 
-/// A flow whose side effect always fails with a transient error.
-#[derive(Serialize, Deserialize)]
-struct Retrying {}
-
-struct UnavailableEffect;
-
-impl SideEffect for UnavailableEffect {
-    fn perform(
-        &self,
-        _: String,
-        _: serde_json::Value,
-    ) -> Pin<Box<dyn Future<Output = Result<serde_json::Value, HostError>> + Send>> {
-        Box::pin(async { Err(HostError::Transient("the printer is offline".to_owned())) })
-    }
-}
-
-impl Flow for Retrying {
-    const NAME: &'static str = "faulty.Retrying";
+impl Flow for Perform {
+    const NAME: &'static str = "faulty.Perform";
     const STARTABLE_BY_RPC: bool = true;
     type Output = ();
 
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
-        ctx.side_effect("away", &()).await
-    }
-}
-
-impl Flow for Hanging {
-    const NAME: &'static str = "faulty.Hanging";
-    const STARTABLE_BY_RPC: bool = true;
-    type Output = ();
-
-    async fn call(self, ctx: Context) -> Result<(), FlowError> {
-        ctx.side_effect("hang", &()).await
+        ctx.side_effect(&self.effect, &()).await
     }
 }
 
@@ -124,16 +89,6 @@ impl Flow for Recorder {
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
         ctx.record(self.transactions, StatesToRecord::None, Finality::Final)
             .await
-    }
-}
-
-impl Flow for Panicking {
-    const NAME: &'static str = "faulty.Panicking";
-    const STARTABLE_BY_RPC: bool = true;
-    type Output = ();
-
-    async fn call(self, ctx: Context) -> Result<(), FlowError> {
-        ctx.side_effect("bang", &()).await
     }
 }
 
@@ -152,16 +107,14 @@ impl App for FaultyApp {
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
         registry.flow::<Recorder>();
-        registry.flow::<Panicking>();
-        registry.flow::<Hanging>();
-        registry.flow::<Retrying>();
+        registry.flow::<Perform>();
     }
 
     fn side_effects(&self) -> Vec<(&'static str, Arc<dyn SideEffect>)> {
         vec![
-            ("bang", Arc::new(PanickingEffect)),
-            ("away", Arc::new(UnavailableEffect)),
-            ("hang", Arc::new(HangingEffect::default())),
+            ("bang", Arc::new(FaultyEffect::Panic)),
+            ("away", Arc::new(FaultyEffect::Unavailable)),
+            ("hang", Arc::new(FaultyEffect::HangOnce(false.into()))),
         ]
     }
 }
@@ -169,7 +122,7 @@ impl App for FaultyApp {
 /// The core services of an active node, without any network listeners.
 struct TestNode {
     flows: DriverHandle,
-    router: MessageRouter,
+    router: Arc<MessageRouter>,
     writer: Writer,
     store: Store,
     tasks: Tasks,
@@ -216,12 +169,8 @@ impl TestNode {
             .unwrap();
         migrate::execute(&store).await.unwrap();
         let holder = Holder::this_process("test", "/");
-        let attempt = Candidate::new(&store, "node", holder, Policy::Always)
-            .try_acquire()
-            .await;
-        let Ok(AcquireOutcome::Acquired(fence)) = attempt else {
-            panic!("the lease was not acquired: {attempt:?}");
-        };
+        let mut candidate = Candidate::new(&store, "node", holder, Policy::Always);
+        let fence = candidate.acquire().await.unwrap();
         let owner = Owner {
             instance: "test:/".to_owned(),
             generation: fence.generation(),
@@ -316,7 +265,23 @@ impl TestNode {
             .expect("the start request gets a response before the timeout")
     }
 
-    /// Polls `probe` until it returns `UnidentifiedUnit`.
+    async fn perform(&self, effect: &str, id: &str) -> StartedFlow {
+        let arguments = serde_json::json!({ "effect": effect }).to_string();
+        self.start(Perform::NAME, &arguments, id).await.unwrap()
+    }
+
+    /// Returns a message from the node to itself that belongs to no session.
+    fn stray_message(&self, sequence: u64) -> Envelope {
+        let (me, body) = (&self.me.name, quorate_flow::SessionMessage::End);
+        let session = (quorate_flow::SessionId::from_bytes([3; 16]), true);
+        let owner = Owner {
+            instance: "test:/".to_owned(),
+            generation: 1,
+        };
+        Envelope::new(me.clone(), me.clone(), session, sequence, owner, body)
+    }
+
+    /// Polls `probe` until it returns `Some`.
     async fn wait_until<T>(&self, mut probe: impl AsyncFnMut() -> Option<T>) -> T {
         let waiting = async {
             loop {
@@ -424,8 +389,8 @@ async fn rejected_start_frees_client_id() {
 #[tokio::test]
 async fn concurrent_starts_with_one_client_id_share_flow() {
     let node = TestNode::new().await;
-    let starts = (0..20).map(|_| node.start(Panicking::NAME, "{}", "order 1"));
-    let started: Vec<StartedFlow> = futures::future::try_join_all(starts).await.unwrap();
+    let starts = (0..20).map(|_| node.perform("bang", "order 1"));
+    let started: Vec<StartedFlow> = futures::future::join_all(starts).await;
     let flows: BTreeSet<FlowId> = started.iter().map(|start| start.flow).collect();
     assert_eq!(flows.len(), 1);
     let first = started.iter().filter(|start| !start.reattached).count();
@@ -435,7 +400,7 @@ async fn concurrent_starts_with_one_client_id_share_flow() {
 #[tokio::test]
 async fn panicking_request_hospitalises_flow() {
     let node = TestNode::new().await;
-    let started = node.start(Panicking::NAME, "{}", "order 1").await.unwrap();
+    let started = node.perform("bang", "order 1").await;
     let hospitalised = node
         .wait_until(async || {
             let view = node.flows.view(started.flow).await?;
@@ -469,7 +434,7 @@ async fn panicking_request_hospitalises_flow() {
 async fn retried_request_appears_in_log_and_hospital() {
     let log_capture = LogCapture::start(|metadata| *metadata.level() == tracing::Level::WARN);
     let node = TestNode::new().await;
-    let started = node.start(Retrying::NAME, "{}", "order 1").await.unwrap();
+    let started = node.perform("away", "order 1").await;
     let line = log_capture.wait_for("the printer is offline").await;
     // The clock is frozen, so there is no second attempt.
     let now = Timestamp::from_seconds(NOW.0);
@@ -489,7 +454,7 @@ async fn retried_request_appears_in_log_and_hospital() {
     assert_eq!(record.next_attempt_at, Some(next_attempt));
 
     // A second flow that fails for the same reason is not logged again.
-    let another = node.start(Retrying::NAME, "{}", "order 2").await.unwrap();
+    let another = node.perform("away", "order 2").await;
     node.wait_until(async || node.flows.view(another.flow).await?.transient_failure)
         .await;
     let lines = log_capture.take();
@@ -500,7 +465,7 @@ async fn retried_request_appears_in_log_and_hospital() {
 #[tokio::test]
 async fn operator_action_cancels_hanging_request() {
     let node = TestNode::new().await;
-    let started = node.start(Hanging::NAME, "{}", "order 1").await.unwrap();
+    let started = node.perform("hang", "order 1").await;
     let flow = started.flow;
     let is_waiting = async || {
         let view = node.flows.view(flow).await?;
@@ -524,17 +489,7 @@ async fn operator_action_cancels_hanging_request() {
 async fn already_processed_message_is_harmless() {
     let node = TestNode::new().await;
     // The message belongs to no session, so the driver discards it, but it is not in the inbox.
-    let envelope = Envelope::new(
-        node.me.name.clone(),
-        node.me.name.clone(),
-        (quorate_flow::SessionId::from_bytes([3; 16]), true),
-        7,
-        Owner {
-            instance: "test:/".to_owned(),
-            generation: 1,
-        },
-        quorate_flow::SessionMessage::End,
-    );
+    let envelope = node.stray_message(7);
     let inbox = InboxId {
         peer: node.me.name.clone(),
         sequence: 9,
@@ -552,17 +507,7 @@ async fn already_processed_message_is_harmless() {
 #[tokio::test]
 async fn loopback_messages_wait_for_router_to_open() {
     let node = TestNode::new().await;
-    let envelope = Envelope::new(
-        node.me.name.clone(),
-        node.me.name.clone(),
-        (quorate_flow::SessionId::from_bytes([3; 16]), true),
-        0,
-        Owner {
-            instance: "test:/".to_owned(),
-            generation: 1,
-        },
-        quorate_flow::SessionMessage::End,
-    );
+    let envelope = node.stray_message(0);
     let mut unit = UnitOfWork::new();
     unit.outgoing.push(envelope);
     let committed = node.writer.commit(unit).await.unwrap();

@@ -10,10 +10,7 @@ use quorate_ledger::DecodeError;
 use quorate_ledger::limits::MAX_NETWORK_FILE_BYTES;
 use quorate_ledger::network::{
     NetworkError, NetworkParameters, NodeInfo, SignedNetworkParameters, SignedNodeInfo,
-    SignedParametersUpdate,
 };
-
-use super::parameters::ParametersProposal;
 
 /// The subdirectory of a node's base directory that holds the node infos of other nodes.
 pub const ADDITIONAL_NODE_INFOS_DIRECTORY: &str = "additional-node-infos";
@@ -91,30 +88,15 @@ pub enum NetworkFileError {
     },
 }
 
-const NODE_INFO: &str = "signed node info";
-const PARAMETERS: &str = "signed network parameters";
-const UPDATE: &str = "signed network parameters proposal";
-
 /// Reads and verifies a node info file.
 pub(crate) fn read_node_info(
     path: &Path,
     trust_root: &Certificate,
     now: UnixTime,
 ) -> Result<(SignedNodeInfo, NodeInfo), NetworkFileError> {
-    let bytes = read(path, NODE_INFO)?;
-    let signed = SignedNodeInfo::decode(&bytes).map_err(|source| NetworkFileError::Malformed {
-        path: path.to_owned(),
-        expected: NODE_INFO,
-        source,
-    })?;
-    let info = signed
-        .verify(trust_root, now)
-        .map_err(|source| NetworkFileError::Rejected {
-            path: path.to_owned(),
-            expected: NODE_INFO,
-            source,
-        })?;
-    Ok((signed, info))
+    read_signed(path, "signed node info", SignedNodeInfo::decode, |signed| {
+        signed.verify(trust_root, now).map(|info| (signed, info))
+    })
 }
 
 /// Reads and verifies a network parameters file.
@@ -123,43 +105,29 @@ pub(crate) fn read_parameters(
     trust_root: &Certificate,
     now: UnixTime,
 ) -> Result<(SignedNetworkParameters, NetworkParameters), NetworkFileError> {
-    let bytes = read(path, PARAMETERS)?;
-    let signed =
-        SignedNetworkParameters::decode(&bytes).map_err(|source| NetworkFileError::Malformed {
-            path: path.to_owned(),
-            expected: PARAMETERS,
-            source,
-        })?;
-    let parameters =
-        signed
-            .verify(trust_root, now)
-            .map_err(|source| NetworkFileError::Rejected {
-                path: path.to_owned(),
-                expected: PARAMETERS,
-                source,
-            })?;
-    Ok((signed, parameters))
+    let expected = "signed network parameters";
+    read_signed(path, expected, SignedNetworkParameters::decode, |signed| {
+        let parameters = signed.verify(trust_root, now)?;
+        Ok((signed, parameters))
+    })
 }
 
-/// Reads and verifies a file with proposed network parameters.
-pub(crate) fn read_proposal(
+/// Reads, decodes and verifies a file. `expected` describes its content in errors.
+pub(super) fn read_signed<S, T>(
     path: &Path,
-    trust_root: &Certificate,
-    now: UnixTime,
-) -> Result<ParametersProposal, NetworkFileError> {
-    let bytes = read(path, UPDATE)?;
-    let signed =
-        SignedParametersUpdate::decode(&bytes).map_err(|source| NetworkFileError::Malformed {
-            path: path.to_owned(),
-            expected: UPDATE,
-            source,
-        })?;
-    ParametersProposal::verify(signed, trust_root, now).map_err(|source| {
-        NetworkFileError::Rejected {
-            path: path.to_owned(),
-            expected: UPDATE,
-            source,
-        }
+    expected: &'static str,
+    decode: impl FnOnce(&[u8]) -> Result<S, DecodeError>,
+    verify: impl FnOnce(S) -> Result<T, NetworkError>,
+) -> Result<T, NetworkFileError> {
+    let signed = decode(&read(path, expected)?).map_err(|source| NetworkFileError::Malformed {
+        path: path.to_owned(),
+        expected,
+        source,
+    })?;
+    verify(signed).map_err(|source| NetworkFileError::Rejected {
+        path: path.to_owned(),
+        expected,
+        source,
     })
 }
 

@@ -19,8 +19,8 @@ use tokio::sync::watch;
 
 use super::NetworkMapError;
 use super::files::{
-    FileChange, NETWORK_PARAMETERS_FILE, PARAMETERS_UPDATE_FILE, WatchedFile, read_parameters,
-    read_proposal, write_public,
+    FileChange, NETWORK_PARAMETERS_FILE, NetworkFileError, PARAMETERS_UPDATE_FILE, WatchedFile,
+    read_parameters, read_signed, write_public,
 };
 
 /// Verified network parameters together with their signed form.
@@ -51,6 +51,18 @@ impl ParametersProposal {
     #[must_use]
     pub fn hash(&self) -> SecureHash {
         self.update.parameters.hash()
+    }
+
+    /// Reads and verifies a file with proposed network parameters.
+    pub(crate) fn read(
+        path: &Path,
+        trust_root: &Certificate,
+        now: UnixTime,
+    ) -> Result<Self, NetworkFileError> {
+        let expected = "signed network parameters proposal";
+        read_signed(path, expected, SignedParametersUpdate::decode, |signed| {
+            Self::verify(signed, trust_root, now)
+        })
     }
 
     /// Verifies a signed proposal against the trust root.
@@ -170,7 +182,7 @@ impl ParametersWatcher {
     fn poll_proposal_file(&mut self, now: UnixTime) -> bool {
         let change = self
             .update_file
-            .poll(|path| read_proposal(path, &self.trust_root, now));
+            .poll(|path| ParametersProposal::read(path, &self.trust_root, now));
         let proposal = match change {
             FileChange::Unchanged => return false,
             FileChange::Removed => return self.known.proposed.take().is_some(),

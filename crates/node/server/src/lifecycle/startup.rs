@@ -1,0 +1,421 @@
+//! The steps that start the services of an active node. Their order is left to
+//! [`ActiveNode::start`](super::active::ActiveNode::start).
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use quorate_flow::standard::NODE_INFOS;
+use quorate_flow::{Limits, Machine, Owner, RetryPolicy};
+use quorate_identity::{NodeKeys, SigningKey, X500Name};
+use quorate_messaging::{Handle as Messaging, Security};
+use quorate_notary::{
+    LocalDatabaseProvider, NotaryHandle, NotaryMetrics, Service, SharedDatabaseProvider,
+    UniquenessProvider,
+};
+use quorate_runtime::{Tasks, Traces, in_use};
+use quorate_storage::migrate::Backfill;
+use quorate_storage::{CommitError, Fence, Relevance, Store, UnitOfWork, Writer, WriterExit};
+use tokio::sync::watch;
+
+use super::notary::enforce_sole_provider;
+use super::prepared::{PreparedNode, certificate_clock, unrecorded_identities};
+use crate::error::NodeError;
+use crate::flows::dispatch::InboxDispatcher;
+use crate::flows::driver::{self, DriverContext, DriverHandle, FlowDriver};
+use crate::flows::host::FlowHost;
+use crate::flows::node_info_exchange::NodeInfoExchange;
+use crate::flows::system::SystemFlows;
+use crate::maintenance::{MaintenanceScheduler, MaintenanceTask, TableCleaner};
+use crate::metrics::{
+    FlowMetrics, InFlightMetrics, MaintenanceMetrics, NotaryCheckMetrics, RouterMetrics,
+};
+use crate::network::agreement::ParametersAcceptor;
+use crate::network::map::NetworkSnapshot;
+use crate::network::router::spans::MessageSpans;
+use crate::network::router::{MessageRouter, RouterContext};
+
+/// The number of flows read per database query when flows are restored.
+const FLOWS_PAGE_SIZE: u32 = 1_000;
+
+/// What all steps share.
+pub(super) struct Startup<'a> {
+    prepared: &'a PreparedNode,
+    core: &'a Tasks,
+    writers: &'a Tasks,
+    pub(super) writer: Writer,
+    pub(super) traces: Traces,
+}
+
+impl<'a> Startup<'a> {
+    /// Starts the database writer in `writers`, and the trace exporter in `core`.
+    pub(super) fn new(
+        prepared: &'a PreparedNode,
+        fence: Fence,
+        core: &'a Tasks,
+        writers: &'a Tasks,
+    ) -> Self {
+        let our_keys = signing_keys(&prepared.keys).map(|key| key.public().clone());
+        let (writer, service) = prepared.store.writer(fence, Relevance::from_keys(our_keys));
+        let core_shutdown = core.shutdown().clone();
+        let service = service.with_metrics(&prepared.metrics);
+        // The writer exits last, once all handles to it have been dropped.
+        writers.spawn("writer", async move {
+            if let WriterExit::Fenced(error) = service.run().await {
+                core_shutdown.fail(Arc::new(CommitError::Fenced(error)));
+            }
+        });
+
+        let traces = match &prepared.configuration.telemetry {
+            None => Traces::disabled(),
+            Some(endpoint) => {
+                let instance = &prepared.instance_info;
+                let resource = vec![
+                    ("service.name", instance.legal_name.to_string()),
+                    ("service.instance.id", instance.instance.clone()),
+                    ("service.version", instance.release.clone()),
+                ];
+                Traces::start(endpoint.clone(), resource, &prepared.metrics, core)
+            }
+        };
+        Self {
+            prepared,
+            core,
+            writers,
+            writer,
+            traces,
+        }
+    }
+
+    fn owner(&self) -> Owner {
+        Owner {
+            instance: self.prepared.instance_info.instance.clone(),
+            generation: self.writer.fence().generation(),
+        }
+    }
+
+    fn own_names(&self) -> BTreeSet<X500Name> {
+        self.prepared.keys.served_names().into_iter().collect()
+    }
+
+    /// Records the node's identities and completes pending backfills.
+    pub(super) async fn update_database(&self) -> Result<(), NodeError> {
+        let PreparedNode { store, keys, .. } = self.prepared;
+        for (setting, identity) in unrecorded_identities(store, keys).await? {
+            let unit = UnitOfWork::setting(setting, Some(identity));
+            self.writer.commit(unit).await?;
+        }
+        // Backfill the application tables before any vault query can filter on them.
+        let mut backfill = Backfill::new(store).await?;
+        while let Some(unit) = backfill.next_unit().await? {
+            self.writer.commit(unit).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn start_acceptor(&self) -> Result<Arc<ParametersAcceptor>, NodeError> {
+        let agreement = self.prepared.agreement.clone();
+        let state = agreement.reload().await?;
+        let acceptor = Arc::new(ParametersAcceptor::new(
+            agreement,
+            state,
+            self.writer.clone(),
+        ));
+        let activation = Arc::clone(&acceptor).run(self.core.shutdown().clone());
+        self.core.spawn("network parameter activation", activation);
+        Ok(acceptor)
+    }
+
+    /// Creates the flow state machine. Its timers do not fire until the inbox has been replayed.
+    pub(super) fn machine(&self, snapshot: &NetworkSnapshot, draining: bool) -> Machine {
+        let PreparedNode {
+            configuration,
+            applications,
+            ..
+        } = self.prepared;
+        let network_view = snapshot.network_view(
+            applications.contract_codes(),
+            configuration.flow_timeout.clone(),
+        );
+        let mut machine = Machine::new(
+            Arc::clone(&applications.registry),
+            Arc::new(network_view),
+            self.owner(),
+            Limits::default(),
+            RetryPolicy {
+                signing: configuration.crypto_services.flow_retries,
+                ..RetryPolicy::default()
+            },
+        );
+        machine.set_draining(draining);
+        machine.set_replaying_inbox(true);
+        machine
+    }
+
+    /// Starts the flow driver, the message router and the notary.
+    pub(super) async fn start_flows(
+        &self,
+        machine: Machine,
+        flow_snapshot: watch::Receiver<Arc<NetworkSnapshot>>,
+    ) -> Result<(DriverHandle, Arc<MessageRouter>, Arc<FlowHost>), NodeError> {
+        let (prepared, writer, core) = (self.prepared, &self.writer, self.core);
+        let (flows, command_channel) = driver::command_channel(&prepared.clock, core);
+        let (notary_service, notary) = self.build_notary().await?.unzip();
+        let router_context = RouterContext {
+            store: prepared.store.clone(),
+            writer: writer.clone(),
+            consumer: Box::new(InboxDispatcher {
+                flows: flows.clone(),
+                notary: notary.clone(),
+            }),
+            network: prepared.network.clone(),
+            own_names: self.own_names(),
+            metrics: RouterMetrics::new(&prepared.metrics),
+            spans: MessageSpans::new(self.traces.clone(), prepared.clock.clone()),
+        };
+        let router = MessageRouter::new(router_context, core);
+        let node_infos = NodeInfoExchange {
+            map: prepared.introducer.clone(),
+            flow_snapshot,
+            writer: writer.clone(),
+        };
+        let host = FlowHost::new(
+            prepared.store.clone(),
+            writer.clone(),
+            signing_keys(&prepared.keys).cloned().collect(),
+            prepared.keys.legal_identity().key().public().clone(),
+            &prepared.applications,
+            prepared.network.clone(),
+            notary,
+        );
+        let host = Arc::new(host.with_effect(NODE_INFOS, Arc::new(node_infos)));
+        let context = DriverContext {
+            machine,
+            writer: writer.clone(),
+            store: prepared.store.clone(),
+            host: Arc::clone(&host),
+            router: Arc::clone(&router),
+            clock: prepared.clock.clone(),
+            entropy: prepared.entropy.clone(),
+            metrics: FlowMetrics::new(&prepared.metrics),
+            traces: self.traces.clone(),
+            tasks: core.clone(),
+        };
+        core.spawn_essential("flows", FlowDriver::new(context, command_channel).run());
+        if let Some(service) = notary_service {
+            let router = router.clone();
+            service.start(core, Arc::new(move |queued| router.enqueued(queued)));
+        }
+        Ok((flows, router, host))
+    }
+
+    /// Builds this node's notary service without starting it. Returns `None` if the node is not a
+    /// notary.
+    async fn build_notary(&self) -> Result<Option<(Service, NotaryHandle)>, NodeError> {
+        let (prepared, writer, core) = (self.prepared, &self.writer, self.core);
+        let Some((identity, options)) = prepared.notary_identity(self.owner()) else {
+            return Ok(None);
+        };
+        let provider: Arc<dyn UniquenessProvider> = match &prepared.notary_database {
+            Some(shared) => Arc::new(SharedDatabaseProvider::new(
+                shared.start_writer(core, self.writers).await?,
+                writer.clone(),
+            )),
+            None => {
+                let own_name = prepared.instance_info.legal_name.clone();
+                let (notary, network) = (identity.party.name.clone(), prepared.network.clone());
+                enforce_sole_provider(notary, own_name, network, core)?;
+                Arc::new(LocalDatabaseProvider::new(writer.clone()))
+            }
+        };
+        let directory = {
+            let network = prepared.network.clone();
+            Arc::new(move |name: &X500Name| network.borrow().party(name).cloned())
+        };
+        let metrics = NotaryMetrics::new(&prepared.metrics);
+        let clock = prepared.clock.clone();
+        Ok(Some(Service::new(
+            identity, options, provider, directory, clock, metrics,
+        )))
+    }
+
+    /// Restores the unfinished flows, and then replays the inbox.
+    pub(super) async fn resume_work(
+        &self,
+        flows: &DriverHandle,
+        router: &MessageRouter,
+    ) -> Result<(), NodeError> {
+        let prepared = self.prepared;
+        if prepared.pause_flows.load(Ordering::Relaxed) {
+            self.writer.commit(UnitOfWork::paused()).await?;
+            prepared.pause_flows.store(false, Ordering::Relaxed);
+            tracing::info!("existing flows are paused until an operator retries them");
+        }
+        restore_flows(&prepared.store, flows).await?;
+        let pending = router.replay_inbox().await?;
+        if pending > 0 {
+            tracing::info!(messages = pending, "replaying messages from the inbox");
+        }
+        flows.notify_inbox_replayed().await;
+        Ok(())
+    }
+
+    /// Opens the P2P port and starts sending. Returns the messaging handle and the port's address.
+    pub(super) async fn start_messaging(
+        &self,
+        flows: &DriverHandle,
+        router: &Arc<MessageRouter>,
+        flow_snapshot: watch::Sender<Arc<NetworkSnapshot>>,
+    ) -> Result<(Messaging, SocketAddr), NodeError> {
+        let prepared = self.prepared;
+        let options = prepared.messaging_options()?;
+        let network = prepared.network.clone();
+        let mut security =
+            Security::from_node_keys(&prepared.keys, certificate_clock(&prepared.clock))
+                .with_serving_names(move |party| network.borrow().serving_nodes(party));
+        if prepared.configuration.external_bridge.is_some() {
+            security = security.behind_firewall(prepared.bridge_link.clone());
+        }
+        let bind = || async {
+            quorate_messaging::Messaging::bind(
+                options.clone(),
+                security.clone(),
+                router.clone(),
+                router.clone(),
+                prepared.entropy.clone(),
+            )
+        };
+        let messaging = in_use::retry_bind(bind).await?;
+        let address = messaging.address();
+        let messaging = messaging.start(self.core);
+        self.follow_network(flows, &messaging, options.max_message_bytes, flow_snapshot);
+        router.open(messaging.clone()).await?;
+        Ok((messaging, address))
+    }
+
+    /// Spawns a task that passes network map changes on to flows and messaging.
+    ///
+    /// `max_message_bytes` is the limit that messaging was started with. It applies until messaging
+    /// stops, even if the network parameters raise the limit. Each snapshot is published on
+    /// `snapshot_tx` after it has been handed to the flows, so that other tasks can wait for that.
+    fn follow_network(
+        &self,
+        flows: &DriverHandle,
+        messaging: &Messaging,
+        max_message_bytes: usize,
+        snapshot_tx: watch::Sender<Arc<NetworkSnapshot>>,
+    ) {
+        let (prepared, tasks, own_names) = (self.prepared, self.core, self.own_names());
+        let mut network = prepared.network.clone();
+        let timeout = prepared.configuration.flow_timeout.clone();
+        let codes = prepared.applications.contract_codes();
+        let (flows, messaging) = (flows.clone(), messaging.clone());
+        let set_addresses = move |snapshot: &NetworkSnapshot| {
+            for party in snapshot
+                .parties()
+                .filter(|party| !own_names.contains(&party.name))
+            {
+                messaging.set_addresses(&party.name, snapshot.addresses(&party.name));
+            }
+        };
+        // Do not mark the snapshot as seen. Flows started with an earlier snapshot and must receive
+        // every change since then.
+        set_addresses(&network.borrow());
+        let shutdown = tasks.shutdown().clone();
+        tasks.spawn("network map follower", async move {
+            loop {
+                tokio::select! {
+                    () = shutdown.requested() => return,
+                    changed = network.changed() => if changed.is_err() { return },
+                }
+                let snapshot = Arc::clone(&network.borrow_and_update());
+                set_addresses(&snapshot);
+                let mut network_view = snapshot.network_view(codes.clone(), timeout.clone());
+                network_view.max_message_size =
+                    network_view.max_message_size.min(max_message_bytes);
+                flows.set_network_view(Arc::new(network_view)).await;
+                snapshot_tx.send_replace(snapshot);
+            }
+        });
+    }
+
+    pub(super) fn start_maintenance(&self) {
+        let prepared = self.prepared;
+        let Some(mode) = prepared.configuration.maintenance.clone() else {
+            return;
+        };
+        let tables = TableCleaner {
+            store: prepared.store.clone(),
+            writer: self.writer.clone(),
+            shutdown: self.core.shutdown().clone(),
+        };
+        let maintenance = MaintenanceScheduler {
+            mode: mode.clone(),
+            clock: prepared.clock.clone(),
+            shutdown: self.core.shutdown().clone(),
+            metrics: MaintenanceMetrics::new(&prepared.metrics),
+        };
+        let network = prepared.network.clone();
+        let tasks = move || {
+            let horizon = network.borrow().parameters().event_horizon();
+            MaintenanceTask::from_config(&mode, horizon)
+        };
+        self.core
+            .spawn("maintenance", maintenance.run(tables, tasks));
+    }
+
+    pub(super) fn start_system_flows(&self, flows: &DriverHandle) {
+        let (prepared, core) = (self.prepared, self.core);
+        let system_flows = SystemFlows {
+            flows: flows.clone(),
+            clock: prepared.clock.clone(),
+            shutdown: core.shutdown().clone(),
+        };
+        if let Some(check) = prepared.configuration.notary_health_check {
+            let metrics = NotaryCheckMetrics::new(&prepared.metrics);
+            let checks =
+                system_flows
+                    .clone()
+                    .check_notaries(check, prepared.network.clone(), metrics);
+            core.spawn("notary health checks", checks);
+        }
+        let in_flight = InFlightMetrics::new(&prepared.metrics);
+        let review = system_flows.recover_in_flight(prepared.store.clone(), in_flight);
+        core.spawn("in-flight transaction recovery", review);
+    }
+}
+
+/// Returns the keys of the node's legal identity and of its notary service, if it has one.
+fn signing_keys(keys: &NodeKeys) -> impl Iterator<Item = &SigningKey> {
+    let identities = std::iter::once(keys.legal_identity()).chain(keys.notary_service());
+    identities.map(|identity| identity.key())
+}
+
+/// Loads all unfinished flows into the driver. A flow whose database rows are unreadable waits for
+/// an operator.
+async fn restore_flows(store: &Store, flows: &DriverHandle) -> Result<(), NodeError> {
+    let (mut count, mut after) = (0, None);
+    loop {
+        let page = store.unfinished_flows(after, FLOWS_PAGE_SIZE).await?;
+        for checkpoint in &page.flows {
+            if let Some(damage) = &checkpoint.damage {
+                tracing::error!(
+                    flow = %checkpoint.flow,
+                    damage,
+                    "cannot read a flow's database rows; repair the rows and retry the flow, \
+                     or kill it"
+                );
+            }
+        }
+        count += page.flows.len();
+        after = page.next;
+        flows.restore(page.flows).await;
+        if after.is_none() {
+            if count > 0 {
+                tracing::info!(flows = count, "restored flows");
+            }
+            return Ok(());
+        }
+    }
+}
