@@ -237,6 +237,7 @@ impl WatchedFile {
         }
         match read(&self.path) {
             Ok(content) => {
+                self.last_failed = None;
                 self.seen = fingerprint;
                 FileChange::Updated(content)
             }
@@ -279,5 +280,22 @@ impl FileFingerprint {
                 metadata.ctime_nsec(),
             ),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A read can fail without the file being at fault, for example because of an I/O error or a
+    /// certificate that is not valid yet.
+    #[test]
+    fn successful_read_clears_earlier_failure() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut watched = WatchedFile::new(file.path().to_owned());
+        watched.poll::<()>(|path| Err(NetworkFileError::NotAFile { path: path.into() }));
+        assert!(watched.is_invalid());
+        assert!(matches!(watched.poll(|_| Ok(())), FileChange::Updated(())));
+        assert!(!watched.is_invalid());
     }
 }
