@@ -47,7 +47,7 @@ pub use report::{
 };
 
 /// The name of the directory in which the bootstrapper keeps its state between runs.
-pub const BOOTSTRAPPER_DIRECTORY: &str = ".bootstrapper";
+const BOOTSTRAPPER_DIRECTORY: &str = ".bootstrapper";
 
 /// Options for the network bootstrapper.
 #[derive(Debug, Clone, Default)]

@@ -69,10 +69,10 @@ pub const FILE_NAME: &str = "node.conf";
 
 /// The default interval for polling `additional-node-infos`. Polling is cheap, and nodes that start
 /// in any order should discover each other quickly.
-pub const DEFAULT_NODE_INFO_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const DEFAULT_NODE_INFO_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum number of P2P addresses that a node may advertise.
-pub const MAX_ADVERTISED_ADDRESSES: usize = 16;
+const MAX_ADVERTISED_ADDRESSES: usize = 16;
 
 /// A node's validated configuration, with all defaults filled in.
 #[derive(Debug, Clone)]

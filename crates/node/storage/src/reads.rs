@@ -450,7 +450,8 @@ impl Store {
             let sql = "SELECT o.sequence, CAST(LENGTH(o.envelope) AS BIGINT), COALESCE(o.epoch, p.epoch)
                        FROM outbox o JOIN outbox_peers p ON p.peer = o.peer
                        WHERE o.peer = $1 AND o.sequence > $2 ORDER BY o.sequence LIMIT $3";
-            let size_rows = reader.fetch(operation, sql, values![peer.as_str(), after, page_limit(limit)]).await?;
+            let parameters = values![peer.as_str(), after, page_limit(limit)];
+            let size_rows = reader.fetch(operation, sql, parameters).await?;
             let mut sizes = Vec::with_capacity(size_rows.len());
             for row in &size_rows {
                 if row.bytes(2)? != epoch {

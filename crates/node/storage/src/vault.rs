@@ -95,16 +95,26 @@ impl Store {
                         SELECT seq FROM (SELECT DISTINCT consumed_seq AS seq FROM vault_states
                             WHERE consumed_seq > $1 ORDER BY consumed_seq LIMIT $2) c) both_kinds
                     ORDER BY seq LIMIT $2";
-                let positions = connection.fetch(operation, sql, values![after, limit]).await?;
-                let Some(last) = positions.last() else { return Ok(Vec::new()) };
+                let positions = connection
+                    .fetch(operation, sql, values![after, limit])
+                    .await?;
+                let Some(last) = positions.last() else {
+                    return Ok(Vec::new());
+                };
                 let last = last.int(0)?;
-                let produced = "SELECT produced_seq, tx_id, recorded_at, tx_id, idx, state FROM vault_states
-                    WHERE produced_seq > $1 AND produced_seq <= $2 ORDER BY produced_seq, idx";
-                let consumed = "SELECT consumed_seq, consumed_by, consumed_at, tx_id, idx, state FROM vault_states
-                    WHERE consumed_seq > $1 AND consumed_seq <= $2 ORDER BY consumed_seq, tx_id, idx";
+                let produced = "SELECT produced_seq, tx_id, recorded_at, tx_id, idx, state
+                    FROM vault_states WHERE produced_seq > $1 AND produced_seq <= $2
+                    ORDER BY produced_seq, idx";
+                let consumed = "SELECT consumed_seq, consumed_by, consumed_at,
+                    tx_id, idx, state FROM vault_states
+                    WHERE consumed_seq > $1 AND consumed_seq <= $2
+                    ORDER BY consumed_seq, tx_id, idx";
                 let mut updates: BTreeMap<u64, VaultUpdate> = BTreeMap::new();
                 for (sql, is_new) in [(produced, true), (consumed, false)] {
-                    for row in connection.fetch(operation, sql, values![after, last]).await? {
+                    for row in connection
+                        .fetch(operation, sql, values![after, last])
+                        .await?
+                    {
                         let seq = row.count(0)?;
                         let update = VaultUpdate {
                             cursor: Cursor(seq),
@@ -115,7 +125,10 @@ impl Store {
                         };
                         let update = updates.entry(seq).or_insert(update);
                         let state = row.state(3)?;
-                        if is_new { &mut update.produced } else { &mut update.consumed }.push(state);
+                        match is_new {
+                            true => update.produced.push(state),
+                            false => update.consumed.push(state),
+                        }
                     }
                 }
                 Ok(updates.into_values().collect())

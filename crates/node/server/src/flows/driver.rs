@@ -283,7 +283,8 @@ impl FlowDriver {
             } => self.handle_event(Event::Fetched {
                 flow,
                 inbox,
-                result: result.map_err(Into::into),
+                // The state machine shows only the outermost message of the error.
+                result: result.map_err(|error| error_chain(&error).into()),
             }),
             DriverCommand::InboxReplayed => {
                 self.context.machine.set_replaying_inbox(false);

@@ -128,9 +128,10 @@ impl SystemFlows {
                     transaction: None,
                     force: false,
                 };
+                let recovering = run_flow(&self.flows, &self.clock, &recovery);
                 tokio::select! {
                     () = self.shutdown.requested() => return,
-                    recovered = run_flow(&self.flows, &self.clock, &recovery) => log_recovery(recovered),
+                    recovered = recovering => log_recovery(recovered),
                 }
                 count = count_overdue().await;
             }

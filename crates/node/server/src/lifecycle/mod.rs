@@ -2,7 +2,7 @@
 //!
 //! This is the only module that knows all components and connects them. `instance` builds a
 //! [`Node`], `roles` follows the lease, and `active` starts and stops the services of the lease
-//! holder. Start reading at [`Node::run`].
+//! holder, using the steps in `startup`. Start reading at [`Node::run`].
 
 mod active;
 pub mod control;
