@@ -1,7 +1,6 @@
 //! `quorate firewall`: runs a float, a bridge or both, and generates the TLS keys for their
 //! internal links.
 
-use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -22,23 +21,15 @@ use quorate_runtime::{Clock, Entropy, Metrics, Tasks, host, http, in_use};
 use sd_notify::NotifyState;
 use zeroize::Zeroizing;
 
-use crate::node::{RESERVED_VARIABLES, STOPPED_BY_SIGNAL, print_banner, stop_on_signals};
-use crate::watchdog::MISCONFIGURED;
+use crate::password_file;
+use crate::service::{
+    self, MISCONFIGURED, RESERVED_VARIABLES, STOPPED_BY_SIGNAL, print_banner, stop_on_signals,
+};
 
 /// Timeout for closing peer connections at shutdown. Cutting a connection off loses no messages.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the firewall's status is polled for changes to report.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Minimum length of a key store or trust store password, in characters.
-const MIN_PASSWORD_CHARS: usize = 6;
-
-/// Prints a line and ignores write errors, so that a closed standard output does not stop the
-/// firewall.
-macro_rules! show {
-    ($($text:tt)*) => {{
-        let _ = writeln!(io::stdout(), $($text)*);
-    }};
-}
 
 #[derive(Args)]
 pub(crate) struct Arguments {
@@ -106,7 +97,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
         Err(error) => return Ok(report_misconfiguration(&error)),
     };
     if arguments.command.is_some() {
-        crate::print_valid_configuration(&configuration.findings);
+        service::print_valid_configuration(&configuration.findings);
         return Ok(ExitCode::SUCCESS);
     }
     serve(arguments, configuration).await
@@ -156,10 +147,7 @@ async fn serve(arguments: Arguments, configuration: Configuration) -> Result<Exi
         "Connections are recorded in       : {}",
         audit_file.display()
     );
-    for warning in &configuration.findings.warnings {
-        show!("! {warning}");
-        tracing::warn!("{warning}");
-    }
+    service::report_warnings(&configuration.findings);
 
     let tasks = Tasks::new("");
     let (metrics, readiness) = (Metrics::new(), Readiness::new());
@@ -229,58 +217,29 @@ fn spawn_status_reporter(handle: FirewallHandle, tasks: &Tasks) {
         let mut reported = None;
         while !shutdown.is_requested() {
             let status = handle.status();
-            if reported.as_ref() != Some(&status) {
+            let summary = Some((
+                status.listening,
+                status.nodes,
+                status.floats,
+                status.bridges,
+            ));
+            if reported != summary {
                 let report = handle.readiness();
                 let text = match status.listening {
                     Some(address) => format!("{}: accepting peers on {address}", report.status),
-                    None => report.status.clone(),
+                    None => report.status,
                 };
-                if reported.as_ref().is_none_or(|reported| {
-                    (
-                        reported.listening,
-                        reported.nodes,
-                        reported.floats,
-                        reported.bridges,
-                    ) != (
-                        status.listening,
-                        status.nodes,
-                        status.floats,
-                        status.bridges,
-                    )
-                }) {
-                    show!("{text}");
-                    notify_systemd(&[NotifyState::Ready, NotifyState::Status(&text)]);
-                }
-                reported = Some(status);
+                show!("{text}");
+                service::notify_ready(&text);
+                reported = summary;
             }
             tokio::select! {
                 () = shutdown.requested() => {}
                 () = tokio::time::sleep(STATUS_POLL_INTERVAL) => {}
             }
         }
-        notify_systemd(&[NotifyState::Stopping]);
+        service::notify_systemd(&[NotifyState::Stopping]);
     });
-}
-
-fn notify_systemd(states: &[NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(states) {
-        tracing::warn!(%error, "cannot notify the service manager");
-    }
-}
-
-fn read_password(file: &Path) -> Result<Zeroizing<String>> {
-    let text = fs::read_to_string(file);
-    let text = Zeroizing::new(
-        text.with_context(|| format!("cannot read the password file {}", file.display()))?,
-    );
-    let password = text.lines().next().unwrap_or_default();
-    if password.chars().count() < MIN_PASSWORD_CHARS {
-        bail!(
-            "the first line of {} has fewer than {MIN_PASSWORD_CHARS} characters; choose a longer password",
-            file.display()
-        );
-    }
-    Ok(Zeroizing::new(password.to_owned()))
 }
 
 /// The output directory and passwords for the key stores of one internal link.
@@ -295,8 +254,8 @@ impl KeyFiles {
         let default = || base.join(dir);
         Ok(Self {
             dir: arguments.directory.clone().unwrap_or_else(default),
-            key_store_password: read_password(&arguments.key_store_password_file)?,
-            trust_store_password: read_password(&arguments.trust_store_password_file)?,
+            key_store_password: password_file::read_new(&arguments.key_store_password_file)?,
+            trust_store_password: password_file::read_new(&arguments.trust_store_password_file)?,
         })
     }
 
@@ -337,21 +296,17 @@ impl KeyFiles {
     }
 }
 
-fn subject_with_name(subject: &X500Name, common_name: &str) -> Result<X500Name> {
-    Ok(subject.with_common_name(common_name)?)
-}
-
 fn generate_tunnel_keys(arguments: &KeysArguments, base: &Path) -> Result<ExitCode> {
     const SIDES: [&str; 2] = ["bridge", "float"];
     let files = KeyFiles::new(arguments, base, "tunnel")?;
     files.check_not_existing(&SIDES)?;
     let subject = &arguments.subject;
     let names = [
-        subject_with_name(subject, SIDES[0])?,
-        subject_with_name(subject, SIDES[1])?,
+        subject.with_common_name(SIDES[0])?,
+        subject.with_common_name(SIDES[1])?,
     ];
     let now = UnixTime(Clock::system().now_seconds());
-    let parties = link_keys::generate(&subject_with_name(subject, "tunnel")?, &names, now)?;
+    let parties = link_keys::generate(&subject.with_common_name("tunnel")?, &names, now)?;
     for (name, party) in SIDES.iter().zip(&parties) {
         files.save(name, party)?;
     }
@@ -375,9 +330,9 @@ fn generate_artemis_keys(arguments: &KeysArguments, base: &Path) -> Result<ExitC
     let files = KeyFiles::new(arguments, base, KEY_NAME)?;
     files.check_not_existing(&[KEY_NAME])?;
     let subject = &arguments.subject;
-    let names = [subject_with_name(subject, KEY_NAME)?];
+    let names = [subject.with_common_name(KEY_NAME)?];
     let now = UnixTime(Clock::system().now_seconds());
-    let ca_name = subject_with_name(subject, "artemis root")?;
+    let ca_name = subject.with_common_name("artemis root")?;
     for party in link_keys::generate(&ca_name, &names, now)? {
         files.save(KEY_NAME, &party)?;
     }

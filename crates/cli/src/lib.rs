@@ -2,6 +2,10 @@
 //!
 //! [`run`] is the whole program. Call it from your own `main` to build a binary that contains your
 //! applications.
+//!
+//! There is one module per group of subcommands: `node`, `firewall`, `watchdog`, `shell`, `orderer`
+//! and `channel`. `service` has what the long-running commands share. `demo` and `bench` are in the
+//! `quorate-devtools` crate.
 
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
@@ -14,25 +18,24 @@ macro_rules! show {
 }
 
 mod channel;
-mod crypto;
-mod database;
-mod explain;
 mod firewall;
-mod network;
 mod node;
-mod obfuscate;
 mod orderer;
-mod rpc_ssl;
-mod service_manager;
+mod password_file;
+mod service;
 mod shell;
 mod watchdog;
 
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 use quorate_devtools::{bench, demo};
 use quorate_flow::App;
+
+use node::configuration::load_options;
+use node::{database, explain, network};
+use orderer::crypto;
 
 /// The release version of the binary.
 pub(crate) const RELEASE: &str = env!("CARGO_PKG_VERSION");
@@ -121,15 +124,15 @@ pub fn run(apps: Vec<Arc<dyn App>>) -> ExitCode {
             Command::Node(arguments) => node::run(arguments, apps).await,
             Command::Firewall(arguments) => firewall::run(arguments).await,
             Command::Orderer(arguments) => orderer::run(arguments).await,
-            Command::Watchdog(arguments) => watchdog::run(arguments).await,
+            Command::Watchdog(arguments) => watchdog::run(arguments, Arguments::command()).await,
             Command::Database(arguments) => database::run(arguments, apps).await,
             Command::Network(arguments) => network::run(arguments),
             Command::Channel(arguments) => channel::run(arguments).await,
             Command::Crypto(arguments) => crypto::run(arguments),
             Command::Shell(arguments) => shell::run(arguments).await,
             Command::Explain(arguments) => explain::run(&arguments),
-            Command::Demo(arguments) => demo::run(arguments, node::load_options()).await,
-            Command::Bench(arguments) => bench::run(arguments, node::load_options()).await,
+            Command::Demo(arguments) => demo::run(arguments, load_options()).await,
+            Command::Bench(arguments) => bench::run(arguments, load_options()).await,
         }
     });
     match result {
@@ -162,19 +165,6 @@ pub(crate) fn environment<C: FromIterator<(String, String)>>() -> C {
     variables
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect()
-}
-
-/// Prints the output of `validate-configuration`: all effective values, followed by notes and
-/// warnings.
-fn print_valid_configuration(findings: &quorate_runtime::config::DecodeSummary) {
-    show!("{}", findings.describe().trim_end());
-    for note in &findings.notes {
-        show!("note: {note}");
-    }
-    for warning in &findings.warnings {
-        show!("warning: {warning}");
-    }
-    show!("The configuration is valid.");
 }
 
 /// Returns the built-in applications, followed by `apps`.

@@ -8,6 +8,7 @@
 //! `status` reports on a running orderer.
 
 mod backup;
+pub(crate) mod crypto;
 mod prune;
 mod status;
 mod verify;
@@ -32,7 +33,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::{error, info, warn};
 
-use crate::service_manager::ServiceManager;
+use crate::service;
 
 /// When invoked under this name, the binary behaves as `quorate orderer`.
 const BINARY_ALIAS: &str = "orderer";
@@ -163,7 +164,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
             return Ok(ExitCode::FAILURE);
         }
     };
-    ServiceManager::from_environment().notify_ready("serving");
+    service::notify_ready("serving");
     let code = signals.wait_for_shutdown(&tasks).await;
     orderer.transfer_leadership().await;
     let report = tasks.stop(STOP_TIMEOUT).await;

@@ -166,12 +166,7 @@ fn client_options(args: &ShellArgs) -> anyhow::Result<Options> {
     };
     let password = match (&args.password_file, &args.password) {
         (None, Some(password)) => Password::new(password.clone()),
-        (Some(path), _) => {
-            let text = std::fs::read_to_string(path)
-                .with_context(|| format!("cannot read the password file {}", path.display()))?;
-            let text = zeroize::Zeroizing::new(text);
-            Password::new(text.lines().next().unwrap_or_default())
-        }
+        (Some(path), _) => Password::new(crate::password_file::read(path)?.as_str()),
         (None, None) if std::io::stdin().is_terminal() => interactive::prompt_password(&args.user)?,
         (None, None) => bail!(
             "the password of RPC user '{}' is missing: pass --password-file or set \

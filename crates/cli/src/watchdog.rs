@@ -8,7 +8,7 @@
 //! durable state, and killing it leaves the node running. Under systemd, use systemd's own watchdog
 //! instead.
 
-mod rules;
+mod supervisor;
 
 use std::io::{self, Write as _};
 use std::os::unix::process::ExitStatusExt;
@@ -17,17 +17,20 @@ use std::process::{ExitCode, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use clap::{Args, Parser};
-use quorate_node::control::{self, ControlRequest, ControlResponse, SELF_CHECK_TIMEOUT};
+use clap::{Args, FromArgMatches as _};
+use quorate_node::control::SELF_CHECK_TIMEOUT;
 use rustix::process::{Pid, Signal, kill_process};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{sleep_until, timeout};
+use tokio::time::sleep_until;
 
-use rules::{Action, ChildExit, Event, MAX_RESTARTS, Outcome, Supervisor, SupervisorLimits};
-pub(crate) use rules::{LEASE_HELD, MISCONFIGURED, NodeHealth};
+use self::supervisor::{
+    Action, ChildExit, Event, MAX_RESTARTS, Outcome, Supervisor, SupervisorLimits,
+};
+use crate::node::{self, health::NodeHealth};
+use crate::service::{LEASE_HELD, MISCONFIGURED};
 
 /// The exit code when the watchdog exceeds its restart limit.
 const GAVE_UP: u8 = 69;
@@ -81,18 +84,19 @@ pub(crate) struct Arguments {
     command: Vec<String>,
 }
 
-fn parse_seconds(text: &str) -> Result<Duration, String> {
-    let seconds: f64 = text.parse().map_err(|_| "expected a number of seconds")?;
+fn parse_seconds(text: &str) -> Result<Duration> {
+    let seconds: f64 = text.parse().context("expected a number of seconds")?;
     match Duration::try_from_secs_f64(seconds) {
         Ok(duration) if !duration.is_zero() => Ok(duration),
-        _ => Err("must be more than zero seconds".to_owned()),
+        _ => bail!("must be more than zero seconds"),
     }
 }
 
-pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
+/// Supervises the node. `parser` is the parser of the whole `quorate` command line.
+pub(crate) async fn run(arguments: Arguments, parser: clap::Command) -> Result<ExitCode> {
     let base = match &arguments.base_directory {
         Some(dir) => dir.clone(),
-        None => base_directory_from_command(&arguments.command)?,
+        None => base_directory_from_command(parser, &arguments.command)?,
     };
     if arguments.check_timeout <= SELF_CHECK_TIMEOUT {
         log(&format!(
@@ -126,21 +130,19 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
 }
 
 /// Extracts the node's base directory from a `quorate node` command line.
-fn base_directory_from_command(command: &[String]) -> Result<PathBuf> {
-    let advice = "pass the node's base directory explicitly: quorate watchdog --base-directory DIR -- \
-         …";
-    let parsed = crate::Arguments::try_parse_from(command)
-        .with_context(|| format!("the command is not a valid quorate command; {advice}"))?;
-    match parsed.command {
-        crate::Command::Node(node) => match node.run_directory() {
-            Some(base) => Ok(base.to_owned()),
-            None => bail!(
-                "the command is a `quorate node` subcommand and does not run a node; omit \
-                 the subcommand"
-            ),
-        },
-        _ => bail!("the command does not run a node; use: quorate watchdog -- quorate node …"),
-    }
+fn base_directory_from_command(parser: clap::Command, command: &[String]) -> Result<PathBuf> {
+    let matches = parser.try_get_matches_from(command).context(
+        "the command is not a valid quorate command; pass the node's base directory explicitly: \
+         quorate watchdog --base-directory DIR -- …",
+    )?;
+    let node = matches
+        .subcommand_matches("node")
+        .context("the command does not run a node; use: quorate watchdog -- quorate node …")?;
+    let node = node::Arguments::from_arg_matches(node)?;
+    let base = node.run_directory().context(
+        "the command is a `quorate node` subcommand and does not run a node; omit the subcommand",
+    )?;
+    Ok(base.to_owned())
 }
 
 /// A health check in progress.
@@ -155,12 +157,12 @@ async fn supervise(
 ) -> Result<Outcome> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut rules = Supervisor::new(limits);
+    let mut supervisor = Supervisor::new(limits);
     let started_at = Instant::now();
     let mut child: Option<Child> = None;
     let mut check: Option<PendingCheck> = None;
     loop {
-        let wakes_at = rules.next_deadline().map(|at| started_at + at);
+        let wakes_at = supervisor.next_deadline().map(|at| started_at + at);
         let event = tokio::select! {
             status = wait_for_exit(&mut child) => {
                 // Discard any health check in progress, because the child has exited.
@@ -177,7 +179,7 @@ async fn supervise(
         };
         let mut events = vec![event];
         while let Some(event) = events.pop() {
-            for action in rules.handle(started_at.elapsed(), event) {
+            for action in supervisor.handle(started_at.elapsed(), event) {
                 match action {
                     Action::Start => match spawn_child(&arguments.command) {
                         Ok(started) => child = Some(started),
@@ -188,9 +190,9 @@ async fn supervise(
                     },
                     Action::Check => {
                         let (base, check_timeout) = (base.to_owned(), arguments.check_timeout);
-                        check = Some(Box::pin(
-                            async move { check_health(&base, check_timeout).await },
-                        ));
+                        check = Some(Box::pin(async move {
+                            NodeHealth::check(&base, check_timeout).await
+                        }));
                     }
                     Action::Terminate => send_signal(child.as_ref(), Signal::TERM),
                     Action::Kill => send_signal(child.as_ref(), Signal::KILL),
@@ -258,32 +260,6 @@ fn send_signal(child: Option<&Child>, signal: Signal) {
         && let Err(error) = kill_process(pid, signal)
     {
         log(&format!("cannot signal process {pid:?}: {error}"));
-    }
-}
-
-/// Runs the node's self-check through its control socket.
-async fn check_health(base: &Path, check_timeout: Duration) -> NodeHealth {
-    match timeout(
-        check_timeout,
-        control::send_request(base, &ControlRequest::Check),
-    )
-    .await
-    {
-        Ok(Ok(response)) => health_from_response(response),
-        Ok(Err(error)) => NodeHealth::Failed(error.to_string()),
-        Err(_) => NodeHealth::Failed(format!("the node did not respond within {check_timeout:?}")),
-    }
-}
-
-/// Converts a node's self-check response to a health status.
-pub(crate) fn health_from_response(response: ControlResponse) -> NodeHealth {
-    if response.ok {
-        return NodeHealth::Healthy;
-    }
-    match response.role.as_str() {
-        "starting" | "stopping" => NodeHealth::Transitioning,
-        "standby" => NodeHealth::Blocked(response.message),
-        _ => NodeHealth::Failed(response.message),
     }
 }
 

@@ -10,8 +10,8 @@
 
 mod limits;
 mod load;
-mod machine;
-mod meters;
+mod machine_info;
+mod metrics;
 mod notary;
 mod orderer;
 mod processes;
@@ -31,8 +31,8 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use self::load::LoadSpec;
-use self::machine::MachineInfo;
-use self::meters::MetricsSnapshot;
+use self::machine_info::MachineInfo;
+use self::metrics::MetricsSnapshot;
 use self::processes::ProcessMonitor;
 use self::report::{Balances, NodeReport, ScenarioReport, Settings};
 use crate::holdings;

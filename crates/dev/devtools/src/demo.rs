@@ -7,7 +7,7 @@
 mod cash;
 mod failover;
 mod haproxy;
-mod observer;
+mod monitors;
 mod orderer;
 mod thief;
 mod timeline;

@@ -3,7 +3,7 @@
 //!
 //! Start reading at [`LocalOrderers`].
 
-pub(crate) mod takeover;
+pub(crate) mod failover;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -26,8 +26,8 @@ use quorate_testkit::postgres::{Postgres, PostgresOptions};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use super::machine::MachineInfo;
-use super::meters::MetricsSnapshot;
+use super::machine_info::MachineInfo;
+use super::metrics::MetricsSnapshot;
 use super::report::{millis, percentile};
 use crate::local_network::Engine;
 

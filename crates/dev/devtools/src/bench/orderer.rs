@@ -7,9 +7,9 @@
 //! Options select three other measurements: the cost of many idle channels (`--channels`), catch-up
 //! and restart with a large ledger (`--stored`), and leader failover (`--kill-leader`).
 
+mod catch_up;
 mod channels;
-mod killed;
-mod stored;
+mod failover;
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -35,8 +35,8 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::limits::HardwareLimits;
-use super::machine::MachineInfo;
-use super::meters::MetricsSnapshot;
+use super::machine_info::MachineInfo;
+use super::metrics::MetricsSnapshot;
 use super::processes::{MemoryUsage, OTHERS, ProcessMonitor};
 use super::report::{format_memory, millis, percentile};
 use crate::local_orderers::{CHANNEL, ClusterSpec, LocalOrderers, signed_message};
@@ -158,8 +158,8 @@ type SendTimes = Arc<Vec<Mutex<VecDeque<Instant>>>>;
 pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     match (arguments.channels, arguments.stored) {
         (Some(count), _) => channels::run(&arguments, count).await,
-        (None, Some(count)) => stored::run(&arguments, count).await,
-        (None, None) if arguments.kill_leader => killed::run(&arguments).await,
+        (None, Some(count)) => catch_up::run(&arguments, count).await,
+        (None, None) if arguments.kill_leader => failover::run(&arguments).await,
         (None, None) => measure_throughput(&arguments).await,
     }
 }

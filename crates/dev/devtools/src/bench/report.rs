@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::Sample;
 use super::load::LoadResult;
-use super::machine::MachineInfo;
+use super::machine_info::MachineInfo;
 use super::processes::{MemoryUsage, OTHERS};
 
 /// The complete result of `quorate bench node`.

@@ -5,7 +5,7 @@
 //! database, and shows all events on one timeline. It verifies everything that it prints and
 //! finally compares the ledgers of both parties.
 
-mod compare;
+mod checks;
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, TcpStream};
@@ -28,7 +28,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::haproxy::HaProxy;
-use super::observer::{InstanceMonitor, VaultMonitor};
+use super::monitors::{InstanceMonitor, VaultMonitor};
 use super::timeline::Timeline;
 use super::{
     FLOW_TIMEOUT, HumanDuration, NOTARY, PARTY_A, PARTY_B, POLL_INTERVAL, SETTLE_TIMEOUT,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use crate::local_orderers::takeover::{ChainSummary, FailoverLoad};
+use crate::local_orderers::failover::{ChainSummary, FailoverLoad};
 use crate::local_orderers::{CHANNEL, ClusterSpec, LocalOrderers};
 
 /// The demo's load. The leader is killed after 40 % of the messages.

@@ -10,55 +10,43 @@ use std::time::Duration;
 
 use quorate_runtime::Backoff;
 
+use crate::node::health::NodeHealth;
+use crate::service::{LEASE_HELD, MISCONFIGURED};
+
 /// Number of consecutive configuration failures after which the watchdog gives up. It retries at
 /// first, because a file may still be being written.
 const MAX_MISCONFIGURED_STARTS: u32 = 3;
 
 /// The highest allowed value of `max_restarts`, and the maximum number of restart times that are
 /// stored.
-pub(crate) const MAX_RESTARTS: u32 = 1_000;
+pub(super) const MAX_RESTARTS: u32 = 1_000;
 
 /// The watchdog's timeouts, backoff and restart limit.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct SupervisorLimits {
+pub(super) struct SupervisorLimits {
     /// Interval between two health checks.
-    pub(crate) interval: Duration,
+    pub(super) interval: Duration,
     /// Number of consecutive failed health checks after which the child is restarted.
-    pub(crate) failures: u32,
+    pub(super) failures: u32,
     /// How long the child may be starting or stopping, measured from its launch or from its first
     /// report of that state.
-    pub(crate) start_timeout: Duration,
+    pub(super) start_timeout: Duration,
     /// Timeout for the child to exit after SIGTERM, before it is killed.
-    pub(crate) stop_timeout: Duration,
+    pub(super) stop_timeout: Duration,
     /// Delay before the first restart. It doubles with each further restart within the window.
-    pub(crate) backoff_min: Duration,
+    pub(super) backoff_min: Duration,
     /// Maximum delay before a restart.
-    pub(crate) backoff_max: Duration,
+    pub(super) backoff_max: Duration,
     /// Maximum number of restarts within the window before the watchdog gives up, or 0 for no
     /// limit.
-    pub(crate) max_restarts: u32,
+    pub(super) max_restarts: u32,
     /// Length of the sliding window in which restarts are counted.
-    pub(crate) window: Duration,
-}
-
-/// The result of a node's health check.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum NodeHealth {
-    /// The node is active and working, or is a healthy standby.
-    Healthy,
-    /// The node reports that it is starting or stopping.
-    Transitioning,
-    /// The node is a standby that cannot currently take over, for example because its database is
-    /// unreachable. It recovers by itself, whereas a restart during the outage might make it exit
-    /// permanently.
-    Blocked(String),
-    /// The node failed its self-check or did not respond.
-    Failed(String),
+    pub(super) window: Duration,
 }
 
 /// How the child process exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ChildExit {
+pub(super) enum ChildExit {
     /// The child exited with this exit code.
     Code(u8),
     /// The child was killed by this signal.
@@ -69,7 +57,7 @@ pub(crate) enum ChildExit {
 
 /// An input to the [`Supervisor`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Event {
+pub(super) enum Event {
     /// The deadline returned by [`Supervisor::next_deadline`] was reached.
     Timer,
     /// The requested health check has completed.
@@ -82,7 +70,7 @@ pub(crate) enum Event {
 
 /// An action that the [`Supervisor`] requests from its caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Action {
+pub(super) enum Action {
     /// Start the child.
     Start,
     /// Run a health check and report the result as [`Event::HealthChecked`], unless the child exits
@@ -100,7 +88,7 @@ pub(crate) enum Action {
 
 /// The reason why the watchdog exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(super) enum Outcome {
     /// The child exited cleanly, because an operator stopped the node directly.
     Done,
     /// The watchdog received a signal to stop, and the child exited with this status.
@@ -112,11 +100,6 @@ pub(crate) enum Outcome {
     /// Another instance holds the lease, and the child is configured to exit instead of waiting.
     LeaseHeld,
 }
-
-/// The exit code of a misconfigured node.
-pub(crate) const MISCONFIGURED: u8 = 78;
-/// The exit code of a node that found the lease held and is configured not to wait for it.
-pub(crate) const LEASE_HELD: u8 = 75;
 
 #[derive(Debug)]
 enum State {
@@ -145,7 +128,7 @@ struct Running {
 
 /// The state machine that decides when to check, stop and restart the child process.
 #[derive(Debug)]
-pub(crate) struct Supervisor {
+pub(super) struct Supervisor {
     limits: SupervisorLimits,
     state: State,
     /// The times at which the restarts within the window were scheduled.
@@ -156,7 +139,7 @@ pub(crate) struct Supervisor {
 impl Supervisor {
     /// Creates a supervisor that starts the child at the first [`Event::Timer`], which is due
     /// immediately.
-    pub(crate) fn new(limits: SupervisorLimits) -> Self {
+    pub(super) fn new(limits: SupervisorLimits) -> Self {
         Self {
             limits,
             state: State::Waiting {
@@ -168,7 +151,7 @@ impl Supervisor {
     }
 
     /// Returns when [`Event::Timer`] is next due, or `None` if no timer is pending.
-    pub(crate) fn next_deadline(&self) -> Option<Duration> {
+    pub(super) fn next_deadline(&self) -> Option<Duration> {
         match &self.state {
             State::Waiting { until } => Some(*until),
             State::Running(running) => running.check_at,
@@ -178,7 +161,7 @@ impl Supervisor {
     }
 
     /// Handles an event that occurred at `now` and returns the actions to perform.
-    pub(crate) fn handle(&mut self, now: Duration, event: Event) -> Vec<Action> {
+    pub(super) fn handle(&mut self, now: Duration, event: Event) -> Vec<Action> {
         match event {
             Event::Timer => self.on_timer(now),
             Event::HealthChecked(health) => self.on_health_checked(now, health),

@@ -10,7 +10,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use super::{Arguments, Settings, prepare, print_report};
-use crate::local_orderers::takeover::{ChainSummary, FailoverLoad};
+use crate::local_orderers::failover::{ChainSummary, FailoverLoad};
 
 /// Timeout for an acknowledged message to appear in the chain.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);

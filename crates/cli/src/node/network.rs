@@ -74,7 +74,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
             description,
             update_deadline,
         }),
-        load: crate::node::load_options(),
+        load: super::configuration::load_options(),
     };
     let report = bootstrap(&options, &Clock::system(), &Entropy::system())?;
     println!("{report}");

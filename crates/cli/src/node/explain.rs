@@ -10,16 +10,16 @@ use clap::Args;
 use quorate_node::{FailureReason, NodeError};
 use quorate_runtime::listener::BindError;
 
-use crate::watchdog::{LEASE_HELD, MISCONFIGURED};
+use crate::service::{LEASE_HELD, MISCONFIGURED};
 
 /// The user guide page that has one section per error code.
-const GUIDE_PAGE: &str = include_str!("../../../docs/reference/error-codes.md");
+const GUIDE_PAGE: &str = include_str!("../../../../docs/reference/error-codes.md");
 
 /// The exit code for an error that a restart may resolve.
 const FAILED: u8 = 1;
 
 /// Returns the error code of a node failure and whether the failure is permanent.
-pub(crate) fn classify(error: &anyhow::Error) -> FailureReason {
+pub(super) fn classify(error: &anyhow::Error) -> FailureReason {
     // An error that stops an active node is shared between several tasks, so it is wrapped in an
     // `Arc`.
     let shared = || error.downcast_ref::<Arc<NodeError>>().map(Arc::as_ref);
@@ -31,7 +31,7 @@ pub(crate) fn classify(error: &anyhow::Error) -> FailureReason {
 }
 
 /// Returns the process exit code for a failure. It shows a supervisor whether restarting can help.
-pub(crate) fn exit_code(reason: FailureReason) -> ExitCode {
+pub(super) fn exit_code(reason: FailureReason) -> ExitCode {
     ExitCode::from(match reason.code {
         "lease-held" => LEASE_HELD,
         _ if reason.permanent => MISCONFIGURED,
@@ -41,7 +41,7 @@ pub(crate) fn exit_code(reason: FailureReason) -> ExitCode {
 
 /// Returns the suffix for an error message that gives the error code and the matching
 /// `quorate explain` command.
-pub(crate) fn error_code_hint(reason: FailureReason) -> String {
+pub(super) fn error_code_hint(reason: FailureReason) -> String {
     let code = reason.code;
     format!("[errorCode={code}, moreInformation: `quorate explain {code}`]")
 }
@@ -131,7 +131,7 @@ mod tests {
     fn every_code_is_explained() {
         let this_file = include_str!("explain.rs").split("#[cfg(test)]").next();
         let source = [
-            include_str!("../../node/server/src/error.rs"),
+            include_str!("../../../node/server/src/error.rs"),
             this_file.unwrap(),
         ]
         .concat();

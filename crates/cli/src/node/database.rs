@@ -4,7 +4,6 @@
 //! Stop the node before a migration. On PostgreSQL the migration does not wait for a running node,
 //! and on SQLite it is rejected. The audit log can be read while the node is running.
 
-use std::fs;
 use std::io::{self, BufWriter, ErrorKind, Write as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -22,7 +21,8 @@ use quorate_storage::migrate::{self, Migration, MigrationState};
 use quorate_storage::{Engine, RpcAuditFilter, RpcAuditRecord, SpentState, Store};
 use serde_json::json;
 
-use crate::node::NodeLocation;
+use super::configuration::NodeLocation;
+use crate::password_file;
 
 /// Inspect and migrate a node's database, and read the RPC audit log
 #[derive(Args)]
@@ -493,9 +493,8 @@ async fn open_store(arguments: &Arguments, apps: &[Arc<dyn App>]) -> Result<Stor
         options.user = Some(user.clone());
     }
     if let Some(file) = &arguments.db_admin_password_file {
-        let text = fs::read_to_string(file)
-            .with_context(|| format!("cannot read the password file {}", file.display()))?;
-        options.password = text.lines().next().map(Secret::new);
+        let password = password_file::read(file)?;
+        options.password = Some(Secret::new(password.as_str()));
     }
     let schemas = match arguments.mode {
         Mode::Node => application_schemas(apps, None)?,

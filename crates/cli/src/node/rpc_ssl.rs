@@ -11,7 +11,8 @@ use clap::Args;
 use quorate_identity::UnixTime;
 use quorate_identity::rpc_tls::RpcIdentity;
 use quorate_runtime::Clock;
-use zeroize::Zeroizing;
+
+use crate::password_file;
 
 /// The path of the RPC server's key store, relative to the base directory.
 const KEY_STORE: &str = "certificates/rpcsslkeystore.json";
@@ -19,11 +20,8 @@ const KEY_STORE: &str = "certificates/rpcsslkeystore.json";
 /// The path of the certificate file for clients, relative to the base directory.
 const TRUST_FILE: &str = "certificates/export/rpcssltrust.pem";
 
-/// Minimum length of the key store password, in characters.
-const MIN_PASSWORD_CHARS: usize = 6;
-
 #[derive(Args)]
-pub(crate) struct Arguments {
+pub(super) struct Arguments {
     /// Host name or IP address at which clients reach the node. Can be repeated
     #[arg(long = "host", default_value = "localhost")]
     hosts: Vec<String>,
@@ -32,20 +30,8 @@ pub(crate) struct Arguments {
     key_store_password_file: std::path::PathBuf,
 }
 
-pub(crate) fn run(arguments: &Arguments, base_directory: &Path) -> Result<ExitCode> {
-    let file = &arguments.key_store_password_file;
-    let text = Zeroizing::new(
-        fs::read_to_string(file)
-            .with_context(|| format!("cannot read the password file {}", file.display()))?,
-    );
-    let password = text.lines().next().unwrap_or_default();
-    if password.chars().count() < MIN_PASSWORD_CHARS {
-        bail!(
-            "the first line of {} has fewer than {MIN_PASSWORD_CHARS} characters; choose a longer \
-             password",
-            file.display()
-        );
-    }
+pub(super) fn run(arguments: &Arguments, base_directory: &Path) -> Result<ExitCode> {
+    let password = password_file::read_new(&arguments.key_store_password_file)?;
     let (key_store, trust) = (
         base_directory.join(KEY_STORE),
         base_directory.join(TRUST_FILE),
@@ -64,7 +50,7 @@ pub(crate) fn run(arguments: &Arguments, base_directory: &Path) -> Result<ExitCo
     }
     let now = UnixTime(Clock::system().now_seconds());
     let identity = RpcIdentity::self_signed(&arguments.hosts, now)?;
-    identity.save(&key_store, password)?;
+    identity.save(&key_store, &password)?;
     let mut trust_file = fs::File::create_new(&trust)
         .with_context(|| format!("cannot create the trust file {}", trust.display()))?;
     trust_file.write_all(identity.certificates_pem().as_bytes())?;

@@ -2,16 +2,39 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, Result};
-use quorate_identity::obfuscation::ObfuscationKey;
+use anyhow::{Context, Result, bail};
+use clap::Args;
 use zeroize::Zeroizing;
 
-/// Obfuscates the marked values in `file` and writes the result to `target`, or to standard output
-/// if `target` is `None`.
-pub(crate) fn run(key: &ObfuscationKey, file: &Path, target: Option<&Path>) -> Result<ExitCode> {
+use super::configuration::NodeLocation;
+use crate::service::{PASSPHRASE_VARIABLE, SEED_VARIABLE};
+
+#[derive(Args)]
+pub(super) struct Arguments {
+    /// Configuration file [default: node.conf in the base directory]
+    file: Option<PathBuf>,
+    /// Write the result to this file, or overwrite the input file if no value is given
+    #[arg(short, long, num_args = 0..=1)]
+    write: Option<Option<PathBuf>>,
+}
+
+/// Runs `obfuscate-config`. The file is treated as plain text, so it need not be a complete
+/// configuration.
+pub(super) fn run(arguments: Arguments, location: &NodeLocation) -> Result<ExitCode> {
+    let Some(key) = location.obfuscation_key() else {
+        bail!(
+            "no passphrase given: set {PASSPHRASE_VARIABLE}, and optionally a seed in \
+             {SEED_VARIABLE}"
+        );
+    };
+    let file = &arguments.file.unwrap_or_else(|| location.file());
+    let target = arguments
+        .write
+        .as_ref()
+        .map(|target| target.as_deref().unwrap_or(file));
     let text = Zeroizing::new(
         fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?,
     );

@@ -1,0 +1,91 @@
+//! Finds and loads a node's configuration, for every command that needs it.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use clap::Args;
+use quorate_identity::obfuscation::ObfuscationKey;
+use quorate_node::config::{FILE_NAME, LoadOptions, NodeConfiguration};
+use quorate_runtime::config::OnUnknownKeys;
+use quorate_runtime::host;
+use zeroize::Zeroizing;
+
+use crate::service::{PASSPHRASE_VARIABLE, RESERVED_VARIABLES, SEED_VARIABLE};
+
+/// Options that locate and load a node's configuration.
+#[derive(Args, Clone)]
+pub(super) struct NodeLocation {
+    /// Base directory of the node
+    #[arg(short, long, default_value = ".", global = true)]
+    pub(super) base_directory: PathBuf,
+    /// Configuration file [default: node.conf in the base directory]
+    #[arg(short = 'f', long, global = true)]
+    config_file: Option<PathBuf>,
+    /// Enable development mode, overriding the configuration
+    #[arg(long, global = true)]
+    dev_mode: bool,
+    /// Seed with which configuration values were obfuscated
+    #[arg(long, global = true, env = SEED_VARIABLE, hide_env_values = true)]
+    config_obfuscation_seed: Option<String>,
+    /// Passphrase with which configuration values were obfuscated. Prefer the environment variable,
+    /// because other users can see the command line
+    #[arg(long, global = true, env = PASSPHRASE_VARIABLE, hide_env_values = true)]
+    config_obfuscation_passphrase: Option<Zeroizing<String>>,
+}
+
+impl NodeLocation {
+    /// Derives the key for obfuscated configuration values. Returns `None` if no passphrase was
+    /// given. The seed defaults to an empty string.
+    pub(super) fn obfuscation_key(&self) -> Option<ObfuscationKey> {
+        let passphrase = self.config_obfuscation_passphrase.as_ref()?;
+        let seed = self.config_obfuscation_seed.as_deref().unwrap_or_default();
+        Some(ObfuscationKey::derive(seed, passphrase))
+    }
+
+    /// Returns the path of the configuration file.
+    pub(super) fn file(&self) -> PathBuf {
+        let default = || self.base_directory.join(FILE_NAME);
+        self.config_file.clone().unwrap_or_else(default)
+    }
+
+    /// Returns the canonical path of the base directory, which must exist.
+    pub(super) fn base_dir(&self) -> Result<PathBuf> {
+        self.base_directory.canonicalize().with_context(|| {
+            format!(
+                "cannot access the base directory {}",
+                self.base_directory.display()
+            )
+        })
+    }
+
+    /// Loads and validates the node's configuration.
+    pub(super) fn load_configuration(
+        &self,
+        on_unknown_keys: OnUnknownKeys,
+    ) -> Result<NodeConfiguration> {
+        let base_dir = self.base_dir()?;
+        let options = LoadOptions {
+            dev_mode: self.dev_mode.then_some(true),
+            on_unknown_keys,
+            obfuscation: self.obfuscation_key().map(Arc::new),
+            ..load_options()
+        };
+        Ok(NodeConfiguration::load(
+            &base_dir,
+            self.config_file.as_deref(),
+            &options,
+        )?)
+    }
+}
+
+/// Returns the options for loading a node configuration with this process's environment variables
+/// and host name.
+pub(crate) fn load_options() -> LoadOptions {
+    LoadOptions {
+        environment: crate::environment(),
+        reserved_variables: RESERVED_VARIABLES.to_vec(),
+        machine_name: host::host_name().ok(),
+        ..LoadOptions::default()
+    }
+}

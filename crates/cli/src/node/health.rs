@@ -1,0 +1,119 @@
+//! Interprets a node's self-check, for `quorate node health`, `quorate watchdog` and systemd.
+
+use std::io;
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use quorate_identity::X500Name;
+use quorate_node::control::{self, ControlRequest, ControlResponse};
+use quorate_runtime::config::OnUnknownKeys;
+
+use super::configuration::NodeLocation;
+use super::control::query_node;
+
+/// Timeout for a health check request. It exceeds the node's own self-check timeout.
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// The result of a node's health check.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum NodeHealth {
+    /// The node is active and working, or is a healthy standby.
+    Healthy,
+    /// The node reports that it is starting or stopping.
+    Transitioning,
+    /// The node is a standby that cannot currently take over, for example because its database is
+    /// unreachable. It recovers by itself, whereas a restart during the outage might make it exit
+    /// permanently.
+    Blocked(String),
+    /// The node failed its self-check or did not respond.
+    Failed(String),
+}
+
+impl NodeHealth {
+    /// Runs the self-check of the node in `base` through its control socket.
+    pub(crate) async fn check(base: &Path, timeout: Duration) -> Self {
+        let response = control::send_request(base, &ControlRequest::Check);
+        match tokio::time::timeout(timeout, response).await {
+            Ok(Ok(response)) => response.into(),
+            Ok(Err(error)) => Self::Failed(error.to_string()),
+            Err(_) => Self::Failed(format!("the node did not respond within {timeout:?}")),
+        }
+    }
+}
+
+impl From<ControlResponse> for NodeHealth {
+    fn from(response: ControlResponse) -> Self {
+        if response.ok {
+            return Self::Healthy;
+        }
+        match response.role.as_str() {
+            "starting" | "stopping" => Self::Transitioning,
+            "standby" => Self::Blocked(response.message),
+            _ => Self::Failed(response.message),
+        }
+    }
+}
+
+/// The Nagios plugin exit code for a warning.
+const WARNING: u8 = 1;
+const CRITICAL: u8 = 2;
+const UNKNOWN: u8 = 3;
+
+/// Prints a one-line health report and returns a Nagios plugin exit code: 0 if healthy, 1 if
+/// starting, stopping, draining or handed over, 2 if unhealthy and 3 if unknown.
+pub(super) async fn run(location: &NodeLocation) -> ExitCode {
+    let base = match location.base_dir() {
+        Ok(base) => base,
+        Err(error) => {
+            show!("QUORATE UNKNOWN - {error:#}");
+            return ExitCode::from(UNKNOWN);
+        }
+    };
+    let response = query_node(&base, &ControlRequest::Check, HEALTH_CHECK_TIMEOUT).await;
+    let name = display_name(location, &base, response.as_ref().ok());
+    let (code, level, text) = match response {
+        Ok(response) => {
+            let (role, message) = (response.role.clone(), response.message.clone());
+            let has_flag = |flag: &str| response.report.get(flag) == Some(&true.into());
+            // A node that is draining or has handed over is healthy but accepts no new work.
+            let idle = has_flag("draining") || has_flag("handedOver");
+            match NodeHealth::from(response) {
+                NodeHealth::Healthy if idle => (WARNING, "WARNING", message),
+                NodeHealth::Healthy => (0, "OK", format!("{role}, {message}")),
+                NodeHealth::Transitioning => (WARNING, "WARNING", message),
+                NodeHealth::Blocked(cause) => (CRITICAL, "CRITICAL", format!("{role}, {cause}")),
+                NodeHealth::Failed(cause) => (CRITICAL, "CRITICAL", cause),
+            }
+        }
+        // Lacking permission to open the control socket does not mean that the node is unhealthy.
+        Err(error) if is_permission_denied(&error) => (UNKNOWN, "UNKNOWN", format!("{error:#}")),
+        Err(error) => (CRITICAL, "CRITICAL", error.to_string()),
+    };
+    show!("QUORATE {level} - {name}: {text}");
+    ExitCode::from(code)
+}
+
+/// Returns the node's name for the health report. Uses the organisation reported by the node, then
+/// the one in its configuration, and finally the base directory.
+fn display_name(
+    location: &NodeLocation,
+    base: &Path,
+    response: Option<&ControlResponse>,
+) -> String {
+    let reported =
+        response.and_then(|response| response.report.get("node")?.as_str()?.parse().ok());
+    let configured = || {
+        let configuration = location.load_configuration(OnUnknownKeys::Ignore).ok()?;
+        Some(configuration.my_legal_name)
+    };
+    reported.or_else(configured).map_or_else(
+        || base.display().to_string(),
+        |name: X500Name| name.organisation().to_owned(),
+    )
+}
+
+fn is_permission_denied(error: &anyhow::Error) -> bool {
+    let unreachable = error.downcast_ref::<control::UnreachableError>();
+    unreachable.is_some_and(|error| error.source.kind() == io::ErrorKind::PermissionDenied)
+}

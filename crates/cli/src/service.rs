@@ -1,0 +1,95 @@
+//! The interface between a server process and whatever runs it: exit codes, signals, systemd
+//! notifications, reserved environment variables and console output at startup.
+
+use anyhow::Result;
+use quorate_runtime::Tasks;
+use quorate_runtime::config::DecodeSummary;
+use sd_notify::NotifyState;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// The exit code of a misconfigured node or firewall. Restarting it will not help.
+pub(crate) const MISCONFIGURED: u8 = 78;
+/// The exit code of a node that found the lease held and is configured not to wait for it.
+pub(crate) const LEASE_HELD: u8 = 75;
+
+/// The environment variable for the configuration obfuscation seed. This and the passphrase
+/// variable have the same names as in Corda.
+pub(crate) const SEED_VARIABLE: &str = "CONFIG_OBFUSCATION_SEED";
+pub(crate) const PASSPHRASE_VARIABLE: &str = "CONFIG_OBFUSCATION_PASSPHRASE";
+
+/// Environment variables that the binary uses for other purposes than overriding configuration
+/// keys.
+pub(crate) const RESERVED_VARIABLES: [&str; 8] = [
+    SEED_VARIABLE,
+    PASSPHRASE_VARIABLE,
+    "QUORATE_BINARY",
+    "QUORATE_PROFILE",
+    "QUORATE_REVISION",
+    "QUORATE_RPC_ADDRESS",
+    "QUORATE_RPC_PASSWORD",
+    "QUORATE_RPC_USER",
+];
+
+/// The shutdown reason for SIGTERM and SIGINT.
+pub(crate) const STOPPED_BY_SIGNAL: &str = "received a termination signal";
+
+/// Requests the shutdown of `tasks` when the process receives SIGTERM or SIGINT.
+pub(crate) fn stop_on_signals(tasks: &Tasks) -> Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let shutdown = tasks.shutdown().clone();
+    tasks.spawn("signals", async move {
+        tokio::select! {
+            _ = terminate.recv() => shutdown.request(STOPPED_BY_SIGNAL),
+            _ = interrupt.recv() => shutdown.request(STOPPED_BY_SIGNAL),
+            () = shutdown.requested() => {}
+        }
+    });
+    Ok(())
+}
+
+pub(crate) fn print_banner() {
+    show!();
+    show!("   ____                        _       ");
+    show!("  / __ \\__  ______  _________ _/ /____  ");
+    show!(" / / / / / / / __ \\/ ___/ __ `/ __/ _ \\ ");
+    show!("/ /_/ / /_/ / /_/ / /  / /_/ / /_/  __/ ");
+    show!("\\___\\_\\__,_/\\____/_/   \\__,_/\\__/\\___/  ");
+    show!();
+    show!("--- Quorate {} {}", crate::RELEASE, "-".repeat(50));
+    show!();
+}
+
+/// Prints the output of `validate-configuration`: all effective values, followed by notes and
+/// warnings.
+pub(crate) fn print_valid_configuration(findings: &DecodeSummary) {
+    show!("{}", findings.describe().trim_end());
+    for note in &findings.notes {
+        show!("note: {note}");
+    }
+    for warning in &findings.warnings {
+        show!("warning: {warning}");
+    }
+    show!("The configuration is valid.");
+}
+
+/// Prints and logs the warnings about a configuration.
+pub(crate) fn report_warnings(findings: &DecodeSummary) {
+    for warning in &findings.warnings {
+        show!("! {warning}");
+        tracing::warn!("{warning}");
+    }
+}
+
+/// Notifies systemd that the server is ready, with `status` as the status line.
+pub(crate) fn notify_ready(status: &str) {
+    notify_systemd(&[NotifyState::Ready, NotifyState::Status(status)]);
+}
+
+/// Sends a notification to systemd (`sd_notify`). Does nothing if systemd did not start the
+/// process.
+pub(crate) fn notify_systemd(states: &[NotifyState<'_>]) {
+    if let Err(error) = sd_notify::notify(states) {
+        tracing::warn!(%error, "cannot notify the service manager");
+    }
+}
