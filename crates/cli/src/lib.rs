@@ -85,8 +85,9 @@ enum Command {
 
 /// Runs the command in the process's arguments and returns the exit code for `main`.
 ///
-/// `apps` are installed in the node that `quorate node` runs, and `quorate database` manages their
-/// tables.
+/// `apps` are always installed in the node that `quorate node` runs, and `quorate database` manages
+/// their tables. The built-in `cash` application is added if `node.conf` selects it, with
+/// `builtInApps` or `devMode`.
 ///
 /// Call this once, and not from an async runtime. It starts its own runtime and installs the
 /// process-wide TLS provider, log subscriber and signal handlers. Errors are printed to standard
@@ -165,11 +166,4 @@ pub(crate) fn environment<C: FromIterator<(String, String)>>() -> C {
     variables
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect()
-}
-
-/// Returns the built-in applications, followed by `apps`.
-pub(crate) fn applications(apps: Vec<Arc<dyn App>>) -> Vec<Arc<dyn App>> {
-    let mut all: Vec<Arc<dyn App>> = vec![Arc::new(quorate_cash::CashApp)];
-    all.extend(apps);
-    all
 }

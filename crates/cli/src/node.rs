@@ -3,6 +3,7 @@
 //! The submodules implement the other commands for a node's operator: the subcommands of
 //! `quorate node`, and `quorate database`, `quorate network` and `quorate explain`.
 
+mod apps;
 pub(crate) mod configuration;
 mod control;
 pub(crate) mod database;
@@ -20,7 +21,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use clap::{Args, Subcommand};
 use quorate_flow::App;
 use quorate_node::config::NodeConfiguration;
@@ -58,9 +59,6 @@ pub(crate) struct Arguments {
     /// How to handle unknown configuration keys: fail, warn or ignore
     #[arg(long, global = true)]
     on_unknown_config_keys: Option<OnUnknownKeys>,
-    /// Install the `quorate demo` application that attempts a double spend
-    #[arg(long, hide = true)]
-    demonstrate_theft: bool,
     #[command(subcommand)]
     command: Option<Command>,
 }
@@ -229,10 +227,13 @@ async fn serve(
         advertised.join(", ")
     );
 
-    let mut apps = crate::applications(apps);
-    if arguments.demonstrate_theft {
-        apps.push(std::sync::Arc::new(quorate_devtools::demo::Thief));
+    if let Some(problem) = apps::find_omitted(&configuration, &apps).await? {
+        return Ok(report_failure(
+            &anyhow!(problem),
+            FailureReason::CONFIGURATION,
+        ));
     }
+    let apps = apps::installed(&configuration, apps);
 
     let tasks = Tasks::new("");
     let metrics = Metrics::new();

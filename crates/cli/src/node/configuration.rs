@@ -11,6 +11,7 @@ use quorate_runtime::config::OnUnknownKeys;
 use quorate_runtime::host;
 use zeroize::Zeroizing;
 
+use super::apps;
 use crate::service::{PASSPHRASE_VARIABLE, RESERVED_VARIABLES, SEED_VARIABLE};
 
 /// Options that locate and load a node's configuration.
@@ -79,12 +80,16 @@ impl NodeLocation {
     }
 }
 
-/// Returns the options for loading a node configuration with this process's environment variables
-/// and host name.
+/// Returns the options for loading a node configuration with this process's environment variables,
+/// host name and built-in applications.
 pub(crate) fn load_options() -> LoadOptions {
     LoadOptions {
         environment: crate::environment(),
         reserved_variables: RESERVED_VARIABLES.to_vec(),
+        built_in_apps: apps::built_in()
+            .iter()
+            .map(|app| app.name().to_owned())
+            .collect(),
         machine_name: host::host_name().ok(),
         ..LoadOptions::default()
     }

@@ -21,6 +21,7 @@ use quorate_storage::migrate::{self, Migration, MigrationState};
 use quorate_storage::{Engine, RpcAuditFilter, RpcAuditRecord, SpentState, Store};
 use serde_json::json;
 
+use super::apps;
 use super::configuration::NodeLocation;
 use crate::password_file;
 
@@ -92,7 +93,7 @@ enum Command {
     /// current state
     #[command(name = "create-migration-sql-for-cordapp")]
     CreateMigrationSql {
-        /// Application name [default: all applications]
+        /// Application name [default: all installed applications]
         application: Option<String>,
         /// Database engine to generate SQL for [default: the engine and schema in the node's
         /// configuration]
@@ -138,34 +139,55 @@ const CORRUPT: u8 = 3;
 const PAGE_SIZE: u32 = 1_000;
 
 pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result<ExitCode> {
-    let apps = crate::applications(apps);
-    match &arguments.command {
-        Command::CreateMigrationSql {
-            application,
-            engine,
-        } => {
-            let (engine, schema) = match engine {
-                Some(EngineName::Postgres) => (Engine::Postgres, None),
-                Some(EngineName::Sqlite) => (Engine::Sqlite, None),
-                None => {
-                    let configuration = load_configuration(&arguments)?;
-                    let options = select_database(&configuration, arguments.mode)?.store_options();
-                    let schema = options.postgres_schema().map(str::to_owned);
-                    (options.url.engine(), schema)
-                }
-            };
-            let tables = application_schemas(&apps, application.as_deref())?;
-            let script = migrate::application_sql(engine, schema.as_deref(), tables)?;
-            print!("{script}");
-            Ok(ExitCode::SUCCESS)
-        }
-        _ => {
-            let store = open_store(&arguments, &apps).await?;
-            let result = run_with_store(&arguments, &store).await;
-            store.close().await;
-            result
-        }
+    if let Command::CreateMigrationSql {
+        application,
+        engine,
+    } = &arguments.command
+    {
+        return print_application_sql(&arguments, application.as_deref(), *engine, apps);
     }
+    let store = open_store(&arguments, apps).await?;
+    let result = run_with_store(&arguments, &store).await;
+    store.close().await;
+    result
+}
+
+/// Prints the SQL for the tables of `application`, which need not be installed yet, or else for
+/// those of all installed applications.
+fn print_application_sql(
+    arguments: &Arguments,
+    application: Option<&str>,
+    engine: Option<EngineName>,
+    mut apps: Vec<Arc<dyn App>>,
+) -> Result<ExitCode> {
+    let (engine, schema) = match engine {
+        Some(EngineName::Postgres) => (Engine::Postgres, None),
+        Some(EngineName::Sqlite) => (Engine::Sqlite, None),
+        None => {
+            let configuration = load_configuration(arguments)?;
+            apps = apps::installed(&configuration, apps);
+            let options = select_database(&configuration, arguments.mode)?.store_options();
+            let schema = options.postgres_schema().map(str::to_owned);
+            (options.url.engine(), schema)
+        }
+    };
+    if let Some(name) = application {
+        apps.extend(apps::built_in_except(&apps));
+        let Some(app) = apps.iter().find(|app| app.name() == name) else {
+            let names: Vec<&str> = apps.iter().map(|app| app.name()).collect();
+            bail!(
+                "this binary has no application '{name}'; it has: {}",
+                names.join(", ")
+            );
+        };
+        apps = vec![app.clone()];
+    }
+    let script = migrate::application_sql(engine, schema.as_deref(), schemas(&apps))?;
+    if script.is_empty() {
+        eprintln!("No selected application has tables. Name a built-in application to select it.");
+    }
+    print!("{script}");
+    Ok(ExitCode::SUCCESS)
 }
 
 async fn run_with_store(arguments: &Arguments, store: &Store) -> Result<ExitCode> {
@@ -482,7 +504,7 @@ fn select_database(
     }
 }
 
-async fn open_store(arguments: &Arguments, apps: &[Arc<dyn App>]) -> Result<Store> {
+async fn open_store(arguments: &Arguments, apps: Vec<Arc<dyn App>>) -> Result<Store> {
     let configuration = load_configuration(arguments)?;
     let database = select_database(&configuration, arguments.mode)?;
     let mut options = database.store_options();
@@ -497,32 +519,15 @@ async fn open_store(arguments: &Arguments, apps: &[Arc<dyn App>]) -> Result<Stor
         options.password = Some(Secret::new(password.as_str()));
     }
     let schemas = match arguments.mode {
-        Mode::Node => application_schemas(apps, None)?,
+        Mode::Node => schemas(&apps::installed(&configuration, apps)),
         // The shared notary database has no application tables.
         Mode::Notary => Vec::new(),
     };
     Ok(Store::connect(options, schemas).await?)
 }
 
-/// Returns the table schemas of the named application, or of all applications if `application` is
-/// `None`.
-fn application_schemas(
-    applications: &[Arc<dyn App>],
-    application: Option<&str>,
-) -> Result<Vec<MappedSchema>> {
-    let Some(name) = application else {
-        return Ok(applications.iter().flat_map(|app| app.schemas()).collect());
-    };
-    match applications.iter().find(|app| app.name() == name) {
-        Some(app) => Ok(app.schemas()),
-        None => {
-            let names: Vec<&str> = applications.iter().map(|app| app.name()).collect();
-            bail!(
-                "the application '{name}' is not installed; installed: {}",
-                names.join(", ")
-            )
-        }
-    }
+fn schemas(apps: &[Arc<dyn App>]) -> Vec<MappedSchema> {
+    apps.iter().flat_map(|app| app.schemas()).collect()
 }
 
 fn component_width(migrations: &[Migration]) -> usize {

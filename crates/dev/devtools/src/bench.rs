@@ -144,7 +144,6 @@ async fn bench_node(arguments: NodeArguments, load: LoadOptions) -> Result<ExitC
         ],
         pair: None,
         load,
-        arguments: Vec::new(),
     };
     let mut network = LocalNetwork::prepare(&plan)?;
     let machine = MachineInfo::inspect(network.path())?;

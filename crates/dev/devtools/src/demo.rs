@@ -1,15 +1,13 @@
 //! `quorate demo`: runs a local network, kills processes under load and shows that nothing is lost.
 //!
 //! By default, one party runs as an active instance and a standby, which fail over during payments.
-//! `--cash` runs three nodes without a standby and includes a double-spend attempt. `orderer` kills
-//! the leader of an ordering service.
+//! `--cash` runs three nodes without a standby. `orderer` kills the leader of an ordering service.
 
 mod cash;
 mod failover;
 mod haproxy;
 mod monitors;
 mod orderer;
-mod thief;
 mod timeline;
 
 use std::fmt;
@@ -29,11 +27,6 @@ use serde_json::Value;
 
 use crate::local_network::{Engine, LocalNetwork, NetworkSpec, RPC_USER, run_until_signal};
 
-pub use thief::Thief;
-
-/// The `quorate node` flag that installs the [`Thief`] application.
-pub(crate) const THIEF_FLAG: &str = "--demonstrate-theft";
-
 /// Timeout for one flow. It allows for a node restart.
 const FLOW_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the recipient of a payment to record a transaction that the payer has recorded.
@@ -52,8 +45,7 @@ pub struct Arguments {
     /// Demo to run [default: node failover]
     #[arg(value_enum)]
     scenario: Option<Scenario>,
-    /// Run three nodes without a standby. They issue and pay cash, attempt a double spend, and are
-    /// killed and restarted
+    /// Run three nodes without a standby. They issue and pay cash, and are killed and restarted
     #[arg(long, conflicts_with = "haproxy")]
     cash: bool,
     /// Put HAProxy in front of the two instances
@@ -101,11 +93,9 @@ pub async fn run(arguments: Arguments, load: LoadOptions) -> Result<ExitCode> {
         ],
         pair: None,
         load,
-        arguments: Vec::new(),
     };
     if arguments.cash {
         plan.nodes.push((PARTY_B, "New York", "US", false));
-        plan.arguments.push(THIEF_FLAG);
         run_until_signal(cash::run(&plan)).await
     } else {
         plan.pair = Some(failover::party_b_pair(arguments.haproxy));

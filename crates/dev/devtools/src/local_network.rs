@@ -78,8 +78,6 @@ pub(crate) struct NetworkSpec {
     pub(crate) pair: Option<InstancePair>,
     /// The options with which the nodes will load their configurations.
     pub(crate) load: LoadOptions,
-    /// Extra arguments for `quorate node`, in addition to the base directory.
-    pub(crate) arguments: Vec<&'static str>,
 }
 
 /// The directory of a local network. A temporary directory is deleted on drop.
@@ -143,10 +141,10 @@ impl LocalNetwork {
                 text.push_str(&data_source_config(&url));
             }
             network.write_file(&format!("{organisation}_node.conf"), &text)?;
-            network.add_node(spec, organisation, name, ports);
+            network.add_node(organisation, name, ports);
         }
         let second = match &spec.pair {
-            Some(pair) => Some(network.add_pair(spec, pair, [ports(), ports()], ports())?),
+            Some(pair) => Some(network.add_pair(pair, [ports(), ports()], ports())?),
             None => None,
         };
         let options = BootstrapOptions {
@@ -162,13 +160,12 @@ impl LocalNetwork {
         Ok(network)
     }
 
-    fn add_node(&mut self, spec: &NetworkSpec, label: &'static str, name: X500Name, ports: Ports) {
+    fn add_node(&mut self, label: &'static str, name: X500Name, ports: Ports) {
         self.nodes.push(LocalNode {
             label,
             name,
             ports,
             directory: self.path().join(label),
-            arguments: spec.arguments.clone(),
             child: None,
         });
     }
@@ -325,7 +322,6 @@ pub(crate) struct LocalNode {
     pub(crate) name: X500Name,
     pub(crate) ports: Ports,
     pub(crate) directory: PathBuf,
-    arguments: Vec<&'static str>,
     child: Option<Child>,
 }
 
@@ -345,7 +341,6 @@ impl LocalNode {
             .arg("node")
             .arg("--base-directory")
             .arg(&self.directory)
-            .args(&self.arguments)
             .stdin(Stdio::null())
             .stdout(output.try_clone()?)
             .stderr(output)

@@ -1,8 +1,10 @@
-//! The program that the system tests run: the same command line as `quorate`.
+//! The program that the system tests run: `quorate` with one additional application.
 //!
 //! Cargo builds a binary only for the tests of its own package, so the tests cannot use the one in
 //! `quorate-cli`.
 
+mod thief;
+
 fn main() -> std::process::ExitCode {
-    quorate_cli::run(Vec::new())
+    quorate_cli::run(vec![std::sync::Arc::new(thief::Thief)])
 }

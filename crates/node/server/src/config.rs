@@ -12,8 +12,8 @@
 //! An unknown key is rejected, and the error suggests the closest known key. All problems in a file
 //! are reported together.
 //!
-//! Quorate adds the keys `operations.address` and `logging`, and `whenHeld` and `whenLost` in the
-//! mutual exclusion section.
+//! Quorate adds the keys `builtInApps`, `operations.address` and `logging`, and `whenHeld` and
+//! `whenLost` in the mutual exclusion section.
 //!
 //! This module only reads files. It opens no port or database and creates no directory. Start
 //! reading at [`NodeConfiguration::load`].
@@ -84,6 +84,9 @@ pub struct NodeConfiguration {
     pub my_legal_name: X500Name,
     /// Whether the node generates development certificates and accepts the well-known passwords.
     pub dev_mode: bool,
+    /// The names of the built-in applications to install, or `None` if `builtInApps` is not set. In
+    /// development mode, the default is all of them.
+    pub built_in_apps: Option<Vec<String>>,
     /// The addresses that the node info advertises to peers: `p2pAddress`, then
     /// `additionalP2PAddresses`.
     pub advertised_addresses: Vec<NetworkHostAndPort>,
@@ -161,6 +164,8 @@ pub struct LoadOptions {
     /// Quorate environment variables that must not be treated as overrides, such as those read by
     /// the command-line parser.
     pub reserved_variables: Vec<&'static str>,
+    /// The names of the applications that `builtInApps` may select.
+    pub built_in_apps: Vec<String>,
     /// The value of `--dev-mode`, which overrides `devMode` in the file.
     pub dev_mode: Option<bool>,
     /// How unknown keys are handled (`--on-unknown-config-keys`).
@@ -417,6 +422,7 @@ fn decode(
     );
     let configured_dev_mode = root.boolean_or("devMode", false);
     let dev_mode = options.dev_mode.unwrap_or(configured_dev_mode);
+    let built_in_apps = built_in_apps(root, &options.built_in_apps, dev_mode);
 
     let p2p = root.required::<NetworkHostAndPort>(
         "p2pAddress",
@@ -514,6 +520,7 @@ fn decode(
         base_directory: base.to_owned(),
         my_legal_name: my_legal_name?,
         dev_mode,
+        built_in_apps,
         advertised_addresses: advertised,
         p2p_listen: p2p_listen?,
         rpc: rpc?,
@@ -539,6 +546,23 @@ fn decode(
         logging,
         findings: DecodeSummary::default(),
     })
+}
+
+fn built_in_apps(root: &Section<'_>, known: &[String], dev_mode: bool) -> Option<Vec<String>> {
+    const KEY: &str = "builtInApps";
+    if !root.has(KEY) {
+        let default = if dev_mode { known } else { &[] };
+        root.record_setting(KEY, format!("[{}]", default.join(", ")));
+        return dev_mode.then(|| known.to_vec());
+    }
+    let names = root.texts(KEY);
+    for name in names.iter().filter(|name| !known.contains(name)) {
+        let known = known.join(", ");
+        let reason =
+            format!("'{name}' is not a built-in application; the valid names are: {known}");
+        root.report_problem(KEY, reason);
+    }
+    Some(names)
 }
 
 fn is_wildcard(address: &NetworkHostAndPort) -> bool {

@@ -7,21 +7,21 @@ use std::fmt;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::Result;
 use quorate_cash::{
     Amount, Currency, Issue, IssueAndPay, IssueAndPayResult, IssueIou, IssueIouResult, IssueResult,
     Payment, PaymentResult, SettleIou, SettleIouResult,
 };
 use quorate_flow::Flow;
 use quorate_ledger::TxId;
+use quorate_rpc::Client;
 use quorate_rpc::api::ClientId;
-use quorate_rpc::{Client, ClientError};
 use serde_json::json;
 use tokio::time::sleep;
 
 use super::{
     FLOW_TIMEOUT, HumanDuration, NOTARY, PARTY_A, PARTY_B, POLL_INTERVAL, SETTLE_TIMEOUT,
-    balance_mismatch, count_unfinished_flows, print_verdict, run_flow, shut_down, thief,
+    balance_mismatch, count_unfinished_flows, print_verdict, run_flow, shut_down,
 };
 use crate::holdings;
 use crate::local_network::{LocalNetwork, NetworkSpec};
@@ -41,7 +41,6 @@ pub(super) async fn run(plan: &NetworkSpec) -> Result<ExitCode> {
     demo.pay().await?;
     demo.pay_back().await?;
     demo.settle().await?;
-    demo.double_spend().await?;
     for victim in [PARTY_B, PARTY_A, NOTARY] {
         demo.kill_during_payments(victim).await?;
     }
@@ -61,8 +60,6 @@ struct CashDemo {
     expected_b: Amount,
     steps: u32,
     correct: bool,
-    /// The transaction of the first payment, whose inputs the double-spend step reuses.
-    payment: Option<TxId>,
 }
 
 impl CashDemo {
@@ -97,7 +94,6 @@ impl CashDemo {
             expected_b: Amount::new(0, currency),
             steps: 0,
             correct: true,
-            payment: None,
         })
     }
 
@@ -117,8 +113,7 @@ impl CashDemo {
 
     async fn pay(&mut self) -> Result<()> {
         self.start_step("PartyA pays 40.25 GBP to PartyB");
-        let paid = self.payment(PARTY_A, PARTY_B, "40.25").await?;
-        self.payment = Some(paid);
+        self.payment(PARTY_A, PARTY_B, "40.25").await?;
         self.expect_change(-4_025, 4_025).await
     }
 
@@ -128,7 +123,7 @@ impl CashDemo {
         self.expect_change(1_000, -1_000).await
     }
 
-    async fn payment(&mut self, from: &str, to: &str, amount: &str) -> Result<TxId> {
+    async fn payment(&mut self, from: &str, to: &str, amount: &str) -> Result<()> {
         let recipient = self.network.node(to).name.clone();
         let arguments =
             json!({ "amount": amount, "currency": self.currency, "recipient": recipient });
@@ -138,8 +133,7 @@ impl CashDemo {
             &self.client_b
         };
         let (paid, elapsed) = run_flow::<Payment, PaymentResult>(payer, arguments).await?;
-        self.print_transaction(paid.tx, elapsed).await?;
-        Ok(paid.tx)
+        self.print_transaction(paid.tx, elapsed).await
     }
 
     async fn settle(&mut self) -> Result<()> {
@@ -156,33 +150,6 @@ impl CashDemo {
         println!("    still owed   {}", settled.outstanding);
         self.correct &= settled.outstanding == Amount::new(750, self.currency);
         self.expect_change(1_250, -1_250).await
-    }
-
-    /// Shows that a node cannot spend cash twice even if it bypasses its own vault.
-    async fn double_spend(&mut self) -> Result<()> {
-        self.start_step("PartyA attempts a double spend of the cash that it paid in step 2");
-        let spent = self
-            .payment
-            .context("the payment step must run before the double spend")?;
-        let attempt =
-            run_flow::<thief::SpendAgain, TxId>(&self.client_a, json!({ "tx": spent })).await;
-        let rejection = match attempt {
-            Ok((tx, _)) => bail!("transaction {tx} spends the same cash a second time"),
-            Err(error) => error,
-        };
-        let Some(ClientError::FlowFailed { reason, .. }) = rejection.downcast_ref() else {
-            return Err(rejection);
-        };
-        // The notary's error is long, so print each cause on its own line.
-        println!(
-            "    rejected     {}",
-            reason.replace(": ", ":\n                 ")
-        );
-        ensure!(
-            reason.contains(&spent.to_string()),
-            "the rejection does not mention transaction {spent}, which consumed the cash"
-        );
-        self.expect_change(0, 0).await
     }
 
     /// Starts many concurrent payments from PartyA, then kills and restarts `victim` while they are

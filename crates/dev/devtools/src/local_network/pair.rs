@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use quorate_identity::X500Name;
 use quorate_testkit::directory;
 
-use super::{LocalNetwork, NetworkSpec, Ports, base_config, data_source_config};
+use super::{LocalNetwork, Ports, base_config, data_source_config};
 
 /// Describes a node that runs as two instances sharing one database. Only one instance is active at
 /// a time.
@@ -33,7 +33,6 @@ impl LocalNetwork {
     /// only once.
     pub(super) fn add_pair(
         &mut self,
-        spec: &NetworkSpec,
         pair: &InstancePair,
         instance_ports: [Ports; 2],
         balancer: Ports,
@@ -78,7 +77,7 @@ impl LocalNetwork {
                 pair.update_interval.as_millis(),
                 pair.wait_interval.as_millis()
             );
-            self.add_node(spec, instance, name.clone(), ports);
+            self.add_node(instance, name.clone(), ports);
             text
         });
         self.balancer = pair.balanced.then_some(balancer);

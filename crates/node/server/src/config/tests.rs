@@ -11,6 +11,7 @@ fn options(environment: &[(&str, &str)]) -> LoadOptions {
     LoadOptions {
         environment: environment.iter().copied().collect(),
         machine_name: Some("host-1".to_owned()),
+        built_in_apps: vec!["cash".to_owned()],
         ..LoadOptions::default()
     }
 }
@@ -55,6 +56,25 @@ fn assert_rejected(extra: &str, key: &str, expected_text: &str) {
     assert!(
         problems[0].contains(&format!("`{key}`: ")) && problems[0].contains(expected_text),
         "{extra}\n=> {problems:#?}"
+    );
+}
+
+#[test]
+fn built_in_apps_need_the_key_or_development_mode() {
+    let selected = |extra: &str| parse_valid(&minimal_with(extra)).built_in_apps;
+    let production = "devMode = false, keyStorePassword = first, trustStorePassword = second";
+    let cash = Some(vec!["cash".to_owned()]);
+    assert_eq!(selected(""), cash);
+    assert_eq!(selected("builtInApps = []"), Some(Vec::new()));
+    assert_eq!(selected(production), None);
+    assert_eq!(
+        selected(&format!("{production}, builtInApps = [cash]")),
+        cash
+    );
+    assert_rejected(
+        "builtInApps = [cash, bonds]",
+        "builtInApps",
+        "'bonds' is not a built-in application; the valid names are: cash",
     );
 }
 

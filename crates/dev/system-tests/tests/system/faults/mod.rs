@@ -10,6 +10,7 @@
 //! hold `machine::exclusive`.
 
 mod checkers;
+mod double_spend;
 mod fencing;
 mod firewall;
 mod haproxy;

@@ -92,6 +92,46 @@ fn corrupt_database_file_is_not_a_connection_error() {
 }
 
 #[test]
+fn cash_is_removed_only_explicitly() {
+    let base = BaseDirectory::new("");
+    let file = base.path().join("node.conf");
+    let development = fs::read_to_string(&file).unwrap();
+    let production = "devMode = false, keyStorePassword = first, trustStorePassword = second";
+    let configure = |extra: &str| fs::write(&file, format!("{development}{extra}")).unwrap();
+    let check = |command: &[&str], code: i32, expected: &str| {
+        let (exit_code, output) = run(&base, command, &[]);
+        assert_eq!(exit_code, code, "{command:?}: {output}");
+        assert!(output.contains(expected), "{command:?}: {output}");
+        output
+    };
+    let migrate = ["database", "execute-migration"];
+
+    // A new production database has no cash tables. The node then stops at its development keys.
+    configure(production);
+    assert!(!check(&migrate, 0, "Done").contains("app:cash"));
+    check(&["node"], 78, "[errorCode=keys,");
+    let sql = ["database", "create-migration-sql-for-cordapp", "cash"];
+    check(&sql, 0, "app:cash");
+
+    configure(&format!("{production}, builtInApps = [cash]"));
+    check(&migrate, 0, "app:cash");
+    configure(production);
+    check(&["node"], 78, "set builtInApps = [cash]");
+
+    configure("builtInApps = []");
+    let mut node = Process::start(&["node", "-b", base.path().to_str().unwrap()], &[]);
+    node.wait_until_started();
+    assert!(
+        !node.output().contains("cash (version"),
+        "{}",
+        node.output()
+    );
+    drop(node);
+    configure("");
+    check(&["database", "status"], 0, "The schema is current.");
+}
+
+#[test]
 fn operations_port_conflict_has_error_code() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap();

@@ -1,4 +1,4 @@
-//! A malicious application that attempts a double spend. The demo installs it to show that the
+//! A malicious application that attempts a double spend. A test uses it to show that the
 //! notary prevents double spending even if a node is dishonest.
 
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use quorate_ledger::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The demo application that provides the `SpendAgain` flow.
-pub struct Thief;
+/// The application that provides the [`SpendAgain`] flow.
+pub(crate) struct Thief;
 
 impl App for Thief {
     fn name(&self) -> &str {
@@ -36,9 +36,9 @@ impl App for Thief {
 /// It bypasses the vault, which has marked those states as consumed.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct SpendAgain {
+struct SpendAgain {
     /// The transaction whose inputs are spent again.
-    pub(crate) tx: TxId,
+    tx: TxId,
 }
 
 impl Flow for SpendAgain {
