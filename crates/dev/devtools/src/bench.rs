@@ -36,7 +36,8 @@ use self::metrics::MetricsSnapshot;
 use self::processes::ProcessMonitor;
 use self::report::{Balances, NodeReport, ScenarioReport, Settings};
 use crate::holdings;
-use crate::local_network::{Engine, LocalNetwork, NetworkSpec, run_until_signal};
+use crate::local_network::{Engine, LocalNetwork, NetworkSpec};
+use crate::process::run_until_signal;
 
 /// How long the nodes stay idle before their idle memory usage is read.
 const IDLE_DELAY: Duration = Duration::from_secs(2);

@@ -25,7 +25,8 @@ use quorate_rpc::{Client, RunningFlow};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::local_network::{Engine, LocalNetwork, NetworkSpec, RPC_USER, run_until_signal};
+use crate::local_network::{Engine, LocalNetwork, NetworkSpec, RPC_USER};
+use crate::process::run_until_signal;
 
 /// Timeout for one flow. It allows for a node restart.
 const FLOW_TIMEOUT: Duration = Duration::from_secs(60);

@@ -9,5 +9,8 @@
 pub mod bench;
 pub mod demo;
 mod holdings;
+mod http;
 mod local_network;
 mod local_orderers;
+mod network_dir;
+mod process;

@@ -8,11 +8,9 @@
 mod pair;
 
 use std::fmt::Write as _;
-use std::fs::{self, File};
-use std::net::{Ipv4Addr, SocketAddr};
-use std::os::unix::process::CommandExt;
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -23,25 +21,19 @@ use quorate_rpc::{Client, Options, Password};
 use quorate_runtime::{Clock, Entropy};
 use quorate_testkit::ports::free_port;
 use quorate_testkit::postgres::{Postgres, PostgresOptions};
-use rustix::process::{Pid, Signal, kill_process};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use rustix::process::Signal;
+use tokio::time::sleep;
+
+use crate::http;
+use crate::network_dir::NetworkDir;
+use crate::process::{self, Process};
 
 pub(crate) use pair::InstancePair;
 
 /// Timeout for a node to start or to stop.
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(30);
-/// Poll interval while waiting for a node to start or to stop.
+/// Poll interval while waiting for a node to start.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Timeout for one HTTP request.
-const HTTP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of an HTTP response, in bytes.
-const MAX_HTTP_BYTES: u64 = 8 * 1024 * 1024;
-/// A path to the running binary that stays valid even if the file on disk has been replaced.
-pub(crate) const CURRENT_EXE: &str = "/proc/self/exe";
-/// Number of lines from the end of each node log that are included in an error.
-const TAIL_LINES: usize = 15;
 /// The RPC user name and password of every node. The RPC ports are reachable only from the local
 /// machine.
 pub(crate) const RPC_USER: &str = "demo";
@@ -80,22 +72,6 @@ pub(crate) struct NetworkSpec {
     pub(crate) load: LoadOptions,
 }
 
-/// The directory of a local network. A temporary directory is deleted on drop.
-#[derive(Debug)]
-pub(crate) enum NetworkDir {
-    Temporary(tempfile::TempDir),
-    Kept(PathBuf),
-}
-
-impl NetworkDir {
-    pub(crate) fn path(&self) -> &Path {
-        match self {
-            Self::Temporary(directory) => directory.path(),
-            Self::Kept(path) => path,
-        }
-    }
-}
-
 /// A network of local node processes.
 #[derive(Debug)]
 pub(crate) struct LocalNetwork {
@@ -112,7 +88,7 @@ pub(crate) struct LocalNetwork {
 impl LocalNetwork {
     /// Creates the configurations, keys and databases of all nodes without starting them.
     pub(crate) fn prepare(spec: &NetworkSpec) -> Result<Self> {
-        let directory = directory(spec.directory.as_deref(), spec.keep)?;
+        let directory = NetworkDir::create(spec.directory.as_deref(), spec.keep)?;
         let postgres = match spec.engine {
             Engine::Sqlite => None,
             Engine::Postgres => Some(Postgres::start(&PostgresOptions::default())?),
@@ -166,7 +142,7 @@ impl LocalNetwork {
             name,
             ports,
             directory: self.path().join(label),
-            child: None,
+            process: Process::new(self.path().join(label).join("console.log")),
         });
     }
 
@@ -189,10 +165,18 @@ impl LocalNetwork {
     /// Sends SIGTERM to every node and waits until all have exited.
     pub(crate) async fn stop(&mut self) -> Result<()> {
         for node in &self.nodes {
-            node.request_stop()?;
+            node.process.signal(Signal::TERM)?;
         }
         for node in &mut self.nodes {
-            node.wait_until_stopped().await?;
+            if node.process.pid().is_some() {
+                let status = node.wait_for_exit().await?;
+                ensure!(
+                    status.success(),
+                    "node {} exited with {status} during shutdown:\n{}",
+                    node.label,
+                    node.log_tail()
+                );
+            }
         }
         Ok(())
     }
@@ -234,30 +218,6 @@ impl LocalNetwork {
             "jdbc:postgresql://127.0.0.1:{port}/{database}"
         )))
     }
-}
-
-/// Creates the directory for a local network. Uses `requested`, which must be new or empty, or else
-/// a temporary directory.
-pub(crate) fn directory(requested: Option<&Path>, keep: bool) -> Result<NetworkDir> {
-    let Some(path) = requested else {
-        let directory = tempfile::Builder::new()
-            .prefix("quorate-network-")
-            .tempdir()
-            .context("cannot create a temporary directory")?;
-        return Ok(if keep {
-            NetworkDir::Kept(directory.keep())
-        } else {
-            NetworkDir::Temporary(directory)
-        });
-    };
-    fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()))?;
-    let path = path.canonicalize()?;
-    ensure!(
-        fs::read_dir(&path)?.next().is_none(),
-        "{} is not empty; choose a new or empty directory",
-        path.display()
-    );
-    Ok(NetworkDir::Kept(path))
 }
 
 /// Returns the part of `node.conf` that every node needs. `advertised` are the P2P ports advertised
@@ -322,182 +282,76 @@ pub(crate) struct LocalNode {
     pub(crate) name: X500Name,
     pub(crate) ports: Ports,
     pub(crate) directory: PathBuf,
-    child: Option<Child>,
+    pub(crate) process: Process,
 }
 
 impl LocalNode {
     /// Starts the node's process unless it is already running.
     pub(crate) fn spawn(&mut self) -> Result<()> {
-        if self.child.is_some() {
-            return Ok(());
-        }
-        let output = File::options()
-            .create(true)
-            .append(true)
-            .open(self.console_log_path())
-            .with_context(|| format!("cannot open {}", self.console_log_path().display()))?;
-        let child = Command::new(CURRENT_EXE)
-            .arg0("quorate")
-            .arg("node")
-            .arg("--base-directory")
-            .arg(&self.directory)
-            .stdin(Stdio::null())
-            .stdout(output.try_clone()?)
-            .stderr(output)
-            .spawn()
-            .with_context(|| format!("cannot start node {}", self.label))?;
-        self.child = Some(child);
-        Ok(())
+        let mut command = process::quorate("node");
+        command.arg("--base-directory").arg(&self.directory);
+        self.process
+            .spawn(&mut command)
+            .with_context(|| format!("cannot start node {}", self.label))
     }
 
-    /// Waits until the node's `/readyz` reports that it is ready. Returns the time waited.
-    pub(crate) async fn wait_until_ready(&mut self) -> Result<Duration> {
-        let started_at = Instant::now();
-        while started_at.elapsed() < PROCESS_TIMEOUT {
-            if let Some(status) = self.try_wait()? {
-                bail!(
-                    "node {} exited with {status}:\n{}",
-                    self.label,
-                    self.log_tail()
-                );
-            }
-            if matches!(self.get("/readyz").await, Ok((200, _))) {
-                return Ok(started_at.elapsed());
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-        bail!(
-            "node {} was not ready within {} s:\n{}",
-            self.label,
-            PROCESS_TIMEOUT.as_secs(),
-            self.log_tail()
-        )
-    }
-
-    /// Waits until the node reports that it is a standby and knows the lease holder.
-    pub(crate) async fn wait_until_standby(&mut self) -> Result<()> {
-        let started_at = Instant::now();
-        while started_at.elapsed() < PROCESS_TIMEOUT {
-            if let Some(status) = self.try_wait()? {
-                bail!(
-                    "standby {} exited with {status}:\n{}",
-                    self.label,
-                    self.log_tail()
-                );
-            }
-            if let Ok((503, text)) = self.get("/readyz").await
-                && let Ok(report) = serde_json::from_str::<serde_json::Value>(&text)
-                && report["status"] == "standby"
-                && report["holder"].is_string()
-            {
-                return Ok(());
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-        bail!(
-            "{} did not become a standby within {} s:\n{}",
-            self.label,
-            PROCESS_TIMEOUT.as_secs(),
-            self.log_tail()
-        )
-    }
-
-    /// Returns the node's process id, if it is running.
-    pub(crate) fn pid(&self) -> Option<u32> {
-        self.child.as_ref().map(Child::id)
-    }
-
-    /// Kills the node's process with SIGKILL and waits for it to exit.
-    pub(crate) fn kill(&mut self) -> Result<()> {
-        if let Some(mut child) = self.child.take() {
-            child.kill()?;
-            child.wait()?;
-        }
-        Ok(())
-    }
-
-    /// Starts the node, for example after [`Self::kill`], and returns how long it took to become
+    /// Starts the node, for example after it was killed, and returns how long it took to become
     /// ready.
     pub(crate) async fn start(&mut self) -> Result<Duration> {
         self.spawn()?;
         self.wait_until_ready().await
     }
 
-    /// Suspends the node's process with SIGSTOP, to simulate a hung machine.
-    pub(crate) fn freeze(&self) -> Result<()> {
-        self.signal(Signal::STOP)
+    /// Waits until the node reports that it is ready. Returns the time waited.
+    pub(crate) async fn wait_until_ready(&mut self) -> Result<Duration> {
+        self.poll_readiness("ready", |status, _| status == 200)
+            .await
     }
 
-    /// Resumes the node's process after [`Self::freeze`].
-    pub(crate) fn thaw(&self) -> Result<()> {
-        self.signal(Signal::CONT)
+    /// Waits until the node reports that it is a standby and knows the lease holder.
+    pub(crate) async fn wait_until_standby(&mut self) -> Result<()> {
+        self.poll_readiness("a standby", |status, report| {
+            status == 503 && report["status"] == "standby" && report["holder"].is_string()
+        })
+        .await?;
+        Ok(())
     }
 
-    /// Waits until the node's process exits on its own, and returns its exit status.
-    pub(crate) async fn wait_for_exit(&mut self) -> Result<ExitStatus> {
-        let started_at = Instant::now();
+    /// Polls `/readyz` until its status and report satisfy `condition`. Returns the time waited.
+    async fn poll_readiness(
+        &mut self,
+        state: &str,
+        condition: impl Fn(u16, serde_json::Value) -> bool,
+    ) -> Result<Duration> {
+        let (label, started_at) = (self.label, Instant::now());
         while started_at.elapsed() < PROCESS_TIMEOUT {
-            if let Some(status) = self.try_wait()? {
-                self.child = None;
-                return Ok(status);
+            if let Some(status) = self.process.try_wait()? {
+                bail!("node {label} exited with {status}:\n{}", self.log_tail());
+            }
+            if let Ok((status, text)) = self.get("/readyz").await
+                && condition(status, serde_json::from_str(&text).unwrap_or_default())
+            {
+                return Ok(started_at.elapsed());
             }
             sleep(POLL_INTERVAL).await;
         }
-        bail!(
-            "{} did not exit within {} s:\n{}",
-            self.label,
-            PROCESS_TIMEOUT.as_secs(),
-            self.log_tail()
-        )
+        let log = self.log_tail();
+        bail!("node {label} was not {state} within {PROCESS_TIMEOUT:?}:\n{log}")
+    }
+
+    /// Waits until the node's process exits, and returns its exit status.
+    pub(crate) async fn wait_for_exit(&mut self) -> Result<ExitStatus> {
+        let status = self.process.wait_or_kill(PROCESS_TIMEOUT).await?;
+        status.with_context(|| {
+            let (label, log) = (self.label, self.log_tail());
+            format!("node {label} did not exit within {PROCESS_TIMEOUT:?}:\n{log}")
+        })
     }
 
     /// Returns the last line of the node's console output.
     pub(crate) fn last_output_line(&self) -> String {
-        let output = fs::read_to_string(self.console_log_path()).unwrap_or_default();
+        let output = self.process.output_tail();
         output.lines().last().unwrap_or_default().to_owned()
-    }
-
-    fn signal(&self, signal: Signal) -> Result<()> {
-        if let Some(child) = &self.child {
-            kill_process(Pid::from_child(child), signal)?;
-        }
-        Ok(())
-    }
-
-    fn request_stop(&self) -> Result<()> {
-        self.signal(Signal::TERM)
-    }
-
-    async fn wait_until_stopped(&mut self) -> Result<()> {
-        let started_at = Instant::now();
-        while self.child.is_some() {
-            if let Some(status) = self.try_wait()? {
-                self.child = None;
-                ensure!(
-                    status.success(),
-                    "node {} exited with {status} during shutdown:\n{}",
-                    self.label,
-                    self.log_tail()
-                );
-            } else if started_at.elapsed() > PROCESS_TIMEOUT {
-                bail!(
-                    "node {} did not stop within {} s:\n{}",
-                    self.label,
-                    PROCESS_TIMEOUT.as_secs(),
-                    self.log_tail()
-                );
-            } else {
-                sleep(POLL_INTERVAL).await;
-            }
-        }
-        Ok(())
-    }
-
-    fn try_wait(&mut self) -> Result<Option<ExitStatus>> {
-        match &mut self.child {
-            Some(child) => Ok(child.try_wait()?),
-            None => bail!("node {} was not started", self.label),
-        }
     }
 
     /// Connects an RPC client to the node.
@@ -509,30 +363,21 @@ impl LocalNode {
 
     /// Fetches a page from the node's operations endpoint and returns the HTTP status and body.
     pub(crate) async fn get(&self, page: &str) -> Result<(u16, String)> {
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.ports.operations));
-        timeout(HTTP_TIMEOUT, get(address, page))
-            .await
-            .with_context(|| format!("timed out fetching {page} from {}", self.label))?
-    }
-
-    /// Returns the path of the file that captures the node's console output.
-    fn console_log_path(&self) -> PathBuf {
-        self.directory.join("console.log")
+        http::get(self.ports.operations, page).await
     }
 
     /// Returns the last lines of the node's console output and of each of its log files.
     fn log_tail(&self) -> String {
-        let mut files = vec![self.console_log_path()];
-        if let Ok(logs) = fs::read_dir(self.directory.join("logs")) {
-            files.extend(logs.flatten().map(|entry| entry.path()));
-        }
-        let mut text = String::new();
-        for file in files {
-            let content = fs::read_to_string(&file).unwrap_or_default();
-            let lines: Vec<&str> = content.lines().collect();
-            let last_lines = &lines[lines.len().saturating_sub(TAIL_LINES)..];
+        let mut text = format!("--- console\n{}\n", self.process.output_tail());
+        let logs = fs::read_dir(self.directory.join("logs"));
+        for file in logs
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+        {
             // Writing to a String cannot fail.
-            let _ = write!(text, "--- {}\n{}\n", file.display(), last_lines.join("\n"));
+            let _ = writeln!(text, "--- {}\n{}", file.display(), process::tail(&file));
         }
         text
     }
@@ -545,48 +390,4 @@ pub(crate) fn client_options(ports: &[u16]) -> Options {
     let mut options = Options::new(addresses, RPC_USER, Password::new(RPC_USER));
     options.backoff_max = Duration::from_millis(200);
     options
-}
-
-impl Drop for LocalNode {
-    fn drop(&mut self) {
-        // Errors cannot be reported from `drop`.
-        let _ = self.kill();
-    }
-}
-
-/// Sends an HTTP GET request and returns the status and body. Uses HTTP/1.0, so that the response
-/// is not chunked and ends when the connection closes.
-pub(crate) async fn get(address: SocketAddr, page: &str) -> Result<(u16, String)> {
-    let mut stream = TcpStream::connect(address).await?;
-    let request = format!("GET {page} HTTP/1.0\r\nHost: {address}\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    let mut response = Vec::new();
-    stream
-        .take(MAX_HTTP_BYTES)
-        .read_to_end(&mut response)
-        .await?;
-    let response = String::from_utf8(response)?;
-    let (head, body) = response
-        .split_once("\r\n\r\n")
-        .context("the response is not valid HTTP")?;
-    let status = head.split(' ').nth(1).and_then(|code| code.parse().ok());
-    Ok((
-        status.context("the response is not valid HTTP")?,
-        body.to_owned(),
-    ))
-}
-
-/// Runs `work` to completion, or cancels it on SIGTERM, SIGINT or SIGHUP. Cancelling drops `work`,
-/// which kills the processes that it started.
-pub(crate) async fn run_until_signal<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
-    use tokio::signal::unix::{SignalKind, signal};
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut hang_up = signal(SignalKind::hangup())?;
-    tokio::select! {
-        result = work => result,
-        _ = terminate.recv() => bail!("stopped by a signal"),
-        _ = interrupt.recv() => bail!("stopped by a signal"),
-        _ = hang_up.recv() => bail!("stopped by a signal"),
-    }
 }

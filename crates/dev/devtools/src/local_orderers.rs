@@ -6,11 +6,8 @@
 pub(crate) mod failover;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::net::{Ipv4Addr, SocketAddr};
-use std::os::unix::process::CommandExt as _;
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -28,16 +25,19 @@ use quorate_orderer_admin::deliver_client::{DeliverClient, DeliverContext};
 use quorate_orderer_admin::grpc::{AtomicBroadcastClient, Link};
 use quorate_runtime::{Clock, Entropy, Tasks};
 use quorate_testkit::ports::free_port;
+use rustix::process::Signal;
 use time::OffsetDateTime;
 use tokio::time::sleep;
 
-use crate::local_network::{CURRENT_EXE, NetworkDir, directory, get};
+use crate::http;
+use crate::network_dir::NetworkDir;
+use crate::process::{self, Process};
 
 /// The name of the channel that demos and benchmarks use.
 pub(crate) const CHANNEL: &str = "quorate";
 /// Timeout for client requests, and for an orderer to start, stop or find a leader.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Poll interval while waiting for a leader or for an orderer to stop.
+/// Poll interval while waiting for a leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Poll interval while an orderer starts. It is short because benchmarks report the startup time.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -85,13 +85,13 @@ pub(crate) struct LocalOrderer {
     admin: u16,
     operations: u16,
     directory: PathBuf,
-    child: Option<Child>,
+    pub(crate) process: Process,
 }
 
 impl LocalOrderers {
     /// Writes the cluster's keys, configurations and genesis block without starting any orderer.
     pub(crate) fn prepare(spec: &ClusterSpec) -> Result<Self> {
-        let cluster_dir = directory(spec.directory.as_deref(), spec.keep)?;
+        let cluster_dir = NetworkDir::create(spec.directory.as_deref(), spec.keep)?;
         let root = cluster_dir.path();
         let count = spec.count + spec.spares;
         let orderers: Vec<_> = (0..count)
@@ -101,7 +101,7 @@ impl LocalOrderers {
                 admin: free_port(),
                 operations: free_port(),
                 directory: root.join(format!("orderer{index}")),
-                child: None,
+                process: Process::new(root.join(format!("orderer{index}/orderer.log"))),
             })
             .collect();
         crypto_material::generate(&crypto_config(count, 1), OffsetDateTime::now_utc())?
@@ -243,7 +243,7 @@ impl LocalOrderers {
         let started_at = Instant::now();
         loop {
             let mut reported = Vec::new();
-            for orderer in consenters.iter().filter(|member| member.child.is_some()) {
+            for orderer in consenters.iter().filter(|member| member.is_running()) {
                 reported.push(orderer.leader().await);
             }
             reported.dedup();
@@ -251,7 +251,7 @@ impl LocalOrderers {
                 && let Some(index) = (leader as usize).checked_sub(1)
                 && consenters
                     .get(index)
-                    .is_some_and(|member| member.child.is_some())
+                    .is_some_and(|member| member.is_running())
             {
                 return Ok(index);
             }
@@ -332,34 +332,16 @@ Quorate: {{ Ack: {ack} }}
 
     /// Starts the orderer's process unless it is already running.
     pub(crate) fn spawn(&mut self) -> Result<()> {
-        if self.child.is_some() {
-            return Ok(());
-        }
-        let output = File::options()
-            .create(true)
-            .append(true)
-            .open(self.log_path())
-            .with_context(|| format!("cannot open {}", self.log_path().display()))?;
-        let child = Command::new(CURRENT_EXE)
-            .arg0("quorate")
-            .arg("orderer")
-            .env("FABRIC_CFG_PATH", &self.directory)
-            .stdin(Stdio::null())
-            .stdout(output.try_clone()?)
-            .stderr(output)
-            .spawn()
-            .with_context(|| format!("cannot start {}", self.label))?;
-        self.child = Some(child);
-        Ok(())
+        let mut command = process::quorate("orderer");
+        command.env("FABRIC_CFG_PATH", &self.directory);
+        self.process
+            .spawn(&mut command)
+            .with_context(|| format!("cannot start {}", self.label))
     }
 
     /// Fetches a page from the orderer's operations endpoint and returns the HTTP status and body.
     pub(crate) async fn get(&self, page: &str) -> Result<(u16, String)> {
-        get(
-            SocketAddr::from((Ipv4Addr::LOCALHOST, self.operations)),
-            page,
-        )
-        .await
+        http::get(self.operations, page).await
     }
 
     /// Waits until the orderer has finished starting and accepts connections. Returns the time
@@ -367,10 +349,12 @@ Quorate: {{ Ack: {ack} }}
     pub(crate) async fn wait_until_serving(&mut self) -> Result<Duration> {
         let started_at = Instant::now();
         while started_at.elapsed() < TIMEOUT {
-            if let Some(child) = &mut self.child
-                && let Some(status) = child.try_wait()?
-            {
-                bail!("{} exited with {status}:\n{}", self.label, self.log_tail());
+            if let Some(status) = self.process.try_wait()? {
+                bail!(
+                    "{} exited with {status}:\n{}",
+                    self.label,
+                    self.process.output_tail()
+                );
             }
             // The operations endpoint opens before the other ports, and reports `starting` until
             // they are open.
@@ -386,7 +370,7 @@ Quorate: {{ Ack: {ack} }}
             "{} did not start serving within {} s:\n{}",
             self.label,
             TIMEOUT.as_secs(),
-            self.log_tail()
+            self.process.output_tail()
         )
     }
 
@@ -403,7 +387,7 @@ Quorate: {{ Ack: {ack} }}
             "{} had no leader within {} s:\n{}",
             self.label,
             TIMEOUT.as_secs(),
-            self.log_tail()
+            self.process.output_tail()
         )
     }
 
@@ -425,56 +409,24 @@ Quorate: {{ Ack: {ack} }}
             .context("the orderer did not report the channel's height")
     }
 
-    /// Returns the orderer's process id, if it is running.
-    pub(crate) fn pid(&self) -> Option<u32> {
-        self.child.as_ref().map(Child::id)
-    }
-
-    /// Kills the orderer's process with SIGKILL and waits for it to exit.
-    pub(crate) fn kill(&mut self) -> Result<()> {
-        if let Some(mut child) = self.child.take() {
-            child.kill()?;
-            child.wait()?;
-        }
-        Ok(())
-    }
-
-    /// Sends SIGTERM to the orderer's process and waits for it to exit.
+    /// Sends SIGTERM to the orderer's process and waits for it to exit. A process that misses the
+    /// timeout is killed, and an error is returned.
     pub(crate) async fn stop(&mut self) -> Result<()> {
-        let Some(mut child) = self.child.take() else {
-            return Ok(());
-        };
-        let pid = rustix::process::Pid::from_child(&child);
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM)?;
-        let started_at = Instant::now();
-        while child.try_wait()?.is_none() {
+        if self.is_running() {
+            self.process.signal(Signal::TERM)?;
             ensure!(
-                started_at.elapsed() < TIMEOUT,
+                self.process.wait_or_kill(TIMEOUT).await?.is_some(),
                 "{} did not stop within {} s:\n{}",
                 self.label,
                 TIMEOUT.as_secs(),
-                self.log_tail()
+                self.process.output_tail()
             );
-            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    fn log_path(&self) -> PathBuf {
-        self.directory.join("orderer.log")
-    }
-
-    fn log_tail(&self) -> String {
-        let text = fs::read_to_string(self.log_path()).unwrap_or_default();
-        let lines: Vec<_> = text.lines().rev().take(20).collect();
-        lines.into_iter().rev().collect::<Vec<_>>().join("\n")
-    }
-}
-
-impl Drop for LocalOrderer {
-    fn drop(&mut self) {
-        // Errors cannot be reported from `drop`.
-        let _ = self.kill();
+    fn is_running(&self) -> bool {
+        self.process.pid().is_some()
     }
 }
 

@@ -215,7 +215,7 @@ fn print_report(report: &(impl Serialize + fmt::Display), json: bool) -> Result<
 /// Returns the processes of the running orderers.
 fn running_processes(cluster: &LocalOrderers) -> ProcessMonitor {
     let named = cluster.orderers.iter();
-    let named = named.filter_map(|orderer| Some((orderer.label.clone(), orderer.pid()?)));
+    let named = named.filter_map(|orderer| Some((orderer.label.clone(), orderer.process.pid()?)));
     ProcessMonitor::from_pids(named.collect())
 }
 

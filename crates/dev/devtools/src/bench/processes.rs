@@ -45,7 +45,7 @@ impl ProcessMonitor {
         let nodes = network
             .nodes
             .iter()
-            .filter_map(|node| Some((node.label.to_owned(), node.pid()?)));
+            .filter_map(|node| Some((node.label.to_owned(), node.process.pid()?)));
         Self {
             nodes: nodes.collect(),
             postgres: network.postgres().and_then(|server| server.pid()),

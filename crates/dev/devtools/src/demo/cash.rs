@@ -70,7 +70,7 @@ impl CashDemo {
         let elapsed = started_at.elapsed();
         println!("  node     process  P2P    RPC    web    operations");
         for node in &network.nodes {
-            let process = node.pid().unwrap_or_default();
+            let process = node.process.pid().unwrap_or_default();
             let ports = &node.ports;
             println!(
                 "  {:<8} {process:<8} {:<6} {:<6} {:<6} {}",
@@ -183,8 +183,8 @@ impl CashDemo {
             done.extend(payments.join_next().await.transpose()?.transpose()?);
         }
         let node = self.network.node(victim);
-        let process = node.pid().unwrap_or_default();
-        node.kill()?;
+        let process = node.process.pid().unwrap_or_default();
+        node.process.kill()?;
         let killed = Instant::now();
         while let Some(payment) = payments.try_join_next() {
             done.push(payment??);
@@ -196,7 +196,7 @@ impl CashDemo {
         let started = node.start().await?;
         println!(
             "    restarted    process {}, ready after {}",
-            node.pid().unwrap_or_default(),
+            node.process.pid().unwrap_or_default(),
             HumanDuration(started)
         );
         while let Some(payment) = payments.join_next().await {

@@ -23,6 +23,7 @@ use quorate_node::control::{self, ControlRequest};
 use quorate_rpc::api::{ClientId, FlowId};
 use quorate_rpc::{Client, RunningFlow};
 use quorate_storage::{Store, lease};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -183,7 +184,7 @@ impl FailoverDemo {
 
         println!("  instance  process  P2P    RPC    web    operations");
         for node in &network.nodes {
-            let (process, ports) = (node.pid().unwrap_or_default(), &node.ports);
+            let (process, ports) = (node.process.pid().unwrap_or_default(), &node.ports);
             println!(
                 "  {:<9} {process:<8} {:<6} {:<6} {:<6} {}",
                 node.label, ports.p2p, ports.rpc, ports.web, ports.operations
@@ -447,8 +448,8 @@ impl FailoverDemo {
         };
         let responder = timeout(FLOW_START_TIMEOUT, responder).await;
         let node = self.network.node(active.label);
-        let process = node.pid().unwrap_or_default();
-        node.kill()?;
+        let process = node.process.pid().unwrap_or_default();
+        node.process.kill()?;
         let killed = Instant::now();
         let responder = responder.with_context(|| {
             format!("{} did not start the responder flow in time", active.label)
@@ -476,8 +477,8 @@ impl FailoverDemo {
         ));
         let before = self.monitor.terms().len();
         let node = self.network.node(active.label);
-        let process = node.pid().unwrap_or_default();
-        node.freeze()?;
+        let process = node.process.pid().unwrap_or_default();
+        node.process.signal(Signal::STOP)?;
         self.timeline
             .record(Instant::now(), format!("kill -STOP {process}"));
         let payments = self.pay_both_ways()?;
@@ -487,7 +488,7 @@ impl FailoverDemo {
 
         let node = self.network.node(active.label);
         let continued = Instant::now();
-        node.thaw()?;
+        node.process.signal(Signal::CONT)?;
         let status = node.wait_for_exit().await?;
         let exited_at = Instant::now();
         let last_line = node.last_output_line();

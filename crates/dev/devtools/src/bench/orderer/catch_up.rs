@@ -98,7 +98,7 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
     for (scenario, kill) in [("a graceful shutdown", false), ("kill -9", true)] {
         for orderer in &mut cluster.orderers[..consenters] {
             if kill {
-                orderer.kill()?;
+                orderer.process.kill()?;
             } else {
                 orderer.stop().await?;
             }

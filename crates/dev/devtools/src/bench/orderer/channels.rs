@@ -115,7 +115,7 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
         let orderers = &mut cluster.orderers[range];
         for orderer in orderers.iter_mut() {
             if kill {
-                orderer.kill()?;
+                orderer.process.kill()?;
             } else {
                 orderer.stop().await?;
             }
