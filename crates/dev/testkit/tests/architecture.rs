@@ -19,6 +19,7 @@ fn crate_dirs() -> BTreeMap<String, PathBuf> {
     let mut dirs = vec![
         workspace_root().join("crates"),
         workspace_root().join("apps"),
+        workspace_root().join("examples"),
     ];
     while let Some(dir) = dirs.pop() {
         if let Ok(manifest) = fs::read_to_string(dir.join("Cargo.toml")) {
