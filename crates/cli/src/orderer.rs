@@ -132,7 +132,11 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
             ConfigNotice::Warning(text) => warn!(target: "localconfig", "{text}"),
         }
     }
-    info!(target: LOG_TARGET, "Starting quorate {} ({}) as an orderer with {}", crate::RELEASE, crate::REVISION, loaded.file.display());
+    info!(
+        target: LOG_TARGET,
+        "Starting quorate {} ({}) as an orderer with {}",
+        crate::RELEASE, crate::REVISION, loaded.file.display()
+    );
     raise_file_limit();
     let mut signals = install_signal_handlers()?;
     let tasks = Tasks::new("");
@@ -304,7 +308,8 @@ impl Signals {
                 }
                 _ = self.user_defined1.recv() => {
                     info!(target: LOG_TARGET, "Received signal: 10 (user defined signal 1)");
-                    info!(target: LOG_TARGET, "Go routines report:\n{}", tasks.running().join("\n"));
+                    let running = tasks.running().join("\n");
+                    info!(target: LOG_TARGET, "Go routines report:\n{running}");
                 }
                 () = tasks.shutdown().requested() => {
                     let reason = tasks.shutdown().reason().unwrap_or_default();

@@ -40,7 +40,8 @@ pub(crate) struct Arguments {
     #[arg(long, default_value = "sqlite")]
     database: Engine,
     /// Number of notarisation requests
-    #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    #[arg(long, default_value_t = 20_000,
+          value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     requests: u32,
     /// Number of input states per request
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1_000))]

@@ -60,7 +60,8 @@ pub(super) struct Arguments {
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=60_000))]
     batch_timeout: u64,
     /// Payload size of each message, in bytes
-    #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(16..=1_000_000))]
+    #[arg(long, default_value_t = 1024,
+          value_parser = clap::value_parser!(u32).range(16..=1_000_000))]
     bytes: u32,
     /// Measurement time, in seconds
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3600))]
@@ -76,7 +77,8 @@ pub(super) struct Arguments {
     connections: u8,
     /// Number of identities that sign the messages round-robin (--channels and --kill-leader always
     /// use one)
-    #[arg(long, default_value_t = 1000, conflicts_with_all = ["channels", "kill_leader"], value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    #[arg(long, default_value_t = 1000, conflicts_with_all = ["channels", "kill_leader"],
+          value_parser = clap::value_parser!(u16).range(1..=10_000))]
     signers: u16,
     /// Messages per second, across all connections [default: unlimited]
     #[arg(long)]
@@ -86,11 +88,13 @@ pub(super) struct Arguments {
     committed: bool,
     /// Instead of throughput, measure an idle cluster with this many channels: join time, CPU,
     /// memory and restart time
-    #[arg(long, value_name = "COUNT", conflicts_with = "stored", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[arg(long, value_name = "COUNT", conflicts_with = "stored",
+          value_parser = clap::value_parser!(u32).range(1..=10_000))]
     channels: Option<u32>,
     /// Instead of throughput, store this many messages, then measure how fast a new orderer fetches
     /// them and how long a restart takes
-    #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
+    #[arg(long, value_name = "MESSAGES",
+          value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
     stored: Option<u32>,
     /// Kill the leader under a steady load (--rate, or 200 messages per second), then report the
     /// longest gap between acknowledgements and the number of lost messages
