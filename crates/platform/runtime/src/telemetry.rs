@@ -1,7 +1,7 @@
 //! Logging to the console and to size-limited files, with levels that can be changed at run time.
 //!
 //! The default layout matches Corda's logs: `[INFO ] 2019-05-23T07:15:11,450Z [thread]
-//! messaging.bridge - connected {peer=…}`. Control characters in messages and values are escaped to
+//! messaging.peers - connected {peer=…}`. Control characters in messages and values are escaped to
 //! prevent log injection. Levels are set by a [`LogSpec`] in Fabric's notation, such as
 //! `messaging,node.vault=debug:info`. A logger's name is its module path with dots and without the
 //! `quorate_` prefix, so `quorate_node::vault` becomes `node.vault`.

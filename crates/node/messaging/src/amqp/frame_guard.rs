@@ -880,7 +880,10 @@ mod tests {
         /// reads.
         #[test]
         fn result_is_independent_of_chunking(
-            bodies in prop::collection::vec((0u8..3, prop::sample::select((0x0eu8..0x1a).collect::<Vec<_>>()), prop::collection::vec(any::<u8>(), 0..80)), 0..8),
+            bodies in prop::collection::vec(
+                (0u8..3, 0x0eu8..0x1a, prop::collection::vec(any::<u8>(), 0..80)),
+                0..8,
+            ),
             tail in prop::collection::vec(any::<u8>(), 0..64),
             step in 1usize..50,
             receiver in any::<bool>(),

@@ -120,10 +120,13 @@ fn corda_examples_are_accepted() {
 #[test]
 fn all_settings_are_decoded() {
     let extra = "artemisReconnectionIntervalMin = 200, artemisReconnectionIntervalMax = 400\n\
-                sslHandshakeTimeout = 3000, bridgeConnectionTTLSeconds = 7, healthCheckPhrase = hello\n\
-                auditServiceConfiguration.loggingIntervalSec = 5, silencedIPs = [ \"10.0.0.1\", \"::1\" ]\n\
+                sslHandshakeTimeout = 3000, bridgeConnectionTTLSeconds = 7\n\
+                healthCheckPhrase = hello\n\
+                auditServiceConfiguration.loggingIntervalSec = 5\n\
+                silencedIPs = [ \"10.0.0.1\", \"::1\" ]\n\
                 inboundConfig { maxPendingHandshakes = 9, maxConnections = 8 }\n\
-                operations.address = \"localhost:9443\", revocationConfig.mode = OFF, healthCheck = true";
+                operations.address = \"localhost:9443\", revocationConfig.mode = OFF\n\
+                healthCheck = true";
     let float = parse(&format!("{FLOAT}{extra}")).unwrap();
     let millis = Duration::from_millis;
     assert_eq!(
@@ -204,14 +207,16 @@ fn errors_name_the_key_and_remedy() {
         ),
         (
             format!(
-                "{BRIDGE}outboundConfig.alternateArtemisBrokerAddresses = [ \"artemiserver:11005\" ]"
+                "{BRIDGE}outboundConfig.alternateArtemisBrokerAddresses = \
+                 [ \"artemiserver:11005\" ]"
             ),
             "outboundConfig.alternateArtemisBrokerAddresses",
             "twice",
         ),
         (
             format!(
-                "{BRIDGE}artemisReconnectionIntervalMin = 20000, artemisReconnectionIntervalMax = 10"
+                "{BRIDGE}artemisReconnectionIntervalMin = 20000, \
+                 artemisReconnectionIntervalMax = 10"
             ),
             "artemisReconnectionIntervalMax",
             "less than",
