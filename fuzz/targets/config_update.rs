@@ -8,12 +8,12 @@ use std::sync::LazyLock;
 use libfuzzer_sys::fuzz_target;
 use prost::Message as _;
 use quorate_fabric::config::{ChannelConfig, compute_update, config_update_message, sign_update};
-use quorate_fabric::inspect;
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{ConfigUpdate, ConfigUpdateEnvelope};
 use quorate_fuzz::{NOW, channel_config, fixture_path};
 use quorate_runtime::Entropy;
 use quorate_orderer::channel::checks::{self, UpdateContext, ValidationRules};
+use quorate_orderer_admin::inspect;
 
 const NONCE: &[u8] = &[1; 24];
 

@@ -9,10 +9,10 @@ use libfuzzer_sys::fuzz_target;
 use prost::Message as _;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::envelope::{ChannelId, RawEnvelope};
-use quorate_fabric::inspect;
 use quorate_fabric::proto::common::Envelope;
 use quorate_fuzz::{NOW, channel_config};
 use quorate_orderer::channel::checks::{self, RequestClass, ValidationRules};
+use quorate_orderer_admin::inspect;
 
 static CONFIG: LazyLock<ChannelConfig> = LazyLock::new(|| channel_config("fixture"));
 

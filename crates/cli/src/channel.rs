@@ -2,14 +2,12 @@
 //! and Fabric orderers.
 
 mod access;
-mod advice;
 mod consenter;
 mod fetch;
 mod genesis;
-mod health;
 mod inspect;
 mod participation;
-mod proposal;
+mod reconfigure;
 mod set;
 mod update;
 

@@ -7,16 +7,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use quorate_blockstore::StoredBlock;
-use quorate_fabric::config::ChannelConfig;
-use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::msp::LocalMsp;
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::ClientTls;
-use quorate_identity::x509::Pool;
-use quorate_orderer_admin::deliver_client::{
-    BlockSelector, DeliverClient, DeliverContext, DeliverError, RejectionStatus,
-};
+use quorate_orderer_admin::deliver_client::{DeliverError, RejectionStatus};
+use quorate_orderer_admin::reconfigure::ChannelSession;
 use quorate_runtime::{Clock, Entropy, Tasks};
 
 use super::load_client_tls;
@@ -29,15 +24,13 @@ pub(super) const EXPIRED: &str = "certificate has expired or is not yet valid";
 pub(super) const UNKNOWN_CA: &str = "certificate signed by unknown authority";
 /// The maximum value of `--timeout` (30 days).
 const MAX_TIMEOUT_SECONDS: u64 = 30 * 24 * 3600;
-/// Timeout for closing the session's connections.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Args, Clone)]
 pub(super) struct ChannelAccess {
     /// Client endpoint of an orderer. If repeated, the orderers are tried in order until one
     /// responds
     #[arg(short = 'o', long, required = true, value_name = "HOST:PORT")]
-    pub(super) orderer: Vec<String>,
+    orderer: Vec<String>,
     /// Channel name. The `consenter` commands accept a comma-separated list
     #[arg(
         short = 'c',
@@ -187,7 +180,7 @@ impl ChannelAccess {
 
     /// Formats these options as command-line flags. The MSP flags are included even if they came
     /// from environment variables.
-    fn to_command_line(&self) -> String {
+    pub(super) fn to_command_line(&self) -> String {
         let mut flags = vec![format!("-c {}", self.channel)];
         flags.extend(self.orderer.iter().map(|orderer| format!("-o {orderer}")));
         let files = [
@@ -223,7 +216,7 @@ impl ChannelAccess {
         };
         Ok(ChannelSession {
             channel: self.channel.clone(),
-            access_flags: self.to_command_line(),
+            orderers: self.orderer.clone(),
             msp,
             tls,
             timeout: self.timeout(),
@@ -235,144 +228,5 @@ impl ChannelAccess {
 
     fn tls(&self, roots: &Path, client_files: Option<(&Path, &Path)>) -> Result<ClientTls> {
         load_client_tls(roots, client_files, self.time_shift(), Some(ALPN_HTTP2))
-    }
-}
-
-/// A client session with the orderers of one channel, using one signing identity.
-pub(super) struct ChannelSession {
-    pub(super) channel: String,
-    /// The command-line flags with which a follow-up command reaches the same channel.
-    pub(super) access_flags: String,
-    pub(super) msp: Arc<LocalMsp>,
-    pub(super) clock: Clock,
-    pub(super) entropy: Entropy,
-    tls: Option<ClientTls>,
-    pub(super) timeout: Duration,
-    tasks: Tasks,
-}
-
-impl ChannelSession {
-    /// Connects to an orderer. `timeout` applies to connecting and to each response.
-    async fn connect(
-        &self,
-        address: &str,
-        timeout: Duration,
-    ) -> Result<DeliverClient, DeliverError> {
-        let context = DeliverContext {
-            tls: self.tls.clone(),
-            signer: self.msp.clone(),
-            timeout,
-            clock: self.clock.clone(),
-            entropy: self.entropy.clone(),
-            tasks: self.tasks.clone(),
-        };
-        DeliverClient::connect(address, context).await
-    }
-
-    /// Fetches one block from the orderer at `address`.
-    pub(super) async fn fetch_block(
-        &self,
-        address: &str,
-        request: BlockRequest,
-        timeout: Duration,
-    ) -> Result<StoredBlock, DeliverError> {
-        let client = self.connect(address, timeout).await?;
-        client
-            .fetch_block(
-                &self.channel,
-                request.which,
-                request.wait,
-                request.best_effort,
-            )
-            .await
-    }
-
-    /// Tries the orderers in order and returns the first block obtained, with the address of its
-    /// source. If all orderers fail, returns all their errors.
-    pub(super) async fn fetch_from_any(
-        &self,
-        addresses: &[String],
-        request: BlockRequest,
-    ) -> Result<(String, StoredBlock), Vec<DeliverError>> {
-        let mut errors = Vec::new();
-        for address in addresses {
-            match self.fetch_block(address, request, self.timeout).await {
-                Ok(block) => return Ok((address.clone(), block)),
-                Err(error) => errors.push(error),
-            }
-        }
-        Err(errors)
-    }
-
-    /// Returns the public key of the TLS certificate that an orderer presents, or `None` if the
-    /// session does not use TLS.
-    pub(super) async fn server_key(
-        &self,
-        address: &str,
-        timeout: Duration,
-    ) -> Result<Option<Vec<u8>>, DeliverError> {
-        let client = self.connect(address, timeout).await?;
-        Ok(client.server_key().map(<[u8]>::to_vec))
-    }
-
-    /// Submits an envelope to the orderer at `address` for ordering.
-    pub(super) async fn submit(
-        &self,
-        address: &str,
-        envelope: RawEnvelope,
-    ) -> Result<(), DeliverError> {
-        let client = self.connect(address, self.timeout).await?;
-        client.submit(envelope).await
-    }
-
-    /// Adds the TLS CAs of the channel's orderer organisations to the trusted roots, so that the
-    /// session can connect to the orderers of every organisation.
-    pub(super) fn trust_orderer_cas(&self, config: &ChannelConfig) {
-        let Some(tls) = &self.tls else {
-            return;
-        };
-        let mut pool = Pool::default();
-        for root in tls.roots.certificates() {
-            pool.add(root);
-        }
-        for endpoint in config.orderer_endpoints() {
-            for ca in endpoint.tls_cas.iter() {
-                pool.add(ca.clone());
-            }
-        }
-        tls.roots.set(pool);
-    }
-
-    /// Closes all connections.
-    pub(super) async fn close(self) {
-        self.tasks.stop(CLOSE_TIMEOUT).await;
-    }
-}
-
-/// Selects the block to fetch and the Deliver behaviour.
-#[derive(Clone, Copy)]
-pub(super) struct BlockRequest {
-    pub(super) which: BlockSelector,
-    /// Whether to wait for a block that does not exist yet.
-    pub(super) wait: bool,
-    /// Whether to accept a block from an orderer that knows no leader.
-    pub(super) best_effort: bool,
-}
-
-impl BlockRequest {
-    pub(super) fn immediate(which: BlockSelector) -> Self {
-        Self {
-            which,
-            wait: false,
-            best_effort: false,
-        }
-    }
-
-    /// Creates a request that does not wait and that an orderer serves even if it knows no leader.
-    pub(super) fn best_effort(which: BlockSelector) -> Self {
-        Self {
-            best_effort: true,
-            ..Self::immediate(which)
-        }
     }
 }

@@ -10,8 +10,9 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use quorate_fabric::msp::LocalMsp;
 use quorate_orderer_admin::deliver_client::{BlockSelector, DeliverError, RejectionStatus};
+use quorate_orderer_admin::reconfigure::BlockRequest;
 
-use super::access::{self, ChannelAccess};
+use super::access::ChannelAccess;
 use super::{IfExists, write_atomically};
 
 #[derive(Args)]
@@ -37,9 +38,9 @@ pub(super) struct Arguments {
 struct BlockArgument(BlockSelector);
 
 impl FromStr for BlockArgument {
-    type Err = String;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self> {
         Ok(Self(match text {
             "newest" => BlockSelector::Newest,
             "oldest" => BlockSelector::Oldest,
@@ -47,7 +48,7 @@ impl FromStr for BlockArgument {
             number => BlockSelector::Number(
                 number
                     .parse()
-                    .map_err(|_| "expected newest, oldest, config or a block number".to_owned())?,
+                    .context("expected newest, oldest, config or a block number")?,
             ),
         }))
     }
@@ -66,14 +67,12 @@ impl fmt::Display for BlockArgument {
 
 pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
     let session = arguments.access.open()?;
-    let request = access::BlockRequest {
+    let request = BlockRequest {
         which: arguments.block.0,
         wait: arguments.wait,
         best_effort: arguments.best_effort,
     };
-    let fetched = session
-        .fetch_from_any(&arguments.access.orderer, request)
-        .await;
+    let fetched = session.fetch_from_any(request).await;
     let msp = session.msp.clone();
     session.close().await;
     let block = match fetched {

@@ -10,15 +10,15 @@ use clap::Args;
 use quorate_blockstore::StoredBlock;
 use quorate_fabric::config::{ChannelConfig, raft_config};
 use quorate_fabric::envelope::ChannelId;
-use quorate_fabric::genesis::{DiskFiles, Profile};
 use quorate_identity::UnixTime;
+use quorate_orderer_admin::deliver_client::NONCE_BYTES;
+use quorate_orderer_admin::genesis::{DiskFiles, Profile};
+use quorate_orderer_admin::warnings::warnings;
 use quorate_runtime::{Clock, Entropy};
 
-use super::{IfExists, advice, write_atomically};
+use super::{IfExists, write_atomically};
 
 const CONFIGTX_FILE: &str = "configtx.yaml";
-/// Length of the nonce in a signature header, as in Fabric.
-const NONCE_BYTES: usize = 24;
 
 #[derive(Args)]
 pub(super) struct Arguments {
@@ -69,7 +69,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let config = ChannelConfig::from_block(&block).with_context(invalid_block)?;
     raft_config::check(&config, now).with_context(invalid_block)?;
     let block = StoredBlock::new(&block).with_context(invalid_block)?;
-    for warning in advice::warnings(&config, now) {
+    for warning in warnings(&config, now) {
         eprintln!("warning: {warning}");
     }
 

@@ -6,12 +6,12 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
 use quorate_fabric::block;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
-use quorate_fabric::inspect::Document;
+use quorate_orderer_admin::inspect::Document;
 
 /// Maximum size of the input file, in bytes. Orderer messages are at most 100 MiB.
 const MAX_FILE_BYTES: u64 = 256 * 1024 * 1024;
@@ -96,7 +96,7 @@ fn read_input(path: &Path) -> io::Result<Vec<u8>> {
 
 /// Verifies that the block was created by the orderers of the channel in `config_block`. The inner
 /// result is the verdict. The outer error means that verification could not be performed.
-fn verify(document: &Document, config_block: &Path) -> Result<Result<(), String>> {
+fn verify(document: &Document, config_block: &Path) -> Result<Result<()>> {
     let Document::Block(block_to_verify) = document else {
         bail!(
             "only blocks can be verified; this file contains: {}",
@@ -116,14 +116,12 @@ fn verify(document: &Document, config_block: &Path) -> Result<Result<(), String>
     // Only the envelopes identify a block's channel. The hash and the signatures do not.
     for encoded in block_to_verify.data.iter().flat_map(|data| &data.data) {
         let parts = RawEnvelope::decode(encoded.clone())
-            .map_err(|error| error.to_string())
-            .and_then(|envelope| {
-                EnvelopeParts::parse(&envelope).map_err(|error| error.to_string())
-            });
+            .map_err(anyhow::Error::from)
+            .and_then(|envelope| Ok(EnvelopeParts::parse(&envelope)?));
         match parts {
             Ok(parts) if parts.channel_header.channel_id == config.channel_id() => {}
             Ok(parts) => {
-                return Ok(Err(format!(
+                return Ok(Err(anyhow!(
                     "the block belongs to channel {}, but {} belongs to channel {}",
                     parts.channel_header.channel_id,
                     name(),
@@ -131,7 +129,7 @@ fn verify(document: &Document, config_block: &Path) -> Result<Result<(), String>
                 )));
             }
             Err(error) => {
-                return Ok(Err(format!(
+                return Ok(Err(anyhow!(
                     "the block contains a corrupt envelope: {error}"
                 )));
             }
@@ -147,14 +145,13 @@ fn verify(document: &Document, config_block: &Path) -> Result<Result<(), String>
         return Ok(if same {
             Ok(())
         } else {
-            Err(
+            Err(anyhow!(
                 "a genesis block is unsigned, so it can only be verified against the block \
                  that the channel was created with"
-                    .to_owned(),
-            )
+            ))
         });
     }
     Ok(block::check_data_hash(block_to_verify)
         .and_then(|()| block::verify_signatures(block_to_verify, &policy))
-        .map_err(|error| quorate_runtime::tasks::error_chain(&error)))
+        .map_err(|error| anyhow!(quorate_runtime::tasks::error_chain(&error))))
 }

@@ -6,15 +6,14 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use clap::{ArgGroup, Args, ValueEnum};
-use quorate_fabric::config::DesiredConfig;
-use quorate_fabric::config::desired::{
-    DesiredApplication, DesiredBatchSize, DesiredOrderer, DesiredOrganization, DesiredRaft,
-    DesiredRaftOptions, DesiredState, ListChange, ListEdit, Scalar,
+use quorate_orderer_admin::desired::{
+    DesiredApplication, DesiredBatchSize, DesiredConfig, DesiredOrderer, DesiredOrganization,
+    DesiredRaft, DesiredRaftOptions, DesiredState, ListChange, ListEdit, Scalar,
 };
-use quorate_fabric::genesis::DiskFiles;
+use quorate_orderer_admin::reconfigure::Reconfiguration;
 
 use super::access::ChannelAccess;
-use super::proposal::{CurrentConfig, Proposal, UpdateOptions};
+use super::reconfigure::UpdateOptions;
 
 #[derive(Args)]
 #[command(group = ArgGroup::new("settings").required(true).multiple(true))]
@@ -119,22 +118,12 @@ enum State {
 
 pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
     let desired = arguments.settings.desired()?;
-    let session = arguments.access.open()?;
-    let current = CurrentConfig::fetch(&session, &arguments.access).await?;
-    let config = desired.apply(&current.config, &DiskFiles(PathBuf::new()))?;
-    let result = match Proposal::new(&session, &current, &config, &arguments.options)? {
-        None => {
-            show!("the channel already has this configuration");
-            Ok(ExitCode::SUCCESS)
-        }
-        Some(proposal) => {
-            proposal
-                .execute(&session, &current, &arguments.options)
-                .await
-        }
-    };
-    session.close().await;
-    result
+    let change = async |channel: &Reconfiguration<'_>| Ok(channel.apply(&desired).await?);
+    arguments
+        .options
+        .run(&arguments.access, PathBuf::new(), change)
+        .await?;
+    Ok(ExitCode::SUCCESS)
 }
 
 impl Settings {

@@ -8,19 +8,20 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use prost::Message as _;
 use quorate_fabric::config::{
-    ChannelConfig, DesiredConfig, UpdateReview, config_update_message, merge_signatures,
-    parse_config_update,
+    ChannelConfig, UpdateReview, config_update_message, merge_signatures, parse_config_update,
 };
-use quorate_fabric::genesis::DiskFiles;
-use quorate_fabric::inspect::{Document, config_difference};
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::msp_principal::Classification;
 use quorate_fabric::proto::common::msp_role::MspRoleType;
 use quorate_fabric::proto::common::{ConfigUpdate, ConfigUpdateEnvelope, MspPrincipal, MspRole};
+use quorate_orderer_admin::deliver_client::NONCE_BYTES;
+use quorate_orderer_admin::desired::DesiredConfig;
+use quorate_orderer_admin::inspect::{Document, config_difference};
+use quorate_orderer_admin::reconfigure::{Reconfiguration, add_signature};
 use quorate_runtime::{Clock, Entropy};
 
 use super::access::{ChannelAccess, SignerArgs};
-use super::proposal::{CurrentConfig, NONCE_BYTES, Proposal, UpdateOptions, add_signature};
+use super::reconfigure::UpdateOptions;
 use super::{IfExists, read_file, write_atomically};
 
 #[derive(Args)]
@@ -52,31 +53,23 @@ pub(super) struct SignArguments {
 }
 
 pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
-    let input = UpdateInput::read(&arguments.files)?;
-    let session = arguments.access.open()?;
-    let current = CurrentConfig::fetch(&session, &arguments.access).await?;
-    let options = &arguments.options;
-    let proposal = match input {
+    let Arguments {
+        files,
+        access,
+        options,
+    } = arguments;
+    match UpdateInput::read(files)? {
         UpdateInput::Desired { desired, dir } => {
-            let config = desired.apply(&current.config, &DiskFiles(dir))?;
-            Proposal::new(&session, &current, &config, options)?
+            let change = async |channel: &Reconfiguration<'_>| Ok(channel.apply(&desired).await?);
+            options.run(access, dir, change).await?;
         }
-        UpdateInput::Update(update) => Some(
-            Proposal::from_envelope(&session, &current, update, options).context(
-                "the update does not apply to the current configuration; if the channel has \
-                 changed since, create the update again",
-            )?,
-        ),
-    };
-    let result = match proposal {
-        None => {
-            show!("the channel already has this configuration");
-            Ok(ExitCode::SUCCESS)
+        UpdateInput::Update(update) => {
+            let change =
+                async |channel: &Reconfiguration<'_>| Ok(channel.apply_update(update).await?);
+            options.run(access, PathBuf::new(), change).await?;
         }
-        Some(proposal) => proposal.execute(&session, &current, options).await,
-    };
-    session.close().await;
-    result
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// The input of `quorate channel update`: desired changes from a YAML file, or a configuration

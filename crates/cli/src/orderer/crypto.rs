@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
-use quorate_fabric::crypto_material::{extend, generate};
+use quorate_orderer_admin::crypto_material::{extend, generate};
 use quorate_runtime::Clock;
 use time::OffsetDateTime;
 

@@ -13,15 +13,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use prost::Message as _;
-use quorate_fabric::crypto_material;
 use quorate_fabric::envelope::{ChannelId, RawEnvelope, sign};
-use quorate_fabric::genesis::{DiskFiles, Profile};
 use quorate_fabric::msp::{LocalMsp, Signer, SigningIdentity};
 use quorate_fabric::proto::common::{ChannelHeader, HeaderType};
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::{ClientTls, Credentials, Roots};
 use quorate_orderer_admin::admin_client::AdminClient;
+use quorate_orderer_admin::crypto_material;
 use quorate_orderer_admin::deliver_client::{DeliverClient, DeliverContext};
+use quorate_orderer_admin::genesis::{DiskFiles, Profile};
 use quorate_orderer_admin::grpc::{AtomicBroadcastClient, Link};
 use quorate_runtime::{Clock, Entropy, Tasks};
 use quorate_testkit::ports::free_port;

@@ -24,7 +24,7 @@ use crate::grpc::{
 };
 
 /// The length of the nonce in a signature header, in bytes, as in Fabric.
-const NONCE_BYTES: usize = 24;
+pub const NONCE_BYTES: usize = 24;
 
 /// The maximum size of a received block, in bytes. Fabric's clients use the same limit.
 pub const MAX_BLOCK_BYTES: usize = 100 * 1024 * 1024;
@@ -140,6 +140,19 @@ pub enum DeliverError {
     /// The request could not be signed.
     #[error("cannot sign the request")]
     Sign(#[from] SignError),
+}
+
+impl DeliverError {
+    /// Returns whether the orderer responded that it knows no leader, or is still starting.
+    pub fn is_leaderless(&self) -> bool {
+        matches!(
+            self,
+            Self::Rejected {
+                status: RejectionStatus::ServiceUnavailable,
+                ..
+            }
+        )
+    }
 }
 
 /// The credentials, settings and runtime services that a [`DeliverClient`] needs.

@@ -10,17 +10,18 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use prost::Message;
+use quorate_fabric::config::{
+    APPLICATION_GROUP, CAPABILITIES, ChannelConfig, ConfigError, ETCDRAFT, ORDERER_GROUP, decode,
+};
+use quorate_fabric::proto::common::{self, Config, ConfigGroup};
+use quorate_fabric::proto::{etcdraft, msp, orderer, protos};
 use serde::Deserialize;
 
-use super::error::decode;
-use super::{APPLICATION_GROUP, CAPABILITIES, ChannelConfig, ConfigError, ETCDRAFT, ORDERER_GROUP};
 use crate::genesis::yaml::{self, Organization, Policy, ScalarText};
 use crate::genesis::{
     GenesisError, ProfileFiles, organization_group, parse_duration, parse_number, put_capabilities,
     put_value, raft_consenter, read_policy, setting_error,
 };
-use crate::proto::common::{self, Config, ConfigGroup};
-use crate::proto::{etcdraft, msp, orderer, protos};
 
 const ADMINS: &str = "Admins";
 /// The policy that authorises changes to the channel-wide orderer addresses.
@@ -270,7 +271,7 @@ impl DesiredConfig {
     /// # Errors
     /// Returns [`DesiredConfigError::Yaml`], with line and column, if the text is invalid.
     pub fn from_yaml(text: &str) -> Result<Self, DesiredConfigError> {
-        crate::yaml::parse(text).map_err(DesiredConfigError::Yaml)
+        quorate_fabric::yaml::parse(text).map_err(DesiredConfigError::Yaml)
     }
 
     /// Returns the `current` configuration with the desired changes applied. Unchanged values keep

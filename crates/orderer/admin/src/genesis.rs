@@ -2,7 +2,7 @@
 //!
 //! The file format is that of Fabric's `configtxgen`, and the block has the same groups, values,
 //! policies and versions as that tool's. Start with [`Profile::from_yaml`], then call
-//! [`Profile::genesis_block`]. The [`config`](crate::config) module, not this one, checks whether
+//! [`Profile::genesis_block`]. [`quorate_fabric::config`], not this module, checks whether
 //! an orderer would accept the configuration.
 
 mod rule;
@@ -14,17 +14,17 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use prost::Message;
 use prost_types::Timestamp;
-
-use self::yaml::{Application, Consenter, Orderer, Organization, Policies, ScalarText};
-use crate::block;
-use crate::config::duration::GoDuration;
-use crate::envelope::{ChannelId, RawEnvelope, tx_id};
-use crate::msp::{MspDirError, msp_config_from_dir};
-use crate::proto::common::{
+use quorate_fabric::block;
+use quorate_fabric::config::duration::GoDuration;
+use quorate_fabric::envelope::{ChannelId, RawEnvelope, tx_id};
+use quorate_fabric::msp::{MspDirError, msp_config_from_dir};
+use quorate_fabric::proto::common::{
     self, Block, ConfigGroup, ConfigPolicy, ConfigValue, HeaderType, policy::PolicyType,
 };
-use crate::proto::{etcdraft, msp, orderer, protos};
-use crate::wire;
+use quorate_fabric::proto::{etcdraft, msp, orderer, protos};
+use quorate_fabric::wire;
+
+use self::yaml::{Application, Consenter, Orderer, Organization, Policies, ScalarText};
 
 /// The mod policy of nearly all elements: the `Admins` policy of the same group.
 const ADMINS: &str = "Admins";

@@ -22,8 +22,8 @@ use time::format_description::well_known::Rfc3339;
 pub use self::difference::config_difference;
 pub use self::document::Document;
 pub use self::text::{block_text, config_text};
-use crate::proto::common::{self, HeaderType, policy::PolicyType};
-use crate::proto::{etcdraft, msp, orderer, protos};
+use quorate_fabric::proto::common::{self, HeaderType, policy::PolicyType};
+use quorate_fabric::proto::{etcdraft, msp, orderer, protos};
 
 /// The maximum nesting depth of envelopes that are decoded. Deeper ones stay base64. Real blocks
 /// nest two levels: a configuration envelope contains the envelope of the update that produced it.

@@ -5,7 +5,7 @@
 //! is therefore warned when creating the genesis block, before any orderer joins. This module
 //! rejects nothing, because such settings are acceptable in test networks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use quorate_fabric::config::{ChannelConfig, raft_config};
 use quorate_identity::UnixTime;
@@ -19,7 +19,7 @@ const MAX_SAFE_MESSAGE_BYTES: u32 = 49 * 1024 * 1024;
 const EXPIRY_WARNING_SECONDS: i64 = 30 * 24 * 3600;
 
 /// Returns the warnings for a channel configuration, most serious first.
-pub(super) fn warnings(config: &ChannelConfig, now: UnixTime) -> Vec<String> {
+pub fn warnings(config: &ChannelConfig, now: UnixTime) -> Vec<String> {
     let mut out = Vec::new();
     add_consenter_warnings(config, now, &mut out);
     out.extend(raft_option_risks(config));
@@ -37,7 +37,7 @@ pub(super) fn warnings(config: &ChannelConfig, now: UnixTime) -> Vec<String> {
 }
 
 /// Returns warnings about Raft options that may leave the channel permanently without a leader.
-pub(super) fn raft_option_risks(config: &ChannelConfig) -> Vec<String> {
+pub(crate) fn raft_option_risks(config: &ChannelConfig) -> Vec<String> {
     let options = raft_config::options(config.raft_metadata());
     options.map_or_else(|_| Vec::new(), |options| options.warnings())
 }
@@ -45,7 +45,7 @@ pub(super) fn raft_option_risks(config: &ChannelConfig) -> Vec<String> {
 fn add_consenter_warnings(config: &ChannelConfig, now: UnixTime, out: &mut Vec<String>) {
     let consenters = &config.raft_metadata().consenters;
     let mut addresses = BTreeSet::new();
-    let mut reported: BTreeMap<String, ()> = BTreeMap::new();
+    let mut reported = BTreeSet::new();
     for consenter in consenters {
         let address = format!("{}:{}", consenter.host, consenter.port);
         if !addresses.insert(address.clone()) {
@@ -84,7 +84,7 @@ fn add_consenter_warnings(config: &ChannelConfig, now: UnixTime, out: &mut Vec<S
                 continue;
             };
             // The client and server certificates are usually the same. Warn only once in that case.
-            if reported.insert(text.replace(role, ""), ()).is_none() {
+            if reported.insert(text.replace(role, "")) {
                 out.push(text);
             }
         }

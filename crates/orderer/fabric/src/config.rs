@@ -12,7 +12,6 @@
 pub mod capabilities;
 mod certificates;
 mod creation;
-pub mod desired;
 mod difference;
 pub mod duration;
 mod elements;
@@ -30,9 +29,8 @@ use std::time::Duration;
 
 pub use capabilities::{ApplicationCapabilities, ChannelCapabilities, OrdererCapabilities};
 pub use creation::CreatedChannel;
-pub use desired::DesiredConfig;
 pub use difference::compute_update;
-pub use error::ConfigError;
+pub use error::{ConfigError, decode};
 pub use groups::{
     ApplicationGroup, ApplicationOrg, BatchSize, ConsensusState, Consortium, OrdererGroup,
     OrdererOrg, OrganisationConfig,
@@ -51,7 +49,6 @@ use crate::proto::common::{
     HashingAlgorithm, HeaderType, OrdererAddresses,
 };
 use crate::proto::etcdraft::ConfigMetadata;
-use error::decode;
 use groups::{MspCollection, ValueReader};
 use quorate_identity::x509::Certificate;
 
@@ -60,10 +57,13 @@ pub const ETCDRAFT: &str = "etcdraft";
 
 /// The name of the root group in configuration paths.
 const ROOT_GROUP: &str = "Channel";
-const ORDERER_GROUP: &str = "Orderer";
-const APPLICATION_GROUP: &str = "Application";
+/// The name of the group that configures the ordering service.
+pub const ORDERER_GROUP: &str = "Orderer";
+/// The name of the group that configures the peer organisations.
+pub const APPLICATION_GROUP: &str = "Application";
 const CONSORTIUMS_GROUP: &str = "Consortiums";
-const CAPABILITIES: &str = "Capabilities";
+/// The name of the value that lists a group's required capabilities.
+pub const CAPABILITIES: &str = "Capabilities";
 
 /// A validated channel configuration at one sequence number. Every group is parsed and valid, the
 /// orderer group is present, and all required capabilities are supported.

@@ -9,20 +9,15 @@
 //! * [`config`]: channel configurations and the rules for updating them.
 //! * [`msp`]: organisation membership and roles.
 //! * [`policy`]: signature policies and their evaluation.
-//! * [`crypto_material`]: keys and certificates generated from `crypto-config.yaml`.
-//! * [`genesis`]: genesis blocks created from `configtx.yaml`.
-//! * [`inspect`]: JSON and text renderings of Fabric messages.
 //! * [`raftpb`]: conversion between etcd's Raft messages and the types of the `raft` crate.
+//! * [`wire`] and [`yaml`]: field-by-field protobuf access, and YAML parsing.
 
 pub mod block;
 pub mod config;
-pub mod crypto_material;
 pub mod envelope;
-pub mod genesis;
-pub mod inspect;
 pub mod msp;
 pub mod policy;
 pub mod proto;
 pub mod raftpb;
-mod wire;
-mod yaml;
+pub mod wire;
+pub mod yaml;

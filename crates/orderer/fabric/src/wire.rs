@@ -15,22 +15,22 @@ const MAX_FIELD_NUMBER: u64 = (1 << 29) - 1;
 
 /// The error returned when protobuf input is truncated or has an invalid tag or length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Malformed;
+pub struct Malformed;
 
 /// One field of an encoded protobuf message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Field {
+pub struct Field {
     /// The field number.
-    pub(crate) number: u32,
+    pub number: u32,
     /// The field value.
-    pub(crate) value: Value,
+    pub value: Value,
     /// The byte range of the whole field, including its tag, within the message.
-    pub(crate) span: Range<usize>,
+    pub span: Range<usize>,
 }
 
 /// The value of a protobuf field, by wire type.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Value {
+pub enum Value {
     /// An integer, a boolean or an enum value.
     Varint(u64),
     /// The byte range of a bytes, string or message value within the enclosing message.
@@ -41,19 +41,23 @@ pub(crate) enum Value {
 }
 
 /// Iterates over the fields of one encoded protobuf message.
-pub(crate) struct FieldReader<'a> {
+pub struct FieldReader<'a> {
     message: &'a [u8],
     offset: usize,
 }
 
 impl<'a> FieldReader<'a> {
     /// Creates a reader for the fields of `message`.
-    pub(crate) fn new(message: &'a [u8]) -> Self {
+    pub fn new(message: &'a [u8]) -> Self {
         Self { message, offset: 0 }
     }
 
     /// Returns the next field, or `None` at the end of the message.
-    pub(crate) fn next(&mut self) -> Result<Option<Field>, Malformed> {
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "callers use `?` on the result"
+    )]
+    pub fn next(&mut self) -> Result<Option<Field>, Malformed> {
         if self.offset == self.message.len() {
             return Ok(None);
         }
@@ -153,7 +157,7 @@ pub(crate) fn put_varint(out: &mut Vec<u8>, number: u32, value: u64) {
 }
 
 /// Appends a length-delimited field, even if it is empty.
-pub(crate) fn put_bytes(out: &mut Vec<u8>, number: u32, value: &[u8]) {
+pub fn put_bytes(out: &mut Vec<u8>, number: u32, value: &[u8]) {
     put_header(out, number, value.len());
     out.extend_from_slice(value);
 }

@@ -3,7 +3,7 @@
 use serde::de::{DeserializeOwned, Error as _};
 
 /// Deserialises YAML text into `T`. The error is a single line that includes the line and column.
-pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     let mut options = serde_saphyr::Options::default();
     options.with_snippet = false;
     // Type erasure compiles the deserialiser once instead of once per target type, which used to

@@ -6,7 +6,7 @@ use super::authority::MemberRole;
 use super::{CryptoError, MAX_PER_ORGANIZATION, setting_error};
 
 pub(super) fn read(crypto_config: &str) -> Result<Config, CryptoError> {
-    crate::yaml::parse(crypto_config).map_err(CryptoError::Yaml)
+    quorate_fabric::yaml::parse(crypto_config).map_err(CryptoError::Yaml)
 }
 
 #[derive(Debug, Deserialize)]

@@ -2,8 +2,7 @@
 //! `OutOf(2, 'A.member', 'B.member', 'C.member')`.
 
 use prost::Message;
-
-use crate::proto::common::{
+use quorate_fabric::proto::common::{
     ImplicitMetaPolicy, MspPrincipal, MspRole, SignaturePolicy, SignaturePolicyEnvelope,
     implicit_meta_policy::Rule,
     msp_principal::Classification,

@@ -10,7 +10,7 @@ use serde::de::{self, Deserializer, IgnoredAny, Visitor};
 use super::GenesisError;
 
 pub(super) fn read(configtx: &str) -> Result<ConfigtxFile, GenesisError> {
-    crate::yaml::parse(configtx).map_err(GenesisError::Yaml)
+    quorate_fabric::yaml::parse(configtx).map_err(GenesisError::Yaml)
 }
 
 /// The top level of `configtx.yaml`. Only the profiles are read, because the other sections just

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
+use quorate_fabric::proto::common::Config;
 use serde_json::{Map, Value};
 
 use super::text;
-use crate::proto::common::Config;
 
 /// Renders the differences between two configurations of a channel as an indented tree. `+` marks
 /// additions, `-` marks removals, and `before -> after` marks changed values. Versions are omitted,

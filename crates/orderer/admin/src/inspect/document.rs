@@ -2,15 +2,15 @@
 
 use bytes::Bytes;
 use prost::Message;
+use quorate_fabric::block;
+use quorate_fabric::envelope::{ChannelId, EnvelopeParts, RawEnvelope};
+use quorate_fabric::proto::common::{
+    Block, Config, ConfigEnvelope, ConfigGroup, ConfigUpdate, ConfigUpdateEnvelope, HeaderType,
+};
+use quorate_fabric::wire::{FieldReader, Value as Field};
 use serde_json::Value;
 
 use super::text;
-use crate::block;
-use crate::envelope::{ChannelId, EnvelopeParts, RawEnvelope};
-use crate::proto::common::{
-    Block, Config, ConfigEnvelope, ConfigGroup, ConfigUpdate, ConfigUpdateEnvelope, HeaderType,
-};
-use crate::wire::{FieldReader, Value as Field};
 
 /// A file that contains one of the protobuf messages of the ordering service.
 ///

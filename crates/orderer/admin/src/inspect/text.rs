@@ -6,13 +6,12 @@ use std::fmt::Write as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use prost::Message;
+use quorate_fabric::block;
+use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope, SignatureHeader};
+use quorate_fabric::proto::common::HeaderType;
+use quorate_fabric::proto::{common, etcdraft, msp, orderer};
 use serde_json::Value;
 use x509_parser::pem::Pem;
-
-use crate::block;
-use crate::envelope::{EnvelopeParts, RawEnvelope, SignatureHeader};
-use crate::proto::common::HeaderType;
-use crate::proto::{common, etcdraft, msp, orderer};
 
 /// The maximum length of a string that is shown in full. Longer strings are client data or
 /// cryptographic material and are abbreviated.

@@ -17,9 +17,9 @@ use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::config::raft_config::{MembershipChange, loses_quorum};
 use quorate_fabric::proto::etcdraft::Consenter;
 use quorate_identity::mutual_tls::public_key;
-use quorate_orderer_admin::deliver_client::{BlockSelector, DeliverError, RejectionStatus};
 
-use super::access::{BlockRequest, ChannelSession};
+use super::session::{BlockRequest, ChannelSession};
+use crate::deliver_client::BlockSelector;
 
 /// Timeout after which a probed consenter is considered unreachable.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,12 +29,13 @@ const MAX_LAG_BLOCKS: u64 = 1000;
 
 /// The result of probing one consenter.
 #[derive(Debug)]
-pub(super) struct ConsenterHealth {
+pub struct ConsenterHealth {
     /// The consenter's cluster address.
-    name: String,
+    pub name: String,
     /// The consenter's client endpoint, or its cluster address if the endpoint is unknown.
-    endpoint: String,
-    state: HealthState,
+    pub endpoint: String,
+    /// What the probe found.
+    pub state: HealthState,
 }
 
 impl fmt::Display for ConsenterHealth {
@@ -47,8 +48,9 @@ impl fmt::Display for ConsenterHealth {
     }
 }
 
+/// Whether a consenter is healthy, and if not, why.
 #[derive(Debug)]
-pub(super) enum HealthState {
+pub enum HealthState {
     /// The consenter is healthy. Holds the number of its newest block.
     Healthy(u64),
     /// The consenter is running but lags by this many blocks.
@@ -63,7 +65,8 @@ pub(super) enum HealthState {
 }
 
 impl HealthState {
-    pub(super) fn is_healthy(&self) -> bool {
+    /// Returns whether the consenter counts towards the quorum.
+    pub fn is_healthy(&self) -> bool {
         matches!(self, Self::Healthy(_))
     }
 }
@@ -203,32 +206,34 @@ pub(super) async fn probe_consenters(
 ) -> Vec<ConsenterHealth> {
     let consenters = config.raft_metadata().consenters.iter();
     let endpoints = client_endpoints(session, config).await;
-    let probes = consenters.zip(endpoints).map(async |(consenter, endpoint)| {
-        let newest = BlockRequest::immediate(BlockSelector::Newest);
-        let own_address = cluster_address(consenter);
-        let (block, presented) = tokio::join!(
-            session.fetch_block(&endpoint, newest, PROBE_TIMEOUT),
-            // The cluster address may be unreachable from here. In that case, rely on the Deliver
-            // response alone.
-            session.server_key(&own_address, PROBE_TIMEOUT),
-        );
-        let state = match block {
-            _ if matches!(&presented, Ok(Some(key)) if !has_public_key(&consenter.server_tls_cert, key)) => {
-                HealthState::CertificateMismatch
+    let probes = consenters
+        .zip(endpoints)
+        .map(async |(consenter, endpoint)| {
+            let newest = BlockRequest::immediate(BlockSelector::Newest);
+            let own_address = cluster_address(consenter);
+            let (block, presented) = tokio::join!(
+                session.fetch_block(&endpoint, newest, PROBE_TIMEOUT),
+                // The cluster address may be unreachable from here. In that case, rely on the Deliver
+                // response alone.
+                session.server_key(&own_address, PROBE_TIMEOUT),
+            );
+            let presented = presented.ok().flatten();
+            let state = match block {
+                _ if presented
+                    .is_some_and(|key| !has_public_key(&consenter.server_tls_cert, &key)) =>
+                {
+                    HealthState::CertificateMismatch
+                }
+                Ok(block) => HealthState::Healthy(block.number()),
+                Err(error) if error.is_leaderless() => HealthState::Leaderless,
+                Err(error) => HealthState::Unreachable(quorate_runtime::tasks::error_chain(&error)),
+            };
+            ConsenterHealth {
+                name: own_address,
+                endpoint,
+                state,
             }
-            Ok(block) => HealthState::Healthy(block.number()),
-            Err(DeliverError::Rejected {
-                status: RejectionStatus::ServiceUnavailable,
-                ..
-            }) => HealthState::Leaderless,
-            Err(error) => HealthState::Unreachable(quorate_runtime::tasks::error_chain(&error)),
-        };
-        ConsenterHealth {
-            name: own_address,
-            endpoint,
-            state,
-        }
-    });
+        });
     let mut members = join_all(probes).await;
     let newest = members.iter().filter_map(|member| match member.state {
         HealthState::Healthy(number) => Some(number),
@@ -246,11 +251,13 @@ pub(super) async fn probe_consenters(
 }
 
 /// The reason why changing the consenter set is currently unsafe.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum UnsafeChange {
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UnsafeChange {
     /// The channel would have no leader until an unhealthy consenter recovers.
+    #[error("the channel would lose its quorum: {0}")]
     QuorumLoss(String),
     /// The channel would keep its quorum, but unhealthy consenters reduce its fault tolerance.
+    #[error("{0}")]
     UnhealthyConsenters(String),
 }
 

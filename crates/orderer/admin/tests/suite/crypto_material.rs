@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use quorate_fabric::config::ChannelConfig;
-use quorate_fabric::crypto_material::{CryptoError, CryptoMaterial, extend, generate};
 use quorate_fabric::envelope::{self, EnvelopeParts};
-use quorate_fabric::genesis::{DiskFiles, Profile};
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::ChannelHeader;
 use quorate_identity::x509::SigningKey;
+use quorate_orderer_admin::crypto_material::{CryptoError, CryptoMaterial, extend, generate};
+use quorate_orderer_admin::genesis::{DiskFiles, Profile};
 use time::OffsetDateTime;
 use time::macros::datetime;
 use x509_parser::pem::parse_x509_pem;

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use prost::Message as _;
 use quorate_fabric::block;
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
-use quorate_fabric::genesis::{DiskFiles, GenesisError, Profile};
-use quorate_fabric::inspect;
 use quorate_fabric::proto::common::{Block, ConfigEnvelope, ConfigGroup};
+use quorate_orderer_admin::genesis::{DiskFiles, GenesisError, Profile};
+use quorate_orderer_admin::inspect;
 
 fn fixture_dir() -> PathBuf {
     PathBuf::from(concat!(

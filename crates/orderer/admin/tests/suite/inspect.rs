@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use proptest::prelude::*;
 use prost::Message as _;
-use quorate_fabric::inspect;
 use quorate_fabric::proto::common::{
     Block, ChannelHeader, ConfigEnvelope, Envelope, Header, HeaderType, Payload,
 };
+use quorate_orderer_admin::inspect;
 use quorate_testkit::tier;
 use serde_json::Value as Json;
 

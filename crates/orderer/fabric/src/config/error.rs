@@ -51,6 +51,6 @@ impl ConfigError {
 }
 
 /// Decodes a protobuf message that is part of a channel configuration.
-pub(super) fn decode<M: prost::Message + Default>(bytes: &[u8]) -> Result<M, ConfigError> {
+pub fn decode<M: prost::Message + Default>(bytes: &[u8]) -> Result<M, ConfigError> {
     M::decode(bytes).map_err(|_| ConfigError::new(WireError::Malformed.to_string()))
 }

@@ -8,17 +8,18 @@ use prost::Message as _;
 use quorate_fabric::block;
 use quorate_fabric::config::raft_config::{self, check_change, membership_change};
 use quorate_fabric::config::{
-    ChannelConfig, ConfigError, ConsensusState, DesiredConfig, compute_update, merge_signatures,
+    ChannelConfig, ConfigError, ConsensusState, compute_update, merge_signatures,
     parse_config_update,
 };
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
-use quorate_fabric::genesis::DiskFiles;
-use quorate_fabric::inspect::{config_difference, config_update};
 use quorate_fabric::proto::common::{
     Block, Config, ConfigEnvelope, ConfigUpdate, ConfigUpdateEnvelope,
 };
 use quorate_fabric::proto::etcdraft::BlockMetadata;
 use quorate_identity::UnixTime;
+use quorate_orderer_admin::desired::DesiredConfig;
+use quorate_orderer_admin::genesis::DiskFiles;
+use quorate_orderer_admin::inspect::{config_difference, config_update};
 use serde_json::Value as Json;
 
 /// The recording time, 2026-11-20T14:09:27Z, taken from the error text of `consenter-expired-cert`.

@@ -5,13 +5,10 @@
 
 use std::sync::{Arc, LazyLock};
 
-use crate::support::*;
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_fabric::config::{ChannelConfig, compute_update, raft_config};
-use quorate_fabric::envelope::{ChannelId, EnvelopeParts, RawEnvelope};
-use quorate_fabric::genesis::{DiskFiles, Profile};
-use quorate_fabric::inspect;
+use quorate_fabric::envelope::{self, ChannelId, EnvelopeParts, RawEnvelope};
 use quorate_fabric::msp::{LocalMsp, Msp, Signer as _};
 use quorate_fabric::policy::{Policies, SignedData};
 use quorate_fabric::proto::common::{
@@ -19,12 +16,16 @@ use quorate_fabric::proto::common::{
     Header, MspPrincipal, Payload, Policy, SignatureHeader,
 };
 use quorate_fabric::proto::msp::MspConfig;
-use quorate_fabric::{block, crypto_material, envelope, raftpb};
+use quorate_fabric::{block, raftpb};
 use quorate_identity::UnixTime;
 use quorate_identity::x509::{Certificate, PublicKey, RevocationList, SigningKey, pem};
+use quorate_orderer_admin::genesis::{DiskFiles, Profile};
+use quorate_orderer_admin::{crypto_material, inspect};
 use quorate_testkit::directory;
 use quorate_testkit::hostile::{InputFormat, fuzz, peak_resident_kib};
 use time::OffsetDateTime;
+
+use crate::support::*;
 
 const NOW: UnixTime = UnixTime(1_795_200_000);
 

@@ -6,11 +6,11 @@ use std::time::SystemTime;
 
 use prost::Message as _;
 use quorate_fabric::config::ChannelConfig;
-use quorate_fabric::crypto_material;
 use quorate_fabric::proto::common::{Block, Config, ConfigGroup};
 use quorate_fabric::proto::etcdraft::{ConfigMetadata, Consenter};
 use quorate_fabric::proto::msp::{FabricMspConfig, MspConfig};
 use quorate_fabric::proto::orderer::{BatchTimeout, ConsensusType};
+use quorate_orderer_admin::crypto_material;
 
 use crate::cluster::support::checker::check_ledgers;
 use crate::cluster::support::client::{Load, update};

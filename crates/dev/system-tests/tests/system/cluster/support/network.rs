@@ -10,13 +10,13 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_fabric::crypto_material;
 use quorate_fabric::envelope::ChannelId;
-use quorate_fabric::genesis::{DiskFiles, Profile};
 use quorate_fabric::msp::LocalMsp;
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::{ClientTls, Credentials, Roots};
 use quorate_orderer_admin::admin_client::{AdminClient, ChannelInfoResponse};
+use quorate_orderer_admin::crypto_material;
+use quorate_orderer_admin::genesis::{DiskFiles, Profile};
 use quorate_testkit::clock;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::test_dir::{TestDir, create_log};
