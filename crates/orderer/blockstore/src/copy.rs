@@ -359,7 +359,7 @@ impl SourceReader {
 
     fn verify_record(&mut self, record: &super::BlockRecord) -> Result<(), CopyError> {
         let damaged = |reason: &str| self.damaged(record.file, record.offset, reason);
-        let block = record.block.as_ref().map_err(|reason| damaged(reason))?;
+        let block = record.block.as_ref().map_err(|reason| damaged(reason.0))?;
         let header = block::header(block).map_err(|reason| damaged(&reason.to_string()))?;
         if header.number != self.height {
             return Err(damaged(&format!(

@@ -18,8 +18,9 @@ use quorate_fabric::proto::common::{Block, BlockData, BlockHeader, BlockMetadata
 pub(super) const MAX_VARINT_BYTES: usize = 10;
 
 /// An error from decoding a record body. Describes the part that could not be decoded.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct RecordFormatError(pub(super) &'static str);
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct RecordFormatError(pub(super) &'static str);
 
 /// Encodes a block as a record: a length prefix followed by the body.
 pub(super) fn encode_record(block: &Block) -> Vec<u8> {

@@ -38,6 +38,7 @@ pub use block::{BlockFormatError, StoredBlock};
 pub use chain::{BlockStore, ChainMetrics, PruneSummary};
 pub use copy::{CopyError, CopyExtent, CopySummary, copy, header_hashes};
 pub use error::StoreError;
+pub use format::RecordFormatError;
 pub use ledgers::Ledgers;
 pub use markers::MarkerFiles;
 pub use reader::{BlockRecord, ChainReader, IndexCheck, ScanItem};

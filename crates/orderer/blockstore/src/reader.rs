@@ -22,7 +22,7 @@ pub struct BlockRecord {
     /// The byte offset just after the record, where the next record starts.
     pub end: u64,
     /// The decoded block, or the reason why the record is not a valid block.
-    pub block: Result<Block, &'static str>,
+    pub block: Result<Block, format::RecordFormatError>,
     /// The CRC-32C checksum of the record body.
     checksum: u32,
     body_offset: u64,
@@ -167,7 +167,7 @@ impl ChainReader {
                         file,
                         offset,
                         end,
-                        block: format::decode_body(&body).map_err(|reason| reason.0),
+                        block: format::decode_body(&body),
                         checksum: location.checksum,
                         body_offset: location.offset,
                     })));

@@ -362,7 +362,7 @@ impl ChainScanner<'_> {
             // A corrupt length prefix can look like a torn tail, and truncating would then lose all
             // later blocks. In that case the complete block is still present, so check for it.
             return Ok(match format::decode_body_prefix(&body) {
-                Ok((block, _)) if self.verify_successor(&block, position).is_ok() => {
+                Ok((block, _)) if verify_successor(&block, position).is_ok() => {
                     ScannedRecord::Invalid {
                         reason:
                             "the record's length prefix does not match the block that follows it"
@@ -387,14 +387,12 @@ impl ChainScanner<'_> {
             Ok(block) => block,
             Err(error) => return Ok(invalid(error.0.to_owned())),
         };
-        let (Ok(length), Ok(block)) = (
-            u32::try_from(length),
-            self.verify_successor(&block, position),
-        ) else {
-            let reason = self.verify_successor(&block, position).err();
-            return Ok(invalid(
-                reason.unwrap_or_else(|| "the record is too large".to_owned()),
-            ));
+        let block = match verify_successor(&block, position) {
+            Ok(block) => block,
+            Err(error) => return Ok(invalid(error.to_string())),
+        };
+        let Ok(length) = u32::try_from(length) else {
+            return Ok(invalid("the record is too large".to_owned()));
         };
         let location = RecordLocation {
             file: position.file,
@@ -417,32 +415,6 @@ impl ChainScanner<'_> {
             }
             _ => Ok(ScannedRecord::Block { block, location }),
         }
-    }
-
-    /// Verifies that `block` has the number and previous hash expected at `position`, and a correct
-    /// data hash.
-    fn verify_successor(
-        &self,
-        block: &quorate_fabric::proto::common::Block,
-        position: &ScanPosition,
-    ) -> Result<StoredBlock, String> {
-        let stored = StoredBlock::new(block).map_err(|error| error.to_string())?;
-        let expected = position.height;
-        if stored.number() != expected {
-            return Err(format!(
-                "found block {}, but expected block {expected}",
-                stored.number()
-            ));
-        }
-        rules::check_data_hash(block).map_err(|error| error.to_string())?;
-        if let Some(previous_hash) = &position.previous_hash
-            && stored.header().previous_hash[..] != previous_hash[..]
-        {
-            return Err(format!(
-                "the previous hash of block {expected} does not match the preceding block"
-            ));
-        }
-        Ok(stored)
     }
 
     fn truncate_torn_tail(
@@ -501,4 +473,37 @@ fn is_zero_filled(file: &File, offset: u64) -> std::io::Result<bool> {
             _ => return Ok(false),
         }
     }
+}
+
+/// The reason why a decoded record does not continue the chain.
+#[derive(Debug, thiserror::Error)]
+enum SuccessorError {
+    #[error(transparent)]
+    Format(#[from] super::BlockFormatError),
+    #[error("found block {found}, but expected block {expected}")]
+    Number { found: u64, expected: u64 },
+    #[error(transparent)]
+    DataHash(#[from] rules::BlockError),
+    #[error("the previous hash of block {0} does not match the preceding block")]
+    PreviousHash(u64),
+}
+
+/// Verifies that `block` has the number and previous hash expected at `position`, and a correct
+/// data hash.
+fn verify_successor(
+    block: &quorate_fabric::proto::common::Block,
+    position: &ScanPosition,
+) -> Result<StoredBlock, SuccessorError> {
+    let stored = StoredBlock::new(block)?;
+    let (found, expected) = (stored.number(), position.height);
+    if found != expected {
+        return Err(SuccessorError::Number { found, expected });
+    }
+    rules::check_data_hash(block)?;
+    if let Some(previous_hash) = &position.previous_hash
+        && stored.header().previous_hash[..] != previous_hash[..]
+    {
+        return Err(SuccessorError::PreviousHash(expected));
+    }
+    Ok(stored)
 }

@@ -111,8 +111,16 @@ pub(crate) struct Forwarded {
     /// The channel's name.
     pub channel: String,
     /// The sender's Raft ID.
+    #[cfg_attr(
+        not(test),
+        expect(dead_code, reason = "only the protocol tests check it")
+    )]
     pub from: u64,
     /// The configuration sequence at which the sender claims to have validated the transaction.
+    #[cfg_attr(
+        not(test),
+        expect(dead_code, reason = "only the protocol tests check it")
+    )]
     pub last_validation_seq: u64,
     /// The Raft term to which the transaction is restricted, see [`Transaction::term`].
     pub term: Option<u64>,
@@ -167,6 +175,15 @@ impl TransportOptions {
             max_message_size: usize::try_from(general.max_recv_msg_size).unwrap_or(usize::MAX),
         }
     }
+}
+
+/// The reason why a consenter cannot be addressed, in Fabric's words.
+#[derive(Debug, thiserror::Error)]
+enum LookupError {
+    #[error("channel {0} doesn't exist")]
+    Channel(String),
+    #[error("node {0} doesn't exist in channel {1}'s membership")]
+    Member(u64, String),
 }
 
 /// The outcome of sending a consensus message.
@@ -486,7 +503,7 @@ impl Transport {
                 let result = remote.consensus.try_send(request);
                 result.map_err(|error| error.to_string())
             }
-            Err(error) => Err(error),
+            Err(error) => Err(error.to_string()),
         };
         match result {
             Ok(()) => SendOutcome::Queued,
@@ -539,7 +556,7 @@ impl Transport {
         transaction: &Transaction,
     ) -> Result<(), ForwardError> {
         let found = self.core.lookup(channel, to);
-        let remote = found.map_err(ForwardError::Failed)?;
+        let remote = found.map_err(|error| ForwardError::Failed(error.to_string()))?;
         let timeout = self.core.context.options.rpc_timeout;
         let request = wire::encode_submit(channel, transaction);
         // Fabric's orderers neither validate forwarded transactions nor enforce term restrictions.
@@ -650,12 +667,12 @@ impl TransportState {
         channels.insert(channel.to_owned(), Arc::new(next));
     }
 
-    fn lookup(&self, channel: &str, id: u64) -> Result<Arc<RemoteConsenter>, String> {
+    fn lookup(&self, channel: &str, id: u64) -> Result<Arc<RemoteConsenter>, LookupError> {
         let consenters = self
             .consenters(channel)
-            .ok_or_else(|| format!("channel {channel} doesn't exist"))?;
+            .ok_or_else(|| LookupError::Channel(channel.to_owned()))?;
         let remote = consenters.by_id.get(&id).cloned();
-        remote.ok_or_else(|| format!("node {id} doesn't exist in channel {channel}'s membership"))
+        remote.ok_or_else(|| LookupError::Member(id, channel.to_owned()))
     }
 
     fn remote(&self, channel: &str, id: u64, destination: Destination) -> RemoteConsenter {

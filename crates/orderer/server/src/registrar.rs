@@ -12,6 +12,7 @@
 //! Start reading at [`Registrar`].
 
 mod consenter;
+mod error;
 mod follower;
 mod handlers;
 mod inactive;
@@ -48,7 +49,6 @@ pub use self::incarnation::IncarnationError;
 pub(crate) use self::incarnation::Incarnations;
 pub(crate) use self::onboarding::OnboardingError;
 pub(crate) use self::system::{BootstrapBlock, BootstrapError};
-pub(crate) use self::task::flatten;
 use self::task::{RegistrarRequest, RegistrarTask};
 pub(crate) use self::trust::TrustStore;
 use quorate_blockstore::{BlockStore, Ledgers, StoreError};
@@ -278,11 +278,6 @@ impl Registrar {
     /// Returns the names of all channels, including the system channel.
     pub(crate) fn channels(&self) -> Vec<String> {
         self.table.load().roles.keys().cloned().collect()
-    }
-
-    /// Returns the name of the system channel, if there is one.
-    pub(crate) fn system_channel(&self) -> Option<String> {
-        self.table.load().system.clone()
     }
 
     /// Returns this orderer's consensus relation, status and ledger height in a channel, or `None`

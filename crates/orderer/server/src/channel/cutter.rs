@@ -76,11 +76,6 @@ impl<T> BlockCutter<T> {
     pub(crate) fn is_empty(&self) -> bool {
         self.pending.is_empty()
     }
-
-    /// Returns the number of pending messages.
-    pub(crate) fn len(&self) -> usize {
-        self.pending.len()
-    }
 }
 
 #[cfg(test)]

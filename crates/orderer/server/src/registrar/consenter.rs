@@ -16,8 +16,8 @@ use quorate_fabric::proto::common::BlockHeader;
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::CertificateSummary;
 use quorate_runtime::Tasks;
-use quorate_runtime::tasks::blocking;
 
+use super::error::try_blocking;
 use super::incarnation::{Incarnation, IncarnationError};
 use super::wiring::{ChannelPeers, ChannelReplication};
 use super::{LOG, RegistrarContext};
@@ -337,10 +337,10 @@ impl StoredChain {
             if !incarnation.has_started() {
                 let (context, channel) = mark;
                 spawner.spawn("mark Raft group as started", async move {
-                    let mark = blocking("mark Raft group as started", move || {
+                    let mark = try_blocking("mark Raft group as started", move || {
                         context.incarnations.mark_started(&channel, incarnation)
                     });
-                    mark.await.unwrap_or(Ok(()))
+                    mark.await
                 });
             }
         };

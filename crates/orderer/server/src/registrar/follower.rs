@@ -17,10 +17,10 @@ use quorate_blockstore::{BlockStore, Ledgers, StoreError, StoredBlock};
 use quorate_fabric::config::{ChannelConfig, CreatedChannel};
 use quorate_orderer_admin::status::Progress;
 use quorate_runtime::Tasks;
-use quorate_runtime::tasks::blocking;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
+use super::error::{ChannelError, try_blocking};
 use crate::api::deliver;
 use crate::channel::ChannelCreator;
 use crate::metrics::{RateEstimator, Replication};
@@ -213,7 +213,7 @@ struct FollowerTask {
 }
 
 impl FollowerTask {
-    async fn run(mut self) -> Result<(), StoreError> {
+    async fn run(mut self) -> Result<(), ChannelError> {
         let name = self.start.name.clone();
         let mut puller = self.puller()?;
         let mut target_block = match &self.start.target {
@@ -232,7 +232,7 @@ impl FollowerTask {
             // Append buffered blocks first, so that they share one sync with the earlier blocks.
             let reached = target_block.is_none_or(|number| height > number) && !puller.has_next();
             if reached && unsynced > 0 || unsynced >= BLOCKS_PER_SYNC {
-                if let Some(earlier) = syncing.replace(self.start_sync()) {
+                if let Some(earlier) = syncing.replace(start_sync(self.start.store.clone())) {
                     earlier.await?;
                 }
                 unsynced = 0;
@@ -403,7 +403,7 @@ impl FollowerTask {
         }
     }
 
-    async fn finish_onboarding(&mut self) -> Result<(), StoreError> {
+    async fn finish_onboarding(&mut self) -> Result<(), ChannelError> {
         if !self.state.borrow().onboarding {
             return Ok(());
         }
@@ -413,26 +413,58 @@ impl FollowerTask {
             info!(target: LOG, channel = %self.start.name, "Pulled all blocks up to eviction block.");
         }
         let (ledgers, name) = (self.start.ledgers.clone(), self.start.name.clone());
-        blocking("remove join block", move || {
+        try_blocking("remove join block", move || {
             ledgers.remove_join_block(&name)
         })
-        .await
-        .unwrap_or(Ok(()))?;
+        .await?;
         self.state.send_modify(|state| state.onboarding = false);
         Ok(())
     }
+}
 
-    /// Starts a background sync of the appended blocks, so that pulling can continue meanwhile.
-    fn start_sync(&self) -> BoxFuture<'static, Result<(), StoreError>> {
-        let store = self.start.store.clone();
-        let mut syncing = Box::pin(async move {
-            let synced = blocking("sync blocks", move || store.sync()).await;
-            synced.unwrap_or(Ok(0)).map(drop)
-        });
-        // Poll the future once, because the sync starts only on the first poll.
-        match syncing.as_mut().now_or_never() {
-            Some(done) => Box::pin(ready(done)),
-            None => syncing,
+/// Starts a background sync of the appended blocks, so that pulling can continue meanwhile.
+fn start_sync(store: BlockStore) -> BoxFuture<'static, Result<u64, ChannelError>> {
+    let mut syncing = Box::pin(try_blocking("sync blocks", move || store.sync()));
+    // Poll the future once, because the sync starts only on the first poll.
+    match syncing.as_mut().now_or_never() {
+        Some(done) => Box::pin(ready(done)),
+        None => syncing,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, clippy::panic)]
+
+    use std::time::Duration;
+
+    use quorate_blockstore::ChainMetrics;
+
+    use super::*;
+    use crate::cluster::tests::read_fixture;
+
+    struct PanicsDuringSync;
+
+    impl ChainMetrics for PanicsDuringSync {
+        fn set_height(&self, _: u64) {}
+
+        fn observe_commit(&self, _: Duration) {
+            panic!("injected");
         }
+
+        fn remove(&self) {}
+    }
+
+    #[tokio::test]
+    async fn panic_during_sync_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let ledgers = Ledgers::open_with_metrics(dir.path(), |_| Box::new(PanicsDuringSync));
+        let store = ledgers.unwrap().get_or_create("fixture").unwrap();
+        let genesis = StoredBlock::decode(read_fixture("chain/00.block").into()).unwrap();
+        store.append(&genesis).unwrap();
+        assert!(matches!(
+            start_sync(store).await,
+            Err(ChannelError::Task(_))
+        ));
     }
 }

@@ -53,14 +53,6 @@ impl Registrar {
         }
         Some(overview)
     }
-
-    /// Returns the reason why a channel has failed, or `None` if it has not.
-    pub(crate) fn failure_reason(&self, channel: &str) -> Option<String> {
-        match self.role(channel)? {
-            ChannelRole::Failed { reason, .. } => Some(reason),
-            _ => None,
-        }
-    }
 }
 
 /// Returns the advice for an orderer whose TLS certificate differs from the one that the channel

@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{self, Stream};
 use prost::Message as _;
 use quorate_blockstore::StoredBlock;
 use quorate_blockstore::verify::{self, ChainVerifier, VerifyError};
@@ -336,20 +335,6 @@ impl Puller {
         self.session
             .as_ref()
             .map(|session| session.last.saturating_add(1))
-    }
-
-    /// Returns a stream of the blocks `from..until`. The stream ends after the first error.
-    pub(crate) fn blocks(
-        self,
-        from: u64,
-        until: u64,
-    ) -> impl Stream<Item = Result<StoredBlock, PullError>> + Send {
-        stream::unfold(Some((self, from)), move |state| async move {
-            let (mut puller, number) = state.filter(|(_, number)| *number < until)?;
-            let pulled = puller.pull(number).await;
-            let next = pulled.is_ok().then_some((puller, number + 1));
-            Some((pulled, next))
-        })
     }
 
     /// Returns the channel's newest configuration block, from the most up-to-date orderer that can

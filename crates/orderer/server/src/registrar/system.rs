@@ -14,15 +14,14 @@ use quorate_blockstore::{Ledgers, StoreError, StoredBlock};
 use quorate_fabric::block;
 use quorate_fabric::config::{self, ChannelConfig, CreatedChannel, ETCDRAFT, raft_config};
 use quorate_fabric::proto::common::Block;
-use quorate_runtime::tasks::blocking;
+use quorate_runtime::tasks::{blocking, error_chain};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{error, info};
 
+use super::error::{ChannelError, try_blocking};
 use super::inactive::Inactive;
 use super::join::JoinBlock;
-use super::task::{
-    RegistrarRequest, RegistrarTask, STOP_TIMEOUT, erase_channel, flatten, flatten_unit,
-};
+use super::task::{RegistrarRequest, RegistrarTask, STOP_TIMEOUT, erase_channel};
 use super::tracker::Tracker;
 use super::{ChannelRole, LOG, RegistrarError, onboarding};
 use crate::api::participation::RemoveError;
@@ -113,10 +112,10 @@ impl ChannelCreator for RegistrarChannelCreator {
         let (ledgers, requests) = (self.ledgers.clone(), self.requests.clone());
         Box::pin(async move {
             let name = channel.channel_id.clone();
-            let written = blocking("write genesis block", move || {
+            let written = try_blocking("write genesis block", move || {
                 write_genesis_block(&ledgers, &channel)
             });
-            flatten(written.await)?;
+            written.await.map_err(|error| error_chain(&error))?;
             let (reply, started) = oneshot::channel();
             let stopping = || "the orderer is stopping".to_owned();
             requests
@@ -215,12 +214,15 @@ impl RegistrarTask {
     }
 
     /// Joins a system channel, which stays inactive until the next restart.
-    pub(super) async fn join_system(&mut self, join: JoinBlock) -> Result<ChannelRole, String> {
+    pub(super) async fn join_system(
+        &mut self,
+        join: JoinBlock,
+    ) -> Result<ChannelRole, ChannelError> {
         let name = join.channel.clone();
         info!(target: LOG, "Joining system channel '{name}', with config block number: {}", join.number());
         let (ledgers, channel) = (self.context.ledgers.clone(), name.clone());
         let (number, block, config) = (join.number(), join.block, join.config);
-        let opened = blocking("write genesis block", move || {
+        let opened = try_blocking("write genesis block", move || {
             let store = ledgers.get_or_create(&channel)?;
             if number == 0 {
                 store.append(&block)?;
@@ -228,7 +230,7 @@ impl RegistrarTask {
             }
             Ok::<_, StoreError>(store)
         });
-        let store = flatten(opened.await)?;
+        let store = opened.await?;
         self.system = Some(name);
         info!(target: LOG, "System channel creation pending: server requires restart!");
         Ok(ChannelRole::Inactive(Arc::new(Inactive::until_restart(
@@ -279,8 +281,10 @@ impl RegistrarTask {
             self.context.trust.remove_channel(&channel);
             entry.tasks.stop(STOP_TIMEOUT).await;
             let (context, erased) = (self.context.clone(), channel.clone());
-            let erased = blocking("erase channel", move || erase_channel(&context, &erased)).await;
-            if let Err(reason) = flatten_unit(erased) {
+            let erased =
+                try_blocking("erase channel", move || erase_channel(&context, &erased)).await;
+            if let Err(error) = erased {
+                let reason = error_chain(&error);
                 error!(target: LOG, channel = %channel, "Failed to remove channel {channel}: {reason}");
                 failures.push(channel.clone());
                 self.removal_failed(&channel, entry, reason);

@@ -16,6 +16,7 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tracing::{error, info, warn};
 
 use super::consenter::{StartError, StoredChain};
+use super::error::{ChannelError, try_blocking};
 use super::incarnation::IncarnationError;
 use super::join::JoinBlock;
 use super::system::RegistrarChannelCreator;
@@ -72,7 +73,7 @@ pub(super) enum RegistrarRequest {
     RemovalFinished(
         String,
         RoleEpoch,
-        Result<(), String>,
+        Result<(), ChannelError>,
         oneshot::Sender<Never>,
     ),
 }
@@ -212,7 +213,8 @@ impl RegistrarTask {
                 warn!(target: LOG, channel = %name, "Channel {name} has neither blocks nor a join block, ignoring it");
                 return;
             }
-            Err(reason) => {
+            Err(error) => {
+                let reason = error_chain(&error);
                 error!(target: LOG, channel = %name, "Channel {name} cannot be served: {reason}");
                 failed_role(name, reason)
             }
@@ -259,30 +261,27 @@ impl RegistrarTask {
         join: Option<&Bytes>,
         epoch: RoleEpoch,
         tasks: &Tasks,
-    ) -> Result<Option<ChannelRole>, String> {
+    ) -> Result<Option<ChannelRole>, ChannelError> {
         let join = match join {
             None => None,
             Some(bytes) => match JoinBlock::validate(bytes.clone(), &self.context) {
                 Ok(join) if join.channel == name => Some(join),
                 Ok(join) => {
-                    return Err(format!(
-                        "its join block belongs to channel {}",
-                        join.channel
-                    ));
+                    return Err(ChannelError::ForeignJoinBlock(join.channel));
                 }
-                Err(reason) => return Err(format!("its join block is invalid: {reason}")),
+                Err(reason) => return Err(ChannelError::InvalidJoinBlock(reason)),
             },
         };
         let ledgers = self.context.ledgers.clone();
         let (channel, has_join_block) = (name.to_owned(), join.is_some());
-        let opened = blocking("open ledger", move || {
+        let opened = try_blocking("open ledger", move || {
             if has_join_block {
                 ledgers.get_or_create(&channel).map(Some)
             } else {
                 ledgers.get(&channel)
             }
         });
-        let Some(store) = flatten(opened.await)? else {
+        let Some(store) = opened.await? else {
             return Ok(None);
         };
         if let Some(join) = join {
@@ -290,10 +289,10 @@ impl RegistrarTask {
                 return self.join_ledger(join, store, epoch, tasks).await.map(Some);
             }
             let (ledgers, channel) = (self.context.ledgers.clone(), name.to_owned());
-            let removed = blocking("remove join block", move || {
+            let removed = try_blocking("remove join block", move || {
                 ledgers.remove_join_block(&channel)
             });
-            flatten(removed.await)?;
+            removed.await?;
         }
         self.start_role(name, store, FollowTarget::CurrentHeight, epoch, tasks)
             .await
@@ -309,11 +308,11 @@ impl RegistrarTask {
         target: FollowTarget,
         epoch: RoleEpoch,
         tasks: &Tasks,
-    ) -> Result<Option<ChannelRole>, String> {
+    ) -> Result<Option<ChannelRole>, ChannelError> {
         let (context, owner, creator) =
             (self.context.clone(), tasks.clone(), self.channel_creator());
         let may_serve = matches!(target, FollowTarget::CurrentHeight);
-        let started = blocking("start channel", move || {
+        let started = try_blocking("start channel", move || {
             let Some(chain) = StoredChain::read(store)? else {
                 return Ok(None);
             };
@@ -328,7 +327,7 @@ impl RegistrarTask {
                 }
             }))
         });
-        Ok(match flatten(started.await)? {
+        Ok(match started.await? {
             None => None,
             Some(StartedRole::Consenter(handle)) => {
                 Some(self.watch_consenter(name, handle, epoch, tasks))
@@ -575,11 +574,11 @@ impl RegistrarTask {
             self.tasks.child(&format!("channel {name}")),
         );
         let (ledgers, channel) = (self.context.ledgers.clone(), name.clone());
-        let saved = blocking("save join block", move || {
+        let saved = try_blocking("save join block", move || {
             ledgers.save_join_block(&channel, &block)?;
             ledgers.get_or_create(&channel)
         });
-        let joined = match flatten(saved.await) {
+        let joined = match saved.await {
             Ok(_) if is_system => self.join_system(join).await,
             Ok(store) => self.join_ledger(join, store, epoch, &tasks).await,
             Err(reason) => Err(reason),
@@ -600,11 +599,11 @@ impl RegistrarTask {
                 tasks.stop(STOP_TIMEOUT).await;
                 // Remove any partial state, which would block the next attempt to join.
                 let (context, channel) = (self.context.clone(), name);
-                let cleanup = blocking("undo join", move || erase_channel(&context, &channel));
-                if let Err(cleanup_error) = flatten_unit(cleanup.await) {
-                    error!(target: LOG, "Failed to clean up after a failed join: {cleanup_error}");
+                let cleanup = try_blocking("undo join", move || erase_channel(&context, &channel));
+                if let Err(cleanup_error) = cleanup.await {
+                    error!(target: LOG, "Failed to clean up after a failed join: {}", error_chain(&cleanup_error));
                 }
-                Err(join_failed(&reason))
+                Err(JoinError::Failed(error_chain(&reason)))
             }
         }
     }
@@ -616,25 +615,25 @@ impl RegistrarTask {
         store: BlockStore,
         epoch: RoleEpoch,
         tasks: &Tasks,
-    ) -> Result<ChannelRole, String> {
+    ) -> Result<ChannelRole, ChannelError> {
         let name = join.channel.clone();
         if join.number() == 0 && join.is_member {
             let (ledgers, channel) = (self.context.ledgers.clone(), name.clone());
-            let appended = blocking("write genesis block", move || {
+            let appended = try_blocking("write genesis block", move || {
                 store.append(&join.block)?;
                 store.sync()?;
                 ledgers.remove_join_block(&channel)?;
                 Ok::<_, StoreError>(store)
             });
-            let store = flatten(appended.await)?;
+            let store = appended.await?;
             let role = self
                 .start_role(&name, store, FollowTarget::CurrentHeight, epoch, tasks)
                 .await?;
-            return role.ok_or_else(|| "the genesis block was not written".to_owned());
+            return role.ok_or(ChannelError::GenesisNotWritten);
         }
         let ledger = store.clone();
-        let read = blocking("read ledger", move || StoredChain::read(ledger)).await;
-        let chain_config = flatten(read)?.map(|chain| chain.config);
+        let read = try_blocking("read ledger", move || StoredChain::read(ledger)).await;
+        let chain_config = read?.map(|chain| chain.config);
         let target = FollowTarget::Block(join.block);
         // Pull from the orderers that the join block lists, because the channel's original orderers
         // may be long gone.
@@ -687,16 +686,16 @@ impl RegistrarTask {
                 // Write the removal marker first. The caller may get its response before the
                 // channel's tasks have stopped, and the channel must not reappear after a crash.
                 let (ledgers, channel) = (context.ledgers.clone(), name.clone());
-                let marked = blocking("write removal marker", move || {
+                let marked = try_blocking("write removal marker", move || {
                     ledgers.mark_for_removal(&channel)
                 });
-                let marked = flatten(marked.await);
+                let marked = marked.await;
                 tasks.stop(STOP_TIMEOUT).await;
                 let channel = name.clone();
-                let erased = blocking("erase channel", move || {
+                let erased = try_blocking("erase channel", move || {
                     marked.and_then(|()| erase_channel(&context, &channel))
                 });
-                let erased = flatten_unit(erased.await);
+                let erased = erased.await;
                 // The receiver is gone if the process is shutting down.
                 let _ = requests
                     .send(RegistrarRequest::RemovalFinished(
@@ -707,7 +706,7 @@ impl RegistrarTask {
         Ok(waiter)
     }
 
-    fn finish_removal(&mut self, name: &str, epoch: RoleEpoch, outcome: Result<(), String>) {
+    fn finish_removal(&mut self, name: &str, epoch: RoleEpoch, outcome: Result<(), ChannelError>) {
         if !self.is_current(name, epoch) {
             return;
         }
@@ -717,7 +716,8 @@ impl RegistrarTask {
                 self.wrong_ids.reset(name);
                 info!(target: LOG, channel = %name, "Channel {name} removed");
             }
-            Err(reason) => {
+            Err(error) => {
+                let reason = error_chain(&error);
                 error!(target: LOG, channel = %name, "Failed to remove channel {name}: {reason}");
                 if let Some(entry) = self.entries.remove(name) {
                     self.removal_failed(name, entry, reason);
@@ -808,7 +808,7 @@ impl RegistrarTask {
             synced.map_err(|error| error_chain(&error))?;
             discard_group(&context, &channel)
         });
-        if let Err(reason) = flatten_unit(discarded.await) {
+        if let Err(reason) = discarded.await {
             error!(target: LOG, channel = %name, "Failed to discard the Raft group of channel {name}: {reason}");
         }
     }
@@ -841,7 +841,8 @@ impl RegistrarTask {
                 error!(target: LOG, channel = %name, "The ledger of channel {name} is unexpectedly empty");
                 failed_role(name, "the ledger is unexpectedly empty".to_owned())
             }
-            Err(reason) => {
+            Err(error) => {
+                let reason = error_chain(&error);
                 error!(target: LOG, channel = %name, "Channel {name} cannot be served: {reason}");
                 failed_role(name, reason)
             }
@@ -919,25 +920,18 @@ fn failed_role(name: &str, reason: String) -> ChannelRole {
     }
 }
 
-fn join_failed(reason: &str) -> JoinError {
-    JoinError::Failed(reason.to_owned())
-}
-
 /// Deletes all data of a channel. The ledger goes first, and its removal resumes after a crash. Any
 /// Raft state left by a crash is orphaned and is deleted at the next start.
-pub(super) fn erase_channel(context: &RegistrarContext, channel: &str) -> Result<(), String> {
-    let removed = context.ledgers.remove(channel);
-    removed.map_err(|error| error_chain(&error))?;
+pub(super) fn erase_channel(context: &RegistrarContext, channel: &str) -> Result<(), ChannelError> {
+    context.ledgers.remove(channel)?;
     discard_group(context, channel)
 }
 
 /// Deletes a channel's Raft state. This orderer never acts as that group member again.
-fn discard_group(context: &RegistrarContext, channel: &str) -> Result<(), String> {
+fn discard_group(context: &RegistrarContext, channel: &str) -> Result<(), ChannelError> {
     let incarnations = &context.incarnations;
     let incarnation = incarnations.read(channel);
-    incarnations
-        .remove(channel)
-        .map_err(|error| error_chain(&error))?;
+    incarnations.remove(channel)?;
     if let Ok(Some(incarnation)) = incarnation {
         context.log.remove(incarnation.group(), Box::new(|_| ()));
     }
@@ -945,31 +939,13 @@ fn discard_group(context: &RegistrarContext, channel: &str) -> Result<(), String
     for dir in [&context.wal_dir, &context.snapshot_dir] {
         let dir = dir.join(channel);
         match std::fs::remove_dir_all(&dir) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(format!("cannot remove {}: {error}", dir.display()));
+            Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
+                return Err(ChannelError::RemoveDir { dir, source });
             }
             _ => {}
         }
     }
     Ok(())
-}
-
-/// Merges the failure of a blocking task with the task's own error text.
-pub(super) fn flatten_unit(
-    outcome: Result<Result<(), String>, quorate_runtime::tasks::TaskFailure>,
-) -> Result<(), String> {
-    outcome.unwrap_or_else(|failure| Err(failure.to_string()))
-}
-
-/// Returns the value of a blocking task, or the text of its error or panic.
-pub(crate) fn flatten<T, E: std::error::Error + 'static>(
-    outcome: Result<Result<T, E>, quorate_runtime::tasks::TaskFailure>,
-) -> Result<T, String> {
-    match outcome {
-        Ok(Ok(value)) => Ok(value),
-        Ok(Err(error)) => Err(error_chain(&error)),
-        Err(failure) => Err(failure.to_string()),
-    }
 }
 
 #[cfg(test)]

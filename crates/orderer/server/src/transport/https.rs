@@ -19,10 +19,10 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 /// The timeout for a new connection's first byte, and separately for its TLS handshake.
-pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The timeout for reading a request body.
-pub const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The response that Go's HTTP server sends to a plain HTTP request on a TLS port.
 const PLAIN_HTTP_RESPONSE: &[u8] =
@@ -30,7 +30,7 @@ const PLAIN_HTTP_RESPONSE: &[u8] =
 
 /// The transport security of the connection on which an HTTP request arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ConnectionSecurity {
+pub(crate) enum ConnectionSecurity {
     /// The connection is plain TCP.
     Plain,
     /// The connection uses TLS.

@@ -18,8 +18,23 @@ const BLOCK_PART_NAME: &str = "config-block";
 /// makes the form invalid.
 const MAX_PARTS: usize = 8;
 
+/// The reason why a join request is rejected. The API returns the message to the client.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum FormError {
+    #[error("unsupported Content-Type: [{}]", .0.join(" "))]
+    ContentType(Vec<String>),
+    #[error("cannot parse Mime media type: mime: {0}")]
+    MediaType(&'static str),
+    #[error("cannot read form from request body: {0}")]
+    Unreadable(String),
+    #[error("form does not contains part key: {BLOCK_PART_NAME}")]
+    NoBlock,
+    #[error("form contains too many parts")]
+    TooManyParts,
+}
+
 /// Checks that the request's `Content-Type` is `multipart/form-data`.
-pub(super) fn check_content_type(headers: &HeaderMap) -> Result<(), String> {
+pub(super) fn check_content_type(headers: &HeaderMap) -> Result<(), FormError> {
     let types: Vec<String> = headers
         .get_all(CONTENT_TYPE)
         .iter()
@@ -31,7 +46,7 @@ pub(super) fn check_content_type(headers: &HeaderMap) -> Result<(), String> {
     {
         Ok(())
     } else {
-        Err(format!("unsupported Content-Type: [{}]", types.join(" ")))
+        Err(FormError::ContentType(types))
     }
 }
 
@@ -39,17 +54,15 @@ pub(super) fn check_content_type(headers: &HeaderMap) -> Result<(), String> {
 pub(super) async fn read_config_block(
     request: Request<Body>,
     max_bytes: usize,
-) -> Result<Bytes, String> {
+) -> Result<Bytes, FormError> {
     let (head, body) = request.into_parts();
     let content_type = head
         .headers
         .get(CONTENT_TYPE)
         .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
         .unwrap_or_default();
-    let boundary = boundary(&content_type)
-        .map_err(|reason| format!("cannot parse Mime media type: mime: {reason}"))?;
-    let unreadable =
-        |reason: &dyn std::fmt::Display| format!("cannot read form from request body: {reason}");
+    let boundary = boundary(&content_type)?;
+    let unreadable = |reason: &dyn std::fmt::Display| FormError::Unreadable(reason.to_string());
     if boundary.is_empty() {
         return Err(unreadable(&"multipart: boundary is empty"));
     }
@@ -76,28 +89,26 @@ pub(super) async fn read_config_block(
         }
     }
     match block {
-        None => Err(format!(
-            "form does not contains part key: {BLOCK_PART_NAME}"
-        )),
-        Some(_) if other_parts > 0 => Err("form contains too many parts".to_owned()),
+        None => Err(FormError::NoBlock),
+        Some(_) if other_parts > 0 => Err(FormError::TooManyParts),
         Some(block) => Ok(block),
     }
 }
 
 /// Returns the `boundary` parameter of a `Content-Type` value, or an empty string if the parameter
 /// is absent.
-fn boundary(content_type: &str) -> Result<String, &'static str> {
+fn boundary(content_type: &str) -> Result<String, FormError> {
     let Some((_, mut rest)) = content_type.split_once(';') else {
         return Ok(String::new());
     };
-    let invalid = "invalid media parameter";
+    let invalid = || FormError::MediaType("invalid media parameter");
     let mut found: Option<String> = None;
     loop {
         rest = rest.trim_start_matches([' ', '\t', ';']);
         if rest.is_empty() {
             return Ok(found.unwrap_or_default());
         }
-        let (name, after) = rest.split_once('=').ok_or(invalid)?;
+        let (name, after) = rest.split_once('=').ok_or_else(invalid)?;
         let name = name.trim();
         let is_token = |text: &str| {
             !text.is_empty()
@@ -106,17 +117,17 @@ fn boundary(content_type: &str) -> Result<String, &'static str> {
                     .all(|c| c.is_ascii_graphic() && !"()<>@,;:\\\"/[]?=".contains(c))
         };
         if !is_token(name) {
-            return Err(invalid);
+            return Err(invalid());
         }
         let value;
         if let Some(quoted) = after.strip_prefix('"') {
-            let (inner, remainder) = quoted.split_once('"').ok_or(invalid)?;
+            let (inner, remainder) = quoted.split_once('"').ok_or_else(invalid)?;
             (value, rest) = (inner, remainder);
         } else {
             let end = after.find([';', ' ', '\t']).unwrap_or(after.len());
             (value, rest) = after.split_at(end);
             if !is_token(value) {
-                return Err(invalid);
+                return Err(invalid());
             }
         }
         if name.eq_ignore_ascii_case("boundary")
@@ -124,7 +135,7 @@ fn boundary(content_type: &str) -> Result<String, &'static str> {
                 .replace(value.to_owned())
                 .is_some_and(|previous| previous != value)
         {
-            return Err("duplicate parameter name");
+            return Err(FormError::MediaType("duplicate parameter name"));
         }
     }
 }
@@ -161,7 +172,7 @@ mod tests {
         ] {
             assert_eq!(
                 boundary(content_type),
-                expected.map(str::to_owned),
+                expected.map(str::to_owned).map_err(FormError::MediaType),
                 "{content_type}"
             );
         }

@@ -30,7 +30,7 @@ struct ForkCheck {
 /// Decides whether to pull from the `chosen` orderer although some orderers have a different chain.
 /// Returns `Ok` if more than half of the compared orderers, including the chosen one, have its
 /// chain. Both variants carry a message for operators.
-fn verdict(chosen: &str, checks: &[ForkCheck]) -> Result<String, String> {
+fn verdict(chosen: &str, checks: &[ForkCheck]) -> Result<String, PullError> {
     let others: Vec<_> = checks
         .iter()
         .filter(|check| !check.same)
@@ -47,7 +47,11 @@ fn verdict(chosen: &str, checks: &[ForkCheck]) -> Result<String, String> {
         others.join(" and "),
         if has_majority { "" } else { "not " }
     );
-    if has_majority { Ok(text) } else { Err(text) }
+    if has_majority {
+        Ok(text)
+    } else {
+        Err(PullError::Fork(text))
+    }
 }
 
 impl Puller {
@@ -108,7 +112,7 @@ impl Puller {
                 same: true,
             });
         }
-        let text = verdict(&chosen.endpoint, &votes).map_err(PullError::Fork)?;
+        let text = verdict(&chosen.endpoint, &votes)?;
         tracing::error!(target: LOG, channel = %self.channel, "{text}");
         Ok(())
     }
@@ -186,7 +190,7 @@ mod tests {
             assert_eq!(verdict.is_ok(), has_majority, "{verdict:?}");
         }
         assert_eq!(
-            decide(0, 1).unwrap_err(),
+            decide(0, 1).unwrap_err().to_string(),
             "chosen:7050 does not have block [40] of other0:7050: these are two forks of the \
              channel, and 1 of 2 orderers have the fork of chosen:7050. Its chain is not \
              pulled. Compare that block with `quorate channel fetch`. Each orderer with the \

@@ -236,7 +236,7 @@ fn puller(tasks: &Tasks, addresses: &[&str]) -> Puller {
 }
 
 async fn pull_all(puller: Puller) -> Vec<StoredBlock> {
-    let pulling = puller.blocks(0, HEIGHT).map(Result::unwrap).collect();
+    let pulling = blocks(puller, HEIGHT).collect();
     timeout(TIMEOUT, pulling).await.unwrap()
 }
 
@@ -708,7 +708,7 @@ async fn majority_chain_is_preferred_over_fork() {
     let mut puller = joining_puller(&tasks, &[&server1, &server2, &fork]);
     // Mark the others as slow, so that the forked orderer is chosen first.
     puller.rates = BTreeMap::from([(server1, 1), (server2, 1)]);
-    let pulling = puller.blocks(0, 31).map(Result::unwrap);
+    let pulling = blocks(puller, 31);
     let pulled: Vec<_> = timeout(TIMEOUT, pulling.collect()).await.unwrap();
     let pulled: Vec<Block> = pulled.iter().map(StoredBlock::block).collect();
     assert_eq!(pulled, decoded()[..31]);
@@ -922,4 +922,14 @@ async fn stalled_follower_reports_progress() {
     );
     let metric = format!("quorate_replication_seconds_left{{channel=\"{CHANNEL}\"}} -1\n");
     assert!(metrics.render().contains(&metric), "{}", metrics.render());
+}
+
+/// Pulls the blocks `0..until`.
+fn blocks(puller: Puller, until: u64) -> impl futures::Stream<Item = StoredBlock> {
+    futures::stream::unfold((puller, 0), move |(mut puller, number)| async move {
+        if number == until {
+            return None;
+        }
+        Some((puller.pull(number).await.unwrap(), (puller, number + 1)))
+    })
 }
