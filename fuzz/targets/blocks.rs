@@ -9,12 +9,12 @@ use std::sync::{Arc, LazyLock};
 use crc32c::{crc32c, crc32c_append};
 use libfuzzer_sys::fuzz_target;
 use prost::Message as _;
-use quorate_fabric::config::ChannelConfig;
-use quorate_fabric::proto::common::Block;
-use quorate_fuzz::{channel_config, fixture, parts, seed};
 use quorate_blockstore::verify::ChainVerifier;
 use quorate_blockstore::{ChainReader, Ledgers, ScanItem, StoredBlock};
 use quorate_fabric::block;
+use quorate_fabric::config::ChannelConfig;
+use quorate_fabric::proto::common::Block;
+use quorate_fuzz::{channel_config, fixture, parts, seed};
 use quorate_orderer_admin::inspect;
 
 const CHANNEL: &str = "fixture";

@@ -11,9 +11,9 @@ use quorate_fabric::config::{ChannelConfig, compute_update, config_update_messag
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{ConfigUpdate, ConfigUpdateEnvelope};
 use quorate_fuzz::{NOW, channel_config, fixture_path};
-use quorate_runtime::Entropy;
 use quorate_orderer::channel::checks::{self, UpdateContext, ValidationRules};
 use quorate_orderer_admin::inspect;
+use quorate_runtime::Entropy;
 
 const NONCE: &[u8] = &[1; 24];
 

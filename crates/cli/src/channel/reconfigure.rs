@@ -309,7 +309,7 @@ fn write_update(path: &Path, envelope: &RawEnvelope, review: &UpdateReview) -> R
         Ok(()) => {}
         Err(error) if error.kind() == ErrorKind::AlreadyExists => bail!(
             "{} already exists and may contain other signatures; continue with that \
-                 file, or choose another name",
+             file, or choose another name",
             path.display()
         ),
         Err(error) => {

@@ -193,3 +193,20 @@ impl Reconfiguration<'_> {
         (self.on_event)(event);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A server must be able to run the operations on a multi-threaded runtime.
+    #[expect(dead_code, reason = "it only has to compile")]
+    fn futures_are_send(
+        channel: &Reconfiguration<'_>,
+        new: &NewConsenter,
+        admin: &crate::admin_client::AdminClient,
+    ) {
+        fn assert_send(_: impl Send) {}
+        assert_send(channel.join_and_add_consenter(new, admin));
+        assert_send(channel.remove_consenter(&new.address, None));
+    }
+}

@@ -27,7 +27,7 @@ pub mod channel;
 mod cluster;
 pub mod config;
 pub mod metrics;
-pub mod ops;
+mod ops;
 mod registrar;
 pub mod restore;
 pub mod service;

@@ -48,6 +48,7 @@ use self::inactive::Inactive;
 pub use self::incarnation::IncarnationError;
 pub(crate) use self::incarnation::Incarnations;
 pub(crate) use self::onboarding::OnboardingError;
+pub(crate) use self::overview::readiness_report;
 pub(crate) use self::system::{BootstrapBlock, BootstrapError};
 use self::task::{RegistrarRequest, RegistrarTask};
 pub(crate) use self::trust::TrustStore;

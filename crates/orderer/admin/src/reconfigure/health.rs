@@ -213,8 +213,8 @@ pub(super) async fn probe_consenters(
             let own_address = cluster_address(consenter);
             let (block, presented) = tokio::join!(
                 session.fetch_block(&endpoint, newest, PROBE_TIMEOUT),
-                // The cluster address may be unreachable from here. In that case, rely on the Deliver
-                // response alone.
+                // The cluster address may be unreachable from here. In that case, rely on the
+                // Deliver response alone.
                 session.server_key(&own_address, PROBE_TIMEOUT),
             );
             let presented = presented.ok().flatten();

@@ -35,11 +35,12 @@ use crate::transport::https::{
 };
 
 /// A function that produces the orderer's current status overview.
-pub type OverviewProvider = Arc<dyn Fn() -> BoxFuture<'static, OrdererOverview> + Send + Sync>;
+pub(crate) type OverviewProvider =
+    Arc<dyn Fn() -> BoxFuture<'static, OrdererOverview> + Send + Sync>;
 
 /// The state that the operations endpoint reports and modifies.
 #[derive(Clone)]
-pub struct OperationsApi {
+pub(crate) struct OperationsApi {
     /// The health checks, readiness, log levels and version.
     pub shared: Operations,
     /// Produces the response of `/healthz/detailed`.
@@ -53,7 +54,7 @@ pub struct OperationsApi {
 impl OperationsApi {
     /// Builds the operations endpoint's router. Serve it with
     /// `https::serve`.
-    pub fn router(self) -> Router {
+    pub(crate) fn router(self) -> Router {
         let operations = Arc::new(self);
         Router::new().fallback(
             move |Extension(security): Extension<ConnectionSecurity>, request: Request<Body>| {

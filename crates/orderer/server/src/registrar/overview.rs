@@ -3,8 +3,11 @@
 use quorate_consensus::GroupState;
 use quorate_identity::UnixTime;
 use quorate_orderer_admin::status::{ChannelOverview, ConsenterOverview, RaftOverview};
+use quorate_runtime::operations::ReadinessReport;
+use serde_json::json;
 
 use super::{ChannelRole, Registrar, channel_info};
+use crate::api::participation::ChannelStatus;
 use crate::channel::{Member, RaftStatus};
 
 impl Registrar {
@@ -113,4 +116,61 @@ fn raft_overview(
             })
             .collect(),
     }
+}
+
+/// Builds the `/readyz` report, including the state of each channel for troubleshooting.
+///
+/// The orderer is ready if it serves every channel in which it is a consenter, each of these
+/// channels has a leader, no channel has failed, and no channel is recovering from WAL loss. The
+/// last condition protects rolling replacements: the next orderer must not be stopped until this
+/// one counts towards the quorum.
+pub(crate) fn readiness_report(registrar: &Registrar) -> ReadinessReport {
+    let mut channels = serde_json::Map::new();
+    let (mut all_have_leader, mut unavailable, mut failed) = (true, false, false);
+    let mut recovering = Vec::new();
+    for name in registrar.channels() {
+        let Some(info) = registrar.info(&name) else {
+            continue;
+        };
+        let leader = registrar.consenter(&name).map(|channel| {
+            let leader = *channel.leader().borrow();
+            all_have_leader &= leader != 0;
+            if channel.is_recovering() {
+                recovering.push(name.clone());
+            }
+            leader
+        });
+        unavailable |= registrar.is_degraded(&name);
+        failed |= info.status == ChannelStatus::Failed;
+        let entry = json!({
+            "consensusRelation": info.consensus_relation.as_str(),
+            "status": info.status.as_str(),
+            "height": info.height,
+            "leader": leader,
+        });
+        channels.insert(name, entry);
+    }
+    let status = match (failed, unavailable, recovering.is_empty(), all_have_leader) {
+        (true, ..) => "failed",
+        (false, true, ..) => "unavailable",
+        (false, false, false, _) => "recovering",
+        (false, false, true, false) => "leaderless",
+        (false, false, true, true) => "serving",
+    };
+    let ready_report = ReadinessReport::new(status == "serving", status)
+        .with_detail("channels", serde_json::Value::Object(channels));
+    if recovering.is_empty() {
+        return ready_report;
+    }
+    ready_report.with_detail(
+        "reason",
+        format!(
+            "this orderer has no WAL for channel {} and is waiting for a leader to restore \
+             it. A Quorate leader does so automatically. A Fabric leader does so only after \
+             an election, so restart that leader, provided that a majority of the consenters \
+             still have their WALs. Do not replace another orderer until this one has \
+             recovered",
+            recovering.join(", ")
+        ),
+    )
 }

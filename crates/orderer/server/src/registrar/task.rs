@@ -601,7 +601,8 @@ impl RegistrarTask {
                 let (context, channel) = (self.context.clone(), name);
                 let cleanup = try_blocking("undo join", move || erase_channel(&context, &channel));
                 if let Err(cleanup_error) = cleanup.await {
-                    error!(target: LOG, "Failed to clean up after a failed join: {}", error_chain(&cleanup_error));
+                    let reason = error_chain(&cleanup_error);
+                    error!(target: LOG, "Failed to clean up after a failed join: {reason}");
                 }
                 Err(JoinError::Failed(error_chain(&reason)))
             }
@@ -799,16 +800,16 @@ impl RegistrarTask {
     /// is added again, it starts with fresh Raft state.
     async fn retire_group(&self, name: &str) {
         let (context, channel) = (self.context.clone(), name.to_owned());
-        let discarded = blocking("discard Raft group", move || {
+        let discarded = try_blocking("discard Raft group", move || {
             // First make the block that removes this orderer durable. Otherwise, after a power
             // failure, it would restart as a consenter with empty Raft state and could elect a
             // leader that lacks entries it had acknowledged.
             let ledger = context.ledgers.get(&channel);
-            let synced = ledger.and_then(|store| store.map_or(Ok(0), |store| store.sync()));
-            synced.map_err(|error| error_chain(&error))?;
+            ledger.and_then(|store| store.map_or(Ok(0), |store| store.sync()))?;
             discard_group(&context, &channel)
         });
-        if let Err(reason) = discarded.await {
+        if let Err(error) = discarded.await {
+            let reason = error_chain(&error);
             error!(target: LOG, channel = %name, "Failed to discard the Raft group of channel {name}: {reason}");
         }
     }

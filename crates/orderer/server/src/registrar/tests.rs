@@ -14,7 +14,6 @@ use crate::api::deliver::Channels as _;
 use crate::cluster::TransportOptions;
 use crate::cluster::tests::{TIMEOUT, orderer, read_fixture};
 use crate::registrar::replication::tests::context;
-use crate::service::readiness_report;
 
 /// Builds the registrar context of orderer0 at its first start.
 fn registrar_context(dir: &Path, tasks: &Tasks) -> RegistrarContext {

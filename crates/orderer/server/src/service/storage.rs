@@ -1,0 +1,131 @@
+//! Opens and locks the orderer's data on disk: the ledgers and the WAL.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::{fs, io};
+
+use bytes::Bytes;
+use quorate_blockstore::{Ledgers, StoreError};
+use quorate_consensus::disk::DirectoryDisk;
+use quorate_consensus::{GroupId, RecoveredGroup, Wal, WalOptions};
+use quorate_runtime::tasks::blocking;
+use quorate_runtime::{Clock, in_use};
+use tracing::info;
+
+use super::{LOG_TARGET, OrdererContext, OrdererError};
+use crate::config::{self, BootstrapMethod, Options};
+use crate::metrics::{InstrumentedDisk, OrdererMetrics};
+use crate::registrar::{BootstrapBlock, Incarnations};
+
+/// The subdirectory of `Consensus.WALDir` that holds the WAL shared by all channels. The name is
+/// not a valid channel name, so it cannot collide with one.
+const WAL_SUBDIR: &str = "_log";
+
+pub(super) struct Storage {
+    pub(super) ledgers: Ledgers,
+    pub(super) incarnations: Incarnations,
+    pub(super) log: Wal,
+    pub(super) recovered: BTreeMap<GroupId, RecoveredGroup>,
+}
+
+impl Storage {
+    /// Opens the storage, waiting briefly for a previous process to release its locks.
+    pub(super) async fn open(context: &OrdererContext) -> Result<Self, OrdererError> {
+        in_use::retry(is_locked, || async {
+            let (options, metrics) = (context.options.clone(), context.metrics.clone());
+            let (clock, salt) = (context.clock.clone(), context.entropy.bytes());
+            blocking("opening the ledgers and the WAL", move || {
+                open_storage(&options, &metrics, clock, salt)
+            })
+            .await?
+        })
+        .await
+    }
+}
+
+/// Saves the system channel's block from `General.BootstrapFile` as a join block, where the
+/// registrar will find it. Does nothing if the orderer already has channels or join blocks.
+fn bootstrap(general: &config::General, ledgers: &Ledgers) -> Result<(), OrdererError> {
+    if general.bootstrap_method != BootstrapMethod::File {
+        return Ok(());
+    }
+    if !ledgers.channels()?.is_empty() || !ledgers.join_blocks()?.is_empty() {
+        info!(target: LOG_TARGET, "Not bootstrapping the system channel because of existing channels");
+        return Ok(());
+    }
+    let path = general.bootstrap_file.clone();
+    let bytes = match fs::read(&path) {
+        Ok(bytes) => Bytes::from(bytes),
+        Err(source) => return Err(OrdererError::BootstrapFile { path, source }),
+    };
+    let block = match BootstrapBlock::validate(&bytes) {
+        Ok(block) => block,
+        Err(source) => return Err(OrdererError::Bootstrap { path, source }),
+    };
+    if block.number == 0 {
+        info!(target: LOG_TARGET, "Bootstrapping the system channel");
+    } else {
+        info!(target: LOG_TARGET, "Not bootstrapping the system channel because the bootstrap block number is {} (>0), replication is needed", block.number);
+    }
+    ledgers.save_join_block(&block.channel, &bytes)?;
+    Ok(())
+}
+
+fn open_storage(
+    options: &Options,
+    metrics: &OrdererMetrics,
+    clock: Clock,
+    salt: [u8; 16],
+) -> Result<Storage, OrdererError> {
+    let wal = &options.consensus.wal_dir;
+    let dirs = [
+        ("FileLedger.Location", &options.file_ledger.location),
+        ("Consensus.WALDir", wal),
+        ("Consensus.SnapDir", &options.consensus.snap_dir),
+    ];
+    for (key, path) in dirs {
+        fs::create_dir_all(path).map_err(|source| OrdererError::CreateDir {
+            key,
+            path: path.clone(),
+            source,
+        })?;
+    }
+    let ledgers =
+        Ledgers::open_with_metrics(&options.file_ledger.location, metrics.ledger.per_chain())?;
+    bootstrap(&options.general, &ledgers)?;
+    let incarnations = Incarnations::open(&options.file_ledger.location)?;
+    let dir = wal.join(WAL_SUBDIR);
+    let disk = DirectoryDisk::open(&dir).map_err(|source| OrdererError::CreateDir {
+        key: "Consensus.WALDir",
+        path: dir,
+        source,
+    })?;
+    let (log, recovered) = Wal::open(
+        Arc::new(InstrumentedDisk::new(disk, &metrics.etcd, clock)),
+        WalOptions::with_size_limit(options.quorate.max_wal_bytes, salt),
+    )
+    .map_err(|source| OrdererError::Wal {
+        dir: wal.join(WAL_SUBDIR),
+        source,
+    })?;
+    let recovered = recovered
+        .into_iter()
+        .map(|group| (group.group(), group))
+        .collect();
+    Ok(Storage {
+        ledgers,
+        incarnations,
+        log,
+        recovered,
+    })
+}
+
+/// Returns `true` if [`open_storage`] failed because another process holds the lock on the ledgers
+/// or on the WAL.
+fn is_locked(error: &OrdererError) -> bool {
+    match error {
+        OrdererError::Ledgers(StoreError::InUse { .. }) => true,
+        OrdererError::CreateDir { source, .. } => source.kind() == io::ErrorKind::WouldBlock,
+        _ => false,
+    }
+}

@@ -1,0 +1,250 @@
+//! Loads the TLS files that the configuration names, and reports when their certificates expire.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_identity::UnixTime;
+use quorate_identity::mutual_tls::{
+    CertificateSummary, ClientAuth, ClientTls, Credentials, MutualTlsError, Roots, ServerTls,
+};
+use quorate_identity::x509::{self, Certificate, ChainOptions, ExtendedUsage, Pool};
+use quorate_runtime::Clock;
+
+use super::OrdererError;
+use crate::config::{Options, Tls};
+use crate::registrar::TrustStore;
+
+/// The ALPN identifier of HTTP/2, which gRPC uses.
+const ALPN_HTTP2: &[u8] = b"h2";
+
+/// The TLS configurations of all listeners and of the connections to other orderers.
+pub(super) struct TlsConfigs {
+    pub(super) general: Option<ServerTls>,
+    /// The address and TLS configuration of the separate cluster listener, if there is one.
+    pub(super) cluster: Option<(String, ServerTls)>,
+    pub(super) client: Option<ClientTls>,
+    pub(super) admin: Option<ServerTls>,
+    pub(super) operations: Option<ServerTls>,
+    pub(super) trust: Arc<TrustStore>,
+    pub(super) cluster_roots: Vec<Certificate>,
+    /// The parsed server certificate that this orderer presents to other orderers.
+    pub(super) own_certificate: Option<CertificateSummary>,
+}
+
+impl TlsConfigs {
+    pub(super) fn load(options: &Options, clock: &Clock) -> Result<Self, OrdererError> {
+        let general = &options.general;
+        let client_roots = read_files("General.TLS.ClientRootCAs", &general.tls.client_root_cas)?;
+        let mut cluster_roots = read_files("General.Cluster.RootCAs", &general.cluster.root_cas)?;
+        cluster_roots.extend(read_files("General.TLS.RootCAs", &general.tls.root_cas)?);
+        let trust = TrustStore::new(client_roots, cluster_roots)
+            .map(Arc::new)
+            .map_err(tls_error("General.TLS and General.Cluster"))?;
+        // At this point the roots come only from the configuration file, because no channel has
+        // been loaded yet.
+        let cluster_roots = trust.cluster().certificates();
+        let cluster_listener = options.cluster_listener()?;
+        let cluster_grace = match general.cluster.tls_handshake_time_shift {
+            Duration::ZERO => general.tls.handshake_time_shift,
+            grace => grace,
+        };
+
+        // On a port shared with the cluster service, a client certificate is requested but not
+        // required. The Step service checks whether the certificate's public key belongs to a
+        // consenter.
+        let client_auth = match (general.tls.client_auth_required, &cluster_listener) {
+            (true, _) => ClientAuth::Required,
+            (false, None) => ClientAuth::Requested,
+            (false, Some(_)) => ClientAuth::None,
+        };
+        let general_tls = server_tls(
+            "General.TLS",
+            &general.tls,
+            client_auth,
+            trust.clients(),
+            clock,
+            &[ALPN_HTTP2],
+        )?;
+        let cluster = match cluster_listener {
+            None => None,
+            Some(listener) => {
+                let credentials = credentials(
+                    "General.Cluster",
+                    &listener.certificate,
+                    &listener.private_key,
+                )?;
+                let tls = ServerTls {
+                    credentials,
+                    roots: trust.cluster(),
+                    client_auth: ClientAuth::Required,
+                    clock: wall_clock(clock),
+                    grace: cluster_grace,
+                    alpn: vec![ALPN_HTTP2.to_vec()],
+                };
+                Some((format!("{}:{}", listener.address, listener.port), tls))
+            }
+        };
+        let presented = cluster
+            .as_ref()
+            .map(|(_, tls)| &tls.credentials)
+            .or(general_tls.as_ref().map(|tls| &tls.credentials));
+        let own_certificate = presented
+            .map(|credentials| CertificateSummary::parse(credentials.certificate()))
+            .transpose()
+            .map_err(tls_error("General.TLS"))?;
+        let client = if presented.is_some() {
+            let (certificate, key) = options.cluster_client_cert_and_key()?;
+            Some(ClientTls {
+                credentials: Some(credentials("General.Cluster", &certificate, &key)?),
+                roots: trust.cluster(),
+                clock: wall_clock(clock),
+                grace: cluster_grace,
+                alpn: vec![ALPN_HTTP2.to_vec()],
+            })
+        } else {
+            None
+        };
+        Ok(Self {
+            general: general_tls,
+            cluster,
+            client,
+            admin: endpoint_tls("Admin.TLS", &options.admin.tls, clock)?,
+            operations: endpoint_tls("Operations.TLS", &options.operations.tls, clock)?,
+            trust,
+            cluster_roots,
+            own_certificate,
+        })
+    }
+
+    /// Returns this orderer's TLS certificates, each with its role.
+    fn own_certificates(&self) -> impl Iterator<Item = (&'static str, Certificate)> {
+        let cluster = self.cluster.as_ref().map(|(_, tls)| &tls.credentials);
+        let presented = [
+            (
+                "server TLS",
+                self.general.as_ref().map(|tls| &tls.credentials),
+            ),
+            ("server TLS", cluster),
+            (
+                "client TLS",
+                self.client
+                    .as_ref()
+                    .and_then(|tls| tls.credentials.as_ref()),
+            ),
+        ];
+        presented.into_iter().filter_map(|(role, credentials)| {
+            let certificate = Certificate::from_der(credentials?.certificate()).ok()?;
+            Some((role, certificate))
+        })
+    }
+
+    /// Returns the role and expiry time of each of this orderer's TLS certificates.
+    pub(super) fn certificate_expiries(&self) -> Vec<(&'static str, UnixTime)> {
+        let certificates = self.own_certificates();
+        certificates
+            .map(|(role, certificate)| (role, certificate.not_after()))
+            .collect()
+    }
+
+    /// Returns the earliest expiry time among the CAs that issued this orderer's TLS certificates,
+    /// or `None` if no such CA is known. After that time, certificates from the CA are rejected
+    /// regardless of their own validity, including those of other orderers.
+    pub(super) fn earliest_ca_expiry(&self, now: UnixTime) -> Option<UnixTime> {
+        let roots: Pool = self.trust.cluster().certificates().into_iter().collect();
+        let intermediates = Pool::new();
+        let options = ChainOptions {
+            roots: &roots,
+            intermediates: &intermediates,
+            at: now,
+            // Include CAs that have already expired, so that they are reported too.
+            grace: Duration::MAX,
+            usage: ExtendedUsage::Any,
+        };
+        let expiries = self.own_certificates().filter_map(|(_, certificate)| {
+            let chains = x509::build_chains(&certificate, &options).ok()?;
+            let expiries = chains.iter().filter_map(|chain| {
+                let ca_certificates = chain.iter().skip(1);
+                ca_certificates.map(Certificate::not_after).min()
+            });
+            // A renewed CA may be trusted with both its old and its new certificate, so use the
+            // later expiry.
+            expiries.max()
+        });
+        expiries.min()
+    }
+}
+
+fn wall_clock(clock: &Clock) -> quorate_identity::Clock {
+    let clock = clock.clone();
+    Arc::new(move || UnixTime(clock.now_seconds()))
+}
+
+fn endpoint_tls(
+    section: &'static str,
+    tls: &Tls,
+    clock: &Clock,
+) -> Result<Option<ServerTls>, OrdererError> {
+    let pems = read_files(section, &tls.client_root_cas)?;
+    let roots = Roots::from_pem(pems.iter().map(Vec::as_slice)).map_err(tls_error(section))?;
+    let client_auth = if tls.client_auth_required {
+        ClientAuth::Required
+    } else if tls.client_root_cas.is_empty() {
+        ClientAuth::None
+    } else {
+        ClientAuth::Optional
+    };
+    // Like Fabric's REST listeners, do not use ALPN. With ALPN, rustls would reject clients that
+    // offer only other protocols, such as HTTP/1.0.
+    server_tls(section, tls, client_auth, roots, clock, &[])
+}
+
+fn server_tls(
+    section: &'static str,
+    tls: &Tls,
+    client_auth: ClientAuth,
+    roots: Roots,
+    clock: &Clock,
+    protocols: &[&[u8]],
+) -> Result<Option<ServerTls>, OrdererError> {
+    if !tls.enabled {
+        return Ok(None);
+    }
+    let missing = || OrdererError::MissingTlsFiles { key: section };
+    let certificate = tls.certificate.as_deref().ok_or_else(missing)?;
+    let key = tls.private_key.as_deref().ok_or_else(missing)?;
+    Ok(Some(ServerTls {
+        credentials: credentials(section, certificate, key)?,
+        roots,
+        client_auth,
+        clock: wall_clock(clock),
+        grace: tls.handshake_time_shift,
+        alpn: protocols.iter().map(|protocol| protocol.to_vec()).collect(),
+    }))
+}
+
+fn credentials(
+    section: &'static str,
+    certificate: &Path,
+    key: &Path,
+) -> Result<Credentials, OrdererError> {
+    Credentials::from_pem(&read_file(section, certificate)?, &read_file(section, key)?)
+        .map_err(tls_error(section))
+}
+
+fn tls_error(section: &'static str) -> impl Fn(MutualTlsError) -> OrdererError {
+    move |source| OrdererError::Tls { section, source }
+}
+
+fn read_files(key: &'static str, files: &[PathBuf]) -> Result<Vec<Vec<u8>>, OrdererError> {
+    files.iter().map(|file| read_file(key, file)).collect()
+}
+
+fn read_file(key: &'static str, path: &Path) -> Result<Vec<u8>, OrdererError> {
+    fs::read(path).map_err(|source| OrdererError::ReadFile {
+        key,
+        path: path.to_owned(),
+        source,
+    })
+}
