@@ -12,6 +12,7 @@
 //! The decoder must handle arbitrary input, because a file may contain a torn write or be corrupt.
 
 use bytes::Bytes;
+use prost::encoding::{encode_varint, encoded_len_varint};
 use quorate_fabric::proto::common::{Block, BlockData, BlockHeader, BlockMetadata};
 
 /// The maximum length of a 64-bit varint, in bytes.
@@ -26,10 +27,10 @@ pub struct RecordFormatError(pub(super) &'static str);
 pub(super) fn encode_record(block: &Block) -> Vec<u8> {
     let body = body_length(block);
     let mut out = Vec::with_capacity(body + MAX_VARINT_BYTES);
-    put_varint(&mut out, body as u64);
+    encode_varint(body as u64, &mut out);
     let start = out.len();
     if let Some(header) = &block.header {
-        put_varint(&mut out, header.number);
+        encode_varint(header.number, &mut out);
         put_bytes(&mut out, &header.data_hash);
         put_bytes(&mut out, &header.previous_hash);
     }
@@ -39,7 +40,7 @@ pub(super) fn encode_record(block: &Block) -> Vec<u8> {
         .as_ref()
         .map_or(&[][..], |block_metadata| &block_metadata.metadata);
     for list in [envelopes, metadata] {
-        put_varint(&mut out, list.len() as u64);
+        encode_varint(list.len() as u64, &mut out);
         for item in list {
             put_bytes(&mut out, item);
         }
@@ -51,14 +52,14 @@ pub(super) fn encode_record(block: &Block) -> Vec<u8> {
 /// Encodes the length prefix for a record body of `length` bytes.
 pub(super) fn length_prefix(length: u32) -> Vec<u8> {
     let mut prefix = Vec::with_capacity(MAX_VARINT_BYTES);
-    put_varint(&mut prefix, u64::from(length));
+    encode_varint(u64::from(length), &mut prefix);
     prefix
 }
 
 fn body_length(block: &Block) -> usize {
     let mut length = 0;
     if let Some(header) = &block.header {
-        length += varint_length(header.number)
+        length += encoded_len_varint(header.number)
             + bytes_length(&header.data_hash)
             + bytes_length(&header.previous_hash);
     }
@@ -68,7 +69,7 @@ fn body_length(block: &Block) -> usize {
         .as_ref()
         .map_or(&[][..], |block_metadata| &block_metadata.metadata);
     for list in [envelopes, metadata] {
-        length += varint_length(list.len() as u64);
+        length += encoded_len_varint(list.len() as u64);
         length += list.iter().map(|item| bytes_length(item)).sum::<usize>();
     }
     length
@@ -119,18 +120,9 @@ pub(super) fn decode_body_prefix(bytes: &Bytes) -> Result<(Block, usize), Record
 /// Decodes the varint at the start of `bytes` and returns its value and length. Returns `None` if
 /// the varint is truncated or exceeds 64 bits.
 pub(super) fn decode_varint(bytes: &[u8]) -> Option<(u64, usize)> {
-    let mut value = 0u64;
-    for (position, &byte) in bytes.iter().take(MAX_VARINT_BYTES).enumerate() {
-        let part = u64::from(byte & 0x7f);
-        if position == MAX_VARINT_BYTES - 1 && part > 1 {
-            return None;
-        }
-        value |= part << (7 * position);
-        if byte & 0x80 == 0 {
-            return Some((value, position + 1));
-        }
-    }
-    None
+    let mut rest = bytes;
+    let value = prost::encoding::decode_varint(&mut rest).ok()?;
+    Some((value, bytes.len() - rest.len()))
 }
 
 struct BodyReader<'a> {
@@ -166,25 +158,13 @@ impl BodyReader<'_> {
     }
 }
 
-fn put_varint(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.push(value as u8);
-}
-
 fn put_bytes(out: &mut Vec<u8>, content: &[u8]) {
-    put_varint(out, content.len() as u64);
+    encode_varint(content.len() as u64, out);
     out.extend_from_slice(content);
 }
 
-fn varint_length(value: u64) -> usize {
-    (64 - (value | 1).leading_zeros() as usize).div_ceil(7)
-}
-
 fn bytes_length(content: &[u8]) -> usize {
-    varint_length(content.len() as u64) + content.len()
+    encoded_len_varint(content.len() as u64) + content.len()
 }
 
 #[cfg(test)]
@@ -242,13 +222,9 @@ mod tests {
         }
 
         #[test]
-        fn varints_are_protobuf(value in any::<u64>()) {
+        fn varints_round_trip(value in any::<u64>()) {
             let mut out = Vec::new();
-            put_varint(&mut out, value);
-            let mut expected = Vec::new();
-            prost::encoding::encode_varint(value, &mut expected);
-            prop_assert_eq!(&out, &expected);
-            prop_assert_eq!(varint_length(value), out.len());
+            encode_varint(value, &mut out);
             prop_assert_eq!(decode_varint(&out), Some((value, out.len())));
         }
     }
@@ -256,7 +232,7 @@ mod tests {
     #[test]
     fn huge_item_count_does_not_allocate() {
         let mut bytes = vec![1, 0, 0];
-        put_varint(&mut bytes, u64::MAX);
+        encode_varint(u64::MAX, &mut bytes);
         assert_eq!(
             decode_body(&Bytes::from(bytes)),
             Err(RecordFormatError("the envelope list is truncated"))

@@ -7,6 +7,8 @@
 
 use std::ops::Range;
 
+use prost::encoding::{encode_varint, encoded_len_varint};
+
 /// The maximum nesting depth of protobuf groups, the same as in Go's library. Groups are deprecated
 /// but must still be skipped.
 const MAX_GROUP_DEPTH: usize = 10_000;
@@ -151,9 +153,9 @@ impl<'a> FieldReader<'a> {
 }
 
 /// Appends a varint field, even if its value is zero.
-pub(crate) fn put_varint(out: &mut Vec<u8>, number: u32, value: u64) {
-    put_raw_varint(out, u64::from(number) << 3);
-    put_raw_varint(out, value);
+pub fn put_varint(out: &mut Vec<u8>, number: u32, value: u64) {
+    encode_varint(u64::from(number) << 3, out);
+    encode_varint(value, out);
 }
 
 /// Appends a length-delimited field, even if it is empty.
@@ -164,33 +166,20 @@ pub fn put_bytes(out: &mut Vec<u8>, number: u32, value: &[u8]) {
 
 /// Appends the tag and length of a length-delimited field. The caller appends the `length` content
 /// bytes next.
-pub(crate) fn put_header(out: &mut Vec<u8>, number: u32, length: usize) {
-    put_raw_varint(out, u64::from(number) << 3 | 2);
-    put_raw_varint(out, length as u64);
+pub fn put_header(out: &mut Vec<u8>, number: u32, length: usize) {
+    encode_varint(u64::from(number) << 3 | 2, out);
+    encode_varint(length as u64, out);
 }
 
 /// Returns the encoded length of a varint field whose field number is below 16.
-pub(crate) fn varint_field_len(value: u64) -> usize {
-    1 + varint_len(value)
+pub fn varint_field_len(value: u64) -> usize {
+    1 + encoded_len_varint(value)
 }
 
 /// Returns the encoded length of a field with `length` content bytes whose field number is below
 /// 16.
-pub(crate) fn bytes_field_len(length: usize) -> usize {
-    1 + varint_len(length as u64) + length
-}
-
-fn put_raw_varint(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.push(value as u8);
-}
-
-fn varint_len(value: u64) -> usize {
-    // A varint has seven bits per byte and at least one byte.
-    (64 - (value | 1).leading_zeros() as usize).div_ceil(7)
+pub fn bytes_field_len(length: usize) -> usize {
+    1 + encoded_len_varint(length as u64) + length
 }
 
 #[cfg(test)]

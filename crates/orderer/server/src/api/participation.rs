@@ -18,10 +18,12 @@ use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, Request, StatusCode, header};
 use quorate_blockstore::PruneSummary;
 use quorate_fabric::envelope::ChannelId;
+use quorate_orderer_admin::admin_client::{
+    ChannelInfoResponse, ChannelListResponse, ListedChannel,
+};
 use quorate_orderer_admin::status::Progress;
 use quorate_runtime::Entropy;
 use quorate_runtime::go_json::{error_response, line_response};
-use serde::Serialize;
 
 use crate::config::ChannelParticipation;
 use crate::transport::https::{REQUEST_ID_HEADER, new_request_id, not_found};
@@ -262,37 +264,9 @@ struct ParticipationApi {
     entropy: Entropy,
 }
 
-#[derive(Serialize)]
-struct ChannelJson<'a> {
-    name: &'a str,
-    url: String,
-}
-
-impl<'a> ChannelJson<'a> {
-    fn new(name: &'a str) -> Self {
-        let url = format!("{CHANNELS_PATH}/{name}");
-        Self { name, url }
-    }
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct ChannelListJson<'a> {
-    system_channel: Option<ChannelJson<'a>>,
-    /// Serialised as `null` instead of an empty list, because Fabric's tools compare the JSON text.
-    channels: Option<Vec<ChannelJson<'a>>>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct ChannelInfoJson<'a> {
-    #[serde(flatten)]
-    channel: ChannelJson<'a>,
-    consensus_relation: &'static str,
-    status: &'static str,
-    height: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    replication: Option<Progress>,
+fn listed_channel(name: String) -> ListedChannel {
+    let url = format!("{CHANNELS_PATH}/{name}");
+    ListedChannel { name, url }
 }
 
 impl ParticipationApi {
@@ -445,13 +419,10 @@ impl ParticipationApi {
 
     fn list(&self) -> Response {
         let list = self.participation.list();
-        let channels: Vec<ChannelJson<'_>> = list
-            .channels
-            .iter()
-            .map(|name| ChannelJson::new(name))
-            .collect();
-        let json = ChannelListJson {
-            system_channel: list.system_channel.as_deref().map(ChannelJson::new),
+        let channels: Vec<_> = list.channels.into_iter().map(listed_channel).collect();
+        let json = ChannelListResponse {
+            system_channel: list.system_channel.map(listed_channel),
+            // Send `null` instead of an empty list, because Fabric's tools compare the JSON text.
             channels: Some(channels).filter(|channels| !channels.is_empty()),
         };
         with_no_store(line_response(StatusCode::OK, &json))
@@ -485,10 +456,12 @@ fn info_response(
     info: &ChannelInfo,
     replication: Option<Progress>,
 ) -> Response {
-    let json = ChannelInfoJson {
-        channel: ChannelJson::new(&info.name),
-        consensus_relation: info.consensus_relation.as_str(),
-        status: info.status.as_str(),
+    let ListedChannel { name, url } = listed_channel(info.name.clone());
+    let json = ChannelInfoResponse {
+        name,
+        url,
+        consensus_relation: info.consensus_relation.to_string(),
+        status: info.status.to_string(),
         height: info.height,
         replication,
     };

@@ -1,18 +1,18 @@
 //! Encodes and decodes `StepRequest` by hand, so that payloads and envelopes are not copied and
 //! unknown envelope fields are preserved.
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 use prost::Message as _;
-use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 use quorate_fabric::proto::common::Status;
 use quorate_fabric::proto::orderer::{StepResponse, SubmitResponse, step_response};
+use quorate_fabric::wire::{self, Field, FieldReader, Malformed, Value};
 
 use crate::channel::checks::Rejection;
 use crate::channel::{SubmitError, Transaction};
 
 /// The number of Quorate's extra `SubmitRequest` field, which restricts the transaction to one Raft
 /// term. The field is never sent to Fabric's orderers, which do not know it.
-const TERM_FIELD: u64 = 1000;
+const TERM_FIELD: u32 = 1000;
 
 /// A decoded `StepRequest`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,15 +43,21 @@ pub(super) enum StepDecodeError {
     Utf8,
 }
 
+impl From<Malformed> for StepDecodeError {
+    fn from(_: Malformed) -> Self {
+        Self::Wire
+    }
+}
+
 impl Step {
     /// Decodes a `StepRequest`. If a field occurs twice, the last value wins.
-    pub(super) fn decode(bytes: Bytes) -> Result<Self, StepDecodeError> {
+    pub(super) fn decode(encoded: Bytes) -> Result<Self, StepDecodeError> {
         let mut step = Self::Neither;
-        let mut fields = FieldReader(bytes);
-        while let Some((number, value)) = fields.next()? {
+        let mut fields = FieldReader::new(&encoded);
+        while let Some(Field { number, value, .. }) = fields.next()? {
             match (number, value) {
-                (1, Value::Bytes(inner)) => step = step.with_consensus(inner)?,
-                (2, Value::Bytes(inner)) => step = step.with_submit(inner)?,
+                (1, Value::Bytes(inner)) => step = step.with_consensus(encoded.slice(inner))?,
+                (2, Value::Bytes(inner)) => step = step.with_submit(encoded.slice(inner))?,
                 _ => {}
             }
         }
@@ -67,12 +73,12 @@ impl Step {
             } => (channel, payload, metadata),
             _ => (String::new(), Bytes::new(), Bytes::new()),
         };
-        let mut fields = FieldReader(encoded);
-        while let Some((number, value)) = fields.next()? {
+        let mut fields = FieldReader::new(&encoded);
+        while let Some(Field { number, value, .. }) = fields.next()? {
             match (number, value) {
-                (1, Value::Bytes(bytes)) => channel = decode_string(&bytes)?,
-                (2, Value::Bytes(bytes)) => payload = bytes,
-                (3, Value::Bytes(bytes)) => metadata = bytes,
+                (1, Value::Bytes(range)) => channel = decode_string(&encoded[range])?,
+                (2, Value::Bytes(range)) => payload = encoded.slice(range),
+                (3, Value::Bytes(range)) => metadata = encoded.slice(range),
                 _ => {}
             }
         }
@@ -93,16 +99,18 @@ impl Step {
             } => (channel, last_validation_seq, term, envelope),
             _ => (String::new(), 0, None, Bytes::new()),
         };
-        let mut fields = FieldReader(encoded);
-        while let Some((number, value)) = fields.next()? {
+        let mut fields = FieldReader::new(&encoded);
+        while let Some(Field { number, value, .. }) = fields.next()? {
             match (number, value) {
-                (1, Value::Bytes(bytes)) => channel = decode_string(&bytes)?,
+                (1, Value::Bytes(range)) => channel = decode_string(&encoded[range])?,
                 (2, Value::Varint(value)) => last_validation_seq = value,
                 (TERM_FIELD, Value::Varint(value)) => term = Some(value),
                 // Protobuf merges repeated occurrences of a message field, which is equivalent to
                 // concatenating their bytes.
-                (3, Value::Bytes(bytes)) if envelope.is_empty() => envelope = bytes,
-                (3, Value::Bytes(bytes)) => envelope = [envelope, bytes].concat().into(),
+                (3, Value::Bytes(range)) if envelope.is_empty() => envelope = encoded.slice(range),
+                (3, Value::Bytes(range)) => {
+                    envelope = [envelope, encoded.slice(range)].concat().into()
+                }
                 _ => {}
             }
         }
@@ -115,7 +123,7 @@ impl Step {
     }
 }
 
-fn decode_string(bytes: &Bytes) -> Result<String, StepDecodeError> {
+fn decode_string(bytes: &[u8]) -> Result<String, StepDecodeError> {
     match std::str::from_utf8(bytes) {
         Ok(text) => Ok(text.to_owned()),
         Err(_) => Err(StepDecodeError::Utf8),
@@ -127,46 +135,34 @@ fn decode_string(bytes: &Bytes) -> Result<String, StepDecodeError> {
 pub(super) fn encode_consensus(channel: &str, payload: &[Bytes], metadata: &Bytes) -> Vec<Bytes> {
     let length = payload.iter().map(Bytes::len).sum();
     let other_fields_length = field_length(channel.len()) + field_length(metadata.len());
-    let mut target = BytesMut::with_capacity(other_fields_length + 16);
-    put_field_header(&mut target, 1, other_fields_length + field_length(length));
-    put_bytes_field(&mut target, 1, channel.as_bytes());
+    let (mut prefix, mut suffix) = (Vec::with_capacity(channel.len() + 16), Vec::new());
+    wire::put_header(&mut prefix, 1, other_fields_length + field_length(length));
+    put_bytes_field(&mut prefix, 1, channel.as_bytes());
     if length > 0 {
-        put_field_header(&mut target, 2, length);
+        wire::put_header(&mut prefix, 2, length);
     }
-    let prefix = target.split().freeze();
-    put_bytes_field(&mut target, 3, metadata);
-    [&[prefix], payload, &[target.freeze()]].concat()
+    put_bytes_field(&mut suffix, 3, metadata);
+    [&[Bytes::from(prefix)], payload, &[Bytes::from(suffix)]].concat()
 }
 
 /// Encodes a request that forwards a transaction.
 pub(super) fn encode_submit(channel: &str, transaction: &Transaction) -> Bytes {
     let envelope = &transaction.envelope;
-    let last_validation_seq = transaction.validated_at.unwrap_or(0);
-    let sequence = match last_validation_seq {
-        0 => 0,
-        value => 1 + encoded_len_varint(value),
-    };
-    let term = transaction.term.map(|term| (TERM_FIELD << 3, term));
-    let term_length = term.map_or(0, |(key, term)| {
-        encoded_len_varint(key) + encoded_len_varint(term)
-    });
+    let (mut before, mut after) = (Vec::new(), Vec::new());
+    put_bytes_field(&mut before, 1, channel.as_bytes());
+    if let Some(sequence @ 1..) = transaction.validated_at {
+        wire::put_varint(&mut before, 2, sequence);
+    }
     // A message field is encoded even when it is empty.
-    let envelope_length = 1 + encoded_len_varint(envelope.len() as u64) + envelope.len();
-    let inner = field_length(channel.len()) + sequence + envelope_length + term_length;
-    let mut target = BytesMut::with_capacity(inner + 16);
-    put_field_header(&mut target, 2, inner);
-    put_bytes_field(&mut target, 1, channel.as_bytes());
-    if last_validation_seq != 0 {
-        target.put_u8(2 << 3);
-        encode_varint(last_validation_seq, &mut target);
+    wire::put_header(&mut before, 3, envelope.len());
+    if let Some(term) = transaction.term {
+        wire::put_varint(&mut after, TERM_FIELD, term);
     }
-    put_field_header(&mut target, 3, envelope.len());
-    target.put_slice(envelope);
-    if let Some((key, term)) = term {
-        encode_varint(key, &mut target);
-        encode_varint(term, &mut target);
-    }
-    target.freeze()
+    let mut header = Vec::new();
+    wire::put_header(&mut header, 2, before.len() + envelope.len() + after.len());
+    [&header[..], &before[..], &envelope[..], &after[..]]
+        .concat()
+        .into()
 }
 
 /// Encodes the response to a forwarded transaction.
@@ -198,71 +194,17 @@ pub(super) fn decode_response(encoded: Bytes) -> Option<Result<(), Rejection>> {
     })
 }
 
+/// Returns the encoded length of a bytes field, which is omitted if it is empty.
 fn field_length(length: usize) -> usize {
     match length {
         0 => 0,
-        _ => 1 + encoded_len_varint(length as u64) + length,
+        _ => wire::bytes_field_len(length),
     }
 }
 
-fn put_field_header(target: &mut BytesMut, number: u8, length: usize) {
-    target.put_u8(number << 3 | 2);
-    encode_varint(length as u64, target);
-}
-
-fn put_bytes_field(target: &mut BytesMut, number: u8, bytes: &[u8]) {
+fn put_bytes_field(target: &mut Vec<u8>, number: u32, bytes: &[u8]) {
     if !bytes.is_empty() {
-        put_field_header(target, number, bytes.len());
-        target.put_slice(bytes);
-    }
-}
-
-enum Value {
-    Varint(u64),
-    Bytes(Bytes),
-    Other,
-}
-
-/// Reads the fields of a protobuf message one by one.
-struct FieldReader(Bytes);
-
-impl FieldReader {
-    fn next(&mut self) -> Result<Option<(u64, Value)>, StepDecodeError> {
-        if self.0.is_empty() {
-            return Ok(None);
-        }
-        let tag = self.varint()?;
-        let number = tag >> 3;
-        if number == 0 || number > (1 << 29) - 1 {
-            return Err(StepDecodeError::Wire);
-        }
-        let value = match tag & 7 {
-            0 => Value::Varint(self.varint()?),
-            1 => self.skip(8)?,
-            2 => {
-                let length = usize::try_from(self.varint()?).map_err(|_| StepDecodeError::Wire)?;
-                if length > self.0.len() {
-                    return Err(StepDecodeError::Wire);
-                }
-                Value::Bytes(self.0.split_to(length))
-            }
-            5 => self.skip(4)?,
-            // Protobuf groups are not supported, because these messages have never used them.
-            _ => return Err(StepDecodeError::Wire),
-        };
-        Ok(Some((number, value)))
-    }
-
-    fn varint(&mut self) -> Result<u64, StepDecodeError> {
-        decode_varint(&mut self.0).map_err(|_| StepDecodeError::Wire)
-    }
-
-    fn skip(&mut self, length: usize) -> Result<Value, StepDecodeError> {
-        if length > self.0.len() {
-            return Err(StepDecodeError::Wire);
-        }
-        let _ = self.0.split_to(length);
-        Ok(Value::Other)
+        wire::put_bytes(target, number, bytes);
     }
 }
 
