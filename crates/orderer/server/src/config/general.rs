@@ -178,7 +178,7 @@ impl Tls {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cluster {
     /// `ListenAddress`: the address of the separate cluster listener, or empty if unset. See
-    /// [`Options::cluster_listener`].
+    /// [`super::Options::cluster_listener`].
     pub listen_address: String,
     /// `ListenPort`: the port of the separate cluster listener, or 0 if unset.
     pub listen_port: u16,
@@ -350,7 +350,7 @@ impl Authentication {
     }
 }
 
-/// `General.Throttling`: the rate limit for client messages. See [`crate::api::throttle`].
+/// `General.Throttling`: the rate limit for client messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Throttling {
     /// `Rate`: the number of messages per second shared by all clients that present a TLS
