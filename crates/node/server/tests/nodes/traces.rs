@@ -229,7 +229,8 @@ async fn a_payment_is_one_trace_through_all_nodes() {
         Some("admin")
     );
     assert!(flow.start <= flow.end && flow.end > 1_600_000_000_000_000_000);
-    assert!(flow.status.is_none(), "{:?}", flow.status);
+    // The default status is `UNSET`, which OTLP treats like an absent one.
+    assert_eq!(flow.status, Some(Status::default()));
     let ids: BTreeMap<_, _> = spans
         .iter()
         .map(|(_, span)| (span.span_id.clone(), ()))
