@@ -873,24 +873,14 @@ fn help() -> String {
 
 /// Returns the known word that is most similar to `typed`, if any is similar enough to suggest.
 fn closest_match<'a>(typed: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    let typed = typed.to_ascii_lowercase();
-    let scored = known.map(|word| (edit_distance(&typed, &word.to_ascii_lowercase()), word));
+    // Only the start of a long input is compared, to bound the work.
+    let typed: String = typed.to_ascii_lowercase().chars().take(64).collect();
+    let scored = known.map(|word| {
+        (
+            strsim::levenshtein(&typed, &word.to_ascii_lowercase()),
+            word,
+        )
+    });
     let (score, word) = scored.min_by_key(|(score, _)| *score)?;
     (score <= 2 + typed.len() / 6).then_some(word)
-}
-
-/// Returns the Levenshtein distance between the first 64 characters of two strings.
-fn edit_distance(left: &str, right: &str) -> usize {
-    let right: Vec<char> = right.chars().take(64).collect();
-    let mut row: Vec<usize> = (0..=right.len()).collect();
-    for (i, a) in left.chars().take(64).enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, b) in right.iter().enumerate() {
-            let substituted = diagonal + usize::from(a != *b);
-            diagonal = row[j + 1];
-            row[j + 1] = substituted.min(diagonal + 1).min(row[j] + 1);
-        }
-    }
-    row[right.len()]
 }
