@@ -9,6 +9,7 @@
 //! * [`clock`]: running a process with a wrong clock; [`paused`]: tokio's paused clock with real
 //!   sockets.
 //! * [`hostile`]: seeded mutation of valid input; [`log_capture`]: capturing what the code under test logs.
+//! * [`poll`]: waiting for a condition.
 //! * [`grafana`]: the metrics that a dashboard queries.
 
 use std::path::PathBuf;
@@ -22,6 +23,7 @@ pub mod logs;
 pub mod machine;
 pub mod own_process;
 pub mod paused;
+pub mod poll;
 pub mod ports;
 pub mod postgres;
 pub mod softhsm;

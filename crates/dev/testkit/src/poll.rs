@@ -1,0 +1,91 @@
+//! Waits for a condition by polling it.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+/// The timeout of [`until`]. It is generous, because tests share the CPUs.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+
+const MIN_INTERVAL: Duration = Duration::from_millis(2);
+const MAX_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The result of checking a condition once: a `bool`, an `Option`, or a `Result` whose error
+/// describes the current state.
+pub trait Outcome {
+    /// The value that the wait returns.
+    type Value;
+
+    /// Returns the value if the condition holds, or else a description of the state, if any.
+    fn into_value(self) -> Result<Self::Value, Option<String>>;
+}
+
+impl Outcome for bool {
+    type Value = ();
+
+    fn into_value(self) -> Result<(), Option<String>> {
+        self.then_some(()).ok_or(None)
+    }
+}
+
+impl<T> Outcome for Option<T> {
+    type Value = T;
+
+    fn into_value(self) -> Result<T, Option<String>> {
+        self.ok_or(None)
+    }
+}
+
+impl<T, E: std::fmt::Display> Outcome for Result<T, E> {
+    type Value = T;
+
+    fn into_value(self) -> Result<T, Option<String>> {
+        self.map_err(|state| Some(format!("{state:#}")))
+    }
+}
+
+/// A condition did not hold in time.
+#[derive(Debug, thiserror::Error)]
+#[error("timed out after {timeout:?} waiting until {description}")]
+pub struct TimedOut {
+    timeout: Duration,
+    description: String,
+}
+
+/// Polls `condition` until it holds. The interval grows with the time waited, because one check can
+/// cost a TLS handshake or a process. A check that is in progress is never cancelled.
+///
+/// # Errors
+/// Fails if the condition does not hold after `timeout`. The error includes the last state.
+pub async fn within<O: Outcome>(
+    timeout: Duration,
+    description: &str,
+    mut condition: impl AsyncFnMut() -> O,
+) -> Result<O::Value, TimedOut> {
+    let started = Instant::now();
+    loop {
+        let state = match condition().await.into_value() {
+            Ok(value) => return Ok(value),
+            Err(state) => state,
+        };
+        let waited = started.elapsed();
+        if waited >= timeout {
+            let state = state.map(|state| format!(": {state}")).unwrap_or_default();
+            return Err(TimedOut {
+                timeout,
+                description: format!("{description}{state}"),
+            });
+        }
+        sleep((waited / 3).clamp(MIN_INTERVAL, MAX_INTERVAL)).await;
+    }
+}
+
+/// Polls `condition` until it holds, like [`within`].
+///
+/// # Panics
+/// Panics after [`TIMEOUT`].
+pub async fn until<O: Outcome>(description: &str, condition: impl AsyncFnMut() -> O) -> O::Value {
+    within(TIMEOUT, description, condition)
+        .await
+        .expect("the condition holds in time")
+}
