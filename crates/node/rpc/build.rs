@@ -9,6 +9,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile([PROTO], ["proto"])?;
     tonic_prost_build::configure()
         .build_transport(false)
+        // The node builds its gRPC routes from the method table.
+        .build_server(false)
         .btree_map(".")
         .compile_fds(descriptors)?;
     Ok(())

@@ -375,9 +375,12 @@ impl ShellSession {
                     sink.line(self.format.name())?;
                 }
                 ("set", rest) => {
-                    self.format = single_argument(rest, "a format")?
-                        .parse()
-                        .map_err(CommandError::Usage)?;
+                    let name = single_argument(rest, "a format")?;
+                    self.format = clap::ValueEnum::from_str(name, true).map_err(|_| {
+                        CommandError::Usage(format!(
+                            "unknown format '{name}': expected json, yaml or text"
+                        ))
+                    })?;
                 }
                 (other, _) => return Err(unknown_subcommand("output-format", other)),
             },
@@ -483,7 +486,7 @@ impl ShellSession {
     /// name would be indistinguishable from an empty vault.
     async fn print_state_type_hint(&self, sink: &mut dyn Sink) -> Result<(), CommandError> {
         // One page provides enough examples. The hint is optional, so errors are ignored.
-        let Ok(page) = self.client.vault_query(&VaultQuery::default()).await else {
+        let Ok(page) = self.client.vault_query(VaultQuery::default()).await else {
             return Ok(());
         };
         let types = page.states.into_iter().map(|row| row.state.state_type);

@@ -1,15 +1,20 @@
 //! Implements the shell's `run` command, which calls any RPC operation by name with parsed
 //! arguments.
+//!
+//! A method of the table in [`quorate_rpc::methods`] needs no code here, because its arguments are
+//! the fields of its request. [`invoke`] has cases only for streams, files, Corda's variants, and
+//! methods whose client function is written by hand.
 
+use std::any::TypeId;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use quorate_identity::{Party, PublicKey, X500Name};
 use quorate_ledger::vault::{Criteria, Cursor, PageRequest, StateStatus, VaultQuery};
-use quorate_rpc::api::{
-    AttachmentQuery, ClientId, FlowControl, FlowId, FlowKey, NodeInfo, StartFlow, State,
-};
+use quorate_rpc::api::{ClientId, FlowControl, FlowId, FlowKey, NodeInfo, StartFlow, State};
+use quorate_rpc::methods::{self, GrpcCall, Visitor};
 use quorate_rpc::{Client, Method, TrackFrom};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -25,11 +30,11 @@ const PARTY_BY_KEY: &str = "partyFromKey";
 const NODE_BY_PARTY: &str = "nodeInfoFromParty";
 
 /// The help text for the arguments of Corda's `vaultQueryBy` operations.
-const QUERY_BY_SYNTAX: &str = "criteria?: {status, contractStateTypes, stateRefs, notary}, paging?: {pageNumber, \
-     pageSize}, sorting?: [{by: recorded, descending: true}], contractStateType?: <type>; for \
-     any other vault query: query: {criteria, sort, page}";
-const TRACK_BY_SYNTAX: &str = "criteria?: {contractStateTypes}, contractStateType?: <type>, cursor?: <n>, fromNow?: \
-     true; use vaultQueryBy for other criteria, sorting and paging";
+const QUERY_BY_SYNTAX: &str = "criteria?: {status, contractStateTypes, stateRefs, notary}, \
+    paging?: {pageNumber, pageSize}, sorting?: [{by: recorded, descending: true}], \
+    contractStateType?: <type>; for any other vault query: query: {criteria, sort, page}";
+const TRACK_BY_SYNTAX: &str = "criteria?: {contractStateTypes}, contractStateType?: <type>, \
+    cursor?: <n>, fromNow?: true; use vaultQueryBy for other criteria, sorting and paging";
 
 /// The name, argument syntax and description of each Corda operation that maps to a Quorate RPC
 /// method with different arguments. An entry also applies to longer names that start with its name.
@@ -73,8 +78,8 @@ static CORDA_VARIANTS: [(&str, &str, &str); 8] = [
 pub(super) fn operations() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
     Method::all().flat_map(|method| {
         let variants = CORDA_VARIANTS.iter().copied();
-        let variants = variants.filter(move |(name, ..)| method.aliases().contains(name));
-        std::iter::once((method.name(), method.arguments(), method.about())).chain(variants)
+        let variants = variants.filter(move |(name, ..)| method.spec().aliases.contains(name));
+        std::iter::once((method.name(), method.spec().usage, method.spec().help)).chain(variants)
     })
 }
 
@@ -93,7 +98,7 @@ impl OperationArguments {
         let variant = CORDA_VARIANTS
             .iter()
             .find(|(name, ..)| operation.starts_with(*name));
-        let syntax = variant.map_or(method.arguments(), |&(_, syntax, _)| syntax);
+        let syntax = variant.map_or(method.spec().usage, |&(_, syntax, _)| syntax);
         Self {
             fields,
             operation: operation.to_owned(),
@@ -153,16 +158,12 @@ impl OperationArguments {
         Ok(value)
     }
 
-    /// Reads the last expected argument, given as either `name` or `corda_name`, and fails if other
-    /// arguments remain.
-    fn single_or_alias<T: DeserializeOwned>(
-        &mut self,
-        name: &str,
-        corda_name: &str,
-    ) -> Result<T, CommandError> {
-        match self.optional(corda_name)? {
-            Some(value) => self.expect_no_more().map(|()| value),
-            None => self.single(name),
+    /// Accepts Corda's name for the argument `name`.
+    fn accept_alias(&mut self, name: &str, corda_name: &str) {
+        if !self.fields.contains_key(name)
+            && let Some(value) = self.fields.remove(corda_name)
+        {
+            self.fields.insert(name.to_owned(), value);
         }
     }
 
@@ -190,6 +191,15 @@ pub(super) async fn invoke(
 ) -> Result<Option<Value>, CommandError> {
     let mut arguments = OperationArguments::new(operation, method, fields);
     let args = &mut arguments;
+    match method {
+        Method::KillFlow | Method::PauseFlow | Method::RetryFlow => {
+            args.accept_alias("flowId", "id")
+        }
+        Method::Transaction => args.accept_alias("id", "txnId"),
+        Method::UploadAttachment => args.accept_alias("file", "jar"),
+        Method::WellKnownPartyFromX500Name => args.accept_alias("name", "x500Name"),
+        _ => {}
+    }
     match method {
         Method::StartFlow => {
             let request = StartFlow {
@@ -239,21 +249,6 @@ pub(super) async fn invoke(
                 }
             }
         }
-        Method::KillFlow => to_result(
-            client
-                .kill_flow(args.single_or_alias("flowId", "id")?)
-                .await?,
-        ),
-        Method::PauseFlow => to_result(
-            client
-                .pause_flow(args.single_or_alias("flowId", "id")?)
-                .await?,
-        ),
-        Method::RetryFlow => to_result(
-            client
-                .retry_flow(args.single_or_alias("flowId", "id")?)
-                .await?,
-        ),
         Method::PauseAllFlows => control_flows(client, args, FlowControl::PauseAll).await,
         Method::PauseAllHospitalizedFlows => {
             control_flows(client, args, FlowControl::PauseAllHospitalized).await
@@ -272,13 +267,9 @@ pub(super) async fn invoke(
             args.expect_no_more()?;
             to_result(client.dump_checkpoints().await?)
         }
-        Method::RegisteredFlows => {
-            args.expect_no_more()?;
-            to_result(client.registered_flows().await?)
-        }
         Method::VaultQuery => {
             let query = vault_query(args)?;
-            to_result(client.vault_query(&query).await?)
+            to_result(client.vault_query(query).await?)
         }
         Method::VaultTrack => {
             let from = match (args.optional("cursor")?, args.optional("fromNow")?) {
@@ -309,26 +300,11 @@ pub(super) async fn invoke(
                 }
             }
         }
-        Method::Transaction => to_result(
-            client
-                .transaction(args.single_or_alias("id", "txnId")?)
-                .await?,
-        ),
         Method::UploadAttachment => {
-            let path: PathBuf = args.single_or_alias("file", "jar")?;
+            let path: PathBuf = args.single("file")?;
             let bytes = std::fs::read(&path)
                 .map_err(|error| CommandError::Failed(format!("{}: {error}", path.display())))?;
             to_result(client.upload_attachment(&bytes).await?)
-        }
-        Method::AttachmentExists => to_result(client.attachment_exists(args.single("id")?).await?),
-        Method::QueryAttachments => {
-            let query = AttachmentQuery {
-                uploader: args.optional("uploader")?,
-                from: args.optional("from")?,
-                until: args.optional("until")?,
-            };
-            args.expect_no_more()?;
-            to_result(client.query_attachments(query).await?)
         }
         Method::OpenAttachment => {
             let path: PathBuf = args.required("file")?;
@@ -339,10 +315,6 @@ pub(super) async fn invoke(
             file.and_then(|mut file| std::io::Write::write_all(&mut file, &bytes))
                 .map_err(|error| CommandError::Failed(format!("{}: {error}", path.display())))?;
             to_result(json!({ "file": path, "bytes": bytes.len() }))
-        }
-        Method::NodeInfo => {
-            args.expect_no_more()?;
-            to_result(client.node_info().await?)
         }
         Method::NetworkMapSnapshot if operation == PARTIES_BY_TEXT => {
             let exact: bool = args.required("exactMatch")?;
@@ -367,10 +339,6 @@ pub(super) async fn invoke(
             let hosts_party = |node: &&NodeInfo| parties(node).any(|party| party.name == name);
             to_result(nodes.iter().find(hosts_party))
         }
-        Method::NetworkMapSnapshot => {
-            args.expect_no_more()?;
-            to_result(client.network_map_snapshot().await?)
-        }
         Method::NetworkMapFeed => {
             args.expect_no_more()?;
             let mut watcher = client.watch_network_map().await?;
@@ -386,46 +354,6 @@ pub(super) async fn invoke(
             let notaries = client.notary_identities().await?;
             to_result(notaries.into_iter().find(|notary| notary.name == name))
         }
-        Method::NotaryIdentities => {
-            args.expect_no_more()?;
-            to_result(client.notary_identities().await?)
-        }
-        Method::NetworkParameters => {
-            args.expect_no_more()?;
-            to_result(client.network_parameters().await?)
-        }
-        Method::AcceptNewNetworkParameters => {
-            let hash = args.single("parametersHash")?;
-            client.accept_new_network_parameters(hash).await?;
-            Ok(None)
-        }
-        Method::WellKnownPartyFromX500Name => {
-            // Accept Corda's argument name as well as Quorate's.
-            let name: X500Name = match args.optional("x500Name")? {
-                Some(name) => name,
-                None => args.required("name")?,
-            };
-            args.expect_no_more()?;
-            to_result(client.party_from_name(&name).await?)
-        }
-        Method::CurrentNodeTime => {
-            args.expect_no_more()?;
-            to_result(client.current_node_time().await?)
-        }
-        Method::NodeDiagnosticInfo => {
-            args.expect_no_more()?;
-            to_result(client.diagnostics().await?)
-        }
-        Method::SetFlowsDrainingModeEnabled => {
-            client
-                .set_flows_draining_mode(args.single("enabled")?)
-                .await?;
-            Ok(None)
-        }
-        Method::IsFlowsDrainingModeEnabled => {
-            args.expect_no_more()?;
-            to_result(client.is_flows_draining_mode().await?)
-        }
         Method::Terminate => {
             let drain = match operation {
                 "gracefulShutdown" => true,
@@ -440,6 +368,48 @@ pub(super) async fn invoke(
                 "The node is stopping"
             })
         }
+        _ => {
+            let mut table_call = TableCall {
+                client,
+                method,
+                arguments,
+                response: None,
+            };
+            methods::visit_all(&mut table_call);
+            match table_call.response {
+                Some(response) => response.await,
+                None => Err(CommandError::Failed(format!(
+                    "the shell cannot call {method}"
+                ))),
+            }
+        }
+    }
+}
+
+/// Finds the request type of `method` in the method table and prepares the call.
+struct TableCall<'a> {
+    client: &'a Client,
+    method: Method,
+    arguments: OperationArguments,
+    response: Option<BoxFuture<'a, Result<Option<Value>, CommandError>>>,
+}
+
+impl Visitor for TableCall<'_> {
+    fn visit_grpc<C: GrpcCall>(&mut self) {
+        if C::METHOD != self.method {
+            return;
+        }
+        let fields = Value::Object(std::mem::take(&mut self.arguments.fields));
+        let request = serde_path_to_error::deserialize::<_, C>(fields)
+            .map_err(|error| self.arguments.usage_error(error.to_string()));
+        let client = self.client;
+        self.response = Some(Box::pin(async move {
+            let response = request?.send(client).await?;
+            match TypeId::of::<C::Response>() == TypeId::of::<()>() {
+                true => Ok(None),
+                false => to_result(response),
+            }
+        }));
     }
 }
 

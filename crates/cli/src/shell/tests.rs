@@ -156,7 +156,7 @@ async fn corda_shell_commands_work() {
     assert_eq!(std::fs::read(&copy).unwrap(), b"content");
 
     assert_eq!(run_ok(&mut shell, "output-format get").await, "json");
-    run_ok(&mut shell, "output-format set yaml").await;
+    run_ok(&mut shell, "output-format set YAML").await;
     assert!(
         run_ok(&mut shell, "run notaryIdentities")
             .await

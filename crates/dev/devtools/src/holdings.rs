@@ -30,7 +30,7 @@ pub(crate) async fn query_cash(client: &Client, currency: Currency) -> Result<Ho
     };
     let mut holdings = Holdings::default();
     loop {
-        let page = client.vault_query(&query).await?;
+        let page = client.vault_query(query.clone()).await?;
         for row in &page.states {
             let cash: Cash = row.state.read()?;
             if cash.amount.currency == currency {

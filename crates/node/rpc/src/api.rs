@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
 use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::network;
@@ -16,10 +17,9 @@ use quorate_ledger::{
     AttachmentId, ContractRef, ContractState, SignedTransaction, StateAndRef, StateError, StateRef,
     Timestamp, TransactionState, TxId,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-
-use crate::Method;
 
 /// The maximum length of a client id, in bytes.
 pub const MAX_CLIENT_ID_BYTES: usize = 128;
@@ -29,6 +29,8 @@ pub const MAX_FLOW_NAME_BYTES: usize = 256;
 pub const MAX_JSON_BYTES: usize = 8 * 1024 * 1024;
 /// The maximum size of an attachment in the API, in bytes. It equals the ledger's limit.
 pub const MAX_ATTACHMENT_BYTES: usize = quorate_ledger::limits::MAX_ATTACHMENT_BYTES;
+/// The number of vault updates that a poll returns unless it sets a limit.
+pub const DEFAULT_UPDATES_PER_POLL: usize = 100;
 /// The maximum size, in bytes, of each chunk in which an attachment is streamed.
 pub const ATTACHMENT_CHUNK_BYTES: usize = 256 * 1024;
 
@@ -44,8 +46,11 @@ pub enum IdError {
 }
 
 /// The id of one run of a flow, written as 32 hex digits in UUID format.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(try_from = "String", into = "String")]
+#[schemars(extend("format" = "uuid"))]
 pub struct FlowId(String);
 
 impl FlowId {
@@ -119,8 +124,11 @@ impl fmt::Display for FlowId {
 /// An idempotency key that a client chooses for starting a flow. Repeating the request with the
 /// same client id reattaches to the same flow, and returns the same result once the flow has
 /// finished.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(try_from = "String", into = "String")]
+#[schemars(extend("minLength" = 1, "maxLength" = MAX_CLIENT_ID_BYTES))]
 pub struct ClientId(String);
 
 impl ClientId {
@@ -138,6 +146,14 @@ impl ClientId {
     /// Returns the client id as a string.
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+}
+
+impl FromStr for ClientId {
+    type Err = IdError;
+
+    fn from_str(text: &str) -> Result<Self, IdError> {
+        Self::new(text)
     }
 }
 
@@ -162,7 +178,7 @@ impl fmt::Display for ClientId {
 }
 
 /// A request to start a flow.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct StartFlow {
     /// An optional idempotency key, which lets the client repeat the request without starting a
@@ -181,7 +197,7 @@ fn empty_arguments() -> Value {
 }
 
 /// Identifies a flow that a request started or reattached to.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct FlowHandle {
     /// The id of the flow.
@@ -212,7 +228,9 @@ impl fmt::Display for FlowKey {
 }
 
 /// The lifecycle state of a flow.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "camelCase")]
 pub enum FlowState {
     /// The flow is running or scheduled to run.
@@ -245,7 +263,7 @@ impl FlowState {
 }
 
 /// The current status of a flow.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct FlowStatus {
     /// The id of the flow.
@@ -280,7 +298,7 @@ pub struct FlowStatus {
 }
 
 /// A batch of flow status changes.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct FlowUpdates {
     /// The cursor to pass in the next request for updates. It is valid only for the process that
@@ -295,7 +313,7 @@ pub struct FlowUpdates {
 }
 
 /// A finished flow whose outcome the node retains under its client id.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct FinishedFlow {
     /// The client id with which the flow was started.
@@ -324,21 +342,9 @@ pub enum FlowControl {
     RetryAllPausedHospitalized,
 }
 
-impl FlowControl {
-    /// Returns the RPC method that performs this operation.
-    pub fn method(self) -> Method {
-        match self {
-            Self::PauseAll => Method::PauseAllFlows,
-            Self::PauseAllHospitalized => Method::PauseAllHospitalizedFlows,
-            Self::RetryAllPaused => Method::RetryAllPausedFlows,
-            Self::RetryAllPausedHospitalized => Method::RetryAllPausedHospitalizedFlows,
-        }
-    }
-}
-
 /// A flow that is in the flow hospital, either under observation or waiting to retry a failed
 /// operation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct HospitalRecord {
     /// The id of the flow.
@@ -361,7 +367,7 @@ pub struct HospitalRecord {
 }
 
 /// A flow's checkpoint in human-readable form.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Checkpoint {
     /// The id of the flow.
@@ -373,7 +379,7 @@ pub struct Checkpoint {
 }
 
 /// A flow class that clients can start.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RegisteredFlow {
     /// The name of the flow class.
@@ -385,7 +391,7 @@ pub struct RegisteredFlow {
 }
 
 /// A ledger state as returned to RPC clients.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct State {
     /// The id of the transaction that created the state, and the state's output index.
@@ -396,6 +402,7 @@ pub struct State {
     pub state_type: String,
     /// The state's canonical encoding. In JSON, it is base64.
     #[serde(with = "base64_bytes")]
+    #[schemars(with = "String", extend("contentEncoding" = "base64"))]
     pub data: Vec<u8>,
     /// The public keys of the state's participants.
     pub participants: Vec<PublicKey>,
@@ -442,7 +449,7 @@ impl State {
 }
 
 /// A state in the vault, with its vault metadata.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct VaultState {
     /// The ledger state. In JSON, its fields are inlined.
@@ -480,7 +487,7 @@ impl VaultState {
 }
 
 /// One page of the results of a vault query.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct VaultPage {
     /// The states on this page.
@@ -494,7 +501,7 @@ pub struct VaultPage {
 }
 
 /// The changes that one transaction made to the vault.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct VaultUpdate {
     /// The position of this update in the stream of vault updates.
@@ -510,7 +517,7 @@ pub struct VaultUpdate {
 }
 
 /// A batch of vault updates.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct VaultUpdates {
     /// The cursor to pass in the next request, to receive the updates after this batch.
@@ -520,7 +527,7 @@ pub struct VaultUpdates {
 }
 
 /// A transaction stored by the node.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Transaction {
     /// The id of the transaction.
@@ -559,7 +566,7 @@ impl Transaction {
 }
 
 /// A filter for listing attachments. An empty filter matches all attachments.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct AttachmentQuery {
     /// Matches attachments from this uploader, written as `user NAME` or `flow ID`.
@@ -574,7 +581,7 @@ pub struct AttachmentQuery {
 }
 
 /// The metadata of an attachment.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct AttachmentInfo {
     /// The attachment's id, which is the hash of its contents.
@@ -588,7 +595,7 @@ pub struct AttachmentInfo {
 }
 
 /// One identity in a network map entry.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Identity {
     /// The identity's legal name and public key.
@@ -596,11 +603,12 @@ pub struct Identity {
     /// The DER certificate chain, starting with the identity's own certificate. In JSON, each
     /// certificate is base64.
     #[serde(with = "base64_list")]
+    #[schemars(with = "Vec<String>")]
     pub certificates: Vec<Vec<u8>>,
 }
 
 /// A node's entry in the network map.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeInfo {
     /// The addresses at which the node listens, as `host:port`.
@@ -614,7 +622,7 @@ pub struct NodeInfo {
 }
 
 /// A snapshot of the network map.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct NetworkMap {
     /// The hash of the entries. A request for updates that passes this hash returns once the
@@ -664,7 +672,7 @@ pub enum NetworkMapChange {
 }
 
 /// A node's current network parameters and any proposed update.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct NetworkParameters {
     /// The hash by which transactions refer to the current network parameters.
@@ -677,7 +685,7 @@ pub struct NetworkParameters {
 }
 
 /// A proposed update to the network parameters.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ParametersUpdate {
     /// The hash of the proposed parameters, which an operator passes to accept them.
@@ -694,7 +702,7 @@ pub struct ParametersUpdate {
 }
 
 /// The current role of a node instance.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum Role {
     /// The instance is starting and does not serve requests yet.
@@ -710,7 +718,7 @@ pub enum Role {
 }
 
 /// A lease and the node instance that holds it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Lease {
     /// The name of the resource that the lease protects.
@@ -724,7 +732,7 @@ pub struct Lease {
 }
 
 /// The status of the outbound message queue to one peer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PeerQueue {
     /// The legal name of the peer.
@@ -742,7 +750,7 @@ pub struct PeerQueue {
 }
 
 /// An application that the node has loaded.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct AppInfo {
     /// The name of the application.
@@ -752,7 +760,7 @@ pub struct AppInfo {
 }
 
 /// Diagnostic information about a node instance.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Diagnostics {
     /// The release version of the node software.
@@ -784,12 +792,19 @@ pub struct Diagnostics {
     pub apps: Vec<AppInfo>,
 }
 
-/// A request to shut down the node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct Shutdown {
-    /// Whether to reject new flows and wait for running flows to finish before shutting down.
-    pub drain: bool,
+/// How long the node waits for an event before it responds, in milliseconds (at most 30000).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(transparent)]
+pub struct WaitMillis(pub u64);
+
+impl WaitMillis {
+    /// The longest time that one long poll waits.
+    pub const MAX: Self = Self(30_000);
+
+    /// Returns the time to wait, limited to [`WaitMillis::MAX`].
+    pub fn duration(self) -> Duration {
+        Duration::from_millis(self.0.min(Self::MAX.0))
+    }
 }
 
 /// Computes the id of an attachment, which is the hash of its contents.

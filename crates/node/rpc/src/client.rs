@@ -6,15 +6,12 @@
 //! idempotent call is retried. Any other call fails with [`ClientError::OutcomeUnknown`], because
 //! the node may have executed it.
 //!
-//! This module contains the client, its connection events and the retry logic. Submodules add the
-//! flow calls, the ledger calls, and streams that resume after a reconnection.
+//! This module contains the client, its connection events and the retry logic. It knows no RPC
+//! method. The `methods` and `calls` modules add the functions that make calls.
 
 mod connection;
 mod error;
-mod flows;
-mod ledger;
 mod options;
-mod tracking;
 
 use std::fmt;
 use std::future::Future;
@@ -22,20 +19,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_identity::X500Name;
-use quorate_ledger::Timestamp;
 use tokio::sync::{Notify, broadcast, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use self::connection::{ConnectionState, Stub};
+use self::connection::ConnectionState;
+pub(crate) use self::connection::Stub;
 pub use self::error::ClientError;
-pub use self::flows::RunningFlow;
 pub use self::options::{Options, OptionsError, Password, Tls};
-pub use self::tracking::{FlowWatcher, NetworkMapWatcher, TrackFrom, VaultTracker};
-use crate::api;
 use crate::error::{ErrorCode, RpcError};
-use crate::method::Method;
-use crate::wire::{WireError, proto};
+use crate::wire::{self, Wire, WireError};
 
 /// The number of connection events buffered for a slow subscriber before the oldest are dropped.
 const EVENT_CAPACITY: usize = 64;
@@ -114,13 +107,13 @@ impl fmt::Debug for Client {
 
 /// The method name, deadline and retry policy of one RPC call.
 #[derive(Clone, Copy)]
-struct CallSpec {
-    method: &'static str,
-    started: Instant,
-    deadline: Instant,
+pub(crate) struct CallSpec {
+    pub(crate) method: &'static str,
+    pub(crate) started: Instant,
+    pub(crate) deadline: Instant,
     /// The timeout for a single attempt.
-    attempt_timeout: Duration,
-    idempotent: bool,
+    pub(crate) attempt_timeout: Duration,
+    pub(crate) idempotent: bool,
 }
 
 impl Client {
@@ -155,10 +148,7 @@ impl Client {
     /// Waits until the client is connected and authenticated. Fails if the node rejects the
     /// credentials or the call timeout expires first. Cancellation-safe.
     pub async fn connected(&self) -> Result<(), ClientError> {
-        let call = CallSpec {
-            method: "connect",
-            ..self.call_spec(Method::NodeInfo)
-        };
+        let call = self.call_spec("connect", true);
         self.wait_for_connection(&call).await.map(drop)
     }
 
@@ -189,106 +179,52 @@ impl Client {
         }
     }
 
-    /// Returns the node's own entry in the network map.
-    pub async fn node_info(&self) -> Result<api::NodeInfo, ClientError> {
-        let call = self.call_spec(Method::NodeInfo);
-        self.call(call, |mut stub, timeout| async move {
-            stub.node_info(empty_request(timeout)).await
-        })
-        .await
+    pub(crate) fn options(&self) -> &Options {
+        &self.inner.options
     }
 
-    /// Returns the current time according to the node's clock.
-    pub async fn current_node_time(&self) -> Result<Timestamp, ClientError> {
-        let call = self.call_spec(Method::CurrentNodeTime);
-        let reply = self
-            .call_with_retry(call, |mut stub, timeout| async move {
-                stub.current_node_time(empty_request(timeout)).await
-            })
-            .await?;
-        Ok(Timestamp::from_micros(reply.micros))
+    /// Makes the connection task try the next address.
+    pub(crate) fn switch_address(&self) {
+        self.inner.switch_address.notify_one();
     }
 
-    /// Returns the node's version, role, lease, flow counts and message queues.
-    pub async fn diagnostics(&self) -> Result<api::Diagnostics, ClientError> {
-        let call = self.call_spec(Method::NodeDiagnosticInfo);
-        self.call(call, |mut stub, timeout| async move {
-            stub.diagnostics(empty_request(timeout)).await
-        })
-        .await
-    }
-
-    /// Enables or disables flow draining mode, in which the node starts no new flows.
-    pub async fn set_flows_draining_mode(&self, enabled: bool) -> Result<(), ClientError> {
-        let request = proto::SetDrainingRequest { enabled };
-        let call = self.call_spec(Method::SetFlowsDrainingModeEnabled);
-        self.call_with_retry(call, |mut stub, timeout| async move {
-            stub.set_flows_draining_mode(request_with_timeout(request, timeout))
-                .await
-        })
-        .await?;
-        Ok(())
-    }
-
-    /// Returns whether flow draining mode is enabled.
-    pub async fn is_flows_draining_mode(&self) -> Result<bool, ClientError> {
-        let call = self.call_spec(Method::IsFlowsDrainingModeEnabled);
-        self.call_bool(call, |mut stub, timeout| async move {
-            stub.is_flows_draining_mode(empty_request(timeout)).await
-        })
-        .await
-    }
-
-    /// Requests a graceful shutdown of the node. With `drain`, the node first waits for its flows
-    /// to finish.
-    ///
-    /// Returns once the node has accepted the request, not once it has stopped. The call is not
-    /// retried, because a retry could stop the instance that has taken over.
-    pub async fn graceful_shutdown(&self, drain: bool) -> Result<(), ClientError> {
-        let request = proto::ShutdownRequest { drain };
-        let call = self.call_spec(Method::Terminate);
-        self.call_with_retry(call, |mut stub, timeout| async move {
-            stub.graceful_shutdown(request_with_timeout(request, timeout))
-                .await
-        })
-        .await?;
-        Ok(())
-    }
-
-    fn call_spec(&self, method: Method) -> CallSpec {
+    pub(crate) fn call_spec(&self, method: &'static str, idempotent: bool) -> CallSpec {
         let started = Instant::now();
         let call_timeout = self.inner.options.call_timeout;
         CallSpec {
-            method: method.name(),
+            method,
             started,
             deadline: started + call_timeout,
             attempt_timeout: call_timeout,
-            idempotent: method.is_idempotent(),
+            idempotent,
         }
     }
 
-    async fn call_bool<F, R>(&self, call: CallSpec, send: F) -> Result<bool, ClientError>
+    /// Passes `message` to `send` with retries, and converts the protobuf response to its API type.
+    pub(crate) async fn call<Q: Clone, P, T: Wire<P>, R>(
+        &self,
+        call: CallSpec,
+        message: Q,
+        send: impl Fn(Stub, tonic::Request<Q>) -> R,
+    ) -> Result<T, ClientError>
     where
-        F: Fn(Stub, Duration) -> R,
-        R: Future<Output = Result<tonic::Response<proto::BoolReply>, tonic::Status>>,
-    {
-        Ok(self.call_with_retry(call, send).await?.value)
-    }
-
-    /// Performs a call with retries and converts the protobuf response to its API type.
-    async fn call<T, P, F, R>(&self, call: CallSpec, send: F) -> Result<T, ClientError>
-    where
-        T: TryFrom<P, Error = WireError>,
-        F: Fn(Stub, Duration) -> R,
         R: Future<Output = Result<tonic::Response<P>, tonic::Status>>,
     {
-        let response = self.call_with_retry(call, send).await?;
-        T::try_from(response).map_err(|source| invalid_response(call, source))
+        let response = self.call_with_retry(call, |stub, timeout| {
+            let mut request = tonic::Request::new(message.clone());
+            request.set_timeout(timeout);
+            send(stub, request)
+        });
+        wire::decode(response.await?).map_err(|source| invalid_response(call, source))
     }
 
     /// Sends a request until it succeeds, fails with an error that must not be retried, or reaches
     /// its deadline.
-    async fn call_with_retry<P, F, R>(&self, call: CallSpec, send: F) -> Result<P, ClientError>
+    pub(crate) async fn call_with_retry<P, F, R>(
+        &self,
+        call: CallSpec,
+        send: F,
+    ) -> Result<P, ClientError>
     where
         F: Fn(Stub, Duration) -> R,
         R: Future<Output = Result<tonic::Response<P>, tonic::Status>>,
@@ -307,7 +243,7 @@ impl Client {
             match failure {
                 AttemptError::Rejected(error) => {
                     if error.code == ErrorCode::NotReady {
-                        self.inner.switch_address.notify_one();
+                        self.switch_address();
                     }
                     let has_time_to_retry = Instant::now() + delay < call.deadline;
                     if !(error.retryable && call.idempotent && has_time_to_retry) {
@@ -333,13 +269,12 @@ impl Client {
                 }
             }
             // The delay also gives the connection task time to detect a broken connection.
-            sleep(connection::with_jitter(delay)).await;
-            retries += 1;
+            back_off(&mut retries).await;
         }
     }
 
     /// Waits for a connection until the call's deadline.
-    async fn wait_for_connection(&self, call: &CallSpec) -> Result<Stub, ClientError> {
+    pub(crate) async fn wait_for_connection(&self, call: &CallSpec) -> Result<Stub, ClientError> {
         let mut connection_state = self.inner.connection_state.clone();
         let is_settled = |connection_state: &ConnectionState| {
             matches!(
@@ -375,8 +310,15 @@ impl Client {
     }
 }
 
+/// Waits before a retry, for longer as `retries` grows, and counts the retry.
+pub(crate) async fn back_off(retries: &mut usize) {
+    let delay = connection::backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY, *retries);
+    sleep(connection::with_jitter(delay)).await;
+    *retries += 1;
+}
+
 /// The failure of one attempt at a call.
-enum AttemptError {
+pub(crate) enum AttemptError {
     /// The node returned an error.
     Rejected(RpcError),
     /// The connection broke or the response did not arrive in time.
@@ -384,7 +326,7 @@ enum AttemptError {
 }
 
 impl AttemptError {
-    fn from_status(status: &tonic::Status) -> Self {
+    pub(crate) fn from_status(status: &tonic::Status) -> Self {
         // A transport error has a source, or a code that gRPC libraries and proxies use for broken
         // connections. An error from the node itself carries Quorate's error trailer.
         let is_transport_error = std::error::Error::source(status).is_some()
@@ -403,19 +345,9 @@ impl AttemptError {
     }
 }
 
-fn invalid_response(call: CallSpec, source: WireError) -> ClientError {
+pub(crate) fn invalid_response(call: CallSpec, source: WireError) -> ClientError {
     ClientError::InvalidResponse {
         method: call.method,
         source,
     }
-}
-
-fn request_with_timeout<T>(message: T, timeout: Duration) -> tonic::Request<T> {
-    let mut request = tonic::Request::new(message);
-    request.set_timeout(timeout);
-    request
-}
-
-fn empty_request(timeout: Duration) -> tonic::Request<proto::Empty> {
-    request_with_timeout(proto::Empty {}, timeout)
 }

@@ -2,12 +2,16 @@
 
 use std::fmt;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::wire::proto;
+use crate::wire::{WireError, proto};
+
+/// The outcome of an RPC method.
+pub type RpcResult<T> = Result<T, RpcError>;
 
 /// A stable, machine-readable category of an RPC error.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 #[non_exhaustive]
 pub enum ErrorCode {
@@ -130,7 +134,7 @@ impl fmt::Display for ErrorCode {
 }
 
 /// An error returned by a node, with a code, a message and an optional remedy.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error, JsonSchema)]
 #[error("{message}{}", remedy_suffix(.remedy))]
 pub struct RpcError {
     /// The machine-readable category of the error.
@@ -205,25 +209,8 @@ impl RpcError {
         Self::new(ErrorCode::Internal, message)
     }
 
-    /// Converts the error to the gRPC status that the server sends.
-    pub fn to_status(&self) -> tonic::Status {
-        let message = truncated(&self.message);
-        let mut status = tonic::Status::new(self.code.to_grpc(), message);
-        let info = proto::ErrorInfo {
-            code: self.code.as_str().to_owned(),
-            retryable: self.retryable,
-            remedy: truncated(self.remedy.as_deref().unwrap_or_default()).to_owned(),
-        };
-        let bytes = prost::Message::encode_to_vec(&info);
-        status.metadata_mut().insert_bin(
-            ERROR_TRAILER,
-            tonic::metadata::MetadataValue::from_bytes(&bytes),
-        );
-        status
-    }
-
-    /// Returns whether `status` was created by [`RpcError::to_status`] instead of by a gRPC library
-    /// or a proxy.
+    /// Returns whether `status` was converted from an `RpcError`, rather than created by a gRPC
+    /// library or a proxy.
     pub(crate) fn is_from_node(status: &tonic::Status) -> bool {
         status.metadata().get_bin(ERROR_TRAILER).is_some()
     }
@@ -249,12 +236,32 @@ impl RpcError {
     }
 }
 
-fn truncated(text: &str) -> &str {
-    let mut end = text.len().min(MAX_MESSAGE_BYTES);
-    while !text.is_char_boundary(end) {
-        end -= 1;
+impl From<RpcError> for tonic::Status {
+    fn from(error: RpcError) -> Self {
+        let mut status = Self::new(error.code.to_grpc(), truncated(&error.message));
+        let info = proto::ErrorInfo {
+            code: error.code.as_str().to_owned(),
+            retryable: error.retryable,
+            remedy: truncated(error.remedy.as_deref().unwrap_or_default()).to_owned(),
+        };
+        let bytes = prost::Message::encode_to_vec(&info);
+        status.metadata_mut().insert_bin(
+            ERROR_TRAILER,
+            tonic::metadata::MetadataValue::from_bytes(&bytes),
+        );
+        status
     }
-    &text[..end]
+}
+
+/// Rejects a request that has an invalid field.
+impl From<WireError> for tonic::Status {
+    fn from(error: WireError) -> Self {
+        RpcError::invalid(error.to_string()).into()
+    }
+}
+
+fn truncated(text: &str) -> &str {
+    &text[..text.floor_char_boundary(MAX_MESSAGE_BYTES)]
 }
 
 #[cfg(test)]
@@ -269,7 +276,7 @@ mod tests {
                 let error = RpcError::new(code, "Käse: 'x' is not a flow")
                     .with_retryable(retryable)
                     .with_remedy("try 'flow list' – it says more");
-                assert_eq!(RpcError::from_status(&error.to_status()), error);
+                assert_eq!(RpcError::from_status(&error.clone().into()), error);
             }
         }
     }
@@ -279,7 +286,7 @@ mod tests {
         let proxy_error = RpcError::from_status(&tonic::Status::unavailable("no healthy upstream"));
         assert_eq!(proxy_error.code, ErrorCode::NotReady);
         assert!(proxy_error.retryable);
-        let long = RpcError::internal("ä".repeat(MAX_MESSAGE_BYTES)).to_status();
+        let long = tonic::Status::from(RpcError::internal("ä".repeat(MAX_MESSAGE_BYTES)));
         assert_eq!(long.message().len(), MAX_MESSAGE_BYTES);
     }
 }

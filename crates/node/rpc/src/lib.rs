@@ -2,22 +2,22 @@
 //! types, their protobuf encoding, and a client that survives failovers. The server is part of the
 //! node.
 //!
-//! Start reading at [`api`] for the request and response types, at [`Client`] for making calls, and
-//! at [`Method`] for the operation names that permissions and the shell use. Only the node's gRPC
-//! server needs [`wire`].
+//! Start reading at [`methods`] for the list of RPC methods, at [`api`] for the data types, and at
+//! [`Client`] for making calls. Only the node's gRPC server needs [`wire`].
 
 pub mod api;
+mod calls;
 mod client;
 mod error;
-mod method;
+pub mod methods;
 pub mod wire;
 
-pub use client::{
-    Client, ClientError, Event, Events, FlowWatcher, NetworkMapWatcher, Options, OptionsError,
-    Password, RunningFlow, Tls, TrackFrom, VaultTracker,
-};
-pub use error::{ErrorCode, RpcError};
-pub use method::{Method, UnknownMethodError};
+pub use calls::{FlowWatcher, NetworkMapWatcher, RunningFlow, TrackFrom, VaultTracker};
+pub use client::{Client, ClientError, Event, Events, Options, OptionsError, Password, Tls};
+pub use error::{ErrorCode, RpcError, RpcResult};
+pub use methods::{Method, UnknownMethodError};
+/// The attribute that an implementation of [`methods::Operations`] needs.
+pub use tonic::async_trait;
 
 /// The version of the RPC API. The client and the server exchange their versions when connecting.
 pub const API_VERSION: u32 = 1;

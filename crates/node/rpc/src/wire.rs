@@ -3,18 +3,23 @@
 //! Only this crate and the node's gRPC server use the generated types. Conversion to protobuf
 //! cannot fail. Conversion from protobuf validates every field, and the error names the invalid
 //! field.
+//!
+//! Start reading at [`Wire`]. It is implemented first for field types, and then field by field for
+//! messages. A new data type usually needs only one `message!` line.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::str::FromStr;
 
-use quorate_identity::Party;
-use quorate_ledger::vault::{Cursor, StateStatus};
-use quorate_ledger::{ContractRef, SignedTransaction, Timestamp};
+use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
+use quorate_ledger::vault::{Cursor, StateStatus, VaultQuery};
+use quorate_ledger::{
+    AttachmentId, ContractRef, SignedTransaction, StateRef, Timestamp, TxId, network,
+};
 use serde_json::Value;
 
 use crate::api;
 
-/// The generated messages, client and server of the protobuf package `quorate.rpc.v1`.
+/// The generated messages and client of the protobuf package `quorate.rpc.v1`.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod proto {
     tonic::include_proto!("quorate.rpc.v1");
@@ -31,7 +36,7 @@ pub struct WireError {
 }
 
 impl WireError {
-    fn new(field: &'static str, reason: impl Display) -> Self {
+    pub(crate) fn new(field: &'static str, reason: impl Display) -> Self {
         let mut reason = reason.to_string();
         if let Some((end, _)) = reason.char_indices().nth(MAX_REASON_CHARS) {
             reason.truncate(end);
@@ -46,741 +51,349 @@ const MAX_REASON_CHARS: usize = 300;
 
 type WireResult<T> = Result<T, WireError>;
 
-/// Parses a string field of a protobuf message with [`FromStr`]. `field` names the field in the
-/// error.
-pub fn parse_field<T>(field: &'static str, text: &str) -> WireResult<T>
-where
-    T: FromStr,
-    T::Err: Display,
-{
-    text.parse().map_err(|error| WireError::new(field, error))
+/// A type that is sent as the protobuf type `P`, which is a message or the type of a field.
+pub trait Wire<P>: Sized {
+    /// Converts the value to its protobuf form.
+    fn into_proto(self) -> P;
+
+    /// Validates and converts a received value. `field` names the value in the error.
+    fn from_proto(field: &'static str, value: P) -> WireResult<Self>;
 }
 
-/// Parses a string field that contains JSON, after checking its size limit.
-pub fn parse_json<T: serde::de::DeserializeOwned>(
+/// Validates and converts a received message.
+pub fn decode<P, T: Wire<P>>(message: P) -> WireResult<T> {
+    T::from_proto("message", message)
+}
+
+fn missing(field: &'static str) -> WireError {
+    WireError::new(field, "is missing")
+}
+
+fn parse_text<T: std::str::FromStr<Err: Display>>(
     field: &'static str,
     text: &str,
 ) -> WireResult<T> {
-    if text.len() > api::MAX_JSON_BYTES {
-        return Err(WireError::new(
-            field,
-            format_args!(
-                "{} bytes of JSON exceed the limit of {} bytes",
-                text.len(),
-                api::MAX_JSON_BYTES
-            ),
-        ));
+    text.parse().map_err(|error| WireError::new(field, error))
+}
+
+fn parse_json<T: serde::de::DeserializeOwned>(field: &'static str, text: &str) -> WireResult<T> {
+    let (size, limit) = (text.len(), api::MAX_JSON_BYTES);
+    if size > limit {
+        let reason = format!("{size} bytes of JSON exceed the limit of {limit} bytes");
+        return Err(WireError::new(field, reason));
     }
     serde_json::from_str(text).map_err(|error| WireError::new(field, error))
 }
 
-/// Serialises a value whose conversion to JSON cannot fail.
-fn to_json_string<T: serde::Serialize>(value: &T) -> String {
-    serde_json::to_string(value).unwrap_or_default()
-}
+/// Implements [`Wire`] for each listed type from two closures, one per direction.
+macro_rules! convert {
+    ($($Type:ty),+ => $Proto:ty: $encode:expr, $decode:expr) => {$(
+        impl Wire<$Proto> for $Type {
+            fn into_proto(self) -> $Proto {
+                let encode: fn(Self) -> $Proto = $encode;
+                encode(self)
+            }
 
-fn parse_optional_json(field: &'static str, text: Option<String>) -> WireResult<Option<Value>> {
-    text.map(|text| parse_json(field, &text)).transpose()
-}
-
-fn required<T>(field: &'static str, value: Option<T>) -> WireResult<T> {
-    value.ok_or_else(|| WireError::new(field, "is missing"))
-}
-
-fn timestamp(micros: i64) -> Timestamp {
-    Timestamp::from_micros(micros)
-}
-
-fn convert_list<P, T: TryFrom<P, Error = WireError>>(items: Vec<P>) -> WireResult<Vec<T>> {
-    items.into_iter().map(T::try_from).collect()
-}
-
-/// Validates the `client_id` field of a received message.
-pub fn client_id(text: String) -> WireResult<api::ClientId> {
-    api::ClientId::new(text).map_err(|error| WireError::new("client_id", error))
-}
-
-impl From<api::StartFlow> for proto::StartFlowRequest {
-    fn from(request: api::StartFlow) -> Self {
-        Self {
-            client_id: request.client_id.map(String::from),
-            flow: request.flow,
-            arguments_json: request.arguments.to_string(),
+            fn from_proto(field: &'static str, value: $Proto) -> WireResult<Self> {
+                let decode: fn(&'static str, $Proto) -> WireResult<Self> = $decode;
+                decode(field, value)
+            }
         }
+    )+};
+}
+
+/// Implements [`Wire`] for a struct by converting each field. `a as b` means that the field `a` is
+/// called `b` in the message. `without c` names a field that only the message has.
+macro_rules! message {
+    ($Type:ty => $Message:ident { $($field:ident $(as $renamed:ident)?),* $(,)? }
+        $(without $extra:ident)?) => {
+        impl Wire<proto::$Message> for $Type {
+            fn into_proto(self) -> proto::$Message {
+                $(let $field = self.$field.into_proto();)*
+                proto::$Message { $($($renamed:)? $field,)* $($extra: Default::default())? }
+            }
+
+            fn from_proto(_: &'static str, message: proto::$Message) -> Result<Self, WireError> {
+                let proto::$Message { $($($renamed:)? $field,)* $($extra: _)? } = message;
+                Ok(Self {$(
+                    $field: {
+                        let name = [$(stringify!($renamed),)? stringify!($field)][0];
+                        Wire::from_proto(name, $field)?
+                    },
+                )*})
+            }
+        }
+    };
+}
+pub(crate) use message;
+
+/// Implements [`Wire`] for a value that is the only field of a message.
+macro_rules! wrapper {
+    ($Type:ty => $Message:ident.$field:ident) => {
+        convert!($Type => proto::$Message:
+            |value| proto::$Message { $field: value.into_proto() },
+            |_, message| Wire::from_proto(stringify!($field), message.$field));
+    };
+}
+
+/// Implements [`Wire`] for an enum whose variants have the same names in protobuf.
+macro_rules! enumeration {
+    ($Enum:ident { $($Variant:ident),* $(,)? }) => {
+        convert!(api::$Enum => i32:
+            |value| match value {
+                $(api::$Enum::$Variant => proto::$Enum::$Variant.into(),)*
+            },
+            |field, number| match proto::$Enum::try_from(number).unwrap_or_default() {
+                $(proto::$Enum::$Variant => Ok(api::$Enum::$Variant),)*
+                proto::$Enum::Unspecified => Err(missing(field)),
+            });
+    };
+}
+
+// Field types.
+
+convert!(bool => bool: |value| value, |_, value| Ok(value));
+convert!(u32 => u32: |value| value, |_, value| Ok(value));
+convert!(u64 => u64: |value| value, |_, value| Ok(value));
+convert!(String => String: |value| value, |_, value| Ok(value));
+convert!(Vec<u8> => Vec<u8>: |value| value, |_, value| Ok(value));
+convert!(Cursor => u64: |cursor| cursor.0, |_, number| Ok(Cursor(number)));
+convert!(Timestamp => i64: |time| time.as_micros(), |_, micros| Ok(Timestamp::from_micros(micros)));
+convert!(api::FlowId, api::ClientId, TxId, AttachmentId, StateRef, SecureHash, PublicKey, X500Name
+    => String: |value| value.to_string(), |field, text| parse_text(field, &text));
+// Serialising these types cannot fail.
+convert!(Value, VaultQuery, network::NetworkParameters => String:
+    |value| serde_json::to_string(&value).unwrap_or_default(),
+    |field, text| parse_json(field, &text));
+// Protobuf makes every nested message optional, but the API requires these two.
+convert!(Party => Option<proto::Party>:
+    |party| Some(party.into_proto()),
+    |field, party| decode(party.ok_or_else(|| missing(field))?));
+convert!(api::State => Option<proto::State>:
+    |state| Some(state.into_proto()),
+    |field, state| decode(state.ok_or_else(|| missing(field))?));
+
+impl<P, T: Wire<P>> Wire<Option<P>> for Option<T> {
+    fn into_proto(self) -> Option<P> {
+        self.map(T::into_proto)
+    }
+
+    fn from_proto(field: &'static str, value: Option<P>) -> WireResult<Self> {
+        value.map(|value| T::from_proto(field, value)).transpose()
     }
 }
 
-impl TryFrom<proto::StartFlowRequest> for api::StartFlow {
-    type Error = WireError;
+impl<P, T: Wire<P>> Wire<Vec<P>> for Vec<T> {
+    fn into_proto(self) -> Vec<P> {
+        self.into_iter().map(T::into_proto).collect()
+    }
 
-    fn try_from(request: proto::StartFlowRequest) -> WireResult<Self> {
+    fn from_proto(field: &'static str, items: Vec<P>) -> WireResult<Self> {
+        items
+            .into_iter()
+            .map(|item| T::from_proto(field, item))
+            .collect()
+    }
+}
+
+// Replies that hold a single value.
+
+convert!(() => proto::Empty: |()| proto::Empty {}, |_, _| Ok(()));
+wrapper!(bool => BoolReply.value);
+wrapper!(u64 => CountReply.count);
+wrapper!(Timestamp => TimeReply.micros);
+wrapper!(AttachmentId => AttachmentIdReply.id);
+wrapper!(Option<Party> => PartyReply.party);
+wrapper!(Vec<Party> => PartyList.parties);
+wrapper!(Vec<api::FlowStatus> => FlowList.flows);
+wrapper!(Vec<api::FinishedFlow> => FinishedFlows.flows);
+wrapper!(Vec<api::HospitalRecord> => HospitalList.records);
+wrapper!(Vec<api::Checkpoint> => Checkpoints.checkpoints);
+wrapper!(Vec<api::RegisteredFlow> => RegisteredFlowsReply.flows);
+wrapper!(Vec<api::AttachmentInfo> => AttachmentList.attachments);
+wrapper!(Vec<api::NodeInfo> => NetworkMap.nodes);
+
+// Flows.
+
+enumeration!(FlowState {
+    Running,
+    Suspended,
+    Hospitalised,
+    Paused,
+    Completed,
+    Failed,
+    Killed,
+    Gone
+});
+enumeration!(FlowControl {
+    PauseAll,
+    PauseAllHospitalized,
+    RetryAllPaused,
+    RetryAllPausedHospitalized
+});
+message!(api::FlowHandle => FlowHandle { flow_id, client_id, reattached });
+message!(api::FlowStatus => FlowStatus {
+    flow_id, class, client_id, state, progress, waiting_for, started_at, finished_at,
+    result as result_json, error, owner,
+});
+message!(api::FlowUpdates => FlowUpdates { cursor, all, flows } without more);
+message!(api::FinishedFlow => FinishedFlow { client_id, flow_id, class, succeeded, finished_at });
+message!(api::HospitalRecord => HospitalRecord {
+    flow_id, class, admitted_at, attempts, error, treatment, next_attempt_at,
+});
+message!(api::Checkpoint => Checkpoint { flow_id, class, content as content_json });
+message!(api::RegisteredFlow => RegisteredFlow { name, app, parties });
+
+impl Wire<proto::StartFlowRequest> for api::StartFlow {
+    fn into_proto(self) -> proto::StartFlowRequest {
+        proto::StartFlowRequest {
+            client_id: self.client_id.into_proto(),
+            flow: self.flow,
+            arguments_json: self.arguments.into_proto(),
+        }
+    }
+
+    fn from_proto(_: &'static str, request: proto::StartFlowRequest) -> WireResult<Self> {
         let arguments = match request.arguments_json.trim() {
             "" => Value::Object(serde_json::Map::new()),
             text => parse_json("arguments_json", text)?,
         };
         Ok(Self {
-            client_id: request.client_id.map(client_id).transpose()?,
+            client_id: Wire::from_proto("client_id", request.client_id)?,
             flow: request.flow,
             arguments,
         })
     }
 }
 
-impl From<api::FlowHandle> for proto::FlowHandle {
-    fn from(handle: api::FlowHandle) -> Self {
-        Self {
-            flow_id: handle.flow_id.into(),
-            client_id: handle.client_id.map(String::from),
-            reattached: handle.reattached,
-        }
-    }
-}
-
-impl TryFrom<proto::FlowHandle> for api::FlowHandle {
-    type Error = WireError;
-
-    fn try_from(handle: proto::FlowHandle) -> WireResult<Self> {
-        Ok(Self {
-            flow_id: parse_field("flow_id", &handle.flow_id)?,
-            client_id: handle.client_id.map(client_id).transpose()?,
-            reattached: handle.reattached,
+impl Wire<Option<proto::flow_status_request::Key>> for api::FlowKey {
+    fn into_proto(self) -> Option<proto::flow_status_request::Key> {
+        Some(match self {
+            Self::Flow(id) => proto::flow_status_request::Key::FlowId(id.into()),
+            Self::Client(id) => proto::flow_status_request::Key::ClientId(id.into()),
         })
     }
-}
 
-impl From<api::FlowKey> for proto::flow_status_request::Key {
-    fn from(key: api::FlowKey) -> Self {
-        match key {
-            api::FlowKey::Flow(id) => Self::FlowId(id.into()),
-            api::FlowKey::Client(id) => Self::ClientId(id.into()),
+    fn from_proto(
+        field: &'static str,
+        key: Option<proto::flow_status_request::Key>,
+    ) -> WireResult<Self> {
+        use proto::flow_status_request::Key;
+        match key.ok_or_else(|| missing(field))? {
+            Key::FlowId(id) => parse_text("flow_id", &id).map(Self::Flow),
+            Key::ClientId(id) => parse_text("client_id", &id).map(Self::Client),
         }
     }
 }
 
-impl TryFrom<Option<proto::flow_status_request::Key>> for api::FlowKey {
-    type Error = WireError;
+// The ledger and the vault.
 
-    fn try_from(key: Option<proto::flow_status_request::Key>) -> WireResult<Self> {
-        match required("key", key)? {
-            proto::flow_status_request::Key::FlowId(id) => {
-                Ok(Self::Flow(parse_field("flow_id", &id)?))
-            }
-            proto::flow_status_request::Key::ClientId(id) => Ok(Self::Client(client_id(id)?)),
+message!(Party => Party { name, owning_key });
+message!(api::VaultState => VaultState {
+    state, status, recorded_at, consumed_at, consumed_by, locked_by,
+});
+message!(api::VaultPage => VaultPage { states, total, number, size });
+message!(api::VaultUpdate => VaultUpdate { cursor, tx, produced, consumed, recorded_at }
+    without position_only);
+message!(api::AttachmentQuery => AttachmentQuery { uploader, from, until });
+message!(api::AttachmentInfo => AttachmentInfo { id, size, uploader, stored_at });
+
+impl Wire<i32> for StateStatus {
+    fn into_proto(self) -> i32 {
+        match self {
+            Self::Consumed => proto::StateStatus::Consumed.into(),
+            // A stored state is either consumed or unconsumed. `All` occurs only in queries.
+            Self::Unconsumed | Self::All => proto::StateStatus::Unconsumed.into(),
+        }
+    }
+
+    fn from_proto(field: &'static str, number: i32) -> WireResult<Self> {
+        match proto::StateStatus::try_from(number).unwrap_or_default() {
+            proto::StateStatus::Unspecified => Err(missing(field)),
+            proto::StateStatus::Unconsumed => Ok(Self::Unconsumed),
+            proto::StateStatus::Consumed => Ok(Self::Consumed),
         }
     }
 }
 
-impl From<api::FlowState> for proto::FlowState {
-    fn from(state: api::FlowState) -> Self {
-        match state {
-            api::FlowState::Running => Self::Running,
-            api::FlowState::Suspended => Self::Suspended,
-            api::FlowState::Hospitalised => Self::Hospitalised,
-            api::FlowState::Paused => Self::Paused,
-            api::FlowState::Completed => Self::Completed,
-            api::FlowState::Failed => Self::Failed,
-            api::FlowState::Killed => Self::Killed,
-            api::FlowState::Gone => Self::Gone,
+impl Wire<proto::State> for api::State {
+    fn into_proto(self) -> proto::State {
+        proto::State {
+            reference: self.reference.into_proto(),
+            contract: self.contract.name,
+            contract_code: self.contract.code.into_proto(),
+            state_type: self.state_type,
+            data: self.data,
+            participants: self.participants.into_proto(),
+            notary: self.notary.into_proto(),
+            content_json: self.content.into_proto(),
         }
     }
-}
 
-impl TryFrom<proto::FlowState> for api::FlowState {
-    type Error = WireError;
-
-    fn try_from(state: proto::FlowState) -> WireResult<Self> {
-        match state {
-            proto::FlowState::Unspecified => Err(WireError::new("state", "is missing")),
-            proto::FlowState::Running => Ok(Self::Running),
-            proto::FlowState::Suspended => Ok(Self::Suspended),
-            proto::FlowState::Hospitalised => Ok(Self::Hospitalised),
-            proto::FlowState::Paused => Ok(Self::Paused),
-            proto::FlowState::Completed => Ok(Self::Completed),
-            proto::FlowState::Failed => Ok(Self::Failed),
-            proto::FlowState::Killed => Ok(Self::Killed),
-            proto::FlowState::Gone => Ok(Self::Gone),
-        }
-    }
-}
-
-impl From<api::FlowStatus> for proto::FlowStatus {
-    fn from(flow: api::FlowStatus) -> Self {
-        Self {
-            flow_id: flow.flow_id.into(),
-            class: flow.class,
-            client_id: flow.client_id.map(String::from),
-            state: proto::FlowState::from(flow.state).into(),
-            progress: flow.progress,
-            waiting_for: flow.waiting_for,
-            started_at: flow.started_at.as_micros(),
-            finished_at: flow.finished_at.map(|instant| instant.as_micros()),
-            result_json: flow.result.map(|value| value.to_string()),
-            error: flow.error,
-            owner: flow.owner,
-        }
-    }
-}
-
-impl TryFrom<proto::FlowStatus> for api::FlowStatus {
-    type Error = WireError;
-
-    fn try_from(flow: proto::FlowStatus) -> WireResult<Self> {
+    fn from_proto(_: &'static str, state: proto::State) -> WireResult<Self> {
         Ok(Self {
-            flow_id: parse_field("flow_id", &flow.flow_id)?,
-            state: flow.state().try_into()?,
-            class: flow.class,
-            client_id: flow.client_id.map(client_id).transpose()?,
-            progress: flow.progress,
-            waiting_for: flow.waiting_for,
-            started_at: timestamp(flow.started_at),
-            finished_at: flow.finished_at.map(timestamp),
-            result: parse_optional_json("result_json", flow.result_json)?,
-            error: flow.error,
-            owner: flow.owner,
-        })
-    }
-}
-
-impl TryFrom<proto::FlowList> for Vec<api::FlowStatus> {
-    type Error = WireError;
-
-    fn try_from(reply: proto::FlowList) -> WireResult<Self> {
-        convert_list(reply.flows)
-    }
-}
-
-impl TryFrom<proto::FlowUpdates> for api::FlowUpdates {
-    type Error = WireError;
-
-    fn try_from(updates: proto::FlowUpdates) -> WireResult<Self> {
-        Ok(Self {
-            cursor: updates.cursor,
-            all: updates.all,
-            flows: convert_list(updates.flows)?,
-        })
-    }
-}
-
-impl From<Vec<api::FinishedFlow>> for proto::FinishedFlows {
-    fn from(flows: Vec<api::FinishedFlow>) -> Self {
-        let flows = flows.into_iter().map(|flow| proto::FinishedFlow {
-            client_id: flow.client_id.into(),
-            flow_id: flow.flow_id.into(),
-            class: flow.class,
-            succeeded: flow.succeeded,
-            finished_at: flow.finished_at.map(|instant| instant.as_micros()),
-        });
-        Self {
-            flows: flows.collect(),
-        }
-    }
-}
-
-impl TryFrom<proto::FinishedFlows> for Vec<api::FinishedFlow> {
-    type Error = WireError;
-
-    fn try_from(reply: proto::FinishedFlows) -> WireResult<Self> {
-        let flows = reply.flows.into_iter().map(|flow| {
-            Ok(api::FinishedFlow {
-                client_id: client_id(flow.client_id)?,
-                flow_id: parse_field("flow_id", &flow.flow_id)?,
-                class: flow.class,
-                succeeded: flow.succeeded,
-                finished_at: flow.finished_at.map(timestamp),
-            })
-        });
-        flows.collect()
-    }
-}
-
-impl From<api::FlowControl> for proto::FlowControl {
-    fn from(action: api::FlowControl) -> Self {
-        match action {
-            api::FlowControl::PauseAll => Self::PauseAll,
-            api::FlowControl::PauseAllHospitalized => Self::PauseAllHospitalized,
-            api::FlowControl::RetryAllPaused => Self::RetryAllPaused,
-            api::FlowControl::RetryAllPausedHospitalized => Self::RetryAllPausedHospitalized,
-        }
-    }
-}
-
-impl TryFrom<proto::FlowControl> for api::FlowControl {
-    type Error = WireError;
-
-    fn try_from(action: proto::FlowControl) -> WireResult<Self> {
-        match action {
-            proto::FlowControl::Unspecified => Err(WireError::new("action", "is missing")),
-            proto::FlowControl::PauseAll => Ok(Self::PauseAll),
-            proto::FlowControl::PauseAllHospitalized => Ok(Self::PauseAllHospitalized),
-            proto::FlowControl::RetryAllPaused => Ok(Self::RetryAllPaused),
-            proto::FlowControl::RetryAllPausedHospitalized => Ok(Self::RetryAllPausedHospitalized),
-        }
-    }
-}
-
-impl From<api::HospitalRecord> for proto::HospitalRecord {
-    fn from(record: api::HospitalRecord) -> Self {
-        Self {
-            flow_id: record.flow_id.into(),
-            class: record.class,
-            admitted_at: record.admitted_at.as_micros(),
-            attempts: record.attempts,
-            error: record.error,
-            treatment: record.treatment,
-            next_attempt_at: record.next_attempt_at.map(|instant| instant.as_micros()),
-        }
-    }
-}
-
-impl TryFrom<proto::HospitalList> for Vec<api::HospitalRecord> {
-    type Error = WireError;
-
-    fn try_from(reply: proto::HospitalList) -> WireResult<Self> {
-        let records = reply.records.into_iter().map(|record| {
-            Ok(api::HospitalRecord {
-                flow_id: parse_field("flow_id", &record.flow_id)?,
-                class: record.class,
-                admitted_at: timestamp(record.admitted_at),
-                attempts: record.attempts,
-                error: record.error,
-                treatment: record.treatment,
-                next_attempt_at: record.next_attempt_at.map(timestamp),
-            })
-        });
-        records.collect()
-    }
-}
-
-impl From<api::Checkpoint> for proto::Checkpoint {
-    fn from(checkpoint: api::Checkpoint) -> Self {
-        Self {
-            flow_id: checkpoint.flow_id.into(),
-            class: checkpoint.class,
-            content_json: checkpoint.content.to_string(),
-        }
-    }
-}
-
-impl TryFrom<proto::Checkpoints> for Vec<api::Checkpoint> {
-    type Error = WireError;
-
-    fn try_from(reply: proto::Checkpoints) -> WireResult<Self> {
-        let checkpoints = reply.checkpoints.into_iter().map(|checkpoint| {
-            Ok(api::Checkpoint {
-                flow_id: parse_field("flow_id", &checkpoint.flow_id)?,
-                class: checkpoint.class,
-                content: parse_json("content_json", &checkpoint.content_json)?,
-            })
-        });
-        checkpoints.collect()
-    }
-}
-
-impl From<Vec<api::RegisteredFlow>> for proto::RegisteredFlowsReply {
-    fn from(flows: Vec<api::RegisteredFlow>) -> Self {
-        let flows = flows.into_iter().map(|flow| proto::RegisteredFlow {
-            name: flow.name,
-            app: flow.app,
-            parties: flow.parties,
-        });
-        Self {
-            flows: flows.collect(),
-        }
-    }
-}
-
-impl TryFrom<proto::RegisteredFlowsReply> for Vec<api::RegisteredFlow> {
-    type Error = WireError;
-
-    fn try_from(reply: proto::RegisteredFlowsReply) -> WireResult<Self> {
-        let flows = reply.flows.into_iter().map(|flow| api::RegisteredFlow {
-            name: flow.name,
-            app: flow.app,
-            parties: flow.parties,
-        });
-        Ok(flows.collect())
-    }
-}
-
-/// Converts a party to its protobuf message.
-pub fn party_to_proto(party: Party) -> proto::Party {
-    proto::Party {
-        name: party.name.to_string(),
-        owning_key: party.owning_key.to_string(),
-    }
-}
-
-/// Validates a protobuf party and converts it to a [`Party`].
-pub fn party_from_proto(party: proto::Party) -> WireResult<Party> {
-    Ok(Party {
-        name: parse_field("party.name", &party.name)?,
-        owning_key: parse_field("party.owning_key", &party.owning_key)?,
-    })
-}
-
-impl From<api::State> for proto::State {
-    fn from(state: api::State) -> Self {
-        Self {
-            reference: state.reference.to_string(),
-            contract: state.contract.name,
-            contract_code: state.contract.code.to_string(),
-            state_type: state.state_type,
-            data: state.data,
-            participants: state.participants.iter().map(ToString::to_string).collect(),
-            notary: Some(party_to_proto(state.notary)),
-            content_json: state.content.map(|value| value.to_string()),
-        }
-    }
-}
-
-impl TryFrom<proto::State> for api::State {
-    type Error = WireError;
-
-    fn try_from(state: proto::State) -> WireResult<Self> {
-        Ok(Self {
-            reference: parse_field("reference", &state.reference)?,
+            reference: Wire::from_proto("reference", state.reference)?,
             contract: ContractRef {
                 name: state.contract,
-                code: parse_field("contract_code", &state.contract_code)?,
+                code: Wire::from_proto("contract_code", state.contract_code)?,
             },
             state_type: state.state_type,
             data: state.data,
-            participants: state
-                .participants
-                .iter()
-                .map(|key| parse_field("participants", key))
-                .collect::<WireResult<_>>()?,
-            notary: party_from_proto(required("notary", state.notary)?)?,
-            content: parse_optional_json("content_json", state.content_json)?,
+            participants: Wire::from_proto("participants", state.participants)?,
+            notary: Wire::from_proto("notary", state.notary)?,
+            content: Wire::from_proto("content_json", state.content_json)?,
         })
     }
 }
 
-impl From<api::VaultState> for proto::VaultState {
-    fn from(row: api::VaultState) -> Self {
-        let status = match row.status {
-            StateStatus::Consumed => proto::StateStatus::Consumed,
-            // A stored state is either consumed or unconsumed. `All` occurs only in queries.
-            StateStatus::Unconsumed | StateStatus::All => proto::StateStatus::Unconsumed,
-        };
-        Self {
-            state: Some(row.state.into()),
-            status: status.into(),
-            recorded_at: row.recorded_at.as_micros(),
-            consumed_at: row.consumed_at.map(|instant| instant.as_micros()),
-            consumed_by: row.consumed_by.map(|tx| tx.to_string()),
-            locked_by: row.locked_by.map(String::from),
+impl Wire<proto::TransactionReply> for api::Transaction {
+    fn into_proto(self) -> proto::TransactionReply {
+        proto::TransactionReply {
+            tx: self.id.into_proto(),
+            signed: self.signed.encode(),
+            r#final: self.is_final,
+            recorded_at: self.recorded_at.into_proto(),
+            content_json: self.content.into_proto(),
         }
     }
-}
 
-impl TryFrom<proto::VaultState> for api::VaultState {
-    type Error = WireError;
-
-    fn try_from(row: proto::VaultState) -> WireResult<Self> {
-        let status = match row.status() {
-            proto::StateStatus::Unspecified => return Err(WireError::new("status", "is missing")),
-            proto::StateStatus::Unconsumed => StateStatus::Unconsumed,
-            proto::StateStatus::Consumed => StateStatus::Consumed,
-        };
-        Ok(Self {
-            state: required("state", row.state)?.try_into()?,
-            status,
-            recorded_at: timestamp(row.recorded_at),
-            consumed_at: row.consumed_at.map(timestamp),
-            consumed_by: row
-                .consumed_by
-                .map(|tx| parse_field("consumed_by", &tx))
-                .transpose()?,
-            locked_by: row
-                .locked_by
-                .map(|flow| parse_field("locked_by", &flow))
-                .transpose()?,
-        })
-    }
-}
-
-impl From<api::VaultPage> for proto::VaultPage {
-    fn from(page: api::VaultPage) -> Self {
-        Self {
-            states: page.states.into_iter().map(Into::into).collect(),
-            total: page.total,
-            number: page.number,
-            size: page.size,
-        }
-    }
-}
-
-impl TryFrom<proto::VaultPage> for api::VaultPage {
-    type Error = WireError;
-
-    fn try_from(page: proto::VaultPage) -> WireResult<Self> {
-        Ok(Self {
-            states: convert_list(page.states)?,
-            total: page.total,
-            number: page.number,
-            size: page.size,
-        })
-    }
-}
-
-impl From<api::VaultUpdate> for proto::VaultUpdate {
-    fn from(update: api::VaultUpdate) -> Self {
-        Self {
-            cursor: update.cursor.0,
-            tx: update.tx.to_string(),
-            produced: update.produced.into_iter().map(Into::into).collect(),
-            consumed: update.consumed.into_iter().map(Into::into).collect(),
-            recorded_at: update.recorded_at.as_micros(),
-            position_only: false,
-        }
-    }
-}
-
-impl TryFrom<proto::VaultUpdate> for api::VaultUpdate {
-    type Error = WireError;
-
-    fn try_from(update: proto::VaultUpdate) -> WireResult<Self> {
-        Ok(Self {
-            cursor: Cursor(update.cursor),
-            tx: parse_field("tx", &update.tx)?,
-            produced: convert_list(update.produced)?,
-            consumed: convert_list(update.consumed)?,
-            recorded_at: timestamp(update.recorded_at),
-        })
-    }
-}
-
-impl From<api::Transaction> for proto::TransactionReply {
-    fn from(transaction: api::Transaction) -> Self {
-        Self {
-            tx: transaction.id.to_string(),
-            signed: transaction.signed.encode(),
-            r#final: transaction.is_final,
-            recorded_at: transaction.recorded_at.map(|instant| instant.as_micros()),
-            content_json: transaction.content.map(|value| value.to_string()),
-        }
-    }
-}
-
-impl TryFrom<proto::TransactionReply> for api::Transaction {
-    type Error = WireError;
-
-    fn try_from(reply: proto::TransactionReply) -> WireResult<Self> {
+    fn from_proto(_: &'static str, reply: proto::TransactionReply) -> WireResult<Self> {
         let signed = SignedTransaction::decode(&reply.signed)
             .map_err(|error| WireError::new("signed", error))?;
-        let id = parse_field("tx", &reply.tx)?;
+        let id: TxId = parse_text("tx", &reply.tx)?;
         if signed.id() != id {
-            return Err(WireError::new(
-                "tx",
-                "does not match the id of the signed transaction",
-            ));
+            let reason = "does not match the id of the signed transaction";
+            return Err(WireError::new("tx", reason));
         }
         Ok(Self {
             id,
             signed,
             is_final: reply.r#final,
-            recorded_at: reply.recorded_at.map(timestamp),
-            content: parse_optional_json("content_json", reply.content_json)?,
+            recorded_at: Wire::from_proto("recorded_at", reply.recorded_at)?,
+            content: Wire::from_proto("content_json", reply.content_json)?,
         })
     }
 }
 
-impl From<api::AttachmentQuery> for proto::AttachmentQuery {
-    fn from(query: api::AttachmentQuery) -> Self {
-        Self {
-            uploader: query.uploader,
-            from: query.from.map(|instant| instant.as_micros()),
-            until: query.until.map(|instant| instant.as_micros()),
-        }
-    }
-}
+// The node and its network.
 
-impl From<proto::AttachmentQuery> for api::AttachmentQuery {
-    fn from(query: proto::AttachmentQuery) -> Self {
-        Self {
-            uploader: query.uploader,
-            from: query.from.map(timestamp),
-            until: query.until.map(timestamp),
-        }
-    }
-}
-
-impl From<Vec<api::AttachmentInfo>> for proto::AttachmentList {
-    fn from(attachments: Vec<api::AttachmentInfo>) -> Self {
-        let attachments = attachments.into_iter().map(|value| proto::AttachmentInfo {
-            id: value.id.to_string(),
-            size: value.size,
-            uploader: value.uploader,
-            stored_at: value.stored_at.as_micros(),
-        });
-        Self {
-            attachments: attachments.collect(),
-        }
-    }
-}
-
-impl TryFrom<proto::AttachmentList> for Vec<api::AttachmentInfo> {
-    type Error = WireError;
-
-    fn try_from(reply: proto::AttachmentList) -> WireResult<Self> {
-        let attachments = reply.attachments.into_iter().map(|value| {
-            Ok(api::AttachmentInfo {
-                id: parse_field("id", &value.id)?,
-                size: value.size,
-                uploader: value.uploader,
-                stored_at: timestamp(value.stored_at),
-            })
-        });
-        attachments.collect()
-    }
-}
-
-impl From<api::NodeInfo> for proto::NodeInfoReply {
-    fn from(info: api::NodeInfo) -> Self {
-        let identities = info
-            .legal_identities
-            .into_iter()
-            .map(|identity| proto::Identity {
-                party: Some(party_to_proto(identity.party)),
-                certificates: identity.certificates,
-            });
-        Self {
-            addresses: info.addresses,
-            identities: identities.collect(),
-            platform_version: info.platform_version,
-            serial: info.serial,
-        }
-    }
-}
-
-impl TryFrom<proto::NodeInfoReply> for api::NodeInfo {
-    type Error = WireError;
-
-    fn try_from(reply: proto::NodeInfoReply) -> WireResult<Self> {
-        let identities = reply.identities.into_iter().map(|identity| {
-            Ok(api::Identity {
-                party: party_from_proto(required("identities.party", identity.party)?)?,
-                certificates: identity.certificates,
-            })
-        });
-        Ok(Self {
-            addresses: reply.addresses,
-            legal_identities: identities.collect::<WireResult<_>>()?,
-            platform_version: reply.platform_version,
-            serial: reply.serial,
-        })
-    }
-}
-
-impl From<Vec<api::NodeInfo>> for proto::NetworkMap {
-    fn from(nodes: Vec<api::NodeInfo>) -> Self {
-        Self {
-            nodes: nodes.into_iter().map(Into::into).collect(),
-        }
-    }
-}
-
-impl TryFrom<proto::NetworkMap> for Vec<api::NodeInfo> {
-    type Error = WireError;
-
-    fn try_from(reply: proto::NetworkMap) -> WireResult<Self> {
-        convert_list(reply.nodes)
-    }
-}
-
-impl From<Vec<Party>> for proto::PartyList {
-    fn from(parties: Vec<Party>) -> Self {
-        Self {
-            parties: parties.into_iter().map(party_to_proto).collect(),
-        }
-    }
-}
-
-impl TryFrom<proto::PartyList> for Vec<Party> {
-    type Error = WireError;
-
-    fn try_from(reply: proto::PartyList) -> WireResult<Self> {
-        reply.parties.into_iter().map(party_from_proto).collect()
-    }
-}
-
-impl From<api::NetworkParameters> for proto::NetworkParametersReply {
-    fn from(value: api::NetworkParameters) -> Self {
-        Self {
-            hash: value.hash.to_string(),
-            parameters_json: to_json_string(&value.parameters),
-            update: value.update.map(|update| proto::ParametersUpdate {
-                hash: update.hash.to_string(),
-                parameters_json: to_json_string(&update.parameters),
-                description: update.description,
-                update_deadline: update.update_deadline.as_micros(),
-                accepted: update.accepted,
-            }),
-        }
-    }
-}
-
-impl TryFrom<proto::NetworkParametersReply> for api::NetworkParameters {
-    type Error = WireError;
-
-    fn try_from(reply: proto::NetworkParametersReply) -> WireResult<Self> {
-        let update = reply.update.map(|update| {
-            Ok(api::ParametersUpdate {
-                hash: parse_field("update.hash", &update.hash)?,
-                parameters: parse_json("update.parameters_json", &update.parameters_json)?,
-                description: update.description,
-                update_deadline: timestamp(update.update_deadline),
-                accepted: update.accepted,
-            })
-        });
-        Ok(Self {
-            hash: parse_field("hash", &reply.hash)?,
-            parameters: parse_json("parameters_json", &reply.parameters_json)?,
-            update: update.transpose()?,
-        })
-    }
-}
-
-impl From<api::Diagnostics> for proto::DiagnosticsReply {
-    fn from(value: api::Diagnostics) -> Self {
-        let flows_by_state = value.flows_by_state.into_iter().map(|(state, count)| {
-            let name = proto::FlowState::from(state).as_str_name();
-            (name.to_owned(), count)
-        });
-        let queues = value.queues.into_iter().map(|queue| proto::PeerQueue {
-            peer: queue.peer.to_string(),
-            queued: queue.queued,
-            connected: queue.connected,
-            oldest_at: queue.oldest_at.map(|instant| instant.as_micros()),
-            last_error: queue.last_error,
-        });
-        let apps = value.apps.into_iter().map(|app| proto::App {
-            name: app.name,
-            version: app.version,
-        });
-        Self {
-            version: value.version,
-            revision: value.revision,
-            platform_version: value.platform_version,
-            legal_name: value.legal_name.to_string(),
-            instance: value.instance,
-            role: role_name(value.role).to_owned(),
-            lease: value.lease.map(|lease| proto::Lease {
-                resource: lease.resource,
-                holder: lease.holder,
-                generation: lease.generation,
-                renewed_at: lease.renewed_at.as_micros(),
-            }),
-            flows_by_state: flows_by_state.collect(),
-            queues: queues.collect(),
-            draining: value.draining,
-            stops_when_drained: value.stops_when_drained,
-            started_at: value.started_at.as_micros(),
-            apps: apps.collect(),
-        }
-    }
-}
+message!(api::Identity => Identity { party, certificates });
+message!(api::NodeInfo => NodeInfoReply {
+    addresses, legal_identities as identities, platform_version, serial,
+});
+message!(api::NetworkParameters => NetworkParametersReply {
+    hash, parameters as parameters_json, update,
+});
+message!(api::ParametersUpdate => ParametersUpdate {
+    hash, parameters as parameters_json, description, update_deadline, accepted,
+});
+message!(api::Lease => Lease { resource, holder, generation, renewed_at });
+message!(api::PeerQueue => PeerQueue { peer, queued, connected, oldest_at, last_error });
+message!(api::AppInfo => App { name, version });
+message!(api::Diagnostics => DiagnosticsReply {
+    version, revision, platform_version, legal_name, instance, role, lease, flows_by_state, queues,
+    draining, stops_when_drained, started_at, apps,
+});
 
 /// Every instance role with its wire name.
 const ROLES: [(api::Role, &str); 5] = [
@@ -791,56 +404,35 @@ const ROLES: [(api::Role, &str); 5] = [
     (api::Role::Stopping, "STOPPING"),
 ];
 
-fn role_name(role: api::Role) -> &'static str {
-    ROLES
-        .iter()
-        .find(|(known, _)| *known == role)
-        .map_or("STARTING", |(_, name)| name)
+impl Wire<String> for api::Role {
+    fn into_proto(self) -> String {
+        let found = ROLES.iter().find(|(role, _)| *role == self);
+        found.map_or("STARTING", |(_, name)| name).to_owned()
+    }
+
+    fn from_proto(field: &'static str, text: String) -> WireResult<Self> {
+        let found = ROLES.iter().find(|(_, name)| *name == text);
+        found.map(|(role, _)| *role).ok_or_else(|| missing(field))
+    }
 }
 
-impl TryFrom<proto::DiagnosticsReply> for api::Diagnostics {
-    type Error = WireError;
+/// A protobuf map cannot have enum keys, so the keys are the names of the enum's values.
+impl Wire<BTreeMap<String, u64>> for BTreeMap<api::FlowState, u64> {
+    fn into_proto(self) -> BTreeMap<String, u64> {
+        let named = self.into_iter().map(|(state, count)| {
+            let number: i32 = state.into_proto();
+            let state = proto::FlowState::try_from(number).unwrap_or_default();
+            (state.as_str_name().to_owned(), count)
+        });
+        named.collect()
+    }
 
-    fn try_from(reply: proto::DiagnosticsReply) -> WireResult<Self> {
-        let role = ROLES.iter().find(|(_, name)| *name == reply.role);
-        let flows_by_state = reply.flows_by_state.into_iter().map(|(state, count)| {
-            let state = proto::FlowState::from_str_name(&state).ok_or_else(|| {
-                WireError::new("flows_by_state", "contains an unknown flow state")
-            })?;
-            Ok((state.try_into()?, count))
+    fn from_proto(field: &'static str, counts: BTreeMap<String, u64>) -> WireResult<Self> {
+        let counts = counts.into_iter().map(|(name, count)| {
+            let state = proto::FlowState::from_str_name(&name)
+                .ok_or_else(|| WireError::new(field, "contains an unknown flow state"))?;
+            Ok((api::FlowState::from_proto(field, i32::from(state))?, count))
         });
-        let queues = reply.queues.into_iter().map(|queue| {
-            Ok(api::PeerQueue {
-                peer: parse_field("queues.peer", &queue.peer)?,
-                queued: queue.queued,
-                connected: queue.connected,
-                oldest_at: queue.oldest_at.map(timestamp),
-                last_error: queue.last_error,
-            })
-        });
-        let apps = reply.apps.into_iter().map(|app| api::AppInfo {
-            name: app.name,
-            version: app.version,
-        });
-        Ok(Self {
-            version: reply.version,
-            revision: reply.revision,
-            platform_version: reply.platform_version,
-            legal_name: parse_field("legal_name", &reply.legal_name)?,
-            instance: reply.instance,
-            role: required("role", role)?.0,
-            lease: reply.lease.map(|lease| api::Lease {
-                resource: lease.resource,
-                holder: lease.holder,
-                generation: lease.generation,
-                renewed_at: timestamp(lease.renewed_at),
-            }),
-            flows_by_state: flows_by_state.collect::<WireResult<_>>()?,
-            queues: queues.collect::<WireResult<_>>()?,
-            draining: reply.draining,
-            stops_when_drained: reply.stops_when_drained,
-            started_at: timestamp(reply.started_at),
-            apps: apps.collect(),
-        })
+        counts.collect()
     }
 }

@@ -45,7 +45,7 @@ const LOGIN_RETRY_DELAY: Duration = Duration::from_secs(15);
 const WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 
 /// The generated gRPC client on top of an authenticated [`Connection`].
-pub(super) type Stub = NodeRpcClient<Connection>;
+pub(crate) type Stub = NodeRpcClient<Connection>;
 
 /// The state of the client's connection to the node.
 #[derive(Clone)]
@@ -67,7 +67,7 @@ pub(super) enum ConnectionState {
 
 /// An HTTP/2 connection that adds the client's credentials to every request.
 #[derive(Clone)]
-pub(super) struct Connection {
+pub(crate) struct Connection {
     requests: http2::SendRequest<tonic::body::Body>,
     authorization: HeaderValue,
 }
@@ -215,10 +215,11 @@ impl Reconnector {
             let target = &self.targets[attempt % self.targets.len()];
             let started = Instant::now();
             let mut delay = Duration::ZERO;
+            let address = &target.address;
             match self.run_connection(target).await {
                 ConnectError::Transient(reason) => {
-                    tracing::debug!(address = %target.address, %reason, "RPC connection failed or closed");
-                    let reason = format!("{}: {reason}", target.address);
+                    tracing::debug!(%address, %reason, "RPC connection failed or closed");
+                    let reason = format!("{address}: {reason}");
                     // Keep reporting a rejected login until a login succeeds.
                     self.state_sender.send_if_modified(|state| {
                         let should_update = !matches!(state, ConnectionState::Rejected(_));
@@ -229,7 +230,7 @@ impl Reconnector {
                     });
                 }
                 ConnectError::Rejected(error) => {
-                    tracing::warn!(address = %target.address, %error, "the node rejected this client's login");
+                    tracing::warn!(%address, %error, "the node rejected this client's login");
                     self.state_sender
                         .send_replace(ConnectionState::Rejected(error));
                     delay = LOGIN_RETRY_DELAY;
@@ -255,7 +256,7 @@ impl Reconnector {
         let deadline = Instant::now() + self.options.connect_timeout;
         let stream = match timeout_at(deadline, self.open(target)).await {
             Ok(Ok(stream)) => stream,
-            Ok(Err(reason)) => return ConnectError::Transient(reason),
+            Ok(Err(error)) => return error,
             Err(_) => return ConnectError::Transient("timed out while connecting".to_owned()),
         };
         let handshake = http2::Builder::new(TokioExecutor::new())
@@ -282,7 +283,9 @@ impl Reconnector {
 
         let login = timeout_at(deadline, log_in(stub.clone(), target));
         let legal_name = tokio::select! {
-            close_result = &mut driver => return target.closed_before_login(disconnect_reason(close_result)),
+            close_result = &mut driver => {
+                return target.closed_before_login(disconnect_reason(close_result));
+            }
             response = login => match response {
                 Ok(Ok(legal_name)) => legal_name,
                 Ok(Err(connect_error)) => return connect_error,
@@ -303,7 +306,9 @@ impl Reconnector {
         });
         let reason = tokio::select! {
             close_result = driver => disconnect_reason(close_result),
-            () = self.switch_address.notified() => "this instance is not serving requests".to_owned(),
+            () = self.switch_address.notified() => {
+                "this instance is not serving requests".to_owned()
+            }
         };
         self.state_sender
             .send_replace(ConnectionState::Disconnected {
@@ -316,11 +321,12 @@ impl Reconnector {
         ConnectError::Transient(reason)
     }
 
-    async fn open(&self, target: &Target) -> Result<Box<dyn ByteStream>, String> {
+    async fn open(&self, target: &Target) -> Result<Box<dyn ByteStream>, ConnectError> {
+        let tcp_error = |error: std::io::Error| ConnectError::Transient(error.to_string());
         let tcp = TcpStream::connect((target.host.as_str(), target.port))
             .await
-            .map_err(|error| error.to_string())?;
-        tcp.set_nodelay(true).map_err(|error| error.to_string())?;
+            .map_err(tcp_error)?;
+        tcp.set_nodelay(true).map_err(tcp_error)?;
         let (Some(name), Some(tls)) = (&target.server_name, &self.options.tls) else {
             return Ok(Box::new(tcp));
         };
@@ -329,7 +335,9 @@ impl Reconnector {
         let stream = tokio_rustls::TlsConnector::from(Arc::new(config))
             .connect(name.clone(), tcp)
             .await
-            .map_err(|error| format!("the TLS handshake failed: {error}"))?;
+            .map_err(|error| {
+                ConnectError::Transient(format!("the TLS handshake failed: {error}"))
+            })?;
         Ok(Box::new(stream))
     }
 }

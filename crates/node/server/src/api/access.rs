@@ -14,6 +14,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_flow::FlowTrace;
 use quorate_identity::SecureHash;
+use quorate_rpc::methods::{CORDA_RPC_OPS, FLOW_MANAGER_RPC_OPS};
 use quorate_rpc::{ErrorCode, Method, Password, RpcError};
 
 /// The limit on a user's failed logins from an address that the user has not logged in from before.
@@ -48,12 +49,7 @@ const MAX_KNOWN_LOGINS: usize = 1024;
 /// The maximum length of a user name or password, in bytes.
 const MAX_CREDENTIAL_BYTES: usize = 1024;
 
-/// The Corda RPC interfaces that contain operations which Quorate also offers.
-const CORDA_RPC_OPS: &str = "net.corda.core.messaging.CordaRPCOps";
 const INTERNAL_RPC_OPS: &str = "net.corda.core.internal.messaging.InternalCordaRPCOps";
-const FLOW_MANAGER_RPC_OPS: &str = "net.corda.core.messaging.flows.FlowManagerRPCOps";
-const FLOW_RPC_OPS: &str = "net.corda.client.rpc.proxy.FlowRPCOps";
-const FLOW_STATUS_RPC_OPS: &str = "net.corda.client.rpc.proxy.NodeFlowStatusRpcOps";
 
 /// Pairs of Corda interfaces where the second also contains the operations of the first, because it
 /// extends the first or declared them in an earlier version.
@@ -65,65 +61,6 @@ const INTERFACE_ALIASES: [(&str, &str); 3] = [
         "net.corda.core.internal.messaging.FlowManagerRPCOps",
     ),
 ];
-
-/// Returns the Corda interface that an operation belongs to, or would belong to, and whether the
-/// operation is read-only.
-fn interface_of(method: Method) -> (&'static str, bool) {
-    use Method as M;
-    match method {
-        M::StartFlow
-        | M::RemoveClientId
-        | M::RemoveClientIdAsAdmin
-        | M::KillFlow
-        | M::UploadAttachment
-        | M::AcceptNewNetworkParameters
-        | M::SetFlowsDrainingModeEnabled
-        | M::Terminate => (CORDA_RPC_OPS, false),
-        M::ReattachFlowWithClientId
-        | M::FinishedFlowsWithClientIds
-        | M::FinishedFlowsWithClientIdsAsAdmin
-        | M::StateMachinesSnapshot
-        | M::StateMachinesFeed
-        | M::RegisteredFlows
-        | M::VaultQuery
-        | M::VaultTrack
-        | M::Transaction
-        | M::AttachmentExists
-        | M::QueryAttachments
-        | M::OpenAttachment
-        | M::NodeInfo
-        | M::NetworkMapSnapshot
-        | M::NetworkMapFeed
-        | M::NotaryIdentities
-        | M::NetworkParameters
-        | M::WellKnownPartyFromX500Name
-        | M::CurrentNodeTime
-        | M::NodeDiagnosticInfo
-        | M::IsFlowsDrainingModeEnabled => (CORDA_RPC_OPS, true),
-        M::DumpCheckpoints => (FLOW_MANAGER_RPC_OPS, true),
-        M::PauseFlow
-        | M::RetryFlow
-        | M::PauseAllFlows
-        | M::PauseAllHospitalizedFlows
-        | M::RetryAllPausedFlows
-        | M::RetryAllPausedHospitalizedFlows => (FLOW_RPC_OPS, false),
-        M::FlowStatus | M::HospitalSnapshot => (FLOW_STATUS_RPC_OPS, true),
-    }
-}
-
-/// Returns whether an operation can access the client ids of all users. A `*` wildcard never grants
-/// such an operation.
-fn is_admin_only(method: Method) -> bool {
-    matches!(
-        method,
-        Method::RemoveClientIdAsAdmin | Method::FinishedFlowsWithClientIdsAsAdmin
-    )
-}
-
-/// Returns the name of an operation and all of its aliases.
-fn method_names(method: Method) -> impl Iterator<Item = &'static str> {
-    std::iter::once(method.name()).chain(method.aliases().iter().copied())
-}
 
 /// An RPC user as defined in the node configuration.
 #[derive(Debug, Clone)]
@@ -228,14 +165,14 @@ impl Permissions {
         let name_is = |known: &str| interface.eq_ignore_ascii_case(known);
         let operation_is = |group: &str| operation.eq_ignore_ascii_case(group);
         let granted = Method::all().filter(|method| {
-            let (home_interface, is_read_only) = interface_of(*method);
+            let home_interface = method.spec().interface;
             let is_alias =
                 |&(original, other): &(&str, &str)| original == home_interface && name_is(other);
             let in_interface = name_is(home_interface) || INTERFACE_ALIASES.iter().any(is_alias);
             in_interface
                 && (operation_is("ALL")
-                    || is_read_only && operation_is("READ_ONLY")
-                    || method_names(*method).any(operation_is))
+                    || method.spec().read_only && operation_is("READ_ONLY")
+                    || method.names().any(operation_is))
         });
         let mut granted: Vec<_> = granted.map(|method| method.name().to_owned()).collect();
         if granted.is_empty() {
@@ -248,13 +185,15 @@ impl Permissions {
 
     /// Returns whether the user may invoke the operation.
     pub(super) fn may_invoke(&self, method: Method) -> bool {
-        let matches_pattern = || method_names(method).any(|name| self.invoke.matches(name));
-        self.all || self.is_granted_by_name(method) || !is_admin_only(method) && matches_pattern()
+        let matches_pattern = || method.names().any(|name| self.invoke.matches(name));
+        self.all
+            || self.is_granted_by_name(method)
+            || !method.spec().admin_only && matches_pattern()
     }
 
     /// Returns whether the operation is granted by its exact name, rather than by a wildcard.
     fn is_granted_by_name(&self, method: Method) -> bool {
-        method_names(method).any(|name| self.invoke.exact.contains(name))
+        method.names().any(|name| self.invoke.exact.contains(name))
     }
 
     /// Returns whether the user may start flows of this class and query their outcomes.
@@ -288,7 +227,7 @@ impl fmt::Debug for Caller {
 impl Caller {
     /// Returns an error that names the missing permission, unless the user may invoke the
     /// operation.
-    pub fn require(&self, method: Method) -> Result<(), RpcError> {
+    pub(super) fn require(&self, method: Method) -> Result<(), RpcError> {
         if self.permissions.may_invoke(method) {
             return Ok(());
         }
@@ -297,17 +236,11 @@ impl Caller {
 
     /// Returns an error that names the missing permission, unless the user may start the flow
     /// class.
-    pub fn require_start(&self, flow: &str) -> Result<(), RpcError> {
+    pub(super) fn require_start(&self, flow: &str) -> Result<(), RpcError> {
         if self.permissions.may_start(flow) {
             return Ok(());
         }
         Err(self.permission_denied(&format!("StartFlow.{flow}")))
-    }
-
-    /// Returns whether the user has the permission for this operation itself, which applies to
-    /// flows of any class.
-    pub fn may_invoke(&self, method: Method) -> bool {
-        self.permissions.may_invoke(method)
     }
 
     fn permission_denied(&self, permission: &str) -> RpcError {

@@ -4,204 +4,145 @@
 //! (backpressure), so a slow client holds at most one batch. A feed closes when the client
 //! disconnects or when this instance stops serving.
 
-use std::collections::VecDeque;
-use std::sync::Arc;
-
-use futures::stream::{self, Stream};
+use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use quorate_identity::SecureHash;
 use quorate_ledger::vault::Cursor;
-use quorate_rpc::{Method, RpcError, api};
-use quorate_runtime::Shutdown;
+use quorate_rpc::api::{self, WaitMillis};
+use quorate_rpc::methods::{Call, NetworkMapFeed, StateMachinesFeed, VaultTrack};
+use quorate_rpc::{Method, RpcError, RpcResult};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::access::Caller;
-use super::dispatcher::{self, MAX_WAIT, RpcDispatcher};
+use super::dispatcher::ServerState;
 
-/// A stream of vault updates that follow a cursor.
-pub(super) struct VaultFeed {
-    dispatcher: Arc<RpcDispatcher>,
-    shutdown: Shutdown,
-    cursor: Cursor,
-    buffered: VecDeque<api::VaultUpdate>,
-    finished: bool,
-    _permit: OwnedSemaphorePermit,
+/// A stream of updates. An error is always the last item.
+pub(super) type Feed<T> = BoxStream<'static, RpcResult<T>>;
+
+/// Repeats a long poll until it fails. `advance` moves the request past a response, and returns
+/// whether the client should receive that response.
+fn repeat_poll<C: Call>(
+    server: ServerState,
+    caller: Caller,
+    permit: OwnedSemaphorePermit,
+    first: C,
+    advance: fn(&mut C, &C::Response) -> bool,
+) -> Feed<C::Response> {
+    let state = (server, caller, permit, first);
+    let responses = stream::try_unfold(
+        state,
+        move |(server, caller, permit, mut request)| async move {
+            loop {
+                let response = server.poll(&caller, request.clone()).await?;
+                if advance(&mut request, &response) {
+                    return Ok(Some((response, (server, caller, permit, request))));
+                }
+            }
+        },
+    );
+    responses.boxed()
 }
 
-impl VaultFeed {
-    /// Opens a feed of the updates after the cursor `after`. If `after` is `None`, the feed starts
-    /// with the next update.
-    pub(super) async fn open(
-        dispatcher: &Arc<RpcDispatcher>,
-        caller: &Caller,
-        after: Option<Cursor>,
-        shutdown: Shutdown,
-    ) -> Result<Self, RpcError> {
-        let (cursor, permit) = dispatcher.open_vault_stream(caller, after).await?;
-        Ok(Self {
-            dispatcher: dispatcher.clone(),
-            shutdown,
-            cursor,
-            buffered: VecDeque::new(),
-            finished: false,
-            _permit: permit,
-        })
-    }
-
-    /// Returns the feed's current cursor.
-    pub(super) fn position(&self) -> Cursor {
-        self.cursor
-    }
-
-    async fn next(&mut self) -> Option<Result<api::VaultUpdate, RpcError>> {
-        loop {
-            if let Some(update) = self.buffered.pop_front() {
-                return Some(Ok(update));
-            }
-            if self.finished {
-                return None;
-            }
-            let result = tokio::select! {
-                result = self.dispatcher.next_vault_updates(self.cursor) => result,
-                () = self.shutdown.requested() => Err(dispatcher::stopping_error()),
-            };
-            match result {
-                Ok(batch) => {
-                    self.cursor = batch.cursor;
-                    self.buffered.extend(batch.updates);
-                }
-                Err(error) => {
-                    self.finished = true;
-                    return Some(Err(error));
-                }
-            }
+/// Opens a feed of the vault updates after `cursor`, or of future updates if it is `None`. Also
+/// returns the cursor at which the feed starts.
+pub(super) async fn vault(
+    server: ServerState,
+    caller: Caller,
+    cursor: Option<Cursor>,
+) -> RpcResult<(Cursor, Feed<api::VaultUpdate>)> {
+    let mut request = VaultTrack {
+        cursor,
+        limit: api::DEFAULT_UPDATES_PER_POLL,
+        wait_millis: WaitMillis::MAX,
+    };
+    let dispatcher = &server.dispatcher;
+    let start = async {
+        let probe = VaultTrack {
+            cursor: None,
+            limit: 1,
+            wait_millis: WaitMillis(0),
+        };
+        let latest = dispatcher.execute(&caller, probe).await?.cursor;
+        match cursor {
+            Some(cursor) if cursor > latest => Err(RpcError::invalid(format!(
+                "cursor {} is beyond the vault's latest update, which is {}",
+                cursor.0, latest.0
+            ))
+            .with_remedy(
+                "the cursor is from another node, or this node's database was restored from a \
+                 backup",
+            )),
+            cursor => Ok(cursor.unwrap_or(latest)),
         }
-    }
-
-    /// Converts the feed into a stream. An error is always the last item.
-    pub(super) fn into_stream(self) -> impl Stream<Item = Result<api::VaultUpdate, RpcError>> {
-        stream::unfold(self, |mut feed| async move {
-            let next = feed.next().await?;
-            Some((next, feed))
-        })
-    }
+    };
+    let opened = dispatcher.open_stream(
+        &caller,
+        Method::VaultTrack,
+        request.audit_parameters(),
+        start,
+    );
+    let (start, permit) = opened.await?;
+    request.cursor = Some(start);
+    let batches = repeat_poll(server, caller, permit, request, |request, batch| {
+        request.cursor = Some(batch.cursor);
+        !batch.updates.is_empty()
+    });
+    let updates = batches.map_ok(|batch| stream::iter(batch.updates).map(Ok));
+    Ok((start, updates.try_flatten().boxed()))
 }
 
-/// A stream of new and changed flows.
-pub(super) struct FlowFeed {
-    dispatcher: Arc<RpcDispatcher>,
-    shutdown: Shutdown,
+/// Opens a feed of the flow changes after `cursor`. With cursor 0, the feed starts with all
+/// unfinished flows.
+pub(super) async fn flows(
+    server: ServerState,
+    caller: Caller,
     cursor: u64,
-    finished: bool,
-    _permit: OwnedSemaphorePermit,
+) -> RpcResult<Feed<api::FlowUpdates>> {
+    let permit = open(&server, &caller, Method::StateMachinesFeed).await?;
+    let request = StateMachinesFeed {
+        cursor,
+        wait_millis: WaitMillis::MAX,
+    };
+    Ok(repeat_poll(
+        server,
+        caller,
+        permit,
+        request,
+        |request, updates| {
+            request.cursor = updates.cursor;
+            // Send even an empty snapshot, so that the client learns that no flows remain.
+            updates.all || !updates.flows.is_empty()
+        },
+    ))
 }
 
-impl FlowFeed {
-    /// Opens a feed of the flow changes after the cursor `after`. With cursor 0, the feed starts
-    /// with all unfinished flows.
-    pub(super) async fn open(
-        dispatcher: &Arc<RpcDispatcher>,
-        caller: &Caller,
-        after: u64,
-        shutdown: Shutdown,
-    ) -> Result<Self, RpcError> {
-        Ok(Self {
-            dispatcher: dispatcher.clone(),
-            shutdown,
-            cursor: after,
-            finished: false,
-            _permit: dispatcher
-                .open_watch_stream(caller, Method::StateMachinesFeed)
-                .await?,
-        })
-    }
-
-    async fn next(&mut self) -> Option<Result<api::FlowUpdates, RpcError>> {
-        while !self.finished {
-            let result = tokio::select! {
-                result = self.dispatcher.next_flow_updates(self.cursor, MAX_WAIT) => result,
-                () = self.shutdown.requested() => Err(dispatcher::stopping_error()),
-            };
-            match result {
-                Ok(updates) => {
-                    self.cursor = updates.cursor;
-                    // Send a full snapshot even if it is empty, so that the client learns that no
-                    // flows remain.
-                    if updates.all || !updates.flows.is_empty() {
-                        return Some(Ok(updates));
-                    }
-                }
-                Err(error) => {
-                    self.finished = true;
-                    return Some(Err(error));
-                }
-            }
-        }
-        None
-    }
-
-    /// Converts the feed into a stream. An error is always the last item.
-    pub(super) fn into_stream(self) -> impl Stream<Item = Result<api::FlowUpdates, RpcError>> {
-        stream::unfold(self, |mut feed| async move {
-            let next = feed.next().await?;
-            Some((next, feed))
-        })
-    }
-}
-
-/// A stream that yields the network map whenever it changes.
-pub(super) struct NetworkMapFeed {
-    dispatcher: Arc<RpcDispatcher>,
-    shutdown: Shutdown,
+/// Opens a feed that yields the network map whenever it changes. It starts with the current map,
+/// unless that has the hash `known`.
+pub(super) async fn network_map(
+    server: ServerState,
+    caller: Caller,
     known: Option<SecureHash>,
-    finished: bool,
-    _permit: OwnedSemaphorePermit,
+) -> RpcResult<Feed<api::NetworkMap>> {
+    let permit = open(&server, &caller, Method::NetworkMapFeed).await?;
+    let request = NetworkMapFeed {
+        hash: known,
+        wait_millis: WaitMillis::MAX,
+    };
+    Ok(repeat_poll(
+        server,
+        caller,
+        permit,
+        request,
+        |request, map| request.hash.replace(map.hash) != Some(map.hash),
+    ))
 }
 
-impl NetworkMapFeed {
-    /// Opens a feed that starts with the current network map, unless its hash equals `known`.
-    pub(super) async fn open(
-        dispatcher: &Arc<RpcDispatcher>,
-        caller: &Caller,
-        known: Option<SecureHash>,
-        shutdown: Shutdown,
-    ) -> Result<Self, RpcError> {
-        Ok(Self {
-            dispatcher: dispatcher.clone(),
-            shutdown,
-            known,
-            finished: false,
-            _permit: dispatcher
-                .open_watch_stream(caller, Method::NetworkMapFeed)
-                .await?,
-        })
-    }
-
-    async fn next(&mut self) -> Option<Result<api::NetworkMap, RpcError>> {
-        while !self.finished {
-            let next = tokio::select! {
-                next = self.dispatcher.next_network_map(self.known, MAX_WAIT) => next,
-                () = self.shutdown.requested() => Err(dispatcher::stopping_error()),
-            };
-            match next {
-                Ok(map) if Some(map.hash) == self.known => {}
-                Ok(map) => {
-                    self.known = Some(map.hash);
-                    return Some(Ok(map));
-                }
-                Err(error) => {
-                    self.finished = true;
-                    return Some(Err(error));
-                }
-            }
-        }
-        None
-    }
-
-    /// Converts the feed into a stream. An error is always the last item.
-    pub(super) fn into_stream(self) -> impl Stream<Item = Result<api::NetworkMap, RpcError>> {
-        stream::unfold(self, |mut feed| async move {
-            let next = feed.next().await?;
-            Some((next, feed))
-        })
-    }
+async fn open(
+    server: &ServerState,
+    caller: &Caller,
+    method: Method,
+) -> RpcResult<OwnedSemaphorePermit> {
+    let opened = server
+        .dispatcher
+        .open_stream(caller, method, String::new(), async { Ok(()) });
+    Ok(opened.await?.1)
 }

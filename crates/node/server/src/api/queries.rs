@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use quorate_flow::{ClientId, FlowId, FlowOutcome, FlowStatus};
 use quorate_identity::{Party, SecureHash, X500Name};
@@ -11,12 +10,14 @@ use quorate_ledger::vault::{Cursor, VaultQuery, VaultUpdate};
 use quorate_ledger::{
     AttachmentId, PLATFORM_VERSION, StateAndRef, Timestamp, TransactionState, TxId,
 };
-use quorate_rpc::{ErrorCode, RpcError, api};
+use quorate_rpc::methods::Operations;
+use quorate_rpc::{ErrorCode, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::Clock;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{AttachmentFilter, FlowRecord, Store};
 use tokio::sync::watch;
 
+use super::Caller;
 use crate::flows::applications::Applications;
 use crate::flows::driver::{failure_message, is_owner, rpc_origin};
 use crate::network::agreement::AgreementFollower;
@@ -44,8 +45,7 @@ pub(crate) struct InstanceInfo {
     pub(crate) started_at: Timestamp,
 }
 
-/// Implements the read-only methods of [`NodeOperations`](crate::api::NodeOperations). Cheap to
-/// clone.
+/// Implements the RPC methods that active and read-only instances share. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Queries {
     pub(crate) store: Store,
@@ -76,7 +76,7 @@ impl Queries {
         &self,
         user: Option<&str>,
         id: &ClientId,
-    ) -> Result<Option<FlowId>, RpcError> {
+    ) -> RpcResult<Option<FlowId>> {
         let found = self.store.flow_by_client_id(id).await;
         let found = found.map_err(|e| store_error(&e))?;
         let requester = user.map(rpc_origin);
@@ -85,10 +85,7 @@ impl Queries {
     }
 
     /// Returns the status of a flow as stored in the database.
-    pub(crate) async fn stored_flow(
-        &self,
-        flow: FlowId,
-    ) -> Result<Option<api::FlowStatus>, RpcError> {
+    pub(crate) async fn stored_flow(&self, flow: FlowId) -> RpcResult<Option<api::FlowStatus>> {
         let record = self.store.flow(flow).await.map_err(|e| store_error(&e))?;
         Ok(record.map(status_from_record))
     }
@@ -111,7 +108,7 @@ impl Queries {
         &self,
         after: Cursor,
         limit: usize,
-    ) -> Result<Option<api::VaultUpdates>, RpcError> {
+    ) -> RpcResult<Option<api::VaultUpdates>> {
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
         let updates = self.store.vault_updates_since(after, limit).await;
         let updates = updates.map_err(|e| store_error(&e))?;
@@ -124,11 +121,12 @@ impl Queries {
             }))
     }
 
-    pub(crate) async fn finished_flows_with_client_ids(
+    /// Lists the finished flows of `user`, or of all users.
+    async fn finished_flows_of(
         &self,
         user: Option<&str>,
         after: Option<api::ClientId>,
-    ) -> Result<Vec<api::FinishedFlow>, RpcError> {
+    ) -> RpcResult<Vec<api::FinishedFlow>> {
         let origin = user.map(rpc_origin);
         let mut last = after.as_ref().map(client_id).transpose()?;
         let mut records: Vec<FlowRecord> = Vec::new();
@@ -160,204 +158,12 @@ impl Queries {
             .collect())
     }
 
-    pub(crate) async fn dump_checkpoints(&self) -> Result<Vec<api::Checkpoint>, RpcError> {
-        let stored = self
-            .store
-            .unfinished_flows(None, MAX_DUMPED_CHECKPOINTS)
-            .await;
-        Ok(stored
-            .map_err(|e| store_error(&e))?
-            .flows
-            .into_iter()
-            .map(|checkpoint| {
-                let header: serde_json::Value =
-                    serde_json::from_slice(&checkpoint.header).unwrap_or_default();
-                let journal: Vec<BTreeMap<&str, String>> = checkpoint
-                    .entries
-                    .iter()
-                    .map(|(_, bytes)| quorate_flow::describe_entry(bytes))
-                    .collect();
-                api::Checkpoint {
-                    flow_id: api::FlowId::from_bytes(*checkpoint.flow.as_bytes()),
-                    class: checkpoint.start.class,
-                    content: serde_json::json!({
-                        "status": checkpoint.status.name(),
-                        "arguments": checkpoint.start.arguments,
-                        "progress": checkpoint.progress,
-                        "header": header,
-                        "journal": journal,
-                    }),
-                }
-            })
-            .collect())
-    }
-
-    pub(crate) async fn registered_flows(&self) -> Result<Vec<api::RegisteredFlow>, RpcError> {
-        let registry = &self.applications.registry;
-        let owners = self.applications.owners.iter();
-        Ok(owners
-            .map(|(name, app)| api::RegisteredFlow {
-                name: name.clone(),
-                app: app.clone(),
-                parties: registry
-                    .legal_names(name)
-                    .into_iter()
-                    .map(str::to_owned)
-                    .collect(),
-            })
-            .collect())
-    }
-
-    pub(crate) async fn vault_query(&self, query: VaultQuery) -> Result<api::VaultPage, RpcError> {
-        let page = self.store.vault_query(&query).await.map_err(|e| {
-            if e.is_transient() {
-                store_error(&e)
-            } else {
-                RpcError::new(ErrorCode::InvalidArgument, error_chain(&e))
-            }
-        })?;
-        Ok(api::VaultPage {
-            total: page.total,
-            number: page.number,
-            size: page.size,
-            states: page
-                .states
-                .into_iter()
-                .map(|row| {
-                    let content = self.read_state(&row.state.state);
-                    api::VaultState::new(row, content)
-                })
-                .collect(),
-        })
-    }
-
-    pub(crate) async fn vault_cursor(&self) -> Result<Cursor, RpcError> {
-        self.store.vault_cursor().await.map_err(|e| store_error(&e))
-    }
-
-    pub(crate) async fn transaction(&self, id: TxId) -> Result<api::Transaction, RpcError> {
-        let mut stored = self
-            .store
-            .transactions(&[id])
-            .await
-            .map_err(|e| store_error(&e))?;
-        let stored = stored.remove(&id).ok_or_else(|| {
-            RpcError::new(
-                ErrorCode::NotFound,
-                format!("transaction {id} is not in this node's database"),
-            )
-        })?;
-        Ok(api::Transaction::new(
-            stored.transaction,
-            stored.is_final,
-            Some(stored.recorded_at),
-            |state| self.read_state(state),
-        ))
-    }
-
-    pub(crate) async fn attachment_exists(&self, id: AttachmentId) -> Result<bool, RpcError> {
-        let missing = self.store.missing_attachments(&[id]).await;
-        Ok(missing.map_err(|e| store_error(&e))?.is_empty())
-    }
-
-    pub(crate) async fn query_attachments(
-        &self,
-        query: api::AttachmentQuery,
-    ) -> Result<Vec<api::AttachmentInfo>, RpcError> {
-        let filter = AttachmentFilter {
-            uploader: query.uploader,
-            from: query.from,
-            until: query.until,
-        };
-        let found = self.store.attachments(&filter).await;
-        let found = found.map_err(|e| store_error(&e))?.into_iter();
-        let infos = found.map(|record| api::AttachmentInfo {
-            id: record.id,
-            size: record.size,
-            uploader: record.uploader,
-            stored_at: record.stored_at,
-        });
-        Ok(infos.collect())
-    }
-
-    pub(crate) async fn open_attachment(&self, id: AttachmentId) -> Result<Vec<u8>, RpcError> {
-        let stored = self
-            .store
-            .attachment(&id)
-            .await
-            .map_err(|e| store_error(&e))?;
-        stored.map(|stored| stored.bytes).ok_or_else(|| {
-            RpcError::new(
-                ErrorCode::NotFound,
-                format!("attachment {id} is not in this node's database"),
-            )
-        })
-    }
-
-    pub(crate) async fn node_info(&self) -> Result<api::NodeInfo, RpcError> {
-        Ok(to_api_node_info(self.network.borrow().own()))
-    }
-
-    pub(crate) async fn network_map_snapshot(&self) -> Result<Vec<api::NodeInfo>, RpcError> {
-        Ok(to_api_node_infos(&self.network.borrow()))
-    }
-
-    pub(crate) async fn network_map_updates(
-        &self,
-        known: Option<SecureHash>,
-        wait: Duration,
-    ) -> Result<api::NetworkMap, RpcError> {
-        let mut network = self.network.clone();
-        let next_map = async {
-            loop {
-                let map = api::NetworkMap::new(to_api_node_infos(&network.borrow_and_update()));
-                if Some(map.hash) != known {
-                    return map;
-                }
-                if network.changed().await.is_err() {
-                    // The network map has stopped polling, so it will never change again.
-                    std::future::pending::<()>().await;
-                }
-            }
-        };
-        match tokio::time::timeout(wait, next_map).await {
-            Ok(map) => Ok(map),
-            Err(_) => Ok(api::NetworkMap::new(self.network_map_snapshot().await?)),
+    /// Returns `cursor`, or else the cursor of the latest vault update.
+    pub(crate) async fn cursor_or_latest(&self, cursor: Option<Cursor>) -> RpcResult<Cursor> {
+        match cursor {
+            Some(cursor) => Ok(cursor),
+            None => self.store.vault_cursor().await.map_err(|e| store_error(&e)),
         }
-    }
-
-    pub(crate) async fn notary_identities(&self) -> Result<Vec<Party>, RpcError> {
-        let network = self.network.borrow();
-        Ok(network
-            .notaries()
-            .iter()
-            .map(|notary| notary.identity.clone())
-            .collect())
-    }
-
-    /// Returns the current network parameters and any proposed update.
-    pub(crate) async fn network_parameters(&self) -> Result<api::NetworkParameters, RpcError> {
-        let agreement_state = self
-            .agreement
-            .load_state()
-            .await
-            .map_err(|e| store_error(&e))?;
-        let network = self.network.borrow();
-        // Fall back to the accepted proposal, because the proposal file may exist only on another
-        // instance.
-        let proposed = network.proposed_parameters().or(agreement_state.accepted());
-        let update = proposed.map(|proposal| api::ParametersUpdate {
-            hash: proposal.hash(),
-            parameters: proposal.parameters.clone(),
-            description: proposal.update.description.clone(),
-            update_deadline: proposal.update.update_deadline,
-            accepted: agreement_state.accepted() == Some(proposal),
-        });
-        Ok(api::NetworkParameters {
-            hash: network.parameters_hash(),
-            parameters: network.parameters().clone(),
-            update,
-        })
     }
 
     /// Returns the current network parameters proposal if its hash is `hash`, and a `NOT_FOUND`
@@ -365,7 +171,7 @@ impl Queries {
     pub(crate) fn proposed_parameters(
         &self,
         hash: SecureHash,
-    ) -> Result<Arc<ParametersProposal>, RpcError> {
+    ) -> RpcResult<Arc<ParametersProposal>> {
         let network = self.network.borrow();
         let reason = match network.proposed_parameters() {
             Some(proposal) if proposal.hash() == hash => return Ok(Arc::clone(proposal)),
@@ -385,15 +191,7 @@ impl Queries {
         ))
     }
 
-    pub(crate) async fn party_from_name(&self, name: X500Name) -> Result<Option<Party>, RpcError> {
-        Ok(self.network.borrow().party(&name).cloned())
-    }
-
-    pub(crate) async fn current_node_time(&self) -> Result<Timestamp, RpcError> {
-        Ok(self.now())
-    }
-
-    pub(crate) async fn is_flows_draining_mode(&self) -> Result<bool, RpcError> {
+    async fn is_draining(&self) -> RpcResult<bool> {
         let value = self
             .store
             .setting(DRAINING_SETTING)
@@ -404,7 +202,7 @@ impl Queries {
 
     /// Returns the diagnostics that can be read from the database. These do not include the status
     /// of peer connections.
-    pub(crate) async fn diagnostics(&self, role: api::Role) -> Result<api::Diagnostics, RpcError> {
+    pub(crate) async fn stored_diagnostics(&self, role: api::Role) -> RpcResult<api::Diagnostics> {
         let id = &self.instance_info;
         let lease = quorate_storage::lease::current(&self.store, &id.resource);
         let lease = lease.await.map_err(|e| store_error(&e))?;
@@ -440,11 +238,241 @@ impl Queries {
             }),
             flows_by_state: BTreeMap::new(),
             queues: queues.collect(),
-            draining: self.is_flows_draining_mode().await?,
+            draining: self.is_draining().await?,
             stops_when_drained: false,
             started_at: id.started_at,
             apps: apps.collect(),
         })
+    }
+}
+
+#[async_trait]
+impl Operations<Caller> for Queries {
+    async fn finished_flows(
+        &self,
+        caller: &Caller,
+        after: Option<api::ClientId>,
+    ) -> RpcResult<Vec<api::FinishedFlow>> {
+        self.finished_flows_of(Some(&caller.user), after).await
+    }
+
+    async fn finished_flows_as_admin(
+        &self,
+        _: &Caller,
+        after: Option<api::ClientId>,
+    ) -> RpcResult<Vec<api::FinishedFlow>> {
+        self.finished_flows_of(None, after).await
+    }
+
+    async fn dump_checkpoints(&self, _: &Caller) -> RpcResult<Vec<api::Checkpoint>> {
+        let stored = self
+            .store
+            .unfinished_flows(None, MAX_DUMPED_CHECKPOINTS)
+            .await;
+        Ok(stored
+            .map_err(|e| store_error(&e))?
+            .flows
+            .into_iter()
+            .map(|checkpoint| {
+                let header: serde_json::Value =
+                    serde_json::from_slice(&checkpoint.header).unwrap_or_default();
+                let journal: Vec<BTreeMap<&str, String>> = checkpoint
+                    .entries
+                    .iter()
+                    .map(|(_, bytes)| quorate_flow::describe_entry(bytes))
+                    .collect();
+                api::Checkpoint {
+                    flow_id: api::FlowId::from_bytes(*checkpoint.flow.as_bytes()),
+                    class: checkpoint.start.class,
+                    content: serde_json::json!({
+                        "status": checkpoint.status.name(),
+                        "arguments": checkpoint.start.arguments,
+                        "progress": checkpoint.progress,
+                        "header": header,
+                        "journal": journal,
+                    }),
+                }
+            })
+            .collect())
+    }
+
+    async fn registered_flows(&self, _: &Caller) -> RpcResult<Vec<api::RegisteredFlow>> {
+        let registry = &self.applications.registry;
+        let owners = self.applications.owners.iter();
+        Ok(owners
+            .map(|(name, app)| api::RegisteredFlow {
+                name: name.clone(),
+                app: app.clone(),
+                parties: registry
+                    .legal_names(name)
+                    .into_iter()
+                    .map(str::to_owned)
+                    .collect(),
+            })
+            .collect())
+    }
+
+    async fn vault_query(&self, _: &Caller, query: VaultQuery) -> RpcResult<api::VaultPage> {
+        let page = self.store.vault_query(&query).await.map_err(|e| {
+            if e.is_transient() {
+                store_error(&e)
+            } else {
+                RpcError::new(ErrorCode::InvalidArgument, error_chain(&e))
+            }
+        })?;
+        Ok(api::VaultPage {
+            total: page.total,
+            number: page.number,
+            size: page.size,
+            states: page
+                .states
+                .into_iter()
+                .map(|row| {
+                    let content = self.read_state(&row.state.state);
+                    api::VaultState::new(row, content)
+                })
+                .collect(),
+        })
+    }
+
+    async fn transaction(&self, _: &Caller, id: TxId) -> RpcResult<api::Transaction> {
+        let mut stored = self
+            .store
+            .transactions(&[id])
+            .await
+            .map_err(|e| store_error(&e))?;
+        let stored = stored.remove(&id).ok_or_else(|| {
+            RpcError::new(
+                ErrorCode::NotFound,
+                format!("transaction {id} is not in this node's database"),
+            )
+        })?;
+        Ok(api::Transaction::new(
+            stored.transaction,
+            stored.is_final,
+            Some(stored.recorded_at),
+            |state| self.read_state(state),
+        ))
+    }
+
+    async fn attachment_exists(&self, _: &Caller, id: AttachmentId) -> RpcResult<bool> {
+        let missing = self.store.missing_attachments(&[id]).await;
+        Ok(missing.map_err(|e| store_error(&e))?.is_empty())
+    }
+
+    async fn query_attachments(
+        &self,
+        _: &Caller,
+        query: api::AttachmentQuery,
+    ) -> RpcResult<Vec<api::AttachmentInfo>> {
+        let filter = AttachmentFilter {
+            uploader: query.uploader,
+            from: query.from,
+            until: query.until,
+        };
+        let found = self.store.attachments(&filter).await;
+        let found = found.map_err(|e| store_error(&e))?.into_iter();
+        let infos = found.map(|record| api::AttachmentInfo {
+            id: record.id,
+            size: record.size,
+            uploader: record.uploader,
+            stored_at: record.stored_at,
+        });
+        Ok(infos.collect())
+    }
+
+    async fn open_attachment(&self, _: &Caller, id: AttachmentId) -> RpcResult<Vec<u8>> {
+        let stored = self
+            .store
+            .attachment(&id)
+            .await
+            .map_err(|e| store_error(&e))?;
+        stored.map(|stored| stored.bytes).ok_or_else(|| {
+            RpcError::new(
+                ErrorCode::NotFound,
+                format!("attachment {id} is not in this node's database"),
+            )
+        })
+    }
+
+    async fn node_info(&self, _: &Caller) -> RpcResult<api::NodeInfo> {
+        Ok(to_api_node_info(self.network.borrow().own()))
+    }
+
+    async fn network_map_snapshot(&self, _: &Caller) -> RpcResult<Vec<api::NodeInfo>> {
+        Ok(to_api_node_infos(&self.network.borrow()))
+    }
+
+    async fn network_map_updates(
+        &self,
+        _: &Caller,
+        known: Option<SecureHash>,
+        wait: api::WaitMillis,
+    ) -> RpcResult<api::NetworkMap> {
+        let mut network = self.network.clone();
+        let next_map = async {
+            loop {
+                let map = api::NetworkMap::new(to_api_node_infos(&network.borrow_and_update()));
+                if Some(map.hash) != known {
+                    return map;
+                }
+                if network.changed().await.is_err() {
+                    // The network map has stopped polling, so it will never change again.
+                    std::future::pending::<()>().await;
+                }
+            }
+        };
+        match tokio::time::timeout(wait.duration(), next_map).await {
+            Ok(map) => Ok(map),
+            Err(_) => Ok(api::NetworkMap::new(to_api_node_infos(
+                &self.network.borrow(),
+            ))),
+        }
+    }
+
+    async fn notary_identities(&self, _: &Caller) -> RpcResult<Vec<Party>> {
+        let network = self.network.borrow();
+        Ok(network
+            .notaries()
+            .iter()
+            .map(|notary| notary.identity.clone())
+            .collect())
+    }
+
+    async fn network_parameters(&self, _: &Caller) -> RpcResult<api::NetworkParameters> {
+        let agreement_state = self
+            .agreement
+            .load_state()
+            .await
+            .map_err(|e| store_error(&e))?;
+        let network = self.network.borrow();
+        // Fall back to the accepted proposal, because the proposal file may exist only on another
+        // instance.
+        let proposed = network.proposed_parameters().or(agreement_state.accepted());
+        let update = proposed.map(|proposal| api::ParametersUpdate {
+            hash: proposal.hash(),
+            parameters: proposal.parameters.clone(),
+            description: proposal.update.description.clone(),
+            update_deadline: proposal.update.update_deadline,
+            accepted: agreement_state.accepted() == Some(proposal),
+        });
+        Ok(api::NetworkParameters {
+            hash: network.parameters_hash(),
+            parameters: network.parameters().clone(),
+            update,
+        })
+    }
+
+    async fn party_from_name(&self, _: &Caller, name: X500Name) -> RpcResult<Option<Party>> {
+        Ok(self.network.borrow().party(&name).cloned())
+    }
+
+    async fn current_node_time(&self, _: &Caller) -> RpcResult<Timestamp> {
+        Ok(self.now())
+    }
+
+    async fn is_flows_draining_mode(&self, _: &Caller) -> RpcResult<bool> {
+        self.is_draining().await
     }
 }
 
@@ -498,13 +526,13 @@ pub(crate) fn to_api_flow_state(status: FlowStatus) -> api::FlowState {
     }
 }
 
-pub(crate) fn flow_id(id: &api::FlowId) -> Result<FlowId, RpcError> {
+pub(crate) fn flow_id(id: &api::FlowId) -> RpcResult<FlowId> {
     id.as_str().parse().map_err(|e: quorate_flow::IdError| {
         RpcError::new(ErrorCode::InvalidArgument, e.to_string())
     })
 }
 
-pub(crate) fn client_id(id: &api::ClientId) -> Result<ClientId, RpcError> {
+pub(crate) fn client_id(id: &api::ClientId) -> RpcResult<ClientId> {
     ClientId::new(id.as_str()).map_err(|e| RpcError::new(ErrorCode::InvalidArgument, e.to_string()))
 }
 

@@ -37,7 +37,7 @@ async fn calls_are_audited_without_secrets() {
         .await
         .unwrap();
     flow.result(TIMEOUT).await.unwrap();
-    admin.vault_query(&VaultQuery::default()).await.unwrap();
+    admin.vault_query(VaultQuery::default()).await.unwrap();
     admin.set_flows_draining_mode(false).await.unwrap();
     let web = a.addresses.web.unwrap();
     let (status, _) = http(web, "GET", "/api/v1/node", Some("admin:secret"), "").await;

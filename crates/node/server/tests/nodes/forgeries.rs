@@ -25,7 +25,7 @@ async fn forged_transactions_are_rejected_and_not_stored() {
         .start_all(["PartyA", "PartyB", "Notary", "OtherNotary"])
         .await;
     let (client_a, client_b) = (a.client().await, b.client().await);
-    let victim = client_b.party_from_name(&name("PartyB")).await.unwrap();
+    let victim = client_b.party_from_name(name("PartyB")).await.unwrap();
     let victim = victim.unwrap();
     let notary_party = client_b.notary_identities().await.unwrap().remove(0);
     let key = KeyPair::generate(SignatureScheme::Ed25519);
@@ -168,7 +168,7 @@ async fn forged_transactions_are_rejected_and_not_stored() {
     assert!(error.contains("does not express consent"), "{error}");
     assert!(!client_b.attachment_exists(file).await.unwrap());
     let everything = VaultQuery::new(Criteria::All);
-    assert_eq!(client_b.vault_query(&everything).await.unwrap().total, 0);
+    assert_eq!(client_b.vault_query(everything).await.unwrap().total, 0);
 
     // A counterparty forwards a transaction padded with the maximum number of signatures. The
     // notary's signature must still be added.

@@ -386,7 +386,7 @@ async fn new_party_is_discovered_at_runtime() {
     let (client_a, client_b) = (a.client().await, b.client().await);
     issue(&client_a, "10").await;
     assert_eq!(
-        client_a.party_from_name(&name("PartyB")).await.unwrap(),
+        client_a.party_from_name(name("PartyB")).await.unwrap(),
         None
     );
     assert_eq!(client_a.network_map_snapshot().await.unwrap().len(), 2);
@@ -412,7 +412,7 @@ async fn new_party_is_discovered_at_runtime() {
     }
     eventually("the node has read the file", || async {
         client_a
-            .party_from_name(&name("PartyB"))
+            .party_from_name(name("PartyB"))
             .await
             .unwrap()
             .is_some()
@@ -477,7 +477,7 @@ async fn peer_introduces_unknown_party() {
     let file = node_info_file(&name("PartyC"));
     std::fs::write(directory.join("additional-node-infos").join(file), b"").unwrap();
     eventually("the node has seen the empty file", || async {
-        let found = client_b.party_from_name(&name("PartyC")).await.unwrap();
+        let found = client_b.party_from_name(name("PartyC")).await.unwrap();
         found.is_none()
     })
     .await;

@@ -62,7 +62,7 @@ async fn validating_notary_prevents_double_spends() {
         criteria: Criteria::All,
         ..VaultQuery::default()
     };
-    assert_eq!(client.vault_query(&everything).await.unwrap().total, 0);
+    assert_eq!(client.vault_query(everything).await.unwrap().total, 0);
     assert!(client.flows().await.unwrap().is_empty());
     node.stop().await;
 }

@@ -48,11 +48,11 @@ async fn pay_and_check_vaults(world: TestNetwork) {
         criteria: Criteria::Status(StateStatus::Consumed),
         ..VaultQuery::default()
     };
-    let page = client_a.vault_query(&consumed).await.unwrap();
+    let page = client_a.vault_query(consumed.clone()).await.unwrap();
     assert_eq!(page.total, 1);
     assert_eq!(page.states[0].state.reference.tx, issued);
     assert_eq!(page.states[0].consumed_by, Some(paid));
-    assert_eq!(client_b.vault_query(&consumed).await.unwrap().total, 0);
+    assert_eq!(client_b.vault_query(consumed).await.unwrap().total, 0);
 
     // Pay everything back, then try to overspend.
     pay(&client_b, "30.50", "PartyA").await.unwrap();

@@ -527,7 +527,7 @@ pub(crate) async fn balance(client: &Client) -> i64 {
             page: PageRequest { number, size: 500 },
             ..VaultQuery::default()
         };
-        let page = client.vault_query(&query).await.unwrap();
+        let page = client.vault_query(query).await.unwrap();
         for state in &page.states {
             let cash = state.state.read::<quorate_cash::Cash>().unwrap();
             sum += cash.amount.quantity;

@@ -10,14 +10,15 @@ use quorate_identity::{KeyPair, Party, SecureHash, X500Name};
 use quorate_ledger::network;
 use quorate_ledger::vault::{Cursor, StateStatus, VaultQuery};
 use quorate_ledger::{
-    AttachmentId, ContractRef, StateAndRef, StateRef, Timestamp, TransactionState, TxId,
+    AttachmentId, Command, ContractRef, SignedTransaction, StateAndRef, StateRef, Timestamp,
+    TransactionBuilder, TransactionState, TxId,
 };
 use quorate_node::api::{
-    self, Caller, ListenOptions, NodeOperations, RpcFuture, RpcOptions, RpcServer, RpcUser, Users,
-    WebServer,
+    self, Caller, ListenOptions, NodeOperations, RpcOptions, RpcServer, RpcUser, Users, WebServer,
 };
 use quorate_rpc::api::*;
-use quorate_rpc::{Client, ErrorCode, Options, Password, RpcError};
+use quorate_rpc::methods::Operations;
+use quorate_rpc::{Client, ErrorCode, Options, Password, RpcError, RpcResult, async_trait};
 use quorate_runtime::{Clock, Entropy, Tasks, Traces};
 use quorate_testkit::logs;
 use quorate_testkit::ports::free_port;
@@ -47,6 +48,16 @@ pub(crate) fn state(n: u64, data: Vec<u8>) -> State {
     };
     let reference = StateRef::new(TxId::new(SecureHash::sha256(&n.to_be_bytes())), 0);
     State::new(StateAndRef::new(state, reference), Some(json!({ "n": n })))
+}
+
+/// The only transaction that the fake node has.
+pub(crate) fn transaction() -> Transaction {
+    let wire = TransactionBuilder::new(party("Notary"))
+        .add_output(state(1, vec![1]).to_ledger().state)
+        .add_command(Command::new("test.Issue", [party("PartyA").owning_key]))
+        .build([1; 32]);
+    let signed = SignedTransaction::unsigned(wire.unwrap());
+    Transaction::new(signed, true, Some(Timestamp::from_micros(3)), |_| None)
 }
 
 /// An entry of the network map.
@@ -212,118 +223,36 @@ pub(crate) struct FakeNode {
     first_cursor: u64,
 }
 
-fn respond<'a, T: Send + 'a>(value: Result<T, RpcError>) -> RpcFuture<'a, T> {
-    Box::pin(async move { value })
-}
-
-impl NodeOperations for FakeNode {
-    fn ready(&self) -> Result<(), RpcError> {
-        if self.serving.load(Ordering::SeqCst) {
-            return Ok(());
-        }
-        Err(RpcError::new(
-            ErrorCode::NotReady,
-            "this instance is on standby",
-        ))
-    }
-
-    fn start_flow<'a>(
-        &'a self,
-        caller: &'a Caller,
-        request: StartFlow,
-    ) -> RpcFuture<'a, FlowHandle> {
-        Box::pin(async move {
-            if request.flow == "test.Stuck" {
-                std::future::pending::<()>().await;
-            }
-            if !request.flow.starts_with("test.") && request.flow != "quorate.CheckNotary" {
-                return Err(
-                    RpcError::not_found(format!("there is no flow '{}'", request.flow))
-                        .with_remedy("there is: test.Hold"),
-                );
-            }
-            assert!(!caller.user.is_empty());
-            self.shared.change(|tables| {
-                if let Some(id) = &request.client_id
-                    && let Some(flow) = tables.flow_by_client_id(None, id)
-                {
-                    let reject = |code| Err(RpcError::new(code, "the client id is taken"));
-                    if tables.flow_by_client_id(Some(&caller.user), id).is_none() {
-                        return reject(ErrorCode::PermissionDenied);
-                    }
-                    let requested = Some(request.arguments.to_string());
-                    if (&flow.class, &flow.progress) != (&request.flow, &requested) {
-                        return reject(ErrorCode::Conflict);
-                    }
-                    return Ok(FlowHandle {
-                        flow_id: flow.flow_id.clone(),
-                        client_id: request.client_id.clone(),
-                        reattached: true,
-                    });
-                }
-                let n = self.shared.started.fetch_add(1, Ordering::SeqCst) as u8;
-                let id = FlowId::from_bytes([n; 16]);
-                if let Some(client) = &request.client_id {
-                    let owner = caller.user.to_string();
-                    tables
-                        .by_client_id
-                        .insert(client.clone(), (owner, id.clone()));
-                }
-                let flow = FlowStatus {
-                    flow_id: id.clone(),
-                    class: request.flow,
-                    client_id: request.client_id.clone(),
-                    state: FlowState::Running,
-                    progress: Some(request.arguments.to_string()),
-                    waiting_for: None,
-                    started_at: Timestamp::from_micros(1_000_000),
-                    finished_at: None,
-                    result: None,
-                    error: None,
-                    owner: Some("machine-1".into()),
-                };
-                tables.flows.insert(id.clone(), flow.clone());
-                tables.changes.push(flow);
-                Ok(FlowHandle {
-                    flow_id: id,
-                    client_id: request.client_id,
-                    reattached: false,
-                })
-            })
-        })
-    }
-
-    fn flow_status<'a>(
-        &'a self,
-        user: &'a str,
+impl FakeNode {
+    async fn wait_for_flow(
+        &self,
+        user: &str,
         key: FlowKey,
         wait: Duration,
-    ) -> RpcFuture<'a, FlowStatus> {
-        Box::pin(async move {
-            self.shared
-                .status_queries
-                .send_modify(|requested| *requested += 1);
-            let minimum = self.shared.min_status_queries.load(Ordering::SeqCst);
-            let mut status_queries = self.shared.status_queries.subscribe();
-            let _ = status_queries
-                .wait_for(|requested| *requested >= minimum)
-                .await;
-            let find = |tables: &Tables| {
-                let found = match &key {
-                    FlowKey::Flow(id) => tables.flows.get(id),
-                    FlowKey::Client(id) => tables.flow_by_client_id(Some(user), id),
-                };
-                found.cloned()
+    ) -> RpcResult<FlowStatus> {
+        self.shared
+            .status_queries
+            .send_modify(|requested| *requested += 1);
+        let minimum = self.shared.min_status_queries.load(Ordering::SeqCst);
+        let mut status_queries = self.shared.status_queries.subscribe();
+        let _ = status_queries
+            .wait_for(|requested| *requested >= minimum)
+            .await;
+        let find = |tables: &Tables| {
+            let found = match &key {
+                FlowKey::Flow(id) => tables.flows.get(id),
+                FlowKey::Client(id) => tables.flow_by_client_id(Some(user), id),
             };
-            let now = find(&self.shared.tables.lock().unwrap());
-            let now = now.ok_or_else(|| RpcError::not_found(format!("{key} is not known")))?;
-            let ended = |tables: &Tables| find(tables).filter(|flow| flow.state.is_finished());
-            Ok(self.shared.wait(wait, ended).await.unwrap_or(now))
-        })
+            found.cloned()
+        };
+        let now = find(&self.shared.tables.lock().unwrap());
+        let now = now.ok_or_else(|| RpcError::not_found(format!("{key} is not known")))?;
+        let ended = |tables: &Tables| find(tables).filter(|flow| flow.state.is_finished());
+        Ok(self.shared.wait(wait, ended).await.unwrap_or(now))
     }
 
-    fn remove_client_id<'a>(&'a self, user: Option<&'a str>, id: ClientId) -> RpcFuture<'a, bool> {
-        respond(self.shared.change(|tables| {
+    fn forget_client_id(&self, user: Option<&str>, id: ClientId) -> RpcResult<bool> {
+        self.shared.change(|tables| {
             match tables.flow_by_client_id(user, &id) {
                 None => return Ok(false),
                 Some(flow) if !flow.state.is_finished() => {
@@ -333,15 +262,15 @@ impl NodeOperations for FakeNode {
             }
             let removed = tables.by_client_id.remove(&id);
             Ok(removed.is_some_and(|(_, flow)| tables.flows.remove(&flow).is_some()))
-        }))
+        })
     }
 
     /// Returns one flow per page, to exercise pagination.
-    fn finished_flows_with_client_ids<'a>(
-        &'a self,
-        user: Option<&'a str>,
+    fn finished_flows_of(
+        &self,
+        user: Option<&str>,
         after: Option<ClientId>,
-    ) -> RpcFuture<'a, Vec<FinishedFlow>> {
+    ) -> RpcResult<Vec<FinishedFlow>> {
         let tables = self.shared.tables.lock().unwrap();
         let finished = tables.by_client_id.keys().filter_map(|client_id| {
             let flow = tables.flow_by_client_id(user, client_id)?;
@@ -354,39 +283,163 @@ impl NodeOperations for FakeNode {
             })
         });
         let mut later = finished.filter(|flow| Some(&flow.client_id) > after.as_ref());
-        respond(Ok(later.next().into_iter().collect()))
+        Ok(later.next().into_iter().collect())
     }
+}
 
-    fn flows(&self) -> RpcFuture<'_, Vec<FlowStatus>> {
-        respond(Ok(self.shared.tables.lock().unwrap().running()))
+impl NodeOperations for FakeNode {
+    fn ready(&self) -> RpcResult<()> {
+        if self.serving.load(Ordering::SeqCst) {
+            return Ok(());
+        }
+        Err(RpcError::new(
+            ErrorCode::NotReady,
+            "this instance is on standby",
+        ))
     }
+}
 
-    fn flow_updates(&self, after: u64, wait: Duration) -> RpcFuture<'_, FlowUpdates> {
-        Box::pin(async move {
-            let updates = |cursor, all, flows| FlowUpdates { cursor, all, flows };
-            let found = self.shared.wait(wait, |tables| {
-                let cursor = self.first_cursor + tables.changes.len() as u64;
-                let known = after.checked_sub(self.first_cursor);
-                let updates_since = known.and_then(|known| tables.changes.get(known as usize..));
-                let Some(updates_since) = updates_since else {
-                    return Some(updates(cursor, true, tables.running()));
-                };
-                // Report each flow once, in its latest state.
-                let updates_since: BTreeMap<_, _> = updates_since
-                    .iter()
-                    .map(|flow| (&flow.flow_id, flow))
-                    .collect();
-                let flows: Vec<_> = updates_since.into_values().cloned().collect();
-                (!flows.is_empty()).then(|| updates(cursor, false, flows))
-            });
-            let nothing = updates(after, false, Vec::new());
-            Ok(found.await.unwrap_or(nothing))
+/// A method that is not listed here returns `UNIMPLEMENTED`.
+#[async_trait]
+impl Operations<Caller> for FakeNode {
+    async fn start_flow(&self, caller: &Caller, request: StartFlow) -> RpcResult<FlowHandle> {
+        if request.flow == "test.Stuck" {
+            std::future::pending::<()>().await;
+        }
+        if !request.flow.starts_with("test.") && request.flow != "quorate.CheckNotary" {
+            return Err(
+                RpcError::not_found(format!("there is no flow '{}'", request.flow))
+                    .with_remedy("there is: test.Hold"),
+            );
+        }
+        assert!(!caller.user.is_empty());
+        self.shared.change(|tables| {
+            if let Some(id) = &request.client_id
+                && let Some(flow) = tables.flow_by_client_id(None, id)
+            {
+                let reject = |code| Err(RpcError::new(code, "the client id is taken"));
+                if tables.flow_by_client_id(Some(&caller.user), id).is_none() {
+                    return reject(ErrorCode::PermissionDenied);
+                }
+                let requested = Some(request.arguments.to_string());
+                if (&flow.class, &flow.progress) != (&request.flow, &requested) {
+                    return reject(ErrorCode::Conflict);
+                }
+                return Ok(FlowHandle {
+                    flow_id: flow.flow_id.clone(),
+                    client_id: request.client_id.clone(),
+                    reattached: true,
+                });
+            }
+            let n = self.shared.started.fetch_add(1, Ordering::SeqCst) as u8;
+            let id = FlowId::from_bytes([n; 16]);
+            if let Some(client) = &request.client_id {
+                let owner = caller.user.to_string();
+                tables
+                    .by_client_id
+                    .insert(client.clone(), (owner, id.clone()));
+            }
+            let flow = FlowStatus {
+                flow_id: id.clone(),
+                class: request.flow,
+                client_id: request.client_id.clone(),
+                state: FlowState::Running,
+                progress: Some(request.arguments.to_string()),
+                waiting_for: None,
+                started_at: Timestamp::from_micros(1_000_000),
+                finished_at: None,
+                result: None,
+                error: None,
+                owner: Some("machine-1".into()),
+            };
+            tables.flows.insert(id.clone(), flow.clone());
+            tables.changes.push(flow);
+            Ok(FlowHandle {
+                flow_id: id,
+                client_id: request.client_id,
+                reattached: false,
+            })
         })
     }
 
-    fn kill_flow(&self, flow: FlowId) -> RpcFuture<'_, bool> {
-        respond(Ok(self.shared.change(|tables| {
-            match tables.flows.get_mut(&flow) {
+    async fn flow_status(
+        &self,
+        caller: &Caller,
+        id: FlowId,
+        wait: WaitMillis,
+    ) -> RpcResult<FlowStatus> {
+        let key = FlowKey::Flow(id);
+        self.wait_for_flow(&caller.user, key, wait.duration()).await
+    }
+
+    async fn flow_status_by_client_id(
+        &self,
+        caller: &Caller,
+        id: ClientId,
+        wait: WaitMillis,
+    ) -> RpcResult<FlowStatus> {
+        let key = FlowKey::Client(id);
+        self.wait_for_flow(&caller.user, key, wait.duration()).await
+    }
+
+    async fn remove_client_id(&self, caller: &Caller, id: ClientId) -> RpcResult<bool> {
+        self.forget_client_id(Some(&caller.user), id)
+    }
+
+    async fn remove_client_id_as_admin(&self, _: &Caller, id: ClientId) -> RpcResult<bool> {
+        self.forget_client_id(None, id)
+    }
+
+    async fn finished_flows(
+        &self,
+        caller: &Caller,
+        after: Option<ClientId>,
+    ) -> RpcResult<Vec<FinishedFlow>> {
+        self.finished_flows_of(Some(&caller.user), after)
+    }
+
+    async fn finished_flows_as_admin(
+        &self,
+        _: &Caller,
+        after: Option<ClientId>,
+    ) -> RpcResult<Vec<FinishedFlow>> {
+        self.finished_flows_of(None, after)
+    }
+
+    async fn flows(&self, _: &Caller) -> RpcResult<Vec<FlowStatus>> {
+        Ok(self.shared.tables.lock().unwrap().running())
+    }
+
+    async fn flow_updates(
+        &self,
+        _: &Caller,
+        after: u64,
+        wait: WaitMillis,
+    ) -> RpcResult<FlowUpdates> {
+        let updates = |cursor, all, flows| FlowUpdates { cursor, all, flows };
+        let found = self.shared.wait(wait.duration(), |tables| {
+            let cursor = self.first_cursor + tables.changes.len() as u64;
+            let known = after.checked_sub(self.first_cursor);
+            let updates_since = known.and_then(|known| tables.changes.get(known as usize..));
+            let Some(updates_since) = updates_since else {
+                return Some(updates(cursor, true, tables.running()));
+            };
+            // Report each flow once, in its latest state.
+            let updates_since: BTreeMap<_, _> = updates_since
+                .iter()
+                .map(|flow| (&flow.flow_id, flow))
+                .collect();
+            let flows: Vec<_> = updates_since.into_values().cloned().collect();
+            (!flows.is_empty()).then(|| updates(cursor, false, flows))
+        });
+        let nothing = updates(after, false, Vec::new());
+        Ok(found.await.unwrap_or(nothing))
+    }
+
+    async fn kill_flow(&self, _: &Caller, flow: FlowId) -> RpcResult<bool> {
+        Ok(self
+            .shared
+            .change(|tables| match tables.flows.get_mut(&flow) {
                 Some(flow) if !flow.state.is_finished() => {
                     flow.state = FlowState::Killed;
                     let flow = flow.clone();
@@ -394,24 +447,35 @@ impl NodeOperations for FakeNode {
                     true
                 }
                 _ => false,
-            }
-        })))
+            }))
     }
 
-    fn pause_flow(&self, _: FlowId) -> RpcFuture<'_, bool> {
-        respond(Ok(false))
+    async fn pause_flow(&self, _: &Caller, _: FlowId) -> RpcResult<bool> {
+        Ok(false)
     }
 
-    fn retry_flow(&self, _: FlowId) -> RpcFuture<'_, bool> {
-        respond(Ok(false))
+    async fn retry_flow(&self, _: &Caller, _: FlowId) -> RpcResult<bool> {
+        Ok(false)
     }
 
-    fn control_flows(&self, action: FlowControl) -> RpcFuture<'_, u64> {
-        respond(Ok(action as u64))
+    async fn pause_all_flows(&self, _: &Caller) -> RpcResult<u64> {
+        Ok(FlowControl::PauseAll as u64)
+    }
+
+    async fn pause_all_hospitalized_flows(&self, _: &Caller) -> RpcResult<u64> {
+        Ok(FlowControl::PauseAllHospitalized as u64)
+    }
+
+    async fn retry_all_paused_flows(&self, _: &Caller) -> RpcResult<u64> {
+        Ok(FlowControl::RetryAllPaused as u64)
+    }
+
+    async fn retry_all_paused_hospitalized_flows(&self, _: &Caller) -> RpcResult<u64> {
+        Ok(FlowControl::RetryAllPausedHospitalized as u64)
     }
 
     /// Returns one fixed record, followed by one record per started flow.
-    fn hospital(&self) -> RpcFuture<'_, Vec<HospitalRecord>> {
+    async fn hospital(&self, _: &Caller) -> RpcResult<Vec<HospitalRecord>> {
         let record = |flow_id, error| HospitalRecord {
             flow_id,
             class: "test.Ill".into(),
@@ -425,11 +489,11 @@ impl NodeOperations for FakeNode {
         let tables = self.shared.tables.lock().unwrap();
         let started = tables.flows.values().cloned();
         let started = started.map(|flow| record(flow.flow_id, flow.progress.unwrap_or_default()));
-        respond(Ok(std::iter::once(first).chain(started).collect()))
+        Ok(std::iter::once(first).chain(started).collect())
     }
 
     /// Returns one fixed checkpoint, followed by one checkpoint per started flow.
-    fn dump_checkpoints(&self) -> RpcFuture<'_, Vec<Checkpoint>> {
+    async fn dump_checkpoints(&self, _: &Caller) -> RpcResult<Vec<Checkpoint>> {
         let checkpoint = |flow_id, content| Checkpoint {
             flow_id,
             class: "test.Ill".into(),
@@ -439,19 +503,19 @@ impl NodeOperations for FakeNode {
         let tables = self.shared.tables.lock().unwrap();
         let started = tables.flows.values().cloned();
         let started = started.map(|flow| checkpoint(flow.flow_id, json!(flow.progress)));
-        respond(Ok(std::iter::once(first).chain(started).collect()))
+        Ok(std::iter::once(first).chain(started).collect())
     }
 
-    fn registered_flows(&self) -> RpcFuture<'_, Vec<RegisteredFlow>> {
+    async fn registered_flows(&self, _: &Caller) -> RpcResult<Vec<RegisteredFlow>> {
         let flow = |name: &str| RegisteredFlow {
             name: name.into(),
             app: "test".into(),
             parties: vec!["to".into()],
         };
-        respond(Ok(vec![flow("test.Hold"), flow("test.HoldAll")]))
+        Ok(vec![flow("test.Hold"), flow("test.HoldAll")])
     }
 
-    fn vault_query(&self, query: VaultQuery) -> RpcFuture<'_, VaultPage> {
+    async fn vault_query(&self, _: &Caller, query: VaultQuery) -> RpcResult<VaultPage> {
         // The page size sets the size of the state, in units of 12 KiB.
         let data = vec![7; 12_288 * query.page.size as usize];
         let mut states = vec![VaultState {
@@ -466,69 +530,64 @@ impl NodeOperations for FakeNode {
         if requested.contains("StateTypes") && !requested.contains("test.Thing.State") {
             states.clear();
         }
-        respond(Ok(VaultPage {
+        Ok(VaultPage {
             total: states.len() as u64,
             states,
             number: query.page.number,
             size: query.page.size,
-        }))
-    }
-
-    fn vault_cursor(&self) -> RpcFuture<'_, Cursor> {
-        let tables = self.shared.tables.lock().unwrap();
-        respond(Ok(Cursor(tables.updates.len() as u64)))
-    }
-
-    fn vault_updates(
-        &self,
-        after: Cursor,
-        limit: usize,
-        wait: Duration,
-    ) -> RpcFuture<'_, VaultUpdates> {
-        Box::pin(async move {
-            let found = self.shared.wait(wait, |tables| {
-                let updates_since = tables.updates.get(after.0 as usize..).unwrap_or_default();
-                let batch: Vec<_> = updates_since.iter().take(limit).cloned().collect();
-                batch
-                    .last()
-                    .map(|last| last.cursor)
-                    .map(|cursor| VaultUpdates {
-                        cursor,
-                        updates: batch,
-                    })
-            });
-            let nothing = VaultUpdates {
-                cursor: after,
-                updates: vec![],
-            };
-            Ok(found.await.unwrap_or(nothing))
         })
     }
 
-    fn transaction(&self, id: TxId) -> RpcFuture<'_, Transaction> {
-        respond(Err(RpcError::not_found(format!(
-            "transaction {id} is not here"
-        ))))
+    async fn vault_updates(
+        &self,
+        _: &Caller,
+        cursor: Option<Cursor>,
+        limit: usize,
+        wait: WaitMillis,
+    ) -> RpcResult<VaultUpdates> {
+        let latest = Cursor(self.shared.tables.lock().unwrap().updates.len() as u64);
+        let after = cursor.unwrap_or(latest);
+        let found = self.shared.wait(wait.duration(), |tables| {
+            let updates_since = tables.updates.get(after.0 as usize..).unwrap_or_default();
+            let batch: Vec<_> = updates_since.iter().take(limit).cloned().collect();
+            batch
+                .last()
+                .map(|last| last.cursor)
+                .map(|cursor| VaultUpdates {
+                    cursor,
+                    updates: batch,
+                })
+        });
+        let nothing = VaultUpdates {
+            cursor: after,
+            updates: vec![],
+        };
+        Ok(found.await.unwrap_or(nothing))
     }
 
-    fn upload_attachment<'a>(
-        &'a self,
-        _: &'a Caller,
-        bytes: Vec<u8>,
-    ) -> RpcFuture<'a, AttachmentId> {
+    async fn transaction(&self, _: &Caller, id: TxId) -> RpcResult<Transaction> {
+        let found = Some(transaction()).filter(|transaction| transaction.id == id);
+        found.ok_or_else(|| RpcError::not_found(format!("transaction {id} is not here")))
+    }
+
+    async fn upload_attachment(&self, _: &Caller, bytes: Vec<u8>) -> RpcResult<AttachmentId> {
         let id = attachment_id(&bytes);
         self.shared
             .change(|tables| tables.attachments.insert(id, bytes));
-        respond(Ok(id))
+        Ok(id)
     }
 
-    fn attachment_exists(&self, id: AttachmentId) -> RpcFuture<'_, bool> {
+    async fn attachment_exists(&self, _: &Caller, id: AttachmentId) -> RpcResult<bool> {
         let tables = self.shared.tables.lock().unwrap();
-        respond(Ok(tables.attachments.contains_key(&id)))
+        Ok(tables.attachments.contains_key(&id))
     }
 
     /// Reports all attachments as uploaded by one user at the same time.
-    fn query_attachments(&self, query: AttachmentQuery) -> RpcFuture<'_, Vec<AttachmentInfo>> {
+    async fn query_attachments(
+        &self,
+        _: &Caller,
+        query: AttachmentQuery,
+    ) -> RpcResult<Vec<AttachmentInfo>> {
         let stored_at = Timestamp::from_micros(1_000_000);
         let is_match = query.uploader.is_none_or(|it| it == "user ops")
             && query.from.is_none_or(|from| from <= stored_at)
@@ -541,49 +600,47 @@ impl NodeOperations for FakeNode {
             uploader: "user ops".into(),
             stored_at,
         });
-        respond(Ok(infos.collect()))
+        Ok(infos.collect())
     }
 
-    fn open_attachment(&self, id: AttachmentId) -> RpcFuture<'_, Vec<u8>> {
+    async fn open_attachment(&self, _: &Caller, id: AttachmentId) -> RpcResult<Vec<u8>> {
         let tables = self.shared.tables.lock().unwrap();
         let bytes = tables.attachments.get(&id).cloned();
-        respond(bytes.ok_or_else(|| RpcError::not_found(format!("attachment {id} is not here"))))
+        bytes.ok_or_else(|| RpcError::not_found(format!("attachment {id} is not here")))
     }
 
-    fn node_info(&self) -> RpcFuture<'_, NodeInfo> {
-        respond(Ok(entry("PartyA", 42)))
+    async fn node_info(&self, _: &Caller) -> RpcResult<NodeInfo> {
+        Ok(entry("PartyA", 42))
     }
 
-    fn network_map_snapshot(&self) -> RpcFuture<'_, Vec<NodeInfo>> {
-        respond(Ok(self.shared.tables.lock().unwrap().network()))
+    async fn network_map_snapshot(&self, _: &Caller) -> RpcResult<Vec<NodeInfo>> {
+        Ok(self.shared.tables.lock().unwrap().network())
     }
 
-    fn network_map_updates(
+    async fn network_map_updates(
         &self,
+        _: &Caller,
         known: Option<SecureHash>,
-        wait: Duration,
-    ) -> RpcFuture<'_, NetworkMap> {
-        Box::pin(async move {
-            let other = self.shared.wait(wait, |tables| {
-                let map = NetworkMap::new(tables.network());
-                (Some(map.hash) != known).then_some(map)
-            });
-            let other = other.await;
-            Ok(other
-                .unwrap_or_else(|| NetworkMap::new(self.shared.tables.lock().unwrap().network())))
-        })
+        wait: WaitMillis,
+    ) -> RpcResult<NetworkMap> {
+        let other = self.shared.wait(wait.duration(), |tables| {
+            let map = NetworkMap::new(tables.network());
+            (Some(map.hash) != known).then_some(map)
+        });
+        let other = other.await;
+        Ok(other.unwrap_or_else(|| NetworkMap::new(self.shared.tables.lock().unwrap().network())))
     }
 
-    fn notary_identities(&self) -> RpcFuture<'_, Vec<Party>> {
-        respond(Ok(vec![party("Notary")]))
+    async fn notary_identities(&self, _: &Caller) -> RpcResult<Vec<Party>> {
+        Ok(vec![party("Notary")])
     }
 
-    fn network_parameters(&self) -> RpcFuture<'_, NetworkParameters> {
+    async fn network_parameters(&self, _: &Caller) -> RpcResult<NetworkParameters> {
         let parameters = |epoch| {
             let first = network::NetworkParameters::initial(Vec::new(), Timestamp::from_micros(7));
             network::NetworkParameters { epoch, ..first }
         };
-        respond(Ok(NetworkParameters {
+        Ok(NetworkParameters {
             hash: parameters(1).hash(),
             parameters: parameters(1),
             update: Some(ParametersUpdate {
@@ -593,24 +650,24 @@ impl NodeOperations for FakeNode {
                 update_deadline: Timestamp::from_micros(8_000_000),
                 accepted: self.shared.tables.lock().unwrap().accepted == Some(parameters(2).hash()),
             }),
-        }))
+        })
     }
 
-    fn accept_new_network_parameters(&self, hash: SecureHash) -> RpcFuture<'_, ()> {
+    async fn accept_new_network_parameters(&self, _: &Caller, hash: SecureHash) -> RpcResult<()> {
         self.shared.change(|tables| tables.accepted = Some(hash));
-        respond(Ok(()))
+        Ok(())
     }
 
-    fn party_from_name(&self, name: X500Name) -> RpcFuture<'_, Option<Party>> {
-        respond(Ok(Some(party("PartyA")).filter(|party| party.name == name)))
+    async fn party_from_name(&self, _: &Caller, name: X500Name) -> RpcResult<Option<Party>> {
+        Ok(Some(party("PartyA")).filter(|party| party.name == name))
     }
 
-    fn current_node_time(&self) -> RpcFuture<'_, Timestamp> {
-        respond(Ok(Timestamp::from_micros(1_234_567)))
+    async fn current_node_time(&self, _: &Caller) -> RpcResult<Timestamp> {
+        Ok(Timestamp::from_micros(1_234_567))
     }
 
-    fn diagnostics(&self) -> RpcFuture<'_, Diagnostics> {
-        respond(Ok(Diagnostics {
+    async fn diagnostics(&self, _: &Caller) -> RpcResult<Diagnostics> {
+        Ok(Diagnostics {
             version: "0.1.0".into(),
             revision: "abc".into(),
             platform_version: 1,
@@ -641,21 +698,21 @@ impl NodeOperations for FakeNode {
                 name: "test".into(),
                 version: "1".into(),
             }],
-        }))
+        })
     }
 
-    fn set_flows_draining_mode(&self, enabled: bool) -> RpcFuture<'_, ()> {
+    async fn set_flows_draining_mode(&self, _: &Caller, enabled: bool) -> RpcResult<()> {
         self.shared.change(|tables| tables.draining = enabled);
-        respond(Ok(()))
+        Ok(())
     }
 
-    fn is_flows_draining_mode(&self) -> RpcFuture<'_, bool> {
-        respond(Ok(self.shared.tables.lock().unwrap().draining))
+    async fn is_flows_draining_mode(&self, _: &Caller) -> RpcResult<bool> {
+        Ok(self.shared.tables.lock().unwrap().draining)
     }
 
-    fn graceful_shutdown(&self, _: bool) -> RpcFuture<'_, ()> {
+    async fn graceful_shutdown(&self, _: &Caller, _: bool) -> RpcResult<()> {
         self.shared.shutdown_requests.fetch_add(1, Ordering::SeqCst);
-        respond(Ok(()))
+        Ok(())
     }
 }
 

@@ -5,6 +5,7 @@
 
 mod failover;
 mod fake;
+mod openapi;
 mod web;
 
 use std::future::poll_fn;
@@ -60,11 +61,11 @@ async fn every_operation_round_trips() {
     assert!(parameters.update.unwrap().accepted);
     let name = party("PartyA").name;
     assert_eq!(
-        client.party_from_name(&name).await.unwrap(),
+        client.party_from_name(name).await.unwrap(),
         Some(party("PartyA"))
     );
     assert_eq!(
-        client.party_from_name(&party("Other").name).await.unwrap(),
+        client.party_from_name(party("Other").name).await.unwrap(),
         None
     );
     assert_eq!(
@@ -90,9 +91,15 @@ async fn every_operation_round_trips() {
         .unwrap();
     assert_eq!(paused, FlowControl::RetryAllPaused as u64);
 
-    let page = client.vault_query(&VaultQuery::default()).await.unwrap();
+    let page = client.vault_query(VaultQuery::default()).await.unwrap();
     assert_eq!(page.states[0].state.content, Some(json!({ "n": 1 })));
     assert_eq!(page.states[0].locked_by, Some(FlowId::from_bytes([3; 16])));
+
+    let transaction = fake::transaction();
+    assert_eq!(
+        client.transaction(transaction.id).await.unwrap(),
+        transaction
+    );
 
     client.set_flows_draining_mode(true).await.unwrap();
     assert!(client.is_flows_draining_mode().await.unwrap());
@@ -444,6 +451,32 @@ async fn invalid_requests_are_rejected_with_field_name() {
         .unwrap();
 }
 
+/// The server's routes are not generated from the `.proto` file, so a name could differ.
+#[tokio::test]
+async fn every_rpc_in_the_proto_file_is_routed() {
+    let instance = Instance::start(&FakeDatabase::new());
+    let mut channel = channel(&instance).await;
+    let mut is_routed = async |rpc: &str| {
+        let request = axum::http::Request::post(format!("/quorate.rpc.v1.NodeRpc/{rpc}"))
+            .header("authorization", "Basic b3BzOnNlY3JldA==")
+            .body(tonic::body::Body::empty());
+        poll_fn(|context| channel.poll_ready(context))
+            .await
+            .unwrap();
+        let response = channel.call(request.unwrap()).await.unwrap();
+        // A route rejects the missing message before it calls the node.
+        response.headers()["grpc-status"] != "12"
+    };
+    let lines = include_str!("../../../rpc/proto/quorate/rpc/v1/node.proto").lines();
+    let rpcs = lines.filter_map(|line| line.trim().strip_prefix("rpc ")?.split('(').next());
+    let rpcs: Vec<_> = rpcs.collect();
+    assert!(rpcs.contains(&"Hello"), "{rpcs:?}");
+    for rpc in rpcs {
+        assert!(is_routed(rpc).await, "{rpc}");
+    }
+    assert!(!is_routed("Unknown").await);
+}
+
 /// Otherwise, unauthenticated clients could make the node buffer thousands of large messages.
 #[tokio::test]
 async fn authentication_precedes_reading_the_body() {
@@ -492,8 +525,8 @@ async fn message_size_is_limited_in_both_directions() {
             ..VaultQuery::default()
         }
     };
-    client.vault_query(&page_query(800)).await.unwrap();
-    let error = client.vault_query(&page_query(900)).await.unwrap_err();
+    client.vault_query(page_query(800)).await.unwrap();
+    let error = client.vault_query(page_query(900)).await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::TooLarge), "{error}");
     assert!(error.to_string().contains("smaller page"), "{error}");
     let too_large = vec![0; quorate_rpc::api::MAX_ATTACHMENT_BYTES + 1];

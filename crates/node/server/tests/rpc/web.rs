@@ -8,9 +8,9 @@ use tokio::time::timeout;
 use super::fake::{FakeDatabase, Instance, TIMEOUT, entry};
 
 /// `ops:secret`, `app:secret`.
-const OPS: &str = "Authorization: Basic b3BzOnNlY3JldA==\r\n";
+pub(crate) const OPS: &str = "Authorization: Basic b3BzOnNlY3JldA==\r\n";
 const APP: &str = "Authorization: Basic YXBwOnNlY3JldA==\r\n";
-const JSON: &str = "Content-Type: application/json\r\n";
+pub(crate) const JSON: &str = "Content-Type: application/json\r\n";
 
 async fn open(instance: &Instance, head: &str, body: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(instance.web).await.unwrap();
@@ -60,7 +60,12 @@ fn dechunked(mut bytes: &[u8]) -> Vec<u8> {
     }
 }
 
-async fn request_json(instance: &Instance, line: &str, headers: &str, body: &str) -> (u16, Value) {
+pub(crate) async fn request_json(
+    instance: &Instance,
+    line: &str,
+    headers: &str,
+    body: &str,
+) -> (u16, Value) {
     let head = format!("{line} HTTP/1.1\r\n{headers}");
     let (status, _, body) = exchange(instance, &head, body.as_bytes()).await;
     let value = if body.is_empty() {
@@ -412,5 +417,5 @@ async fn openapi_paths_are_served() {
             assert_eq!(status, 401, "{line}");
         }
     }
-    assert_eq!(operations, 38);
+    assert_eq!(operations, quorate_rpc::Method::all().count());
 }

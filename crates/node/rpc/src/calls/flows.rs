@@ -6,10 +6,10 @@ use serde_json::Value;
 use tokio::time::Instant;
 use tonic::{Response, Status, Streaming};
 
-use super::{CallSpec, Client, ClientError, FlowWatcher, empty_request, request_with_timeout};
 use crate::api::{self, ClientId, FlowHandle, FlowId, FlowKey, FlowState, FlowStatus, StartFlow};
-use crate::method::Method;
-use crate::wire::proto;
+use crate::client::{CallSpec, Client, ClientError};
+use crate::methods::Method;
+use crate::wire::{Wire, proto};
 
 /// The maximum duration of one long poll for the result of an unfinished flow.
 const RESULT_LONG_POLL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -63,13 +63,12 @@ impl Client {
     /// Starts the flow described by `request`. The call is retried only if the request has a client
     /// id.
     pub async fn start(&self, request: StartFlow) -> Result<RunningFlow, ClientError> {
-        let mut call = self.call_spec(Method::StartFlow);
+        let mut call = Method::StartFlow.call_spec(self);
         call.idempotent = request.client_id.is_some();
-        let request = proto::StartFlowRequest::from(request);
+        let request: proto::StartFlowRequest = request.into_proto();
         let handle: FlowHandle = self
-            .call(call, |mut stub, timeout| {
-                let request = request_with_timeout(request.clone(), timeout);
-                async move { stub.start_flow(request).await }
+            .call(call, request, |mut stub, request| async move {
+                stub.start_flow(request).await
             })
             .await?;
         Ok(RunningFlow {
@@ -103,7 +102,7 @@ impl Client {
         key: FlowKey,
         wait: Duration,
     ) -> Result<FlowStatus, ClientError> {
-        let mut call = self.call_spec(Method::FlowStatus);
+        let mut call = Method::FlowStatus.call_spec(self);
         call.deadline += wait;
         call.attempt_timeout += wait;
         self.flow_status_call(call, status_request(key, wait)).await
@@ -115,7 +114,7 @@ impl Client {
             in_short: true,
             ..status_request(FlowKey::Flow(flow), Duration::ZERO)
         };
-        let call = self.call_spec(Method::FlowStatus);
+        let call = Method::FlowStatus.call_spec(self);
         self.flow_status_call(call, request).await
     }
 
@@ -124,9 +123,8 @@ impl Client {
         call: CallSpec,
         request: proto::FlowStatusRequest,
     ) -> Result<FlowStatus, ClientError> {
-        self.call(call, |mut stub, timeout| {
-            let request = request_with_timeout(request.clone(), timeout);
-            async move { stub.flow_status(request).await }
+        self.call(call, request, |mut stub, request| async move {
+            stub.flow_status(request).await
         })
         .await
     }
@@ -147,7 +145,7 @@ impl Client {
                 // Allow at least one second for the request, even if the caller's timeout is
                 // shorter.
                 deadline: deadline.max(Instant::now() + Duration::from_secs(1)),
-                attempt_timeout: wait + self.inner.options.connect_timeout,
+                attempt_timeout: wait + self.options().connect_timeout,
                 idempotent: true,
             };
             let status = self
@@ -168,7 +166,7 @@ impl Client {
     /// Removes one of this user's client ids and the flow result stored under it. Returns `false`
     /// if there is no such id. A running flow keeps its client id.
     pub async fn remove_client_id(&self, client_id: ClientId) -> Result<bool, ClientError> {
-        let call = self.call_spec(Method::RemoveClientId);
+        let call = Method::RemoveClientId.call_spec(self);
         self.remove_client_id_call(call, client_id, false).await
     }
 
@@ -178,7 +176,7 @@ impl Client {
         &self,
         client_id: ClientId,
     ) -> Result<bool, ClientError> {
-        let call = self.call_spec(Method::RemoveClientIdAsAdmin);
+        let call = Method::RemoveClientIdAsAdmin.call_spec(self);
         self.remove_client_id_call(call, client_id, true).await
     }
 
@@ -192,9 +190,8 @@ impl Client {
             client_id: client_id.into(),
             as_admin,
         };
-        self.call_bool(call, |mut stub, timeout| {
-            let request = request_with_timeout(request.clone(), timeout);
-            async move { stub.remove_client_id(request).await }
+        self.call(call, request, |mut stub, request| async move {
+            stub.remove_client_id(request).await
         })
         .await
     }
@@ -228,11 +225,10 @@ impl Client {
                 after: last.clone().map(String::from),
                 as_admin,
             };
-            let call = self.call_spec(method);
+            let call = method.call_spec(self);
             let page: Vec<api::FinishedFlow> = self
-                .call(call, |mut stub, timeout| {
-                    let request = request_with_timeout(request.clone(), timeout);
-                    async move { stub.finished_flows_with_client_ids(request).await }
+                .call(call, request, |mut stub, request| async move {
+                    stub.finished_flows_with_client_ids(request).await
                 })
                 .await?;
             // Stop at an empty page, or at a page that makes no progress, to avoid an endless loop.
@@ -245,70 +241,38 @@ impl Client {
 
     /// Returns the current status of all flows.
     pub async fn flows(&self) -> Result<Vec<FlowStatus>, ClientError> {
-        let call = self.call_spec(Method::StateMachinesSnapshot);
-        self.call(call, |mut stub, timeout| async move {
-            let parts = stub.list_flows(empty_request(timeout)).await?;
+        let call = Method::StateMachinesSnapshot.call_spec(self);
+        self.call(call, proto::Empty {}, |mut stub, request| async move {
+            let parts = stub.list_flows(request).await?;
             collect_stream(parts, |list, part| list.flows.extend(part.flows)).await
-        })
-        .await
-    }
-
-    /// Returns a stream of all current flows and their later changes. The stream resumes after a
-    /// reconnection.
-    pub async fn watch_flows(&self) -> Result<FlowWatcher, ClientError> {
-        FlowWatcher::open(self.clone()).await
-    }
-
-    /// Kills a flow. Returns `false` if no such flow is running.
-    pub async fn kill_flow(&self, flow: FlowId) -> Result<bool, ClientError> {
-        let call = self.call_spec(Method::KillFlow);
-        self.call_bool(call, |mut stub, timeout| {
-            let request = request_with_timeout(flow_id(&flow), timeout);
-            async move { stub.kill_flow(request).await }
-        })
-        .await
-    }
-
-    /// Pauses a flow until it is retried. Returns `false` if the flow cannot be paused now.
-    pub async fn pause_flow(&self, flow: FlowId) -> Result<bool, ClientError> {
-        let call = self.call_spec(Method::PauseFlow);
-        self.call_bool(call, |mut stub, timeout| {
-            let request = request_with_timeout(flow_id(&flow), timeout);
-            async move { stub.pause_flow(request).await }
-        })
-        .await
-    }
-
-    /// Resumes a paused or hospitalised flow. Returns `false` if the flow is in neither state.
-    pub async fn retry_flow(&self, flow: FlowId) -> Result<bool, ClientError> {
-        let call = self.call_spec(Method::RetryFlow);
-        self.call_bool(call, |mut stub, timeout| {
-            let request = request_with_timeout(flow_id(&flow), timeout);
-            async move { stub.retry_flow(request).await }
         })
         .await
     }
 
     /// Applies a bulk operation to flows, and returns the number of flows affected.
     pub async fn control_flows(&self, action: api::FlowControl) -> Result<u64, ClientError> {
-        let request = proto::ControlFlowsRequest {
-            action: proto::FlowControl::from(action).into(),
+        let method = match action {
+            api::FlowControl::PauseAll => Method::PauseAllFlows,
+            api::FlowControl::PauseAllHospitalized => Method::PauseAllHospitalizedFlows,
+            api::FlowControl::RetryAllPaused => Method::RetryAllPausedFlows,
+            api::FlowControl::RetryAllPausedHospitalized => Method::RetryAllPausedHospitalizedFlows,
         };
-        let call = self.call_spec(action.method());
-        let reply = self
-            .call_with_retry(call, |mut stub, timeout| async move {
-                stub.control_flows(request_with_timeout(request, timeout))
-                    .await
-            })
-            .await?;
-        Ok(reply.count)
+        let request = proto::ControlFlowsRequest {
+            action: action.into_proto(),
+        };
+        self.call(
+            method.call_spec(self),
+            request,
+            |mut stub, request| async move { stub.control_flows(request).await },
+        )
+        .await
     }
 
     /// Lists the flows in the flow hospital.
     pub async fn hospital(&self) -> Result<Vec<api::HospitalRecord>, ClientError> {
-        let call = self.call_spec(Method::HospitalSnapshot);
-        self.call(call, |mut stub, timeout| async move {
-            let parts = stub.hospital(empty_request(timeout)).await?;
+        let call = Method::HospitalSnapshot.call_spec(self);
+        self.call(call, proto::Empty {}, |mut stub, request| async move {
+            let parts = stub.hospital(request).await?;
             collect_stream(parts, |list, part| list.records.extend(part.records)).await
         })
         .await
@@ -316,9 +280,9 @@ impl Client {
 
     /// Returns all flow checkpoints in human-readable form.
     pub async fn dump_checkpoints(&self) -> Result<Vec<api::Checkpoint>, ClientError> {
-        let call = self.call_spec(Method::DumpCheckpoints);
-        self.call(call, |mut stub, timeout| async move {
-            let parts = stub.dump_checkpoints(empty_request(timeout)).await?;
+        let call = Method::DumpCheckpoints.call_spec(self);
+        self.call(call, proto::Empty {}, |mut stub, request| async move {
+            let parts = stub.dump_checkpoints(request).await?;
             collect_stream(parts, |list, part| {
                 list.checkpoints.extend(part.checkpoints)
             })
@@ -326,28 +290,13 @@ impl Client {
         })
         .await
     }
-
-    /// Lists the flow classes that clients can start.
-    pub async fn registered_flows(&self) -> Result<Vec<api::RegisteredFlow>, ClientError> {
-        let call = self.call_spec(Method::RegisteredFlows);
-        self.call(call, |mut stub, timeout| async move {
-            stub.registered_flows(empty_request(timeout)).await
-        })
-        .await
-    }
 }
 
 fn status_request(key: FlowKey, wait: Duration) -> proto::FlowStatusRequest {
     proto::FlowStatusRequest {
-        key: Some(key.into()),
+        key: key.into_proto(),
         wait_millis: u64::try_from(wait.as_millis()).unwrap_or(u64::MAX),
         in_short: false,
-    }
-}
-
-fn flow_id(flow: &FlowId) -> proto::FlowIdRequest {
-    proto::FlowIdRequest {
-        flow_id: flow.as_str().to_owned(),
     }
 }
 

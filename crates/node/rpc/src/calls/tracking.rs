@@ -10,19 +10,15 @@ use std::pin::Pin;
 use futures::future::try_join_all;
 use quorate_identity::X500Name;
 use quorate_ledger::vault::Cursor;
-use tokio::time::sleep;
 use tonic::{Response, Status, Streaming};
 
-use super::connection::{Stub, backoff, with_jitter};
-use super::{
-    AttemptError, Client, ClientError, MAX_RETRY_DELAY, MIN_RETRY_DELAY, invalid_response,
-};
 use crate::api::{
     FlowId, FlowState, FlowStatus, FlowUpdates, NetworkMapChange, NodeInfo, VaultUpdate,
 };
+use crate::client::{AttemptError, Client, ClientError, Stub, back_off, invalid_response};
 use crate::error::ErrorCode;
-use crate::method::Method;
-use crate::wire::{WireError, proto};
+use crate::methods::Method;
+use crate::wire::{self, Wire, proto};
 
 const VAULT_TRACK: Method = Method::VaultTrack;
 /// The maximum number of concurrent queries for the outcomes of finished flows. A failover can
@@ -36,6 +32,26 @@ pub enum TrackFrom {
     Cursor(Cursor),
     /// Starts with the first update that is recorded after the call.
     Now,
+}
+
+impl Client {
+    /// Returns a stream of vault updates that starts at `from`, without gaps or duplicates across
+    /// reconnections and failovers. To resume after the application restarts, store the cursor of
+    /// the last processed update.
+    pub async fn vault_track(&self, from: TrackFrom) -> Result<VaultTracker, ClientError> {
+        VaultTracker::open(self.clone(), from).await
+    }
+
+    /// Returns a stream of all current flows and their later changes. The stream resumes after a
+    /// reconnection.
+    pub async fn watch_flows(&self) -> Result<FlowWatcher, ClientError> {
+        FlowWatcher::open(self.clone()).await
+    }
+
+    /// Returns a stream of the current network map entries and their later changes.
+    pub async fn watch_network_map(&self) -> Result<NetworkMapWatcher, ClientError> {
+        NetworkMapWatcher::open(self.clone()).await
+    }
 }
 
 /// A function that opens a server stream at a given position.
@@ -61,7 +77,7 @@ impl<P: Copy, M> ResumableStream<P, M> {
         open_stream: OpenStream<P, M>,
         position: P,
     ) -> Result<Self, ClientError> {
-        let call = client.call_spec(method);
+        let call = method.call_spec(&client);
         let stream = client
             .call_with_retry(call, |stub, _| open_stream(stub, position))
             .await?;
@@ -107,9 +123,7 @@ impl<P: Copy, M> ResumableStream<P, M> {
     }
 
     async fn reopen(&mut self, position: P) -> Result<(), ClientError> {
-        let delay = backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY, self.retries);
-        sleep(with_jitter(delay)).await;
-        self.retries += 1;
+        back_off(&mut self.retries).await;
         let stub = wait_until_connected(&self.client, self.method).await?;
         match (self.open_stream)(stub, position).await {
             Ok(response) => {
@@ -122,12 +136,9 @@ impl<P: Copy, M> ResumableStream<P, M> {
     }
 
     /// Converts a protobuf message to its API type.
-    fn decode_message<T: TryFrom<M, Error = WireError>>(
-        &self,
-        next_message: M,
-    ) -> Result<T, ClientError> {
-        let call = self.client.call_spec(self.method);
-        T::try_from(next_message).map_err(|source| invalid_response(call, source))
+    fn decode_message<T: Wire<M>>(&self, next_message: M) -> Result<T, ClientError> {
+        let call = self.method.call_spec(&self.client);
+        wire::decode(next_message).map_err(|source| invalid_response(call, source))
     }
 }
 
@@ -146,12 +157,12 @@ impl std::fmt::Debug for VaultTracker {
 }
 
 impl VaultTracker {
-    pub(super) async fn open(client: Client, from: TrackFrom) -> Result<Self, ClientError> {
+    async fn open(client: Client, from: TrackFrom) -> Result<Self, ClientError> {
         let position = match from {
             TrackFrom::Cursor(cursor) => Some(cursor),
             TrackFrom::Now => None,
         };
-        let call = client.call_spec(VAULT_TRACK);
+        let call = VAULT_TRACK.call_spec(&client);
         // The node's first message carries the starting position. Once it has arrived, no update
         // can be missed.
         let (stream, position) = client
@@ -228,7 +239,7 @@ impl std::fmt::Debug for FlowWatcher {
 }
 
 impl FlowWatcher {
-    pub(super) async fn open(client: Client) -> Result<Self, ClientError> {
+    async fn open(client: Client) -> Result<Self, ClientError> {
         let open_stream: OpenStream<_, _> = |mut stub, cursor| {
             Box::pin(async move { stub.watch_flows(proto::WatchFlowsRequest { cursor }).await })
         };
@@ -312,6 +323,7 @@ impl FlowWatcher {
 /// Queries the outcome of a finished flow. Returns the state [`FlowState::Gone`] if the node no
 /// longer has it or this user may not see it.
 async fn query_outcome(client: Client, flow: FlowStatus) -> Result<FlowStatus, ClientError> {
+    let mut retries = 0;
     loop {
         let error = match client.flow_summary(flow.flow_id.clone()).await {
             Ok(outcome) => return Ok(outcome),
@@ -327,6 +339,7 @@ async fn query_outcome(client: Client, flow: FlowStatus) -> Result<FlowStatus, C
             _ if error.is_retryable() => {}
             _ => return Err(error),
         }
+        back_off(&mut retries).await;
     }
 }
 
@@ -344,7 +357,7 @@ impl std::fmt::Debug for NetworkMapWatcher {
 }
 
 impl NetworkMapWatcher {
-    pub(super) async fn open(client: Client) -> Result<Self, ClientError> {
+    async fn open(client: Client) -> Result<Self, ClientError> {
         let open_stream: OpenStream<_, _> =
             |mut stub, ()| Box::pin(async move { stub.watch_network_map(proto::Empty {}).await });
         Ok(Self {
@@ -397,9 +410,11 @@ impl NetworkMapWatcher {
 
 /// Waits indefinitely for a connection. Fails only if the node rejects this client.
 async fn wait_until_connected(client: &Client, method: Method) -> Result<Stub, ClientError> {
+    let mut retries = 0;
     loop {
-        match client.wait_for_connection(&client.call_spec(method)).await {
-            Err(ClientError::Unreachable { .. }) => {}
+        match client.wait_for_connection(&method.call_spec(client)).await {
+            // This error comes at once if the connection task has stopped.
+            Err(ClientError::Unreachable { .. }) => back_off(&mut retries).await,
             other => return other,
         }
     }
@@ -415,7 +430,7 @@ fn check_stream_error(client: &Client, method: Method, status: &Status) -> Resul
         }),
         AttemptError::Rejected(error) => {
             if error.code == ErrorCode::NotReady {
-                client.inner.switch_address.notify_one();
+                client.switch_address();
             }
             Ok(())
         }

@@ -1,0 +1,598 @@
+//! The table that declares each RPC method once.
+//!
+//! From each entry follow a [`Method`] variant, a request struct that implements [`Call`], a
+//! function of [`Operations`] for the node to implement, and a function of [`Client`]. The node
+//! builds its gRPC routes, HTTP routes and OpenAPI document by [visiting](visit_all) the entries,
+//! and the shell builds its `run` command in the same way.
+//!
+//! An entry has these keys, followed by any optional fields of [`MethodSpec`]:
+//!
+//! | Key | Meaning |
+//! |---|---|
+//! | `call` | The function's name, arguments and result. The arguments are the request's fields. |
+//! | `name`, `help`, `read_only`, `http` | See [`MethodSpec`]. |
+//! | `grpc` | The `rpc` line of `node.proto`, with the fields of its request message. |
+//! | `policy` | `default`, or `custom` if `methods/policy.rs` overrides parts of [`Call`]. |
+//!
+//! `grpc: custom` marks a method that streams or shares its `rpc` line with another method. Its
+//! client function and gRPC handler are written by hand.
+//!
+//! Methods that Corda also has use Corda's names, so that existing `permissions` settings in
+//! `node.conf` and familiar shell commands keep working.
+
+mod declare;
+mod policy;
+mod spec;
+
+use futures::future::BoxFuture;
+use quorate_identity::{Party, SecureHash, X500Name};
+use quorate_ledger::{AttachmentId, Timestamp, TxId, vault};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+pub use self::declare::{GrpcCall, Signature, Visitor};
+use self::declare::{grpc_binding, methods, policy};
+pub use self::policy::{Access, Call, check_attachment_size};
+pub use self::spec::{
+    CORDA_RPC_OPS, FLOW_MANAGER_RPC_OPS, HttpVerb, MethodSpec, UnknownMethodError,
+};
+use self::spec::{FLOW_RPC_OPS, FLOW_STATUS_RPC_OPS};
+use crate::api;
+use crate::client::{Client, ClientError};
+use crate::error::{ErrorCode, RpcError, RpcResult};
+use crate::wire::{Wire, WireError, message, proto};
+
+methods! {
+    /// Starts a flow and returns once the start is durable. If the client id is already known,
+    /// returns the existing flow, whether it is running or finished.
+    ///
+    /// # Errors
+    /// * `NOT_FOUND` if the flow class is not registered. The error suggests similar names.
+    /// * `INVALID_ARGUMENT` if the arguments do not match the flow's fields.
+    /// * `CONFLICT` if the client id belongs to a flow with a different class or arguments.
+    /// * `PERMISSION_DENIED` if the client id belongs to another user.
+    /// * `DRAINING` if the node is in draining mode.
+    StartFlow {
+        call: #[serde(transparent)] fn start_flow(request: api::StartFlow) -> api::FlowHandle,
+        name: "startFlow",
+        help: "Start a flow, or reattach to the flow with this client id",
+        read_only: false,
+        http: Post "/flows",
+        grpc: custom,
+        policy: custom,
+        usage: "flow: <class>, arguments?: {…}, clientId?: <id>",
+        aliases: &[
+            "startFlowDynamic", "startTrackedFlow", "startTrackedFlowDynamic",
+            "startFlowWithClientId", "startFlowDynamicWithClientId",
+        ],
+        idempotent: false,
+    }
+
+    /// Returns the status of a running or finished flow, after waiting for it to finish. Returns
+    /// `NOT_FOUND` if the flow is unknown.
+    FlowStatus {
+        call: fn flow_status(
+            flow_id: api::FlowId,
+            #[serde(default)] wait_millis: api::WaitMillis,
+        ) -> api::FlowStatus,
+        name: "flowStatus",
+        help: "Show the status of a flow, and its result if it has finished",
+        read_only: true,
+        http: Get "/flows/{flowId}",
+        grpc: custom,
+        policy: custom,
+        usage: "flowId: <id>, waitMillis?: <n>",
+        aliases: &["flowResult"],
+        interface: FLOW_STATUS_RPC_OPS,
+    }
+
+    /// Returns the status of the flow that the caller started with this client id, after waiting
+    /// for it to finish. Returns `NOT_FOUND` if the client id is unknown or belongs to another
+    /// user.
+    ReattachFlowWithClientId {
+        call: fn flow_status_by_client_id(
+            client_id: api::ClientId,
+            #[serde(default)] wait_millis: api::WaitMillis,
+        ) -> api::FlowStatus,
+        name: "reattachFlowWithClientId",
+        help: "Show the status and result of the flow that you started with a client id",
+        read_only: true,
+        http: Get "/client-ids/{clientId}",
+        grpc: custom,
+        policy: custom,
+        usage: "clientId: <id>, waitMillis?: <n>",
+    }
+
+    /// Removes one of the caller's client ids and the flow outcome stored under it. Returns `false`
+    /// if there is no such client id, and `CONFLICT` while its flow is running.
+    RemoveClientId {
+        call: fn remove_client_id(client_id: api::ClientId) -> bool,
+        name: "removeClientId",
+        help: "Remove one of your client ids and its stored result",
+        read_only: false,
+        http: Delete "/client-ids/{clientId}",
+        grpc: custom,
+        policy: custom,
+        usage: "clientId: <id>",
+    }
+
+    /// Like `removeClientId`, but the client id may belong to any user.
+    RemoveClientIdAsAdmin {
+        call: fn remove_client_id_as_admin(client_id: api::ClientId) -> bool,
+        name: "removeClientIdAsAdmin",
+        help: "Remove any user's client id and its stored result",
+        read_only: false,
+        http: Delete "/admin/client-ids/{clientId}",
+        grpc: custom,
+        policy: custom,
+        usage: "clientId: <id>",
+        admin_only: true,
+    }
+
+    /// Lists the caller's finished flows that have client ids, sorted by client id. The response
+    /// may be truncated: repeat the request with the last client id until the response is empty.
+    FinishedFlowsWithClientIds {
+        call: fn finished_flows(
+            /// Return flows after this client id.
+            after: Option<api::ClientId>,
+        ) -> Vec<api::FinishedFlow>,
+        name: "finishedFlowsWithClientIds",
+        help: "List your finished flows whose results are stored under client ids",
+        read_only: true,
+        http: Get "/client-ids",
+        grpc: custom,
+        policy: default,
+    }
+
+    /// Like `finishedFlowsWithClientIds`, but lists the flows of all users.
+    FinishedFlowsWithClientIdsAsAdmin {
+        call: fn finished_flows_as_admin(
+            /// Return flows after this client id.
+            after: Option<api::ClientId>,
+        ) -> Vec<api::FinishedFlow>,
+        name: "finishedFlowsWithClientIdsAsAdmin",
+        help: "List all users' finished flows whose results are stored under client ids",
+        read_only: true,
+        http: Get "/admin/client-ids",
+        grpc: custom,
+        policy: default,
+        admin_only: true,
+    }
+
+    /// Lists all unfinished flows.
+    StateMachinesSnapshot {
+        call: fn flows() -> Vec<api::FlowStatus>,
+        name: "stateMachinesSnapshot",
+        help: "List all current flows",
+        read_only: true,
+        http: Get "/flows",
+        grpc: custom,
+        policy: default,
+        aliases: &["flowList"],
+    }
+
+    /// Returns the current status of the flows that have started, changed or finished since the
+    /// cursor, whichever user started them. Waits for a change.
+    ///
+    /// The result may be truncated, and its cursor shows where to continue. If the cursor is 0, too
+    /// old or from another process, the result is a snapshot of all unfinished flows and is marked
+    /// as such.
+    StateMachinesFeed {
+        call: fn flow_updates(
+            #[serde(default)] cursor: u64,
+            #[serde(default)] wait_millis: api::WaitMillis,
+        ) -> api::FlowUpdates,
+        name: "stateMachinesFeed",
+        help: "List all current flows, then stream their changes",
+        read_only: true,
+        http: Get "/flow-updates",
+        grpc: custom,
+        policy: custom,
+        aliases: &["flowWatch"],
+    }
+
+    /// Kills a flow. Returns `false` if no such flow is running.
+    KillFlow {
+        call: fn kill_flow(flow_id: api::FlowId) -> bool,
+        name: "killFlow",
+        help: "Kill a flow",
+        read_only: false,
+        http: Post "/flows/{flowId}/kill",
+        grpc: { KillFlow(FlowIdRequest { flow_id }) -> BoolReply },
+        policy: custom,
+        usage: "flowId: <id>",
+    }
+
+    /// Pauses a flow until it is retried. Returns `false` if the flow cannot be paused now.
+    PauseFlow {
+        call: fn pause_flow(flow_id: api::FlowId) -> bool,
+        name: "pauseFlow",
+        help: "Pause a flow until it is retried",
+        read_only: false,
+        http: Post "/flows/{flowId}/pause",
+        grpc: { PauseFlow(FlowIdRequest { flow_id }) -> BoolReply },
+        policy: custom,
+        usage: "flowId: <id>",
+        interface: FLOW_RPC_OPS,
+    }
+
+    /// Resumes a paused or hospitalised flow. Returns `false` if the flow is in neither state.
+    RetryFlow {
+        call: fn retry_flow(flow_id: api::FlowId) -> bool,
+        name: "retryFlow",
+        help: "Resume a paused or hospitalised flow",
+        read_only: false,
+        http: Post "/flows/{flowId}/retry",
+        grpc: { RetryFlow(FlowIdRequest { flow_id }) -> BoolReply },
+        policy: custom,
+        usage: "flowId: <id>",
+        interface: FLOW_RPC_OPS,
+    }
+
+    /// Pauses all flows and returns their number.
+    PauseAllFlows {
+        call: fn pause_all_flows() -> u64,
+        name: "pauseAllFlows",
+        help: "Pause all flows",
+        read_only: false,
+        http: Post "/flow-control/pauseAll",
+        grpc: custom,
+        policy: default,
+        interface: FLOW_RPC_OPS,
+    }
+
+    /// Pauses all flows in the flow hospital and returns their number.
+    PauseAllHospitalizedFlows {
+        call: fn pause_all_hospitalized_flows() -> u64,
+        name: "pauseAllHospitalizedFlows",
+        help: "Pause all flows in the flow hospital",
+        read_only: false,
+        http: Post "/flow-control/pauseAllHospitalized",
+        grpc: custom,
+        policy: default,
+        interface: FLOW_RPC_OPS,
+    }
+
+    /// Resumes all paused flows and returns their number.
+    RetryAllPausedFlows {
+        call: fn retry_all_paused_flows() -> u64,
+        name: "retryAllPausedFlows",
+        help: "Resume all paused flows",
+        read_only: false,
+        http: Post "/flow-control/retryAllPaused",
+        grpc: custom,
+        policy: default,
+        interface: FLOW_RPC_OPS,
+    }
+
+    /// Resumes all flows that were paused in the flow hospital and returns their number.
+    RetryAllPausedHospitalizedFlows {
+        call: fn retry_all_paused_hospitalized_flows() -> u64,
+        name: "retryAllPausedHospitalizedFlows",
+        help: "Resume all flows that were paused in the flow hospital",
+        read_only: false,
+        http: Post "/flow-control/retryAllPausedHospitalized",
+        grpc: custom,
+        policy: default,
+        interface: FLOW_RPC_OPS,
+    }
+
+    /// Lists the flows in the flow hospital with their errors.
+    HospitalSnapshot {
+        call: fn hospital() -> Vec<api::HospitalRecord>,
+        name: "hospitalSnapshot",
+        help: "List the flows in the flow hospital with their errors",
+        read_only: true,
+        http: Get "/hospital",
+        grpc: custom,
+        policy: default,
+        interface: FLOW_STATUS_RPC_OPS,
+    }
+
+    /// Returns the checkpoints of unfinished flows in human-readable form.
+    DumpCheckpoints {
+        call: fn dump_checkpoints() -> Vec<api::Checkpoint>,
+        name: "dumpCheckpoints",
+        help: "Show all flow checkpoints in readable form",
+        read_only: true,
+        http: Get "/checkpoints",
+        grpc: custom,
+        policy: default,
+        interface: FLOW_MANAGER_RPC_OPS,
+    }
+
+    /// Lists the flow classes that clients can start.
+    RegisteredFlows {
+        call: fn registered_flows() -> Vec<api::RegisteredFlow>,
+        name: "registeredFlows",
+        help: "List the flows that can be started",
+        read_only: true,
+        http: Get "/registered-flows",
+        grpc: { RegisteredFlows(Empty {}) -> RegisteredFlowsReply },
+        policy: default,
+    }
+
+    /// Returns one page of the vault states that match the query.
+    VaultQuery {
+        call: #[serde(transparent)] fn vault_query(query: vault::VaultQuery) -> api::VaultPage,
+        name: "vaultQuery",
+        help: "Query states in the vault",
+        read_only: true,
+        http: Post "/vault/query",
+        grpc: { VaultQuery(VaultQueryRequest { query as query_json }) -> VaultPage },
+        policy: custom,
+        usage: "contractStateType?: <type>, status?: UNCONSUMED|CONSUMED|ALL, page?: <n>, \
+                pageSize?: <n>, query?: {…}",
+        aliases: &[
+            "vaultQueryBy", "vaultQueryByCriteria", "vaultQueryByWithPagingSpec",
+            "vaultQueryByWithSorting",
+        ],
+    }
+
+    /// Returns the vault updates after the cursor, oldest first. Waits for the first one.
+    ///
+    /// The returned cursor is that of the last update, or the starting cursor if there is none.
+    /// Repeating a call with the same cursor returns the same updates.
+    VaultTrack {
+        call: fn vault_updates(
+            /// Return updates after this cursor. Defaults to the latest update.
+            cursor: Option<vault::Cursor>,
+            /// The maximum number of updates to return (at most 1000).
+            #[serde(default = "default_updates_per_poll")] limit: usize,
+            #[serde(default)] wait_millis: api::WaitMillis,
+        ) -> api::VaultUpdates,
+        name: "vaultTrack",
+        help: "Stream vault updates, starting from a cursor",
+        read_only: true,
+        http: Get "/vault/updates",
+        grpc: custom,
+        policy: custom,
+        usage: "contractStateType?: <type>, cursor?: <n>, fromNow?: true",
+        aliases: &[
+            "vaultTrackBy", "vaultTrackByCriteria", "vaultTrackByWithPagingSpec",
+            "vaultTrackByWithSorting",
+        ],
+    }
+
+    /// Returns a recorded transaction, or `NOT_FOUND` if the node does not have it.
+    Transaction {
+        call: fn transaction(id: TxId) -> api::Transaction,
+        name: "transaction",
+        help: "Show a recorded transaction",
+        read_only: true,
+        http: Get "/transactions/{id}",
+        grpc: { Transaction(TransactionRequest { id as tx }) -> TransactionReply },
+        policy: default,
+        usage: "id: <hash>",
+        aliases: &["internalFindVerifiedTransaction", "findTransaction"],
+    }
+
+    /// Stores an attachment and returns its id once it is durable. Uploading the same attachment
+    /// again is not an error.
+    UploadAttachment {
+        call: fn upload_attachment(bytes: Vec<u8>) -> AttachmentId,
+        name: "uploadAttachment",
+        help: "Upload a file as an attachment",
+        read_only: false,
+        http: Post "/attachments",
+        grpc: custom,
+        policy: custom,
+        usage: "file: <path>",
+        aliases: &["uploadAttachmentWithMetadata"],
+        http_status: 201,
+    }
+
+    /// Returns whether the node has the attachment with this id.
+    AttachmentExists {
+        call: fn attachment_exists(id: AttachmentId) -> bool,
+        name: "attachmentExists",
+        help: "Check whether the node has an attachment",
+        read_only: true,
+        http: Get "/attachments/{id}/exists",
+        grpc: { AttachmentExists(AttachmentRequest { id }) -> BoolReply },
+        policy: default,
+        usage: "id: <hash>",
+    }
+
+    /// Lists the attachments that match the filter, oldest first. A response holds at most 10,000
+    /// entries. To get more, query again from the time of the last entry.
+    QueryAttachments {
+        call: #[serde(transparent)] fn query_attachments(
+            query: api::AttachmentQuery,
+        ) -> Vec<api::AttachmentInfo>,
+        name: "queryAttachments",
+        help: "List attachments with their uploader and upload time",
+        read_only: true,
+        http: Get "/attachments",
+        grpc: { QueryAttachments(AttachmentQuery) -> AttachmentList },
+        policy: custom,
+        usage: "uploader?: user <name>|flow <id>, from?: <time>, until?: <time>",
+    }
+
+    /// Returns the content of an attachment, or `NOT_FOUND` if the node does not have it.
+    OpenAttachment {
+        call: fn open_attachment(id: AttachmentId) -> Vec<u8>,
+        name: "openAttachment",
+        help: "Save an attachment to a file",
+        read_only: true,
+        http: Get "/attachments/{id}",
+        grpc: custom,
+        policy: default,
+        usage: "id: <hash>, file: <path>",
+    }
+
+    /// Returns the node's own entry in the network map.
+    NodeInfo {
+        call: fn node_info() -> api::NodeInfo,
+        name: "nodeInfo",
+        help: "Show the node's own entry in the network map",
+        read_only: true,
+        http: Get "/node",
+        grpc: { NodeInfo(Empty {}) -> NodeInfoReply },
+        policy: default,
+        aliases: &["waitUntilNetworkReady"],
+    }
+
+    /// Returns all entries of the network map.
+    NetworkMapSnapshot {
+        call: fn network_map_snapshot() -> Vec<api::NodeInfo>,
+        name: "networkMapSnapshot",
+        help: "List all entries of the network map",
+        read_only: true,
+        http: Get "/network-map",
+        grpc: { NetworkMapSnapshot(Empty {}) -> NetworkMap },
+        policy: default,
+        aliases: &["partiesFromName", "partyFromKey", "nodeInfoFromParty"],
+    }
+
+    /// Returns the network map as soon as it has changed, or when the wait ends.
+    NetworkMapFeed {
+        call: fn network_map_updates(
+            /// Wait for a network map whose hash differs from this one.
+            hash: Option<SecureHash>,
+            #[serde(default)] wait_millis: api::WaitMillis,
+        ) -> api::NetworkMap,
+        name: "networkMapFeed",
+        help: "List all entries of the network map, then stream its changes",
+        read_only: true,
+        http: Get "/network-map-updates",
+        grpc: custom,
+        policy: custom,
+    }
+
+    /// Lists the notaries of the network.
+    NotaryIdentities {
+        call: fn notary_identities() -> Vec<Party>,
+        name: "notaryIdentities",
+        help: "List the notaries of the network",
+        read_only: true,
+        http: Get "/notaries",
+        grpc: { NotaryIdentities(Empty {}) -> PartyList },
+        policy: default,
+        aliases: &["notaryPartyFromX500Name"],
+    }
+
+    /// Returns the current network parameters and any proposed update.
+    NetworkParameters {
+        call: fn network_parameters() -> api::NetworkParameters,
+        name: "networkParameters",
+        help: "Show the current network parameters and any proposed update",
+        read_only: true,
+        http: Get "/network-parameters",
+        grpc: { NetworkParameters(Empty {}) -> NetworkParametersReply },
+        policy: default,
+        aliases: &["getNetworkParameters", "networkParametersFeed"],
+    }
+
+    /// Durably accepts the proposed network parameters with this hash. They take effect at the
+    /// update deadline. Returns `NOT_FOUND` if there is no such proposal.
+    AcceptNewNetworkParameters {
+        call: fn accept_new_network_parameters(parameters_hash: SecureHash) -> (),
+        name: "acceptNewNetworkParameters",
+        help: "Accept proposed network parameters",
+        read_only: false,
+        http: Post "/network-parameters/{parametersHash}/accept",
+        grpc: {
+            AcceptNewNetworkParameters(AcceptParametersRequest { parameters_hash }) -> Empty
+        },
+        policy: default,
+        usage: "parametersHash: <hash>",
+        http_status: 204,
+    }
+
+    /// Looks up the party with this legal name in the network map.
+    WellKnownPartyFromX500Name {
+        call: fn party_from_name(name: X500Name) -> Option<Party>,
+        name: "wellKnownPartyFromX500Name",
+        help: "Look up the party with a legal name",
+        read_only: true,
+        http: Get "/parties",
+        grpc: { PartyFromName(PartyFromNameRequest { name }) -> PartyReply },
+        policy: default,
+        usage: "name: \"O=…, L=…, C=…\"",
+        aliases: &["partyFromName"],
+    }
+
+    /// Returns the current time according to the node's clock.
+    CurrentNodeTime {
+        call: fn current_node_time() -> Timestamp,
+        name: "currentNodeTime",
+        help: "Show the current time on the node",
+        read_only: true,
+        http: Get "/time",
+        grpc: { CurrentNodeTime(Empty {}) -> TimeReply },
+        policy: default,
+    }
+
+    /// Returns the node's version, role, lease, flow counts and message queues. Available even
+    /// while the instance is not serving, when diagnostics are needed most.
+    NodeDiagnosticInfo {
+        call: fn diagnostics() -> api::Diagnostics,
+        name: "nodeDiagnosticInfo",
+        help: "Show the node's version, role, lease, flow counts and message queues",
+        read_only: true,
+        http: Get "/diagnostics",
+        grpc: { Diagnostics(Empty {}) -> DiagnosticsReply },
+        policy: default,
+        aliases: &["diagnostics"],
+        always_available: true,
+    }
+
+    /// Durably turns draining mode on or off. No new flow starts while it is on.
+    SetFlowsDrainingModeEnabled {
+        call: fn set_flows_draining_mode(enabled: bool) -> (),
+        name: "setFlowsDrainingModeEnabled",
+        help: "Enable or disable draining mode, in which no new flows start",
+        read_only: false,
+        http: Put "/draining",
+        grpc: { SetFlowsDrainingMode(SetDrainingRequest { enabled }) -> Empty },
+        policy: default,
+        usage: "enabled: true|false",
+        http_status: 204,
+    }
+
+    /// Returns whether draining mode is on.
+    IsFlowsDrainingModeEnabled {
+        call: fn is_flows_draining_mode() -> bool,
+        name: "isFlowsDrainingModeEnabled",
+        help: "Check whether draining mode is enabled",
+        read_only: true,
+        http: Get "/draining",
+        grpc: { IsFlowsDrainingMode(Empty {}) -> BoolReply },
+        policy: default,
+    }
+
+    /// Requests a shutdown of the node. With `drain`, the node first rejects new flows and waits
+    /// for its flows to finish.
+    ///
+    /// Returns once the node has accepted the request, not once it has stopped. The client does not
+    /// retry the call, because a retry could stop the instance that has taken over.
+    Terminate {
+        call: fn graceful_shutdown(drain: bool) -> (),
+        name: "terminate",
+        help: "Stop the node, optionally waiting for its flows to finish",
+        read_only: false,
+        http: Post "/terminate",
+        grpc: { GracefulShutdown(ShutdownRequest { drain }) -> Empty },
+        policy: custom,
+        usage: "drainPendingFlows: true|false",
+        aliases: &["gracefulShutdown", "shutdown"],
+        idempotent: false,
+        http_status: 202,
+    }
+}
+
+fn default_updates_per_poll() -> usize {
+    api::DEFAULT_UPDATES_PER_POLL
+}
+
+/// The filter is the whole request message, so the table has no fields to list.
+impl Wire<proto::AttachmentQuery> for QueryAttachments {
+    fn into_proto(self) -> proto::AttachmentQuery {
+        self.query.into_proto()
+    }
+
+    fn from_proto(field: &'static str, query: proto::AttachmentQuery) -> Result<Self, WireError> {
+        Wire::from_proto(field, query).map(|query| Self { query })
+    }
+}

@@ -1,0 +1,200 @@
+//! The macro that expands the method table, and the traits that it implements for each entry.
+
+use futures::future::BoxFuture;
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{Call, Method, Operations};
+use crate::client::{Client, ClientError};
+use crate::error::RpcResult;
+use crate::wire::Wire;
+
+/// Links a request struct to its method, its response and its function of [`Operations`].
+pub trait Signature:
+    Clone + Serialize + DeserializeOwned + JsonSchema + Send + Sync + 'static
+{
+    /// The method that this is a request for.
+    const METHOD: Method;
+    /// The number of the request's fields.
+    const FIELD_COUNT: usize;
+    /// The result of a successful call.
+    type Response: Serialize + JsonSchema + Send + 'static;
+
+    /// Calls the method's function of `node`.
+    fn execute<'a, Caller: Sync + 'static>(
+        self,
+        node: &'a dyn Operations<Caller>,
+        caller: &'a Caller,
+    ) -> BoxFuture<'a, RpcResult<Self::Response>>;
+}
+
+/// A request for a method that has its own unary `rpc` line in `node.proto`.
+pub trait GrpcCall: Call<Response: Wire<Self::ProtoResponse>> + Wire<Self::ProtoRequest> {
+    /// The name in the `rpc` line.
+    const RPC: &'static str;
+    /// The request message.
+    type ProtoRequest: prost::Message + Default + 'static;
+    /// The response message.
+    type ProtoResponse: prost::Message + 'static;
+
+    /// Calls the method's function of `client`.
+    fn send(
+        self,
+        client: &Client,
+    ) -> impl Future<Output = Result<Self::Response, ClientError>> + Send;
+}
+
+/// Code that [`visit_all`](super::visit_all) runs with the request type of each method.
+pub trait Visitor {
+    /// Visits any method.
+    fn visit<C: Call>(&mut self) {}
+
+    /// Visits a method whose table entry does not say `grpc: custom`.
+    fn visit_grpc<C: GrpcCall>(&mut self) {}
+}
+
+/// Expands the method table. The parent module documents the syntax.
+macro_rules! methods {
+    ($(
+        $(#[doc = $doc:literal])*
+        $Name:ident {
+            call: $(#[$meta:meta])* fn $function:ident(
+                $($(#[$field_meta:meta])* $field:ident: $Type:ty),* $(,)?
+            ) -> $Response:ty,
+            name: $name:literal,
+            help: $help:literal,
+            read_only: $read_only:literal,
+            http: $Verb:ident $path:literal,
+            grpc: $grpc:tt,
+            policy: $policy:ident,
+            $($key:ident: $value:expr,)*
+        }
+    )*) => {
+        /// A method of the RPC API.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub enum Method {
+            $($(#[doc = $doc])* $Name,)*
+        }
+
+        /// Every method with its properties, in the order of the enum.
+        static METHODS: &[(Method, MethodSpec)] = &[$((
+            Method::$Name,
+            MethodSpec {
+                $($key: $value,)*
+                ..MethodSpec::new($name, $help, $read_only, HttpVerb::$Verb, $path)
+            },
+        )),*];
+
+        /// The RPC methods as a node implements them. `Caller` identifies the user.
+        ///
+        /// Permissions, arguments and concurrency limits have already been checked when a function
+        /// is called. A client may disconnect at any time, so a future may be dropped at any await
+        /// point. The operation must then take effect either completely or not at all.
+        #[tonic::async_trait]
+        pub trait Operations<Caller: Sync + 'static>: Send + Sync {
+            /// Returns the implementation that serves a method which this one does not override,
+            /// or the error for such a method.
+            fn fallback(&self, method: Method) -> RpcResult<&dyn Operations<Caller>> {
+                let message = format!("this node does not implement {method}");
+                Err(RpcError::new(ErrorCode::Unimplemented, message))
+            }
+
+            $(
+                $(#[doc = $doc])*
+                async fn $function(
+                    &self,
+                    caller: &Caller,
+                    $($field: $Type),*
+                ) -> RpcResult<$Response> {
+                    self.fallback(Method::$Name)?.$function(caller, $($field),*).await
+                }
+            )*
+        }
+
+        /// Runs `visitor` for each method, in the order of the table.
+        pub fn visit_all(visitor: &mut impl Visitor) {
+            $(
+                visitor.visit::<$Name>();
+                grpc_binding!(visit visitor, $Name, $grpc);
+            )*
+        }
+
+        $(
+            $(#[doc = $doc])*
+            #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+            #[serde(rename_all = "camelCase", deny_unknown_fields)]
+            #[allow(missing_docs)]
+            $(#[$meta])*
+            pub struct $Name {
+                $($(#[$field_meta])* pub $field: $Type,)*
+            }
+
+            impl Signature for $Name {
+                const METHOD: Method = Method::$Name;
+                const FIELD_COUNT: usize = <[&str]>::len(&[$(stringify!($field)),*]);
+                type Response = $Response;
+
+                fn execute<'a, Caller: Sync + 'static>(
+                    self,
+                    node: &'a dyn Operations<Caller>,
+                    caller: &'a Caller,
+                ) -> BoxFuture<'a, RpcResult<$Response>> {
+                    node.$function(caller, $(self.$field),*)
+                }
+            }
+
+            policy!($Name, $policy);
+            grpc_binding!(
+                $grpc, $(#[doc = $doc])* $Name: fn $function($($field: $Type),*) -> $Response
+            );
+        )*
+    };
+}
+
+/// Expands the `policy` key of a table entry.
+macro_rules! policy {
+    ($Name:ident, custom) => {};
+    ($Name:ident, default) => {
+        impl Call for $Name {}
+    };
+}
+
+/// Expands the `grpc` key of a table entry to the client's function and the request's conversion.
+macro_rules! grpc_binding {
+    (visit $visitor:ident, $Name:ident, custom) => {};
+    (visit $visitor:ident, $Name:ident, $grpc:tt) => {
+        $visitor.visit_grpc::<$Name>()
+    };
+    (custom, $($signature:tt)*) => {};
+    (
+        { $Rpc:ident($Request:ident $({ $($fields:tt)* })?) -> $Reply:ident },
+        $(#[$doc:meta])* $Name:ident: fn $function:ident($($field:ident: $Type:ty),*)
+            -> $Response:ty
+    ) => {
+        $(message!($Name => $Request { $($fields)* });)?
+
+        impl Client {
+            $(#[$doc])*
+            pub async fn $function(&self, $($field: $Type),*) -> Result<$Response, ClientError> {
+                let request: proto::$Request = $Name { $($field),* }.into_proto();
+                self.call(Method::$Name.call_spec(self), request, |mut stub, request| async move {
+                    stub.$function(request).await
+                })
+                .await
+            }
+        }
+
+        impl GrpcCall for $Name {
+            const RPC: &'static str = stringify!($Rpc);
+            type ProtoRequest = proto::$Request;
+            type ProtoResponse = proto::$Reply;
+
+            async fn send(self, client: &Client) -> Result<$Response, ClientError> {
+                client.$function($(self.$field),*).await
+            }
+        }
+    };
+}
+
+pub(super) use {grpc_binding, methods, policy};

@@ -1,0 +1,283 @@
+//! How a node authorises, validates and audits a call: the defaults, and the exceptions for methods
+//! whose table entry says `policy: custom`. The node's dispatcher applies these rules.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::{
+    FlowStatus, KillFlow, NetworkMapFeed, PauseFlow, QueryAttachments, ReattachFlowWithClientId,
+    RemoveClientId, RemoveClientIdAsAdmin, RetryFlow, Signature, StartFlow, StateMachinesFeed,
+    Terminate, UploadAttachment, VaultQuery, VaultTrack,
+};
+use crate::api::{self, FlowKey};
+use crate::error::{ErrorCode, RpcError, RpcResult};
+
+/// The maximum number of vault updates in the response to one poll.
+const MAX_UPDATES_PER_POLL: usize = 1000;
+
+/// The permission that a call needs.
+#[derive(Debug)]
+pub enum Access<'a> {
+    /// The permission for the method.
+    Method,
+    /// The permission to start flows of this class.
+    FlowClass(&'a str),
+    /// The permission for the method, or else the permission to start the class of this flow.
+    MethodOrFlowClass(FlowKey),
+}
+
+/// A request for an RPC method, with the rules by which a node admits and audits it.
+pub trait Call: Signature {
+    /// Returns the permission that the call needs.
+    fn access(&self) -> Access<'_> {
+        Access::Method
+    }
+
+    /// Returns the response if the flow lookup for [`Access::MethodOrFlowClass`] already determines
+    /// it, so that the call need not be executed.
+    fn response_from_lookup(_lookup: &RpcResult<api::FlowStatus>) -> Option<Self::Response> {
+        None
+    }
+
+    /// Checks and normalises the arguments of an authorised call.
+    fn validate(&mut self) -> RpcResult<()> {
+        Ok(())
+    }
+
+    /// Returns how long the call may wait for an event, or `None` if it is not a long poll.
+    fn wait(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Returns the object of the call, for the log line and the trace span.
+    fn log_subject(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns the parameters for the audit record. The default lists all arguments except the wait
+    /// in shell syntax. A request that may contain secrets must override it.
+    fn audit_parameters(&self) -> String {
+        let request = serde_json::to_value(self).unwrap_or_default();
+        let fields = request.as_object().into_iter().flatten();
+        let fields = fields.filter(|(name, value)| *name != "waitMillis" && !value.is_null());
+        let fields = fields.map(|(name, value)| match value {
+            Value::String(text) => format!("{name}: {text}"),
+            value => format!("{name}: {value}"),
+        });
+        fields.collect::<Vec<_>>().join(", ")
+    }
+}
+
+impl Call for StartFlow {
+    fn access(&self) -> Access<'_> {
+        Access::FlowClass(&self.request.flow)
+    }
+
+    fn validate(&mut self) -> RpcResult<()> {
+        let kind = match self.request.arguments {
+            Value::Object(_) => return Ok(()),
+            Value::Null => {
+                self.request.arguments = Value::Object(serde_json::Map::new());
+                return Ok(());
+            }
+            Value::Bool(_) => "a boolean",
+            Value::Number(_) => "a number",
+            Value::String(_) => "a string",
+            Value::Array(_) => "an array",
+        };
+        Err(RpcError::invalid(format!(
+            "flow arguments must be a JSON object with the flow's fields, not {kind}"
+        )))
+    }
+
+    fn log_subject(&self) -> Option<String> {
+        Some(self.request.flow.clone())
+    }
+
+    /// Omits the flow's arguments, which may contain secrets.
+    fn audit_parameters(&self) -> String {
+        let flow = &self.request.flow;
+        match &self.request.client_id {
+            Some(id) => format!("flow: {flow}, clientId: {id}"),
+            None => format!("flow: {flow}"),
+        }
+    }
+}
+
+fn finished_flow(lookup: &RpcResult<api::FlowStatus>) -> Option<api::FlowStatus> {
+    let flow = lookup.as_ref().ok()?;
+    flow.state.is_finished().then(|| flow.clone())
+}
+
+impl Call for FlowStatus {
+    fn access(&self) -> Access<'_> {
+        Access::MethodOrFlowClass(FlowKey::Flow(self.flow_id.clone()))
+    }
+
+    fn response_from_lookup(lookup: &RpcResult<api::FlowStatus>) -> Option<api::FlowStatus> {
+        finished_flow(lookup)
+    }
+
+    fn log_subject(&self) -> Option<String> {
+        Some(FlowKey::Flow(self.flow_id.clone()).to_string())
+    }
+
+    fn wait(&self) -> Option<Duration> {
+        Some(self.wait_millis.duration()).filter(|wait| !wait.is_zero())
+    }
+}
+
+impl Call for ReattachFlowWithClientId {
+    fn access(&self) -> Access<'_> {
+        Access::MethodOrFlowClass(FlowKey::Client(self.client_id.clone()))
+    }
+
+    fn response_from_lookup(lookup: &RpcResult<api::FlowStatus>) -> Option<api::FlowStatus> {
+        finished_flow(lookup)
+    }
+
+    fn log_subject(&self) -> Option<String> {
+        Some(FlowKey::Client(self.client_id.clone()).to_string())
+    }
+
+    fn wait(&self) -> Option<Duration> {
+        Some(self.wait_millis.duration()).filter(|wait| !wait.is_zero())
+    }
+}
+
+impl Call for RemoveClientId {
+    fn access(&self) -> Access<'_> {
+        Access::MethodOrFlowClass(FlowKey::Client(self.client_id.clone()))
+    }
+
+    fn response_from_lookup(lookup: &RpcResult<api::FlowStatus>) -> Option<bool> {
+        matches!(lookup, Err(error) if error.code == ErrorCode::NotFound).then_some(false)
+    }
+
+    fn log_subject(&self) -> Option<String> {
+        Some(self.client_id.to_string())
+    }
+}
+
+impl Call for RemoveClientIdAsAdmin {
+    fn log_subject(&self) -> Option<String> {
+        Some(self.client_id.to_string())
+    }
+}
+
+impl Call for KillFlow {
+    fn log_subject(&self) -> Option<String> {
+        Some(self.flow_id.to_string())
+    }
+}
+
+impl Call for PauseFlow {
+    fn log_subject(&self) -> Option<String> {
+        Some(self.flow_id.to_string())
+    }
+}
+
+impl Call for RetryFlow {
+    fn log_subject(&self) -> Option<String> {
+        Some(self.flow_id.to_string())
+    }
+}
+
+impl Call for StateMachinesFeed {
+    fn wait(&self) -> Option<Duration> {
+        Some(self.wait_millis.duration())
+    }
+
+    fn audit_parameters(&self) -> String {
+        format!("after: {}", self.cursor)
+    }
+}
+
+impl Call for VaultQuery {
+    fn validate(&mut self) -> RpcResult<()> {
+        let checked = self.query.validate();
+        checked.map_err(|error| RpcError::invalid(error.to_string()))
+    }
+
+    fn audit_parameters(&self) -> String {
+        let criteria = serde_json::to_string(&self.query.criteria).unwrap_or_default();
+        format!("criteria: {criteria}")
+    }
+}
+
+impl Call for VaultTrack {
+    fn validate(&mut self) -> RpcResult<()> {
+        self.limit = self.limit.clamp(1, MAX_UPDATES_PER_POLL);
+        Ok(())
+    }
+
+    fn wait(&self) -> Option<Duration> {
+        Some(self.wait_millis.duration())
+    }
+
+    fn audit_parameters(&self) -> String {
+        self.cursor
+            .map_or_else(String::new, |cursor| format!("after: {}", cursor.0))
+    }
+}
+
+impl Call for UploadAttachment {
+    fn validate(&mut self) -> RpcResult<()> {
+        check_attachment_size(self.bytes.len())
+    }
+
+    fn audit_parameters(&self) -> String {
+        format!("bytes: {}", self.bytes.len())
+    }
+}
+
+/// Rejects an attachment that is empty or exceeds [`api::MAX_ATTACHMENT_BYTES`].
+pub fn check_attachment_size(bytes: usize) -> RpcResult<()> {
+    if bytes == 0 {
+        return Err(RpcError::invalid("an attachment must not be empty"));
+    }
+    if bytes > api::MAX_ATTACHMENT_BYTES {
+        return Err(RpcError::new(
+            ErrorCode::TooLarge,
+            format!(
+                "an attachment must not exceed {} bytes",
+                api::MAX_ATTACHMENT_BYTES
+            ),
+        ));
+    }
+    Ok(())
+}
+
+impl Call for QueryAttachments {
+    /// Rejects a malformed filter, which would otherwise silently match nothing.
+    fn validate(&mut self) -> RpcResult<()> {
+        let uploader = self.query.uploader.as_deref().unwrap_or("user ");
+        if uploader.starts_with("user ") || uploader.starts_with("flow ") {
+            return Ok(());
+        }
+        Err(RpcError::invalid(format!(
+            "the uploader '{uploader}' must have the form 'user NAME' or 'flow ID'"
+        )))
+    }
+
+    fn audit_parameters(&self) -> String {
+        serde_json::to_string(&self.query).unwrap_or_default()
+    }
+}
+
+impl Call for NetworkMapFeed {
+    fn wait(&self) -> Option<Duration> {
+        Some(self.wait_millis.duration())
+    }
+
+    fn audit_parameters(&self) -> String {
+        String::new()
+    }
+}
+
+impl Call for Terminate {
+    fn audit_parameters(&self) -> String {
+        format!("drainPendingFlows: {}", self.drain)
+    }
+}
