@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used, clippy::panic)] // for test helpers
 
 mod guide;
+mod malicious;
 mod network;
-mod refusals;
 
 use std::sync::Arc;
 

@@ -16,7 +16,7 @@ use crate::commit::{Finality, StatesToRecord};
 use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
-use crate::standard::exchange::{accept, offer, receive_and_verify, serve_backchain};
+use crate::standard::backchain::{accept, offer, receive_and_verify, serve_backchain};
 use crate::standard::notarise::notarise;
 use crate::standard::recovery::resolve_in_flight;
 use crate::standard::signatures::add_signatures;

@@ -15,7 +15,7 @@
 //! [`StandardApp`] is installed on every node. It provides notary changes, the system flows and the
 //! responder of a validating notary.
 
-mod exchange;
+mod backchain;
 mod finality;
 mod identities;
 mod notarise;
@@ -32,7 +32,7 @@ use quorate_ledger::Contract;
 use crate::context::Flow;
 use crate::registry::{App, FlowRegistry};
 
-pub use exchange::{
+pub use backchain::{
     MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, ReceivedTransaction, receive_transaction,
     send_transaction,
 };

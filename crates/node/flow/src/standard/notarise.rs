@@ -12,7 +12,7 @@ use crate::commit::{Finality, StatesToRecord};
 use crate::context::{Context, Responder, Session};
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
-use crate::standard::exchange::{accept, resolve_backchain, serve_backchain};
+use crate::standard::backchain::{accept, resolve_backchain, serve_backchain};
 use crate::standard::signatures::add_signatures;
 
 /// The flow name used to address a non-validating notary. The protocol is a single request with a

@@ -9,7 +9,7 @@ use crate::commit::{Finality, StatesToRecord};
 use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
-use crate::standard::exchange::{accept, offer, receive_and_verify, serve_backchain};
+use crate::standard::backchain::{accept, offer, receive_and_verify, serve_backchain};
 
 /// Maximum number of signatures that one party may return.
 const MAX_SIGNATURES: usize = 100;

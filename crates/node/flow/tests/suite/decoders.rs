@@ -1,6 +1,6 @@
 //! Fuzz tests: corrupt bytes from the network or the disk are rejected without a panic.
 
-use crate::bench::{Harness, Op, name, only_commit, text};
+use crate::harness::{Harness, Op, name, only_commit, text};
 use proptest::prelude::*;
 use quorate_flow::{
     Action, Checkpoint, Envelope, Event, FlowStatus, Owner, SessionId, SessionMessage,

@@ -10,7 +10,7 @@ use std::fmt::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::bench::{Harness, Op, name, only_request, party, text, transaction};
+use crate::harness::{Harness, Op, name, only_request, party, text, transaction};
 use quorate_flow::{
     Action, Checkpoint, Envelope, Event, FlowError, FlowId, FlowStart, FlowStatus, Origin, Owner,
     Reply, SessionId, SessionMessage, describe_entry,

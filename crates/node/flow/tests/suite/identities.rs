@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::bench::{Harness, Op, name, only_request, party, transaction};
+use crate::harness::{Harness, Op, name, only_request, party, transaction};
 use quorate_flow::standard::{MAX_INTRODUCED, NODE_INFOS, NodeInfoRequest, parties_of};
 use quorate_flow::{Action, Event, FlowId, HostRequest, Reply, SessionId, SessionMessage};
 use quorate_identity::{CertificateAuthority, NodeKeys, SignatureScheme, UnixTime, X500Name};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::bench::{
+use crate::harness::{
     Harness, LIMITS, Op, initiate, name, only_commit, only_request, text, transaction,
 };
 use quorate_flow::{

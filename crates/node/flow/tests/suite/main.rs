@@ -7,9 +7,9 @@
     reason = "this crate contains only tests and their helpers"
 )]
 
-mod bench;
 mod decoders;
 mod golden;
+mod harness;
 mod identities;
 mod machine;
 mod memory;

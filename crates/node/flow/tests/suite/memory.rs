@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::bench::{Harness, LIMITS, Op, initiate, name, only_commit, registry, text};
+use crate::harness::{Harness, LIMITS, Op, initiate, name, only_commit, registry, text};
 use quorate_flow::{
     Action, Envelope, Event, FlowId, FlowStatus, InboxId, Limits, Owner, SessionId, SessionMessage,
 };

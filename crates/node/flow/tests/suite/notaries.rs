@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::bench::{Harness, Op, key, name, only_request, transaction};
+use crate::harness::{Harness, Op, key, name, only_request, transaction};
 use quorate_flow::{
     Action, Event, FlowId, HostRequest, Reply, SessionId, SessionMessage, StepCommit,
 };
