@@ -117,6 +117,27 @@ pub fn decode<T: BorshSerialize + BorshDeserialize>(
     }
 }
 
+/// The version tag of a value that has only one format so far.
+#[derive(BorshSerialize, BorshDeserialize)]
+enum Versioned<T> {
+    V1(T),
+}
+
+/// Returns the canonical encoding of `value` with the tag of version 1.
+pub(crate) fn encode_v1<T: BorshSerialize>(value: T) -> Vec<u8> {
+    encode(&Versioned::V1(value))
+}
+
+/// Decodes the output of [`encode_v1`]. The arguments are those of [`decode`].
+pub(crate) fn decode_v1<T: BorshSerialize + BorshDeserialize>(
+    what: &'static str,
+    bytes: &[u8],
+    max: usize,
+) -> Result<T, DecodeError> {
+    let Versioned::V1(value) = decode(what, bytes, max)?;
+    Ok(value)
+}
+
 /// A writer that compares its input with the expected bytes, so that the canonical-form check does
 /// not need a second buffer.
 struct ComparingWriter<'a> {

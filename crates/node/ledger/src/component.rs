@@ -113,19 +113,7 @@ impl ComponentGroup {
 }
 
 /// A command without its signers, as stored in the group [`ComponentGroup::Commands`].
-#[derive(
-    Clone,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Debug,
-    BorshSerialize,
-    BorshDeserialize,
-    Serialize,
-    Deserialize,
-)]
+#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct CommandData {
     /// The kind of command, e.g. `cash.Move`.

@@ -183,20 +183,6 @@ pub struct NodeInfo {
     pub serial: u64,
 }
 
-#[derive(BorshSerialize, BorshDeserialize)]
-enum Versioned<T> {
-    V1(T),
-}
-
-/// Decodes the versioned content of a network file.
-fn decode_file<T: BorshSerialize + BorshDeserialize>(
-    what: &'static str,
-    bytes: &[u8],
-) -> Result<T, DecodeError> {
-    let Versioned::V1(value) = canonical::decode(what, bytes, MAX_NETWORK_FILE_BYTES)?;
-    Ok(value)
-}
-
 /// Verifies a signature by the subject of `signer`.
 fn verify_signature(
     signer: &Certificate,
@@ -235,13 +221,13 @@ impl NodeInfo {
 
     /// Returns the versioned canonical encoding of the node info, which its identities sign.
     pub fn encode(&self) -> Vec<u8> {
-        canonical::encode(&Versioned::V1(self))
+        canonical::encode_v1(self)
     }
 
     /// Decodes a node info and checks its structure. Certificates are not verified.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "node info";
-        let info: Self = decode_file(WHAT, bytes)?;
+        let info: Self = canonical::decode_v1(WHAT, bytes, MAX_NETWORK_FILE_BYTES)?;
         info.validate_fields()
             .map_err(|reason| DecodeError::invalid(WHAT, reason))?;
         Ok(info)
@@ -433,12 +419,12 @@ impl SignedNodeInfo {
 
     /// Returns the versioned canonical encoding, which is the content of a `nodeInfo-…` file.
     pub fn encode(&self) -> Vec<u8> {
-        canonical::encode(&Versioned::V1(self))
+        canonical::encode_v1(self)
     }
 
     /// Decodes a signed node info without verifying it.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        decode_file("signed node info", bytes)
+        canonical::decode_v1("signed node info", bytes, MAX_NETWORK_FILE_BYTES)
     }
 }
 
@@ -449,9 +435,6 @@ serde_as_base64!(SignedNodeInfo);
     Clone,
     PartialEq,
     Eq,
-    PartialOrd,
-    Ord,
-    Hash,
     Debug,
     BorshSerialize,
     BorshDeserialize,
@@ -697,12 +680,12 @@ impl SignedNetworkParameters {
     /// Returns the versioned canonical encoding, which is the content of the `network-parameters`
     /// file.
     pub fn encode(&self) -> Vec<u8> {
-        canonical::encode(&Versioned::V1(self))
+        canonical::encode_v1(self)
     }
 
     /// Decodes signed network parameters without verifying them.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        decode_file("signed network parameters", bytes)
+        canonical::decode_v1("signed network parameters", bytes, MAX_NETWORK_FILE_BYTES)
     }
 }
 
@@ -744,7 +727,7 @@ impl SignedParametersUpdate {
     /// Returns an error if the description is too long or signing fails.
     pub fn sign(update: &ParametersUpdate, signer: &Identity) -> Result<Self, NetworkError> {
         update.validate_fields().map_err(NetworkError::Parameters)?;
-        let raw = canonical::encode(&Versioned::V1(update));
+        let raw = canonical::encode_v1(update);
         let message = SignaturePurpose::ParametersUpdate.message(&raw);
         let signature = signer.key().sign(&message).map_err(NetworkError::Signing)?;
         Ok(Self { raw, signature })
@@ -762,7 +745,8 @@ impl SignedParametersUpdate {
         now: UnixTime,
     ) -> Result<(ParametersUpdate, NetworkParameters), NetworkError> {
         const WHAT: &str = "parameters update";
-        let update: ParametersUpdate = decode_file(WHAT, &self.raw)?;
+        let update: ParametersUpdate =
+            canonical::decode_v1(WHAT, &self.raw, MAX_NETWORK_FILE_BYTES)?;
         let signer = update.parameters.path.leaf();
         let message = SignaturePurpose::ParametersUpdate.message(&self.raw);
         verify_signature(signer, &message, &self.signature)?;
@@ -776,12 +760,12 @@ impl SignedParametersUpdate {
     /// Returns the versioned canonical encoding, which is the content of the
     /// `network-parameters-update` file.
     pub fn encode(&self) -> Vec<u8> {
-        canonical::encode(&Versioned::V1(self))
+        canonical::encode_v1(self)
     }
 
     /// Decodes a signed parameters update without verifying it.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        decode_file("signed parameters update", bytes)
+        canonical::decode_v1("signed parameters update", bytes, MAX_NETWORK_FILE_BYTES)
     }
 }
 

@@ -44,11 +44,6 @@ pub struct NotarisationRequest {
     tx: TxId,
 }
 
-#[derive(BorshSerialize, BorshDeserialize)]
-enum VersionedRequest<R> {
-    V1(R),
-}
-
 /// A requester's signature over a [`NotarisationRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -101,14 +96,13 @@ impl NotarisationRequest {
 
     /// Returns the versioned canonical encoding of the request.
     pub fn encode(&self) -> Vec<u8> {
-        canonical::encode(&VersionedRequest::V1(self))
+        canonical::encode_v1(self)
     }
 
     /// Decodes a request from its canonical encoding.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "notarisation request";
-        let VersionedRequest::V1(request) =
-            canonical::decode::<VersionedRequest<Self>>(WHAT, bytes, MAX_VALUE_BYTES)?;
+        let request: Self = canonical::decode_v1(WHAT, bytes, MAX_VALUE_BYTES)?;
         if request.inputs.len() > MAX_INPUTS || request.references.len() > MAX_REFERENCES {
             return Err(DecodeError::invalid(
                 WHAT,
@@ -251,11 +245,6 @@ pub struct NotarisationMessage {
     pub request_signature: RequestSignature,
 }
 
-#[derive(BorshSerialize, BorshDeserialize)]
-enum VersionedMessage<M> {
-    V1(M),
-}
-
 impl NotarisationMessage {
     /// Creates a message by signing the payload's request with the `requester` key.
     pub fn new(payload: NotarisationPayload, requester: &KeyPair) -> Self {
@@ -268,15 +257,14 @@ impl NotarisationMessage {
 
     /// Returns the versioned canonical encoding of the message.
     pub fn encode(&self) -> Vec<u8> {
-        canonical::encode(&VersionedMessage::V1(self))
+        canonical::encode_v1(self)
     }
 
     /// Decodes a notarisation message. The Merkle proofs of a tear-off are verified, but signatures
     /// are not.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "notarisation message";
-        let VersionedMessage::V1(message) =
-            canonical::decode::<VersionedMessage<Self>>(WHAT, bytes, MAX_VALUE_BYTES)?;
+        let message: Self = canonical::decode_v1(WHAT, bytes, MAX_VALUE_BYTES)?;
         match &message.payload {
             NotarisationPayload::Full { dependencies, .. }
                 if dependencies.len() > MAX_NOTARISATION_DEPENDENCIES =>
@@ -296,18 +284,7 @@ serde_as_base64!(NotarisationMessage);
 
 /// Identifies the transaction that consumed a state in a notarisation conflict.
 #[derive(
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Debug,
-    BorshSerialize,
-    BorshDeserialize,
-    Serialize,
-    Deserialize,
+    Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize,
 )]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ConsumingTx {
@@ -337,14 +314,13 @@ impl NotarisationResponse {
         {
             reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
         }
-        canonical::encode(&VersionedMessage::V1(response))
+        canonical::encode_v1(response)
     }
 
     /// Decodes a notarisation response without verifying its signatures.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "notarisation response";
-        let VersionedMessage::V1(response) =
-            canonical::decode::<VersionedMessage<Self>>(WHAT, bytes, MAX_VALUE_BYTES)?;
+        let response: Self = canonical::decode_v1(WHAT, bytes, MAX_VALUE_BYTES)?;
         let reason = match &response {
             Self::Signed(signatures) if signatures.len() > MAX_SIGNATURES => "too many signatures",
             Self::Refused(NotaryError::Conflict { consumed, .. })
@@ -408,7 +384,10 @@ pub enum NotaryError {
     #[error("the notary rejected the signature of the request: {0}")]
     RequestSignatureInvalid(String),
     /// The transaction specifies a different notary. This error is permanent.
-    #[error("the request was sent to notary {asked}, but the transaction's notary is {}", wanted.as_ref().map_or("none".to_owned(), Party::to_string))]
+    #[error(
+        "the request was sent to notary {asked}, but the transaction's notary is {}",
+        wanted.as_ref().map_or("none".to_owned(), Party::to_string)
+    )]
     WrongNotary {
         /// The notary that the transaction specifies, if any.
         wanted: Option<Party>,

@@ -53,18 +53,7 @@ impl SignaturePurpose {
 /// The platform version and signature scheme that a signer declares. The signature covers this
 /// metadata.
 #[derive(
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Debug,
-    BorshSerialize,
-    BorshDeserialize,
-    Serialize,
-    Deserialize,
+    Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize,
 )]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SignatureMetadata {
@@ -85,19 +74,7 @@ impl SignatureMetadata {
 }
 
 /// A signature over a transaction.
-#[derive(
-    Clone,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Debug,
-    BorshSerialize,
-    BorshDeserialize,
-    Serialize,
-    Deserialize,
-)]
+#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct TransactionSignature {
     /// The public key of the signer.
@@ -116,7 +93,11 @@ pub struct TransactionSignature {
 #[non_exhaustive]
 pub enum TransactionSignatureError {
     /// The scheme in the signature's metadata differs from the scheme of its key.
-    #[error("the signature of {} declares scheme {scheme}, but its key uses scheme {}", by.to_string_short(), by.scheme().code())]
+    #[error(
+        "the signature of {} declares scheme {scheme}, but its key uses scheme {}",
+        by.to_string_short(),
+        by.scheme().code()
+    )]
     Scheme {
         /// The public key of the signer.
         by: PublicKey,
@@ -124,7 +105,10 @@ pub enum TransactionSignatureError {
         scheme: u8,
     },
     /// The Merkle proof of a batch signature does not cover exactly one leaf.
-    #[error("the batch proof in the signature of {} does not cover exactly one transaction", by.to_string_short())]
+    #[error(
+        "the batch proof in the signature of {} does not cover exactly one transaction",
+        by.to_string_short()
+    )]
     NotSingleLeaf {
         /// The public key of the signer.
         by: PublicKey,
@@ -202,9 +186,8 @@ pub fn signable(hash: &SecureHash, metadata: &SignatureMetadata) -> Vec<u8> {
 
 /// Signs a single transaction ID.
 pub fn sign_transaction(key: &KeyPair, id: &TxId) -> TransactionSignature {
-    unwrap_infallible(sign(key.public(), id.hash(), &|message| {
-        Ok(key.sign(message))
-    }))
+    let Ok(signature) = sign::<Infallible>(key.public(), id.hash(), &|bytes| Ok(key.sign(bytes)));
+    signature
 }
 
 /// Like [`sign_transaction`], but with a key that may be in an HSM. Blocks until the HSM responds.
@@ -224,9 +207,8 @@ pub fn try_sign_transaction(
 /// A batch with a single ID is signed without a proof. More than [`MAX_BATCH`] IDs are split into
 /// several batches.
 pub fn sign_batch(key: &KeyPair, ids: &[TxId]) -> Vec<TransactionSignature> {
-    unwrap_infallible(sign_batches(key.public(), ids, &|message| {
-        Ok(key.sign(message))
-    }))
+    let Ok(all) = sign_batches::<Infallible>(key.public(), ids, &|bytes| Ok(key.sign(bytes)));
+    all
 }
 
 /// Like [`sign_batch`], but with a key that may be in an HSM. Blocks until the HSM responds.
@@ -242,14 +224,6 @@ pub fn try_sign_batch(
 
 /// A function that signs bytes with a fixed key.
 type SignFn<'a, E> = &'a dyn Fn(&[u8]) -> Result<Signature, E>;
-
-/// Unwraps the result of signing with an in-memory key, which cannot fail.
-fn unwrap_infallible<T>(signed: Result<T, Infallible>) -> T {
-    match signed {
-        Ok(signed) => signed,
-        Err(never) => match never {},
-    }
-}
 
 fn sign_batches<E>(
     by: &PublicKey,

@@ -138,12 +138,6 @@ pub enum ComponentError {
     TooManyParticipants(String, usize),
 }
 
-/// The versioned encoding of a state outside a transaction.
-#[derive(BorshSerialize, BorshDeserialize)]
-enum Versioned<S> {
-    V1(S),
-}
-
 impl TransactionState {
     /// Encodes an application value as a ledger state. `code` is the code hash of the value's
     /// contract.
@@ -197,13 +191,12 @@ impl TransactionState {
 
     /// Returns the versioned encoding of the state, for storing it separately from its transaction.
     pub fn encode(&self) -> Vec<u8> {
-        canonical::encode(&Versioned::V1(self))
+        canonical::encode_v1(self)
     }
 
     /// Decodes and validates a state written by [`encode`](Self::encode).
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let Versioned::V1(state) =
-            canonical::decode::<Versioned<Self>>("state", bytes, MAX_WIRE_BYTES + 1)?;
+        let state: Self = canonical::decode_v1("state", bytes, MAX_WIRE_BYTES + 1)?;
         state
             .check()
             .map_err(|reason| DecodeError::invalid("state", reason))?;

@@ -33,11 +33,6 @@ pub struct FilteredTransaction {
     visible: Arc<BTreeMap<ComponentGroup, Vec<(u32, Component)>>>,
 }
 
-#[derive(BorshSerialize, BorshDeserialize)]
-enum Versioned<C> {
-    V1(C),
-}
-
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 struct TearOffContent {
     id: TxId,
@@ -156,14 +151,13 @@ impl FilteredTransaction {
 
     /// Returns the versioned canonical encoding of the tear-off.
     pub fn encode(&self) -> Vec<u8> {
-        canonical::encode(&Versioned::V1(&*self.content))
+        canonical::encode_v1(&*self.content)
     }
 
     /// Decodes a tear-off and verifies its Merkle proofs.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "tear-off";
-        let Versioned::V1(content) =
-            canonical::decode::<Versioned<TearOffContent>>(WHAT, bytes, MAX_VALUE_BYTES)?;
+        let content: TearOffContent = canonical::decode_v1(WHAT, bytes, MAX_VALUE_BYTES)?;
         let mut visible = BTreeMap::new();
         for FilteredGroup {
             group,
@@ -280,14 +274,8 @@ impl FilteredTransaction {
     }
 
     fn visible_in(&self, group: ComponentGroup) -> impl Iterator<Item = (u32, &Component)> {
-        let components = self
-            .visible
-            .get(&group)
-            .map(Vec::as_slice)
-            .unwrap_or_default();
-        components
-            .iter()
-            .map(|(position, component)| (*position, component))
+        let components = self.visible.get(&group).into_iter().flatten();
+        components.map(|(position, component)| (*position, component))
     }
 
     /// Returns the visible input states.

@@ -104,11 +104,6 @@ pub(crate) struct TransactionParts {
     pub(crate) parameters: Option<SecureHash>,
 }
 
-#[derive(BorshSerialize, BorshDeserialize)]
-enum Versioned {
-    V1(RawTransaction),
-}
-
 /// The error returned when a transaction violates a structural rule, which is a rule that can be
 /// checked without other data.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -230,7 +225,7 @@ impl WireTransaction {
         parts.check()?;
         let groups = parts.encode_groups();
         let id = component::transaction_id(&component::group_hashes(&parts.salt, &groups));
-        let bytes = canonical::encode(&Versioned::V1(RawTransaction::new(parts.salt, groups)));
+        let bytes = canonical::encode_v1(RawTransaction::new(parts.salt, groups));
         if bytes.len() > MAX_WIRE_BYTES {
             return Err(BuildError::TooLarge { size: bytes.len() });
         }
@@ -254,7 +249,7 @@ impl WireTransaction {
 
     fn from_bytes(bytes: Vec<u8>) -> Result<Self, DecodeError> {
         const WHAT: &str = "transaction";
-        let Versioned::V1(raw) = canonical::decode(WHAT, &bytes, MAX_WIRE_BYTES)?;
+        let raw: RawTransaction = canonical::decode_v1(WHAT, &bytes, MAX_WIRE_BYTES)?;
         let (salt, groups) = raw.into_groups()?;
         let parts = TransactionParts::from_groups(salt, &groups)?;
         parts

@@ -4,15 +4,11 @@
 //! layer translates them into SQL. [`VaultQuery::validate`] limits the size and depth of a query.
 //! It does not check that columns exist, because that requires the application schemas.
 
-use std::io::{self, Read};
-
-use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{PublicKey, X500Name};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    canonical,
     limits::{
         DEFAULT_PAGE_SIZE, MAX_CRITERIA, MAX_CRITERIA_DEPTH, MAX_CRITERION_VALUES, MAX_PAGE_SIZE,
         MAX_SORT_KEYS,
@@ -24,22 +20,7 @@ use crate::{
 };
 
 /// The consumption status of a vault state.
-#[derive(
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Debug,
-    Default,
-    BorshSerialize,
-    BorshDeserialize,
-    Serialize,
-    Deserialize,
-    JsonSchema,
-)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum StateStatus {
     /// No transaction known to this node has consumed the state.
@@ -52,21 +33,7 @@ pub enum StateStatus {
 }
 
 /// Filters vault states by their soft lock.
-#[derive(
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Debug,
-    BorshSerialize,
-    BorshDeserialize,
-    Serialize,
-    Deserialize,
-    JsonSchema,
-)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum SoftLockFilter {
     /// Matches states that are not soft-locked.
@@ -80,21 +47,7 @@ pub enum SoftLockFilter {
 }
 
 /// The operator that compares a column with a value.
-#[derive(
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Debug,
-    BorshSerialize,
-    BorshDeserialize,
-    Serialize,
-    Deserialize,
-    JsonSchema,
-)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum Cmp {
     /// The column equals the value. With [`ColumnValue::Null`], this means `IS NULL`.
@@ -114,7 +67,7 @@ pub enum Cmp {
 }
 
 /// A filter that selects vault states.
-#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum Criteria {
     /// Matches every state, including consumed states.
@@ -270,70 +223,10 @@ impl Criteria {
             Self::Not(part) => part.check(depth, budget),
         }
     }
-
-    fn read<R: Read>(reader: &mut R, depth: usize, budget: &mut usize) -> io::Result<Self> {
-        let depth = depth
-            .checked_sub(1)
-            .ok_or_else(|| canonical::invalid_data(QueryError::TooDeep))?;
-        *budget = budget
-            .checked_sub(1)
-            .ok_or_else(|| canonical::invalid_data(QueryError::TooManyCriteria))?;
-        let mut parts = |reader: &mut R| -> io::Result<Vec<Self>> {
-            let count = u32::deserialize_reader(reader)?;
-            // Do not preallocate. The count is untrusted, and the budget limits how much is read.
-            (0..count)
-                .map(|_| Self::read(reader, depth, budget))
-                .collect()
-        };
-        Ok(match u8::deserialize_reader(reader)? {
-            0 => Self::All,
-            1 => Self::Status(BorshDeserialize::deserialize_reader(reader)?),
-            2 => Self::StateTypes(BorshDeserialize::deserialize_reader(reader)?),
-            3 => Self::Refs(BorshDeserialize::deserialize_reader(reader)?),
-            4 => Self::Notaries(BorshDeserialize::deserialize_reader(reader)?),
-            5 => {
-                let from = BorshDeserialize::deserialize_reader(reader)?;
-                Self::RecordedBetween {
-                    from,
-                    until: BorshDeserialize::deserialize_reader(reader)?,
-                }
-            }
-            6 => Self::SoftLocked(BorshDeserialize::deserialize_reader(reader)?),
-            7 => Self::Participants(BorshDeserialize::deserialize_reader(reader)?),
-            8 => Self::Column {
-                schema: BorshDeserialize::deserialize_reader(reader)?,
-                column: BorshDeserialize::deserialize_reader(reader)?,
-                op: BorshDeserialize::deserialize_reader(reader)?,
-                value: BorshDeserialize::deserialize_reader(reader)?,
-            },
-            9 => Self::And(parts(reader)?),
-            10 => Self::Or(parts(reader)?),
-            11 => Self::Not(Box::new(Self::read(reader, depth, budget)?)),
-            tag => return Err(canonical::invalid_data(format!("unknown criterion {tag}"))),
-        })
-    }
-}
-
-/// Written by hand to limit recursion. With a derived implementation, deeply nested untrusted input
-/// would overflow the stack.
-impl BorshDeserialize for Criteria {
-    fn deserialize_reader<R: Read>(reader: &mut R) -> io::Result<Self> {
-        Self::read(reader, MAX_CRITERIA_DEPTH, &mut { MAX_CRITERIA })
-    }
 }
 
 /// The attribute by which vault states are sorted.
-#[derive(
-    Clone,
-    PartialEq,
-    Eq,
-    Debug,
-    BorshSerialize,
-    BorshDeserialize,
-    Serialize,
-    Deserialize,
-    JsonSchema,
-)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum SortKey {
     /// Sorts by the order in which this node recorded the states.
@@ -354,17 +247,7 @@ pub enum SortKey {
 }
 
 /// A sort key and its direction.
-#[derive(
-    Clone,
-    PartialEq,
-    Eq,
-    Debug,
-    BorshSerialize,
-    BorshDeserialize,
-    Serialize,
-    Deserialize,
-    JsonSchema,
-)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Sort {
     /// The attribute to sort by.
@@ -375,18 +258,7 @@ pub struct Sort {
 }
 
 /// Selects one page of a vault query's result.
-#[derive(
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Debug,
-    BorshSerialize,
-    BorshDeserialize,
-    Serialize,
-    Deserialize,
-    JsonSchema,
-)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct PageRequest {
     /// The page number, starting at 1.
@@ -406,17 +278,7 @@ impl Default for PageRequest {
 
 /// A vault query. States that tie in the sort order are returned in the order in which they were
 /// recorded.
-#[derive(
-    Clone,
-    PartialEq,
-    Eq,
-    Debug,
-    BorshSerialize,
-    BorshDeserialize,
-    Serialize,
-    Deserialize,
-    JsonSchema,
-)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct VaultQuery {
     /// The filter that selects the states.
@@ -542,7 +404,7 @@ pub enum QueryError {
 }
 
 /// A state in the vault, with its vault metadata.
-#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct VaultState {
     /// The state and its reference.
@@ -563,7 +425,7 @@ pub struct VaultState {
 }
 
 /// One page of a vault query's result.
-#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Page {
     /// The states on this page.
@@ -588,8 +450,6 @@ pub struct Page {
     Hash,
     Debug,
     Default,
-    BorshSerialize,
-    BorshDeserialize,
     Serialize,
     Deserialize,
     JsonSchema,
@@ -609,7 +469,7 @@ impl std::fmt::Display for Cursor {
 }
 
 /// The changes that one recorded transaction made to the vault.
-#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct VaultUpdate {
     /// The position of this update in the stream. Use it to request the updates that follow.
@@ -629,7 +489,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn criteria_round_trip_through_borsh_and_json() {
+    fn criteria_round_trip_through_json() {
         let key = quorate_identity::KeyPair::ed25519_from_seed(&[1; 32]);
         let criteria = Criteria::unconsumed()
             .and(Criteria::of_type("cash.Cash.State"))
@@ -650,10 +510,6 @@ mod tests {
                 X500Name::new("Notary", "London", "GB").unwrap(),
             ]));
         criteria.validate().unwrap();
-        assert_eq!(
-            borsh::from_slice::<Criteria>(&borsh::to_vec(&criteria).unwrap()).unwrap(),
-            criteria
-        );
         // The JSON form that clients in other languages rely on.
         let json = serde_json::json!({"and": [
             {"status": "unconsumed"},
@@ -682,12 +538,8 @@ mod tests {
 
     #[test]
     fn query_depth_and_size_are_limited() {
-        // A million nesting levels in one megabyte would overflow the stack with a derived decoder.
-        assert!(borsh::from_slice::<Criteria>(&vec![11u8; 1_000_000]).is_err());
-        let mut wide = vec![9u8];
-        wide.extend(u32::MAX.to_le_bytes());
-        wide.extend(vec![0u8; 1_000]);
-        assert!(borsh::from_slice::<Criteria>(&wide).is_err());
+        // A hundred thousand nesting levels must not overflow the stack of the decoder.
+        assert!(serde_json::from_str::<Criteria>(&r#"{"not":"#.repeat(100_000)).is_err());
 
         let deep =
             (0..MAX_CRITERIA_DEPTH).fold(Criteria::All, |inner, _| Criteria::Not(Box::new(inner)));

@@ -9,7 +9,7 @@ use quorate_ledger::{
     TransactionState, VerificationError, WireTransaction, notary_change,
 };
 
-use crate::sample::{CoinContract, coin, full, issue, key, party, payment};
+use crate::sample::{CoinContract, coin, command, full, issue, key, party, payment};
 
 fn contracts() -> ContractRegistry {
     let mut contracts = ContractRegistry::new();
@@ -30,7 +30,7 @@ fn resolve(wire: WireTransaction) -> LedgerTransaction {
 fn pay(outputs: &[TransactionState], signer: &str) -> WireTransaction {
     let builder = TransactionBuilder::new(party("Notary"))
         .add_input(StateRef::new(issue(100).id(), 0))
-        .add_command(Command::new("coin.Move", [key(signer).public().clone()]));
+        .add_command(command("coin.Move", signer));
     outputs
         .iter()
         .cloned()
@@ -171,10 +171,7 @@ fn notary_change_alters_only_the_notary() {
         TransactionBuilder::new(party("Notary"))
             .add_input(from.reference)
             .add_output(output)
-            .add_command(
-                Command::new(Command::NOTARY_CHANGE, [key(signer).public().clone()])
-                    .with_data(&party("Other")),
-            )
+            .add_command(command(Command::NOTARY_CHANGE, signer).with_data(&party("Other")))
             .build([6; 32])
     };
     let moved = |state: TransactionState| TransactionState {
@@ -206,11 +203,8 @@ fn notary_change_alters_only_the_notary() {
     let smuggled = TransactionBuilder::new(party("Notary"))
         .add_input(from.reference)
         .add_output(moved(coin(100, "Bob")))
-        .add_command(Command::new("coin.Move", [key("Alice").public().clone()]))
-        .add_command(
-            Command::new(Command::NOTARY_CHANGE, [key("Alice").public().clone()])
-                .with_data(&party("Other")),
-        )
+        .add_command(command("coin.Move", "Alice"))
+        .add_command(command(Command::NOTARY_CHANGE, "Alice").with_data(&party("Other")))
         .build([6; 32]);
     assert!(matches!(smuggled, Err(BuildError::NotaryChange(_))));
 }

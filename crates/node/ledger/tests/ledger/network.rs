@@ -49,6 +49,11 @@ fn info(identities: &[&Identity]) -> NodeInfo {
     }
 }
 
+#[track_caller]
+fn assert_untrusted<T>(verified: Result<T, NetworkError>) {
+    assert!(matches!(verified, Err(NetworkError::Path { .. })));
+}
+
 #[test]
 fn node_info_verifies_only_under_its_root() {
     let network = test_ca("Network");
@@ -71,31 +76,19 @@ fn node_info_verifies_only_under_its_root() {
     assert_eq!(serde_json::from_str::<NodeInfo>(&json).unwrap(), info);
 
     let foreign = test_ca("Other");
-    assert!(matches!(
-        signed.verify(foreign.root(), NOW),
-        Err(NetworkError::Path { .. })
-    ));
+    assert_untrusted(signed.verify(foreign.root(), NOW));
     let late = NOW.plus_days(100 * 365);
-    assert!(matches!(
-        signed.verify(network.root(), late),
-        Err(NetworkError::Path { .. })
-    ));
+    assert_untrusted(signed.verify(network.root(), late));
     // Every identity must sign, and a service identity alone is not a valid node.
     assert!(matches!(
         SignedNodeInfo::sign(&info, &keys[..1]),
         Err(NetworkError::Keys(_))
     ));
     let alone = SignedNodeInfo::sign(&self::info(&[&service]), &[service.key()]).unwrap();
-    assert!(matches!(
-        alone.verify(network.root(), NOW),
-        Err(NetworkError::Path { .. })
-    ));
+    assert_untrusted(alone.verify(network.root(), NOW));
     // A TLS certificate is not valid as a ledger identity.
     let tls = SignedNodeInfo::sign(&self::info(&[node.tls()]), &[node.tls().key()]).unwrap();
-    assert!(matches!(
-        tls.verify(network.root(), NOW),
-        Err(NetworkError::Path { .. })
-    ));
+    assert_untrusted(tls.verify(network.root(), NOW));
 }
 
 #[test]
@@ -184,14 +177,8 @@ fn parameters_are_signed_by_the_network() {
     let node = node(&network, "PartyA");
     let wrongly_signed =
         SignedNetworkParameters::sign(&parameters(), node.legal_identity()).unwrap();
-    assert!(matches!(
-        wrongly_signed.verify(network.root(), NOW),
-        Err(NetworkError::Path { .. })
-    ));
-    assert!(matches!(
-        signed.verify(test_ca("Other").root(), NOW),
-        Err(NetworkError::Path { .. })
-    ));
+    assert_untrusted(wrongly_signed.verify(network.root(), NOW));
+    assert_untrusted(signed.verify(test_ca("Other").root(), NOW));
     let newer = NetworkParameters {
         minimum_platform_version: 99,
         ..parameters()
@@ -260,32 +247,17 @@ fn update_requires_parameters_signer() {
 #[test]
 fn invalid_parameters_are_rejected() {
     let signer = test_ca("Network");
-    for bad in [
-        NetworkParameters {
-            max_message_size: MAX_MESSAGE_BYTES as u64 + 1,
-            ..parameters()
-        },
-        NetworkParameters {
-            max_message_size: MIN_MESSAGE_BYTES as u64 - 1,
-            ..parameters()
-        },
-        NetworkParameters {
-            max_transaction_size: 0,
-            ..parameters()
-        },
-        NetworkParameters {
-            epoch: 0,
-            ..parameters()
-        },
-        NetworkParameters {
-            notaries: [parameters().notaries, parameters().notaries].concat(),
-            ..parameters()
-        },
-        NetworkParameters {
-            former_notaries: [party("Notary")].into(),
-            ..parameters()
-        },
-    ] {
+    let changes: [fn(&mut NetworkParameters); 6] = [
+        |bad| bad.max_message_size = MAX_MESSAGE_BYTES as u64 + 1,
+        |bad| bad.max_message_size = MIN_MESSAGE_BYTES as u64 - 1,
+        |bad| bad.max_transaction_size = 0,
+        |bad| bad.epoch = 0,
+        |bad| bad.notaries.extend(parameters().notaries),
+        |bad| bad.former_notaries = [party("Notary")].into(),
+    ];
+    for change in changes {
+        let mut bad = parameters();
+        change(&mut bad);
         assert!(matches!(
             SignedNetworkParameters::sign(&bad, signer.network_map()),
             Err(NetworkError::Parameters(_))

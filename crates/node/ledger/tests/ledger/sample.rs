@@ -20,6 +20,17 @@ pub(crate) fn party(name: &str) -> Party {
     )
 }
 
+/// Returns a command that the party `signer` must sign.
+pub(crate) fn command(kind: &str, signer: &str) -> Command {
+    Command::new(kind, [key(signer).public().clone()])
+}
+
+/// Overwrites the first occurrence of `old` in `bytes` with `new`, which has the same length.
+pub(crate) fn overwrite(bytes: &mut [u8], old: &[u8], new: &[u8]) {
+    let at = bytes.windows(old.len()).position(|window| window == old);
+    bytes[at.unwrap()..][..old.len()].copy_from_slice(new);
+}
+
 pub(crate) fn code() -> SecureHash {
     SecureHash::sha256(b"coin contract")
 }
@@ -84,7 +95,7 @@ impl Contract for CoinContract {
 pub(crate) fn issue(amount: u64) -> WireTransaction {
     TransactionBuilder::new(party("Notary"))
         .add_output(coin(amount, "Alice"))
-        .add_command(Command::new("coin.Issue", [key("Bank").public().clone()]))
+        .add_command(command("coin.Issue", "Bank"))
         .build([1; 32])
         .unwrap()
 }
@@ -95,7 +106,7 @@ pub(crate) fn payment() -> WireTransaction {
         .add_input(StateRef::new(issue(100).id(), 0))
         .add_output(coin(30, "Bob"))
         .add_output(coin(70, "Alice"))
-        .add_command(Command::new("coin.Move", [key("Alice").public().clone()]))
+        .add_command(command("coin.Move", "Alice"))
         .build([2; 32])
         .unwrap()
 }
@@ -122,9 +133,7 @@ pub(crate) fn full() -> WireTransaction {
             "coin.Move",
             ["Alice", "Bob"].map(|name| key(name).public().clone()),
         ))
-        .add_command(
-            Command::new("coin.Note", [key("Carol").public().clone()]).with_data("for tea"),
-        )
+        .add_command(command("coin.Note", "Carol").with_data("for tea"))
         .add_attachment(AttachmentId::of(b"the contract on paper"))
         .time_window(
             TimeWindow::between(

@@ -11,7 +11,7 @@ use quorate_ledger::{
     sign_batch,
 };
 
-use crate::sample::{coin, full, issue, key, payment, signed};
+use crate::sample::{coin, full, issue, key, overwrite, payment, signed};
 
 /// Calls `check` with every single-bit change of `bytes`.
 fn each_flip(bytes: &[u8], mut check: impl FnMut(&[u8], usize)) {
@@ -76,11 +76,7 @@ fn substituted_component_is_rejected() {
     };
     let mut bytes = tear(&first).encode();
     let (data, replacement) = (&first.outputs()[0].data, &other.outputs()[0].data);
-    let at = bytes
-        .windows(data.len())
-        .position(|window| window == data)
-        .unwrap();
-    bytes[at..at + data.len()].copy_from_slice(replacement);
+    overwrite(&mut bytes, data, replacement);
     assert!(FilteredTransaction::decode(&bytes).is_err());
 }
 

@@ -9,7 +9,7 @@ use quorate_ledger::{
     notary_change, sign_batch, sign_transaction,
 };
 
-use crate::sample::{Coin, coin, full, issue, key, party, payment, signed};
+use crate::sample::{Coin, coin, full, issue, key, overwrite, party, payment, signed};
 
 fn state(n: u32) -> StateRef {
     StateRef::new(TxId::new(SecureHash::sha256(b"some transaction")), n)
@@ -162,11 +162,7 @@ fn rules_hold_for_decoded_transactions_too() {
     let wire = full();
     let mut bytes = wire.encode();
     let [first, second] = [0, 1].map(|n| canonical::encode(&wire.inputs()[n]));
-    let at = bytes
-        .windows(36)
-        .position(|window| window == second)
-        .unwrap();
-    bytes[at..at + 36].copy_from_slice(&first);
+    overwrite(&mut bytes, &second, &first);
     let error = WireTransaction::decode(&bytes).unwrap_err();
     assert!(
         matches!(&error, DecodeError::Invalid { reason, .. } if reason.contains("twice")),
@@ -196,11 +192,7 @@ fn notary_cannot_be_a_command_signer() {
         let mut bytes = SignedTransaction::unsigned(wire).encode();
         let [forger, notary] =
             ["Forger", "Notary"].map(|name| canonical::encode(key(name).public()));
-        let at = bytes
-            .windows(forger.len())
-            .position(|window| window == forger)
-            .unwrap();
-        bytes[at..at + forger.len()].copy_from_slice(&notary);
+        overwrite(&mut bytes, &forger, &notary);
         let error = SignedTransaction::decode(&bytes).unwrap_err();
         assert!(
             error.to_string().contains("does not express consent"),
