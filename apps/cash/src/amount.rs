@@ -372,11 +372,9 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn minor(json: &str, currency: &str) -> Result<i64, String> {
-        let decimal: Decimal = serde_json::from_str(json).map_err(|e| e.to_string())?;
-        let currency = currency.parse().map_err(|e: AmountError| e.to_string())?;
-        let amount = decimal.to_amount(currency).map_err(|e| e.to_string())?;
-        Ok(amount.quantity)
+    fn minor(json: &str, currency: &str) -> Result<i64, Box<dyn std::error::Error>> {
+        let decimal: Decimal = serde_json::from_str(json)?;
+        Ok(decimal.to_amount(currency.parse()?)?.quantity)
     }
 
     #[test]
@@ -398,7 +396,11 @@ mod tests {
             ("\"92233720368547758.07\"", "GBP", i64::MAX),
         ];
         for (json, currency, expected) in valid {
-            assert_eq!(minor(json, currency), Ok(expected), "{json} {currency}");
+            assert_eq!(
+                minor(json, currency).unwrap(),
+                expected,
+                "{json} {currency}"
+            );
         }
         let invalid = [
             ("0", "GBP", "positive"),
@@ -424,7 +426,7 @@ mod tests {
             ("1", "£££", "three letters"),
         ];
         for (json, currency, reason) in invalid {
-            let error = minor(json, currency).expect_err(json);
+            let error = minor(json, currency).expect_err(json).to_string();
             assert!(error.contains(reason), "{json} {currency}: {error}");
         }
     }

@@ -11,7 +11,6 @@ use quorate_identity::{Party, SecureHash, X500Name};
 use quorate_ledger::vault::{Cmp, Criteria};
 use quorate_ledger::{
     ContractState, SignedTransaction, StateAndRef, StateRef, TransactionBuilder, TransactionState,
-    WireTransaction,
 };
 
 use crate::amount::Amount;
@@ -137,6 +136,25 @@ impl Coins {
         })
     }
 
+    /// Adds a payment of `amount` to `payee` to a transaction, and also returns the change that
+    /// this node keeps.
+    pub(crate) async fn add_payment(
+        &self,
+        ctx: &Context,
+        builder: TransactionBuilder,
+        amount: Amount,
+        payee: &Party,
+    ) -> Result<(TransactionBuilder, Option<Amount>), FlowError> {
+        let me = ctx.me();
+        let split = self.split(amount)?;
+        let code = contract_code::<Cash>(ctx).await?;
+        let mut builder = self.add_inputs(builder);
+        builder = add_outputs(builder, &split.spent, payee, code, &self.notary);
+        builder = add_outputs(builder, &split.remainder, &me, code, &self.notary);
+        builder = builder.add_command(cash::move_command([me.owning_key]));
+        Ok((builder, split.change))
+    }
+
     /// Adds the coins to a transaction as inputs.
     pub(crate) fn add_inputs(&self, builder: TransactionBuilder) -> TransactionBuilder {
         let references = self.states.iter().map(|(reference, _)| *reference);
@@ -184,10 +202,7 @@ pub(crate) fn add_outputs(
 
 /// Returns the network's notaries, restricted to the one called `name` if a name is given. Returns
 /// an error if there is none.
-pub(crate) async fn notaries(
-    ctx: &Context,
-    name: Option<&X500Name>,
-) -> Result<Vec<Party>, FlowError> {
+async fn notaries(ctx: &Context, name: Option<&X500Name>) -> Result<Vec<Party>, FlowError> {
     let notaries = ctx.notaries().await?.into_iter();
     let notaries: Vec<Party> = notaries
         .map(|notary| notary.identity)
@@ -220,24 +235,18 @@ pub(crate) async fn contract_code<S: ContractState>(
     Ok(ctx.contract(S::CONTRACT).await?.code)
 }
 
-/// Builds a transaction with the current network parameters and a salt from the flow's entropy.
-pub(crate) async fn build(
+/// Builds a transaction with the current network parameters and a salt from the flow's entropy, and
+/// signs it with this node's identity key.
+pub(crate) async fn build_and_sign(
     ctx: &Context,
     builder: TransactionBuilder,
-) -> Result<WireTransaction, FlowError> {
+) -> Result<SignedTransaction, FlowError> {
     ctx.progress("Building the transaction.");
     let builder = match ctx.network_parameters().await? {
         Some(hash) => builder.parameters(hash),
         None => builder,
     };
-    builder.build(ctx.entropy().await?).map_err(failed)
-}
-
-/// Signs a transaction with this node's identity key.
-pub(crate) async fn sign(
-    ctx: &Context,
-    wire: WireTransaction,
-) -> Result<SignedTransaction, FlowError> {
+    let wire = builder.build(ctx.entropy().await?).map_err(failed)?;
     ctx.progress("Signing the transaction.");
     let signatures = ctx.sign(wire.id(), vec![ctx.me().owning_key]).await?;
     SignedTransaction::new(wire, signatures).map_err(failed)

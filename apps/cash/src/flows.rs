@@ -64,8 +64,7 @@ impl Flow for Issue {
         let builder = TransactionBuilder::new(notary.clone())
             .add_output(TransactionState::new(&cash, code, notary))
             .add_command(cash::issue_command(&token));
-        let wire = coins::build(&ctx, builder).await?;
-        let signed = coins::sign(&ctx, wire).await?;
+        let signed = coins::build_and_sign(&ctx, builder).await?;
         let tx = finalise(&ctx, &signed, &[]).await?.id();
         let state = StateRef::new(tx, 0);
         Ok(IssueResult { tx, state, amount })
@@ -127,18 +126,11 @@ async fn pay(
     recipient: Party,
     coins: Coins,
 ) -> Result<PaymentResult, FlowError> {
-    let me = ctx.me();
-    let split = coins.split(amount)?;
-    let code = coins::contract_code::<Cash>(ctx).await?;
-    let notary = &coins.notary;
-    let mut builder = coins.add_inputs(TransactionBuilder::new(notary.clone()));
-    builder = coins::add_outputs(builder, &split.spent, &recipient, code, notary);
-    builder = coins::add_outputs(builder, &split.remainder, &me, code, notary);
-    builder = builder.add_command(cash::move_command([me.owning_key.clone()]));
-    let wire = coins::build(ctx, builder).await?;
-    let signed = coins::sign(ctx, wire).await?;
+    let builder = TransactionBuilder::new(coins.notary.clone());
+    let (builder, change) = coins.add_payment(ctx, builder, amount, &recipient).await?;
+    let signed = coins::build_and_sign(ctx, builder).await?;
     let mut sessions = Vec::new();
-    if recipient != me {
+    if recipient != ctx.me() {
         sessions.push(ctx.session_for(&recipient.name, Payment::NAME).await?);
     }
     let tx = finalise(ctx, &signed, &sessions).await?.id();
@@ -146,7 +138,7 @@ async fn pay(
         tx,
         amount,
         recipient: recipient.name,
-        change: split.change,
+        change,
     })
 }
 
@@ -280,16 +272,11 @@ impl Flow for IssueAndPay {
         let coins = match Coins::lock_exact(&ctx, &notary, vec![issued.state]).await? {
             Some(coins) => coins,
             None => {
-                let notary = Some(&notary.name);
-                Coins::select(
-                    &ctx,
-                    amount,
-                    CoinFilter {
-                        notary,
-                        issuer: None,
-                    },
-                )
-                .await?
+                let filter = CoinFilter {
+                    notary: Some(&notary.name),
+                    issuer: None,
+                };
+                Coins::select(&ctx, amount, filter).await?
             }
         };
         let paid = pay(&ctx, amount, recipient, coins).await?;
@@ -350,8 +337,7 @@ impl Flow for Exit {
         {
             builder = builder.add_command(cash::move_command([me.owning_key.clone()]));
         }
-        let wire = coins::build(&ctx, builder).await?;
-        let signed = coins::sign(&ctx, wire).await?;
+        let signed = coins::build_and_sign(&ctx, builder).await?;
         let tx = finalise(&ctx, &signed, &[]).await?.id();
         let change = split.change;
         Ok(ExitResult { tx, amount, change })

@@ -21,7 +21,7 @@ use quorate_ledger::{
 use serde::{Deserialize, Serialize};
 
 use crate::amount::{Amount, Currency, Decimal};
-use crate::cash::{self, Cash};
+use crate::cash::Cash;
 use crate::coins::{self, CoinFilter, Coins, failed};
 use crate::flows::{check_identity, check_output_contracts, check_received_cash};
 use crate::iou::{self, Iou, IouData};
@@ -84,8 +84,7 @@ impl Flow for IssueIou {
         let builder = TransactionBuilder::new(notary.clone())
             .add_output(TransactionState::new(&iou, code, notary))
             .add_command(iou::issue_command(&iou));
-        let wire = coins::build(&ctx, builder).await?;
-        let signed = coins::sign(&ctx, wire).await?;
+        let signed = coins::build_and_sign(&ctx, builder).await?;
         let sessions = [ctx.session(&lender.name).await?];
         sessions[0].send(&iou).await?;
         let signed = collect_signatures(&ctx, &signed, &sessions).await?;
@@ -177,8 +176,7 @@ impl Flow for SettleIou {
             };
             builder = builder.add_output(successor(&ctx, &input, &rest).await?);
         }
-        let wire = build_with_payment(&ctx, builder, &iou, amount, &lender, &input).await?;
-        let signed = coins::sign(&ctx, wire).await?;
+        let signed = sign_with_payment(&ctx, builder, &iou, amount, &lender, &input).await?;
         let sessions = [ctx.session(&lender.name).await?];
         sessions[0].send(&self.iou).await?;
         let signed = collect_signatures(&ctx, &signed, &sessions).await?;
@@ -300,8 +298,7 @@ impl Flow for Swap {
             .add_input(&input)
             .add_output(successor(&ctx, &input, &bought).await?)
             .add_command(iou::transfer_command(&iou));
-        let wire = build_with_payment(&ctx, builder, &iou, price, &seller, &input).await?;
-        let signed = coins::sign(&ctx, wire).await?;
+        let signed = sign_with_payment(&ctx, builder, &iou, price, &seller, &input).await?;
         let mut sessions = vec![to_seller];
         let signed = collect_signatures(&ctx, &signed, &sessions).await?;
         let to_borrower = ctx.session(&borrower.name).await?;
@@ -499,29 +496,23 @@ async fn successor(
     Ok(TransactionState::new(iou, code, notary))
 }
 
-/// Adds a payment of `amount` to `lender` in cash from the IOU's issuer, and builds the
-/// transaction.
-async fn build_with_payment(
+/// Adds a payment of `amount` to `lender` in cash from the IOU's issuer, and builds and signs
+/// the transaction.
+async fn sign_with_payment(
     ctx: &Context,
     builder: TransactionBuilder,
     iou: &Iou,
     amount: Amount,
     lender: &Party,
     input: &StateAndRef,
-) -> Result<WireTransaction, FlowError> {
-    let me = ctx.me();
+) -> Result<SignedTransaction, FlowError> {
     let filter = CoinFilter {
         issuer: Some(&iou.issuer),
         notary: Some(&input.state.notary.name),
     };
     let coins = Coins::select(ctx, amount, filter).await?;
-    let split = coins.split(amount)?;
-    let code = coins::contract_code::<Cash>(ctx).await?;
-    let mut builder = coins.add_inputs(builder);
-    builder = coins::add_outputs(builder, &split.spent, lender, code, &coins.notary);
-    builder = coins::add_outputs(builder, &split.remainder, &me, code, &coins.notary);
-    builder = builder.add_command(cash::move_command([me.owning_key]));
-    coins::build(ctx, builder).await
+    let (builder, _) = coins.add_payment(ctx, builder, amount, lender).await?;
+    coins::build_and_sign(ctx, builder).await
 }
 
 /// Looks up a party by legal name. Returns an error if the party is this node.

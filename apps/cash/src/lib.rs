@@ -66,6 +66,7 @@ impl App for CashApp {
             .responder::<iou_flows::ReceiveSettlement>()
             .responder::<iou_flows::SwapResponder>();
     }
+
     fn read_state(&self, state: &TransactionState) -> Option<Value> {
         if state.is::<Cash>() {
             serde_json::to_value(state.read::<Cash>().ok()?).ok()

@@ -81,7 +81,7 @@ impl Tx {
     }
 
     /// Runs the contracts, and returns the reason if they reject the transaction.
-    fn verify(&self) -> Result<(), String> {
+    fn rejection(&self) -> Option<String> {
         let mut builder = TransactionBuilder::new(party("Notary"));
         let mut known = BTreeMap::new();
         for (index, state) in (0..).zip(&self.inputs) {
@@ -95,14 +95,14 @@ impl Tx {
         for command in &self.commands {
             builder = builder.add_command(command.clone());
         }
-        let wire = builder.build([7; 32]).map_err(|e| e.to_string())?;
+        let wire = match builder.build([7; 32]) {
+            Ok(wire) => wire,
+            Err(error) => return Some(error.to_string()),
+        };
         let resolved =
             LedgerTransaction::resolve(wire, |reference| known.get(reference).cloned(), |_| None);
-        let verdict = resolved.unwrap().verify(&contracts());
-        verdict.map_err(|error| match error.source() {
-            Some(source) => source.to_string(),
-            None => error.to_string(),
-        })
+        let error = resolved.unwrap().verify(&contracts()).err()?;
+        Some(error.source().unwrap_or(&error).to_string())
     }
 }
 
@@ -110,11 +110,11 @@ impl Tx {
 /// success.
 fn check(cases: Vec<(&str, Tx, &str)>) {
     for (name, tx, expected) in cases {
-        match (tx.verify(), expected) {
-            (Ok(()), "") => {}
-            (Ok(()), _) => panic!("{name}: accepted"),
-            (Err(reason), "") => panic!("{name}: {reason}"),
-            (Err(reason), expected) => {
+        match (tx.rejection(), expected) {
+            (None, "") => {}
+            (None, _) => panic!("{name}: accepted"),
+            (Some(reason), "") => panic!("{name}: {reason}"),
+            (Some(reason), expected) => {
                 assert!(reason.contains(expected), "{name}: {reason}");
             }
         }
@@ -133,6 +133,16 @@ fn move_by(names: &[&str]) -> Command {
     cash::move_command(names.iter().map(|name| key(name)))
 }
 
+/// Returns a transaction with the command that issues the bank's pounds.
+fn gbp_issue() -> Tx {
+    Tx::default().command(cash::issue_command(&gbp()))
+}
+
+/// Returns a transaction in which Alice signs a move of her ten pence.
+fn alice_moves_ten() -> Tx {
+    Tx::default().input(&alice(10)).command(move_by(&["Alice"]))
+}
+
 #[test]
 fn cash_issue_rules() {
     let tx = Tx::default;
@@ -141,28 +151,19 @@ fn cash_issue_rules() {
         issuer: Party::new(party("Bank").name, key("Mallory")),
         ..gbp()
     };
-    let signed_by_alice = Command {
-        signers: vec![key("Alice")],
-        ..cash::issue_command(&gbp())
-    };
+    let signed_by_alice = signed_only_by("Alice", cash::issue_command(&gbp()));
     check(vec![
-        (
-            "to self",
-            tx().output(&alice(5)).command(cash::issue_command(&gbp())),
-            "",
-        ),
+        ("to self", gbp_issue().output(&alice(5)), ""),
         (
             "several states of it",
-            tx().output(&alice(5))
-                .output(&bob(7))
-                .command(cash::issue_command(&gbp())),
+            gbp_issue().output(&alice(5)).output(&bob(7)),
             "",
         ),
         (
             "two tokens, two commands",
-            tx().output(&alice(5))
+            gbp_issue()
+                .output(&alice(5))
                 .output(&other_reference.held_by(&party("Bob"), 1))
-                .command(cash::issue_command(&gbp()))
                 .command(cash::issue_command(&other_reference)),
             "",
         ),
@@ -173,33 +174,27 @@ fn cash_issue_rules() {
         ),
         (
             "with inputs of the token",
-            tx().input(&alice(5))
-                .output(&alice(9))
-                .command(cash::issue_command(&gbp())),
+            gbp_issue().input(&alice(5)).output(&alice(9)),
             "must not consume any",
         ),
         (
             "of zero",
-            tx().output(&alice(0)).command(cash::issue_command(&gbp())),
+            gbp_issue().output(&alice(0)),
             "must have a positive amount",
         ),
         (
             "of a negative amount",
-            tx().output(&alice(-5)).command(cash::issue_command(&gbp())),
+            gbp_issue().output(&alice(-5)),
             "must have a positive amount",
         ),
         (
             "a negative state among positive ones",
-            tx().output(&alice(10))
-                .output(&bob(-5))
-                .command(cash::issue_command(&gbp())),
+            gbp_issue().output(&alice(10)).output(&bob(-5)),
             "must have a positive amount",
         ),
         (
             "beyond 64 bits",
-            tx().output(&alice(i64::MAX))
-                .output(&bob(1))
-                .command(cash::issue_command(&gbp())),
+            gbp_issue().output(&alice(i64::MAX)).output(&bob(1)),
             "larger than the ledger can represent",
         ),
         (
@@ -216,25 +211,25 @@ fn cash_issue_rules() {
         ),
         (
             "with a command for an absent token",
-            tx().output(&alice(5))
-                .command(cash::issue_command(&gbp()))
+            gbp_issue()
+                .output(&alice(5))
                 .command(cash::issue_command(&other_reference)),
             "has no such cash",
         ),
         (
             "with a duplicate command",
-            tx().output(&alice(5))
-                .command(cash::issue_command(&gbp()))
+            gbp_issue()
+                .output(&alice(5))
                 .command(cash::issue_command(&gbp())),
             "a second cash.Issue",
         ),
         (
             "under a bank's name with another key: a token of its own, signed by that key",
             tx().output(&mallory_as_bank.held_by(&party("Alice"), 5))
-                .command(Command {
-                    signers: vec![key("Bank")],
-                    ..cash::issue_command(&mallory_as_bank)
-                }),
+                .command(signed_only_by(
+                    "Bank",
+                    cash::issue_command(&mallory_as_bank),
+                )),
             "the issuer must sign",
         ),
     ]);
@@ -248,10 +243,7 @@ fn cash_move_rules() {
     check(vec![
         (
             "to another, with change",
-            tx().input(&alice(10))
-                .output(&bob(7))
-                .output(&alice(3))
-                .command(move_by(&["Alice"])),
+            alice_moves_ten().output(&bob(7)).output(&alice(3)),
             "",
         ),
         (
@@ -265,10 +257,9 @@ fn cash_move_rules() {
         ),
         (
             "next to an issue of another token",
-            tx().input(&alice(10))
+            alice_moves_ten()
                 .output(&bob(10))
                 .output(&usd.held_by(&party("Bob"), 1))
-                .command(move_by(&["Alice"]))
                 .command(cash::issue_command(&usd)),
             "",
         ),
@@ -288,7 +279,7 @@ fn cash_move_rules() {
         ),
         (
             "that consumes all and gives nothing",
-            tx().input(&alice(10)).command(move_by(&["Alice"])),
+            alice_moves_ten(),
             "neither create nor destroy",
         ),
         (
@@ -313,39 +304,27 @@ fn cash_move_rules() {
         ),
         (
             "from one currency into another",
-            tx().input(&alice(10))
-                .output(&usd.held_by(&party("Bob"), 10))
-                .command(move_by(&["Alice"])),
+            alice_moves_ten().output(&usd.held_by(&party("Bob"), 10)),
             "neither create nor destroy",
         ),
         (
             "from one issuer to another",
-            tx().input(&alice(10))
-                .output(&other_bank.held_by(&party("Bob"), 10))
-                .command(move_by(&["Alice"])),
+            alice_moves_ten().output(&other_bank.held_by(&party("Bob"), 10)),
             "neither create nor destroy",
         ),
         (
             "from one reference to another",
-            tx().input(&alice(10))
-                .output(&token("Bank", 2, "GBP").held_by(&party("Bob"), 10))
-                .command(move_by(&["Alice"])),
+            alice_moves_ten().output(&token("Bank", 2, "GBP").held_by(&party("Bob"), 10)),
             "neither create nor destroy",
         ),
         (
             "with a negative output that hides a gain",
-            tx().input(&alice(10))
-                .output(&bob(15))
-                .output(&alice(-5))
-                .command(move_by(&["Alice"])),
+            alice_moves_ten().output(&bob(15)).output(&alice(-5)),
             "must have a positive amount",
         ),
         (
             "with an empty output",
-            tx().input(&alice(10))
-                .output(&bob(10))
-                .output(&alice(0))
-                .command(move_by(&["Alice"])),
+            alice_moves_ten().output(&bob(10)).output(&alice(0)),
             "must have a positive amount",
         ),
         (
@@ -366,18 +345,15 @@ fn cash_move_rules() {
         ),
         (
             "with two commands, each signed by one owner",
-            tx().input(&alice(10))
+            alice_moves_ten()
                 .input(&bob(1))
                 .output(&bob(11))
-                .command(move_by(&["Alice"]))
                 .command(move_by(&["Bob"])),
             "a second cash.Move",
         ),
         (
             "of nothing, next to an issue",
-            tx().output(&alice(5))
-                .command(cash::issue_command(&gbp()))
-                .command(move_by(&["Alice"])),
+            gbp_issue().output(&alice(5)).command(move_by(&["Alice"])),
             "must cover at least one cash state",
         ),
         (
@@ -401,13 +377,6 @@ fn cash_move_rules() {
 fn cash_exit_rules() {
     let tx = Tx::default;
     let by_alice = |quantity| cash::exit_command(&gbp(), quantity, [key("Alice")]);
-    let signed_by = |names: &[&str], command: Command| {
-        let signers = names.iter().map(|name| key(name));
-        Command {
-            signers: Command::new("", signers).signers,
-            ..command
-        }
-    };
     check(vec![
         ("of all", tx().input(&alice(10)).command(by_alice(10)), ""),
         (
@@ -446,20 +415,19 @@ fn cash_exit_rules() {
         (
             "not signed by the issuer",
             tx().input(&alice(10))
-                .command(signed_by(&["Alice"], by_alice(10))),
+                .command(signed_only_by("Alice", by_alice(10))),
             "the issuer must sign",
         ),
         (
             "not signed by the owner",
             tx().input(&alice(10))
-                .command(signed_by(&["Bank"], by_alice(10))),
+                .command(signed_only_by("Bank", by_alice(10))),
             "every owner",
         ),
         (
             "of what is not there",
-            tx().input(&alice(10))
+            alice_moves_ten()
                 .output(&bob(10))
-                .command(move_by(&["Alice"]))
                 .command(cash::exit_command(
                     &token("Bank", 9, "GBP"),
                     1,
@@ -495,9 +463,9 @@ fn malformed_states_are_rejected() {
     ] {
         let tx = Tx {
             outputs: vec![state],
-            ..Tx::default().command(cash::issue_command(&gbp()))
+            ..gbp_issue()
         };
-        let reason = tx.verify().expect_err(expected);
+        let reason = tx.rejection().expect(expected);
         assert!(reason.contains(expected), "{reason}");
     }
 }
@@ -529,6 +497,10 @@ fn signed_only_by(name: &str, command: Command) -> Command {
     }
 }
 
+fn iou_issue(iou: &Iou) -> Tx {
+    Tx::default().output(iou).command(iou::issue_command(iou))
+}
+
 #[test]
 fn iou_issue_rules() {
     let tx = Tx::default;
@@ -545,11 +517,7 @@ fn iou_issue_rules() {
         ..debt(0)
     };
     check(vec![
-        (
-            "signed by both",
-            tx().output(&debt(0)).command(iou::issue_command(&debt(0))),
-            "",
-        ),
+        ("signed by both", iou_issue(&debt(0)), ""),
         (
             "signed by the lender only",
             tx().output(&debt(0))
@@ -564,31 +532,19 @@ fn iou_issue_rules() {
         ),
         (
             "half paid",
-            tx().output(&debt(50))
-                .command(iou::issue_command(&debt(50))),
+            iou_issue(&debt(50)),
             "must have a paid amount of zero",
         ),
-        (
-            "fully paid",
-            tx().output(&debt(100))
-                .command(iou::issue_command(&debt(100))),
-            "less than its total",
-        ),
+        ("fully paid", iou_issue(&debt(100)), "less than its total"),
         (
             "of zero",
-            tx().output(&zero_amount)
-                .command(iou::issue_command(&zero_amount)),
+            iou_issue(&zero_amount),
             "must have a positive amount",
         ),
-        (
-            "to oneself",
-            tx().output(&to_self).command(iou::issue_command(&to_self)),
-            "must differ",
-        ),
+        ("to oneself", iou_issue(&to_self), "must differ"),
         (
             "in two currencies",
-            tx().output(&other_currency)
-                .command(iou::issue_command(&other_currency)),
+            iou_issue(&other_currency),
             "in its currency",
         ),
         (
@@ -845,7 +801,7 @@ proptest! {
         let mut tx = Tx { commands: commands.clone(), ..Tx::default() };
         tx = inputs.iter().fold(tx, |tx, cash| tx.input(cash));
         tx = outputs.iter().fold(tx, |tx, cash| tx.output(cash));
-        if tx.verify().is_ok() {
+        if tx.rejection().is_none() {
             let signers: Vec<_> = commands.iter().flat_map(|command| &command.signers).collect();
             let (before, after) = (sums(&inputs), sums(&outputs));
             for token in before.keys().chain(after.keys()) {
@@ -879,10 +835,10 @@ proptest! {
             }
         }
         let moved = outputs.iter().fold(tx.clone(), |tx, cash| tx.output(cash));
-        prop_assert_eq!(moved.verify(), Ok(()));
+        prop_assert_eq!(moved.rejection(), None);
         outputs[0].amount.quantity += wrong;
         let changed = outputs.iter().fold(tx, |tx, cash| tx.output(cash));
-        prop_assert!(changed.verify().is_err());
+        prop_assert!(changed.rejection().is_some());
     }
 }
 

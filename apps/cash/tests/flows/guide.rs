@@ -1,5 +1,5 @@
-//! The complete example application of `docs/tutorials/write-an-app.md`. The guide quotes this file,
-//! and a test at the end checks that the quotations match.
+//! The complete example application of `docs/tutorials/write-an-app.md`. The guide quotes this
+//! file, and a test at the end checks that the quotations match.
 
 use std::sync::Arc;
 

@@ -13,7 +13,8 @@ use proptest::prelude::*;
 use quorate_cash::{
     CashApp, Exit, Iou, Issue, IssueAndPay, IssueIou, Payment, SettleIou, Swap, balances,
 };
-use quorate_flow::{App, Flow, FlowError, standard};
+use quorate_flow::standard::{FinalityOutcome, RecoverFinality, StandardApp};
+use quorate_flow::{App, Flow, FlowError};
 use quorate_ledger::{NotaryError, UniqueId};
 use serde_json::{Value, json};
 
@@ -230,23 +231,26 @@ fn notary_rejects_double_spend() {
     assert_eq!(balance(&mut net, "Alice"), "");
 }
 
+fn with_recovery() -> Vec<Arc<dyn App>> {
+    vec![Arc::new(CashApp), Arc::new(StandardApp)]
+}
+
+fn recover(net: &mut TestNetwork, name: &str, force: bool) -> Vec<FinalityOutcome> {
+    let results = net.run::<RecoverFinality>(name, json!({ "force": force }));
+    results.unwrap().iter().map(|entry| entry.outcome).collect()
+}
+
 /// A payment to oneself has no counterparty that could report its outcome.
 #[test]
 fn killed_self_payment_is_recovered() {
-    let apps: Vec<Arc<dyn App>> = vec![Arc::new(CashApp), Arc::new(standard::StandardApp)];
-    let mut net = TestNetwork::new(&[("Alice", apps)], &["Notary"]);
+    let mut net = TestNetwork::new(&[("Alice", with_recovery())], &["Notary"]);
     issue(&mut net, "Alice", "10");
     let flow = net.start::<Payment>("Alice", payment("10", "Alice"));
     net.settle_until(|net| net.spent() == 1);
     net.kill("Alice", flow);
     net.settle();
     assert_eq!(net.in_flight("Alice"), 1);
-    let recovery = json!({ "force": false });
-    let recovered = net.run::<standard::RecoverFinality>("Alice", recovery);
-    assert_eq!(
-        recovered.unwrap()[0].outcome,
-        standard::FinalityOutcome::Final
-    );
+    assert_eq!(recover(&mut net, "Alice", false), [FinalityOutcome::Final]);
     assert_eq!(balance(&mut net, "Alice"), "10.00 GBP");
     assert_eq!(
         (net.in_flight("Alice"), net.node("Alice").unconsumed().len()),
@@ -258,22 +262,7 @@ fn killed_self_payment_is_recovered() {
 /// or after the notary signs it.
 #[test]
 fn killed_payment_is_recovered() {
-    let nodes: Vec<_> = ["Alice", "Bob"]
-        .map(|name| {
-            let apps: Vec<Arc<dyn App>> = vec![Arc::new(CashApp), Arc::new(standard::StandardApp)];
-            (name, apps)
-        })
-        .into();
-    let recovery = |force: bool| json!({ "force": force });
-    let recover =
-        |net: &mut TestNetwork, name: &str, force: bool| -> Vec<standard::FinalityOutcome> {
-            let recovered = net.run::<standard::RecoverFinality>(name, recovery(force));
-            recovered
-                .unwrap()
-                .iter()
-                .map(|entry| entry.outcome)
-                .collect()
-        };
+    let nodes = [("Alice", with_recovery()), ("Bob", with_recovery())];
     for signed in [false, true] {
         let mut net = TestNetwork::new(&nodes, &["Notary"]);
         issue(&mut net, "Alice", "10");
@@ -287,15 +276,9 @@ fn killed_payment_is_recovered() {
         if !signed {
             // Recovery does not notarise on Alice's behalf by default. All parties have signed, so
             // an operator may force it.
-            assert_eq!(
-                recover(&mut net, "Bob", false),
-                [standard::FinalityOutcome::InFlight]
-            );
+            assert_eq!(recover(&mut net, "Bob", false), [FinalityOutcome::InFlight]);
             assert_eq!((net.spent(), net.in_flight("Bob")), (0, 1));
-            assert_eq!(
-                recover(&mut net, "Bob", true),
-                [standard::FinalityOutcome::Final]
-            );
+            assert_eq!(recover(&mut net, "Bob", true), [FinalityOutcome::Final]);
         }
         // If the notary had signed, Bob's flow has recovered the transaction by itself.
         assert_eq!(balance(&mut net, "Bob"), "10.00 GBP");
@@ -304,10 +287,7 @@ fn killed_payment_is_recovered() {
             "10.00 GBP",
             "Alice has not recovered the transaction yet"
         );
-        assert_eq!(
-            recover(&mut net, "Alice", false),
-            [standard::FinalityOutcome::Final]
-        );
+        assert_eq!(recover(&mut net, "Alice", false), [FinalityOutcome::Final]);
         assert_eq!(balance(&mut net, "Alice"), "");
         assert_eq!((net.in_flight("Alice"), net.in_flight("Bob")), (0, 0));
     }
@@ -534,12 +514,11 @@ fn concurrent_payments_use_distinct_states() {
     for _ in 0..3 {
         issue(&mut net, "Alice", "10");
     }
-    let arguments = |amount, to| payment(amount, to);
     let flows = [
-        net.start::<Payment>("Alice", arguments("5", "Bob")),
-        net.start::<Payment>("Alice", arguments("5", "Carol")),
-        net.start::<Payment>("Alice", arguments("5", "Bob")),
-        net.start::<Payment>("Alice", arguments("5", "Carol")),
+        net.start::<Payment>("Alice", payment("5", "Bob")),
+        net.start::<Payment>("Alice", payment("5", "Carol")),
+        net.start::<Payment>("Alice", payment("5", "Bob")),
+        net.start::<Payment>("Alice", payment("5", "Carol")),
     ];
     net.settle();
     let paid = flows.map(|flow| net.outcome::<Payment>("Alice", flow).is_ok());

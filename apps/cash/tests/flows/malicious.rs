@@ -19,7 +19,7 @@ use quorate_identity::{Party, SecureHash, X500Name};
 use quorate_ledger::limits::MAX_INPUTS;
 use quorate_ledger::{
     Command, Contract, ContractState, ContractViolation, LedgerTransaction, SignedTransaction,
-    StateRef, TransactionBuilder, TransactionState, TxId, UniqueId, notary_change,
+    StateAndRef, StateRef, TransactionBuilder, TransactionState, TxId, UniqueId, notary_change,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -78,6 +78,12 @@ async fn sign(ctx: &Context, builder: TransactionBuilder) -> Result<SignedTransa
 
 async fn code<S: ContractState>(ctx: &Context) -> Result<SecureHash, FlowError> {
     Ok(ctx.contract(S::CONTRACT).await?.code)
+}
+
+/// Loads a state from the transaction that produced it.
+async fn load(ctx: &Context, state: StateRef) -> Result<StateAndRef, FlowError> {
+    let transactions = ctx.transactions(vec![state.tx]).await?;
+    Ok(transactions[0].wire().output(state.index).unwrap())
 }
 
 /// Issues cash of several tokens to Mallory and sends the victim a transaction that spends it.
@@ -187,12 +193,8 @@ fn malicious_payments_are_rejected() {
             assert_eq!(balance(&mut net, "Bob"), "0.10 GBP");
             continue;
         }
-        match result.expect_err(oddity) {
-            FlowError::Counterparty { message, .. } => {
-                assert!(message.contains(reason), "{oddity}: {message}");
-            }
-            other => panic!("{oddity}: {other}"),
-        }
+        let message = rejection(result);
+        assert!(message.contains(reason), "{oddity}: {message}");
         let bob = &net.node("Bob").store;
         assert!(bob.vault.is_empty() && bob.in_flight.is_empty(), "{oddity}");
     }
@@ -241,14 +243,6 @@ async fn inform(ctx: &Context, party: &Party, iou: UniqueId) -> Result<Session, 
     Ok(session)
 }
 
-impl MaliciousSwap {
-    async fn read(&self, ctx: &Context, state: StateRef) -> Result<Cash, FlowError> {
-        let transactions = ctx.transactions(vec![state.tx]).await?;
-        let output = transactions[0].wire().output(state.index).unwrap();
-        Ok(output.read().unwrap())
-    }
-}
-
 impl Flow for MaliciousSwap {
     const NAME: &'static str = "mischief.OddSwap";
     type Output = ();
@@ -272,7 +266,7 @@ impl Flow for MaliciousSwap {
             let cash = token.held_by(owner, quantity);
             TransactionState::new(&cash, cash_code, notary.clone())
         };
-        let token = self.read(&ctx, self.coin).await?.token();
+        let token = load(&ctx, self.coin).await?.read::<Cash>().unwrap().token();
         let sold = match self.oddity.as_str() {
             "to another" => iou.with_lender(&ctx.party(&party("Carol").name).await?),
             _ => iou.with_lender(&me),
@@ -299,7 +293,7 @@ impl Flow for MaliciousSwap {
                 builder = builder.add_command(cash::issue_command(&own));
             }
             "seller's cash" => {
-                let theirs = self.read(&ctx, self.sellers_coin).await?;
+                let theirs = load(&ctx, self.sellers_coin).await?.read::<Cash>().unwrap();
                 builder = builder.add_output(state(&token, &seller, 5_000));
                 builder = builder.add_input(self.sellers_coin);
                 builder = builder.add_output(state(&theirs.token(), &me, 700));
@@ -359,12 +353,8 @@ fn malicious_swaps_are_not_signed() {
             assert_eq!(balance(&mut net, "Bob"), "57.00 GBP");
             continue;
         }
-        match result.expect_err(oddity) {
-            FlowError::Counterparty { message, .. } => {
-                assert!(message.contains(reason), "{oddity}: {message}");
-            }
-            other => panic!("{oddity}: {other}"),
-        }
+        let message = rejection(result);
+        assert!(message.contains(reason), "{oddity}: {message}");
         assert_eq!(balance(&mut net, "Bob"), "7.00 GBP", "{oddity}");
         assert_eq!(ious(net.node("Bob")).len(), 1, "{oddity}");
         assert!(net.node("Bob").store.in_flight.is_empty(), "{oddity}");
@@ -387,8 +377,7 @@ impl Flow for ForgedCashGift {
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
         let me = ctx.me();
         let victim = ctx.party(&self.victim).await?;
-        let transactions = ctx.transactions(vec![self.iou.tx]).await?;
-        let input = transactions[0].wire().output(self.iou.index).unwrap();
+        let input = load(&ctx, self.iou).await?;
         let iou: Iou = input.read().unwrap();
         let notary = input.state.notary.clone();
         let cash_code = code::<Cash>(&ctx).await?;
@@ -406,8 +395,7 @@ impl Flow for ForgedCashGift {
             .add_output(to_victim(&forged_token, 1_000_000))
             .add_command(cash::issue_command(&forged_token));
         if let Some(coin) = self.coin {
-            let paid_by = ctx.transactions(vec![coin.tx]).await?;
-            let coin_state = paid_by[0].wire().output(coin.index).unwrap();
+            let coin_state = load(&ctx, coin).await?;
             let money: Cash = coin_state.read().unwrap();
             let builder = builder
                 .add_input(coin)
@@ -588,8 +576,7 @@ impl Flow for MaliciousNotaryChange {
     type Output = ();
 
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
-        let transactions = ctx.transactions(vec![self.state.tx]).await?;
-        let state = transactions[0].wire().output(self.state.index).unwrap();
+        let state = load(&ctx, self.state).await?;
         let mut notaries = ctx.notaries().await?.into_iter();
         let other = notaries.find(|notary| notary.identity != state.state.notary);
         let salt = ctx.entropy().await?;
