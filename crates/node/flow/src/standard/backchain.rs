@@ -133,8 +133,8 @@ pub(super) async fn serve_backchain(
             }
             ExchangeMessage::RequestAttachment(id) => {
                 if !attachments.contains(&id) {
-                    let reason = "the attachment is not referenced by the offered transaction or its \
-                         backchain";
+                    let reason = "the attachment is not referenced by the offered transaction or \
+                         its backchain";
                     return Err(session.malformed("an attachment request", reason));
                 }
                 if !delivered_attachments.insert(id) {

@@ -159,7 +159,6 @@ pub(crate) struct Issue {
 
 impl Flow for Issue {
     const NAME: &'static str = "sim.Issue";
-    const STARTABLE_BY_RPC: bool = true;
     type Output = TxId;
 
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
@@ -186,7 +185,6 @@ pub(crate) struct Pay {
 
 impl Flow for Pay {
     const NAME: &'static str = "sim.Pay";
-    const STARTABLE_BY_RPC: bool = true;
     type Output = TxId;
 
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
@@ -246,7 +244,6 @@ pub(crate) struct Swap {
 
 impl Flow for Swap {
     const NAME: &'static str = "sim.Swap";
-    const STARTABLE_BY_RPC: bool = true;
     type Output = TxId;
 
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
@@ -313,7 +310,6 @@ pub(crate) struct Cheat {}
 
 impl Flow for Cheat {
     const NAME: &'static str = "sim.Cheat";
-    const STARTABLE_BY_RPC: bool = true;
     type Output = TxId;
 
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
@@ -350,7 +346,6 @@ async fn run_effect(ctx: &Context) -> Result<EffectRecord, FlowError> {
 
 impl Flow for Chores {
     const NAME: &'static str = "sim.Chores";
-    const STARTABLE_BY_RPC: bool = true;
     type Output = Vec<EffectRecord>;
 
     async fn call(self, ctx: Context) -> Result<Vec<EffectRecord>, FlowError> {
@@ -431,7 +426,6 @@ fn check_response(response: u64, question: u64) -> Result<(), FlowError> {
 
 impl Flow for Chat {
     const NAME: &'static str = "sim.Chat";
-    const STARTABLE_BY_RPC: bool = true;
     type Output = String;
 
     async fn call(self, ctx: Context) -> Result<String, FlowError> {

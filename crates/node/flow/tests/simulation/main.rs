@@ -31,17 +31,16 @@ use crate::world::World;
 fn simulate(seed: u64, trace: bool) -> RunStats {
     let mut world = World::new(seed, trace);
     let skip_locking = world.rng().random_bool(0.2);
-    let json = |flow: &dyn erased::Arguments| flow.json();
     let nodes = 3;
     for node in 0..nodes {
         let amount = world.rng().random_range(80..=300);
-        world.request((0, 100_000), node, Issue::NAME, json(&Issue { amount }));
+        world.request((0, 100_000), node, invocation(&Issue { amount }));
     }
     for _ in 0..world.rng().random_range(3..10) {
         let node = world.rng().random_range(0..3);
         let other = world.rng().random_range(0..3);
         let with = world.name(other).clone();
-        let (class, arguments) = match world.rng().random_range(0..10) {
+        let flow = match world.rng().random_range(0..10) {
             0..4 => {
                 let mut to = vec![with];
                 if !world.has_low_flow_limit() && world.rng().random_bool(0.3) {
@@ -53,7 +52,7 @@ fn simulate(seed: u64, trace: bool) -> RunStats {
                     amount: world.rng().random_range(1..=70),
                     skip_locking: skip_locking && world.rng().random_bool(0.5),
                 };
-                (Pay::NAME, json(&pay))
+                invocation(&pay)
             }
             4..6 => {
                 let swap = Swap {
@@ -61,9 +60,9 @@ fn simulate(seed: u64, trace: bool) -> RunStats {
                     give: world.rng().random_range(1..=60),
                     take: world.rng().random_range(1..=60),
                 };
-                (Swap::NAME, json(&swap))
+                invocation(&swap)
             }
-            6 => (Cheat::NAME, json(&Cheat {})),
+            6 => invocation(&Cheat {}),
             7 => {
                 let sleeps_ms = (0..world.rng().random_range(0..4))
                     .map(|_| world.rng().random_range(0..800))
@@ -73,7 +72,7 @@ fn simulate(seed: u64, trace: bool) -> RunStats {
                     sleeps_ms,
                     clock_reads: if long { 2_100 } else { 2 },
                 };
-                (Chores::NAME, json(&chores))
+                invocation(&chores)
             }
             _ => {
                 let questions = 1 + world.rng().random_range(0..5);
@@ -96,26 +95,21 @@ fn simulate(seed: u64, trace: bool) -> RunStats {
                     questions,
                     mode,
                 };
-                (Chat::NAME, json(&chat))
+                invocation(&chat)
             }
         };
-        world.request((20_000, 3_000_000), node, class, arguments);
+        world.request((20_000, 3_000_000), node, flow);
     }
     world.run();
     oracle::check(&world, skip_locking)
 }
 
-/// Type erasure for the arguments of flows of different types.
-mod erased {
-    pub(crate) trait Arguments {
-        fn json(&self) -> String;
-    }
-
-    impl<T: serde::Serialize> Arguments for T {
-        fn json(&self) -> String {
-            serde_json::to_string(self).expect("arguments serialise to JSON")
-        }
-    }
+/// Returns the name and arguments with which a client starts `flow`.
+fn invocation<F: Flow>(flow: &F) -> (&'static str, String) {
+    (
+        F::NAME,
+        serde_json::to_string(flow).expect("arguments serialise to JSON"),
+    )
 }
 
 #[test]
@@ -126,7 +120,8 @@ fn flows_survive_random_faults() {
     for seed in seeds {
         let tally = catch_unwind(|| simulate(seed, false)).unwrap_or_else(|panic| {
             println!(
-                "to replay: TEST_SEED={seed} ./scripts/test -p quorate-flow --run-ignored only replay_seed"
+                "to replay: TEST_SEED={seed} ./scripts/test -p quorate-flow \
+                 --run-ignored only replay_seed"
             );
             resume_unwind(panic)
         });

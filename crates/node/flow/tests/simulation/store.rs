@@ -1,13 +1,13 @@
 //! The durable state of a simulated node, which survives a crash.
 //!
-//! This store rejects the same commits as the real one. It also keeps the outcome of every flow,
-//! for the invariant checks.
+//! This store panics on the commits that the real one rejects. It also keeps the outcome of every
+//! flow, for the invariant checks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_flow::{
-    Checkpoint, ClientId, Envelope, Finality, FlowError, FlowId, FlowOutcome, FlowStart,
-    FlowStatus, InboxId, LockTarget, Recording, StatesToRecord, StepCommit,
+    Checkpoint, ClientId, Envelope, Finality, FlowError, FlowId, FlowOutcome, FlowStart, InboxId,
+    LockTarget, Recording, StatesToRecord, StepCommit,
 };
 use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::{
@@ -15,14 +15,6 @@ use quorate_ledger::{
 };
 
 use crate::app::Coin;
-
-pub(crate) struct FlowRow {
-    pub(crate) start: FlowStart,
-    pub(crate) status: FlowStatus,
-    header: Vec<u8>,
-    progress: Option<String>,
-    journal: Vec<(u32, Vec<u8>)>,
-}
 
 pub(crate) struct FinishedFlow {
     pub(crate) start: FlowStart,
@@ -46,7 +38,7 @@ pub(crate) struct Store {
     pub(crate) outbox: BTreeMap<X500Name, Outbox>,
     marks: BTreeMap<X500Name, u64>,
     pub(crate) inbox: BTreeMap<InboxId, Envelope>,
-    pub(crate) flows: BTreeMap<FlowId, FlowRow>,
+    pub(crate) flows: BTreeMap<FlowId, Checkpoint>,
     pub(crate) finished: BTreeMap<FlowId, FinishedFlow>,
     pub(crate) clients: BTreeMap<ClientId, FlowId>,
     pub(crate) transactions: BTreeMap<TxId, (SignedTransaction, Finality)>,
@@ -61,53 +53,38 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// Applies a step atomically, or returns the reason for rejecting it. `node_for_key` maps a
-    /// party to the node that serves it.
-    pub(crate) fn apply(
-        &mut self,
-        step: &StepCommit,
-        node_of: impl Fn(&X500Name) -> X500Name,
-    ) -> Result<(), String> {
+    /// Applies a step. `node_of` maps a party to the node that serves it.
+    pub(crate) fn apply(&mut self, step: &StepCommit, node_of: impl Fn(&X500Name) -> X500Name) {
         let flow = step.flow;
-        if self.finished.contains_key(&flow) {
-            return Err(format!("flow {flow} has ended"));
-        }
-        match (&step.start, self.flows.get(&flow)) {
-            (Some(_), Some(_)) => return Err(format!("flow {flow} starts twice")),
-            (None, None) => return Err(format!("flow {flow} is unknown")),
-            _ => {}
-        }
-        if let Some(client) = step
-            .start
-            .as_ref()
-            .and_then(|start| start.client_id.as_ref())
-            && self.clients.contains_key(client)
-        {
-            return Err(format!("client id {client} is taken"));
-        }
-        let journaled = self.flows.get(&flow).map_or(0, |row| row.journal.len());
-        for (i, (number, _)) in step.entries.iter().enumerate() {
-            if *number as usize != journaled + i {
-                return Err(format!("journal entry {number} after {journaled}"));
+        assert!(!self.finished.contains_key(&flow), "{flow} has ended");
+        if let Some(start) = &step.start {
+            if let Some(client) = &start.client_id {
+                let taken = self.clients.insert(client.clone(), flow);
+                assert_eq!(taken, None, "client id {client} is taken");
             }
+            let row = Checkpoint {
+                flow,
+                start: start.clone(),
+                status: step.status,
+                header: Vec::new(),
+                progress: None,
+                entries: Vec::new(),
+                damage: None,
+            };
+            assert_eq!(self.flows.insert(flow, row), None, "{flow} starts twice");
         }
-        let distinct: BTreeSet<_> = step.consumed.iter().collect();
-        if distinct.len() != step.consumed.len() {
-            return Err("a message is consumed twice in a step".to_owned());
+        let row = self.flows.get_mut(&flow).expect("the flow has started");
+        for entry in &step.entries {
+            assert_eq!(entry.0 as usize, row.entries.len(), "journal of {flow}");
+            row.entries.push(entry.clone());
         }
+        row.status = step.status;
+        row.header.clone_from(&step.checkpoint);
+        row.progress = step.progress.clone().or(row.progress.take());
         for id in &step.consumed {
-            if !self.inbox.contains_key(id) {
-                return Err(format!("message {id:?} was consumed before"));
-            }
-        }
-        for recording in &step.recordings {
-            self.check(recording)?;
+            assert!(self.inbox.remove(id).is_some(), "{id:?} is consumed twice");
         }
         self.check_attachments(step);
-        // Nothing fails from here on.
-        for id in &step.consumed {
-            self.inbox.remove(id);
-        }
         for recording in &step.recordings {
             self.record(recording);
         }
@@ -117,43 +94,13 @@ impl Store {
         for envelope in &step.outgoing {
             self.enqueue(envelope, &node_of);
         }
-        if let Some(start) = &step.start {
-            if let Some(client) = &start.client_id {
-                self.clients.insert(client.clone(), flow);
-            }
-            self.flows.insert(
-                flow,
-                FlowRow {
-                    start: start.clone(),
-                    status: step.status,
-                    header: Vec::new(),
-                    progress: None,
-                    journal: Vec::new(),
-                },
-            );
-        }
-        if let Some(outcome) = &step.outcome {
-            let row = self.flows.remove(&flow).expect("checked above");
-            self.finished.insert(
-                flow,
-                FinishedFlow {
-                    start: row.start,
-                    outcome: outcome.clone(),
-                },
-            );
+        if let Some(outcome) = step.outcome.clone() {
+            let start = self.flows.remove(&flow).expect("checked above").start;
+            self.finished.insert(flow, FinishedFlow { start, outcome });
             for row in self.vault.values_mut() {
                 row.lock = row.lock.filter(|(owner, _)| *owner != flow);
             }
-        } else {
-            let row = self.flows.get_mut(&flow).expect("checked above");
-            row.status = step.status;
-            row.header.clone_from(&step.checkpoint);
-            row.journal.extend(step.entries.iter().cloned());
-            if step.progress.is_some() {
-                row.progress.clone_from(&step.progress);
-            }
         }
-        Ok(())
     }
 
     /// Checks that every recorded transaction has its attachments, and that a step stores no
@@ -174,23 +121,6 @@ impl Store {
         for id in named.difference(&delivered) {
             assert!(self.attachments.contains_key(id), "no attachment {id}");
         }
-    }
-
-    fn check(&self, recording: &Recording) -> Result<(), String> {
-        let tx = recording.transaction.id();
-        if recording.finality != Finality::Final {
-            return Ok(());
-        }
-        recording
-            .transaction
-            .verify_required_signatures()
-            .map_err(|error| format!("{tx} is recorded as final: {error}"))?;
-        for input in recording.transaction.wire().inputs() {
-            if let Some(other) = self.consumed.get(input).filter(|other| **other != tx) {
-                return Err(format!("{input} is consumed by {other} and {tx}"));
-            }
-        }
-        Ok(())
     }
 
     fn record(&mut self, recording: &Recording) {
@@ -218,8 +148,11 @@ impl Store {
                     .insert(id, (transaction.clone(), Finality::Final));
             }
         }
+        let signatures = transaction.verify_required_signatures();
+        assert_eq!(signatures, Ok(()), "{id} is recorded as final");
         for input in transaction.wire().inputs() {
-            self.consumed.insert(*input, id);
+            let consumer = *self.consumed.entry(*input).or_insert(id);
+            assert_eq!(consumer, id, "{input} is consumed twice");
         }
         for output in transaction.wire().outputs_with_refs() {
             let ours = output
@@ -285,19 +218,6 @@ impl Store {
         if let Some(outbox) = self.outbox.get_mut(peer) {
             outbox.waiting.retain(|(sequence, _)| *sequence > up_to);
         }
-    }
-
-    pub(crate) fn checkpoint(&self, flow: FlowId) -> Option<Checkpoint> {
-        let row = self.flows.get(&flow)?;
-        Some(Checkpoint {
-            flow,
-            start: row.start.clone(),
-            status: row.status,
-            header: row.header.clone(),
-            progress: row.progress.clone(),
-            entries: row.journal.clone(),
-            damage: None,
-        })
     }
 
     pub(crate) fn final_transaction(&self, id: &TxId) -> Option<&SignedTransaction> {

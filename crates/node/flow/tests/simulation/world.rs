@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use quorate_flow::standard::{NOTARISE, StandardApp};
 use quorate_flow::{
-    Action, App, ClientId, Envelope, Event, FlowId, FlowRegistry, FlowStart, FlowStartError,
-    FlowStatus, FlowTimeout, HostError, HostRequest, InboxId, Limits, Machine, NetworkView, Origin,
-    Owner, RetryPolicy, SessionMessage, StepCommit,
+    Action, App, Checkpoint, ClientId, Envelope, Event, FlowId, FlowRegistry, FlowStart,
+    FlowStartError, FlowStatus, FlowTimeout, HostError, HostRequest, InboxId, Limits, Machine,
+    NetworkView, Origin, Owner, RetryPolicy, SessionMessage, StepCommit,
 };
 use quorate_identity::X500Name;
 use quorate_ledger::network::NotaryInfo;
@@ -71,14 +71,8 @@ pub(crate) struct Request {
 
 enum SimEvent {
     Client(usize),
-    Apply(Incarnation, Box<StepCommit>),
-    Feed(Incarnation, Event),
-    Discard(Incarnation, InboxId, Option<Box<Envelope>>),
-    Perform(Incarnation, FlowId, u32, Box<HostRequest>),
-    Load(Incarnation, FlowId),
-    Fetch(Incarnation, FlowId, InboxId),
-    Wake(Incarnation),
-    Notarise(Incarnation, InboxId),
+    /// An event that is dropped if its node has crashed since it was scheduled.
+    OnNode(Incarnation, Box<NodeEvent>),
     Transmit(usize, usize),
     Arrive(usize, usize, Vec<(u64, Vec<u8>)>),
     Settle(usize, usize, u64),
@@ -87,6 +81,13 @@ enum SimEvent {
     Drain(usize, bool),
     StopFaults,
     RetryRound,
+}
+
+enum NodeEvent {
+    Perform(Action),
+    Feed(Event),
+    Wake,
+    Notarise(InboxId),
 }
 
 /// A node index and its restart count. Events scheduled by an earlier incarnation are dropped.
@@ -231,8 +232,7 @@ impl World {
         &mut self,
         (from, until): (i64, i64),
         node: usize,
-        class: &'static str,
-        arguments: String,
+        (class, arguments): (&'static str, String),
     ) {
         let number = self.requests.len();
         self.requests.push(Request {
@@ -298,6 +298,11 @@ impl World {
         self.queue.insert((at, self.order), event);
     }
 
+    fn schedule_on(&mut self, micros: i64, node: usize, event: NodeEvent) {
+        let event = SimEvent::OnNode(self.incarnation(node), Box::new(event));
+        self.schedule(micros, event);
+    }
+
     fn trace_line(&self, node: usize, message: impl FnOnce() -> String) {
         if self.trace {
             println!(
@@ -315,8 +320,7 @@ impl World {
 
     /// Crashes the node with the configured probability. Returns whether it crashed.
     fn crashes(&mut self, node: usize, crash_point: &str) -> bool {
-        let crash = self.faults.crash;
-        if self.faults.crashes == 0 || !self.should_inject(crash) {
+        if self.faults.crashes == 0 || !self.should_inject(self.faults.crash) {
             return false;
         }
         self.faults.crashes -= 1;
@@ -342,52 +346,10 @@ impl World {
     fn dispatch(&mut self, event: SimEvent) {
         match event {
             SimEvent::Client(request) => self.submit_request(request),
-            SimEvent::Apply(incarnation, step) if self.is_current(incarnation) => {
-                self.apply(incarnation.0, &step)
-            }
-            SimEvent::Feed(incarnation, event) if self.is_current(incarnation) => {
-                self.feed(incarnation.0, event)
-            }
-            SimEvent::Discard(incarnation, inbox, reply) if self.is_current(incarnation) => {
-                self.discard(incarnation.0, &inbox, reply.as_deref());
-            }
-            SimEvent::Perform(incarnation, flow, sequence, request)
-                if self.is_current(incarnation) =>
-            {
-                self.perform(incarnation.0, flow, sequence, &request);
-            }
-            SimEvent::Load(incarnation, flow) if self.is_current(incarnation) => {
-                if let Some(checkpoint) = self.nodes[incarnation.0].store.checkpoint(flow) {
-                    let event = Event::Restore {
-                        checkpoint: Box::new(checkpoint),
-                        seed: self.rng.random(),
-                    };
-                    let wait = self.rng.random_range(0..=3_000);
-                    self.schedule(wait, SimEvent::Feed(incarnation, event));
+            SimEvent::OnNode(incarnation, event) => {
+                if self.is_current(incarnation) {
+                    self.dispatch_on(incarnation.0, *event);
                 }
-            }
-            SimEvent::Fetch(incarnation, flow, inbox) if self.is_current(incarnation) => {
-                self.fetched += 1;
-                let found = self.nodes[incarnation.0].store.inbox.get(&inbox).cloned();
-                let result = found
-                    .map(Box::new)
-                    .ok_or_else(|| "the message is missing".into());
-                let event = Event::Fetched {
-                    flow,
-                    inbox,
-                    result,
-                };
-                let wait = self.rng.random_range(0..=3_000);
-                self.schedule(wait, SimEvent::Feed(incarnation, event));
-            }
-            SimEvent::Wake(incarnation) if self.is_current(incarnation) => {
-                if self.nodes[incarnation.0].wakeup_at == Some(self.now) {
-                    self.nodes[incarnation.0].wakeup_at = None;
-                    self.feed(incarnation.0, Event::Tick);
-                }
-            }
-            SimEvent::Notarise(incarnation, inbox) if self.is_current(incarnation) => {
-                self.handle_notary_request(incarnation.0, &inbox)
             }
             SimEvent::Transmit(from, to) => self.transmit(from, to),
             SimEvent::Arrive(from, to, batch) => self.arrive(from, to, &batch),
@@ -408,16 +370,56 @@ impl World {
             }
             SimEvent::StopFaults => self.faults_stopped = true,
             SimEvent::RetryRound => self.round(),
-            // Drops events that an earlier incarnation scheduled.
-            SimEvent::Apply(..)
-            | SimEvent::Feed(..)
-            | SimEvent::Discard(..)
-            | SimEvent::Perform(..)
-            | SimEvent::Load(..)
-            | SimEvent::Fetch(..)
-            | SimEvent::Wake(..)
-            | SimEvent::Notarise(..) => {}
         }
+    }
+
+    fn dispatch_on(&mut self, node: usize, event: NodeEvent) {
+        match event {
+            NodeEvent::Perform(action) => self.carry_out(node, action),
+            NodeEvent::Feed(event) => self.feed(node, event),
+            NodeEvent::Wake => {
+                if self.nodes[node].wakeup_at == Some(self.now) {
+                    self.nodes[node].wakeup_at = None;
+                    self.feed(node, Event::Tick);
+                }
+            }
+            NodeEvent::Notarise(inbox) => self.handle_notary_request(node, &inbox),
+        }
+    }
+
+    fn carry_out(&mut self, node: usize, action: Action) {
+        let loaded = match action {
+            Action::Commit(step) => return self.apply(node, &step),
+            Action::Discard { inbox, reply } => {
+                return self.discard(node, &inbox, reply.as_deref());
+            }
+            Action::Execute {
+                flow,
+                sequence,
+                request,
+            } => return self.perform(node, flow, sequence, &request),
+            Action::Load { flow } => match self.nodes[node].store.flows.get(&flow).cloned() {
+                Some(checkpoint) => self.restore_event(checkpoint),
+                None => return,
+            },
+            Action::Fetch { flow, inbox } => {
+                self.fetched += 1;
+                let found = self.nodes[node].store.inbox.get(&inbox).cloned();
+                let result = found.map(Box::new).ok_or("the message is missing".into());
+                Event::Fetched {
+                    flow,
+                    inbox,
+                    result,
+                }
+            }
+        };
+        let wait = self.rng.random_range(0..=3_000);
+        self.schedule_on(wait, node, NodeEvent::Feed(loaded));
+    }
+
+    fn restore_event(&mut self, checkpoint: Checkpoint) -> Event {
+        let (checkpoint, seed) = (Box::new(checkpoint), self.rng.random());
+        Event::Restore { checkpoint, seed }
     }
 
     fn restart(&mut self, node: usize) {
@@ -469,13 +471,9 @@ impl World {
         self.nodes[node].sent = [0; NODES];
         self.trace_line(node, || "starts".to_owned());
         let incarnation = self.incarnation(node);
-        let flows: Vec<FlowId> = self.nodes[node].store.flows.keys().copied().collect();
-        for flow in flows {
-            if let Some(checkpoint) = self.nodes[node].store.checkpoint(flow) {
-                let seed = self.rng.random();
-                let checkpoint = Box::new(checkpoint);
-                self.feed(node, Event::Restore { checkpoint, seed });
-            }
+        for checkpoint in self.nodes[node].store.flows.clone().into_values() {
+            let event = self.restore_event(checkpoint);
+            self.feed(node, event);
             if !self.is_current(incarnation) {
                 return;
             }
@@ -491,9 +489,7 @@ impl World {
             machine.set_replaying_inbox(false);
         }
         self.feed(node, Event::Tick);
-        for to in 0..NODES {
-            self.pump(node, to);
-        }
+        self.pump_all(node);
     }
 
     /// Passes an event to the machine and schedules the resulting actions.
@@ -510,31 +506,13 @@ impl World {
         if is_commit_event && self.crashes(node, "before actions") {
             return;
         }
-        let incarnation = self.incarnation(node);
         for action in actions {
             self.trace_line(node, || truncate(&format!("  -> {action:?}")));
             let wait = self.rng.random_range(50..=4_000);
-            match action {
-                Action::Commit(step) => {
-                    self.check_hospital_reason(node, &step);
-                    self.schedule(wait, SimEvent::Apply(incarnation, step));
-                }
-                Action::Discard { inbox, reply } => {
-                    self.schedule(wait, SimEvent::Discard(incarnation, inbox, reply));
-                }
-                Action::Execute {
-                    flow,
-                    sequence,
-                    request,
-                } => self.schedule(
-                    wait,
-                    SimEvent::Perform(incarnation, flow, sequence, Box::new(request)),
-                ),
-                Action::Load { flow } => self.schedule(wait, SimEvent::Load(incarnation, flow)),
-                Action::Fetch { flow, inbox } => {
-                    self.schedule(wait, SimEvent::Fetch(incarnation, flow, inbox))
-                }
+            if let Action::Commit(step) = &action {
+                self.check_hospital_reason(node, step);
             }
+            self.schedule_on(wait, node, NodeEvent::Perform(action));
         }
         if let Some(at) = wakeup
             && self.nodes[node]
@@ -543,10 +521,8 @@ impl World {
         {
             let at = at.max(self.now);
             self.nodes[node].wakeup_at = Some(at);
-            self.schedule(
-                at.since(self.now).as_micros() as i64,
-                SimEvent::Wake(incarnation),
-            );
+            let wait = at.since(self.now).as_micros() as i64;
+            self.schedule_on(wait, node, NodeEvent::Wake);
         }
     }
 
@@ -573,55 +549,37 @@ impl World {
         if self.crashes(node, "before commit") {
             return;
         }
-        let incarnation = self.incarnation(node);
-        let reject_commit = self.faults.reject_commit;
-        let rejection = if self.should_inject(reject_commit) {
-            Some(INJECTED_FAULT.to_owned())
-        } else {
-            let notary_node = self.notary_node;
-            let served = |name: &X500Name| served_by(name, notary_node);
-            let applied = self.nodes[node].store.apply(step, served);
-            if let Err(reason) = applied {
-                panic!("the store of node {node} rejects a step of flow {flow}: {reason}");
-            }
-            None
-        };
+        let is_rejected = self.should_inject(self.faults.reject_commit);
         let wait = self.rng.random_range(0..=1_000);
-        if let Some(reason) = rejection {
+        if is_rejected {
             self.trace_line(node, || format!("rejects a step of {flow}"));
-            self.schedule(
-                wait,
-                SimEvent::Feed(incarnation, Event::CommitFailed { flow, reason }),
-            );
-            return;
+            let reason = INJECTED_FAULT.to_owned();
+            let event = Event::CommitFailed { flow, reason };
+            return self.schedule_on(wait, node, NodeEvent::Feed(event));
         }
+        let store = &mut self.nodes[node].store;
+        store.apply(step, |name| served_by(name, self.notary_node));
         self.trace_line(node, || format!("commits a step of {flow}"));
-        for to in 0..NODES {
-            self.pump(node, to);
-        }
+        self.pump_all(node);
         if !self.crashes(node, "after commit") {
-            self.schedule(wait, SimEvent::Feed(incarnation, Event::Committed { flow }));
+            self.schedule_on(wait, node, NodeEvent::Feed(Event::Committed { flow }));
         }
     }
 
     fn discard(&mut self, node: usize, inbox: &InboxId, reply: Option<&Envelope>) {
-        let notary_node = self.notary_node;
         let store = &mut self.nodes[node].store;
         assert!(
             store.inbox.remove(inbox).is_some(),
             "node {node} discards {inbox:?}, which is not there"
         );
         if let Some(reply) = reply {
-            store.enqueue(reply, |name| served_by(name, notary_node));
+            store.enqueue(reply, |name| served_by(name, self.notary_node));
         }
-        for to in 0..NODES {
-            self.pump(node, to);
-        }
+        self.pump_all(node);
     }
 
     fn perform(&mut self, node: usize, flow: FlowId, sequence: u32, request: &HostRequest) {
-        let transient = self.faults.transient;
-        let result = if self.should_inject(transient) {
+        let result = if self.should_inject(self.faults.transient) {
             Err(HostError::Transient(INJECTED_FAULT.to_owned()))
         } else {
             host::handle_request(
@@ -646,7 +604,7 @@ impl World {
             sequence,
             result,
         };
-        self.schedule(wait, SimEvent::Feed(self.incarnation(node), event));
+        self.schedule_on(wait, node, NodeEvent::Feed(event));
     }
 
     fn deliver(&mut self, node: usize, id: InboxId) {
@@ -658,7 +616,7 @@ impl World {
             && matches!(&envelope.body, SessionMessage::Initiate { flow, .. } if flow == NOTARISE);
         if for_notary {
             let wait = self.rng.random_range(100..=5_000);
-            self.schedule(wait, SimEvent::Notarise(self.incarnation(node), id));
+            self.schedule_on(wait, node, NodeEvent::Notarise(id));
             return;
         }
         let seed = self.rng.random();
@@ -673,15 +631,11 @@ impl World {
     /// Acts as the non-validating notary: consumes the request, decides and queues the response in
     /// one commit.
     fn handle_notary_request(&mut self, node: usize, inbox: &InboxId) {
-        let overload = self.faults.overload;
-        let overloaded = self.should_inject(overload);
-        let (notary_node, owner) = (
-            self.notary_node,
-            Owner {
-                instance: "note".to_owned(),
-                generation: 0,
-            },
-        );
+        let overloaded = self.should_inject(self.faults.overload);
+        let owner = Owner {
+            instance: "note".to_owned(),
+            generation: 0,
+        };
         let store = &mut self.nodes[node].store;
         let envelope = store
             .inbox
@@ -717,10 +671,12 @@ impl World {
                 last: true,
             },
         );
-        store.enqueue(&reply, |name| served_by(name, notary_node));
-        for to in 0..NODES {
-            self.pump(node, to);
-        }
+        store.enqueue(&reply, |name| served_by(name, self.notary_node));
+        self.pump_all(node);
+    }
+
+    fn pump_all(&mut self, from: usize) {
+        (0..NODES).for_each(|to| self.pump(from, to));
     }
 
     /// Schedules a transmission if messages are queued and none is scheduled.
@@ -736,8 +692,7 @@ impl World {
     }
 
     fn network_delay(&mut self) -> i64 {
-        let slow = self.faults.slow;
-        if self.should_inject(slow) {
+        if self.should_inject(self.faults.slow) {
             self.rng.random_range(50_000..=1_500_000)
         } else {
             self.rng.random_range(100..=20_000)
@@ -804,8 +759,7 @@ impl World {
             });
             return;
         };
-        let loss = self.faults.loss;
-        if !self.should_inject(loss) {
+        if !self.should_inject(self.faults.loss) {
             let wait = self.network_delay() / 4;
             self.schedule(wait, SimEvent::Settle(from, to, mark));
         }
@@ -834,13 +788,12 @@ impl World {
             return;
         }
         self.feed(node, Event::Pause { flow });
-        let incarnation = self.incarnation(node);
         for _ in 0..self.rng.random_range(1..=2) {
             let wait = self.rng.random_range(0..=30_000);
-            self.schedule(wait, SimEvent::Feed(incarnation, Event::Retry { flow }));
+            self.schedule_on(wait, node, NodeEvent::Feed(Event::Retry { flow }));
             if self.rng.random_bool(0.3) {
                 let wait = self.rng.random_range(0..=30_000);
-                self.schedule(wait, SimEvent::Feed(incarnation, Event::Pause { flow }));
+                self.schedule_on(wait, node, NodeEvent::Feed(Event::Pause { flow }));
             }
         }
     }

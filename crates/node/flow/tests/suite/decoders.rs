@@ -69,8 +69,7 @@ fn stored_checkpoint() -> Checkpoint {
         Op::Send(0, "hello".into()),
         Op::ReceiveWithin(0, 1_000),
     ];
-    let (flow, actions) = harness.start(1, &ops);
-    harness.settle(actions);
+    let flow = harness.run_flow(1, &ops);
     harness.stored.remove(&flow).expect("stored")
 }
 
@@ -94,14 +93,12 @@ fn assert_survives(checkpoint: Checkpoint) {
     }
     harness.settle(actions);
     let id = SessionId::opened_by(&name("Me"), flow, 0);
-    let (_, actions) = harness.deliver("You", id, false, 0, text("one"));
-    let left = harness.settle(actions);
+    let left = harness.run_delivery("You", id, false, 0, text("one"));
     assert!(
         left.iter()
             .all(|action| matches!(action, Action::Discard { .. }))
     );
-    let actions = harness.handle(Event::Kill { flow });
-    harness.settle(actions);
+    harness.run_event(Event::Kill { flow });
     assert!(harness.machine.is_empty());
 }
 
@@ -137,14 +134,12 @@ proptest! {
     #[test]
     fn any_envelope_can_be_delivered(envelopes in proptest::collection::vec(envelope(), 1..6)) {
         let mut harness = Harness::new();
-        let (_, actions) = harness.start(1, &[Op::Open("You".into()), Op::Receive(0), Op::Receive(0)]);
-        harness.settle(actions);
+        harness.run_flow(1, &[Op::Open("You".into()), Op::Receive(0), Op::Receive(0)]);
         for envelope in envelopes {
             for session in [envelope.session, SessionId::opened_by(&name("Me"), harness.steps[0].flow, 0)] {
-                let (_, actions) = harness.deliver(
+                harness.run_delivery(
                     "You", session, envelope.from_initiator, envelope.sequence, envelope.body.clone(),
                 );
-                harness.settle(actions);
             }
         }
     }

@@ -6,14 +6,13 @@
 //! --test suite golden` regenerates the files. Do that only for a format that no node has stored.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::harness::{Harness, Op, name, only_request, party, text, transaction};
+use crate::harness::{Harness, Op, greet_then, name, party, text, transaction};
 use quorate_flow::{
-    Action, Checkpoint, Envelope, Event, FlowError, FlowId, FlowStart, FlowStatus, Origin, Owner,
-    Reply, SessionId, SessionMessage, describe_entry,
+    Action, Checkpoint, Envelope, FlowError, FlowId, FlowStart, FlowStatus, Origin, Owner, Reply,
+    SessionId, SessionMessage, describe_entry,
 };
 use quorate_identity::{KeyPair, SecureHash};
 use quorate_ledger::network::NotaryInfo;
@@ -157,15 +156,8 @@ fn run(harness: &mut Harness, ops: &[Op], replies: Vec<Reply>) -> (FlowId, Vec<V
     let (flow, actions) = harness.start(1, ops);
     let mut actions = harness.settle(actions);
     while !actions.is_empty() {
-        let (sequence, _) = only_request(&actions);
         let reply = replies.next().expect("each request has a reply");
-        let event = Event::HostResult {
-            flow,
-            sequence,
-            result: Ok(reply),
-        };
-        actions = harness.handle(event);
-        actions = harness.settle(actions);
+        actions = harness.run_reply(&actions, Ok(reply));
     }
     let entries = harness.steps.iter().flat_map(|step| &step.entries);
     (flow, entries.map(|(_, bytes)| bytes.clone()).collect())
@@ -190,9 +182,7 @@ fn reply_encoding_is_stable() {
 
 #[test]
 fn operation_fingerprints_are_stable() {
-    let ops = [
-        Op::Open("You".into()),
-        Op::Send(0, "hello".into()),
+    let ops = greet_then(&[
         Op::Close(0),
         Op::Open("Nobody".into()),
         Op::Now,
@@ -215,7 +205,7 @@ fn operation_fingerprints_are_stable() {
         Op::Attachment,
         Op::StoreAttachment,
         Op::Effect,
-    ];
+    ]);
     let replies = vec![
         Reply::Signatures(Vec::new()),
         Reply::Done,
@@ -275,9 +265,7 @@ fn envelope_encoding_is_stable() {
         let envelope = Envelope::new(name("Me"), name("You"), ends, sequence as u64, owner, body);
         let bytes = envelope.encode();
         assert_eq!(Envelope::decode(&bytes).expect("an envelope"), envelope);
-        for byte in bytes {
-            write!(text, "{byte:02x}").expect("writing to memory");
-        }
+        text += &hex::encode(bytes);
         text.push('\n');
     }
     golden("envelopes-v1.hex", &text);
@@ -308,11 +296,9 @@ fn wait_and_listen() -> Vec<Op> {
 #[test]
 fn checkpoint_format_is_stable_and_resumes() {
     let mut harness = Harness::new();
-    let (flow, actions) = harness.start(1, &wait_and_listen());
-    harness.settle(actions);
+    let flow = harness.run_flow(1, &wait_and_listen());
     let id = SessionId::opened_by(&name("Me"), flow, 0);
-    let (_, actions) = harness.deliver("You", id, false, 0, text("one"));
-    harness.settle(actions);
+    harness.run_delivery("You", id, false, 0, text("one"));
     let row = &harness.stored[&flow];
     let utf8 = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("JSON");
     let stored = StoredFlow {
@@ -354,8 +340,7 @@ fn checkpoint_format_is_stable_and_resumes() {
     let due = Timestamp::from_seconds(1_750_000_090);
     assert_eq!(harness.machine.next_wakeup(), Some(due));
     let id = SessionId::opened_by(&name("Me"), flow, 1);
-    let (_, actions) = harness.deliver("Other", id, false, 0, text("two"));
-    harness.settle(actions);
+    harness.run_delivery("Other", id, false, 0, text("two"));
     let results = harness.result(flow);
     assert_eq!((results[4].as_str(), results[6].as_str()), ("one", "two"));
     let last = harness.steps.last().expect("the last step");

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use quorate_flow::{
     Action, App, Checkpoint, Context, Envelope, Event, Finality, Flow, FlowError, FlowId,
-    FlowRegistry, FlowStart, FlowTimeout, HostRequest, InboxId, Limits, LockTarget, Machine,
-    NetworkView, Origin, Owner, Responder, RetryPolicy, Session, SessionId, SessionMessage,
-    SignaturePolicy, StatesToRecord, StepCommit, standard,
+    FlowOutcome, FlowRegistry, FlowStart, FlowTimeout, FlowView, HostError, HostRequest, InboxId,
+    Limits, LockTarget, Machine, NetworkView, Origin, Owner, Reply, Responder, RetryPolicy,
+    Session, SessionId, SessionMessage, SignaturePolicy, StatesToRecord, StepCommit, standard,
 };
 use quorate_identity::{KeyPair, Party, SecureHash, X500Name};
 use quorate_ledger::network::NotaryInfo;
@@ -412,12 +412,7 @@ impl Harness {
             let Action::Fetch { flow, inbox } = actions.remove(at) else {
                 unreachable!("the action at this position is a fetch");
             };
-            let result = Ok(Box::new(self.inbox_messages[&inbox].clone()));
-            let event = Event::Fetched {
-                flow,
-                inbox,
-                result,
-            };
+            let event = self.fetched(flow, inbox);
             actions.splice(at..at, self.machine.handle(self.now, event));
         }
         let mut recount = BTreeMap::new();
@@ -426,6 +421,16 @@ impl Harness {
         }
         assert_eq!(self.machine.counts(), recount);
         actions
+    }
+
+    /// Returns the event that completes the fetch of a delivered message.
+    pub(crate) fn fetched(&self, flow: FlowId, inbox: InboxId) -> Event {
+        let result = Ok(Box::new(self.inbox_messages[&inbox].clone()));
+        Event::Fetched {
+            flow,
+            inbox,
+            result,
+        }
     }
 
     pub(crate) fn start(&mut self, id: u8, ops: &[Op]) -> (FlowId, Vec<Action>) {
@@ -465,14 +470,71 @@ impl Harness {
         rest
     }
 
-    pub(crate) fn commit(&mut self, step: StepCommit) -> Vec<Action> {
+    // The `run_` methods perform an operation and then settle its actions.
+
+    pub(crate) fn run_event(&mut self, event: Event) -> Vec<Action> {
+        let actions = self.handle(event);
+        self.settle(actions)
+    }
+
+    /// Starts a flow that makes no host request before it waits or finishes.
+    pub(crate) fn run_flow(&mut self, id: u8, ops: &[Op]) -> FlowId {
+        let (flow, actions) = self.start(id, ops);
+        assert_eq!(self.settle(actions), []);
+        flow
+    }
+
+    pub(crate) fn run_restore(&mut self, flow: FlowId) -> Vec<Action> {
+        let actions = self.restore(flow);
+        self.settle(actions)
+    }
+
+    pub(crate) fn run_delivery(
+        &mut self,
+        from: &str,
+        session: SessionId,
+        as_initiator: bool,
+        sequence: u64,
+        body: SessionMessage,
+    ) -> Vec<Action> {
+        let (_, actions) = self.deliver(from, session, as_initiator, sequence, body);
+        self.settle(actions)
+    }
+
+    /// Supplies the result of a host request, which must be the only action.
+    pub(crate) fn run_reply(
+        &mut self,
+        actions: &[Action],
+        result: Result<Reply, HostError>,
+    ) -> Vec<Action> {
+        let &[Action::Execute { flow, sequence, .. }] = actions else {
+            panic!("expected exactly one request: {actions:?}");
+        };
+        self.run_event(Event::HostResult {
+            flow,
+            sequence,
+            result,
+        })
+    }
+
+    pub(crate) fn view(&self, flow: FlowId) -> FlowView {
+        self.machine.view(flow).expect("the flow is unfinished")
+    }
+
+    pub(crate) fn hospital_reason(&self, flow: FlowId) -> String {
+        self.view(flow)
+            .hospital_reason
+            .expect("the flow is hospitalised")
+    }
+
+    fn commit(&mut self, step: StepCommit) -> Vec<Action> {
         let flow = step.flow;
         self.apply(&step);
         self.steps.push(step);
         self.handle(Event::Committed { flow })
     }
 
-    pub(crate) fn apply(&mut self, step: &StepCommit) {
+    fn apply(&mut self, step: &StepCommit) {
         if let Some(start) = &step.start {
             let checkpoint = Checkpoint {
                 flow: step.flow,
@@ -549,7 +611,6 @@ impl Harness {
 
     /// Returns the result of a completed flow.
     pub(crate) fn result(&self, flow: FlowId) -> Vec<String> {
-        use quorate_flow::FlowOutcome;
         let last = self.steps.iter().rfind(|step| step.flow == flow);
         match last.and_then(|step| step.outcome.as_ref()) {
             Some(FlowOutcome::Completed { result }) => {
@@ -558,6 +619,20 @@ impl Harness {
             other => panic!("the flow did not complete: {other:?}"),
         }
     }
+}
+
+#[track_caller]
+pub(crate) fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "expected {part:?} in {text:?}");
+}
+
+pub(crate) fn discard(inbox: InboxId) -> Action {
+    Action::Discard { inbox, reply: None }
+}
+
+/// Returns a script that sends a greeting to the party "You" and then performs `ops`.
+pub(crate) fn greet_then(ops: &[Op]) -> Vec<Op> {
+    [&[Op::Open("You".into()), Op::Send(0, "hello".into())], ops].concat()
 }
 
 pub(crate) fn only_commit(actions: &[Action]) -> &StepCommit {

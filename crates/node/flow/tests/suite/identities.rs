@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::harness::{Harness, Op, name, only_request, party, transaction};
 use quorate_flow::standard::{MAX_INTRODUCED, NODE_INFOS, NodeInfoRequest, parties_of};
-use quorate_flow::{Action, Event, FlowId, HostRequest, Reply, SessionId, SessionMessage};
+use quorate_flow::{Action, FlowId, HostRequest, Reply, SessionId, SessionMessage};
 use quorate_identity::{CertificateAuthority, NodeKeys, SignatureScheme, UnixTime, X500Name};
 use quorate_ledger::network::{NetworkHostAndPort, NodeInfo, PartyAndCertificate, SignedNodeInfo};
 use serde::Serialize;
@@ -49,31 +49,23 @@ fn deliver_from_peer(
         payload: serde_json::to_vec(payload).unwrap(),
         last: false,
     };
-    let (_, actions) = harness.deliver("You", session, false, sequence, body);
-    harness.settle(actions)
+    harness.run_delivery("You", session, false, sequence, body)
 }
 
 /// Checks that the flow made the expected host request, and returns `response` to it.
 fn respond(
     harness: &mut Harness,
-    flow: FlowId,
     actions: &[Action],
     expected_request: &NodeInfoRequest,
     response: &Value,
 ) -> Vec<Action> {
-    let (sequence, request) = only_request(actions);
+    let (_, request) = only_request(actions);
     let expected = HostRequest::SideEffect {
         name: NODE_INFOS.to_owned(),
         arguments: serde_json::to_string(expected_request).unwrap(),
     };
     assert_eq!(*request, expected);
-    let result = Ok(Reply::Json(response.to_string()));
-    let actions = harness.handle(Event::HostResult {
-        flow,
-        sequence,
-        result,
-    });
-    harness.settle(actions)
+    harness.run_reply(actions, Ok(Reply::Json(response.to_string())))
 }
 
 /// Returns the last payload that the flow sent.
@@ -95,19 +87,13 @@ fn only_missing_node_infos_are_requested() {
     let offered = BTreeMap::from([(name("Other"), 7), (name("You"), 3)]);
     let actions = deliver_from_peer(&mut harness, flow, 0, &offered);
     let (lacking, other) = (NodeInfoRequest::Lacking(offered), names(&["Other"]));
-    let actions = respond(&mut harness, flow, &actions, &lacking, &json!(other));
+    let actions = respond(&mut harness, &actions, &lacking, &json!(other));
     assert_eq!(actions, []);
     assert_eq!(last_sent(&harness), json!(other));
     let info = info("Other");
     let actions = deliver_from_peer(&mut harness, flow, 1, &info);
     let learn = NodeInfoRequest::Learn(vec![info]);
-    respond(
-        &mut harness,
-        flow,
-        &actions,
-        &learn,
-        &json!({ "Ok": other }),
-    );
+    respond(&mut harness, &actions, &learn, &json!({ "Ok": other }));
     assert_eq!(last_sent(&harness), json!(other));
     assert_eq!(harness.result(flow)[1], "Other");
 }
@@ -119,18 +105,12 @@ fn untrusted_node_info_fails_the_flow() {
     let offered = BTreeMap::from([(name("Other"), 7)]);
     let actions = deliver_from_peer(&mut harness, flow, 0, &offered);
     let lacking = NodeInfoRequest::Lacking(offered);
-    respond(
-        &mut harness,
-        flow,
-        &actions,
-        &lacking,
-        &json!(names(&["Other"])),
-    );
+    respond(&mut harness, &actions, &lacking, &json!(names(&["Other"])));
     let info = info("Other");
     let actions = deliver_from_peer(&mut harness, flow, 1, &info);
     let learn = NodeInfoRequest::Learn(vec![info]);
     let rejection = json!({ "Err": "it is forged" });
-    respond(&mut harness, flow, &actions, &learn, &rejection);
+    respond(&mut harness, &actions, &learn, &rejection);
     let output = &harness.result(flow)[1];
     assert!(
         output.contains("O=You") && output.ends_with("expected a trusted node info: it is forged"),
@@ -154,7 +134,7 @@ fn only_offered_node_infos_are_sent() {
         let (flow, actions) = start_flow(&mut harness, Op::SendIdentities(0, "Other".into()));
         let request = NodeInfoRequest::Of(BTreeSet::from([party("Other").owning_key]));
         let offered = json!(BTreeMap::from([(name("Other"), 7)]));
-        let actions = respond(&mut harness, flow, &actions, &request, &offered);
+        let actions = respond(&mut harness, &actions, &request, &offered);
         assert_eq!(actions, []);
         assert_eq!(last_sent(&harness), offered);
         let requested = names(&[requested]);
@@ -162,7 +142,7 @@ fn only_offered_node_infos_are_sent() {
         if requested == names(&["Other"]) {
             let info = json!(info("Other"));
             let signed = NodeInfoRequest::Signed(requested.clone());
-            respond(&mut harness, flow, &actions, &signed, &json!([info]));
+            respond(&mut harness, &actions, &signed, &json!([info]));
             assert_eq!(last_sent(&harness), info);
             deliver_from_peer(&mut harness, flow, 1, &requested);
         }

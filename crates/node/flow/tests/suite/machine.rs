@@ -5,32 +5,35 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::harness::{
-    Harness, LIMITS, Op, initiate, name, only_commit, only_request, text, transaction,
+    Harness, LIMITS, Op, assert_contains, discard, greet_then, initiate, name, only_commit,
+    only_request, text, transaction,
 };
 use quorate_flow::{
-    Action, App, Context, Event, Flow, FlowError, FlowId, FlowRegistry, FlowStartError, FlowStatus,
+    Action, Context, Event, Flow, FlowError, FlowId, FlowRegistry, FlowStartError, FlowStatus,
     HostError, HostRequest, NetworkView, Reply, SessionId, SessionMessage, TransientFailure,
 };
-use quorate_ledger::{AttachmentId, Contract, NotaryError};
+use quorate_ledger::{AttachmentId, NotaryError};
 use serde::{Deserialize, Serialize};
 
 fn chat_script() -> Vec<Op> {
-    vec![
-        Op::Open("You".into()),
-        Op::Send(0, "hello".into()),
-        Op::Receive(0),
-        Op::Receive(0),
-    ]
+    greet_then(&[Op::Receive(0), Op::Receive(0)])
 }
 
 fn session(flow: FlowId) -> SessionId {
     SessionId::opened_by(&name("Me"), flow, 0)
 }
 
+fn can_start(harness: &Harness) -> bool {
+    let arguments = r#"{"ops":[]}"#;
+    harness
+        .machine
+        .check_start("bench.Script", arguments)
+        .is_ok()
+}
+
 /// Starts a flow that has sent a greeting and waits for two responses.
 fn start_chat(harness: &mut Harness) -> (FlowId, SessionId) {
-    let (flow, actions) = harness.start(1, &chat_script());
-    assert_eq!(harness.settle(actions), []);
+    let flow = harness.run_flow(1, &chat_script());
     (flow, session(flow))
 }
 
@@ -49,8 +52,7 @@ fn failed_commit_requeues_messages() {
     assert_eq!(actions, []);
     let actions = harness.handle(Event::Retry { flow });
     assert_eq!(actions, [Action::Load { flow }]);
-    let actions = harness.restore(flow);
-    harness.settle(actions);
+    harness.run_restore(flow);
     assert_eq!(harness.consumed(), [first, second]);
     assert_eq!(harness.result(flow)[2..], ["one", "two"]);
     assert!(harness.machine.is_empty());
@@ -60,17 +62,12 @@ fn failed_commit_requeues_messages() {
 fn message_for_finishing_flow_is_discarded() {
     let mut harness = Harness::new();
     let (flow, id) = start_chat(&mut harness);
-    let (_, actions) = harness.deliver("You", id, false, 0, text("one"));
-    harness.settle(actions);
+    harness.run_delivery("You", id, false, 0, text("one"));
     let (_, actions) = harness.deliver("You", id, false, 1, text("two"));
     assert!(only_commit(&actions).outcome.is_some());
     let (late, none) = harness.deliver("You", id, false, 2, text("three"));
     assert_eq!(none, []);
-    let discard = Action::Discard {
-        inbox: late,
-        reply: None,
-    };
-    assert_eq!(harness.settle(actions), [discard]);
+    assert_eq!(harness.settle(actions), [discard(late)]);
     assert!(harness.machine.view(flow).is_none());
 }
 
@@ -78,8 +75,7 @@ fn message_for_finishing_flow_is_discarded() {
 fn outcome_is_hidden_until_durable() {
     let mut harness = Harness::new();
     let (flow, id) = start_chat(&mut harness);
-    let (_, actions) = harness.deliver("You", id, false, 0, text("one"));
-    harness.settle(actions);
+    harness.run_delivery("You", id, false, 0, text("one"));
     let (_, actions) = harness.deliver("You", id, false, 1, text("two"));
     assert!(only_commit(&actions).outcome.is_some());
     let observed = harness.machine.view(flow).map(|view| view.status);
@@ -91,15 +87,7 @@ fn outcome_is_hidden_until_durable() {
 #[test]
 fn failed_final_commit_loses_no_message() {
     let mut harness = Harness::new();
-    let (flow, actions) = harness.start(
-        1,
-        &[
-            Op::Open("You".into()),
-            Op::Send(0, "hello".into()),
-            Op::Receive(0),
-        ],
-    );
-    harness.settle(actions);
+    let flow = harness.run_flow(1, &greet_then(&[Op::Receive(0)]));
     let id = session(flow);
     let (first, actions) = harness.deliver("You", id, false, 0, text("one"));
     assert!(only_commit(&actions).outcome.is_some());
@@ -114,8 +102,7 @@ fn failed_final_commit_loses_no_message() {
     let actions = harness.reject_commit(actions);
     harness.settle(actions);
     harness.handle(Event::Retry { flow });
-    let actions = harness.restore(flow);
-    harness.settle(actions);
+    harness.run_restore(flow);
     assert_eq!(harness.consumed(), [first, second]);
     assert_eq!(harness.result(flow)[2], "one");
 }
@@ -125,8 +112,7 @@ fn stale_host_result_is_ignored() {
     let mut harness = Harness::new();
     let (flow, actions) = harness.start(1, &[Op::Entropy, Op::Sign]);
     let (sequence, _) = only_request(&actions);
-    let actions = harness.handle(Event::Pause { flow });
-    assert_eq!(harness.settle(actions), []);
+    assert_eq!(harness.run_event(Event::Pause { flow }), []);
     harness.handle(Event::Retry { flow });
     // The earlier host request is still outstanding, so the restored flow's request waits for it.
     assert_eq!(harness.restore(flow), []);
@@ -136,14 +122,7 @@ fn stale_host_result_is_ignored() {
         result: Err(HostError::Failed(FlowError::failed("old"))),
     };
     let actions = harness.handle(old);
-    let (sequence, _) = only_request(&actions);
-    let new = Event::HostResult {
-        flow,
-        sequence,
-        result: Ok(Reply::Signatures(Vec::new())),
-    };
-    let actions = harness.handle(new);
-    harness.settle(actions);
+    harness.run_reply(&actions, Ok(Reply::Signatures(Vec::new())));
     assert_eq!(harness.result(flow)[1], "Ok(0)");
 }
 
@@ -151,8 +130,7 @@ fn stale_host_result_is_ignored() {
 fn stale_checkpoint_is_ignored() {
     let mut harness = Harness::new();
     let (flow, id) = start_chat(&mut harness);
-    let actions = harness.handle(Event::Pause { flow });
-    harness.settle(actions);
+    harness.run_event(Event::Pause { flow });
     harness.handle(Event::Retry { flow });
     harness.handle(Event::Retry { flow });
     let early = harness.stored[&flow].clone();
@@ -175,16 +153,12 @@ fn stale_checkpoint_is_ignored() {
     // A stale checkpoint is also ignored if the flow is paused again when it arrives.
     let mut harness = Harness::new();
     let (flow, id) = start_chat(&mut harness);
-    let actions = harness.handle(Event::Pause { flow });
-    harness.settle(actions);
+    harness.run_event(Event::Pause { flow });
     harness.handle(Event::Retry { flow });
     harness.handle(Event::Retry { flow });
-    let actions = harness.restore(flow);
-    harness.settle(actions);
-    let (_, actions) = harness.deliver("You", id, false, 0, text("one"));
-    harness.settle(actions);
-    let actions = harness.handle(Event::Pause { flow });
-    harness.settle(actions);
+    harness.run_restore(flow);
+    harness.run_delivery("You", id, false, 0, text("one"));
+    harness.run_event(Event::Pause { flow });
     assert_eq!(restored(&mut harness), [], "no retry was requested");
     harness.handle(Event::Retry { flow });
     assert_eq!(
@@ -192,20 +166,16 @@ fn stale_checkpoint_is_ignored() {
         [],
         "the checkpoint lacks the last step"
     );
-    let actions = harness.restore(flow);
-    harness.settle(actions);
-    let (_, actions) = harness.deliver("You", id, false, 1, text("two"));
-    harness.settle(actions);
+    harness.run_restore(flow);
+    harness.run_delivery("You", id, false, 1, text("two"));
     assert_eq!(harness.result(flow)[2..], ["one", "two"]);
 
     // A stale checkpoint does not revive a flow that has finished.
     let mut harness = Harness::new();
     let (flow, _) = start_chat(&mut harness);
-    let actions = harness.handle(Event::Pause { flow });
-    harness.settle(actions);
+    harness.run_event(Event::Pause { flow });
     harness.handle(Event::Retry { flow });
-    let actions = harness.handle(Event::Kill { flow });
-    harness.settle(actions);
+    harness.run_event(Event::Kill { flow });
     assert_eq!(restored(&mut harness), []);
     assert!(harness.machine.is_empty());
 }
@@ -231,12 +201,8 @@ fn unreadable_flow_keeps_its_messages() {
         if damage != "journal" {
             assert_eq!(step.checkpoint, harness.stored[&flow].header);
         }
-        let view = fresh.machine.view(flow).expect("it is held");
-        let reason = view.hospital_reason.expect("a reason");
-        assert!(
-            reason.contains("cannot read the flow's checkpoint"),
-            "{reason}"
-        );
+        let reason = fresh.hospital_reason(flow);
+        assert_contains(&reason, "cannot read the flow's checkpoint");
         assert_eq!(
             reason.contains("version 2"),
             damage == "newer header",
@@ -249,8 +215,7 @@ fn unreadable_flow_keeps_its_messages() {
         // Once the checkpoint is repaired, the flow resumes with its pending message.
         fresh.stored.insert(flow, whole.clone());
         assert_eq!(fresh.handle(Event::Retry { flow }), [Action::Load { flow }]);
-        let actions = fresh.restore(flow);
-        let follow_up = fresh.settle(actions);
+        let follow_up = fresh.run_restore(flow);
         assert_eq!(follow_up, []);
         let taken = fresh
             .steps
@@ -264,8 +229,7 @@ fn unreadable_flow_keeps_its_messages() {
 fn unreadable_flow_is_hospitalised_on_retry() {
     let mut harness = Harness::new();
     let (flow, _) = start_chat(&mut harness);
-    let actions = harness.handle(Event::Pause { flow });
-    harness.settle(actions);
+    harness.run_event(Event::Pause { flow });
     harness.handle(Event::Retry { flow });
     let stored = harness.stored.get_mut(&flow).expect("stored");
     stored.entries.clear();
@@ -275,13 +239,10 @@ fn unreadable_flow_is_hospitalised_on_retry() {
         [],
         "the stored rows are not modified"
     );
-    let view = harness.machine.view(flow).expect("it is held");
+    let view = harness.view(flow);
     assert_eq!(view.status, FlowStatus::Hospitalised);
     let reason = view.hospital_reason.expect("a reason");
-    assert!(
-        reason.contains("cannot read the flow's checkpoint: its journal"),
-        "{reason}"
-    );
+    assert_contains(&reason, "cannot read the flow's checkpoint: its journal");
 }
 
 #[test]
@@ -290,12 +251,10 @@ fn killing_unreadable_flow_discards_messages() {
     let (flow, id) = start_chat(&mut harness);
     harness.stored.get_mut(&flow).expect("stored").header = b"{".to_vec();
     let mut harness = harness.restarted();
-    let actions = harness.restore(flow);
-    harness.settle(actions);
+    harness.run_restore(flow);
     let (inbox, _) = harness.deliver("You", id, false, 0, text("one"));
     let actions = harness.handle(Event::Kill { flow });
-    let discard = Action::Discard { inbox, reply: None };
-    assert_eq!(harness.settle(actions), [discard]);
+    assert_eq!(harness.settle(actions), [discard(inbox)]);
 }
 
 #[test]
@@ -310,8 +269,7 @@ fn unreadable_responder_is_not_started_twice() {
     harness.settle(actions);
     harness.stored.get_mut(&flow).expect("stored").header = b"{".to_vec();
     let mut harness = harness.restarted();
-    let actions = harness.restore(flow);
-    harness.settle(actions);
+    harness.run_restore(flow);
     let (_, actions) = harness.deliver("You", id, true, 0, initiate(&ops));
     assert_eq!(actions, []);
     assert_eq!(harness.machine.len(), 1);
@@ -330,22 +288,17 @@ fn invalid_sequence_numbers_are_harmless() {
             "{observed:?}"
         );
         let (again, more) = harness.deliver("You", id, false, u64::MAX, text("two"));
-        let discard = Action::Discard {
-            inbox: again,
-            reply: None,
-        };
-        assert!(more.is_empty() || more == [discard]);
+        assert!(more.is_empty() || more == [discard(again)]);
         harness.settle(actions);
-        let results = harness.result(flow);
-        assert!(
-            results[2].contains("message 0 of the session is missing"),
-            "{results:?}"
+        assert_contains(
+            &harness.result(flow)[2],
+            "message 0 of the session is missing",
         );
     }
     let mut harness = Harness::new();
     let id = SessionId::from_bytes([3; 16]);
     let (inbox, actions) = harness.deliver("You", id, true, u64::MAX, initiate(&[]));
-    assert_eq!(actions, [Action::Discard { inbox, reply: None }]);
+    assert_eq!(actions, [discard(inbox)]);
 }
 
 /// A node restored from a backup has lost its sequence numbers, but must still be able to end its
@@ -355,8 +308,7 @@ fn session_error_ignores_sequence_number() {
     for sequence in [0, 7] {
         let mut harness = Harness::new();
         let (flow, id) = start_chat(&mut harness);
-        let (_, actions) = harness.deliver("You", id, false, 0, text("one"));
-        harness.settle(actions);
+        harness.run_delivery("You", id, false, 0, text("one"));
         let body = SessionMessage::Error {
             message: "an operator killed the flow".into(),
         };
@@ -385,8 +337,7 @@ fn undeliverable_message_ends_session() {
     );
     assert!(matches!(instead.body, SessionMessage::Error { .. }));
     let ends = (response.session, response.from_initiator);
-    let (_, actions) = harness.deliver("You", ends.0, ends.1, response.sequence, response.body);
-    harness.settle(actions);
+    harness.run_delivery("You", ends.0, ends.1, response.sequence, response.body);
     let results = harness.result(flow);
     assert!(results[2].ends_with("an error: too large"), "{results:?}");
 }
@@ -397,8 +348,7 @@ fn flood_ends_session_and_is_discarded() {
     let mut ops = chat_script();
     ops.insert(2, Op::Sleep(Duration::from_secs(1)));
     ops.extend(vec![Op::Receive(0); LIMITS.messages_per_session]);
-    let (flow, actions) = harness.start(1, &ops);
-    harness.settle(actions);
+    let flow = harness.run_flow(1, &ops);
     let mut discarded = 0;
     for sequence in 0..20 {
         let (_, actions) = harness.deliver("You", session(flow), false, sequence, text("spam"));
@@ -406,18 +356,11 @@ fn flood_ends_session_and_is_discarded() {
     }
     assert_eq!(discarded, 20 - LIMITS.messages_per_session - 1);
     harness.now = harness.now + Duration::from_secs(1);
-    let actions = harness.handle(Event::Tick);
-    harness.settle(actions);
+    harness.run_event(Event::Tick);
     let results = harness.result(flow);
     assert_eq!(results[3..7], ["spam"; 4]);
-    assert!(
-        results[7].contains("more than 4 messages are pending"),
-        "{results:?}"
-    );
-    assert!(
-        results[8].contains("ended while this flow was waiting"),
-        "{results:?}"
-    );
+    assert_contains(&results[7], "more than 4 messages are pending");
+    assert_contains(&results[8], "ended while this flow was waiting");
 }
 
 /// Otherwise a peer could grow a flow's journal without limit by repeating its requests.
@@ -435,21 +378,14 @@ fn backchain_and_attachments_are_sent_once() {
             last: false,
         };
         let mut harness = Harness::new();
-        let (flow, actions) = harness.start(1, &[Op::Open("You".into()), Op::Offer(0)]);
-        assert_eq!(harness.settle(actions), []);
-        let (_, actions) = harness.deliver("You", session(flow), false, 0, request_message.clone());
-        let actions = harness.settle(actions);
-        let event = Event::HostResult {
-            flow,
-            sequence: only_request(&actions).0,
-            result: Ok(response),
-        };
-        let actions = harness.handle(event);
-        assert_eq!(harness.settle(actions), []);
-        let (_, actions) = harness.deliver("You", session(flow), false, 1, request_message);
-        assert_eq!(harness.settle(actions), []);
-        let results = harness.result(flow);
-        assert!(results[1].contains("was already delivered"), "{results:?}");
+        let flow = harness.run_flow(1, &[Op::Open("You".into()), Op::Offer(0)]);
+        let actions = harness.run_delivery("You", session(flow), false, 0, request_message.clone());
+        assert_eq!(harness.run_reply(&actions, Ok(response)), []);
+        assert_eq!(
+            harness.run_delivery("You", session(flow), false, 1, request_message),
+            []
+        );
+        assert_contains(&harness.result(flow)[1], "was already delivered");
     }
 }
 
@@ -458,15 +394,13 @@ fn backchain_and_attachments_are_sent_once() {
 #[test]
 fn backchain_read_is_limited_to_one_message() {
     let mut harness = Harness::new();
-    let (flow, actions) = harness.start(1, &[Op::Open("You".into()), Op::Offer(0)]);
-    assert_eq!(harness.settle(actions), []);
+    let flow = harness.run_flow(1, &[Op::Open("You".into()), Op::Offer(0)]);
     // The second variant of the transaction exchange message, encoded by hand.
     let request_message = SessionMessage::Data {
         payload: borsh::to_vec(&(1_u8, vec![transaction().id()])).unwrap(),
         last: false,
     };
-    let (_, actions) = harness.deliver("You", session(flow), false, 0, request_message);
-    let actions = harness.settle(actions);
+    let actions = harness.run_delivery("You", session(flow), false, 0, request_message);
     let (_, request) = only_request(&actions);
     let HostRequest::Transactions { max_bytes, .. } = request else {
         panic!("{request:?}");
@@ -484,14 +418,12 @@ fn flood_does_not_affect_other_sessions() {
         Op::Send(0, "hello".into()),
         Op::Receive(1),
     ];
-    let (flow, actions) = harness.start(1, &ops);
-    harness.settle(actions);
+    let flow = harness.run_flow(1, &ops);
     for sequence in 0..=LIMITS.messages_per_session as u64 {
         harness.deliver("You", session(flow), false, sequence, text("spam"));
     }
     let other = SessionId::opened_by(&name("Me"), flow, 1);
-    let (_, actions) = harness.deliver("Other", other, false, 0, text("here I am"));
-    harness.settle(actions);
+    harness.run_delivery("Other", other, false, 0, text("here I am"));
     assert_eq!(harness.result(flow)[3], "here I am");
 }
 
@@ -500,13 +432,11 @@ fn wrong_sender_and_duplicates_are_discarded() {
     let mut harness = Harness::new();
     let (flow, id) = start_chat(&mut harness);
     let (inbox, actions) = harness.deliver("Other", id, false, 0, text("I am You"));
-    assert_eq!(actions, [Action::Discard { inbox, reply: None }]);
-    let (_, actions) = harness.deliver("You", id, false, 0, text("one"));
-    harness.settle(actions);
+    assert_eq!(actions, [discard(inbox)]);
+    harness.run_delivery("You", id, false, 0, text("one"));
     let (inbox, actions) = harness.deliver("You", id, false, 0, text("one again"));
-    assert_eq!(actions, [Action::Discard { inbox, reply: None }]);
-    let (_, actions) = harness.deliver("You", id, false, 1, text("two"));
-    harness.settle(actions);
+    assert_eq!(actions, [discard(inbox)]);
+    harness.run_delivery("You", id, false, 1, text("two"));
     assert_eq!(harness.result(flow)[2..], ["one", "two"]);
 }
 
@@ -528,16 +458,13 @@ fn error_or_rejection_fails_later_sends() {
     ];
     for (body, expected) in cases {
         let mut harness = Harness::new();
-        let ops = [
-            Op::Open("You".into()),
-            Op::Send(0, "hello".into()),
+        let ops = greet_then(&[
             Op::Sleep(Duration::from_secs(1)),
             Op::Send(0, "are you there?".into()),
             Op::Receive(0),
             Op::Receive(0),
-        ];
-        let (flow, actions) = harness.start(1, &ops);
-        harness.settle(actions);
+        ]);
+        let flow = harness.run_flow(1, &ops);
         let (_, actions) = harness.deliver("You", session(flow), false, 0, body);
         assert_eq!(actions, []);
         harness.now = harness.now + Duration::from_secs(1);
@@ -547,8 +474,8 @@ fn error_or_rejection_fails_later_sends() {
         harness.settle(actions);
         let results = harness.result(flow);
         assert!(results[3].starts_with("Err"), "{results:?}");
-        assert!(results[4].contains(expected), "{results:?}");
-        assert!(results[5].contains("ended"), "{results:?}");
+        assert_contains(&results[4], expected);
+        assert_contains(&results[5], "ended");
     }
 }
 
@@ -566,18 +493,9 @@ fn errors_sent_to_peers(response: &HostError) -> [String; 2] {
     let (flow, actions) = harness.start(1, &ops);
     let mut actions = harness.settle(actions);
     loop {
-        let (sequence, _) = only_request(&actions);
-        let answered = harness.handle(Event::HostResult {
-            flow,
-            sequence,
-            result: Err(response.clone()),
-        });
-        assert_eq!(harness.settle(answered), []);
+        assert_eq!(harness.run_reply(&actions, Err(response.clone())), []);
         let due = harness.machine.next_wakeup();
-        let view = harness
-            .machine
-            .view(flow)
-            .expect("the flow is still running");
+        let view = harness.view(flow);
         if view.transient_failure.is_none() {
             break;
         }
@@ -675,10 +593,7 @@ fn last_message_can_end_session() {
     harness.settle(actions);
     let results = harness.result(flow);
     assert_eq!(results[2], "bye");
-    assert!(
-        results[3].contains("ended while this flow was waiting"),
-        "{results:?}"
-    );
+    assert_contains(&results[3], "ended while this flow was waiting");
 }
 
 #[test]
@@ -694,14 +609,8 @@ fn closed_session_cannot_be_used() {
     assert_eq!(only_commit(&actions).outgoing, []);
     harness.settle(actions);
     let results = harness.result(flow);
-    assert!(
-        results[2].contains("was closed by this flow"),
-        "{results:?}"
-    );
-    assert!(
-        results[3].contains("was closed by this flow"),
-        "{results:?}"
-    );
+    assert_contains(&results[2], "was closed by this flow");
+    assert_contains(&results[3], "was closed by this flow");
 }
 
 /// Sets the network's maximum message size, in bytes.
@@ -734,8 +643,7 @@ fn oversized_message_is_not_sent() {
         let mut harness = harness.restarted();
         set_max_message_size(&mut harness, later);
         assert_eq!(harness.restore(flow), []);
-        let (_, actions) = harness.deliver("You", session(flow), false, 0, text("one"));
-        harness.settle(actions);
+        harness.run_delivery("You", session(flow), false, 0, text("one"));
         let results = harness.result(flow);
         assert!(results[1].starts_with("Err(TooLarge"), "{results:?}");
         assert_eq!(results[2..], ["Ok(())", "one"]);
@@ -746,32 +654,25 @@ fn oversized_message_is_not_sent() {
 fn restart_keeps_paused_and_retries_hospitalised() {
     let mut harness = Harness::new();
     let (flow, id) = start_chat(&mut harness);
-    let actions = harness.handle(Event::Pause { flow });
-    harness.settle(actions);
+    harness.run_event(Event::Pause { flow });
     let mut harness = harness.restarted();
     assert_eq!(harness.restore(flow), []);
     let (_, actions) = harness.deliver("You", id, false, 0, text("one"));
     assert_eq!(actions, []);
-    assert_eq!(
-        harness.machine.view(flow).map(|view| view.status),
-        Some(FlowStatus::Paused)
-    );
+    assert_eq!(harness.view(flow).status, FlowStatus::Paused);
     assert_eq!(
         harness.handle(Event::Retry { flow }),
         [Action::Load { flow }]
     );
-    let actions = harness.restore(flow);
-    harness.settle(actions);
-    let (_, actions) = harness.deliver("You", id, false, 1, text("two"));
-    harness.settle(actions);
+    harness.run_restore(flow);
+    harness.run_delivery("You", id, false, 1, text("two"));
     assert_eq!(harness.result(flow)[2..], ["one", "two"]);
 
-    let (failing, actions) = harness.start(2, &[Op::Now, Op::NeedsOperator("look".into())]);
-    harness.settle(actions);
+    let failing = harness.run_flow(2, &[Op::Now, Op::NeedsOperator("look".into())]);
     let mut harness = harness.restarted();
     let actions = harness.restore(failing);
     assert_eq!(only_commit(&actions).status, FlowStatus::Hospitalised);
-    let view = harness.machine.view(failing).expect("it is there");
+    let view = harness.view(failing);
     assert_eq!(
         (view.admissions, view.hospital_reason.as_deref()),
         (2, Some("look"))
@@ -832,12 +733,7 @@ fn failed_start_leaves_no_state() {
 fn draining_node_starts_only_local_responders() {
     let mut harness = Harness::new();
     harness.machine.set_draining(true);
-    assert!(
-        harness
-            .machine
-            .check_start("bench.Script", r#"{"ops":[]}"#)
-            .is_err()
-    );
+    assert!(!can_start(&harness));
     let (theirs, ours) = (
         SessionId::from_bytes([3; 16]),
         SessionId::from_bytes([4; 16]),
@@ -852,8 +748,7 @@ fn draining_node_starts_only_local_responders() {
     assert!(only_commit(&actions).outcome.is_some());
     harness.settle(actions);
     harness.machine.set_draining(false);
-    let actions = harness.handle(Event::Tick);
-    harness.settle(actions);
+    harness.run_event(Event::Tick);
     assert_eq!(harness.machine.held(), 0);
     assert!(harness.machine.is_empty());
     assert_eq!(
@@ -867,31 +762,23 @@ fn sessions_beyond_limit_are_queued() {
     let mut harness = Harness::new();
     let id = |n: u8| SessionId::from_bytes([n; 16]);
     for n in 0..5 {
-        let (_, actions) = harness.deliver("You", id(n), true, 0, initiate(&[Op::Receive(0)]));
-        harness.settle(actions);
+        harness.run_delivery("You", id(n), true, 0, initiate(&[Op::Receive(0)]));
     }
     // A peer gets a slot only while it holds no more slots than are free.
     assert_eq!((harness.machine.len(), harness.machine.held()), (2, 3));
     // A second peer gets the remaining slot, and its next session is queued.
     for n in 5..7 {
-        let (_, actions) = harness.deliver("Other", id(n), true, 0, initiate(&[Op::Receive(0)]));
-        harness.settle(actions);
+        harness.run_delivery("Other", id(n), true, 0, initiate(&[Op::Receive(0)]));
     }
     assert_eq!(
         (harness.machine.len(), harness.machine.held()),
         (LIMITS.flows, 4)
     );
     // Locally started flows have their own slots.
-    assert!(
-        harness
-            .machine
-            .check_start("bench.Script", r#"{"ops":[]}"#)
-            .is_ok()
-    );
+    assert!(can_start(&harness));
     for n in 0..7 {
         let organisation = if n < 5 { "You" } else { "Other" };
-        let (_, actions) = harness.deliver(organisation, id(n), true, 1, text("go"));
-        harness.settle(actions);
+        harness.run_delivery(organisation, id(n), true, 1, text("go"));
     }
     assert_eq!((harness.machine.len(), harness.machine.held()), (0, 0));
     let ended = harness.steps.iter().filter(|step| step.outcome.is_some());
@@ -904,12 +791,10 @@ fn free_slot_goes_to_peer_with_fewest() {
     let mut harness = Harness::new();
     let id = |n: u8| SessionId::from_bytes([n; 16]);
     for n in 0..20 {
-        let (_, actions) = harness.deliver("You", id(n), true, 0, initiate(&[Op::Receive(0)]));
-        harness.settle(actions);
+        harness.run_delivery("You", id(n), true, 0, initiate(&[Op::Receive(0)]));
     }
     for n in 20..22 {
-        let (_, actions) = harness.deliver("Other", id(n), true, 0, initiate(&[Op::Receive(0)]));
-        harness.settle(actions);
+        harness.run_delivery("Other", id(n), true, 0, initiate(&[Op::Receive(0)]));
     }
     let responders = |harness: &Harness, organisation: &str| {
         let views = harness.machine.views();
@@ -921,8 +806,7 @@ fn free_slot_goes_to_peer_with_fewest() {
         (responders(&harness, "You"), responders(&harness, "Other")),
         (2, 1)
     );
-    let (_, actions) = harness.deliver("Other", id(20), true, 1, text("go"));
-    harness.settle(actions);
+    harness.run_delivery("Other", id(20), true, 1, text("go"));
     assert_eq!(
         (responders(&harness, "You"), responders(&harness, "Other")),
         (2, 1),
@@ -935,11 +819,9 @@ fn free_slot_goes_to_peer_with_fewest() {
 fn system_flows_have_reserved_slots() {
     let mut harness = Harness::new();
     for n in 1..=LIMITS.flows {
-        let (_, actions) = harness.start(n as u8, &[Op::Sleep(Duration::MAX)]);
-        harness.settle(actions);
+        harness.run_flow(n as u8, &[Op::Sleep(Duration::MAX)]);
     }
-    let check = |harness: &Harness, class| harness.machine.check_start(class, r#"{"ops":[]}"#);
-    assert!(check(&harness, "bench.Script").is_err());
+    assert!(!can_start(&harness));
     let system = harness.machine.check_start("quorate.SelfCheck", "{}");
     // The harness has no such flow. The start fails for that reason, not for lack of a slot.
     assert!(
@@ -987,42 +869,30 @@ fn recordings_survive_flow_failure() {
 #[test]
 fn an_endless_sleep_survives_a_restart() {
     let mut harness = Harness::new();
-    let (flow, actions) = harness.start(1, &[Op::Sleep(Duration::MAX)]);
-    harness.settle(actions);
+    let flow = harness.run_flow(1, &[Op::Sleep(Duration::MAX)]);
     let mut harness = harness.restarted();
     assert_eq!(harness.restore(flow), []);
-    assert_eq!(
-        harness.machine.view(flow).map(|view| view.status),
-        Some(FlowStatus::Suspended)
-    );
+    assert_eq!(harness.view(flow).status, FlowStatus::Suspended);
 }
 
 #[test]
 fn restart_does_not_extend_timeout() {
-    let ops = [
-        Op::Open("You".into()),
-        Op::Send(0, "hello".into()),
-        Op::ReceiveWithin(0, 1_000),
-    ];
+    let ops = greet_then(&[Op::ReceiveWithin(0, 1_000)]);
     let mut harness = Harness::new();
-    let (flow, actions) = harness.start(1, &ops);
-    harness.settle(actions);
+    let flow = harness.run_flow(1, &ops);
     let due = harness.machine.next_wakeup();
     harness.now = harness.now + Duration::from_millis(600);
     // Pausing or hospitalising a flow does not extend its timeout either.
-    let actions = harness.handle(Event::Pause { flow });
-    harness.settle(actions);
+    harness.run_event(Event::Pause { flow });
     assert_eq!(harness.machine.next_wakeup(), None);
     harness.handle(Event::Retry { flow });
-    let actions = harness.restore(flow);
-    harness.settle(actions);
+    harness.run_restore(flow);
     assert_eq!(harness.machine.next_wakeup(), due);
     let mut harness = harness.restarted();
     harness.restore(flow);
     assert_eq!(harness.machine.next_wakeup(), due);
     harness.now = due.expect("a deadline");
-    let actions = harness.handle(Event::Tick);
-    harness.settle(actions);
+    harness.run_event(Event::Tick);
     assert!(harness.result(flow)[2].contains("did not respond within 1000 ms"));
     assert_eq!(harness.machine.next_wakeup(), None);
 }
@@ -1032,16 +902,8 @@ fn restart_does_not_extend_timeout() {
 #[test]
 fn stored_response_wins_over_expired_timeout() {
     let mut harness = Harness::new();
-    let ops = [
-        Op::Open("You".into()),
-        Op::Send(0, "hello".into()),
-        Op::ReceiveWithin(0, 1_000),
-    ];
-    let [answered, alone] = [1, 2].map(|id| {
-        let (flow, actions) = harness.start(id, &ops);
-        harness.settle(actions);
-        flow
-    });
+    let ops = greet_then(&[Op::ReceiveWithin(0, 1_000)]);
+    let [answered, alone] = [1, 2].map(|id| harness.run_flow(id, &ops));
     let mut harness = harness.restarted();
     harness.machine.set_replaying_inbox(true);
     harness.now = harness.now + Duration::from_secs(60);
@@ -1050,12 +912,10 @@ fn stored_response_wins_over_expired_timeout() {
     }
     assert_eq!(harness.machine.next_wakeup(), None);
     assert_eq!(harness.handle(Event::Tick), []);
-    let (_, actions) = harness.deliver("You", session(answered), false, 0, text("one"));
-    harness.settle(actions);
+    harness.run_delivery("You", session(answered), false, 0, text("one"));
     assert_eq!(harness.result(answered)[2], "one");
     harness.machine.set_replaying_inbox(false);
-    let actions = harness.handle(Event::Tick);
-    harness.settle(actions);
+    harness.run_event(Event::Tick);
     assert!(harness.result(alone)[2].contains("did not respond within 1000 ms"));
 }
 
@@ -1063,16 +923,14 @@ fn stored_response_wins_over_expired_timeout() {
 fn simultaneous_timers_span_several_ticks() {
     let (mut harness, second) = (Harness::new(), Duration::from_secs(1));
     for id in 0..200 {
-        let (_, actions) = harness.start(id, &[Op::Sleep(second)]);
-        harness.settle(actions);
+        harness.run_flow(id, &[Op::Sleep(second)]);
     }
     harness.now = harness.now + second;
     let mut ticks = 0;
     while !harness.machine.is_empty() {
         let due = harness.machine.next_wakeup();
         assert!(due.is_some_and(|at| at <= harness.now), "{due:?}");
-        let actions = harness.handle(Event::Tick);
-        harness.settle(actions);
+        harness.run_event(Event::Tick);
         ticks += 1;
     }
     assert!(ticks > 1);
@@ -1084,16 +942,9 @@ fn transient_failure_is_retried_then_hospitalised() {
     let (flow, mut actions) = harness.start(1, &[Op::Query]);
     let since = harness.now;
     for failures in 1..=2 {
-        let (sequence, _) = only_request(&actions);
         let result = Err(HostError::Transient("no database".into()));
-        assert_eq!(
-            harness.handle(Event::HostResult {
-                flow,
-                sequence,
-                result
-            }),
-            []
-        );
+        assert_eq!(harness.run_reply(&actions, result), []);
+        assert_eq!(harness.steps, []);
         let next_attempt = harness.machine.next_wakeup();
         let transient_failure = |next_attempt| TransientFailure {
             operation: "query",
@@ -1102,12 +953,7 @@ fn transient_failure_is_retried_then_hospitalised() {
             since,
             next_attempt,
         };
-        let observed = |harness: &Harness| {
-            harness
-                .machine
-                .view(flow)
-                .and_then(|view| view.transient_failure)
-        };
+        let observed = |harness: &Harness| harness.view(flow).transient_failure;
         assert_eq!(observed(&harness), Some(transient_failure(next_attempt)));
         harness.now = next_attempt.expect("another attempt");
         actions = harness.handle(Event::Tick);
@@ -1120,7 +966,7 @@ fn transient_failure_is_retried_then_hospitalised() {
         result: Err(HostError::Transient("no database".into())),
     });
     assert_eq!(only_commit(&actions).status, FlowStatus::Hospitalised);
-    let view = harness.machine.view(flow).expect("in the hospital");
+    let view = harness.view(flow);
     assert_eq!(view.transient_failure, None);
     assert_eq!(
         view.hospital_reason.as_deref(),
@@ -1137,14 +983,13 @@ fn panic_affects_only_its_flow() {
     let (failing, actions) = harness.start(2, &[Op::Now, Op::Panic("index out of bounds".into())]);
     assert_eq!(only_commit(&actions).entries, []);
     harness.settle(actions);
-    let view = harness.machine.view(failing).expect("in the hospital");
+    let view = harness.view(failing);
     assert_eq!(
         view.hospital_reason.as_deref(),
         Some("the flow's code panicked: index out of bounds")
     );
     for (sequence, word) in ["one", "two"].into_iter().enumerate() {
-        let (_, actions) = harness.deliver("You", id, false, sequence as u64, text(word));
-        harness.settle(actions);
+        harness.run_delivery("You", id, false, sequence as u64, text(word));
     }
     assert_eq!(harness.result(healthy)[2..], ["one", "two"]);
 }
@@ -1163,26 +1008,6 @@ impl Flow for Rewritten {
     }
 }
 
-struct Upgrade;
-
-impl App for Upgrade {
-    fn name(&self) -> &str {
-        "upgrade"
-    }
-
-    fn version(&self) -> u32 {
-        4
-    }
-
-    fn contracts(&self) -> Vec<std::sync::Arc<dyn Contract>> {
-        Vec::new()
-    }
-
-    fn register_flows(&self, registry: &mut FlowRegistry) {
-        registry.flow::<Rewritten>();
-    }
-}
-
 #[test]
 fn changed_flow_code_is_detected() {
     let second = Duration::from_secs(1);
@@ -1198,15 +1023,13 @@ fn changed_flow_code_is_detected() {
     ];
     for (ops, expected) in cases {
         let mut harness = Harness::new();
-        let (flow, actions) = harness.start(1, &ops);
-        harness.settle(actions);
+        let flow = harness.run_flow(1, &ops);
         let mut registry = FlowRegistry::new();
-        registry.install(&Upgrade).expect("one application");
+        registry.flow::<Rewritten>();
         let mut changed = harness.restarted_with(registry);
         let actions = changed.restore(flow);
         assert_eq!(only_commit(&actions).status, FlowStatus::Hospitalised);
-        let view = changed.machine.view(flow).expect("in the hospital");
-        let reason = view.hospital_reason.expect("a reason");
+        let reason = changed.hospital_reason(flow);
         assert!(
             reason.contains("not deterministic") && reason.contains(expected),
             "{reason}"
@@ -1214,11 +1037,9 @@ fn changed_flow_code_is_detected() {
         changed.settle(actions);
         // The flow completes once the old version is installed again.
         let mut harness = changed.restarted();
-        let actions = harness.restore(flow);
-        harness.settle(actions);
+        harness.run_restore(flow);
         harness.now = harness.now + second;
-        let actions = harness.handle(Event::Tick);
-        harness.settle(actions);
+        harness.run_event(Event::Tick);
         assert_eq!(harness.result(flow).len(), ops.len());
     }
 }
@@ -1259,17 +1080,13 @@ fn invalid_arguments_are_explained() {
 #[test]
 fn argument_panic_affects_only_its_flow() {
     let mut harness = Harness::new();
-    let (flow, actions) = harness.start(1, &[Op::Sleep(Duration::MAX)]);
-    harness.settle(actions);
+    let flow = harness.run_flow(1, &[Op::Sleep(Duration::MAX)]);
     let mut registry = FlowRegistry::new();
     registry.flow::<PanickingArguments>();
     let mut harness = harness.restarted_with(registry);
     let rejection = harness.machine.check_start("bench.Script", "{}");
     let rejection = rejection.expect_err("deserialisation panics").to_string();
-    assert!(
-        rejection.contains("panicked: unexpected arguments"),
-        "{rejection}"
-    );
+    assert_contains(&rejection, "panicked: unexpected arguments");
     // A flow that the previous release started is hospitalised.
     let actions = harness.restore(flow);
     assert_eq!(only_commit(&actions).status, FlowStatus::Hospitalised);
@@ -1285,19 +1102,16 @@ fn flow_time_is_monotonic_across_failover() {
         Op::Now,
         Op::Sleep(Duration::from_secs(5)),
     ];
-    let (flow, actions) = harness.start(1, &ops);
-    harness.settle(actions);
+    let flow = harness.run_flow(1, &ops);
     let started = harness.now;
     let mut harness = harness.restarted();
     harness.now = started - Duration::from_secs(3_600);
     harness.restore(flow);
-    let (_, actions) = harness.deliver("You", session(flow), false, 0, text("one"));
-    harness.settle(actions);
+    harness.run_delivery("You", session(flow), false, 0, text("one"));
     let due = started + Duration::from_secs(5);
     assert_eq!(harness.machine.next_wakeup(), Some(due));
     harness.now = due;
-    let actions = harness.handle(Event::Tick);
-    harness.settle(actions);
+    harness.run_event(Event::Tick);
     assert_eq!(
         harness.result(flow)[3],
         format!("{:?}", Ok::<_, ()>(started))

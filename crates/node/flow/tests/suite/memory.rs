@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
-use crate::harness::{Harness, LIMITS, Op, initiate, name, only_commit, registry, text};
-use quorate_flow::{
-    Action, Envelope, Event, FlowId, FlowStatus, InboxId, Limits, Owner, SessionId, SessionMessage,
+use crate::harness::{
+    Harness, LIMITS, Op, assert_contains, discard, greet_then, initiate, name, only_commit,
+    registry, text,
 };
+use quorate_flow::{Action, Event, FlowId, FlowStatus, Limits, SessionId, SessionMessage};
 
 /// Returns a harness with a memory budget of zero, so that every waiting flow and message is
 /// evicted.
@@ -20,34 +21,9 @@ fn harness_without_memory() -> Harness {
     harness
 }
 
-fn fetched(flow: FlowId, inbox: &InboxId, session: SessionId, body: SessionMessage) -> Event {
-    let owner = Owner {
-        instance: "there".to_owned(),
-        generation: 1,
-    };
-    let envelope = Envelope::new(
-        inbox.peer.clone(),
-        name("Me"),
-        (session, false),
-        0,
-        owner,
-        body,
-    );
-    Event::Fetched {
-        flow,
-        inbox: inbox.clone(),
-        result: Ok(Box::new(envelope)),
-    }
-}
-
 fn start_request(harness: &mut Harness) -> (FlowId, SessionId) {
-    let ops = [
-        Op::Open("You".into()),
-        Op::Send(0, "hello".into()),
-        Op::Receive(0),
-    ];
-    let (flow, actions) = harness.start(1, &ops);
-    assert_eq!(harness.settle(actions), []);
+    let ops = greet_then(&[Op::Receive(0)]);
+    let flow = harness.run_flow(1, &ops);
     (flow, SessionId::opened_by(&name("Me"), flow, 0))
 }
 
@@ -55,12 +31,12 @@ fn start_request(harness: &mut Harness) -> (FlowId, SessionId) {
 fn evicted_flow_reloads_on_message() {
     let mut harness = harness_without_memory();
     let (flow, id) = start_request(&mut harness);
-    let view = harness.machine.view(flow).expect("the flow is waiting");
+    let view = harness.view(flow);
     assert_eq!(view.status, FlowStatus::Suspended);
     let waits = view
         .waiting_for
         .expect("the view reports what the flow waits for");
-    assert!(waits.contains("a message from O=You"), "{waits}");
+    assert_contains(&waits, "a message from O=You");
 
     let (inbox, actions) = harness.deliver("You", id, false, 0, text("one"));
     assert_eq!(actions, [Action::Load { flow }]);
@@ -72,7 +48,7 @@ fn evicted_flow_reloads_on_message() {
         inbox: inbox.clone(),
     };
     assert_eq!(harness.restore(flow), [fetch]);
-    let actions = harness.handle(fetched(flow, &inbox, id, text("one")));
+    let actions = harness.handle(harness.fetched(flow, inbox.clone()));
     assert_eq!(only_commit(&actions).consumed, [inbox, late]);
     harness.settle(actions);
     assert_eq!(harness.result(flow)[2], "one");
@@ -82,8 +58,7 @@ fn evicted_flow_reloads_on_message() {
 #[test]
 fn evicted_flow_keeps_timer_and_accepts_commands() {
     let mut harness = harness_without_memory();
-    let (flow, actions) = harness.start(1, &[Op::Sleep(Duration::from_secs(5))]);
-    harness.settle(actions);
+    let flow = harness.run_flow(1, &[Op::Sleep(Duration::from_secs(5))]);
     let actions = harness.handle(Event::Pause { flow });
     assert_eq!(only_commit(&actions).status, FlowStatus::Paused);
     harness.settle(actions);
@@ -92,8 +67,7 @@ fn evicted_flow_keeps_timer_and_accepts_commands() {
         harness.handle(Event::Retry { flow }),
         [Action::Load { flow }]
     );
-    let actions = harness.restore(flow);
-    harness.settle(actions);
+    harness.run_restore(flow);
     harness.now = harness.machine.next_wakeup().expect("the flow has a timer");
     assert_eq!(harness.handle(Event::Tick), [Action::Load { flow }]);
     let actions = harness.restore(flow);
@@ -110,17 +84,12 @@ fn failed_reload_hospitalises_flow() {
         reason: "disk on fire".to_owned(),
     });
     assert_eq!(only_commit(&actions).status, FlowStatus::Hospitalised);
-    let view = harness.machine.view(flow).expect("in the hospital");
-    let reason = view.hospital_reason.expect("a reason");
-    assert!(
-        reason.contains("cannot load the flow from the store: disk on fire"),
-        "{reason}"
-    );
+    let reason = harness.hospital_reason(flow);
+    assert_contains(&reason, "cannot load the flow from the store: disk on fire");
     harness.settle(actions);
     // A retry fetches the message again. If the message is missing, the flow is hospitalised too.
     harness.handle(Event::Retry { flow });
-    let actions = harness.restore(flow);
-    let actions = harness.settle(actions);
+    let actions = harness.run_restore(flow);
     let [Action::Fetch { inbox, .. }] = actions.as_slice() else {
         panic!("{actions:?}");
     };
@@ -152,8 +121,7 @@ fn a_hostile_peer_cannot_take_all_memory() {
     let flood = |harness: &mut Harness, organisation: &str, first: u8| {
         for n in first..first + 10 {
             let id = SessionId::from_bytes([n; 16]);
-            let (_, actions) = harness.deliver(organisation, id, true, 0, initiate(&ops));
-            harness.settle(actions);
+            harness.run_delivery(organisation, id, true, 0, initiate(&ops));
             for sequence in 1..15 {
                 harness.deliver(organisation, id, true, sequence, large());
             }
@@ -180,10 +148,8 @@ fn a_hostile_peer_cannot_fill_the_store() {
     let session = |n: u8| SessionId::from_bytes([n; 16]);
     let large = || text(&"x".repeat(10_000));
     let talk = |harness: &mut Harness, organisation: &str, n: u8| {
-        let (_, actions) = harness.deliver(organisation, session(n), true, 0, initiate(&ops));
-        let rejections = harness.settle(actions);
-        let (_, actions) = harness.deliver(organisation, session(n), true, 1, large());
-        harness.settle(actions);
+        let rejections = harness.run_delivery(organisation, session(n), true, 0, initiate(&ops));
+        harness.run_delivery(organisation, session(n), true, 1, large());
         rejections
     };
     let mut flows = 0;
@@ -195,8 +161,7 @@ fn a_hostile_peer_cannot_fill_the_store() {
     assert_eq!(talk(&mut harness, "Other", 20), []);
 
     // The quota also applies to existing sessions: the flow fails and the peer receives the reason.
-    let (_, actions) = harness.deliver("You", session(1), true, 2, large());
-    harness.settle(actions);
+    harness.run_delivery("You", session(1), true, 2, large());
     let last = harness.steps.last().expect("the last step");
     assert!(last.outcome.is_some());
     let [envelope] = last.outgoing.as_slice() else {
@@ -227,7 +192,7 @@ fn corrupt_flow_keeps_rows_and_messages() {
             [],
             "the stored rows are not overwritten"
         );
-        let view = harness.machine.view(flow).expect("the flow is listed");
+        let view = harness.view(flow);
         assert_eq!(view.status, FlowStatus::Hospitalised);
         assert!(view.hospital_reason.expect("a reason").contains("MOLTEN"));
         let (_, actions) = harness.deliver("You", id, false, 0, text("one"));
@@ -236,19 +201,14 @@ fn corrupt_flow_keeps_rows_and_messages() {
         let unknown_session = SessionId::from_bytes([9; 16]);
         let (late, actions) =
             harness.deliver("You", unknown_session, false, 3, SessionMessage::End);
-        let discard = Action::Discard {
-            inbox: late,
-            reply: None,
-        };
-        assert_eq!(actions, [discard]);
+        assert_eq!(actions, [discard(late)]);
 
         harness.stored.insert(flow, whole.clone());
         assert_eq!(
             harness.handle(Event::Retry { flow }),
             [Action::Load { flow }]
         );
-        let actions = harness.restore(flow);
-        harness.settle(actions);
+        harness.run_restore(flow);
         assert_eq!(harness.result(flow)[2], "one");
     }
     // A flow that cannot be repaired can be killed.

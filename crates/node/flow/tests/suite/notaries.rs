@@ -5,9 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::harness::{Harness, Op, key, name, only_request, transaction};
-use quorate_flow::{
-    Action, Event, FlowId, HostRequest, Reply, SessionId, SessionMessage, StepCommit,
-};
+use quorate_flow::{Event, FlowId, HostRequest, Reply, SessionId, SessionMessage, StepCommit};
 use quorate_identity::X500Name;
 use quorate_ledger::{NotarisationRequest, NotarisationResponse, sign_transaction};
 
@@ -22,17 +20,12 @@ fn set_notary_workers(harness: &mut Harness, nodes: &[&str]) {
 /// Starts a flow that has sent a notarisation request.
 fn start_notarisation(harness: &mut Harness) -> FlowId {
     let (flow, actions) = harness.start(1, &[Op::Notarise]);
-    let (sequence, request) = only_request(&actions);
+    let (_, request) = only_request(&actions);
     assert!(matches!(request, HostRequest::SignNotarisation { .. }));
     let request = NotarisationRequest::for_transaction(transaction().wire());
     let signature = request.sign(&key("Me"));
     let result = Ok(Reply::RequestSignature(signature));
-    let actions = harness.handle(Event::HostResult {
-        flow,
-        sequence,
-        result,
-    });
-    assert_eq!(harness.settle(actions), []);
+    assert_eq!(harness.run_reply(&actions, result), []);
     flow
 }
 
@@ -55,19 +48,17 @@ fn expire_timeout(harness: &mut Harness) -> Duration {
     let due = harness.machine.next_wakeup().expect("a timeout is pending");
     let waited = due.since(harness.now);
     harness.now = due;
-    let actions = harness.handle(Event::Tick);
-    assert_eq!(harness.settle(actions), []);
+    assert_eq!(harness.run_event(Event::Tick), []);
     waited
 }
 
-fn deliver_signature(harness: &mut Harness, from: &X500Name, session: SessionId) -> Vec<Action> {
+fn deliver_signature(harness: &mut Harness, from: &X500Name, session: SessionId) {
     let signature = sign_transaction(&key("Notary"), &transaction().id());
     let body = SessionMessage::Data {
         payload: NotarisationResponse::Signed(vec![signature]).encode(),
         last: true,
     };
-    let (_, actions) = harness.deliver(from.organisation(), session, false, 0, body);
-    actions
+    harness.run_delivery(from.organisation(), session, false, 0, body);
 }
 
 #[test]
@@ -121,8 +112,7 @@ fn failover_accepts_first_response() {
     );
     // The response to the second request is accepted after the third has been sent.
     let (from, session) = requests[1].clone();
-    let actions = deliver_signature(&mut harness, &from, session);
-    harness.settle(actions);
+    deliver_signature(&mut harness, &from, session);
     assert_eq!(harness.result(flow), ["Ok(1)"]);
     assert!(harness.machine.is_empty());
 }
@@ -145,8 +135,7 @@ fn single_worker_gets_one_request() {
     let requests = all_notary_requests(&harness);
     assert_eq!(requests.len(), 2);
     let (from, session) = requests[1].clone();
-    let actions = deliver_signature(&mut harness, &from, session);
-    harness.settle(actions);
+    deliver_signature(&mut harness, &from, session);
     assert_eq!(harness.result(flow), ["Ok(1)"]);
 }
 
@@ -160,14 +149,12 @@ fn rejection_by_one_worker_does_not_fail_flow() {
     let (first, session) = requests[0].clone();
     let reason = "not today".to_owned();
     let body = SessionMessage::Reject { reason };
-    let (_, actions) = harness.deliver(first.organisation(), session, false, 0, body);
-    harness.settle(actions);
+    harness.run_delivery(first.organisation(), session, false, 0, body);
     assert!(
         !harness.machine.is_empty(),
         "the flow still waits for the other worker"
     );
     let (second, session) = requests[1].clone();
-    let actions = deliver_signature(&mut harness, &second, session);
-    harness.settle(actions);
+    deliver_signature(&mut harness, &second, session);
     assert_eq!(harness.result(flow), ["Ok(1)"]);
 }
