@@ -65,7 +65,7 @@ pub struct PullerOptions {
     /// `ReplicationRetryTimeout`: the maximum backoff between attempts.
     pub retry_timeout: Duration,
     /// `ReplicationMaxRetries`: the number of consecutive failed attempts after which
-    /// [`Puller::pull`] gives up. 0 means unlimited.
+    /// pulling gives up. 0 means unlimited.
     pub max_retries: u32,
     /// `ReplicationBufferSize`: the bytes of blocks that are prefetched while earlier blocks are
     /// verified and stored.
@@ -185,7 +185,7 @@ pub(crate) struct Puller {
     fork_failures: u32,
 }
 
-/// The process-wide resources that a [`Puller`] needs.
+/// The process-wide resources needed to pull blocks.
 #[derive(Clone)]
 pub struct PullerContext {
     /// The timeouts and size limits.
