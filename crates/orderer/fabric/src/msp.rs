@@ -16,7 +16,7 @@ mod definition;
 mod directory;
 mod identity;
 mod membership;
-mod rules;
+mod validation;
 
 use bytes::Bytes;
 

@@ -23,7 +23,7 @@ use quorate_atomic_file::SECRET_MODE;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use crate::authority::{Identity, KeyMismatch};
+use crate::ca::{Identity, KeyMismatch};
 use crate::certificate::{CertificateError, CertificatePath, MAX_PATH_CERTIFICATES};
 use crate::hash::SecureHash;
 use crate::keys::{KeyError, KeyPair, PublicKey};

@@ -7,7 +7,7 @@
 //! Start with [`X500Name`] and [`Party`], the most widely used types. [`path::validate_path`]
 //! decides whether a name is trusted, and [`NodeKeys`] holds all keys of one node.
 
-pub mod authority;
+pub mod ca;
 pub mod certificate;
 mod der;
 mod handshake;
@@ -26,7 +26,7 @@ pub mod signing;
 pub mod tls;
 pub mod x509;
 
-pub use authority::{CertificateAuthority, Identity, IssueError};
+pub use ca::{CertificateAuthority, Identity, IssueError};
 pub use certificate::{CertRole, Certificate, CertificatePath, UnixTime};
 pub use hash::SecureHash;
 pub use key_store::{KeyStore, KeyStoreError};

@@ -8,7 +8,7 @@
 
 use std::path::Path;
 
-use crate::authority::{CertificateAuthority, IssueError, ROOT_ALIAS};
+use crate::ca::{CertificateAuthority, IssueError, ROOT_ALIAS};
 use crate::certificate::UnixTime;
 use crate::key_store::{
     KeyStore, KeyStoreError, KeyStoreReader, create_private_dir, insert_identity,

@@ -12,7 +12,7 @@
 //! attributed to its handshake. Sessions are never resumed, because resumption would skip
 //! certificate validation. Callers manage the sockets.
 
-mod trust;
+mod verify;
 
 use std::fmt;
 use std::io;
@@ -34,8 +34,8 @@ use crate::handshake::impl_handshake_signature_checks;
 use crate::tls::{Clock, PROTOCOL_VERSIONS, PROVIDER_IS_COMPLETE, provider, time_provider};
 use crate::x509::{Certificate, Pool};
 
-pub use trust::MAX_PEER_CERTIFICATES;
-use trust::Purpose;
+pub use verify::MAX_PEER_CERTIFICATES;
+use verify::Purpose;
 
 /// The maximum number of certificates in one PEM text.
 pub const MAX_PEM_CERTIFICATES: usize = 256;
@@ -404,7 +404,7 @@ pub fn public_key(certificate: &[u8]) -> Result<Vec<u8>, MutualTlsError> {
 pub fn check_server_name(certificate: &Certificate, host: &str) -> Result<(), String> {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let name = ServerName::try_from(host).map_err(|error| format!("{host}: {error}"))?;
-    trust::check_name(certificate, &name)
+    verify::check_name(certificate, &name)
 }
 
 /// Describes a failed TLS handshake with Go's error messages, which operators know from Fabric's
@@ -503,7 +503,7 @@ impl Verifier {
         now: TlsTime,
     ) -> Result<(), rustls::Error> {
         let now = UnixTime(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
-        trust::verify_peer(
+        verify::verify_peer(
             &self.roots.current(),
             leaf,
             intermediates,

@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use crate::authority::{CertificateAuthority, Identity, IssueError, ROOT_ALIAS};
+use crate::ca::{CertificateAuthority, Identity, IssueError, ROOT_ALIAS};
 use crate::certificate::{CertRole, Certificate, UnixTime};
 use crate::key_store::{
     HsmKeyLookup, KeyStore, KeyStoreError, KeyStoreReader, create_private_dir, insert_identity,

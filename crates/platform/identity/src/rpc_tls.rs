@@ -108,7 +108,7 @@ impl RpcIdentity {
         params
             .distinguished_name
             .push(DnType::CommonName, "Quorate RPC");
-        params.not_before = to_date_time(now.plus_days(-crate::authority::BACKDATING_DAYS))?;
+        params.not_before = to_date_time(now.plus_days(-crate::ca::BACKDATING_DAYS))?;
         params.not_after = to_date_time(now.plus_days(RPC_CERTIFICATE_DAYS))?;
         let key = rcgen::KeyPair::generate().map_err(RpcTlsError::Generate)?;
         let certificate = params.self_signed(&key).map_err(RpcTlsError::Generate)?;

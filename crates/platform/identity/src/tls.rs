@@ -28,7 +28,7 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime as TlsTime};
 
-use crate::authority::Identity;
+use crate::ca::Identity;
 use crate::certificate::{
     CertRole, Certificate, CertificateError, CertificatePath, MAX_PATH_CERTIFICATES, UnixTime,
 };

@@ -14,20 +14,20 @@
 
 mod certificate;
 mod chain;
+mod crl;
 mod extensions;
 mod key;
 mod name;
 pub mod pem;
 mod reader;
-mod revocation;
 
 pub use certificate::{Certificate, SignatureAlgorithm};
 pub use chain::{
     ChainOptions, ExtendedUsage, Pool, build_chains, has_name_constraints_without_san,
 };
+pub use crl::RevocationList;
 pub use extensions::KeyUsage;
 pub use key::{Curve, KeyKind, PublicKey, SigningKey};
-pub use revocation::RevocationList;
 
 use crate::certificate::UnixTime;
 

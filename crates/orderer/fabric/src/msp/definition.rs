@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use prost::Message as _;
 use quorate_identity::x509::{Certificate, KeyKind, Pool, RevocationList, X509Error};
 
-use super::rules::{NodeOu, NodeOus, unique_chain};
+use super::validation::{NodeOu, NodeOus, unique_chain};
 use super::{GO_PROTO_MALFORMED, Identity, IdentityError, MspError, go_bytes};
 use crate::proto::common::msp_role::MspRoleType;
 use crate::proto::msp::{

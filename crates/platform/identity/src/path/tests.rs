@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::authority::{CertificateAuthority, CertificateSpec, Identity, issue};
+use crate::ca::{CertificateAuthority, CertificateSpec, Identity, issue};
 use crate::certificate::{CertificateError, Validity};
 use crate::keys::{KeyPair, SIGNATURE_BYTES, SignatureScheme};
 use crate::node_keys::NodeKeys;
