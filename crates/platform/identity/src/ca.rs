@@ -7,7 +7,6 @@
 //! `rcgen` encodes the certificates, and this crate supplies the names and the role extension.
 //! [`crate::key_store`] stores keys in files.
 
-use std::fmt;
 use std::path::Path;
 use std::sync::OnceLock;
 
@@ -23,10 +22,10 @@ use crate::certificate::{
 };
 use crate::der;
 use crate::hash::SecureHash;
+use crate::identity::Identity;
 use crate::key_store::{KeyStore, KeyStoreError, KeyStoreReader, insert_identity};
 use crate::keys::{KeyPair, PublicKey, SignatureScheme};
 use crate::name::{Attribute, NameError, X500Name};
-use crate::party::Party;
 use crate::signing::{RemoteError, SigningError, SigningKey, encode_for_x509};
 
 /// The validity period of a node's legal identity and TLS certificates, in days (ten years, as in
@@ -116,82 +115,13 @@ pub enum IssueError {
     },
 }
 
-/// A signing key together with the certificate path that states its owner and its role.
-#[derive(Clone)]
-pub struct Identity {
-    key: SigningKey,
-    path: CertificatePath,
-}
-
-/// The error returned when a private key does not match the leaf of a certificate path.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "the public key in the certificate of {subject} ({certified}) does not match the private \
-     key ({held})"
-)]
-pub struct KeyMismatch {
-    /// The subject of the leaf certificate.
-    pub subject: X500Name,
-    /// The short form of the public key in the certificate.
-    pub certified: String,
-    /// The short form of the public key that belongs to the private key.
-    pub held: String,
-}
-
 impl Identity {
-    /// Creates an identity from a signing key and its certificate path.
-    ///
-    /// # Errors
-    /// Returns an error if the leaf certificate certifies a different key.
-    pub fn new(key: impl Into<SigningKey>, path: CertificatePath) -> Result<Self, KeyMismatch> {
-        let key = key.into();
-        let leaf = path.leaf();
-        if leaf.public_key() != key.public() {
-            return Err(KeyMismatch {
-                subject: leaf.subject().clone(),
-                certified: leaf.public_key().to_string_short(),
-                held: key.public().to_string_short(),
-            });
-        }
-        Ok(Self { key, path })
-    }
-
-    /// Creates an identity without checking the key, for a certificate path that was just issued
-    /// for that key.
-    pub(crate) fn new_unchecked(key: SigningKey, path: CertificatePath) -> Self {
-        Self { key, path }
-    }
-
-    /// Returns the identity's signing key.
-    #[must_use]
-    pub fn key(&self) -> &SigningKey {
-        &self.key
-    }
-
-    /// Returns the identity's certificate path, leaf first and root last.
-    #[must_use]
-    pub fn path(&self) -> &CertificatePath {
-        &self.path
-    }
-
-    /// Returns the legal name in the identity's leaf certificate.
-    #[must_use]
-    pub fn name(&self) -> &X500Name {
-        self.path.leaf().subject()
-    }
-
-    /// Returns the identity as a party: its legal name and public key.
-    #[must_use]
-    pub fn party(&self) -> Party {
-        Party::new(self.name().clone(), self.key.public().clone())
-    }
-
     /// Issues a certificate for `subject` and returns this identity's path with the new certificate
     /// prepended.
     fn issue(&self, subject: &CertificateSpec<'_>) -> Result<CertificatePath, IssueError> {
-        let leaf = issue(subject, self.name(), &self.key)?;
+        let leaf = issue(subject, self.name(), self.key())?;
         let mut certificates = vec![leaf];
-        certificates.extend_from_slice(self.path.certificates());
+        certificates.extend_from_slice(self.path().certificates());
         CertificatePath::new(certificates).map_err(|source| IssueError::ReadBack {
             subject: subject.name.clone(),
             source,
@@ -214,13 +144,13 @@ impl Identity {
             permitted: None,
             validity: self.issued_validity(now, NODE_CERTIFICATE_DAYS)?,
         })?;
-        Ok(Self { key, path })
+        Ok(Self::new_unchecked(key, path))
     }
 
     /// Returns the validity period for a certificate issued at `now`: `days` days, limited to the
     /// issuer's own validity period.
     fn issued_validity(&self, now: UnixTime, days: i64) -> Result<Validity, IssueError> {
-        let issuer_validity = self.path.leaf().validity();
+        let issuer_validity = self.path().leaf().validity();
         if now < issuer_validity.not_before || now > issuer_validity.not_after {
             return Err(IssueError::IssuerNotValid {
                 issuer: self.name().clone(),
@@ -234,15 +164,6 @@ impl Identity {
                 .max(issuer_validity.not_before),
             not_after: now.plus_days(days).min(issuer_validity.not_after),
         })
-    }
-}
-
-impl fmt::Debug for Identity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Identity")
-            .field("name", self.name())
-            .field("role", &self.path.leaf().role())
-            .finish_non_exhaustive()
     }
 }
 
@@ -333,10 +254,8 @@ impl CertificateAuthority {
             &root_name,
             &root_key,
         )?;
-        let root = Identity {
-            path: CertificatePath::new(vec![root]).expect("a single certificate is a valid path"),
-            key: root_key,
-        };
+        let root = CertificatePath::new(vec![root]).expect("a single certificate is a valid path");
+        let root = Identity::new_unchecked(root_key, root);
         let doorman = root.issue(&CertificateSpec {
             name: &with_common_name("Doorman CA")?,
             key: doorman_key.public(),
@@ -354,14 +273,8 @@ impl CertificateAuthority {
             validity,
         })?;
         Ok(Self {
-            doorman: Identity {
-                key: doorman_key.into(),
-                path: doorman,
-            },
-            network_map: Identity {
-                key: network_map_key.into(),
-                path: network_map,
-            },
+            doorman: Identity::new_unchecked(doorman_key.into(), doorman),
+            network_map: Identity::new_unchecked(network_map_key.into(), network_map),
             root,
         })
     }
@@ -369,7 +282,7 @@ impl CertificateAuthority {
     /// Returns the root certificate, which the members of the network trust.
     #[must_use]
     pub fn root(&self) -> &Certificate {
-        self.root.path.leaf()
+        self.root.path().leaf()
     }
 
     /// Returns the identity that signs the network parameters and the network map.
@@ -430,7 +343,7 @@ impl CertificateAuthority {
         now: UnixTime,
     ) -> Result<Identity, IssueError> {
         let path = self.certify(CertRole::ServiceIdentity, name, key.public(), now)?;
-        Ok(Identity { key, path })
+        Ok(Identity::new_unchecked(key, path))
     }
 
     /// Writes the CA, including all its private keys, to one key store file.

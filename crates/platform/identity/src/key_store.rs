@@ -23,9 +23,9 @@ use quorate_atomic_file::SECRET_MODE;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use crate::ca::{Identity, KeyMismatch};
 use crate::certificate::{CertificateError, CertificatePath, MAX_PATH_CERTIFICATES};
 use crate::hash::SecureHash;
+use crate::identity::{Identity, KeyMismatch};
 use crate::keys::{KeyError, KeyPair, PublicKey};
 use crate::signing::{RemoteError, SigningKey};
 

@@ -6,8 +6,9 @@
 
 use std::path::Path;
 
-use crate::ca::{CertificateAuthority, Identity, IssueError, ROOT_ALIAS};
+use crate::ca::{CertificateAuthority, IssueError, ROOT_ALIAS};
 use crate::certificate::{CertRole, Certificate, UnixTime};
+use crate::identity::Identity;
 use crate::key_store::{
     HsmKeyLookup, KeyStore, KeyStoreError, KeyStoreReader, create_private_dir, insert_identity,
 };

@@ -28,11 +28,11 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime as TlsTime};
 
-use crate::ca::Identity;
 use crate::certificate::{
     CertRole, Certificate, CertificateError, CertificatePath, MAX_PATH_CERTIFICATES, UnixTime,
 };
 use crate::handshake::impl_handshake_signature_checks;
+use crate::identity::Identity;
 use crate::name::X500Name;
 use crate::node_keys::NodeKeys;
 use crate::path::{PathError, validate_path};

@@ -1,8 +1,9 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::ca::{CertificateAuthority, CertificateSpec, Identity, issue};
+use crate::ca::{CertificateAuthority, CertificateSpec, issue};
 use crate::certificate::{CertificateError, Validity};
+use crate::identity::Identity;
 use crate::keys::{KeyPair, SIGNATURE_BYTES, SignatureScheme};
 use crate::node_keys::NodeKeys;
 

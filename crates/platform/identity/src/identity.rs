@@ -1,0 +1,89 @@
+//! A signing key with its certificate path. [`crate::ca`] issues identities, and
+//! [`crate::key_store`] stores them in files.
+
+use std::fmt;
+
+use crate::certificate::CertificatePath;
+use crate::name::X500Name;
+use crate::party::Party;
+use crate::signing::SigningKey;
+
+/// A signing key together with the certificate path that states its owner and its role.
+#[derive(Clone)]
+pub struct Identity {
+    key: SigningKey,
+    path: CertificatePath,
+}
+
+/// The error returned when a private key does not match the leaf of a certificate path.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the public key in the certificate of {subject} ({certified}) does not match the private \
+     key ({held})"
+)]
+pub struct KeyMismatch {
+    /// The subject of the leaf certificate.
+    pub subject: X500Name,
+    /// The short form of the public key in the certificate.
+    pub certified: String,
+    /// The short form of the public key that belongs to the private key.
+    pub held: String,
+}
+
+impl Identity {
+    /// Creates an identity from a signing key and its certificate path.
+    ///
+    /// # Errors
+    /// Returns an error if the leaf certificate certifies a different key.
+    pub fn new(key: impl Into<SigningKey>, path: CertificatePath) -> Result<Self, KeyMismatch> {
+        let key = key.into();
+        let leaf = path.leaf();
+        if leaf.public_key() != key.public() {
+            return Err(KeyMismatch {
+                subject: leaf.subject().clone(),
+                certified: leaf.public_key().to_string_short(),
+                held: key.public().to_string_short(),
+            });
+        }
+        Ok(Self { key, path })
+    }
+
+    /// Creates an identity without checking the key, for a certificate path that was just issued
+    /// for that key.
+    pub(crate) fn new_unchecked(key: SigningKey, path: CertificatePath) -> Self {
+        Self { key, path }
+    }
+
+    /// Returns the identity's signing key.
+    #[must_use]
+    pub fn key(&self) -> &SigningKey {
+        &self.key
+    }
+
+    /// Returns the identity's certificate path, leaf first and root last.
+    #[must_use]
+    pub fn path(&self) -> &CertificatePath {
+        &self.path
+    }
+
+    /// Returns the legal name in the identity's leaf certificate.
+    #[must_use]
+    pub fn name(&self) -> &X500Name {
+        self.path.leaf().subject()
+    }
+
+    /// Returns the identity as a party: its legal name and public key.
+    #[must_use]
+    pub fn party(&self) -> Party {
+        Party::new(self.name().clone(), self.key.public().clone())
+    }
+}
+
+impl fmt::Debug for Identity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Identity")
+            .field("name", self.name())
+            .field("role", &self.path.leaf().role())
+            .finish_non_exhaustive()
+    }
+}
