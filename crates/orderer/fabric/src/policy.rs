@@ -206,9 +206,10 @@ impl PolicyManager {
                 Ok(PolicyType::ImplicitMeta) => {
                     match ImplicitPolicy::read(&policy.value, &managers) {
                         Ok(implicit) => PolicyNode::ImplicitMeta(implicit),
-                        Err(reason) => {
+                        Err(_) => {
                             return invalid(format!(
-                                "implicit policy {name} at path {path} did not compile: {reason}"
+                                "implicit policy {name} at path {path} did not compile: \
+                                 Error unmarshalling to ImplicitMetaPolicy: {GO_PROTO_MALFORMED}"
                             ));
                         }
                     }
@@ -256,10 +257,11 @@ impl PolicyManager {
 }
 
 impl ImplicitPolicy {
-    fn read(bytes: &[u8], managers: &BTreeMap<String, Arc<PolicyManager>>) -> Result<Self, String> {
-        let definition = ImplicitMetaPolicy::decode(bytes).map_err(|_| {
-            format!("Error unmarshalling to ImplicitMetaPolicy: {GO_PROTO_MALFORMED}")
-        })?;
+    fn read(
+        bytes: &[u8],
+        managers: &BTreeMap<String, Arc<PolicyManager>>,
+    ) -> Result<Self, prost::DecodeError> {
+        let definition = ImplicitMetaPolicy::decode(bytes)?;
         let parts: Vec<_> = managers
             .values()
             .map(|manager| {

@@ -34,8 +34,8 @@ use crate::handshake::impl_handshake_signature_checks;
 use crate::tls::{Clock, PROTOCOL_VERSIONS, PROVIDER_IS_COMPLETE, provider, time_provider};
 use crate::x509::{Certificate, Pool};
 
-pub use verify::MAX_PEER_CERTIFICATES;
-use verify::Purpose;
+pub use verify::{MAX_PEER_CERTIFICATES, ServerNameError};
+use verify::{PeerCertificateError, Purpose};
 
 /// The maximum number of certificates in one PEM text.
 pub const MAX_PEM_CERTIFICATES: usize = 256;
@@ -235,8 +235,8 @@ impl HandshakeRejection {
 
     /// Records the rejection reason and returns the rustls error that causes a `bad_certificate`
     /// alert.
-    fn record(&self, reason: String) -> rustls::Error {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(reason);
+    fn record(&self, reason: &PeerCertificateError) -> rustls::Error {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(reason.to_string());
         rustls::Error::InvalidCertificate(CertificateError::BadEncoding)
     }
 }
@@ -400,10 +400,11 @@ pub fn public_key(certificate: &[u8]) -> Result<Vec<u8>, MutualTlsError> {
 /// Checks that a server certificate is valid for `host`, which is a DNS name or an IP address.
 ///
 /// # Errors
-/// Returns Go's error message if the certificate does not cover `host`.
-pub fn check_server_name(certificate: &Certificate, host: &str) -> Result<(), String> {
+/// Returns an error if the certificate does not cover `host`.
+pub fn check_server_name(certificate: &Certificate, host: &str) -> Result<(), ServerNameError> {
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    let name = ServerName::try_from(host).map_err(|error| format!("{host}: {error}"))?;
+    let name = ServerName::try_from(host)
+        .map_err(|error| ServerNameError::InvalidHost(host.to_owned(), error))?;
     verify::check_name(certificate, &name)
 }
 
@@ -468,13 +469,6 @@ fn alert_text(alert: AlertDescription) -> String {
     text.to_owned()
 }
 
-fn parse_public_key(der: &CertificateDer<'_>) -> Result<Vec<u8>, String> {
-    match Certificate::from_der(der) {
-        Ok(certificate) => Ok(certificate.public_key().spki_der().to_vec()),
-        Err(error) => Err(error.to_string()),
-    }
-}
-
 /// The certificate verifier used by both clients and servers.
 struct Verifier {
     roots: Roots,
@@ -512,17 +506,19 @@ impl Verifier {
             self.grace,
         )
         .and_then(|()| self.check_pin(leaf))
-        .map_err(|reason| self.rejection.record(reason))
+        .map_err(|reason| self.rejection.record(&reason))
     }
 
-    fn check_pin(&self, leaf: &CertificateDer<'_>) -> Result<(), String> {
-        if self.pinned.is_empty() || self.pinned.contains(&parse_public_key(leaf)?) {
+    fn check_pin(&self, leaf: &CertificateDer<'_>) -> Result<(), PeerCertificateError> {
+        if self.pinned.is_empty() {
             return Ok(());
         }
-        Err(
-            "certificate presented by the server doesn't match the certificate of the channel's configuration"
-                .to_owned(),
-        )
+        let leaf = Certificate::from_der(leaf)?;
+        let key = leaf.public_key().spki_der();
+        if self.pinned.iter().any(|pinned| pinned == key) {
+            return Ok(());
+        }
+        Err(PeerCertificateError::NotPinned)
     }
 }
 
@@ -560,9 +556,9 @@ impl ClientCertVerifier for Verifier {
         now: TlsTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         if !self.verifies_chain {
-            return match parse_public_key(end_entity) {
+            return match Certificate::from_der(end_entity) {
                 Ok(_) => Ok(ClientCertVerified::assertion()),
-                Err(reason) => Err(self.rejection.record(reason)),
+                Err(error) => Err(self.rejection.record(&error.into())),
             };
         }
         self.verify_chain(end_entity, intermediates, Purpose::Client, now)

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use prost::Message as _;
 use quorate_identity::x509::{Certificate, KeyKind, Pool, RevocationList, X509Error};
 
-use super::validation::{NodeOu, NodeOus, unique_chain};
+use super::validation::{ChainError, NodeOu, NodeOus};
 use super::{GO_PROTO_MALFORMED, Identity, IdentityError, MspError, go_bytes};
 use crate::proto::common::msp_role::MspRoleType;
 use crate::proto::msp::{
@@ -219,19 +219,16 @@ impl Msp {
                 error => format!("parseCertificate failed: {error}"),
             })
         })?;
-        let certificate = check_key_type(&certificate)
-            .map_err(|error| {
-                IdentityError::Malformed(format!(
-                    "failed to import certificate's public key: {error}"
-                ))
-            })
-            .and_then(|()| {
-                self.sanitise(&certificate)
-                    .map_err(IdentityError::Malformed)
-            })?;
+        check_key_type(&certificate).map_err(|error| {
+            malformed(format!(
+                "failed to import certificate's public key: {error}"
+            ))
+        })?;
+        let no_chain = |error: ChainError| malformed(error.to_string());
+        let certificate = self.sanitise(&certificate).map_err(no_chain)?;
         let id = self
             .hash_chain(std::slice::from_ref(&certificate))
-            .map_err(IdentityError::Malformed)?;
+            .map_err(no_chain)?;
         Ok(Identity::new(self.clone(), certificate, hex::encode(id)))
     }
 
@@ -301,7 +298,7 @@ impl Msp {
         pems.iter()
             .map(|pem| {
                 let certificate = read_certificate(pem)?;
-                check_key_type(&certificate).map_err(invalid)?;
+                check_key_type(&certificate)?;
                 self.sanitise(&certificate).map_err(invalid)
             })
             .collect()
@@ -330,9 +327,7 @@ impl Msp {
             .chain(self.intermediates.certificates())
         {
             check_ca(ca)?;
-            self.unique_chain(ca)
-                .map_err(|error| format!("could not obtain certification chain: {error}"))
-                .and_then(|chain| self.check_revocation(ca, &chain))
+            self.check_ca_chain(ca, &self.roots, &self.intermediates)
                 .map_err(|error| invalid_ca(ca, &error))?;
         }
         let mut internal = HashSet::new();
@@ -356,9 +351,7 @@ impl Msp {
         let intermediates: Pool = self.tls_intermediates.iter().cloned().collect();
         for ca in self.tls_roots.iter().chain(&self.tls_intermediates) {
             check_ca(ca)?;
-            unique_chain(ca, &roots, &intermediates)
-                .map_err(|error| format!("could not obtain certification chain: {error}"))
-                .and_then(|chain| self.check_revocation(ca, &chain))
+            self.check_ca_chain(ca, &roots, &intermediates)
                 .map_err(|error| invalid_ca(ca, &error))?;
         }
         Ok(())
@@ -547,12 +540,13 @@ fn read_all(pems: &[Vec<u8>]) -> Result<Vec<Certificate>, MspError> {
 
 /// Checks that the certificate has one of the two key types that Fabric supports, ECDSA or RSA. A
 /// CA may have an RSA key, but members cannot sign with one.
-fn check_key_type(certificate: &Certificate) -> Result<(), &'static str> {
+fn check_key_type(certificate: &Certificate) -> Result<(), MspError> {
     match certificate.public_key().kind() {
         KeyKind::Ecdsa(_) | KeyKind::Rsa => Ok(()),
-        KeyKind::Ed25519 | KeyKind::Unknown => Err(
-            "Failed importing key with opts [&{true}]: Certificate's public key type not recognized. Supported keys: [ECDSA, RSA]",
-        ),
+        KeyKind::Ed25519 | KeyKind::Unknown => Err(invalid(
+            "Failed importing key with opts [&{true}]: Certificate's public key type not \
+             recognized. Supported keys: [ECDSA, RSA]",
+        )),
     }
 }
 
@@ -572,7 +566,7 @@ fn check_ca(ca: &Certificate) -> Result<(), MspError> {
     Ok(())
 }
 
-fn invalid_ca(ca: &Certificate, error: &str) -> MspError {
+fn invalid_ca(ca: &Certificate, error: &ChainError) -> MspError {
     invalid(format_args!(
         "CA Certificate is not valid, (SN: {}): {error}",
         ca.serial_decimal()

@@ -294,7 +294,7 @@ enum PrincipalMismatch<'a> {
     Role(i32),
     Classification(i32),
     Anonymity(i32),
-    Unreadable(&'a str),
+    Unreadable(&'a PrincipalError),
     Text(String),
 }
 
@@ -337,7 +337,7 @@ impl fmt::Display for PrincipalMismatch<'_> {
             Self::Role(number) => write!(f, "invalid MSP role type {number}"),
             Self::Classification(number) => write!(f, "invalid principal type {number}"),
             Self::Anonymity(number) => write!(f, "Unknown principal anonymity type: {number}"),
-            Self::Unreadable(reason) => f.write_str(reason),
+            Self::Unreadable(reason) => write!(f, "{reason}"),
             Self::Text(text) => f.write_str(text),
         }
     }
@@ -358,7 +358,20 @@ pub(crate) enum Principal {
     Identity(Vec<u8>),
     Anonymity(i32),
     Combined(Vec<Principal>),
-    Unreadable(String),
+    Unreadable(PrincipalError),
+}
+
+/// The reason why a principal cannot be decoded. The messages match Fabric's.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum PrincipalError {
+    #[error("could not unmarshal {0} from principal: {GO_PROTO_MALFORMED}")]
+    Malformed(&'static str),
+    #[error("combined principals are nested more than {MAX_PRINCIPAL_DEPTH} levels deep")]
+    TooDeep,
+    #[error("No principals in CombinedPrincipal")]
+    EmptyCombination,
+    #[error("invalid principal type {0}")]
+    UnknownType(i32),
 }
 
 /// Formats the principal in policy syntax where possible, such as `OrdererMSP.admin`.
@@ -395,10 +408,9 @@ impl Principal {
         Self::read_nested(principal, 0).unwrap_or_else(Self::Unreadable)
     }
 
-    fn read_nested(principal: &MspPrincipal, depth: usize) -> Result<Self, String> {
+    fn read_nested(principal: &MspPrincipal, depth: usize) -> Result<Self, PrincipalError> {
         let bytes = principal.principal.as_slice();
-        let malformed =
-            |name: &str| format!("could not unmarshal {name} from principal: {GO_PROTO_MALFORMED}");
+        let malformed = PrincipalError::Malformed;
         let number = principal.principal_classification;
         Ok(match Classification::try_from(number) {
             Ok(Classification::Role) => {
@@ -425,15 +437,12 @@ impl Principal {
             }
             Ok(Classification::Combined) => {
                 if depth == MAX_PRINCIPAL_DEPTH {
-                    return Err(format!(
-                        "combined principals are nested more than {MAX_PRINCIPAL_DEPTH} \
-                         levels deep"
-                    ));
+                    return Err(PrincipalError::TooDeep);
                 }
                 let combined =
                     CombinedPrincipal::decode(bytes).map_err(|_| malformed("CombinedPrincipal"))?;
                 if combined.principals.is_empty() {
-                    return Err("No principals in CombinedPrincipal".to_owned());
+                    return Err(PrincipalError::EmptyCombination);
                 }
                 Self::Combined(
                     combined
@@ -443,7 +452,7 @@ impl Principal {
                         .collect::<Result<_, _>>()?,
                 )
             }
-            Err(_) => return Err(format!("invalid principal type {number}")),
+            Err(_) => return Err(PrincipalError::UnknownType(number)),
         })
     }
 }

@@ -1,6 +1,7 @@
 //! Validates a certificate against an MSP: its chain, its revocation status and its organisational
 //! units.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use aws_lc_rs::digest;
@@ -12,6 +13,82 @@ use quorate_identity::x509::{
 use super::definition::Msp;
 use super::{IdentityError, MspVersion, go_bytes};
 use crate::proto::common::msp_role::MspRoleType;
+
+/// The reason why a certificate has no acceptable chain in an MSP. The messages match Fabric's.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ChainError {
+    #[error(
+        "An X509 certificate with Basic Constraint: Certificate Authority equals true cannot be \
+         used as an identity"
+    )]
+    CaAsIdentity,
+    #[error("the supplied identity is not valid: {0}")]
+    Untrusted(#[source] X509Error),
+    #[error("this MSP only supports a single validation chain, got {0}")]
+    SeveralChains(usize),
+    #[error("failed getting validation chain: {0}")]
+    NoValidationChain(#[source] Box<ChainError>),
+    #[error("could not obtain certification chain: {0}")]
+    NoCertificationChain(#[source] Box<ChainError>),
+    #[error("expected a chain of length at least 2, got {0}")]
+    TooShort(usize),
+    #[error(
+        "invalid validation chain. Parent certificate should be a leaf of the certification tree \
+         [{}]",
+        go_bytes(.0.der())
+    )]
+    IssuerHasSubordinates(Certificate),
+    #[error(
+        "failed to traverse certificate verification chain for leaf or intermediate certificate, \
+         with subject {}",
+        .0.subject()
+    )]
+    NoIssuer(Certificate),
+    #[error(transparent)]
+    LowS(X509Error),
+    #[error(
+        "could not obtain Subject Key Identifier for signer cert: subjectKeyIdentifier not found \
+         in certificate"
+    )]
+    IssuerWithoutKeyId,
+    #[error(
+        "could not obtain Authority Key Identifier for crl: authorityKeyIdentifier not found in \
+         certificate"
+    )]
+    CrlWithoutKeyId,
+    #[error("The certificate has been revoked")]
+    Revoked,
+    #[error("failed getting hash function options: hash function not recognized [{0}]")]
+    UnknownHash(String),
+}
+
+/// The reason why the OUs of a certificate are not acceptable. The messages match Fabric's.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum OuError {
+    #[error("certifiersIdentifier does not match: {units}, MSP: [{msp_id}]")]
+    WrongCertifiers { units: String, msp_id: String },
+    #[error(
+        "the identity must be {roles} identity to be valid, not a combination of them. \
+         OUs: {units}, MSP: [{msp_id}]"
+    )]
+    NotExactlyOneRole {
+        roles: &'static str,
+        units: String,
+        msp_id: String,
+    },
+    #[error("the identity certificate does not contain an Organizational Unit (OU)")]
+    Missing,
+    #[error("none of the identity's organizational units {units} are in MSP {msp_id}")]
+    NotListed { units: String, msp_id: String },
+    #[error("NodeOUs not activated. Cannot tell apart identities.")]
+    NodeOusDisabled,
+    #[error(
+        "cannot test for classification, node ou for type [{role}], not defined, msp: [{msp_id}]"
+    )]
+    RoleUndefined { role: &'static str, msp_id: String },
+    #[error("The identity does not contain OU [{role}], MSP: [{msp_id}]")]
+    NotInRole { role: &'static str, msp_id: String },
+}
 
 /// The node OUs by which an MSP distinguishes clients, peers, admins and orderers.
 #[derive(Default)]
@@ -42,12 +119,12 @@ impl Msp {
     /// Validates a certificate, which must be in low-S form, against this MSP.
     pub(super) fn validate_certificate(&self, certificate: &Certificate) -> CertValidation {
         let rejected =
-            |what: &str, error: String| IdentityError::Rejected(format!("{what}: {error}"));
+            |what: &str, error: &dyn Display| IdentityError::Rejected(format!("{what}: {error}"));
         let chain = match self.member_chain(certificate) {
             Ok(chain) => chain,
             Err(error) => {
                 return CertValidation {
-                    result: Err(rejected("could not obtain certification chain", error)),
+                    result: Err(rejected("could not obtain certification chain", &error)),
                     certifiers: None,
                 };
             }
@@ -58,21 +135,19 @@ impl Msp {
             .map_err(|error| {
                 rejected(
                     "could not validate identity against certification chain",
-                    error,
+                    &error,
                 )
             })
             .and_then(|()| {
                 self.check_units(certificate, certifiers.as_deref())
-                    .map_err(|error| rejected("could not validate identity's OUs", error))
+                    .map_err(|error| rejected("could not validate identity's OUs", &error))
             });
         CertValidation { result, certifiers }
     }
 
-    fn member_chain(&self, certificate: &Certificate) -> Result<Vec<Certificate>, String> {
+    fn member_chain(&self, certificate: &Certificate) -> Result<Vec<Certificate>, ChainError> {
         if certificate.is_ca() {
-            return Err("An X509 certificate with Basic Constraint: \
-                        Certificate Authority equals true cannot be used as an identity"
-                .to_owned());
+            return Err(ChainError::CaAsIdentity);
         }
         self.validation_chain(certificate, 1)
     }
@@ -83,35 +158,41 @@ impl Msp {
         &self,
         certificate: &Certificate,
         parent: usize,
-    ) -> Result<Vec<Certificate>, String> {
+    ) -> Result<Vec<Certificate>, ChainError> {
         let chain = self
             .unique_chain(certificate)
-            .map_err(|error| format!("failed getting validation chain: {error}"))?;
+            .map_err(|error| ChainError::NoValidationChain(Box::new(error)))?;
         if chain.len() < 2 {
-            return Err(format!(
-                "expected a chain of length at least 2, got {}",
-                chain.len()
-            ));
+            return Err(ChainError::TooShort(chain.len()));
         }
         if self.internal_nodes.contains(chain[parent].der()) {
-            return Err(format!(
-                "invalid validation chain. Parent certificate should be a leaf of the certification tree [{}]",
-                go_bytes(certificate.der())
-            ));
+            return Err(ChainError::IssuerHasSubordinates(certificate.clone()));
         }
         Ok(chain)
+    }
+
+    /// Checks that a CA has exactly one chain in the given pools and is not revoked.
+    pub(super) fn check_ca_chain(
+        &self,
+        ca: &Certificate,
+        roots: &Pool,
+        intermediates: &Pool,
+    ) -> Result<(), ChainError> {
+        let chain = unique_chain(ca, roots, intermediates)
+            .map_err(|error| ChainError::NoCertificationChain(Box::new(error)))?;
+        self.check_revocation(ca, &chain)
     }
 
     pub(super) fn unique_chain(
         &self,
         certificate: &Certificate,
-    ) -> Result<Vec<Certificate>, String> {
+    ) -> Result<Vec<Certificate>, ChainError> {
         unique_chain(certificate, &self.roots, &self.intermediates)
     }
 
     /// Returns the certificate with its ECDSA signature normalised to low-S form. Otherwise the two
     /// forms of one certificate would count as two identities.
-    pub(super) fn sanitise(&self, certificate: &Certificate) -> Result<Certificate, String> {
+    pub(super) fn sanitise(&self, certificate: &Certificate) -> Result<Certificate, ChainError> {
         if !certificate.signature_algorithm().is_ecdsa() {
             return Ok(certificate.clone());
         }
@@ -123,41 +204,32 @@ impl Msp {
         }
         let chain = self.unique_chain(certificate)?;
         let Some(parent) = chain.get(1) else {
-            return Err(format!(
-                "failed to traverse certificate verification chain for leaf or intermediate certificate, with subject {}",
-                certificate.subject()
-            ));
+            return Err(ChainError::NoIssuer(certificate.clone()));
         };
         to_low_s(certificate, parent)
     }
 
-    pub(super) fn check_revocation(
+    fn check_revocation(
         &self,
         certificate: &Certificate,
         chain: &[Certificate],
-    ) -> Result<(), String> {
+    ) -> Result<(), ChainError> {
         let Some(issuer) = chain.get(1) else {
             return Ok(());
         };
         let Some(key_id) = issuer.subject_key_id() else {
-            return Err(
-                "could not obtain Subject Key Identifier for signer cert: subjectKeyIdentifier not found in certificate"
-                    .to_owned(),
-            );
+            return Err(ChainError::IssuerWithoutKeyId);
         };
         for list in &self.revocation_lists {
             let Some(list_key_id) = list.authority_key_id() else {
-                return Err(
-                    "could not obtain Authority Key Identifier for crl: authorityKeyIdentifier not found in certificate"
-                        .to_owned(),
-                );
+                return Err(ChainError::CrlWithoutKeyId);
             };
             // A CRL only applies if the certificate's issuer signed it.
             if list_key_id == key_id
                 && list.contains(certificate)
                 && list.verify_signed_by(issuer).is_ok()
             {
-                return Err("The certificate has been revoked".to_owned());
+                return Err(ChainError::Revoked);
             }
         }
         Ok(())
@@ -167,7 +239,7 @@ impl Msp {
         &self,
         certificate: &Certificate,
         certifiers: Option<&[u8]>,
-    ) -> Result<(), String> {
+    ) -> Result<(), OuError> {
         // The OUs of a certificate are ignored if its certifiers identifier is unknown.
         let names = certifiers.map_or(&[][..], |_| certificate.units());
         let certifiers = certifiers.unwrap_or_default();
@@ -180,30 +252,29 @@ impl Msp {
                 continue;
             };
             if !unit.certifiers.is_empty() && unit.certifiers != certifiers {
-                return Err(format!(
-                    "certifiersIdentifier does not match: {}, MSP: [{}]",
-                    units_text(names, certifiers),
-                    self.id
-                ));
+                return Err(OuError::WrongCertifiers {
+                    units: units_text(names, certifiers),
+                    msp_id: self.id.clone(),
+                });
             }
             found += 1;
         }
         if found != 1 {
-            let kinds = if self.version < MspVersion::V1_4_3 {
+            let roles = if self.version < MspVersion::V1_4_3 {
                 "a client or a peer"
             } else {
                 "a client, a peer, an orderer or an admin"
             };
-            return Err(format!(
-                "the identity must be {kinds} identity to be valid, not a combination of them. OUs: {}, MSP: [{}]",
-                units_text(names, certifiers),
-                self.id
-            ));
+            return Err(OuError::NotExactlyOneRole {
+                roles,
+                units: units_text(names, certifiers),
+                msp_id: self.id.clone(),
+            });
         }
         Ok(())
     }
 
-    fn check_listed_units(&self, names: &[String], certifiers: &[u8]) -> Result<(), String> {
+    fn check_listed_units(&self, names: &[String], certifiers: &[u8]) -> Result<(), OuError> {
         let listed = |name: &String| {
             self.units
                 .get(name)
@@ -213,13 +284,12 @@ impl Msp {
             return Ok(());
         }
         Err(if names.is_empty() {
-            "the identity certificate does not contain an Organizational Unit (OU)".to_owned()
+            OuError::Missing
         } else {
-            format!(
-                "none of the identity's organizational units {} are in MSP {}",
-                units_text(names, certifiers),
-                self.id
-            )
+            OuError::NotListed {
+                units: units_text(names, certifiers),
+                msp_id: self.id.clone(),
+            }
         })
     }
 
@@ -228,38 +298,36 @@ impl Msp {
     pub(super) fn check_role(
         &self,
         certificate: &Certificate,
-        validate_certificate: &CertValidation,
+        validation: &CertValidation,
         role: MspRoleType,
-    ) -> Result<(), String> {
+    ) -> Result<(), OuError> {
         if !self.node_units.enforced {
-            return Err("NodeOUs not activated. Cannot tell apart identities.".to_owned());
+            return Err(OuError::NodeOusDisabled);
         }
         let Some(unit) = self.node_units.for_role(role) else {
-            return Err(format!(
-                "cannot test for classification, node ou for type [{}], not defined, msp: [{}]",
-                role.as_str_name(),
-                self.id
-            ));
+            return Err(OuError::RoleUndefined {
+                role: role.as_str_name(),
+                msp_id: self.id.clone(),
+            });
         };
-        if validate_certificate.certifiers.is_some() && certificate.units().contains(&unit.name) {
+        if validation.certifiers.is_some() && certificate.units().contains(&unit.name) {
             return Ok(());
         }
-        Err(format!(
-            "The identity does not contain OU [{}], MSP: [{}]",
-            role.as_str_name(),
-            self.id
-        ))
+        Err(OuError::NotInRole {
+            role: role.as_str_name(),
+            msp_id: self.id.clone(),
+        })
     }
 
     /// Like [`Msp::check_role`], but returns a boolean and does not build an error message.
     pub(super) fn has_role(
         &self,
         certificate: &Certificate,
-        validate_certificate: &CertValidation,
+        validation: &CertValidation,
         role: MspRoleType,
     ) -> bool {
         self.node_units.enforced
-            && validate_certificate.certifiers.is_some()
+            && validation.certifiers.is_some()
             && self
                 .node_units
                 .for_role(role)
@@ -281,16 +349,14 @@ impl Msp {
         &self.signature_hash
     }
 
-    pub(super) fn hash_chain(&self, chain: &[Certificate]) -> Result<Vec<u8>, String> {
+    pub(super) fn hash_chain(&self, chain: &[Certificate]) -> Result<Vec<u8>, ChainError> {
         let algorithm = match self.identifier_hash.as_str() {
             "SHA256" => &digest::SHA256,
             "SHA384" => &digest::SHA384,
             "SHA3_256" => &digest::SHA3_256,
             "SHA3_384" => &digest::SHA3_384,
             other => {
-                return Err(format!(
-                    "failed getting hash function options: hash function not recognized [{other}]"
-                ));
+                return Err(ChainError::UnknownHash(other.to_owned()));
             }
         };
         let mut context = digest::Context::new(algorithm);
@@ -323,12 +389,11 @@ impl NodeOus {
 
 /// Returns the only chain from a certificate to a root, validated at the start of the certificate's
 /// own validity. Fails if there are several chains.
-pub(super) fn unique_chain(
+fn unique_chain(
     certificate: &Certificate,
     roots: &Pool,
     intermediates: &Pool,
-) -> Result<Vec<Certificate>, String> {
-    let not_valid = |error: X509Error| format!("the supplied identity is not valid: {error}");
+) -> Result<Vec<Certificate>, ChainError> {
     let options = ChainOptions {
         roots,
         intermediates,
@@ -336,28 +401,26 @@ pub(super) fn unique_chain(
         grace: Duration::ZERO,
         usage: ExtendedUsage::Server,
     };
-    let mut found = build_chains(certificate, &options).map_err(not_valid)?;
+    let mut found = build_chains(certificate, &options).map_err(ChainError::Untrusted)?;
     match (found.pop(), found.len()) {
-        (Some(chain), 0) if has_name_constraints_without_san(&chain) => {
-            Err(not_valid(X509Error::NameConstraintsWithoutNames))
-        }
-        (Some(chain), 0) => Ok(chain),
-        (_, others) => Err(format!(
-            "this MSP only supports a single validation chain, got {}",
-            others + 1
+        (Some(chain), 0) if has_name_constraints_without_san(&chain) => Err(ChainError::Untrusted(
+            X509Error::NameConstraintsWithoutNames,
         )),
+        (Some(chain), 0) => Ok(chain),
+        (_, others) => Err(ChainError::SeveralChains(others + 1)),
     }
 }
 
-fn to_low_s(certificate: &Certificate, parent: &Certificate) -> Result<Certificate, String> {
-    let text = |error: X509Error| error.to_string();
+fn to_low_s(certificate: &Certificate, parent: &Certificate) -> Result<Certificate, ChainError> {
     match parent
         .public_key()
         .to_low_s(certificate.signature())
-        .map_err(text)?
+        .map_err(ChainError::LowS)?
     {
         None => Ok(certificate.clone()),
-        Some(signature) => certificate.with_signature(&signature).map_err(text),
+        Some(signature) => certificate
+            .with_signature(&signature)
+            .map_err(ChainError::LowS),
     }
 }
 

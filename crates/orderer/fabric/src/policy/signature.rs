@@ -9,6 +9,21 @@ use crate::msp::{GO_PROTO_MALFORMED, Identity, Principal};
 use crate::proto::common::signature_policy::Type;
 use crate::proto::common::{SignaturePolicy as Definition, SignaturePolicyEnvelope};
 
+/// The reason why a signature policy is invalid. The messages match Fabric's.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SignaturePolicyError {
+    #[error("Error unmarshalling to SignaturePolicy: {GO_PROTO_MALFORMED}")]
+    Malformed(#[from] prost::DecodeError),
+    #[error("This evaluator only understands messages of version 0, but version was {0}")]
+    Version(i32),
+    #[error("Empty policy element")]
+    NoRule,
+    #[error("identity index out of range, requested {index}, but identities length is {count}")]
+    IndexOutOfRange { index: i32, count: usize },
+    #[error("Unknown type: <nil>:<nil>")]
+    RuleWithoutType,
+}
+
 #[derive(Debug)]
 pub(super) struct SignaturePolicy {
     rule: Rule,
@@ -25,16 +40,12 @@ enum Rule {
 }
 
 impl SignaturePolicy {
-    pub(super) fn read(bytes: &[u8]) -> Result<Self, String> {
-        let envelope = SignaturePolicyEnvelope::decode(bytes)
-            .map_err(|_| format!("Error unmarshalling to SignaturePolicy: {GO_PROTO_MALFORMED}"))?;
+    pub(super) fn read(bytes: &[u8]) -> Result<Self, SignaturePolicyError> {
+        let envelope = SignaturePolicyEnvelope::decode(bytes)?;
         if envelope.version != 0 {
-            return Err(format!(
-                "This evaluator only understands messages of version 0, but version was {}",
-                envelope.version
-            ));
+            return Err(SignaturePolicyError::Version(envelope.version));
         }
-        let rule = envelope.rule.as_ref().ok_or("Empty policy element")?;
+        let rule = envelope.rule.as_ref().ok_or(SignaturePolicyError::NoRule)?;
         Ok(Self {
             rule: Rule::read(rule, envelope.identities.len())?,
             principals: envelope.identities.iter().map(Principal::read).collect(),
@@ -129,16 +140,15 @@ impl SignaturePolicy {
 }
 
 impl Rule {
-    fn read(definition: &Definition, principals: usize) -> Result<Self, String> {
+    fn read(definition: &Definition, principals: usize) -> Result<Self, SignaturePolicyError> {
         match &definition.r#type {
             Some(Type::SignedBy(index)) => usize::try_from(*index)
                 .ok()
                 .filter(|index| *index < principals)
                 .map(Self::SignedBy)
-                .ok_or_else(|| {
-                    format!(
-                        "identity index out of range, requested {index}, but identities length is {principals}"
-                    )
+                .ok_or(SignaturePolicyError::IndexOutOfRange {
+                    index: *index,
+                    count: principals,
                 }),
             Some(Type::NOutOf(out_of)) => Ok(Self::OutOf(
                 out_of.n,
@@ -148,7 +158,7 @@ impl Rule {
                     .map(|rule| Self::read(rule, principals))
                     .collect::<Result<_, _>>()?,
             )),
-            None => Err("Unknown type: <nil>:<nil>".to_owned()),
+            None => Err(SignaturePolicyError::RuleWithoutType),
         }
     }
 }

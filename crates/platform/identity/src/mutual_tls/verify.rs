@@ -7,13 +7,55 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use rustls_pki_types::{CertificateDer, ServerName};
+use rustls_pki_types::{CertificateDer, InvalidDnsNameError, ServerName};
 
 use crate::certificate::UnixTime;
-use crate::x509::{Certificate, ChainOptions, ExtendedUsage, Pool, build_chains};
+use crate::x509::{Certificate, ChainOptions, ExtendedUsage, Pool, X509Error, build_chains};
 
 /// The maximum number of certificates that a peer may present in a handshake.
 pub const MAX_PEER_CERTIFICATES: usize = 10;
+
+/// The reason why a peer's certificate is rejected. The messages match Go's.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PeerCertificateError {
+    #[error("x509: the peer presented more than {MAX_PEER_CERTIFICATES} certificates")]
+    TooManyCertificates,
+    #[error(transparent)]
+    Certificate(#[from] X509Error),
+    #[error(transparent)]
+    Name(#[from] ServerNameError),
+    #[error(
+        "certificate presented by the server doesn't match the certificate of the channel's \
+         configuration"
+    )]
+    NotPinned,
+}
+
+/// The reason why a certificate is not valid for a server name. The messages match Go's.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ServerNameError {
+    /// The expected name is neither a DNS name nor an IP address.
+    #[error("{0}: {1}")]
+    InvalidHost(String, #[source] InvalidDnsNameError),
+    /// An IP address is expected, but the certificate lists none.
+    #[error("x509: cannot validate certificate for {0} because it doesn't contain any IP SANs")]
+    NoIpAddresses(IpAddr),
+    /// The certificate has no subject alternative name extension.
+    #[error("x509: certificate relies on legacy Common Name field, use SANs instead")]
+    CommonNameOnly,
+    /// A DNS name is expected, but the subject alternative names include none.
+    #[error("x509: certificate is not valid for any names, but wanted to match {0}")]
+    NoDnsNames(String),
+    /// The certificate lists only other names.
+    #[error("x509: certificate is valid for {}, not {expected}", .listed.join(", "))]
+    Mismatch {
+        /// The certificate's names of the expected kind.
+        listed: Vec<String>,
+        /// The expected DNS name or IP address.
+        expected: String,
+    },
+}
 
 /// The purpose for which a peer presents its certificate.
 #[derive(Debug, Clone, Copy)]
@@ -26,9 +68,6 @@ pub(super) enum Purpose<'a> {
 
 /// Validates the certificate chain that a peer presented. Certificates are still accepted for
 /// `grace` after they expire.
-///
-/// # Errors
-/// Returns Go's error message if the chain is not trusted for `purpose`.
 pub(super) fn verify_peer(
     roots: &Pool,
     leaf: &CertificateDer<'_>,
@@ -36,13 +75,11 @@ pub(super) fn verify_peer(
     purpose: Purpose<'_>,
     now: UnixTime,
     grace: Duration,
-) -> Result<(), String> {
+) -> Result<(), PeerCertificateError> {
     if presented_chain.len() >= MAX_PEER_CERTIFICATES {
-        return Err(format!(
-            "x509: the peer presented more than {MAX_PEER_CERTIFICATES} certificates"
-        ));
+        return Err(PeerCertificateError::TooManyCertificates);
     }
-    let leaf = Certificate::from_der(leaf).map_err(|error| error.to_string())?;
+    let leaf = Certificate::from_der(leaf)?;
     // Intermediates that cannot be parsed are skipped, because the chain may not need them.
     let intermediates = presented_chain
         .iter()
@@ -58,14 +95,17 @@ pub(super) fn verify_peer(
             Purpose::Server(_) => ExtendedUsage::Server,
         },
     };
-    build_chains(&leaf, &options).map_err(|error| error.to_string())?;
+    build_chains(&leaf, &options)?;
     match purpose {
         Purpose::Client => Ok(()),
-        Purpose::Server(name) => check_name(&leaf, name),
+        Purpose::Server(name) => Ok(check_name(&leaf, name)?),
     }
 }
 
-pub(super) fn check_name(leaf: &Certificate, expected: &ServerName<'_>) -> Result<(), String> {
+pub(super) fn check_name(
+    leaf: &Certificate,
+    expected: &ServerName<'_>,
+) -> Result<(), ServerNameError> {
     let listed: Vec<String> = match expected {
         ServerName::IpAddress(address) => {
             let address = IpAddr::from(*address);
@@ -74,9 +114,7 @@ pub(super) fn check_name(leaf: &Certificate, expected: &ServerName<'_>) -> Resul
                 return Ok(());
             }
             if listed.is_empty() {
-                return Err(format!(
-                    "x509: cannot validate certificate for {address} because it doesn't contain any IP SANs"
-                ));
+                return Err(ServerNameError::NoIpAddresses(address));
             }
             listed.iter().map(ToString::to_string).collect()
         }
@@ -85,23 +123,17 @@ pub(super) fn check_name(leaf: &Certificate, expected: &ServerName<'_>) -> Resul
                 return Ok(());
             }
             if !leaf.has_alternative_names() {
-                return Err(
-                    "x509: certificate relies on legacy Common Name field, use SANs instead"
-                        .to_owned(),
-                );
+                return Err(ServerNameError::CommonNameOnly);
             }
             leaf.dns_names().map(str::to_owned).collect()
         }
         _ => Vec::new(),
     };
-    let expected = expected.to_str();
+    let expected = expected.to_str().into_owned();
     Err(if listed.is_empty() {
-        format!("x509: certificate is not valid for any names, but wanted to match {expected}")
+        ServerNameError::NoDnsNames(expected)
     } else {
-        format!(
-            "x509: certificate is valid for {}, not {expected}",
-            listed.join(", ")
-        )
+        ServerNameError::Mismatch { listed, expected }
     })
 }
 
