@@ -8,6 +8,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
 
+use prost::encoding::{decode_varint, encode_varint};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -445,26 +446,17 @@ fn encode_fields(format: InputFormat, fields: &[Field]) -> Vec<u8> {
     out
 }
 
-fn varint(mut value: u64) -> Vec<u8> {
+fn varint(value: u64) -> Vec<u8> {
     let mut out = Vec::new();
-    while value >= 0x80 {
-        out.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.push(value as u8);
+    encode_varint(value, &mut out);
     out
 }
 
 /// Decodes the varint at the start of `bytes`. Returns its value and its length in bytes.
 fn read_varint(bytes: &[u8]) -> Option<(u64, usize)> {
-    let mut value = 0_u64;
-    for (position, byte) in bytes.iter().take(9).enumerate() {
-        value |= u64::from(byte & 0x7f) << (7 * position);
-        if byte & 0x80 == 0 {
-            return Some((value, position + 1));
-        }
-    }
-    None
+    let mut rest = bytes;
+    let value = decode_varint(&mut rest).ok()?;
+    Some((value, bytes.len() - rest.len()))
 }
 
 fn protobuf_field(bytes: &[u8]) -> Option<(Field, &[u8])> {

@@ -230,6 +230,16 @@ mod tests {
     }
 
     #[test]
+    fn truncated_and_overflowing_varints_are_rejected() {
+        let ten_bytes = |last: u8| [&[0xff; 9][..], &[last]].concat();
+        assert_eq!(decode_varint(&ten_bytes(1)), Some((u64::MAX, 10)));
+        assert_eq!(decode_varint(&[0x81, 0, 7]), Some((1, 2)));
+        for bad in [vec![], vec![0xff; 9], ten_bytes(2), vec![0x80; 11]] {
+            assert_eq!(decode_varint(&bad), None, "{bad:x?}");
+        }
+    }
+
+    #[test]
     fn huge_item_count_does_not_allocate() {
         let mut bytes = vec![1, 0, 0];
         encode_varint(u64::MAX, &mut bytes);

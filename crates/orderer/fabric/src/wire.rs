@@ -7,7 +7,7 @@
 
 use std::ops::Range;
 
-use prost::encoding::{encode_varint, encoded_len_varint};
+use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
 /// The maximum nesting depth of protobuf groups, the same as in Go's library. Groups are deprecated
 /// but must still be skipped.
@@ -94,20 +94,10 @@ impl<'a> FieldReader<'a> {
     }
 
     fn varint(&mut self) -> Result<u64, Malformed> {
-        let mut value = 0u64;
-        for position in 0..10 {
-            let byte = *self.message.get(self.offset).ok_or(Malformed)?;
-            self.offset += 1;
-            // The tenth byte may only hold the 64th bit.
-            if position == 9 && byte > 1 {
-                return Err(Malformed);
-            }
-            value |= u64::from(byte & 0x7f) << (7 * position);
-            if byte < 0x80 {
-                return Ok(value);
-            }
-        }
-        Err(Malformed)
+        let mut rest = &self.message[self.offset..];
+        let value = decode_varint(&mut rest).map_err(|_| Malformed)?;
+        self.offset = self.message.len() - rest.len();
+        Ok(value)
     }
 
     fn skip(&mut self, length: usize) -> Result<Range<usize>, Malformed> {

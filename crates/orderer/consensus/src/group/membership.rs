@@ -5,6 +5,7 @@
 //! must never parse untrusted bytes.
 
 use bytes::Bytes;
+use prost::encoding::{decode_varint, encode_varint};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 
 use super::MembershipChange;
@@ -34,12 +35,12 @@ pub(super) fn encode(change: MembershipChange, context: &[u8]) -> Bytes {
     };
     let mut out = Vec::with_capacity(16 + context.len());
     for (field, value) in [(FIELD_ID, 0), (FIELD_TYPE, kind), (FIELD_NODE_ID, member)] {
-        put_varint(&mut out, field << 3 | WIRE_VARINT);
-        put_varint(&mut out, value);
+        encode_varint(field << 3 | WIRE_VARINT, &mut out);
+        encode_varint(value, &mut out);
     }
     if !context.is_empty() {
-        put_varint(&mut out, FIELD_CONTEXT << 3 | WIRE_LENGTH_DELIMITED);
-        put_varint(&mut out, context.len() as u64);
+        encode_varint(FIELD_CONTEXT << 3 | WIRE_LENGTH_DELIMITED, &mut out);
+        encode_varint(context.len() as u64, &mut out);
         out.extend_from_slice(context);
     }
     out.into()
@@ -114,30 +115,8 @@ pub(crate) fn apply(members: &mut Vec<u64>, change: MembershipChange) {
     }
 }
 
-fn put_varint(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.push(value as u8);
-}
-
 fn take_varint(rest: &mut &[u8]) -> Result<u64, &'static str> {
-    let mut value = 0_u64;
-    for shift in (0..70).step_by(7) {
-        let (&byte, tail) = rest
-            .split_first()
-            .ok_or("the membership change is truncated")?;
-        *rest = tail;
-        if shift == 63 && byte > 1 {
-            return Err("a varint overflows 64 bits");
-        }
-        value |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Ok(value);
-        }
-    }
-    Err("a varint is too long")
+    decode_varint(rest).map_err(|_| "the membership change has a truncated or overlong varint")
 }
 
 fn take_bytes<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], &'static str> {

@@ -215,16 +215,9 @@ impl Consenters {
 pub fn first_candidate(channel: &str, count: usize) -> u64 {
     let count = u64::try_from(count).unwrap_or(u64::MAX).max(1);
     let hash = SecureHash::sha256(channel.as_bytes());
-    let (mut number, mut shift) = (0_u64, 0_u32);
-    for byte in hash.as_bytes().iter().skip(24) {
-        number |= u64::from(byte & 0x7f) << shift;
-        if byte & 0x80 == 0 {
-            return number % count + 1;
-        }
-        shift += 7;
-    }
-    // The eight bytes are an unterminated varint, which Fabric decodes as zero.
-    1
+    // Fabric decodes an unterminated varint as zero.
+    let number = prost::encoding::decode_varint(&mut &hash.as_bytes()[24..]).unwrap_or(0);
+    number % count + 1
 }
 
 /// Returns the bytes that identify the update that produced `config`, and whether that update
