@@ -29,7 +29,7 @@ pub const MAX_PER_ORGANIZATION: u32 = 10_000;
 pub enum CryptoError {
     /// `crypto-config.yaml` is not valid YAML, or contains an unexpected key or value.
     #[error("cannot read crypto-config.yaml: {0}")]
-    Yaml(String),
+    Yaml(quorate_fabric::yaml::YamlError),
     /// A setting in `crypto-config.yaml` is missing or has an invalid value.
     #[error("{section}: {problem}")]
     Setting {

@@ -33,7 +33,7 @@ const CONSENSUS_TYPE: &str = "ConsensusType";
 pub enum DesiredConfigError {
     /// The file is not valid YAML, or contains a key that cannot be set.
     #[error("cannot read the desired configuration: {0}")]
-    Yaml(String),
+    Yaml(quorate_fabric::yaml::YamlError),
     /// A setting is invalid, or a file that it names cannot be used.
     #[error(transparent)]
     Setting(#[from] GenesisError),

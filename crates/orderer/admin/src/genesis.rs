@@ -42,7 +42,7 @@ const DEFAULT_ADDRESS: &str = "127.0.0.1:7050";
 pub enum GenesisError {
     /// `configtx.yaml` is not valid YAML, or contains an unexpected key or value.
     #[error("cannot read configtx.yaml: {0}")]
-    Yaml(String),
+    Yaml(quorate_fabric::yaml::YamlError),
     /// `configtx.yaml` has no profile with the requested name.
     #[error("could not find profile: {name}; available profiles: {}", known.join(", "))]
     NoProfile {

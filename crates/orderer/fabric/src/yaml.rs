@@ -2,8 +2,14 @@
 
 use serde::de::{DeserializeOwned, Error as _};
 
-/// Deserialises YAML text into `T`. The error is a single line that includes the line and column.
-pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+/// The error returned for YAML text that is invalid or does not fit the expected type. The message
+/// is a single line that includes the line and column.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct YamlError(Box<serde_saphyr::Error>);
+
+/// Deserialises YAML text into `T`.
+pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
     let mut options = serde_saphyr::Options::default();
     options.with_snippet = false;
     // Type erasure compiles the deserialiser once instead of once per target type, which used to
@@ -12,5 +18,5 @@ pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
         erased_serde::deserialize(&mut <dyn erased_serde::Deserializer>::erase(yaml))
             .map_err(serde_saphyr::Error::custom)
     })
-    .map_err(|error| error.to_string())
+    .map_err(|error| YamlError(Box::new(error)))
 }

@@ -308,12 +308,7 @@ impl Certificate {
                 subject: subject.clone(),
                 algorithm: parsed.signature_algorithm.algorithm.to_id_string(),
             })?;
-        let extensions =
-            Extensions::read(&parsed).map_err(|(oid, problem)| CertificateError::Extension {
-                subject: subject.clone(),
-                oid,
-                problem,
-            })?;
+        let extensions = Extensions::read(&parsed, &subject)?;
         let signed = parsed.tbs_certificate.as_ref();
         if der != encode_certificate(signed, signature_scheme, &parsed.signature_value.data) {
             return Err(CertificateError::Malformed);
@@ -448,20 +443,23 @@ fn read_signature(
 }
 
 impl Extensions {
-    /// Parses a certificate's extensions. The error holds the object identifier of the invalid
-    /// extension and a description of the problem.
-    fn read(parsed: &X509Certificate<'_>) -> Result<Self, (String, &'static str)> {
+    fn read(parsed: &X509Certificate<'_>, subject: &X500Name) -> Result<Self, CertificateError> {
         let mut extensions = Self::default();
         let mut seen = Vec::new();
         for extension in parsed.extensions() {
             let oid = extension.oid.to_id_string();
+            let invalid = |problem| CertificateError::Extension {
+                subject: subject.clone(),
+                oid: oid.clone(),
+                problem,
+            };
             if seen.contains(&oid) {
-                return Err((oid, "present more than once"));
+                return Err(invalid("present more than once"));
             }
             match extension.parsed_extension() {
                 _ if oid == ROLE_OID => {
                     extensions.role =
-                        Some(read_role(extension.value).ok_or((oid.clone(), "an unknown role"))?);
+                        Some(read_role(extension.value).ok_or_else(|| invalid("an unknown role"))?);
                 }
                 ParsedExtension::BasicConstraints(constraints) => {
                     extensions.is_ca = constraints.ca;
@@ -472,12 +470,12 @@ impl Extensions {
                     extensions.signs_data = usage.digital_signature();
                 }
                 ParsedExtension::NameConstraints(constraints) => {
-                    let names = |subtrees: &[GeneralSubtree<'_>]| {
-                        read_subtrees(subtrees).ok_or((
-                            oid.clone(),
+                    let names =
+                        |subtrees: &[GeneralSubtree<'_>]| {
+                            read_subtrees(subtrees).ok_or_else(|| invalid(
                             "a name constraint on something other than complete legal names",
                         ))
-                    };
+                        };
                     if let Some(permitted) = &constraints.permitted_subtrees {
                         extensions.permitted = Some(names(permitted)?);
                     }
@@ -491,8 +489,8 @@ impl Extensions {
                 | ParsedExtension::SubjectAlternativeName(_)
                 | ParsedExtension::SubjectKeyIdentifier(_)
                 | ParsedExtension::AuthorityKeyIdentifier(_) => {}
-                ParsedExtension::ParseError { .. } => return Err((oid, "malformed")),
-                _ if extension.critical => return Err((oid, "critical but unsupported")),
+                ParsedExtension::ParseError { .. } => return Err(invalid("malformed")),
+                _ if extension.critical => return Err(invalid("critical but unsupported")),
                 _ => {}
             }
             seen.push(oid);

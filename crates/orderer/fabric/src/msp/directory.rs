@@ -55,7 +55,7 @@ pub enum MspDirError {
         /// The path of `config.yaml`.
         path: PathBuf,
         /// The parse error, with line and column.
-        reason: String,
+        reason: yaml::YamlError,
     },
     /// The MSP definition loaded from the directory breaks one of Fabric's rules.
     #[error("the MSP definition in {} is invalid", path.display())]
