@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
 use quorate_fuzz::{NOW, fixture, parts};
-use quorate_identity::x509::{self, ChainOptions, ExtendedUsage, Pool, RevocationList, pem};
+use quorate_identity::pem;
+use quorate_identity::x509::{self, ChainOptions, ExtendedUsage, Pool, RevocationList};
 use quorate_identity::{
     CertRole, Certificate, CertificatePath, KeyPair, PublicKey, X500Name, mutual_tls, validate_path,
 };

@@ -19,10 +19,10 @@ use time::format_description::well_known::Rfc3339;
 use x509_parser::extensions::{GeneralName, GeneralSubtree, ParsedExtension};
 use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
-use crate::der;
 use crate::hash::SecureHash;
 use crate::keys::{KeyError, PublicKey, SIGNATURE_BYTES, SignatureError, SignatureScheme};
 use crate::name::{NameError, X500Name};
+use crate::{der, pem};
 
 /// The maximum size of a DER certificate, in bytes.
 pub const MAX_CERTIFICATE_BYTES: usize = 16_384;
@@ -350,7 +350,7 @@ impl Certificate {
     /// Encodes the certificate as PEM.
     #[must_use]
     pub fn to_pem(&self) -> String {
-        pem("CERTIFICATE", self.der())
+        pem::encode("CERTIFICATE", self.der())
     }
 
     /// Returns the DER encoding of the certificate.
@@ -642,16 +642,4 @@ impl BorshDeserialize for CertificatePath {
         }
         Self::new(certificates).map_err(invalid)
     }
-}
-
-/// Encodes bytes as a PEM block with lines of 64 characters.
-pub(crate) fn pem(label: &str, bytes: &[u8]) -> String {
-    let encoded = BASE64.encode(bytes);
-    let mut text = format!("-----BEGIN {label}-----\n");
-    for line in encoded.as_bytes().chunks(64) {
-        text.push_str(std::str::from_utf8(line).expect("base64 is ASCII"));
-        text.push('\n');
-    }
-    text.push_str(&format!("-----END {label}-----\n"));
-    text
 }

@@ -22,6 +22,7 @@ pub mod node_keys;
 pub mod obfuscation;
 pub mod party;
 pub mod path;
+pub mod pem;
 pub mod rpc_tls;
 pub mod signing;
 pub mod tls;

@@ -29,8 +29,9 @@ use time::OffsetDateTime;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 use zeroize::Zeroizing;
 
-use crate::certificate::{UnixTime, pem};
+use crate::certificate::UnixTime;
 use crate::key_store::{KeyStore, KeyStoreError};
+use crate::pem;
 use crate::tls::{Clock, PROTOCOL_VERSIONS, PROVIDER_IS_COMPLETE, provider, time_provider};
 
 /// The validity period of a generated RPC certificate, in days.
@@ -175,7 +176,10 @@ impl RpcIdentity {
     /// Encodes the server's certificates as PEM, for use in a client's trust file.
     #[must_use]
     pub fn certificates_pem(&self) -> String {
-        let texts = self.certificates.iter().map(|der| pem("CERTIFICATE", der));
+        let texts = self
+            .certificates
+            .iter()
+            .map(|der| pem::encode("CERTIFICATE", der));
         texts.collect()
     }
 }

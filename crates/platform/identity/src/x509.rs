@@ -18,7 +18,6 @@ mod crl;
 mod extensions;
 mod key;
 mod name;
-pub mod pem;
 mod reader;
 
 pub use certificate::{Certificate, SignatureAlgorithm};

@@ -5,8 +5,9 @@ use std::fmt;
 use std::time::Duration;
 
 use quorate_identity::UnixTime;
+use quorate_identity::pem;
 use quorate_identity::x509::{
-    Certificate, ChainOptions, ExtendedUsage, Pool, X509Error, build_chains, pem,
+    Certificate, ChainOptions, ExtendedUsage, Pool, X509Error, build_chains,
 };
 
 use super::{ChannelConfig, ConfigError};

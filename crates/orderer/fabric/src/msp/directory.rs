@@ -14,7 +14,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_identity::UnixTime;
-use quorate_identity::x509::{Certificate, SigningKey, X509Error, pem};
+use quorate_identity::pem;
+use quorate_identity::x509::{Certificate, SigningKey, X509Error};
 use serde::Deserialize;
 
 use super::{Identity, IdentityError, Msp, MspError, MspVersion, SignError, Signer};

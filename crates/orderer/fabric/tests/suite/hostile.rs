@@ -14,7 +14,8 @@ use quorate_fabric::proto::common::{
     ConfigGroup, ConfigPolicy, MspPrincipal, Policy, SignaturePolicy, SignaturePolicyEnvelope,
 };
 use quorate_fabric::proto::msp::{FabricMspConfig, MspConfig};
-use quorate_identity::x509::{Certificate, PublicKey, RevocationList, SigningKey, pem};
+use quorate_identity::pem;
+use quorate_identity::x509::{Certificate, PublicKey, RevocationList, SigningKey};
 
 static GROUP: LazyLock<ConfigGroup> = LazyLock::new(|| genesis("fixturecrl"));
 static MEMBERSHIP: LazyLock<Arc<Membership>> = LazyLock::new(|| membership(&GROUP));

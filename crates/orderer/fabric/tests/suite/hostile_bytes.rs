@@ -18,7 +18,8 @@ use quorate_fabric::proto::common::{
 use quorate_fabric::proto::msp::MspConfig;
 use quorate_fabric::{block, raftpb};
 use quorate_identity::UnixTime;
-use quorate_identity::x509::{Certificate, PublicKey, RevocationList, SigningKey, pem};
+use quorate_identity::pem;
+use quorate_identity::x509::{Certificate, PublicKey, RevocationList, SigningKey};
 use quorate_orderer_admin::genesis::{DiskFiles, Profile};
 use quorate_orderer_admin::{crypto_material, inspect};
 use quorate_testkit::directory;

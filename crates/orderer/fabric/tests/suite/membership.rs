@@ -644,7 +644,7 @@ fn sec1_key_with_leading_parameters_parses() {
     der.extend_from_slice(&[
         0xa0, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07,
     ]);
-    let encode = quorate_identity::x509::pem::encode;
+    let encode = quorate_identity::pem::encode;
     let pem = encode("EC PARAMETERS", &der[41..]) + &encode("EC PRIVATE KEY", &der);
     let read = SigningKey::from_pem(pem.as_bytes()).unwrap();
     assert_eq!(read.public_key(), key.public_key());

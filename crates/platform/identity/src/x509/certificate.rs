@@ -10,10 +10,10 @@ use super::extensions::{Extensions, GeneralName, KeyUsage};
 use super::key::PublicKey;
 use super::name::{name_text, read_name};
 use super::reader::{BIT_STRING, Element, OBJECT_IDENTIFIER, Reader, SEQUENCE, explicit, implicit};
-use super::{MAX_DER_BYTES, X509Error, pem};
+use super::{MAX_DER_BYTES, X509Error};
 use crate::certificate::{UnixTime, Validity};
-use crate::der;
 use crate::hash::SecureHash;
+use crate::{der, pem};
 
 const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;

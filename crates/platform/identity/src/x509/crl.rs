@@ -6,7 +6,8 @@ use std::fmt;
 use super::certificate::{Certificate, SignatureAlgorithm, read_time};
 use super::extensions::{read_authority_key_id, read_extension};
 use super::reader::{INTEGER, Reader, SEQUENCE, explicit, unsigned};
-use super::{MAX_DER_BYTES, X509Error, pem};
+use super::{MAX_DER_BYTES, X509Error};
+use crate::pem;
 
 /// The object identifier of the authority key identifier extension, `2.5.29.35`.
 const OID_AUTHORITY_KEY_ID: &[u8] = &[0x55, 0x1d, 0x23];

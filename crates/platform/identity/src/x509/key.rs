@@ -23,8 +23,8 @@ use zeroize::Zeroizing;
 
 use super::certificate::SignatureAlgorithm;
 use super::reader::{BIT_STRING, OBJECT_IDENTIFIER, Reader, SEQUENCE, unsigned};
-use super::{MAX_DER_BYTES, X509Error, pem};
-use crate::der;
+use super::{MAX_DER_BYTES, X509Error};
+use crate::{der, pem};
 
 /// The object identifiers of key algorithms and curves, as DER content bytes.
 const OID_EC: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01];

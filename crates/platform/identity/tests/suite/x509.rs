@@ -5,9 +5,10 @@ use std::time::Duration;
 use aws_lc_rs::digest::{SHA256, SHA512, digest};
 use p256::ecdsa::signature::hazmat::PrehashSigner as _;
 use quorate_identity::UnixTime;
+use quorate_identity::pem;
 use quorate_identity::x509::{
     Certificate, ChainOptions, Curve, ExtendedUsage, KeyKind, Pool, PublicKey, SignatureAlgorithm,
-    SigningKey, X509Error, build_chains, pem,
+    SigningKey, X509Error, build_chains,
 };
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,

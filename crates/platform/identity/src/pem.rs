@@ -1,10 +1,12 @@
-//! Parses PEM as Go does, skipping malformed blocks and any text around the blocks.
+//! Encodes PEM, and parses it as Go does, skipping malformed blocks and any text around the blocks.
+//!
+//! Fabric accepts a certificate under any label, whereas `rustls-pki-types` skips unknown labels.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 /// The maximum number of malformed PEM blocks that are skipped while searching for a valid one.
-pub const MAX_MALFORMED_BLOCKS: usize = 16;
+const MAX_MALFORMED_BLOCKS: usize = 16;
 
 const BEGIN: &[u8] = b"-----BEGIN ";
 const END: &[u8] = b"-----END ";
