@@ -1,5 +1,7 @@
 //! Parses X.509 certificate extensions, such as key usages, alternative names and constraints.
 
+use std::collections::HashSet;
+
 use super::X509Error;
 use super::reader::{
     BIT_STRING, Element, OBJECT_IDENTIFIER, OCTET_STRING, Reader, SEQUENCE, explicit, implicit,
@@ -42,12 +44,6 @@ impl KeyUsage {
     #[must_use]
     pub const fn certificate_sign(self) -> bool {
         self.0 & 1 << 5 != 0
-    }
-
-    /// Returns whether the key may sign CRLs.
-    #[must_use]
-    pub const fn revocation_sign(self) -> bool {
-        self.0 & 1 << 6 != 0
     }
 
     /// Returns whether the key usage extension is absent or has no bit set.
@@ -105,15 +101,15 @@ impl Extensions {
             return Err(malformed());
         }
         let mut found = Self::default();
-        let mut seen: Vec<&[u8]> = Vec::new();
+        // An unauthenticated sender can fit 100,000 extensions into one certificate.
+        let mut seen = HashSet::new();
         while !list.is_empty() {
             let (oid, critical, value) = read_extension(&mut list).ok_or_else(malformed)?;
-            if seen.contains(&oid) {
+            if !seen.insert(oid) {
                 return Err(X509Error::Malformed(
                     "certificate: contains duplicate extensions",
                 ));
             }
-            seen.push(oid);
             let understood = match oid.strip_prefix(EXTENSION_PREFIX) {
                 Some([number]) => found.read_known_extension(*number, value)?,
                 _ => oid == OID_AUTHORITY_INFO,
@@ -181,7 +177,7 @@ pub(super) fn read_extension<'a>(list: &mut Reader<'a>) -> Option<(&'a [u8], boo
 }
 
 /// Reads the key identifier from an authority key identifier extension. Returns
-/// `UnidentifiedUnit(None)` if the extension has only other fields.
+/// `Some(None)` if the extension has only other fields.
 pub(super) fn read_authority_key_id(value: &[u8]) -> Option<Option<&[u8]>> {
     Reader::new(Reader::new(value).expect(SEQUENCE)?).optional(implicit(0))
 }

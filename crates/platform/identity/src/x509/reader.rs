@@ -92,7 +92,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the content of the next element if it has the given tag. Otherwise returns
-    /// `UnidentifiedUnit(None)` and consumes nothing.
+    /// `Some(None)` and consumes nothing.
     pub(super) fn optional(&mut self, tag: u8) -> Option<Option<&'a [u8]>> {
         if self.next_is(tag) {
             self.expect(tag).map(Some)
