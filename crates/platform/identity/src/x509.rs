@@ -7,7 +7,8 @@
 //! those of Go's `crypto/x509`, because Fabric relies on that library and clients see its messages.
 //!
 //! Parsing requires strict DER. Certificates are identified by their bytes, so a certificate must
-//! not have two accepted encodings.
+//! not have two accepted encodings. This module does not use `x509-parser`, which silently drops
+//! malformed name constraints and subject attributes (`docs/decisions/0028-x509-parsers.md`).
 //!
 //! Start with [`Certificate`] and [`PublicKey`] for parsing, [`build_chains`] for establishing
 //! trust, and [`SigningKey`] for signing.

@@ -312,6 +312,36 @@ fn certificate_requires_canonical_der() {
     assert_eq!(again.fingerprint(), certificate.fingerprint());
 }
 
+/// `x509-parser` accepts this extension and reports no constraints.
+#[test]
+fn malformed_name_constraints_are_rejected() {
+    let parse = |subtree_tag: u8| {
+        // The only permitted DNS name is `a`.
+        let value = vec![0x30, 7, 0xa0, 5, subtree_tag, 3, 0x82, 1, b'a'];
+        let extension = rcgen::CustomExtension::from_oid_content(&[2, 5, 29, 30], value);
+        let mut params = params("root");
+        params.custom_extensions.push(extension);
+        let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        Certificate::from_der(certificate.der())
+    };
+    assert!(parse(0x30).unwrap().has_name_constraints());
+    assert_eq!(parse(0x31), Err(X509Error::Malformed("name constraints")));
+}
+
+/// `x509-parser` drops all attributes that follow an empty relative distinguished name (RDN).
+#[test]
+fn attributes_after_an_empty_rdn_are_kept() {
+    let mut params = params("x");
+    let name = &mut params.distinguished_name;
+    name.push(DnType::OrganizationalUnitName, "admin");
+    let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+    let mut der = certificate.der().to_vec();
+    let common_name = [0x31, 10, 0x30, 8, 6, 3, 0x55, 4, 3, 0x0c, 1, b'x'];
+    let subject = der.windows(12).rposition(|rdn| rdn == common_name).unwrap();
+    der[subject..subject + 12].copy_from_slice(&[0x31, 0].repeat(6));
+    assert_eq!(Certificate::from_der(&der).unwrap().units(), ["admin"]);
+}
+
 #[test]
 fn unusable_private_keys_have_specific_errors() {
     let read = |text: &str| SigningKey::from_pem(text.as_bytes()).unwrap_err();
