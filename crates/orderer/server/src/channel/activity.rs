@@ -24,7 +24,7 @@ const MAX_MISSED_OBSERVATIONS: u32 = 2;
 /// The set of active consenters, as observed by the leader or as received from the leader by a
 /// follower.
 #[derive(Debug, Default)]
-pub struct ActivityTracker {
+pub(super) struct ActivityTracker {
     active: Vec<u64>,
     stable_ticks: u32,
     /// The number of consecutive observations that each follower has missed.
@@ -38,21 +38,38 @@ pub struct ActivityTracker {
 impl ActivityTracker {
     /// Returns the Raft IDs of the nodes known to be active. The result is empty while there is no
     /// leader.
-    pub fn active(&self) -> &[u64] {
+    pub(super) fn active(&self) -> &[u64] {
         &self.active
+    }
+
+    /// Picks the best other member for a leadership transfer, excluding `tried`. Prefers active
+    /// members, then the longest replicated log.
+    pub(super) fn pick_transferee(&self, status: &Status, tried: &[u64]) -> Option<u64> {
+        status
+            .members
+            .iter()
+            .filter(|member| member.id != status.id && !tried.contains(&member.id))
+            .max_by_key(|member| {
+                (
+                    member.recent_active || self.active.contains(&member.id),
+                    member.matched,
+                    std::cmp::Reverse(member.id),
+                )
+            })
+            .map(|member| member.id)
     }
 
     /// Replaces the set of consenters that do not count as active.
     ///
     /// A consenter that still runs with its certificates from before a rotation is lost as soon as
     /// it restarts with them. Fabric's orderers no longer accept its messages either.
-    pub fn set_excluded(&mut self, excluded: Vec<u64>) {
+    pub(super) fn set_excluded(&mut self, excluded: Vec<u64>) {
         self.excluded = excluded;
     }
 
     /// Updates the active set from the Raft status after a tick. Returns the active IDs when they
     /// have been stable for long enough to be sent to the followers.
-    pub fn observe(&mut self, status: &Status) -> Option<&[u64]> {
+    pub(super) fn observe(&mut self, status: &Status) -> Option<&[u64]> {
         if status.role.leader == 0 {
             self.active.clear();
             self.pending_metadata.clear();
@@ -110,7 +127,7 @@ impl ActivityTracker {
 
     /// Takes the metadata to attach to the next Raft message for consenter `to`. The result is
     /// usually empty.
-    pub fn take_metadata(&mut self, to: u64) -> Bytes {
+    pub(super) fn take_metadata(&mut self, to: u64) -> Bytes {
         self.pending_metadata.remove(&to).unwrap_or_default()
     }
 
@@ -118,7 +135,10 @@ impl ActivityTracker {
     ///
     /// # Errors
     /// Returns an error if `metadata` is not an encoded `ClusterMetadata`.
-    pub fn update_from_leader(&mut self, metadata: &[u8]) -> Result<&[u64], prost::DecodeError> {
+    pub(super) fn update_from_leader(
+        &mut self,
+        metadata: &[u8],
+    ) -> Result<&[u64], prost::DecodeError> {
         self.active = ClusterMetadata::decode(metadata)?.active_nodes;
         Ok(&self.active)
     }

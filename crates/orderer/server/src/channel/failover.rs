@@ -1,8 +1,4 @@
-//! Leadership transfer on shutdown, and fast failover after a leader crash.
-//!
-//! A leader that is shutting down ([`Event::PrepareShutdown`](super::core::Event::PrepareShutdown))
-//! proposes the messages it has accepted and transfers leadership to the most up-to-date consenter.
-//! It exits once another consenter leads and no acknowledged message is pending.
+//! Fast failover after a leader crash.
 //!
 //! Followers detect a crashed leader. Raft alone notices only the leader's silence, after one to
 //! two times `ElectionTick` ticks, which is five to ten seconds with Fabric's defaults. But when a
@@ -23,11 +19,13 @@
 
 use std::time::Duration;
 
-use quorate_consensus::{GroupState, eraftpb};
-use tracing::info;
+use quorate_consensus::eraftpb::{Message, MessageType};
+use quorate_consensus::{Group, GroupState};
 
 use super::consenters::first_candidate;
-use super::core::{Action, Channel, LOG};
+use super::events::Action;
+use super::label::{Label, log};
+use super::outbox::Outbox;
 
 /// Duration of a fast failover, in heartbeat intervals. During this time client messages wait for a
 /// new leader and followers campaign ahead of the election timeout.
@@ -37,30 +35,19 @@ const FAILOVER_HEARTBEATS: u32 = 6;
 /// intervals.
 const ELECTION_HEARTBEATS: u32 = 3;
 
-/// The state of fast failover and of the leadership transfer on shutdown.
-#[derive(Debug, Default)]
-pub(super) struct FailoverState {
+/// Detects the crash of the leader, and campaigns ahead of the election timeout.
+#[derive(Debug)]
+pub(super) struct FastFailover {
+    label: Label,
+    heartbeat_interval: Duration,
+    /// The leader's Raft ID, or 0 if there is no leader.
+    leader: u64,
     /// The time of the last message from the leader.
     last_leader_contact: Duration,
     /// Set while the leader is unreachable: the time at which it is presumed dead unless a message
     /// from it arrives.
     leader_deadline: Option<Duration>,
     leaderless: Option<LeaderlessPeriod>,
-    shutdown: Option<ShutdownState>,
-}
-
-/// The phase of a graceful shutdown.
-#[derive(Debug)]
-enum ShutdownState {
-    /// This orderer was the leader and is transferring leadership.
-    Transferring {
-        /// The consenters that were already asked to take over.
-        tried: Vec<u64>,
-        /// The time at which the next consenter is asked.
-        next_attempt: Duration,
-    },
-    /// The channel only waits for its pending messages to complete.
-    Draining,
 }
 
 /// A fast failover in progress, after the leader was presumed dead.
@@ -76,139 +63,84 @@ struct LeaderlessPeriod {
     contested_term: Option<u64>,
 }
 
-impl FailoverState {
-    /// Returns the next time at which [`Channel::run_failover_timers`] has work to do.
+impl FastFailover {
+    pub(super) fn new(label: Label, heartbeat_interval: Duration) -> Self {
+        Self {
+            label,
+            heartbeat_interval,
+            leader: 0,
+            last_leader_contact: Duration::ZERO,
+            leader_deadline: None,
+            leaderless: None,
+        }
+    }
+
+    /// Returns the next time at which [`Self::run_timers`] has work to do.
     pub(super) fn deadline(&self) -> Option<Duration> {
         let leaderless = self.leaderless.as_ref();
         let leaderless = leaderless.map(|leaderless| leaderless.next_campaign.min(leaderless.end));
-        let next_transfer = match self.shutdown {
-            Some(ShutdownState::Transferring { next_attempt, .. }) => Some(next_attempt),
-            _ => None,
-        };
-        let others = self.leader_deadline.into_iter().chain(next_transfer);
-        others.chain(leaderless).min()
+        self.leader_deadline.into_iter().chain(leaderless).min()
     }
 
-    /// Returns whether a failover or leadership transfer is in progress, so that a new leader is
-    /// likely soon.
-    pub(super) fn expects_leader_soon(&self) -> bool {
-        self.leaderless.is_some() || self.is_transferring()
-    }
-
-    /// Returns whether the process is shutting down.
-    pub(super) fn is_shutting_down(&self) -> bool {
-        self.shutdown.is_some()
-    }
-
-    /// Returns whether leadership is being transferred because of a shutdown.
-    pub(super) fn is_transferring(&self) -> bool {
-        matches!(self.shutdown, Some(ShutdownState::Transferring { .. }))
-    }
-}
-
-impl Channel {
-    pub(super) fn heartbeat_interval(&self) -> Duration {
-        self.tick.saturating_mul(self.options.heartbeat_tick.max(1))
-    }
-
-    /// Starts a graceful shutdown, and transfers leadership if this orderer is the leader.
-    pub(super) fn prepare_shutdown(&mut self) {
-        if self.failover.is_shutting_down() {
-            return;
-        }
-        self.failover.shutdown = Some(ShutdownState::Draining);
-        if self.role.state == GroupState::Leader {
-            // Cut the pending batch now. If the in-flight limit is reached, the batch goes to the
-            // next leader.
-            self.on_batch_timeout();
-            self.transfer_to_next(Vec::new());
-        }
-    }
-
-    /// Transfers leadership to the best active consenter that is not in `tried`. Gives up if there
-    /// is none, because the others may have stopped too.
-    fn transfer_to_next(&mut self, mut tried: Vec<u64>) {
-        let transferee = self.pick_transferee(&tried);
-        let Some(transferee) = transferee.filter(|id| self.activity.active().contains(id)) else {
-            self.failover.shutdown = Some(ShutdownState::Draining);
-            return;
-        };
-        info!(target: LOG, channel = %self.name, node = self.raft_id,
-            "Transferring leadership to {transferee} because this orderer is shutting down");
-        tried.push(transferee);
-        let next_attempt = self.now.monotonic + self.heartbeat_interval();
-        self.failover.shutdown = Some(ShutdownState::Transferring {
-            tried,
-            next_attempt,
-        });
-        self.group.transfer_leader(transferee);
-    }
-
-    /// Returns whether a [graceful shutdown](super::core::Event::PrepareShutdown) is complete:
-    /// leadership has moved to another consenter, if one is available, and no accepted message is
-    /// pending.
-    pub fn is_ready_for_shutdown(&self) -> bool {
-        let transfer_done = match self.failover.shutdown {
-            None => false,
-            Some(ShutdownState::Transferring { .. }) => {
-                ![0, self.raft_id].contains(&self.role.leader)
-            }
-            Some(ShutdownState::Draining) => true,
-        };
-        self.halted || transfer_done && self.ordering.is_idle()
+    /// Returns whether a failover is in progress, so that a new leader is likely soon.
+    pub(super) fn is_in_progress(&self) -> bool {
+        self.leaderless.is_some()
     }
 
     /// Asks the driver to watch the connection to the leader, if another orderer leads.
-    pub(super) fn watch_leader(&mut self) {
-        self.failover.leader_deadline = None;
-        let leader = Some(self.role.leader).filter(|id| *id != 0 && *id != self.raft_id);
-        self.pending_actions.push(Action::Watch {
-            leader,
-            timeout: self.heartbeat_interval(),
+    pub(super) fn watch_leader(&mut self, outbox: &mut Outbox) {
+        self.leader_deadline = None;
+        outbox.push(Action::Watch {
+            leader: Some(self.leader).filter(|id| *id != 0 && *id != self.label.raft_id()),
+            timeout: self.heartbeat_interval,
         });
     }
 
-    /// Resets the failover state after the leader changed or was lost.
-    pub(super) fn reset_failover(&mut self) {
-        self.failover.last_leader_contact = self.now.monotonic;
-        if self.role.leader != 0 {
-            self.failover.leaderless = None;
+    /// Starts over with a new leader, which is 0 if the leader was lost.
+    pub(super) fn on_leader_changed(&mut self, now: Duration, leader: u64, outbox: &mut Outbox) {
+        self.leader = leader;
+        self.last_leader_contact = now;
+        if leader != 0 {
+            self.leaderless = None;
         }
-        self.watch_leader();
+        self.watch_leader(outbox);
     }
 
-    /// Starts the countdown to failover because connections to the leader fail.
-    pub(super) fn on_leader_unreachable(&mut self, leader: u64) {
-        if leader == self.role.leader && leader != self.raft_id {
+    /// Starts the countdown to failover if `peer`, to which connections fail, is the leader.
+    pub(super) fn on_unreachable(&mut self, peer: u64) {
+        if peer == self.leader && peer != self.label.raft_id() {
             // Allow for a slightly late heartbeat.
-            let silence = self.heartbeat_interval().saturating_mul(5) / 4;
-            self.failover.leader_deadline = Some(self.failover.last_leader_contact + silence);
+            let silence = self.heartbeat_interval.saturating_mul(5) / 4;
+            self.leader_deadline = Some(self.last_leader_contact + silence);
         }
     }
 
-    /// Updates the failover state from an incoming Raft message, before the Raft group processes
-    /// the message.
-    pub(super) fn observe_message(&mut self, message: &eraftpb::Message) {
-        if message.from == self.role.leader {
-            self.failover.last_leader_contact = self.now.monotonic;
-            if self.failover.leader_deadline.is_some() {
-                self.watch_leader();
+    /// Observes an incoming Raft message. Call this before the Raft group processes the message.
+    pub(super) fn observe(
+        &mut self,
+        now: Duration,
+        message: &Message,
+        group: &Group,
+        outbox: &mut Outbox,
+    ) {
+        if message.from == self.leader {
+            self.last_leader_contact = now;
+            if self.leader_deadline.is_some() {
+                self.watch_leader(outbox);
             }
         }
-        let (now, heartbeat_interval) = (self.now.monotonic, self.heartbeat_interval());
-        let Some(leaderless) = &mut self.failover.leaderless else {
+        let heartbeat_interval = self.heartbeat_interval;
+        let Some(leaderless) = &mut self.leaderless else {
             return;
         };
-        let status = self.group.status();
+        let status = group.status();
         let other_is_campaigning = match message.msg_type {
-            eraftpb::MessageType::MsgRequestVote => message.term >= status.term,
+            MessageType::MsgRequestVote => message.term >= status.term,
             // The other candidate's vote request may still be in transit.
-            eraftpb::MessageType::MsgRequestPreVoteResponse => {
-                message.reject && message.term > status.term
-            }
+            MessageType::MsgRequestPreVoteResponse => message.reject && message.term > status.term,
             _ => false,
         };
-        if status.role.state == GroupState::Follower && self.group.is_ahead_of_candidate(message) {
+        if status.role.state == GroupState::Follower && group.is_ahead_of_candidate(message) {
             leaderless.next_campaign = now;
         } else if other_is_campaigning {
             let delay = if status.role.state == GroupState::Candidate && message.term == status.term
@@ -228,71 +160,55 @@ impl Channel {
         }
     }
 
-    /// Runs the leadership transfer and failover steps that are due.
-    pub(super) fn run_failover_timers(&mut self) {
-        let now = self.now.monotonic;
-        let heartbeat_interval = self.heartbeat_interval();
-        if let Some(ShutdownState::Transferring {
-            tried,
-            next_attempt,
-        }) = &mut self.failover.shutdown
-            && *next_attempt <= now
-        {
-            if self.role.state == GroupState::Leader {
-                let tried = std::mem::take(tried);
-                self.transfer_to_next(tried);
-            } else {
-                *next_attempt = now + heartbeat_interval;
-            }
-        }
-        let leader_deadline = self.failover.leader_deadline;
-        if leader_deadline.is_some_and(|end| end <= now) {
-            self.failover.leader_deadline = None;
-            info!(target: LOG, channel = %self.name, node = self.raft_id,
-                "Leader {} is silent and does not accept connections: it is presumed dead", self.role.leader);
-            self.group.clear_leader();
-            let rank = self.campaign_rank();
-            self.failover.leaderless = Some(LeaderlessPeriod {
+    /// Runs the failover steps that are due.
+    pub(super) fn run_timers(&mut self, now: Duration, consenters: &[u64], group: &mut Group) {
+        let heartbeat_interval = self.heartbeat_interval;
+        if self.leader_deadline.take_if(|end| *end <= now).is_some() {
+            log!(
+                info,
+                self.label,
+                "Leader {} is silent and does not accept connections: it is presumed dead",
+                self.leader
+            );
+            group.clear_leader();
+            let rank = self.campaign_rank(consenters);
+            self.leaderless = Some(LeaderlessPeriod {
                 rank,
                 contested_term: None,
                 next_campaign: now + heartbeat_interval.saturating_mul(rank) / 2,
                 end: now + heartbeat_interval.saturating_mul(FAILOVER_HEARTBEATS),
             });
         }
-        let Some(leaderless) = &mut self.failover.leaderless else {
+        let Some(leaderless) = &mut self.leaderless else {
             return;
         };
         if leaderless.end <= now {
-            self.failover.leaderless = None;
+            self.leaderless = None;
         } else if leaderless.next_campaign <= now {
             // The other followers may detect the crash slightly later, so repeat the pre-vote
             // often. Do not restart a real election, because that would discard the votes already
             // granted.
-            let status = self.group.status();
+            let status = group.status();
             if status.role.state == GroupState::Candidate
                 && leaderless.contested_term != Some(status.term)
             {
                 leaderless.next_campaign = now + heartbeat_interval;
             } else {
                 leaderless.next_campaign = now + heartbeat_interval / 8;
-                self.group.campaign();
+                group.campaign();
             }
         }
     }
 
     /// Returns this follower's position in the campaign order, from 0.
-    fn campaign_rank(&self) -> u32 {
-        let ids = self.consenters.ids();
-        let candidates: Vec<u64> = ids
-            .iter()
-            .copied()
-            .filter(|id| *id != self.role.leader)
-            .collect();
-        let Some(position) = candidates.iter().position(|id| *id == self.raft_id) else {
+    fn campaign_rank(&self, consenters: &[u64]) -> u32 {
+        let mut candidates = consenters.to_vec();
+        candidates.retain(|id| *id != self.leader);
+        let Some(position) = candidates.iter().position(|id| *id == self.label.raft_id()) else {
             return 0;
         };
         // Rotate the order by channel name, or one orderer would become the leader of all channels.
-        let first = first_candidate(&self.name, candidates.len()) as usize - 1;
+        let first = first_candidate(self.label.channel(), candidates.len()) as usize - 1;
         u32::try_from((position + candidates.len() - first) % candidates.len()).unwrap_or(0)
     }
 }

@@ -22,8 +22,10 @@ use super::incarnation::{Incarnation, IncarnationError};
 use super::wiring::{ChannelPeers, ChannelReplication};
 use super::{LOG, RegistrarContext};
 use crate::channel::consenters::{Consenters, ConsentersError};
-use crate::channel::core::{ChannelSetup, SetupError};
-use crate::channel::{ChannelCreator, ChannelHandle, ChannelMetrics, ChannelStart, Member, start};
+use crate::channel::{
+    ChannelCreator, ChannelHandle, ChannelMetrics, ChannelSetup, ChannelStart, Member, SetupError,
+    start,
+};
 use crate::cluster::ROTATION_OVERLAP;
 
 /// Maximum size of the entries in one Raft append message, in bytes. Each entry is a block, and a

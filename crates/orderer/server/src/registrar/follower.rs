@@ -17,6 +17,7 @@ use quorate_blockstore::{BlockStore, Ledgers, StoreError, StoredBlock};
 use quorate_fabric::config::{ChannelConfig, CreatedChannel};
 use quorate_orderer_admin::status::Progress;
 use quorate_runtime::Tasks;
+use quorate_runtime::tasks::error_chain;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
@@ -301,7 +302,9 @@ impl FollowerTask {
             Ok(Some(created)) => {
                 let name = created.channel_id.clone();
                 let outcome = creator.create(created).await;
-                outcome.map_err(|reason| format!("cannot create channel {name}: {reason}"))
+                outcome.map_err(|error| {
+                    format!("cannot create channel {name}: {}", error_chain(&error))
+                })
             }
             Err(reason) => Err(reason.to_string()),
         };

@@ -25,7 +25,7 @@ use super::task::{RegistrarRequest, RegistrarTask, STOP_TIMEOUT, erase_channel};
 use super::tracker::Tracker;
 use super::{ChannelRole, LOG, RegistrarError, onboarding};
 use crate::api::participation::RemoveError;
-use crate::channel::ChannelCreator;
+use crate::channel::{ChannelCreator, CreateChannelError};
 
 /// A summary of the validated block in `General.BootstrapFile`.
 #[derive(Debug, Clone)]
@@ -108,21 +108,23 @@ pub(super) struct RegistrarChannelCreator {
 }
 
 impl ChannelCreator for RegistrarChannelCreator {
-    fn create(&self, channel: CreatedChannel) -> BoxFuture<'static, Result<(), String>> {
+    fn create(
+        &self,
+        channel: CreatedChannel,
+    ) -> BoxFuture<'static, Result<(), CreateChannelError>> {
         let (ledgers, requests) = (self.ledgers.clone(), self.requests.clone());
         Box::pin(async move {
             let name = channel.channel_id.clone();
-            let written = try_blocking("write genesis block", move || {
+            let written = blocking("write genesis block", move || {
                 write_genesis_block(&ledgers, &channel)
             });
-            written.await.map_err(|error| error_chain(&error))?;
+            written.await??;
             let (reply, started) = oneshot::channel();
-            let stopping = || "the orderer is stopping".to_owned();
             requests
                 .send(RegistrarRequest::Created(name, reply))
                 .await
-                .map_err(|_| stopping())?;
-            started.await.map_err(|_| stopping())
+                .map_err(|_| CreateChannelError::Stopping)?;
+            started.await.map_err(|_| CreateChannelError::Stopping)
         })
     }
 }

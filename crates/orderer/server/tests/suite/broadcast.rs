@@ -19,10 +19,9 @@ use quorate_fabric::proto::common::{ChannelHeader, HeaderType, Status};
 use quorate_fabric::proto::orderer::BroadcastResponse;
 use quorate_orderer::api::broadcast::{Broadcast, ChannelLookup, Channels, MessageValidator};
 use quorate_orderer::channel::checks::ValidationRules;
-use quorate_orderer::channel::core::ChannelSetup;
 use quorate_orderer::channel::{
-    Ack, BlockFetcher, ChannelHandle, ChannelMetrics, ChannelStart, ForwardError, Member,
-    MembershipStatus, Peers, Transaction, start,
+    Ack, BlockFetcher, ChannelHandle, ChannelMetrics, ChannelSetup, ChannelStart, ForwardError,
+    Member, MembershipStatus, Peers, Transaction, start,
 };
 use quorate_orderer::metrics::OrdererMetrics;
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};

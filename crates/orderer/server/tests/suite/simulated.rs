@@ -27,10 +27,10 @@ use quorate_fabric::proto::etcdraft::{self, BlockMetadata, ConfigMetadata};
 use quorate_fabric::proto::orderer::ConsensusType;
 use quorate_identity::UnixTime;
 use quorate_orderer::channel::checks::{self, MessageKind, UpdateContext, ValidationRules};
-use quorate_orderer::channel::core::{
-    Action, Channel, ChannelSetup, Event, ForwardId, Halt, Now, Ticket, View, applied_index,
+use quorate_orderer::channel::{
+    Ack, Action, Channel, ChannelSetup, Event, ForwardError, ForwardId, Halt, Now, Submission,
+    SubmitError, Ticket, Transaction, View, applied_index,
 };
-use quorate_orderer::channel::{Ack, ForwardError, Submission, SubmitError, Transaction};
 use quorate_runtime::Entropy;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};

@@ -13,19 +13,276 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tracing::debug;
 
-use super::updates::UpdateStage;
-use super::{AcceptedMessage, ELECTION_GRACE_PERIOD, FORWARD_FAILURE_GRACE_PERIOD};
-use crate::channel::core::{Action, Channel, ForwardId, LOG, Ticket};
-use crate::channel::{Ack, ForwardError, Transaction};
+use super::backlog::Backlog;
+use super::updates::UpdateId;
+use super::{AcceptedMessage, Context, OUTCOME_UNKNOWN};
+use crate::channel::Ack;
+use crate::channel::events::{Action, ForwardId, Ticket};
+use crate::channel::label::log;
+use crate::channel::outbox::Outbox;
+use crate::channel::peer::{ForwardError, Transaction};
+
+/// Maximum number of transactions being forwarded to the leader at once. Further submissions wait
+/// in their queue.
+const MAX_FORWARDS: usize = 1024;
+
+/// Maximum number of forwarded messages whose submitters are waiting for the block to commit.
+const MAX_WAITING: usize = 65_536;
+
+/// How long a submitter keeps waiting after an election, in case a message forwarded to the
+/// previous leader appears in a block of the new leader.
+const ELECTION_GRACE_PERIOD: Duration = Duration::from_secs(2);
+
+/// How long a submitter keeps waiting after forwarding failed, in case the same leader did receive
+/// the message and orders it.
+const FORWARD_FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(2);
+
+/// The transactions that this orderer has forwarded and whose outcome it awaits.
+#[derive(Debug, Default)]
+pub(super) struct Forwarder {
+    forwards: BTreeMap<ForwardId, PendingForward>,
+    last_id: u64,
+    waiters: CommitWaiters,
+    /// Whether the leader is assumed not to support term restrictions.
+    leader_ignores_terms: bool,
+    /// No retained message belongs to a term before this one.
+    oldest_retained_term: u64,
+}
 
 #[derive(Debug)]
-pub(super) enum PendingForward {
+enum PendingForward {
     Normal(AcceptedMessage),
     /// A retained message that was forwarded to the leader of the given term.
     Retained(Ticket, u64),
-    Config(u64),
+    Config(UpdateId),
+}
+
+impl Forwarder {
+    pub(super) fn is_idle(&self) -> bool {
+        self.forwards.is_empty() && self.waiters.by_ticket.is_empty()
+    }
+
+    pub(super) fn can_forward(&self) -> bool {
+        self.forwards.len() < MAX_FORWARDS
+    }
+
+    /// Returns whether there is room for both another forward and another waiting submitter.
+    pub(super) fn has_room(&self) -> bool {
+        self.can_forward() && self.waiters.by_ticket.len() < MAX_WAITING
+    }
+
+    pub(super) fn forward(
+        &mut self,
+        message: AcceptedMessage,
+        backlog: &mut Backlog,
+        cx: &mut Context<'_>,
+    ) {
+        let (term, leader) = cx.group.term_and_leader();
+        let waiting_ticket = message.ticket.filter(|_| message.ack == Ack::Committed);
+        let retain = !self.leader_ignores_terms && waiting_ticket.is_some();
+        if retain && leader != cx.leader {
+            // Raft already has a different leader, and the channel is about to process the change.
+            return backlog.retry_later(message);
+        }
+        log!(
+            debug,
+            cx.label,
+            "Forwarding transaction to the leader {}",
+            cx.leader
+        );
+        let transaction = Transaction {
+            validated_at: message.validated_at,
+            term: retain.then_some(term),
+            envelope: message.envelope.encoded().clone(),
+        };
+        let Some(ticket) = waiting_ticket else {
+            return self.send(PendingForward::Normal(message), transaction, cx);
+        };
+        let mut waiter = Waiter {
+            deadline: message.deadline,
+            envelope: transaction.envelope.clone(),
+            retained: None,
+        };
+        let forward = if retain {
+            waiter.retained = Some(Retained {
+                message,
+                term,
+                grace_deadline: None,
+            });
+            PendingForward::Retained(ticket, term)
+        } else {
+            PendingForward::Normal(message)
+        };
+        // Register the waiter now, because the block may arrive before the forwarding result.
+        self.waiters.add(ticket, waiter);
+        self.send(forward, transaction, cx);
+    }
+
+    pub(super) fn forward_update(
+        &mut self,
+        update: UpdateId,
+        transaction: Transaction,
+        cx: &mut Context<'_>,
+    ) {
+        self.send(PendingForward::Config(update), transaction, cx);
+    }
+
+    fn send(&mut self, forward: PendingForward, transaction: Transaction, cx: &mut Context<'_>) {
+        self.last_id += 1;
+        let id = ForwardId(self.last_id);
+        self.forwards.insert(id, forward);
+        cx.outbox.push(Action::Forward {
+            id,
+            to: cx.leader,
+            transaction,
+        });
+    }
+
+    /// Handles the result of a forward. If it failed for a configuration update, returns that
+    /// update.
+    pub(super) fn on_result(
+        &mut self,
+        id: ForwardId,
+        result: Result<(), ForwardError>,
+        backlog: &mut Backlog,
+        cx: &mut Context<'_>,
+    ) -> Option<UpdateId> {
+        match (self.forwards.remove(&id)?, result) {
+            (PendingForward::Normal(message), Ok(())) if message.ack == Ack::Enqueued => {
+                cx.outbox.reply(message.ticket, Ok(()));
+            }
+            // The response is sent when the block commits.
+            (_, Ok(())) => {}
+            (PendingForward::Config(update), Err(reason)) => {
+                log!(
+                    debug,
+                    cx.label,
+                    "Failed to forward the configuration update, will retry: {reason}"
+                );
+                return Some(update);
+            }
+            (PendingForward::Retained(ticket, term), Err(error)) => {
+                // The message may have been committed, or forwarded to another leader.
+                let retained = self.waiters.retained(ticket, term)?;
+                if let ForwardError::Failed(_) = error {
+                    // The leader of `term` may or may not have received the message.
+                    retained.grace_deadline = Some(cx.now.monotonic + FORWARD_FAILURE_GRACE_PERIOD);
+                    return None;
+                }
+                if let ForwardError::Unsupported = error {
+                    // The leader may support term restrictions after all, if its connection was
+                    // merely new, so the next tick resets this flag.
+                    self.leader_ignores_terms = true;
+                }
+                let message = self.waiters.remove(ticket)?.retained?.message;
+                self.on_failure(message, error, backlog, cx);
+            }
+            (PendingForward::Normal(message), Err(error)) => {
+                if let Some(ticket) = message.ticket {
+                    self.waiters.remove(ticket);
+                }
+                self.on_failure(message, error, backlog, cx);
+            }
+        }
+        None
+    }
+
+    fn on_failure(
+        &mut self,
+        mut message: AcceptedMessage,
+        error: ForwardError,
+        backlog: &mut Backlog,
+        cx: &mut Context<'_>,
+    ) {
+        match error {
+            // Nothing was sent. The leader may not validate forwarded messages, so validate here.
+            ForwardError::Unsupported => {
+                if message.revalidate(cx) {
+                    self.forward(message, backlog, cx);
+                }
+            }
+            ForwardError::Rejected(rejection) => {
+                cx.outbox.reply(message.ticket, Err(rejection.into()));
+            }
+            ForwardError::Failed(reason) if message.ticket.is_some() => {
+                cx.outbox.reply_unavailable(message.ticket, &reason);
+            }
+            // This orderer acknowledged the message while it was the leader, so it must retry. Wait
+            // for the next tick, or a dead leader would cause a busy loop.
+            ForwardError::Failed(_) => backlog.retry_later(message),
+        }
+    }
+
+    /// Responds to the submitters whose messages are among the `envelopes` of a committed block.
+    pub(super) fn on_block_committed(&mut self, envelopes: &[Bytes], outbox: &mut Outbox) {
+        if self.waiters.by_ticket.is_empty() {
+            return;
+        }
+        let committed = envelopes
+            .iter()
+            .filter_map(|envelope| self.waiters.take_ticket(envelope));
+        outbox.reply(committed, Ok(()));
+    }
+
+    /// Queues the retained messages that were forwarded before `term` for a retry, oldest first.
+    pub(super) fn retry_before(&mut self, term: u64, backlog: &mut Backlog) {
+        if term <= self.oldest_retained_term {
+            return;
+        }
+        self.oldest_retained_term = term;
+        let lost = self.waiters.remove_if(|waiter| {
+            waiter
+                .retained
+                .as_ref()
+                .is_some_and(|retained| retained.term < term)
+        });
+        backlog.retry(lost.filter_map(|(_, waiter)| Some(waiter.retained?.message)));
+    }
+
+    /// Shortens the wait for messages that are not retained, after a new leader was elected.
+    ///
+    /// Most messages forwarded to the previous leader were lost with it. A previous leader that is
+    /// still running passes them on at once. So the submitters get an unknown outcome soon, rather
+    /// than after [`ORDERING_TIMEOUT`](super::ORDERING_TIMEOUT).
+    pub(super) fn on_leader_elected(&mut self, now: Duration) {
+        self.leader_ignores_terms = false;
+        for waiter in self.waiters.by_ticket.values_mut() {
+            if waiter.retained.is_none() {
+                waiter.deadline = waiter.deadline.min(now + ELECTION_GRACE_PERIOD);
+            }
+        }
+    }
+
+    /// Reports an unknown outcome to the submitters that have timed out, oldest first.
+    pub(super) fn tick(&mut self, cx: &mut Context<'_>) {
+        self.leader_ignores_terms = false;
+        let now = cx.now.monotonic;
+        let (term, leader) = cx.group.term_and_leader();
+        let expired = self.waiters.remove_if(|waiter| {
+            // Without a leader, or in a later term, the message can still be retried.
+            let grace_expired = waiter.retained.as_ref().is_some_and(|retained| {
+                let passed = retained
+                    .grace_deadline
+                    .is_some_and(|deadline| deadline <= now);
+                passed && retained.term == term && leader != 0
+            });
+            grace_expired || waiter.deadline <= now
+        });
+        cx.outbox
+            .reply_unavailable(expired.map(|(ticket, _)| ticket), OUTCOME_UNKNOWN);
+    }
+
+    /// Drops all forwards and returns the tickets of their submitters.
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = Ticket> {
+        let forwards = std::mem::take(&mut self.forwards).into_values();
+        let enqueued = forwards.filter_map(|forward| match forward {
+            PendingForward::Normal(message) if message.ack == Ack::Enqueued => message.ticket,
+            // The other submitters wait for a commit.
+            _ => None,
+        });
+        enqueued.chain(std::mem::take(&mut self.waiters).by_ticket.into_keys())
+    }
 }
 
 /// A submitter that is waiting for its message to appear in a block.
@@ -40,61 +297,38 @@ struct Waiter {
 /// forwarded again.
 #[derive(Debug)]
 struct Retained {
-    item: AcceptedMessage,
+    message: AcceptedMessage,
     term: u64,
     /// Set when forwarding failed: the time until which the message may still appear in a block.
     grace_deadline: Option<Duration>,
 }
 
 /// The submitters of forwarded messages that are waiting for a commit.
-#[derive(Debug)]
-pub(super) struct CommitWaiters {
-    tickets: BTreeMap<Ticket, Waiter>,
+#[derive(Debug, Default)]
+struct CommitWaiters {
+    by_ticket: BTreeMap<Ticket, Waiter>,
     // Never iterate over this map, because hash order would make the state machine
     // non-deterministic.
     by_envelope: HashMap<Bytes, VecDeque<Ticket>>,
-    /// Whether the leader is assumed to enforce term restrictions.
-    pub(super) leader_enforces_terms: bool,
-    /// No retained message belongs to a term before this one.
-    term: u64,
-}
-
-impl Default for CommitWaiters {
-    fn default() -> Self {
-        Self {
-            tickets: BTreeMap::new(),
-            by_envelope: HashMap::new(),
-            leader_enforces_terms: true,
-            term: 0,
-        }
-    }
 }
 
 impl CommitWaiters {
-    pub(super) fn len(&self) -> usize {
-        self.tickets.len()
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.tickets.is_empty()
-    }
-
     fn add(&mut self, ticket: Ticket, waiter: Waiter) {
         self.by_envelope
             .entry(waiter.envelope.clone())
             .or_default()
             .push_back(ticket);
-        self.tickets.insert(ticket, waiter);
+        self.by_ticket.insert(ticket, waiter);
     }
 
-    pub(super) fn take_ticket(&mut self, envelope: &Bytes) -> Option<Ticket> {
+    fn take_ticket(&mut self, envelope: &Bytes) -> Option<Ticket> {
         let ticket = *self.by_envelope.get(envelope)?.front()?;
         self.remove(ticket);
         Some(ticket)
     }
 
     fn remove(&mut self, ticket: Ticket) -> Option<Waiter> {
-        let waiter = self.tickets.remove(&ticket)?;
+        let waiter = self.by_ticket.remove(&ticket)?;
         if let Some(queue) = self.by_envelope.get_mut(&waiter.envelope) {
             queue.retain(|waiting| *waiting != ticket);
             if queue.is_empty() {
@@ -104,248 +338,24 @@ impl CommitWaiters {
         Some(waiter)
     }
 
+    /// Removes and returns the waiters that match `predicate`, oldest first.
+    fn remove_if(
+        &mut self,
+        predicate: impl Fn(&Waiter) -> bool,
+    ) -> std::vec::IntoIter<(Ticket, Waiter)> {
+        let matching = self
+            .by_ticket
+            .iter()
+            .filter(|(_, waiter)| predicate(waiter));
+        let tickets: Vec<Ticket> = matching.map(|(ticket, _)| *ticket).collect();
+        let remove = |ticket| Some((ticket, self.remove(ticket)?));
+        let removed: Vec<_> = tickets.into_iter().filter_map(remove).collect();
+        removed.into_iter()
+    }
+
     /// Returns the retained message with this ticket, if it was forwarded in `term`.
     fn retained(&mut self, ticket: Ticket, term: u64) -> Option<&mut Retained> {
-        let retained = self.tickets.get_mut(&ticket)?.retained.as_mut()?;
+        let retained = self.by_ticket.get_mut(&ticket)?.retained.as_mut()?;
         (retained.term == term).then_some(retained)
-    }
-
-    /// Removes and returns the retained messages that were forwarded before `term`, oldest first.
-    fn take_retained_before(&mut self, term: u64) -> Vec<AcceptedMessage> {
-        if term <= self.term {
-            return Vec::new();
-        }
-        self.term = term;
-        let is_earlier = |waiter: &Waiter| {
-            waiter
-                .retained
-                .as_ref()
-                .is_some_and(|retained| retained.term < term)
-        };
-        let tickets: Vec<Ticket> = self
-            .tickets
-            .iter()
-            .filter(|(_, waiter)| is_earlier(waiter))
-            .map(|(ticket, _)| *ticket)
-            .collect();
-        let waiters = tickets.into_iter().filter_map(|ticket| self.remove(ticket));
-        waiters
-            .filter_map(|waiter| Some(waiter.retained?.item))
-            .collect()
-    }
-
-    /// Limits the deadlines of all messages that are not retained to `latest`.
-    fn cap_deadlines(&mut self, latest: Duration) {
-        for waiter in self.tickets.values_mut() {
-            if waiter.retained.is_none() {
-                waiter.deadline = latest.min(waiter.deadline);
-            }
-        }
-    }
-
-    /// Removes and returns the tickets that have timed out, oldest first, given the current term
-    /// and leader.
-    pub(super) fn take_expired(
-        &mut self,
-        now: Duration,
-        (term, leader): (u64, u64),
-    ) -> Vec<Ticket> {
-        let is_expired = |waiter: &Waiter| {
-            // Without a leader, or in a later term, the message can still be retried.
-            let grace_expired = waiter.retained.as_ref().is_some_and(|retained| {
-                let passed = retained
-                    .grace_deadline
-                    .is_some_and(|deadline| deadline <= now);
-                passed && retained.term == term && leader != 0
-            });
-            grace_expired || waiter.deadline <= now
-        };
-        let expired: Vec<Ticket> = self
-            .tickets
-            .iter()
-            .filter(|(_, waiter)| is_expired(waiter))
-            .map(|(ticket, _)| *ticket)
-            .collect();
-        for ticket in &expired {
-            self.remove(*ticket);
-        }
-        expired
-    }
-
-    pub(super) fn into_tickets(self) -> impl Iterator<Item = Ticket> {
-        self.tickets.into_keys()
-    }
-}
-
-impl Channel {
-    pub(super) fn register_forward(&mut self, forwarding: PendingForward) -> ForwardId {
-        self.ordering.next_forward += 1;
-        let id = ForwardId(self.ordering.next_forward);
-        self.ordering.forwards.insert(id, forwarding);
-        id
-    }
-
-    pub(super) fn forward(&mut self, item: AcceptedMessage) {
-        let (term, leader) = self.group.term_and_leader();
-        let waiting_ticket = item.ticket.filter(|_| item.ack == Ack::Committed);
-        let retain = self.ordering.waiting.leader_enforces_terms && waiting_ticket.is_some();
-        if retain && leader != self.role.leader {
-            // Raft already has a different leader, and the channel is about to process the change.
-            self.ordering.retries.push_back(item);
-            self.ordering.retries_paused = true;
-            return;
-        }
-        debug!(target: LOG, channel = %self.name, node = self.raft_id,
-            "Forwarding transaction to the leader {}", self.role.leader);
-        let transaction = Transaction {
-            validated_at: item.validated_at,
-            term: retain.then_some(term),
-            envelope: item.envelope.encoded().clone(),
-        };
-        let forwarding = match waiting_ticket {
-            // Register the waiter before sending, because the block may arrive before the
-            // forwarding result.
-            Some(ticket) => {
-                let (deadline, envelope) = (item.deadline, transaction.envelope.clone());
-                let (retained, forwarding) = if retain {
-                    let retained = Retained {
-                        item,
-                        term,
-                        grace_deadline: None,
-                    };
-                    (Some(retained), PendingForward::Retained(ticket, term))
-                } else {
-                    (None, PendingForward::Normal(item))
-                };
-                let waiter = Waiter {
-                    deadline,
-                    envelope,
-                    retained,
-                };
-                self.ordering.waiting.add(ticket, waiter);
-                forwarding
-            }
-            None => PendingForward::Normal(item),
-        };
-        let id = self.register_forward(forwarding);
-        self.pending_actions.push(Action::Forward {
-            id,
-            to: self.role.leader,
-            transaction,
-        });
-    }
-
-    pub(in crate::channel) fn on_forward_result(
-        &mut self,
-        id: ForwardId,
-        result: Result<(), ForwardError>,
-    ) {
-        let Some(forwarding) = self.ordering.forwards.remove(&id) else {
-            return;
-        };
-        match (forwarding, result) {
-            // The response is sent when the block commits. If no block appears, the message is
-            // forwarded again.
-            (PendingForward::Config(_) | PendingForward::Retained(..), Ok(())) => {}
-            (PendingForward::Config(key), Err(reason)) => {
-                debug!(target: LOG, channel = %self.name, node = self.raft_id,
-                    "Failed to forward the configuration update, will retry: {reason}");
-                let retry_at = self.now.monotonic;
-                for update in &mut self.ordering.updates {
-                    if update.key == key && matches!(update.stage, UpdateStage::Forwarded(_)) {
-                        update.stage = UpdateStage::Forwarded(retry_at);
-                    }
-                }
-            }
-            (PendingForward::Retained(ticket, term), Err(error)) => {
-                self.on_retained_forward_failed(ticket, term, error)
-            }
-            (PendingForward::Normal(item), Ok(())) => {
-                if item.ack == Ack::Enqueued {
-                    self.reply(item.ticket, Ok(()));
-                }
-            }
-            (PendingForward::Normal(mut item), Err(error)) => {
-                if let Some(ticket) = item.ticket {
-                    self.ordering.waiting.remove(ticket);
-                }
-                match error {
-                    // The current leader does not validate forwarded messages, so validate here.
-                    ForwardError::Unsupported => {
-                        if self.revalidate(&mut item) {
-                            self.forward(item);
-                        }
-                    }
-                    ForwardError::Rejected(rejection) => {
-                        self.reply(item.ticket, Err(rejection.into()));
-                    }
-                    ForwardError::Failed(reason) if item.ticket.is_some() => {
-                        self.reply_unavailable(item.ticket, &reason);
-                    }
-                    ForwardError::Failed(_) => {
-                        // This orderer acknowledged the message while it was the leader, so it must
-                        // retry. Wait for the next tick, or a dead leader would cause a busy loop.
-                        self.ordering.retries.push_back(item);
-                        self.ordering.retries_paused = true;
-                    }
-                }
-            }
-        }
-    }
-
-    /// Handles a failure to forward a retained message. The leader of `term` may or may not have
-    /// received the message.
-    fn on_retained_forward_failed(&mut self, ticket: Ticket, term: u64, error: ForwardError) {
-        let Some(retained) = self.ordering.waiting.retained(ticket, term) else {
-            // The message has been committed, or forwarded to another leader.
-            return;
-        };
-        if let ForwardError::Failed(_) = error {
-            retained.grace_deadline = Some(self.now.monotonic + FORWARD_FAILURE_GRACE_PERIOD);
-            return;
-        }
-        let waiter = self.ordering.waiting.remove(ticket);
-        let Some(Retained { mut item, .. }) = waiter.and_then(|waiter| waiter.retained) else {
-            return;
-        };
-        if let ForwardError::Rejected(rejection) = error {
-            self.reply(item.ticket, Err(rejection.into()));
-            return;
-        }
-        // Nothing was sent. The leader may support term restrictions after all, if its connection
-        // was merely new, so the next tick resets this flag.
-        self.ordering.waiting.leader_enforces_terms = false;
-        if self.revalidate(&mut item) {
-            self.forward(item);
-        }
-    }
-
-    /// Queues for a retry all retained messages and own proposals of earlier terms. The log has
-    /// reached a later term without them, so they can no longer commit.
-    pub(super) fn requeue_uncommitted(&mut self) {
-        // During a catch-up, the messages may be in blocks that are not fetched yet.
-        if self.catch_up.is_some() {
-            return;
-        }
-        let ordering = &mut self.ordering;
-        while let Some(block) = ordering
-            .in_flight
-            .pop_front_if(|block| block.term < ordering.applied_term)
-        {
-            ordering.retries.extend(block.items);
-        }
-        let lost = ordering.waiting.take_retained_before(ordering.applied_term);
-        ordering.retries.extend(lost);
-    }
-
-    /// Shortens the wait for messages that are not retained, after a new leader was elected.
-    ///
-    /// Most messages forwarded to the previous leader were lost with it. A previous leader that is
-    /// still running passes them on at once. So the submitters get an unknown outcome soon, rather
-    /// than after [`ORDERING_TIMEOUT`](super::ORDERING_TIMEOUT).
-    pub(in crate::channel) fn shorten_waits_after_election(&mut self) {
-        let latest = self.now.monotonic + ELECTION_GRACE_PERIOD;
-        self.ordering.waiting.cap_deadlines(latest);
-        self.ordering.waiting.leader_enforces_terms = true;
     }
 }

@@ -4,25 +4,57 @@
 //! leader transfers leadership before ordering an update that removes it or rotates its
 //! certificate.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_consensus::MembershipChange;
 use quorate_fabric::envelope::RawEnvelope;
-use tracing::{debug, info, warn};
 
-use super::forwarding::PendingForward;
-use super::{MAX_CONFIG_UPDATES, MAX_FORWARDS, ORDERING_TIMEOUT};
+use super::{Context, ORDERING_TIMEOUT, OUTCOME_UNKNOWN};
 use crate::channel::checks::{self, Rejection};
-use crate::channel::core::{Action, Channel, LOG, Ticket};
-use crate::channel::{Submission, Transaction, consenters};
+use crate::channel::events::Ticket;
+use crate::channel::label::log;
+use crate::channel::outbox::Outbox;
+use crate::channel::peer::Transaction;
+use crate::channel::{Submission, consenters};
+
+/// Maximum number of configuration updates waiting for their block to commit.
+const MAX_CONFIG_UPDATES: usize = 32;
 
 /// How many election timeouts a leader spends on transferring leadership before it orders its own
 /// removal or rotation itself.
 const TRANSFER_ELECTION_TIMEOUTS: u32 = 3;
 
+/// Identifies a pending update. IDs increase in arrival order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct UpdateId(u64);
+
+/// The configuration updates whose submitters wait for a block.
+#[derive(Debug, Default)]
+pub(super) struct ConfigUpdates {
+    pending: BTreeMap<UpdateId, PendingUpdate>,
+    last_id: u64,
+    transfer: Option<LeadershipTransfer>,
+}
+
+#[derive(Debug)]
+struct PendingUpdate {
+    envelope: RawEnvelope,
+    validated_at: Option<u64>,
+    /// The bytes that identify the update, regardless of which orderer wrapped it in a `CONFIG`
+    /// envelope.
+    update: Vec<u8>,
+    /// The submitters to respond to. There are several if other orderers forwarded the same update.
+    tickets: Vec<Ticket>,
+    deadline: Duration,
+    stage: Stage,
+    /// Whether the leadership transfer timed out, so that this leader orders the update itself.
+    skip_transfer: bool,
+}
+
 /// The progress of a pending configuration update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum UpdateStage {
+enum Stage {
     /// The update is waiting to be proposed or forwarded.
     Queued,
     /// The update was forwarded to the leader, and is forwarded again at the given time.
@@ -35,326 +67,250 @@ pub(super) enum UpdateStage {
 }
 
 #[derive(Debug)]
-pub(super) struct PendingUpdate {
-    pub(super) key: u64,
-    pub(super) envelope: RawEnvelope,
-    pub(super) validated_at: Option<u64>,
-    /// The bytes that identify the update, regardless of which orderer wrapped it in a `CONFIG`
-    /// envelope.
-    pub(super) update: Vec<u8>,
-    /// The submitters to respond to. There are several if other orderers forwarded the same update.
-    pub(super) tickets: Vec<Ticket>,
-    pub(super) deadline: Duration,
-    pub(super) stage: UpdateStage,
-    /// Whether the leadership transfer timed out, so that this leader orders the update itself.
-    pub(super) skip_transfer: bool,
+struct LeadershipTransfer {
+    update: UpdateId,
+    deadline: Duration,
+    next_attempt: Duration,
+    tried: Vec<u64>,
 }
 
-#[derive(Debug)]
-pub(super) struct LeadershipTransfer {
-    pub(super) update: u64,
-    pub(super) deadline: Duration,
-    pub(super) next_attempt: Duration,
-    pub(super) tried: Vec<u64>,
-}
+impl ConfigUpdates {
+    pub(super) fn is_empty(&self) -> bool {
+        self.pending.is_empty()
+    }
 
-impl Channel {
-    pub(super) fn accept_update(&mut self, ticket: Ticket, submission: Submission) {
+    /// Returns whether this leader is transferring leadership before an update.
+    pub(super) fn is_transferring(&self) -> bool {
+        self.transfer.is_some()
+    }
+
+    pub(super) fn accept(&mut self, ticket: Ticket, submission: Submission, cx: &mut Context<'_>) {
         let update = match checks::extract_config(&submission.envelope) {
             Ok(config) => consenters::last_update(&config).0,
-            Err(rejection) => return self.reply(Some(ticket), Err(rejection.into())),
+            Err(rejection) => return cx.outbox.reply([ticket], Err(rejection.into())),
         };
         // A follower forwards the same update repeatedly until its block commits.
-        if let Some(existing) = self.ordering.updates.iter_mut().find(|existing| {
+        if let Some(existing) = self.pending.values_mut().find(|existing| {
             existing.update == update && existing.tickets.len() < MAX_CONFIG_UPDATES
         }) {
-            existing.tickets.push(ticket);
-            return;
+            return existing.tickets.push(ticket);
         }
-        if self.ordering.updates.len() >= MAX_CONFIG_UPDATES {
-            self.reply_unavailable(
-                Some(ticket),
+        if self.pending.len() >= MAX_CONFIG_UPDATES {
+            return cx.outbox.reply_unavailable(
+                [ticket],
                 "too many configuration updates are pending: retry when some are committed",
             );
-            return;
         }
-        self.ordering.next_update += 1;
-        self.ordering.updates.push(PendingUpdate {
-            key: self.ordering.next_update,
+        self.last_id += 1;
+        let pending = PendingUpdate {
             envelope: submission.envelope,
             validated_at: submission.validated_at,
             update,
             tickets: vec![ticket],
-            deadline: self.now.monotonic + ORDERING_TIMEOUT,
-            stage: UpdateStage::Queued,
+            deadline: cx.now.monotonic + ORDERING_TIMEOUT,
+            stage: Stage::Queued,
             skip_transfer: false,
-        });
+        };
+        self.pending.insert(UpdateId(self.last_id), pending);
     }
 
-    /// Revalidates the update at `index` if the configuration has changed. Returns `false` if the
-    /// update was rejected and removed.
-    fn revalidate_update(&mut self, index: usize) -> bool {
-        let sequence = self.config.sequence();
-        let Some(update) = self.ordering.updates.get_mut(index) else {
-            return false;
-        };
-        // Creating a channel does not advance the system channel's configuration sequence, so check
-        // for duplicates every time.
-        if let Some(rejection) =
-            checks::duplicate_creation_rejection(&update.envelope, &self.channels)
+    /// Returns the oldest queued update that is valid under the current configuration, and rejects
+    /// the invalid updates before it. The update stays queued.
+    pub(super) fn next_queued(&mut self, cx: &mut Context<'_>) -> Option<(UpdateId, Transaction)> {
+        loop {
+            let mut pending = self.pending.iter_mut();
+            let (&id, update) = pending.find(|(_, update)| update.stage == Stage::Queued)?;
+            let Err(rejection) = update.revalidate(cx) else {
+                let transaction = Transaction {
+                    validated_at: update.validated_at,
+                    term: None,
+                    envelope: update.envelope.encoded().clone(),
+                };
+                return Some((id, transaction));
+            };
+            log!(
+                warn,
+                cx.label,
+                "Failed to order message: bad config message: {rejection}"
+            );
+            cx.counters.proposal_failures += 1;
+            cx.outbox
+                .reply(self.pending.remove(&id)?.tickets, Err(rejection.into()));
+        }
+    }
+
+    pub(super) fn mark_proposed(&mut self, id: UpdateId) {
+        self.set_stage(id, Stage::InFlight);
+    }
+
+    /// Records that an update was forwarded. Unless it commits, it is queued again at `retry_at`.
+    pub(super) fn mark_forwarded(&mut self, id: UpdateId, retry_at: Duration) {
+        self.set_stage(id, Stage::Forwarded(retry_at));
+    }
+
+    fn set_stage(&mut self, id: UpdateId, stage: Stage) {
+        if let Some(update) = self.pending.get_mut(&id) {
+            update.stage = stage;
+        }
+    }
+
+    /// Queues a forwarded update again at the next tick.
+    pub(super) fn on_forward_failed(&mut self, id: UpdateId, now: Duration) {
+        if let Some(update) = self.pending.get_mut(&id)
+            && let Stage::Forwarded(retry_at) = &mut update.stage
         {
-            self.reject_update(index, &rejection);
-            return false;
+            *retry_at = now;
         }
-        match update.validated_at {
-            Some(validated_at) if validated_at >= sequence => return true,
-            Some(validated_at) => {
-                warn!(target: LOG, channel = %self.name, node = self.raft_id,
-                    "Config message was validated against {validated_at}, although current config seq has advanced ({sequence})");
-            }
-            None => {}
-        }
-        let context = checks::UpdateContext {
-            config: &self.config,
-            consenters: self.consenters.ids(),
-            active: self.activity.active(),
-            signer: self.signer.as_ref(),
-            entropy: &self.entropy,
-        };
-        match checks::revalidate_config(&context, &update.envelope, &self.rules, self.now.wall) {
-            Ok(envelope) => {
-                update.envelope = envelope;
-                update.validated_at = Some(sequence);
-                true
-            }
-            Err(rejection) => {
-                self.reject_update(index, &rejection);
-                false
+    }
+
+    pub(super) fn requeue_forwarded(&mut self) {
+        self.requeue_if(|stage| matches!(stage, Stage::Forwarded(_)));
+    }
+
+    /// Ends any leadership transfer, and queues all updates for the next leader.
+    pub(super) fn stop_leading(&mut self) {
+        self.transfer = None;
+        self.requeue_if(|_| true);
+    }
+
+    fn requeue_if(&mut self, predicate: impl Fn(Stage) -> bool) {
+        for update in self.pending.values_mut() {
+            if predicate(update.stage) {
+                update.stage = Stage::Queued;
             }
         }
     }
 
-    fn reject_update(&mut self, index: usize, rejection: &Rejection) {
-        warn!(target: LOG, channel = %self.name, node = self.raft_id,
-            "Failed to order message: bad config message: {rejection}");
-        self.gauges.proposal_failures += 1;
-        let update = self.ordering.updates.remove(index);
-        for ticket in update.tickets {
-            self.reply(Some(ticket), Err(rejection.clone().into()));
-        }
-    }
-
-    fn queued_update(&self) -> Option<usize> {
-        self.ordering
-            .updates
-            .iter()
-            .position(|update| update.stage == UpdateStage::Queued)
-    }
-
-    pub(super) fn order_updates(&mut self) {
-        while self.can_order() {
-            let Some(index) = self.queued_update() else {
-                return;
-            };
-            if !self.revalidate_update(index) {
-                continue;
-            }
-            if self.transfer_before_update(index) {
-                return;
-            }
-            self.cut();
-            if !self.can_order() {
-                // The batch that was just cut reached `MaxInflightBlocks`.
-                return;
-            }
-            let Some(update) = self.ordering.updates.get(index) else {
-                return;
-            };
-            let envelope = update.envelope.encoded().clone();
-            if self.propose(vec![envelope], Vec::new()).is_some() {
-                return;
-            }
-            if let Some(update) = self.ordering.updates.get_mut(index) {
-                update.stage = UpdateStage::InFlight;
-            }
-            if let Some(leading) = &mut self.ordering.leading {
-                leading.config_in_flight = true;
-            }
-            debug!(target: LOG, channel = %self.name, node = self.raft_id,
-                "Received config transaction, pause accepting transaction till it is committed");
-        }
-    }
-
-    /// Starts a leadership transfer if the update at `index` removes this leader or rotates its
-    /// certificate. Returns whether a transfer started.
-    fn transfer_before_update(&mut self, index: usize) -> bool {
-        let Some(update) = self.ordering.updates.get(index) else {
-            return false;
-        };
-        if update.skip_transfer {
-            return false;
-        }
-        let Ok(config) = checks::config_envelope(&update.envelope) else {
-            return false;
-        };
-        let Some(change) = checks::consensus_metadata(&config)
-            .and_then(|metadata| self.consenters.change(&metadata).ok())
-        else {
-            return false;
-        };
-        let rotated = change.rotated == Some(self.raft_id);
-        let removed = change.membership == Some(MembershipChange::Remove(self.raft_id));
-        if !rotated && !removed {
-            return false;
-        }
-        let key = update.key;
-        let Some(transferee) = self.pick_transferee(&[]) else {
-            return false;
-        };
-        if rotated {
-            info!(target: LOG, channel = %self.name, node = self.raft_id,
-                "Detected certificate rotation of our node");
-        } else {
-            info!(target: LOG, channel = %self.name, node = self.raft_id,
-                "Detected eviction of ourselves from the configuration");
-        }
-        // Propose the messages that arrived before the update while still leading.
-        self.cut();
-        let now = self.now.monotonic;
-        let election_timeout = self.election_timeout();
-        if let Some(update) = self.ordering.updates.get_mut(index) {
-            update.stage = UpdateStage::AwaitingTransfer;
-        }
-        if let Some(leading) = &mut self.ordering.leading {
-            leading.handover = Some(LeadershipTransfer {
-                update: key,
-                deadline: now + election_timeout.saturating_mul(TRANSFER_ELECTION_TIMEOUTS),
-                next_attempt: now + election_timeout,
-                tried: vec![transferee],
-            });
-        }
-        info!(target: LOG, channel = %self.name, node = self.raft_id,
-            "Transferring leadership to {transferee}");
-        self.group.transfer_leader(transferee);
-        true
-    }
-
-    /// Picks the best member for a leadership transfer, excluding `tried`. Prefers active members,
-    /// then the longest replicated log.
-    pub(in crate::channel) fn pick_transferee(&self, tried: &[u64]) -> Option<u64> {
-        let status = self.group.status();
-        status
-            .members
-            .iter()
-            .filter(|member| member.id != self.raft_id && !tried.contains(&member.id))
-            .max_by_key(|member| {
-                (
-                    member.recent_active || self.activity.active().contains(&member.id),
-                    member.matched,
-                    std::cmp::Reverse(member.id),
-                )
-            })
-            .map(|member| member.id)
-    }
-
-    pub(super) fn forward_updates(&mut self) {
-        while self.ordering.forwards.len() < MAX_FORWARDS {
-            let Some(index) = self.queued_update() else {
-                return;
-            };
-            if !self.revalidate_update(index) {
-                continue;
-            }
-            let retry_at = self.now.monotonic + self.election_timeout();
-            let to = self.role.leader;
-            let Some(update) = self.ordering.updates.get_mut(index) else {
-                return;
-            };
-            update.stage = UpdateStage::Forwarded(retry_at);
-            let key = update.key;
-            let transaction = Transaction {
-                validated_at: update.validated_at,
-                term: None,
-                envelope: update.envelope.encoded().clone(),
-            };
-            let id = self.register_forward(PendingForward::Config(key));
-            self.pending_actions.push(Action::Forward {
-                id,
-                to,
-                transaction,
-            });
-        }
-    }
-
-    /// Responds to the submitters of a configuration update whose block has committed.
-    pub(in crate::channel) fn on_update_committed(&mut self, update: &[u8]) {
-        if let Some(leading) = &mut self.ordering.leading {
-            leading.config_in_flight = false;
-        }
-        let mut tickets = Vec::new();
-        self.ordering.updates.retain_mut(|pending| {
-            let done = pending.update == update;
-            if done {
-                tickets.append(&mut pending.tickets);
-            }
-            !done
-        });
-        for ticket in tickets {
-            self.reply(Some(ticket), Ok(()));
-        }
+    /// Responds to the submitters of an update whose block has committed.
+    pub(super) fn on_committed(&mut self, update: &[u8], outbox: &mut Outbox) {
+        outbox.reply(self.remove_if(|pending| pending.update == update), Ok(()));
         // The other pending updates may now be invalid. Requeue them so that their submitters learn
         // this now, not at the next forwarding attempt.
-        for pending in &mut self.ordering.updates {
-            if matches!(pending.stage, UpdateStage::Forwarded(_)) {
-                pending.stage = UpdateStage::Queued;
+        self.requeue_forwarded();
+    }
+
+    /// Returns the consenter that should take over before update `id` is ordered, if the update
+    /// removes this leader or rotates its certificate.
+    pub(super) fn required_transferee(&self, id: UpdateId, cx: &Context<'_>) -> Option<u64> {
+        let update = self
+            .pending
+            .get(&id)
+            .filter(|update| !update.skip_transfer)?;
+        let config = checks::config_envelope(&update.envelope).ok()?;
+        let metadata = checks::consensus_metadata(&config)?;
+        let change = cx.chain.consenters().change(&metadata).ok()?;
+        let rotated = change.rotated == Some(cx.label.raft_id());
+        let removed = change.membership == Some(MembershipChange::Remove(cx.label.raft_id()));
+        if !rotated && !removed {
+            return None;
+        }
+        let transferee = cx.activity.pick_transferee(&cx.group.status(), &[])?;
+        if rotated {
+            log!(info, cx.label, "Detected certificate rotation of our node");
+        } else {
+            log!(
+                info,
+                cx.label,
+                "Detected eviction of ourselves from the configuration"
+            );
+        }
+        Some(transferee)
+    }
+
+    /// Transfers leadership to `transferee`, and holds update `id` back meanwhile.
+    pub(super) fn start_transfer(&mut self, id: UpdateId, transferee: u64, cx: &mut Context<'_>) {
+        let (now, election_timeout) = (cx.now.monotonic, cx.chain.timing().election_timeout());
+        self.set_stage(id, Stage::AwaitingTransfer);
+        self.transfer = Some(LeadershipTransfer {
+            update: id,
+            deadline: now + election_timeout.saturating_mul(TRANSFER_ELECTION_TIMEOUTS),
+            next_attempt: now + election_timeout,
+            tried: vec![transferee],
+        });
+        log!(info, cx.label, "Transferring leadership to {transferee}");
+        cx.group.transfer_leader(transferee);
+    }
+
+    /// Continues the leadership transfer, queues forwarded updates again, and reports an unknown
+    /// outcome for updates that have timed out.
+    pub(super) fn tick(&mut self, cx: &mut Context<'_>) {
+        let now = cx.now.monotonic;
+        self.continue_transfer(cx);
+        self.requeue_if(|stage| matches!(stage, Stage::Forwarded(retry_at) if retry_at <= now));
+        let expired =
+            self.remove_if(|update| update.deadline <= now && update.stage != Stage::InFlight);
+        cx.outbox.reply_unavailable(expired, OUTCOME_UNKNOWN);
+        self.transfer
+            .take_if(|transfer| !self.pending.contains_key(&transfer.update));
+    }
+
+    fn continue_transfer(&mut self, cx: &mut Context<'_>) {
+        let now = cx.now.monotonic;
+        if let Some(transfer) = self.transfer.take_if(|transfer| transfer.deadline <= now) {
+            log!(
+                warn,
+                cx.label,
+                "No consenter took over leadership, so this leader orders the update that \
+                 removes it"
+            );
+            if let Some(update) = self.pending.get_mut(&transfer.update) {
+                update.skip_transfer = true;
+                update.stage = Stage::Queued;
+            }
+        } else if let Some(transfer) = &mut self.transfer
+            && transfer.next_attempt <= now
+        {
+            transfer.next_attempt = now + cx.chain.timing().election_timeout();
+            let status = cx.group.status();
+            let untried = cx.activity.pick_transferee(&status, &transfer.tried);
+            if let Some(next) = untried.or_else(|| cx.activity.pick_transferee(&status, &[])) {
+                transfer.tried.push(next);
+                cx.group.transfer_leader(next);
             }
         }
     }
 
-    pub(super) fn transfer_tick(&mut self) {
-        let now = self.now.monotonic;
-        let Some(handover) = self
-            .ordering
-            .leading
-            .as_ref()
-            .and_then(|leading| leading.handover.as_ref())
-        else {
-            return;
-        };
-        let key = handover.update;
-        if now >= handover.deadline {
-            warn!(target: LOG, channel = %self.name, node = self.raft_id,
-                "No consenter took over leadership, so this leader orders the update that \
-                 removes it");
-            if let Some(leading) = &mut self.ordering.leading {
-                leading.handover = None;
+    /// Drops all updates and returns their tickets.
+    pub(super) fn drain(&mut self) -> Vec<Ticket> {
+        self.remove_if(|_| true)
+    }
+
+    /// Removes the updates that match `predicate` and returns their tickets, oldest update first.
+    fn remove_if(&mut self, predicate: impl Fn(&PendingUpdate) -> bool) -> Vec<Ticket> {
+        let mut tickets = Vec::new();
+        self.pending.retain(|_, update| {
+            let matches = predicate(update);
+            if matches {
+                tickets.append(&mut update.tickets);
             }
-            if let Some(update) = self
-                .ordering
-                .updates
-                .iter_mut()
-                .find(|update| update.key == key)
-            {
-                update.skip_transfer = true;
-                update.stage = UpdateStage::Queued;
-            }
-            return;
+            !matches
+        });
+        tickets
+    }
+}
+
+impl PendingUpdate {
+    /// Validates the update unless it was validated against the current configuration.
+    fn revalidate(&mut self, cx: &Context<'_>) -> Result<(), Rejection> {
+        // Creating a channel does not advance the system channel's configuration sequence, so check
+        // for duplicates every time.
+        cx.chain.check_not_duplicate(&self.envelope)?;
+        let sequence = cx.chain.config().sequence();
+        match self.validated_at {
+            Some(validated_at) if validated_at >= sequence => return Ok(()),
+            Some(validated_at) => log!(
+                warn,
+                cx.label,
+                "Config message was validated against {validated_at}, although current config \
+                 seq has advanced ({sequence})"
+            ),
+            None => {}
         }
-        if now < handover.next_attempt {
-            return;
-        }
-        let transferee = self
-            .pick_transferee(&handover.tried)
-            .or_else(|| self.pick_transferee(&[]));
-        let next_attempt = now + self.election_timeout();
-        if let Some(leading) = &mut self.ordering.leading
-            && let Some(handover) = &mut leading.handover
-        {
-            handover.next_attempt = next_attempt;
-            handover.tried.extend(transferee);
-        }
-        if let Some(transferee) = transferee {
-            self.group.transfer_leader(transferee);
-        }
+        let active = cx.activity.active();
+        self.envelope = cx
+            .chain
+            .revalidate_config(&self.envelope, active, cx.now.wall)?;
+        self.validated_at = Some(sequence);
+        Ok(())
     }
 }

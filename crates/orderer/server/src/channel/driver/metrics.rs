@@ -1,6 +1,10 @@
 //! Exports per-channel metrics under Fabric's metric names.
 
-use super::core::Gauges;
+use std::time::Duration;
+
+use quorate_orderer_admin::status::Progress;
+
+use crate::channel::status::Gauges;
 use crate::metrics::{
     Blockcutter, Counters, Etcd, Etcdraft, Gauges as Family, OrdererMetrics, Replication,
 };
@@ -8,10 +12,10 @@ use crate::metrics::{
 /// The metric families that channels update. Cheap to clone.
 #[derive(Clone)]
 pub struct ChannelMetrics {
-    pub(super) etcdraft: Etcdraft,
-    pub(super) blockcutter: Blockcutter,
-    pub(super) etcd: Etcd,
-    pub(super) replication: Replication,
+    etcdraft: Etcdraft,
+    blockcutter: Blockcutter,
+    etcd: Etcd,
+    replication: Replication,
 }
 
 impl ChannelMetrics {
@@ -72,6 +76,27 @@ impl ChannelMetrics {
             previous.config_proposals_received,
             current.config_proposals_received,
         );
+    }
+
+    pub(super) fn observe_block_fill(&self, channel: &str, duration: Duration) {
+        self.blockcutter
+            .block_fill_duration
+            .with([channel])
+            .observe(duration);
+    }
+
+    pub(super) fn observe_snapshot_save(&self, duration: Duration) {
+        self.etcd.snap_save_total.observe(duration.as_secs_f64());
+    }
+
+    /// Returns a function that records the duration of one WAL write.
+    pub(super) fn persist_observer(&self, channel: &str) -> impl FnOnce(Duration) + Send + use<> {
+        let histogram = self.etcdraft.data_persist_duration.with([channel]);
+        move |duration| histogram.observe(duration)
+    }
+
+    pub(super) fn set_progress(&self, channel: &str, progress: Option<&Progress>) {
+        self.replication.set_progress(channel, progress);
     }
 
     /// Removes a channel's gauges.

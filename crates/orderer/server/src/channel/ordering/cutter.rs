@@ -11,7 +11,7 @@ use quorate_fabric::config::BatchSize;
 /// `T` is the caller's message type, such as an envelope with its submitter. The cutter uses only
 /// the size that the caller passes with it.
 #[derive(Debug)]
-pub(crate) struct BlockCutter<T> {
+pub(super) struct BlockCutter<T> {
     limits: BatchSize,
     pending: Vec<T>,
     pending_bytes: usize,
@@ -19,7 +19,7 @@ pub(crate) struct BlockCutter<T> {
 
 impl<T> BlockCutter<T> {
     /// Creates an empty cutter with the given limits.
-    pub(crate) fn new(limits: BatchSize) -> Self {
+    pub(super) fn new(limits: BatchSize) -> Self {
         Self {
             limits,
             pending: Vec::new(),
@@ -28,7 +28,7 @@ impl<T> BlockCutter<T> {
     }
 
     /// Replaces the limits. They take effect with the next message.
-    pub(crate) fn set_limits(&mut self, limits: BatchSize) {
+    pub(super) fn set_limits(&mut self, limits: BatchSize) {
         self.limits = limits;
     }
 
@@ -37,7 +37,7 @@ impl<T> BlockCutter<T> {
     ///
     /// A message larger than `preferred_max_bytes` gets a batch of its own. If a message would take
     /// the pending batch over that size, the pending batch is cut first.
-    pub(crate) fn ordered(
+    pub(super) fn ordered(
         &mut self,
         message: T,
         bytes: usize,
@@ -65,7 +65,7 @@ impl<T> BlockCutter<T> {
     }
 
     /// Removes and returns the pending batch, which may be empty.
-    pub(crate) fn cut(&mut self) -> Vec<T> {
+    pub(super) fn cut(&mut self) -> Vec<T> {
         self.pending_bytes = 0;
         // The next batch probably has a similar length.
         let next = Vec::with_capacity(self.pending.len());
@@ -73,7 +73,7 @@ impl<T> BlockCutter<T> {
     }
 
     /// Returns whether no messages are pending.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.pending.is_empty()
     }
 }

@@ -1,0 +1,126 @@
+//! Holds committed Raft entries until they can be applied, and tracks the applied index.
+//!
+//! An entry waits for one of two reasons. Every entry is deferred briefly, so that network and disk
+//! I/O can start before its block is signed. During a catch-up, which fetches blocks whose entries
+//! were replaced by a snapshot, entries are buffered until the blocks before them have arrived.
+
+use std::collections::VecDeque;
+
+use prost::Message as _;
+use quorate_consensus::{CommittedEntry, CommittedKind, Group};
+use quorate_fabric::proto::common::Block;
+
+/// Maximum number of committed entries buffered while missing blocks are fetched. Beyond this limit
+/// the buffer is dropped and its blocks are fetched too.
+const MAX_BUFFERED_ENTRIES: usize = 64;
+
+/// The entries that are committed but not applied.
+#[derive(Debug)]
+pub(super) struct CommittedEntries {
+    applied: u64,
+    deferred: Vec<CommittedEntry>,
+    /// Set during a catch-up: the number of the last block to fetch.
+    catch_up_target: Option<u64>,
+    /// The entries that were committed during the catch-up.
+    buffered: VecDeque<CommittedEntry>,
+}
+
+impl CommittedEntries {
+    pub(super) fn new(applied: u64) -> Self {
+        Self {
+            applied,
+            deferred: Vec::new(),
+            catch_up_target: None,
+            buffered: VecDeque::new(),
+        }
+    }
+
+    /// Returns the index up to which all entries are applied.
+    pub(super) fn applied(&self) -> u64 {
+        self.applied
+    }
+
+    /// Records that the entry at `index` is applied.
+    pub(super) fn mark_applied(&mut self, index: u64, group: &mut Group) {
+        // During a catch-up, membership changes are applied ahead of earlier entries that are still
+        // buffered.
+        if self.buffered.is_empty() {
+            self.advance(index, group);
+        }
+    }
+
+    /// Skips all entries up to `index`, which a snapshot replaces.
+    pub(super) fn skip_to(&mut self, index: u64, group: &mut Group) {
+        self.buffered.retain(|buffered| buffered.index > index);
+        self.advance(index, group);
+    }
+
+    fn advance(&mut self, index: u64, group: &mut Group) {
+        if index > self.applied {
+            self.applied = index;
+            group.applied(index);
+        }
+    }
+
+    pub(super) fn defer(&mut self, entries: Vec<CommittedEntry>) {
+        self.deferred.extend(entries);
+    }
+
+    pub(super) fn has_deferred(&self) -> bool {
+        !self.deferred.is_empty()
+    }
+
+    pub(super) fn deferred_block_count(&self) -> usize {
+        let is_block = |entry: &&CommittedEntry| matches!(entry.kind, CommittedKind::Data(_));
+        self.deferred.iter().filter(is_block).count()
+    }
+
+    pub(super) fn take_deferred(&mut self) -> Vec<CommittedEntry> {
+        std::mem::take(&mut self.deferred)
+    }
+
+    pub(super) fn is_catching_up(&self) -> bool {
+        self.catch_up_target.is_some()
+    }
+
+    /// Returns the number of the last block that the running catch-up fetches.
+    pub(super) fn catch_up_target(&self) -> Option<u64> {
+        self.catch_up_target
+    }
+
+    /// Starts a catch-up that ends with block `last`, or changes the end of the running one.
+    pub(super) fn catch_up_to(&mut self, last: u64) {
+        self.catch_up_target = Some(last);
+    }
+
+    /// During a catch-up, returns the number of the last block that the ledger lacks, including the
+    /// blocks in buffered entries.
+    pub(super) fn last_missing_block(&self) -> Option<u64> {
+        let number = |entry: &CommittedEntry| match &entry.kind {
+            CommittedKind::Data(data) => Some(Block::decode(data.clone()).ok()?.header?.number),
+            CommittedKind::MembershipChange { .. } | CommittedKind::Empty => None,
+        };
+        let buffered = self.buffered.iter().filter_map(number);
+        Some(buffered.fold(self.catch_up_target?, u64::max))
+    }
+
+    /// Buffers an entry during a catch-up. If the buffer overflows, skips all its entries and
+    /// returns the block number up to which the catch-up must now fetch.
+    pub(super) fn buffer(&mut self, entry: CommittedEntry, group: &mut Group) -> Option<u64> {
+        let index = entry.index;
+        self.buffered.push_back(entry);
+        if self.buffered.len() <= MAX_BUFFERED_ENTRIES {
+            return None;
+        }
+        let last = self.last_missing_block();
+        self.buffered.clear();
+        self.advance(index, group);
+        last
+    }
+
+    /// Ends the catch-up if block `newest` completes it, and then returns the buffered entries.
+    pub(super) fn finish_catch_up(&mut self, newest: u64) -> Option<VecDeque<CommittedEntry>> {
+        self.catch_up_target.take_if(|last| *last <= newest)?;
+        Some(std::mem::take(&mut self.buffered))
+    }
+}

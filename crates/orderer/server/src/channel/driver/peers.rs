@@ -1,0 +1,135 @@
+//! Connects a channel to the cluster transport, and turns the transport's results into events.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt as _};
+use futures::stream::{FuturesUnordered, StreamExt as _};
+
+use super::await_optional;
+use crate::channel::events::{Event, ForwardId};
+use crate::channel::peer::{ForwardError, Member, Transaction};
+
+/// Interval at which the driver polls the transport for rejections and certificate rotations.
+const PEER_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A channel's connection to its other consenters.
+pub trait Peers: Send + Sync + 'static {
+    /// Replaces the consenter set. `members` includes this orderer.
+    fn connect(&self, members: Vec<Member>);
+
+    /// Sends a consensus message, given in chunks, with best-effort delivery. Never blocks.
+    fn send(&self, to: u64, payload: Vec<Bytes>, metadata: Bytes);
+
+    /// Keeps a connection to consenter `id`, and resolves when connecting has failed for the whole
+    /// `timeout`.
+    fn wait_unreachable(&self, id: u64, timeout: Duration) -> BoxFuture<'static, ()>;
+
+    /// Returns whether another consenter has rejected this orderer as a non-member since the last
+    /// call.
+    fn take_non_member_rejection(&self) -> bool {
+        false
+    }
+
+    /// Returns the Raft IDs of the consenters that have not yet presented their new certificates
+    /// after a rotation.
+    fn rotated(&self) -> Vec<u64> {
+        Vec::new()
+    }
+
+    /// Returns whether consenter `to` validates forwarded transactions and responds to each of
+    /// them.
+    fn validates_forwarded(&self, to: u64) -> bool;
+
+    /// Forwards a transaction to consenter `to`. Resolves when that consenter has accepted it or,
+    /// if the consenter sends no responses, when the connection has taken it.
+    ///
+    /// An unvalidated transaction is sent only to a consenter that validates it. A transaction
+    /// restricted to a term is sent only to a consenter that enforces the restriction.
+    fn forward(
+        &self,
+        to: u64,
+        transaction: Transaction,
+    ) -> BoxFuture<'static, Result<(), ForwardError>>;
+}
+
+/// The transport, and the operations that a channel has in progress on it.
+pub(super) struct PeerLink {
+    peers: Arc<dyn Peers>,
+    forwards: FuturesUnordered<BoxFuture<'static, Event>>,
+    /// Resolves when the watched leader becomes unreachable.
+    leader_watch: Option<BoxFuture<'static, Event>>,
+    /// The last result of [`Peers::rotated`] that was passed to the state machine.
+    rotated: Vec<u64>,
+    next_poll: Duration,
+}
+
+impl PeerLink {
+    pub(super) fn new(peers: Arc<dyn Peers>) -> Self {
+        Self {
+            peers,
+            forwards: FuturesUnordered::new(),
+            leader_watch: None,
+            rotated: Vec::new(),
+            next_poll: Duration::ZERO,
+        }
+    }
+
+    pub(super) fn transport(&self) -> &dyn Peers {
+        self.peers.as_ref()
+    }
+
+    pub(super) fn forward(&mut self, id: ForwardId, to: u64, transaction: Transaction) {
+        let forward = self.peers.forward(to, transaction);
+        self.forwards.push(
+            forward
+                .map(move |result| Event::Forwarded(id, result))
+                .boxed(),
+        );
+    }
+
+    pub(super) fn watch(&mut self, leader: Option<u64>, timeout: Duration) {
+        self.leader_watch = leader.map(|leader| {
+            let unreachable = self.peers.wait_unreachable(leader, timeout);
+            unreachable
+                .map(move |()| Event::PeerUnreachable(leader))
+                .boxed()
+        });
+    }
+
+    /// Waits until a forward completes or the leader becomes unreachable. Cancellation-safe.
+    pub(super) async fn next_event(&mut self) -> Event {
+        tokio::select! {
+            Some(forwarded) = self.forwards.next() => forwarded,
+            unreachable = await_optional(self.leader_watch.as_mut()) => {
+                self.leader_watch = None;
+                unreachable
+            }
+        }
+    }
+
+    /// Returns the result of a forward that has already completed.
+    pub(super) fn completed_forward(&mut self) -> Option<Event> {
+        self.forwards.next().now_or_never().flatten()
+    }
+
+    /// Returns the transport's new rejections and certificate rotations. Polls the transport at
+    /// most once per [`PEER_POLL_INTERVAL`].
+    pub(super) fn poll(&mut self, now: Duration) -> Vec<Event> {
+        let mut events = Vec::new();
+        if now < self.next_poll {
+            return events;
+        }
+        self.next_poll = now + PEER_POLL_INTERVAL;
+        if self.peers.take_non_member_rejection() {
+            events.push(Event::RejectedAsNonMember);
+        }
+        let rotated = self.peers.rotated();
+        if rotated != self.rotated {
+            self.rotated.clone_from(&rotated);
+            events.push(Event::Rotated(rotated));
+        }
+        events
+    }
+}

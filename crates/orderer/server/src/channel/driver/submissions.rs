@@ -1,0 +1,101 @@
+//! Queues a channel's submissions, and routes each response to its submitter.
+
+use std::collections::HashMap;
+
+use tokio::sync::{mpsc, oneshot};
+
+use crate::channel::events::{Event, Ticket};
+use crate::channel::ordering::STOPPED;
+use crate::channel::{Submission, SubmitError};
+
+/// Capacity of a channel's submission queue.
+const MAX_QUEUED_SUBMISSIONS: usize = 1024;
+
+/// Maximum number of submissions dequeued at once. The channel must park the rest if it pauses
+/// after the first.
+const MAX_SUBMISSION_BATCH: usize = 256;
+
+type SubmitResult = Result<(), SubmitError>;
+
+/// A queued submission whose result can be awaited.
+#[derive(Debug)]
+#[must_use = "the submission may fail, so its result should be awaited"]
+pub struct PendingSubmission(oneshot::Receiver<SubmitResult>);
+
+impl PendingSubmission {
+    /// Waits for the result of the submission.
+    ///
+    /// # Errors
+    /// Returns an error if the message was rejected, or if the channel could not order it or has
+    /// stopped.
+    pub async fn wait(self) -> Result<(), SubmitError> {
+        self.0.await.unwrap_or_else(|_| Err(stopped()))
+    }
+}
+
+fn stopped() -> SubmitError {
+    SubmitError::Unavailable(STOPPED.to_owned())
+}
+
+/// Creates the two ends of a channel's submission queue.
+pub(super) fn submissions() -> (SubmissionSender, Submissions) {
+    let (sender, receiver) = mpsc::channel(MAX_QUEUED_SUBMISSIONS);
+    let submissions = Submissions {
+        receiver,
+        // No capacity is reserved, because with a thousand channels most are idle.
+        received: Vec::new(),
+        submitters: HashMap::new(),
+        last_ticket: 0,
+    };
+    (SubmissionSender(sender), submissions)
+}
+
+/// The submitters' end of the queue.
+pub(super) struct SubmissionSender(mpsc::Sender<(Submission, oneshot::Sender<SubmitResult>)>);
+
+impl SubmissionSender {
+    pub(super) async fn send(
+        &self,
+        submission: Submission,
+    ) -> Result<PendingSubmission, SubmitError> {
+        let (response, pending) = oneshot::channel();
+        self.0
+            .send((submission, response))
+            .await
+            .map_err(|_| stopped())?;
+        Ok(PendingSubmission(pending))
+    }
+}
+
+/// The driver's end of the queue. Dropping it fails all submissions that are still waiting.
+pub(super) struct Submissions {
+    receiver: mpsc::Receiver<(Submission, oneshot::Sender<SubmitResult>)>,
+    received: Vec<(Submission, oneshot::Sender<SubmitResult>)>,
+    submitters: HashMap<Ticket, oneshot::Sender<SubmitResult>>,
+    last_ticket: u64,
+}
+
+impl Submissions {
+    /// Waits for submissions and gives each a ticket. Returns `None` once the queue is closed and
+    /// empty. Cancellation-safe.
+    pub(super) async fn receive(&mut self) -> Option<Event> {
+        let count = self
+            .receiver
+            .recv_many(&mut self.received, MAX_SUBMISSION_BATCH)
+            .await;
+        let batch = self.received.drain(..).map(|(submission, response)| {
+            self.last_ticket += 1;
+            let ticket = Ticket(self.last_ticket);
+            self.submitters.insert(ticket, response);
+            (ticket, submission)
+        });
+        (count > 0).then(|| Event::Submit(batch.collect()))
+    }
+
+    pub(super) fn reply(&mut self, ticket: Ticket, result: SubmitResult) {
+        if let Some(response) = self.submitters.remove(&ticket) {
+            // The submitter may no longer be waiting.
+            let _ = response.send(result);
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! The inputs and outputs of the [`Channel`] state machine.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_blockstore::StoredBlock;
+use quorate_consensus::{Snapshot, WalWrite};
+use quorate_fabric::config::{ChannelConfig, CreatedChannel};
+use quorate_identity::UnixTime;
+
+#[cfg(doc)]
+use super::Channel;
+use super::peer::{ForwardError, Member, Transaction};
+use super::{Submission, SubmitError};
+
+/// The current time, as passed to the state machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Now {
+    /// Monotonic time since an arbitrary point in the past.
+    pub monotonic: Duration,
+    /// Wall-clock time, used to check certificate validity.
+    pub wall: UnixTime,
+}
+
+/// Identifies a submission so that its response reaches the waiting submitter. Tickets are never
+/// reused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Ticket(pub u64);
+
+/// Identifies a transaction that is being forwarded to the leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ForwardId(pub u64);
+
+/// An input to the channel state machine.
+#[derive(Debug)]
+pub enum Event {
+    /// New submissions. Send this event only while [`Channel::accepts_submissions`] is true.
+    Submit(Vec<(Ticket, Submission)>),
+    /// Another consenter sent a consensus message.
+    Message {
+        /// The sender's Raft ID, as authenticated by the transport.
+        from: u64,
+        /// The encoded Raft message.
+        payload: Bytes,
+        /// The encoded `ClusterMetadata` attached to the message. May be empty.
+        metadata: Bytes,
+    },
+    /// The WAL write with this number and all earlier writes are durable.
+    Written(u64),
+    /// The result of [`Action::Forward`]. Success means that the leader accepted the transaction
+    /// or, if the leader sends no responses, that the connection took it.
+    Forwarded(ForwardId, Result<(), ForwardError>),
+    /// Some or all of the blocks requested by [`Action::CatchUp`], verified and in order.
+    Pulled(Vec<StoredBlock>),
+    /// The other orderers have a configuration block, with this number, that does not list this
+    /// orderer as a consenter.
+    Evicted(u64),
+    /// The newest configuration block of the other orderers has this number and lists this orderer
+    /// as a consenter.
+    StillMember(u64),
+    /// The shared WAL is too large and this channel uses more than its share. Carries the newest
+    /// block, from which the channel takes a snapshot.
+    WalTooLarge(Arc<StoredBlock>),
+    /// The result of [`Action::Watch`]: the consenter with this Raft ID is disconnected and
+    /// reconnecting failed.
+    PeerUnreachable(u64),
+    /// Another consenter rejected this orderer as a non-member of the channel. Either of the two
+    /// may be missing recent blocks.
+    RejectedAsNonMember,
+    /// The complete list of consenters that still present their certificates from before a
+    /// rotation.
+    Rotated(Vec<u64>),
+    /// The result of [`Action::Compare`] if the ledger's block differs from the committed block.
+    Forked {
+        /// The block number.
+        number: u64,
+        /// The header hash of the block in the ledger.
+        stored: [u8; 32],
+        /// The header hash of the committed block.
+        committed: [u8; 32],
+    },
+    /// The process is shutting down. The channel accepts no new submissions, and the process may
+    /// exit once [`Channel::is_ready_for_shutdown`] is true.
+    PrepareShutdown,
+}
+
+/// An output of the channel state machine, which the driver must perform.
+#[derive(Debug)]
+pub enum Action {
+    /// Append the block to the ledger and make it readable at once.
+    Append(StoredBlock),
+    /// Create a channel before its creation block is appended. The new channel must be running,
+    /// with a durable genesis block, before the next action is performed.
+    ///
+    /// A channel that already has blocks is left unchanged. The action may be repeated after a
+    /// crash, and another orderer implementation may have ordered two creation requests for one
+    /// channel.
+    CreateChannel(Box<CreatedChannel>),
+    /// Compare a committed block with the ledger's existing block of the same number. Send
+    /// [`Event::Forked`] if they differ.
+    Compare {
+        /// The block number.
+        number: u64,
+        /// The header hash of the committed block.
+        hash: [u8; 32],
+    },
+    /// Make all appended blocks durable before performing the following actions.
+    SyncBlocks,
+    /// Append to the WAL. If the write has a number, send [`Event::Written`] when it is durable.
+    Persist {
+        /// The number to return in [`Event::Written`], or `None` if no event is expected.
+        number: Option<u64>,
+        /// The Raft state to write.
+        write: WalWrite,
+    },
+    /// Save the snapshot as a file that operators can inspect.
+    SaveSnapshot(Snapshot),
+    /// Send a consensus message. Delivery is best effort.
+    Send {
+        /// The recipient's Raft ID.
+        to: u64,
+        /// The encoded Raft message, split into chunks.
+        payload: Vec<Bytes>,
+        /// The encoded `ClusterMetadata` to attach. May be empty.
+        metadata: Bytes,
+    },
+    /// Forward a transaction to the leader, and report the result with [`Event::Forwarded`].
+    Forward {
+        /// The ID to return in [`Event::Forwarded`].
+        id: ForwardId,
+        /// The leader's Raft ID.
+        to: u64,
+        /// The transaction to forward.
+        transaction: Transaction,
+    },
+    /// Send the response to a submission.
+    Reply(Ticket, Result<(), SubmitError>),
+    /// Publish the Raft ID of the new leader, or 0 if there is no leader.
+    Leader(u64),
+    /// Keep a connection to the leader, and send [`Event::PeerUnreachable`] once if connecting
+    /// fails for the whole `timeout`. Replaces any earlier watch.
+    Watch {
+        /// The leader's Raft ID, or `None` if there is no leader or this orderer is the leader.
+        leader: Option<u64>,
+        /// How long connection attempts must fail before the leader counts as unreachable.
+        timeout: Duration,
+    },
+    /// Publish the new state against which messages and readers are validated. This action precedes
+    /// the block that changes the state.
+    View(View),
+    /// Replace the channel's members in the cluster transport.
+    Connect(Vec<Member>),
+    /// Fetch the blocks `first..=last` from other orderers, verify them, and deliver them with
+    /// [`Event::Pulled`]. Retry until this succeeds.
+    CatchUp {
+        /// The number of the first block that the ledger lacks.
+        first: u64,
+        /// The number of the last block to fetch.
+        last: u64,
+    },
+    /// The channel has had no leader for this duration. Ask the other orderers whether this orderer
+    /// is still a consenter, and send [`Event::Evicted`] or [`Event::StillMember`] if one of them
+    /// knows.
+    SuspectEviction(Duration),
+    /// Stop the channel. It ignores all further events.
+    Halt(Halt),
+}
+
+/// The reason why a channel stopped.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Halt {
+    /// This orderer is no longer a consenter.
+    Removed,
+    /// This orderer was removed by a block that its ledger lacks, at or below this block number.
+    /// Other orderers reported the removal, or the Raft group committed it during a catch-up.
+    Evicted(u64),
+    /// Another consenter addressed this orderer by this different Raft ID. This happens if the
+    /// orderer missed being removed and added again.
+    WrongId(u64),
+    /// A failure that needs an operator's attention.
+    Failed(String),
+}
+
+/// The channel state against which messages are validated.
+#[derive(Debug, Clone)]
+pub struct View {
+    /// The current channel configuration.
+    pub config: Arc<ChannelConfig>,
+    /// The consenters' Raft IDs, in configuration order.
+    pub consenters: Arc<[u64]>,
+    /// The Raft IDs of the active consenters.
+    pub active: Arc<[u64]>,
+}

@@ -1,0 +1,118 @@
+//! Exchanges Raft messages with the other consenters: decodes and checks incoming messages, encodes
+//! outgoing messages, and holds back those that depend on a WAL write.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_consensus::eraftpb::{Message, MessageType};
+use quorate_consensus::{Group, GroupError};
+use quorate_fabric::raftpb;
+
+use super::activity::ActivityTracker;
+use super::events::Action;
+use super::label::{Label, log};
+use super::outbox::Outbox;
+
+/// Interval between error logs about a lost WAL, until a leader has restored the entries.
+const WAL_LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The state of the message exchange.
+#[derive(Debug)]
+pub(super) struct RaftMessages {
+    label: Label,
+    /// Votes and acknowledgements that must not be sent until the WAL write with the given number
+    /// is durable.
+    held: VecDeque<(u64, Vec<Message>)>,
+    /// The earliest time of the next log message about a lost WAL, which every heartbeat would
+    /// otherwise trigger.
+    next_loss_report: Duration,
+}
+
+impl RaftMessages {
+    pub(super) fn new(label: Label) -> Self {
+        Self {
+            label,
+            held: VecDeque::new(),
+            next_loss_report: Duration::ZERO,
+        }
+    }
+
+    /// Decodes a message that consenter `from` sent. Logs the reason and returns `None` if the
+    /// message is malformed or names another sender.
+    pub(super) fn decode(&self, from: u64, payload: &Bytes) -> Option<Message> {
+        match raftpb::decode_message(payload) {
+            Ok(message) if message.from == from => return Some(message),
+            Ok(message) => log!(
+                warn,
+                self.label,
+                "Rejected a consensus message that claims to be from node {} but was sent by \
+                 node {from}",
+                message.from
+            ),
+            Err(error) => log!(
+                warn,
+                self.label,
+                "Rejected a consensus message from node {from}: {error}"
+            ),
+        }
+        None
+    }
+
+    /// Passes a decoded message to the Raft group.
+    pub(super) fn step(&mut self, now: Duration, message: Message, group: &mut Group) {
+        let from = message.from;
+        match group.step(message) {
+            Ok(()) => {}
+            Err(lost @ GroupError::WalLost { .. }) => {
+                if now >= self.next_loss_report {
+                    self.next_loss_report = now + WAL_LOSS_REPORT_INTERVAL;
+                    log!(
+                        error,
+                        self.label,
+                        "The WAL of channel {} in Consensus.WALDir is not what it was when \
+                         this orderer acknowledged entries: {lost}",
+                        self.label.channel()
+                    );
+                }
+            }
+            Err(error) => log!(
+                debug,
+                self.label,
+                "Dropped a consensus message from node {from}: {error}"
+            ),
+        }
+    }
+
+    /// Holds `messages` back until WAL write `number` is durable.
+    pub(super) fn hold(&mut self, number: u64, messages: Vec<Message>) {
+        self.held.push_back((number, messages));
+    }
+
+    /// Takes the oldest held messages if they depend on no WAL write after `durable`.
+    pub(super) fn release(&mut self, durable: u64) -> Option<Vec<Message>> {
+        let (_, messages) = self.held.pop_front_if(|(number, _)| *number <= durable)?;
+        Some(messages)
+    }
+}
+
+/// Encodes and sends `messages`, with the cluster metadata that is due for their recipients.
+pub(super) fn send(
+    messages: Vec<Message>,
+    group: &mut Group,
+    activity: &mut ActivityTracker,
+    outbox: &mut Outbox,
+) {
+    for message in messages {
+        outbox.push(Action::Send {
+            to: message.to,
+            payload: raftpb::encode_message_chunks(&message),
+            metadata: activity.take_metadata(message.to),
+        });
+        if message.msg_type == MessageType::MsgSnapshot {
+            // The transport does not confirm delivery, so report success. If the snapshot was
+            // lost, the follower rejects the next append and Raft sends a snapshot again.
+            group.report_snapshot(message.to, true);
+        }
+    }
+}

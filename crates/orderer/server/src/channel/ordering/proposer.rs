@@ -1,0 +1,235 @@
+//! Proposes blocks as the leader, and tracks each proposal until its outcome is known, which may be
+//! after the leadership has ended.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use prost::Message as _;
+use quorate_consensus::GroupError;
+use quorate_fabric::envelope::RawEnvelope;
+use quorate_fabric::proto::common::Block;
+
+use super::backlog::Backlog;
+use super::{AcceptedMessage, Context, ProposalLimit, tickets};
+use crate::channel::assembly::Tip;
+use crate::channel::events::Ticket;
+use crate::channel::label::log;
+use crate::channel::outbox::Outbox;
+
+/// This orderer's leadership and its unresolved proposals.
+#[derive(Debug, Default)]
+pub(super) struct Proposer {
+    leading: Option<Leadership>,
+    in_flight: VecDeque<InFlightBlock>,
+}
+
+#[derive(Debug, Default)]
+struct Leadership {
+    term: u64,
+    /// Whether the first entry of this term, and therefore every earlier entry, has been applied.
+    term_applied: bool,
+    /// The block that the next proposal follows, or `None` until the leader accepts requests.
+    tip: Option<Tip>,
+    config_in_flight: bool,
+    /// Whether Raft dropped a proposal. Proposing resumes at the next tick.
+    paused: bool,
+}
+
+/// A block that this orderer has proposed and not yet seen committed.
+#[derive(Debug)]
+struct InFlightBlock {
+    /// The term in which the block was proposed.
+    term: u64,
+    block: Tip,
+    messages: Vec<AcceptedMessage>,
+}
+
+impl Proposer {
+    pub(super) fn start_leading(&mut self, term: u64) {
+        self.leading = Some(Leadership {
+            term,
+            ..Leadership::default()
+        });
+    }
+
+    pub(super) fn stop_leading(&mut self) {
+        self.leading = None;
+    }
+
+    pub(super) fn is_leading(&self) -> bool {
+        self.leading.is_some()
+    }
+
+    /// Returns whether a message restricted to `term` may be ordered, which requires that this
+    /// orderer leads that term. Unrestricted messages always may.
+    pub(super) fn may_order_in(&self, term: Option<u64>) -> bool {
+        let leading = self.leading.as_ref();
+        term.is_none_or(|term| leading.is_some_and(|leading| leading.term == term))
+    }
+
+    pub(super) fn has_in_flight(&self) -> bool {
+        !self.in_flight.is_empty()
+    }
+
+    pub(super) fn can_propose(&self, limit: ProposalLimit) -> bool {
+        self.uncommitted_count(limit) < limit.max_uncommitted
+            && self.leading.as_ref().is_some_and(|leading| {
+                leading.tip.is_some() && !leading.config_in_flight && !leading.paused
+            })
+    }
+
+    /// Returns the number of this leader's proposed blocks that are not yet committed. While the
+    /// leader accepts requests, every committed block is one of its proposals.
+    fn uncommitted_count(&self, limit: ProposalLimit) -> usize {
+        self.in_flight.len().saturating_sub(limit.committed)
+    }
+
+    /// Returns whether this leader does not accept requests yet, but no longer waits for the
+    /// outcome of any proposal.
+    pub(super) fn can_start_serving(&self) -> bool {
+        // Proposals of earlier terms are resolved by now. Proposals of this term that Raft accepted
+        // before it dropped one will commit with their block numbers, so wait for them.
+        self.in_flight.is_empty()
+            && self.leading.as_ref().is_some_and(|leading| {
+                leading.term_applied && leading.tip.is_none() && !leading.paused
+            })
+    }
+
+    /// Starts accepting requests. The first proposal follows block `tip`.
+    pub(super) fn start_serving(&mut self, tip: Tip) {
+        if let Some(leading) = &mut self.leading {
+            leading.tip = Some(tip);
+        }
+    }
+
+    /// Records that an entry of `term` was applied. If that is this leader's term, all entries of
+    /// previous leaders are applied too.
+    pub(super) fn on_entry_applied(&mut self, term: u64) {
+        if let Some(leading) = &mut self.leading
+            && leading.term == term
+        {
+            leading.term_applied = true;
+        }
+    }
+
+    /// Sets whether a configuration block is in flight, during which nothing else is proposed.
+    pub(super) fn set_config_in_flight(&mut self, in_flight: bool) {
+        if let Some(leading) = &mut self.leading {
+            leading.config_in_flight = in_flight;
+        }
+    }
+
+    pub(super) fn tick(&mut self) {
+        if let Some(leading) = &mut self.leading {
+            leading.paused = false;
+        }
+    }
+
+    /// Proposes the next block.
+    ///
+    /// # Errors
+    /// If Raft drops the proposal, returns the messages for a retry. The leader then pauses until
+    /// the next tick and until its earlier proposals are committed, and continues from the
+    /// committed tip.
+    pub(super) fn propose(
+        &mut self,
+        envelopes: Vec<Bytes>,
+        mut messages: Vec<AcceptedMessage>,
+        cx: &mut Context<'_>,
+    ) -> Result<(), Vec<AcceptedMessage>> {
+        let uncommitted_count = self.uncommitted_count(cx.limit);
+        let Some(leading) = &mut self.leading else {
+            return Err(messages);
+        };
+        let Some(mut tip) = leading.tip else {
+            return Err(messages);
+        };
+        let block = tip.propose(envelopes);
+        let number = tip.number;
+        log!(
+            info,
+            cx.label,
+            "Created block [{number}], there are {uncommitted_count} blocks in flight"
+        );
+        let encoded = Bytes::from(block.encode_to_vec());
+        match cx.group.propose(encoded.clone()) {
+            Ok(()) => {
+                leading.tip = Some(tip);
+                share_block_buffer(encoded, &mut messages);
+                self.in_flight.push_back(InFlightBlock {
+                    term: leading.term,
+                    block: tip,
+                    messages,
+                });
+                Ok(())
+            }
+            Err(error @ GroupError::TooLarge { .. }) => {
+                // A retry would fail in the same way.
+                cx.counters.proposal_failures += 1;
+                log!(
+                    warn,
+                    cx.label,
+                    "Failed to propose block [{number}] to raft: {error}"
+                );
+                cx.outbox
+                    .reply_unavailable(tickets(messages), &error.to_string());
+                Ok(())
+            }
+            Err(error) => {
+                log!(
+                    warn,
+                    cx.label,
+                    "Failed to propose block [{number}] to raft, and will try again: {error}"
+                );
+                leading.tip = None;
+                leading.paused = true;
+                Err(messages)
+            }
+        }
+    }
+
+    /// Resolves proposals against a committed block, and returns whether this orderer proposed it.
+    ///
+    /// If so, its submitters get their responses. If the block displaced a proposal, the messages
+    /// of all proposals in flight are queued for a retry.
+    pub(super) fn on_block_committed(
+        &mut self,
+        committed: Tip,
+        backlog: &mut Backlog,
+        outbox: &mut Outbox,
+    ) -> bool {
+        let is_resolved = |oldest: &mut InFlightBlock| oldest.block.number <= committed.number;
+        let Some(oldest) = self.in_flight.pop_front_if(is_resolved) else {
+            return false;
+        };
+        if oldest.block == committed {
+            outbox.reply(tickets(oldest.messages), Ok(()));
+            return true;
+        }
+        backlog.retry(oldest.messages);
+        backlog.retry(self.in_flight.drain(..).flat_map(|block| block.messages));
+        false
+    }
+
+    /// Queues the messages of all proposals from before `term` for a retry.
+    pub(super) fn retry_before(&mut self, term: u64, backlog: &mut Backlog) {
+        while let Some(block) = self.in_flight.pop_front_if(|block| block.term < term) {
+            backlog.retry(block.messages);
+        }
+    }
+
+    /// Drops all proposals and returns the tickets of their messages.
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = Ticket> {
+        tickets(self.in_flight.drain(..).flat_map(|block| block.messages))
+    }
+}
+
+/// Points each message at its copy inside the encoded block, so that the receive buffers can be
+/// freed.
+fn share_block_buffer(block: Bytes, messages: &mut [AcceptedMessage]) {
+    let block = Block::decode(block).expect("the bytes were just encoded from a block");
+    for (message, copy) in messages.iter_mut().zip(block.data.unwrap_or_default().data) {
+        message.envelope =
+            RawEnvelope::decode(copy).expect("the block data consists of valid envelopes");
+    }
+}

@@ -1,0 +1,47 @@
+//! Collects the actions of a channel's parts in the order in which the driver must perform them.
+
+use super::SubmitError;
+use super::events::{Action, Ticket};
+
+/// The actions that the driver has not taken yet.
+#[derive(Debug, Default)]
+pub(super) struct Outbox {
+    actions: Vec<Action>,
+}
+
+impl Outbox {
+    pub(super) fn push(&mut self, action: Action) {
+        self.actions.push(action);
+    }
+
+    /// Sends the same response to each of `tickets`.
+    pub(super) fn reply(
+        &mut self,
+        tickets: impl IntoIterator<Item = Ticket>,
+        result: Result<(), SubmitError>,
+    ) {
+        let reply = |ticket| Action::Reply(ticket, result.clone());
+        self.actions.extend(tickets.into_iter().map(reply));
+    }
+
+    pub(super) fn reply_unavailable(
+        &mut self,
+        tickets: impl IntoIterator<Item = Ticket>,
+        reason: &str,
+    ) {
+        let reply = |ticket| Action::Reply(ticket, Err(SubmitError::Unavailable(reason.into())));
+        self.actions.extend(tickets.into_iter().map(reply));
+    }
+
+    /// Pushes an [`Action::Compare`], which replaces one that directly precedes it. Because of the
+    /// hash chain, comparing the newest block also covers all earlier blocks.
+    pub(super) fn compare(&mut self, number: u64, hash: [u8; 32]) {
+        self.actions
+            .pop_if(|action| matches!(action, Action::Compare { .. }));
+        self.push(Action::Compare { number, hash });
+    }
+
+    pub(super) fn take(&mut self) -> Vec<Action> {
+        std::mem::take(&mut self.actions)
+    }
+}

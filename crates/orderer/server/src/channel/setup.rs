@@ -1,0 +1,74 @@
+//! The options and the initial state from which a channel's state machine is constructed.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_blockstore::StoredBlock;
+use quorate_consensus::Group;
+use quorate_fabric::block;
+use quorate_fabric::config::{ChannelConfig, ConfigError};
+use quorate_fabric::msp::Signer;
+use quorate_runtime::entropy::Entropy;
+
+#[cfg(doc)]
+use super::Channel;
+use super::checks::ValidationRules;
+use super::consenters::ConsentersError;
+
+/// The initial state and the dependencies of a [`Channel`].
+pub struct ChannelSetup {
+    /// This orderer's Raft ID.
+    pub raft_id: u64,
+    /// The channel configuration in effect at the newest block.
+    pub config: Arc<ChannelConfig>,
+    /// The newest block in the ledger.
+    pub newest: Arc<StoredBlock>,
+    /// The number of the current configuration block.
+    pub last_config: u64,
+    /// The total size in bytes of the Raft entries after the newest snapshot.
+    pub bytes_since_snapshot: u64,
+    /// The block number of the newest snapshot, or 0 if there is none.
+    pub snapshot_block: u64,
+    /// The Raft group, which is newly created, recovered from the WAL, or about to join.
+    pub group: Group,
+    /// Whether the Raft group is newly created, rather than recovered or joining.
+    pub is_new_group: bool,
+    /// Signs blocks and configuration envelopes.
+    pub signer: Arc<dyn Signer>,
+    /// The source of nonces and jitter.
+    pub entropy: Entropy,
+    /// The rules with which messages are revalidated.
+    pub rules: ValidationRules,
+    /// The value of `Consensus.TickIntervalOverride`, which replaces the channel's tick interval.
+    pub tick_override: Option<Duration>,
+    /// The value of `Consensus.EvictionSuspicion`: how long the channel may be leaderless before
+    /// this orderer checks whether it was evicted.
+    pub eviction_suspicion: Duration,
+    /// For a system channel, the names of the existing channels, which cannot be created again.
+    pub channels: BTreeSet<String>,
+}
+
+/// An error in constructing a [`Channel`].
+#[derive(Debug, thiserror::Error)]
+pub enum SetupError {
+    /// The Raft options in the channel configuration are invalid.
+    #[error("the channel configuration has invalid Raft options")]
+    Options(#[from] ConfigError),
+    /// The block metadata and the configuration disagree on the consenters.
+    #[error("cannot determine the channel's consenter set")]
+    Consenters(#[from] ConsentersError),
+    /// The metadata of the newest block cannot be decoded.
+    #[error("cannot read the metadata of the newest block")]
+    Metadata(#[from] block::BlockError),
+}
+
+/// Returns the last Raft index that is certainly applied to a ledger that ends with block `newest`.
+/// A recovered group resumes after this index. Later entries may have been applied too, and are
+/// skipped when Raft delivers them again.
+///
+/// # Errors
+/// Returns an error if the block's metadata cannot be decoded.
+pub fn applied_index(newest: &StoredBlock) -> Result<u64, block::BlockError> {
+    Ok(block::consenter_metadata(&newest.block())?.map_or(0, |metadata| metadata.raft_index))
+}

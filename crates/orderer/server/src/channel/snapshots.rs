@@ -1,0 +1,124 @@
+//! Takes Raft snapshots, which let the WAL discard entries. A snapshot's data is the newest block.
+
+use bytes::Bytes;
+use quorate_consensus::Group;
+
+use super::chain::Chain;
+use super::events::Action;
+use super::label::{Label, format_ids, log};
+use super::outbox::Outbox;
+
+/// Counts the bytes since the last snapshot, and takes the next one.
+#[derive(Debug)]
+pub(super) struct Snapshotter {
+    label: Label,
+    /// The total size in bytes of the Raft entries after the newest snapshot.
+    bytes_since_snapshot: u64,
+    newest_block: u64,
+}
+
+impl Snapshotter {
+    pub(super) fn new(label: Label, bytes_since_snapshot: u64, newest_block: u64) -> Self {
+        Self {
+            label,
+            bytes_since_snapshot,
+            newest_block,
+        }
+    }
+
+    /// Returns the block number of the newest snapshot, or 0 if there is none.
+    pub(super) fn newest_block(&self) -> u64 {
+        self.newest_block
+    }
+
+    pub(super) fn bytes_since_snapshot(&self) -> u64 {
+        self.bytes_since_snapshot
+    }
+
+    /// Records a snapshot of block `number` that came from the leader or from the WAL.
+    pub(super) fn on_snapshot_applied(&mut self, number: u64, chain: &Chain) {
+        self.newest_block = self.newest_block.max(number);
+        if number > chain.tip().number {
+            self.bytes_since_snapshot = 0;
+        }
+    }
+
+    /// Counts the entry at `index`, whose `data` is the newest block of `chain`, and takes a
+    /// snapshot if `SnapshotIntervalSize` is reached. The entry must be marked as applied.
+    pub(super) fn on_block_applied(
+        &mut self,
+        index: u64,
+        data: Bytes,
+        chain: &Chain,
+        group: &mut Group,
+        outbox: &mut Outbox,
+    ) {
+        self.bytes_since_snapshot += u64::try_from(data.len()).unwrap_or(u64::MAX);
+        let limit = u64::from(chain.options().snapshot_interval_size);
+        if self.bytes_since_snapshot < limit {
+            return;
+        }
+        let number = chain.tip().number;
+        log!(
+            info,
+            self.label,
+            "Accumulated {} bytes since last snapshot, exceeding size limit ({limit} bytes), \
+             taking snapshot at block [{number}] (index: {index}), last snapshotted block number \
+             is {}, current nodes: {}",
+            self.bytes_since_snapshot,
+            self.newest_block,
+            format_ids(chain.consenters().ids())
+        );
+        self.take(index, number, data, group, outbox);
+    }
+
+    /// Takes a snapshot of block `number` before `SnapshotIntervalSize` is reached, so that the
+    /// shared WAL can shrink.
+    pub(super) fn force(
+        &mut self,
+        index: u64,
+        number: u64,
+        data: Bytes,
+        group: &mut Group,
+        outbox: &mut Outbox,
+    ) {
+        log!(
+            info,
+            self.label,
+            "The WAL is too large, taking snapshot at block [{number}] (index: {index}) after {} \
+             bytes",
+            self.bytes_since_snapshot
+        );
+        self.take(index, number, data, group, outbox);
+    }
+
+    fn take(
+        &mut self,
+        index: u64,
+        number: u64,
+        data: Bytes,
+        group: &mut Group,
+        outbox: &mut Outbox,
+    ) {
+        match group.take_snapshot(index, data) {
+            Ok(write) => {
+                // Blocks must be durable in the ledger before the WAL discards their entries.
+                outbox.push(Action::SyncBlocks);
+                outbox.push(Action::Persist {
+                    number: None,
+                    write,
+                });
+                if let Some(snapshot) = group.snapshot() {
+                    outbox.push(Action::SaveSnapshot(snapshot.clone()));
+                }
+                self.bytes_since_snapshot = 0;
+                self.newest_block = number;
+            }
+            Err(error) => log!(
+                warn,
+                self.label,
+                "Failed to take a snapshot at block [{number}]: {error}"
+            ),
+        }
+    }
+}

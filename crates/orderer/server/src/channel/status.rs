@@ -1,0 +1,48 @@
+//! What a channel reports to operators: its metrics and its Raft status.
+
+use quorate_consensus::Status;
+use quorate_orderer_admin::status::Progress;
+
+use super::peer::Member;
+
+/// The current values of a channel's metrics.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Gauges {
+    /// The number of consenters.
+    pub cluster_size: u64,
+    /// Whether this orderer is the leader.
+    pub is_leader: bool,
+    /// The number of active consenters.
+    pub active_nodes: u64,
+    /// The number of the newest block.
+    pub committed_block_number: u64,
+    /// The block number of the newest snapshot.
+    pub snapshot_block_number: u64,
+    /// The number of leader changes since the channel started.
+    pub leader_changes: u64,
+    /// The number of messages that could not be ordered since the channel started.
+    pub proposal_failures: u64,
+    /// The number of normal messages received from clients or other orderers since the channel
+    /// started.
+    pub normal_proposals_received: u64,
+    /// The number of configuration updates received since the channel started.
+    pub config_proposals_received: u64,
+}
+
+/// The status of a channel's Raft group, as seen by one consenter.
+#[derive(Debug, Clone)]
+pub struct RaftStatus {
+    /// The Raft state. Only a leader knows the replication progress of the other members.
+    pub status: Status,
+    /// Whether this member takes part in elections. A member that is recovering from WAL loss does
+    /// not.
+    pub can_vote: bool,
+    /// The Raft IDs of the active consenters.
+    pub active: Vec<u64>,
+    /// All consenters of the channel.
+    pub consenters: Vec<Member>,
+    /// The block number of the newest snapshot, or 0 if there is none.
+    pub snapshot_block: u64,
+    /// The progress of a running catch-up, which fetches blocks that are no longer in the Raft log.
+    pub progress: Option<Progress>,
+}
