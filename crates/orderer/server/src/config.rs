@@ -36,8 +36,8 @@ pub use general::{
 };
 pub use logging::{LOGGING_FORMAT_VARIABLE, LOGGING_SPEC_VARIABLE, logging_options};
 pub use sections::{
-    Ack, Admin, ChannelParticipation, Consensus, Debug, FileLedger, LogFormat, Metrics,
-    MetricsProvider, Operations, Quorate, Statsd, StatsdNetwork,
+    Ack, Admin, ChannelOptions, ChannelParticipation, Consensus, Debug, FileLedger, LogFormat,
+    Metrics, MetricsProvider, Operations, Quorate, Statsd, StatsdNetwork,
 };
 
 /// The environment variable that names the directory containing `orderer.yaml`.

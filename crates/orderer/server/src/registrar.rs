@@ -30,7 +30,6 @@ mod trust;
 mod wiring;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -62,6 +61,7 @@ use crate::api::participation::{
 use crate::channel::checks::ValidationRules;
 use crate::channel::{ChannelHandle, Member};
 use crate::cluster::Transport;
+use crate::config::Consensus;
 use crate::metrics::OrdererMetrics;
 use crate::registrar::follower::Follower;
 use crate::registrar::replication::PullerContext;
@@ -85,10 +85,8 @@ pub(crate) struct RegistrarContext {
     pub recovered: Mutex<BTreeMap<GroupId, RecoveredGroup>>,
     /// The Raft group ID of each channel, which shows which groups the WAL must contain.
     pub incarnations: Incarnations,
-    /// The WAL directory, from `Consensus.WALDir`.
-    pub wal_dir: PathBuf,
-    /// The snapshot directory, from `Consensus.SnapDir`.
-    pub snapshot_dir: PathBuf,
+    /// The `Consensus` section of the configuration.
+    pub consensus: Consensus,
     /// The transport to the other orderers.
     pub transport: Transport,
     /// The settings for pulling blocks from other orderers.
@@ -104,11 +102,6 @@ pub(crate) struct RegistrarContext {
     pub own_certificate: Option<CertificateSummary>,
     /// The rules for message validation.
     pub rules: ValidationRules,
-    /// The value of `Consensus.TickIntervalOverride`, which replaces every channel's tick interval.
-    pub tick_override: Option<Duration>,
-    /// The value of `Consensus.EvictionSuspicion`: how long a channel may be leaderless before this
-    /// orderer checks whether it was evicted.
-    pub eviction_suspicion: Duration,
     /// The value of `General.Cluster.ReplicationBackgroundRefreshInterval`: the maximum interval
     /// between polls of inactive channels.
     pub refresh_interval: Duration,

@@ -147,7 +147,7 @@ impl Chain {
         let metadata = block::consenter_metadata(&setup.newest.block())?;
         let consenters = Consenters::new(metadata.as_ref(), setup.config.raft_metadata())?;
         Ok(Self {
-            timing: Timing::new(&label, &options, setup.tick_override),
+            timing: Timing::new(&label, &options, setup.options.tick_interval_override),
             label,
             signer: setup.signer.clone(),
             entropy: setup.entropy.clone(),

@@ -1,8 +1,7 @@
-//! The options and the initial state from which a channel's state machine is constructed.
+//! The initial state from which a channel's state machine is constructed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use quorate_blockstore::StoredBlock;
 use quorate_consensus::Group;
@@ -15,6 +14,7 @@ use quorate_runtime::entropy::Entropy;
 use super::Channel;
 use super::checks::ValidationRules;
 use super::consenters::ConsentersError;
+use crate::config::ChannelOptions;
 
 /// The initial state and the dependencies of a [`Channel`].
 pub struct ChannelSetup {
@@ -40,11 +40,8 @@ pub struct ChannelSetup {
     pub entropy: Entropy,
     /// The rules with which messages are revalidated.
     pub rules: ValidationRules,
-    /// The value of `Consensus.TickIntervalOverride`, which replaces the channel's tick interval.
-    pub tick_override: Option<Duration>,
-    /// The value of `Consensus.EvictionSuspicion`: how long the channel may be leaderless before
-    /// this orderer checks whether it was evicted.
-    pub eviction_suspicion: Duration,
+    /// This orderer's settings for all channels.
+    pub options: ChannelOptions,
     /// For a system channel, the names of the existing channels, which cannot be created again.
     pub channels: BTreeSet<String>,
 }

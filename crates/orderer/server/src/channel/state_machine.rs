@@ -109,7 +109,7 @@ impl Channel {
             failover: FastFailover::new(label.clone(), timing.heartbeat_interval()),
             eviction: EvictionSuspicion::new(
                 label.clone(),
-                setup.eviction_suspicion,
+                setup.options.eviction_suspicion,
                 timing.tick(),
                 now.monotonic,
             ),

@@ -59,12 +59,29 @@ pub struct Consensus {
     /// `SnapDir`: the directory of Raft snapshots, with one subdirectory per channel. Defaults to
     /// `<FileLedger.Location>/etcdraft/snapshot`.
     pub snap_dir: PathBuf,
+    /// The keys that the channels' state machines read.
+    pub channel: ChannelOptions,
+}
+
+/// The keys of the `Consensus` section that apply to every channel. They are passed to each
+/// channel unchanged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ChannelOptions {
     /// `EvictionSuspicion`: how long a channel may be without a leader before this orderer suspects
     /// that it was removed from the channel. Defaults to 10 min.
     pub eviction_suspicion: Duration,
     /// `TickIntervalOverride`: if set, replaces the Raft `TickInterval` of every channel on this
     /// orderer.
     pub tick_interval_override: Option<Duration>,
+}
+
+impl Default for ChannelOptions {
+    fn default() -> Self {
+        Self {
+            eviction_suspicion: Duration::from_secs(10 * 60),
+            tick_interval_override: None,
+        }
+    }
 }
 
 impl Consensus {
@@ -79,8 +96,12 @@ impl Consensus {
         Self {
             wal_dir: dir_or("WALDir", "etcdraft/wal"),
             snap_dir: dir_or("SnapDir", "etcdraft/snapshot"),
-            eviction_suspicion: section.seconds_or("EvictionSuspicion", 10 * 60),
-            tick_interval_override: section.duration("TickIntervalOverride"),
+            channel: ChannelOptions {
+                eviction_suspicion: section
+                    .duration("EvictionSuspicion")
+                    .unwrap_or(ChannelOptions::default().eviction_suspicion),
+                tick_interval_override: section.duration("TickIntervalOverride"),
+            },
         }
     }
 }

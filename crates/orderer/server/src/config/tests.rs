@@ -217,8 +217,10 @@ fn every_key_sets_its_option() {
         consensus: Consensus {
             wal_dir: path("/wal"),
             snap_dir: path("/etc/orderer/snap"),
-            eviction_suspicion: Duration::from_secs(5),
-            tick_interval_override: Some(Duration::from_millis(642)),
+            channel: ChannelOptions {
+                eviction_suspicion: Duration::from_secs(5),
+                tick_interval_override: Some(Duration::from_millis(642)),
+            },
         },
         operations: Operations {
             listen_address: "127.0.0.1:8444".to_owned(),
@@ -333,7 +335,7 @@ Operations: {ListenAddress: "127.0.0.1:20002", TLS: {Certificate: /t/server.crt,
         options.general.tls.handshake_time_shift,
         Duration::from_secs(300)
     );
-    assert_eq!(options.consensus.tick_interval_override, None);
+    assert_eq!(options.consensus.channel.tick_interval_override, None);
     assert_eq!(options.channel_participation.max_request_body_size, 1 << 20);
     // The cluster service shares the general listener and its certificates.
     assert_eq!(options.cluster_listener().unwrap(), None);

@@ -297,8 +297,8 @@ impl StoredChain {
             self.open_group(&name, options, members.ids(), raft_index, context)?;
         let id = incarnation.group();
         let covered = group.snapshot().map_or(0, |snapshot| snapshot.index);
-        let snapshots =
-            SnapshotFiles::open(context.snapshot_dir.join(&name)).map_err(StartError::Snapshots)?;
+        let snapshots = SnapshotFiles::open(context.consensus.snap_dir.join(&name))
+            .map_err(StartError::Snapshots)?;
         let snapshot_block = group.snapshot().and_then(|snapshot| {
             StoredBlock::decode(snapshot.data.clone())
                 .ok()
@@ -320,8 +320,7 @@ impl StoredChain {
             signer: context.signer.clone(),
             entropy: context.entropy.clone(),
             rules: context.rules,
-            tick_override: context.tick_override,
-            eviction_suspicion: context.eviction_suspicion,
+            options: context.consensus.channel,
             channels,
         };
         let peers = Arc::new(ChannelPeers {
@@ -398,7 +397,7 @@ impl StoredChain {
                  action is needed as long as the other running consenters are a majority. If \
                  too many consenters have lost their WALs to elect a leader, start a new Raft \
                  group on all of them with `quorate orderer restore --begin-at`",
-                context.wal_dir.display());
+                context.consensus.wal_dir.display());
             (Group::rejoin_after_wal_loss(id, options, entries)?, false)
         } else if continues && raft_index > 0 {
             tracing::warn!(target: LOG, channel = name,
@@ -412,14 +411,14 @@ impl StoredChain {
                 data: self.newest.encoded().clone(),
             };
             (Group::from_snapshot(id, options, snapshot, entries)?, false)
-        } else if !continues && context.wal_dir.join(name).is_dir() {
+        } else if !continues && context.consensus.wal_dir.join(name).is_dir() {
             // Only Fabric creates this directory. Its WAL is not read, but may record votes and
             // acknowledgements.
             tracing::warn!(target: LOG, channel = name,
                 "A Fabric orderer previously served channel {name} here, and Quorate does \
                  not read its WAL in {}: this orderer takes no part in elections until a \
                  leader has restored the entries that it may have acknowledged",
-                context.wal_dir.join(name).display());
+                context.consensus.wal_dir.join(name).display());
             (Group::rejoin_after_wal_loss(id, options, entries)?, false)
         } else if self.store.height() == 1 {
             (Group::create(id, options, members, entries)?, true)

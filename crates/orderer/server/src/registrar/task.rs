@@ -937,7 +937,7 @@ fn discard_group(context: &RegistrarContext, channel: &str) -> Result<(), Channe
         context.log.remove(incarnation.group(), Box::new(|_| ()));
     }
     // A channel subdirectory of the WAL directory contains only files left by a Fabric orderer.
-    for dir in [&context.wal_dir, &context.snapshot_dir] {
+    for dir in [&context.consensus.wal_dir, &context.consensus.snap_dir] {
         let dir = dir.join(channel);
         match std::fs::remove_dir_all(&dir) {
             Err(source) if source.kind() != std::io::ErrorKind::NotFound => {

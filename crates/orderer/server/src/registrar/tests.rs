@@ -13,6 +13,7 @@ use super::*;
 use crate::api::deliver::Channels as _;
 use crate::cluster::TransportOptions;
 use crate::cluster::tests::{TIMEOUT, orderer, read_fixture};
+use crate::config::ChannelOptions;
 use crate::registrar::replication::tests::context;
 
 /// Builds the registrar context of orderer0 at its first start.
@@ -30,8 +31,11 @@ fn registrar_context(dir: &Path, tasks: &Tasks) -> RegistrarContext {
         log: Wal::in_memory(),
         recovered: Mutex::default(),
         incarnations: Incarnations::open(dir).unwrap(),
-        wal_dir: dir.join("wal"),
-        snapshot_dir: dir.join("snapshots"),
+        consensus: Consensus {
+            wal_dir: dir.join("wal"),
+            snap_dir: dir.join("snapshots"),
+            channel: ChannelOptions::default(),
+        },
         transport: Transport::new(
             TransportOptions::default(),
             None,
@@ -46,8 +50,6 @@ fn registrar_context(dir: &Path, tasks: &Tasks) -> RegistrarContext {
         signer,
         own_certificate: Some(CertificateSummary::parse(orderer(0).certificate()).unwrap()),
         rules,
-        tick_override: None,
-        eviction_suspicion: Duration::from_secs(600),
         refresh_interval: Duration::from_secs(300),
         clock,
         entropy,
@@ -142,7 +144,7 @@ async fn readiness_distinguishes_wal_loss_from_joining() {
         }
         if has_fabric_wal {
             // Fabric keeps the channel's WAL in this directory.
-            std::fs::create_dir_all(resources.wal_dir.join("fixture")).unwrap();
+            std::fs::create_dir_all(resources.consensus.wal_dir.join("fixture")).unwrap();
         }
         let (status, reason) = initial_readiness(resources, tasks).await;
         assert_eq!(status, expected);

@@ -23,6 +23,7 @@ use quorate_orderer::channel::{
     Ack, BlockFetcher, ChannelHandle, ChannelMetrics, ChannelSetup, ChannelStart, ForwardError,
     Member, MembershipStatus, Peers, Transaction, start,
 };
+use quorate_orderer::config::ChannelOptions;
 use quorate_orderer::metrics::OrdererMetrics;
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
 use serde_json::Value;
@@ -141,8 +142,10 @@ impl Orderer {
                 signer: signer.clone(),
                 entropy: entropy.clone(),
                 rules: ValidationRules::default(),
-                tick_override: Some(Duration::from_millis(20)),
-                eviction_suspicion: Duration::from_secs(600),
+                options: ChannelOptions {
+                    tick_interval_override: Some(Duration::from_millis(20)),
+                    ..ChannelOptions::default()
+                },
                 channels: BTreeSet::new(),
             };
             let start_with = ChannelStart {

@@ -1030,7 +1030,7 @@ fn tick_override_restores_leader() {
         assert_eq!(node.core.gauges().leader_changes, 0);
     }
 
-    world.tick_override = Some(Duration::from_millis(500));
+    world.channel_options.tick_interval_override = Some(Duration::from_millis(500));
     for id in 1..=3 {
         world.crash(id);
     }

@@ -31,6 +31,7 @@ use quorate_orderer::channel::{
     Ack, Action, Channel, ChannelSetup, Event, ForwardError, ForwardId, Halt, Now, Submission,
     SubmitError, Ticket, Transaction, View, applied_index,
 };
+use quorate_orderer::config::ChannelOptions;
 use quorate_runtime::Entropy;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
@@ -130,8 +131,8 @@ pub(crate) struct Simulation {
     /// The percentage of forwarded messages that reach a leader that can neither verify them nor
     /// check their term.
     pub(crate) basic_leader_percent: u64,
-    /// `Consensus.TickIntervalOverride` of nodes that start from now on.
-    pub(crate) tick_override: Option<Duration>,
+    /// The options of nodes that start from now on.
+    pub(crate) channel_options: ChannelOptions,
     /// Pairs of nodes that are partitioned from each other.
     pub(crate) cut: BTreeSet<(u64, u64)>,
     pub(crate) outcomes: Vec<Outcome>,
@@ -247,7 +248,7 @@ impl Simulation {
             pull_delay: 3,
             false_alarm_percent: 0,
             basic_leader_percent: 30,
-            tick_override: None,
+            channel_options: ChannelOptions::default(),
             cut: BTreeSet::new(),
             outcomes: Vec::new(),
             tickets: BTreeMap::new(),
@@ -311,8 +312,7 @@ impl Simulation {
             signer: SIGNERS[&id].clone(),
             entropy: Entropy::seeded(self.seed ^ self.next_incarnation),
             rules: ValidationRules::default(),
-            tick_override: self.tick_override,
-            eviction_suspicion: Duration::from_secs(600),
+            options: self.channel_options,
             channels: BTreeSet::new(),
         };
         let core = Channel::new(setup, self.time()).unwrap();
