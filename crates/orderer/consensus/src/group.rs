@@ -5,7 +5,6 @@
 //! crate's storage adapter, and the public input and output types.
 
 mod bootstrap;
-mod membership;
 mod recovery;
 mod store;
 mod validation;
@@ -19,18 +18,18 @@ use raft::{RawNode, SnapshotStatus, StateRole};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
 
-pub use self::membership::MAX_MEMBERSHIP_CONTEXT_BYTES;
 use self::recovery::{TermProbe, is_term_probe};
 pub use self::store::MAX_CACHED_BYTES;
 use self::store::RaftStorage;
-pub use self::validation::{MAX_ENTRY_BYTES, MAX_MEMBERS};
+pub use self::validation::{MAX_ENTRY_BYTES, MAX_MEMBERS, MessageError};
 pub use self::values::{
-    CommittedEntry, CommittedKind, GroupError, GroupState, MemberProgress, MembershipChange,
-    Options, Ready, Role, Snapshot, Status,
+    CommittedEntry, CommittedKind, GroupError, GroupState, MemberProgress, Options, Ready, Role,
+    Status,
 };
 use crate::GroupId;
-use crate::log::{Compaction, RecoveryState, WalError, WalWrite};
 use crate::logger::LOG_TARGET;
+use crate::membership::{self, EntryError, MembershipChange};
+use crate::wal::{Compaction, RecoveryState, Snapshot, WalError, WalWrite};
 
 /// The number of entries kept before a snapshot, so that slightly lagging followers can catch up
 /// without receiving the snapshot.
@@ -249,7 +248,9 @@ impl Group {
                     && message.term == raft.term
                     && message.index > last =>
             {
-                return rejection("the message acknowledges entries that do not exist");
+                return rejection(MessageError::Invalid(
+                    "the message acknowledges entries that do not exist",
+                ));
             }
             // The `raft` crate would panic when forwarding this message from a follower.
             MessageType::MsgTransferLeader if !is_leader => return Ok(()),
@@ -285,7 +286,9 @@ impl Group {
         match step_result {
             Ok(()) => Ok(()),
             Err(raft::Error::StepPeerNotFound) => Err(GroupError::NotMember { from }),
-            Err(_) => rejection("the Raft library rejected the message"),
+            Err(_) => rejection(MessageError::Invalid(
+                "the Raft library rejected the message",
+            )),
         }
     }
 
@@ -426,7 +429,7 @@ impl Group {
             .map_err(|reason| GroupError::InvalidMessage {
                 from: self.options.id,
                 kind: "committed entry".to_owned(),
-                reason,
+                reason: MessageError::Entry(reason),
             })?;
         let previous_change_count = self.pending_changes.len();
         for entry in &ready.committed {
@@ -799,38 +802,17 @@ fn from_raft_snapshot(snapshot: &raft::eraftpb::Snapshot) -> Snapshot {
     }
 }
 
-fn committed(entry: Entry) -> Result<CommittedEntry, &'static str> {
-    let kind = match entry.get_entry_type() {
-        EntryType::EntryNormal if entry.data.is_empty() => CommittedKind::Empty,
-        EntryType::EntryNormal => CommittedKind::Data(entry.data),
-        EntryType::EntryConfChange => {
-            let (change, context) = membership::decode(&entry.data)?;
-            CommittedKind::MembershipChange { change, context }
-        }
-        EntryType::EntryConfChangeV2 => {
-            return Err("joint consensus changes (ConfChangeV2) are not supported");
-        }
+fn committed(entry: Entry) -> Result<CommittedEntry, EntryError> {
+    let kind = match membership::in_entry(&entry)? {
+        Some((change, context)) => CommittedKind::MembershipChange { change, context },
+        None if entry.data.is_empty() => CommittedKind::Empty,
+        None => CommittedKind::Data(entry.data),
     };
     Ok(CommittedEntry {
         index: entry.index,
         term: entry.term,
         kind,
     })
-}
-
-/// Decodes the membership change in a log entry. Returns `None` for a normal entry.
-pub(crate) fn membership_change_in(
-    entry: &Entry,
-) -> Result<Option<MembershipChange>, &'static str> {
-    match entry.get_entry_type() {
-        EntryType::EntryNormal => Ok(None),
-        EntryType::EntryConfChange => {
-            membership::decode(&entry.data).map(|(change, _)| Some(change))
-        }
-        EntryType::EntryConfChangeV2 => {
-            Err("joint consensus changes (ConfChangeV2) are not supported")
-        }
-    }
 }
 
 /// Removes forwarded proposals and redundant acknowledgements from outgoing messages. The

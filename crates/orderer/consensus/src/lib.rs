@@ -15,23 +15,26 @@
 
 pub mod disk;
 mod group;
-mod log;
 mod logger;
+mod membership;
+#[cfg(feature = "simulation")]
 pub mod simulation;
 pub mod snapshots;
+mod wal;
 
 pub use group::{
     CATCH_UP_ENTRIES, CommittedEntry, CommittedKind, Group, GroupError, GroupState,
     JOIN_ABSTAIN_TIMEOUTS, MAX_CACHED_BYTES, MAX_COMMITTED_BYTES, MAX_ENTRY_BYTES, MAX_MEMBERS,
-    MAX_MEMBERSHIP_CONTEXT_BYTES, MemberProgress, MembershipChange, Options, Ready, Role, Snapshot,
-    Status,
-};
-pub use log::{
-    DEFAULT_WAL_BYTES, EntryReader, MAX_BATCH_BYTES, MAX_QUEUED_WRITES, MAX_SEGMENT_BYTES,
-    MIN_WAL_BYTES, OnDurable, RecoveredGroup, Wal, WalError, WalOptions, WalUsage, WalWrite,
+    MemberProgress, MessageError, Options, Ready, Role, Status,
 };
 pub use logger::LOG_TARGET;
+pub use membership::{EntryError, MAX_MEMBERSHIP_CONTEXT_BYTES, MembershipChange};
 pub use raft::eraftpb;
+pub use wal::{
+    DEFAULT_WAL_BYTES, EntryReader, MAX_BATCH_BYTES, MAX_QUEUED_WRITES, MAX_SEGMENT_BYTES,
+    MIN_WAL_BYTES, OnDurable, RecoveredGroup, Snapshot, Wal, WalDefect, WalError, WalOptions,
+    WalUsage, WalWrite,
+};
 
 use std::fmt;
 

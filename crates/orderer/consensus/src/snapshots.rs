@@ -9,8 +9,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use crate::Snapshot;
-use crate::log::{decode_snapshot_file, encode_snapshot_file};
+use crate::wal::{Snapshot, decode_snapshot_file, encode_snapshot_file};
 
 /// The maximum number of snapshot files kept per group.
 pub const MAX_SNAPSHOT_FILES: usize = 5;

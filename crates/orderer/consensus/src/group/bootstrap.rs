@@ -14,8 +14,8 @@ use super::{
     MembershipChange, Options, Role, Snapshot, membership,
 };
 use crate::GroupId;
-use crate::log::{CatchUpTarget, EntryReader, RecoveredGroup, RecoveryState, WalWrite};
 use crate::logger::logger;
+use crate::wal::{CatchUpTarget, EntryReader, RecoveredGroup, RecoveryState, WalWrite};
 
 impl Group {
     /// Bootstraps a member of a new group. Every member must call this with the same `members` in

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 
 use super::{Group, GroupError};
-use crate::log::{CatchUpTarget, RecoveryState};
+use crate::wal::{CatchUpTarget, RecoveryState};
 
 /// The number of election timeouts for which a member that is probing for the term responds to
 /// heartbeats, which preserves the leader's quorum. After that, a leader that cannot commit without

@@ -10,7 +10,7 @@ use raft::{GetEntriesContext, RaftState, StorageError};
 
 use super::{MAX_COMMITTED_BYTES, Snapshot};
 use crate::GroupId;
-use crate::log::{EntryReader, RecoveredGroup, WalError};
+use crate::wal::{EntryReader, RecoveredGroup, WalError};
 
 /// The size, in bytes, of a group's cache of durable, committed entries for followers. Entries that
 /// are not yet durable stay in memory regardless, and are limited only by the number of proposals

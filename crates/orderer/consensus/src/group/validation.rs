@@ -3,9 +3,9 @@
 //! The `raft` crate trusts its input and panics on messages with inconsistent indexes or terms.
 //! Every message is therefore validated before it reaches the crate.
 
-use raft::eraftpb::{ConfState, Entry, EntryType, Message, MessageType};
+use raft::eraftpb::{ConfState, Entry, Message, MessageType};
 
-use super::membership;
+use crate::membership::{self, EntryError};
 
 /// The maximum size of an entry's data, in bytes. It is far above the largest block that a channel
 /// allows, and below the size limit of a WAL record.
@@ -17,17 +17,34 @@ pub const MAX_MEMBERS: usize = 1024;
 /// The exclusive upper limit for indexes and terms, which prevents arithmetic overflow.
 const MAX_INDEX_OR_TERM: u64 = 1 << 62;
 
-/// Checks that a message addressed to member `own_id` is well formed. The error gives the reason
-/// for rejecting it.
-pub(super) fn validate_message(own_id: u64, message: &Message) -> Result<(), &'static str> {
+/// The reason why a Raft message was rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MessageError {
+    /// The message breaks the rule of the Raft protocol that the text describes.
+    #[error("{0}")]
+    Invalid(&'static str),
+    /// The message uses an optional Raft feature that this crate does not implement.
+    #[error("{0}")]
+    Unsupported(&'static str),
+    /// An entry in the message cannot be interpreted.
+    #[error(transparent)]
+    Entry(#[from] EntryError),
+}
+
+/// Checks that a message addressed to member `own_id` is well formed.
+pub(super) fn validate_message(own_id: u64, message: &Message) -> Result<(), MessageError> {
     if message.to != own_id {
-        return Err("the message is addressed to another member");
+        return Err(MessageError::Invalid(
+            "the message is addressed to another member",
+        ));
     }
     if message.from == 0 || message.from == own_id {
-        return Err("the sender id is 0 or this member's own id");
+        return Err(MessageError::Invalid(
+            "the sender id is 0 or this member's own id",
+        ));
     }
     if message.term == 0 {
-        return Err("the message has no term");
+        return Err(MessageError::Invalid("the message has no term"));
     }
     let numbers = [
         message.term,
@@ -37,7 +54,7 @@ pub(super) fn validate_message(own_id: u64, message: &Message) -> Result<(), &'s
         message.reject_hint,
     ];
     if numbers.iter().any(|&number| number >= MAX_INDEX_OR_TERM) {
-        return Err("an index or term is out of range");
+        return Err(MessageError::Invalid("an index or term is out of range"));
     }
     let kind = message.get_msg_type();
     match kind {
@@ -52,38 +69,56 @@ pub(super) fn validate_message(own_id: u64, message: &Message) -> Result<(), &'s
         | MessageType::MsgTimeoutNow
         | MessageType::MsgRequestPreVote
         | MessageType::MsgRequestPreVoteResponse => {}
-        MessageType::MsgPropose => return Err("forwarded proposals are not supported"),
+        MessageType::MsgPropose => {
+            return Err(MessageError::Unsupported(
+                "forwarded proposals are not supported",
+            ));
+        }
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
-            return Err("ReadIndex messages are not supported");
+            return Err(MessageError::Unsupported(
+                "ReadIndex messages are not supported",
+            ));
         }
         MessageType::MsgHup
         | MessageType::MsgBeat
         | MessageType::MsgUnreachable
         | MessageType::MsgSnapStatus
-        | MessageType::MsgCheckQuorum => return Err("this message type is for local use only"),
+        | MessageType::MsgCheckQuorum => {
+            return Err(MessageError::Invalid(
+                "this message type is for local use only",
+            ));
+        }
     }
     if kind != MessageType::MsgAppend && !message.entries.is_empty() {
-        return Err("only append messages may contain entries");
+        return Err(MessageError::Invalid(
+            "only append messages may contain entries",
+        ));
     }
     Ok(())
 }
 
-fn validate_append(message: &Message) -> Result<(), &'static str> {
+fn validate_append(message: &Message) -> Result<(), MessageError> {
     // The `raft` crate treats the term of a missing entry as 0, so a log term of 0 would wrongly
     // match any index past the end of the log.
     if (message.index == 0) != (message.log_term == 0) {
-        return Err("only one of the previous index and the previous term is 0");
+        return Err(MessageError::Invalid(
+            "only one of the previous index and the previous term is 0",
+        ));
     }
     if message.log_term > message.term {
-        return Err("the previous entry's term is higher than the message's term");
+        return Err(MessageError::Invalid(
+            "the previous entry's term is higher than the message's term",
+        ));
     }
     let (mut index, mut term) = (message.index, message.log_term);
     for entry in message.get_entries() {
         if entry.index != index + 1 {
-            return Err("the entry indexes are not consecutive");
+            return Err(MessageError::Invalid(
+                "the entry indexes are not consecutive",
+            ));
         }
         if entry.term == 0 || entry.term < term || entry.term > message.term {
-            return Err("the entry terms are out of order");
+            return Err(MessageError::Invalid("the entry terms are out of order"));
         }
         validate_entry(entry)?;
         (index, term) = (entry.index, entry.term);
@@ -92,49 +127,50 @@ fn validate_append(message: &Message) -> Result<(), &'static str> {
 }
 
 /// Checks the size, type and encoding of one entry.
-pub(super) fn validate_entry(entry: &Entry) -> Result<(), &'static str> {
+fn validate_entry(entry: &Entry) -> Result<(), MessageError> {
     if entry.data.len() > MAX_ENTRY_BYTES {
-        return Err("an entry is too large");
+        return Err(MessageError::Invalid("an entry is too large"));
     }
-    match entry.get_entry_type() {
-        EntryType::EntryNormal => Ok(()),
-        EntryType::EntryConfChange => membership::decode(&entry.data).map(drop),
-        EntryType::EntryConfChangeV2 => {
-            Err("joint consensus changes (ConfChangeV2) are not supported")
-        }
-    }
+    membership::in_entry(entry)?;
+    Ok(())
 }
 
-fn snapshot(message: &Message) -> Result<(), &'static str> {
+fn snapshot(message: &Message) -> Result<(), MessageError> {
     let snapshot = message.get_snapshot();
     let metadata = snapshot.get_metadata();
     if metadata.index == 0 || metadata.index >= MAX_INDEX_OR_TERM {
-        return Err("the snapshot has an invalid index");
+        return Err(MessageError::Invalid("the snapshot has an invalid index"));
     }
     if metadata.term == 0 || metadata.term > message.term {
-        return Err("the snapshot has an invalid term");
+        return Err(MessageError::Invalid("the snapshot has an invalid term"));
     }
     if snapshot.data.len() > MAX_ENTRY_BYTES {
-        return Err("the snapshot is too large");
+        return Err(MessageError::Invalid("the snapshot is too large"));
     }
     validate_members(metadata.get_conf_state())
 }
 
-fn validate_members(state: &ConfState) -> Result<(), &'static str> {
+fn validate_members(state: &ConfState) -> Result<(), MessageError> {
     if !state.learners.is_empty()
         || !state.voters_outgoing.is_empty()
         || !state.learners_next.is_empty()
         || state.auto_leave
     {
-        return Err("the snapshot has learners or a joint configuration");
+        return Err(MessageError::Unsupported(
+            "the snapshot has learners or a joint configuration",
+        ));
     }
     if state.voters.is_empty() || state.voters.len() > MAX_MEMBERS {
-        return Err("the snapshot's member list is empty or too long");
+        return Err(MessageError::Invalid(
+            "the snapshot's member list is empty or too long",
+        ));
     }
     let mut voters = state.voters.clone();
     voters.sort_unstable();
     if voters[0] == 0 || voters.windows(2).any(|pair| pair[0] == pair[1]) {
-        return Err("the snapshot has a duplicate or zero member id");
+        return Err(MessageError::Invalid(
+            "the snapshot has a duplicate or zero member id",
+        ));
     }
     Ok(())
 }

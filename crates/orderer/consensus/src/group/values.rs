@@ -5,9 +5,10 @@ use raft::eraftpb::Message;
 
 #[cfg(doc)]
 use super::Group;
-use super::MAX_ENTRY_BYTES;
+use super::{MAX_ENTRY_BYTES, MessageError};
 use crate::GroupId;
-use crate::log::{WalError, WalWrite};
+use crate::membership::MembershipChange;
+use crate::wal::{Snapshot, WalError, WalWrite};
 
 /// The Raft settings of one group member.
 #[derive(Clone, Debug)]
@@ -26,28 +27,6 @@ pub struct Options {
     /// The maximum size of the entries in one append message, in bytes. A larger entry is sent on
     /// its own.
     pub max_size_per_message: u64,
-}
-
-/// A Raft snapshot: the state at a log index, which replaces all entries up to that index.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Snapshot {
-    /// The index of the last entry that the snapshot covers.
-    pub index: u64,
-    /// The term of the last entry that the snapshot covers.
-    pub term: u64,
-    /// The ids of the group's members, in ascending order.
-    pub members: Vec<u64>,
-    /// The application's state, which is opaque to the group.
-    pub data: Bytes,
-}
-
-/// The addition or removal of a single group member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MembershipChange {
-    /// Adds the member with this id. Has no effect if it is already a member.
-    Add(u64),
-    /// Removes the member with this id. Has no effect if it is not a member.
-    Remove(u64),
 }
 
 /// A committed log entry for the application to apply.
@@ -220,7 +199,7 @@ pub enum GroupError {
         /// The Raft message type.
         kind: String,
         /// The reason why the message is invalid.
-        reason: &'static str,
+        reason: MessageError,
     },
     /// A response came from a sender that is not a member of the group, and was ignored.
     #[error("{from} is not a member of the group")]

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use raft::eraftpb::{Entry, HardState};
 
 use super::record::{self, HEADER_LENGTH, Record, Salt};
-use super::{RecoveryState, WalError, WalUsage};
+use super::{RecoveryState, Snapshot, WalDefect, WalError, WalUsage};
+use crate::GroupId;
 use crate::disk::File;
-use crate::{GroupId, Snapshot};
 
 /// The segment, offset and length of a WAL record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -283,7 +283,10 @@ impl SegmentFile {
     ) -> Result<Entry, WalError> {
         match self.read_record(location, group)? {
             Record::Entry(entry) | Record::Copy(entry) if entry.index == index => Ok(entry),
-            _ => Err(self.corruption(location, "the record is not the expected entry")),
+            _ => Err(self.corruption(
+                location,
+                WalDefect::Malformed("the record is not the expected entry"),
+            )),
         }
     }
 
@@ -296,7 +299,10 @@ impl SegmentFile {
         match self.read_record(location, group)? {
             Record::Install(snapshot) => Ok(snapshot),
             Record::Compact(compaction) => Ok(compaction.snapshot),
-            _ => Err(self.corruption(location, "the record is not a snapshot")),
+            _ => Err(self.corruption(
+                location,
+                WalDefect::Malformed("the record is not a snapshot"),
+            )),
         }
     }
 
@@ -318,18 +324,22 @@ impl SegmentFile {
         let corruption = |reason| self.corruption(location, reason);
         let (header, body) = bytes
             .split_first_chunk::<HEADER_LENGTH>()
-            .ok_or_else(|| corruption("a record is truncated"))?;
+            .ok_or_else(|| corruption(WalDefect::Damaged("a record is truncated")))?;
         if !record::is_checksum_valid(location.segment, offset, *header, body) {
-            return Err(corruption("a record does not match its checksum"));
+            return Err(corruption(WalDefect::Damaged(
+                "a record does not match its checksum",
+            )));
         }
         let framed = record::decode(body).map_err(corruption)?;
         if framed.group != group {
-            return Err(corruption("a record belongs to another group"));
+            return Err(corruption(WalDefect::Malformed(
+                "a record belongs to another group",
+            )));
         }
         Ok(framed.record)
     }
 
-    fn corruption(&self, location: RecordLocation, reason: &'static str) -> WalError {
+    fn corruption(&self, location: RecordLocation, reason: WalDefect) -> WalError {
         WalError::corrupt(self.path.clone(), location.offset.into(), reason)
     }
 }

@@ -13,10 +13,10 @@ use super::record::{
     self, BATCH_RECORD_LENGTH, FramedRecord, HEADER_LENGTH, MAX_BODY_LENGTH, Record, START_LENGTH,
     Salt,
 };
-use super::{RecoveredGroup, RecoveryState, WalError};
+use super::{RecoveredGroup, RecoveryState, Snapshot, WalDefect, WalError};
+use crate::GroupId;
 use crate::disk::{Disk, File};
-use crate::group::membership_change_in;
-use crate::{GroupId, MembershipChange, Snapshot};
+use crate::membership::{self, MembershipChange};
 
 /// The number of bytes read from a segment at a time. A larger record is read in one piece.
 const READ_BUFFER_BYTES: u64 = 1 << 20;
@@ -56,7 +56,7 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(WalIndex, Vec<RecoveredGroup>)
             return Err(WalError::corrupt(
                 disk.display_path(&segment_name(previous_number + 1)),
                 0,
-                "the segment is missing",
+                WalDefect::Missing("the segment is missing"),
             ));
         }
         let file = disk.open(&name).map_err(io("open"))?;
@@ -121,7 +121,7 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(WalIndex, Vec<RecoveredGroup>)
             return Err(WalError::corrupt(
                 disk.display_path(&name),
                 0,
-                "the segment is empty",
+                WalDefect::Missing("the segment is empty"),
             ));
         }
         if scanned.valid_length == 0 {
@@ -185,12 +185,12 @@ struct ScanResult {
     last_batch_offset: u64,
     /// The offset of the damage at which the scan stopped, if `damage` is set.
     damage_offset: u64,
-    damage: Option<&'static str>,
+    damage: Option<WalDefect>,
 }
 
 enum ScanError {
     Io(std::io::Error),
-    Corrupt(u64, &'static str),
+    Corrupt(u64, WalDefect),
 }
 
 impl From<std::io::Error> for ScanError {
@@ -244,21 +244,23 @@ fn scan(
                 if previous.is_some_and(|length| length != *expected) {
                     return Err(ScanError::Corrupt(
                         0,
-                        "the previous segment does not have its recorded length",
+                        WalDefect::Malformed(
+                            "the previous segment does not have its recorded length",
+                        ),
                     ));
                 }
             }
             (Record::Start { .. }, _) | (_, 0) => {
                 return Err(ScanError::Corrupt(
                     offset,
-                    "the start record is missing or misplaced",
+                    WalDefect::Malformed("the start record is missing or misplaced"),
                 ));
             }
             (Record::Batch, _) if pending.is_empty() => scanned.last_batch_offset = offset,
             (Record::Batch, _) => {
                 return Err(ScanError::Corrupt(
                     offset,
-                    "the write before this batch is incomplete",
+                    WalDefect::Malformed("the write before this batch is incomplete"),
                 ));
             }
             _ => {
@@ -286,7 +288,7 @@ fn scan(
     }
     if scanned.valid_length < offset {
         scanned.damage_offset = scanned.valid_length;
-        scanned.damage = Some("the last record of a write is missing");
+        scanned.damage = Some(WalDefect::Damaged("the last record of a write is missing"));
     }
     Ok(scanned)
 }
@@ -295,7 +297,7 @@ fn apply(
     builders: &mut HashMap<GroupId, GroupBuilder>,
     location: RecordLocation,
     framed: FramedRecord,
-) -> Result<(), &'static str> {
+) -> Result<(), WalDefect> {
     if framed.record == Record::Remove {
         builders.remove(&framed.group);
         return Ok(());
@@ -364,9 +366,9 @@ impl GroupBuilder {
         &mut self,
         location: RecordLocation,
         entry: &raft::eraftpb::Entry,
-    ) -> Result<(), &'static str> {
+    ) -> Result<(), WalDefect> {
         let term = entry.term;
-        let found = (EntrySlot { location, term }, membership_change_in(entry)?);
+        let found = (EntrySlot { location, term }, membership::change_in(entry)?);
         self.entries.insert(entry.index, found);
         Ok(())
     }
@@ -378,7 +380,7 @@ impl GroupBuilder {
     ) -> Result<(GroupIndex, RecoveredGroup), WalError> {
         let inconsistent = |reason| WalError::Inconsistent {
             group,
-            reason,
+            reason: WalDefect::Missing(reason),
             segments: wal_index.segments.len(),
         };
         let (recovery_state, recovery_state_location) = self
@@ -467,19 +469,19 @@ impl SegmentReader<'_> {
         &mut self,
         segment: u64,
         offset: u64,
-    ) -> std::io::Result<Result<(&[u8], u64), &'static str>> {
+    ) -> std::io::Result<Result<(&[u8], u64), WalDefect>> {
         let remaining = self.length - offset;
         if remaining < HEADER_LENGTH as u64 {
-            return Ok(Err("a record is truncated"));
+            return Ok(Err(WalDefect::Damaged("a record is truncated")));
         }
         let mut header = [0; HEADER_LENGTH];
         header.copy_from_slice(self.bytes(offset, HEADER_LENGTH as u64)?);
         let length = record::body_length(header);
         if length == 0 || length > MAX_BODY_LENGTH {
-            return Ok(Err("a record has an invalid length"));
+            return Ok(Err(WalDefect::Damaged("a record has an invalid length")));
         }
         if remaining - (HEADER_LENGTH as u64) < length {
-            return Ok(Err("a record is truncated"));
+            return Ok(Err(WalDefect::Damaged("a record is truncated")));
         }
         let record_bytes = self.bytes(offset, HEADER_LENGTH as u64 + length)?;
         let body = &record_bytes[HEADER_LENGTH..];
@@ -487,7 +489,7 @@ impl SegmentReader<'_> {
             if record::is_checksum_valid(segment, offset, header, body) {
                 Ok((body, HEADER_LENGTH as u64 + length))
             } else {
-                Err("a record does not match its checksum")
+                Err(WalDefect::Damaged("a record does not match its checksum"))
             },
         )
     }

@@ -6,9 +6,30 @@
 
 use bytes::Bytes;
 use prost::encoding::{decode_varint, encode_varint};
-use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
+use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
 
-use super::MembershipChange;
+/// The addition or removal of a single group member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MembershipChange {
+    /// Adds the member with this id. Has no effect if it is already a member.
+    Add(u64),
+    /// Removes the member with this id. Has no effect if it is not a member.
+    Remove(u64),
+}
+
+/// The reason why a log entry cannot be interpreted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum EntryError {
+    /// The entry changes several members at once.
+    #[error("joint consensus changes (ConfChangeV2) are not supported")]
+    JointConsensus,
+    /// The membership change ends in the middle of a field.
+    #[error("the membership change is truncated")]
+    Truncated,
+    /// The membership change has an invalid field, which the text describes.
+    #[error("{0}")]
+    Malformed(&'static str),
+}
 
 /// The maximum size, in bytes, of the opaque context attached to a membership change.
 pub const MAX_MEMBERSHIP_CONTEXT_BYTES: usize = 1 << 20;
@@ -28,7 +49,7 @@ const REMOVE_NODE: u64 = 1;
 
 /// Encodes a membership change as etcd does: numeric fields are always written, and the context
 /// only if it is not empty.
-pub(super) fn encode(change: MembershipChange, context: &[u8]) -> Bytes {
+pub(crate) fn encode(change: MembershipChange, context: &[u8]) -> Bytes {
     let (kind, member) = match change {
         MembershipChange::Add(member) => (ADD_NODE, member),
         MembershipChange::Remove(member) => (REMOVE_NODE, member),
@@ -46,8 +67,22 @@ pub(super) fn encode(change: MembershipChange, context: &[u8]) -> Bytes {
     out.into()
 }
 
-/// Decodes a membership change and its context. The error describes why the bytes are invalid.
-pub(super) fn decode(bytes: &Bytes) -> Result<(MembershipChange, Bytes), &'static str> {
+/// Decodes the membership change in a log entry, with its context. Returns `None` for a normal
+/// entry.
+pub(crate) fn in_entry(entry: &Entry) -> Result<Option<(MembershipChange, Bytes)>, EntryError> {
+    match entry.get_entry_type() {
+        EntryType::EntryNormal => Ok(None),
+        EntryType::EntryConfChange => decode(&entry.data).map(Some),
+        EntryType::EntryConfChangeV2 => Err(EntryError::JointConsensus),
+    }
+}
+
+/// Like [`in_entry`], but without the context.
+pub(crate) fn change_in(entry: &Entry) -> Result<Option<MembershipChange>, EntryError> {
+    Ok(in_entry(entry)?.map(|(change, _)| change))
+}
+
+fn decode(bytes: &Bytes) -> Result<(MembershipChange, Bytes), EntryError> {
     let mut rest = &bytes[..];
     let (mut kind, mut member, mut context) = (ADD_NODE, 0, Bytes::new());
     while !rest.is_empty() {
@@ -58,33 +93,43 @@ pub(super) fn decode(bytes: &Bytes) -> Result<(MembershipChange, Bytes), &'stati
             (FIELD_CONTEXT, WIRE_LENGTH_DELIMITED) => {
                 context = bytes.slice_ref(take_bytes(&mut rest)?)
             }
-            (0, _) => return Err("the membership change has a field with number 0"),
+            (0, _) => {
+                return Err(EntryError::Malformed(
+                    "the membership change has a field with number 0",
+                ));
+            }
             (_, WIRE_VARINT) => drop(take_varint(&mut rest)?),
             (_, WIRE_LENGTH_DELIMITED) => drop(take_bytes(&mut rest)?),
-            (_, WIRE_FIXED_64) => {
-                rest = rest.get(8..).ok_or("the membership change is truncated")?
+            (_, WIRE_FIXED_64) => rest = rest.get(8..).ok_or(EntryError::Truncated)?,
+            (_, WIRE_FIXED_32) => rest = rest.get(4..).ok_or(EntryError::Truncated)?,
+            _ => {
+                return Err(EntryError::Malformed(
+                    "the membership change has an unknown wire type",
+                ));
             }
-            (_, WIRE_FIXED_32) => {
-                rest = rest.get(4..).ok_or("the membership change is truncated")?
-            }
-            _ => return Err("the membership change has an unknown wire type"),
         }
     }
     if context.len() > MAX_MEMBERSHIP_CONTEXT_BYTES {
-        return Err("the membership change's context is too long");
+        return Err(EntryError::Malformed(
+            "the membership change's context is too long",
+        ));
     }
     if member == 0 {
-        return Err("the membership change has no member id");
+        return Err(EntryError::Malformed(
+            "the membership change has no member id",
+        ));
     }
     match kind {
         ADD_NODE => Ok((MembershipChange::Add(member), context)),
         REMOVE_NODE => Ok((MembershipChange::Remove(member), context)),
-        _ => Err("the membership change neither adds nor removes a member"),
+        _ => Err(EntryError::Malformed(
+            "the membership change neither adds nor removes a member",
+        )),
     }
 }
 
 /// Converts a membership change to the `raft` crate's type.
-pub(super) fn to_raft(change: MembershipChange) -> ConfChangeV2 {
+pub(crate) fn to_raft(change: MembershipChange) -> ConfChangeV2 {
     let mut single = ConfChangeSingle::default();
     match change {
         MembershipChange::Add(member) => {
@@ -115,15 +160,16 @@ pub(crate) fn apply(members: &mut Vec<u64>, change: MembershipChange) {
     }
 }
 
-fn take_varint(rest: &mut &[u8]) -> Result<u64, &'static str> {
-    decode_varint(rest).map_err(|_| "the membership change has a truncated or overlong varint")
+fn take_varint(rest: &mut &[u8]) -> Result<u64, EntryError> {
+    decode_varint(rest).map_err(|_| {
+        EntryError::Malformed("the membership change has a truncated or overlong varint")
+    })
 }
 
-fn take_bytes<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], &'static str> {
-    let length = usize::try_from(take_varint(rest)?).map_err(|_| "a field length is too large")?;
-    let (bytes, tail) = rest
-        .split_at_checked(length)
-        .ok_or("the membership change is truncated")?;
+fn take_bytes<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], EntryError> {
+    let length = usize::try_from(take_varint(rest)?)
+        .map_err(|_| EntryError::Malformed("a field length is too large"))?;
+    let (bytes, tail) = rest.split_at_checked(length).ok_or(EntryError::Truncated)?;
     *rest = tail;
     Ok(bytes)
 }

@@ -23,8 +23,8 @@
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, HardState};
 
-use super::{CatchUpTarget, Compaction, RecoveryState};
-use crate::{GroupId, Snapshot};
+use super::{CatchUpTarget, Compaction, RecoveryState, Snapshot, WalDefect};
+use crate::GroupId;
 
 /// The length of a record header, which holds the checksum and the body length.
 pub(super) const HEADER_LENGTH: usize = 8;
@@ -189,23 +189,25 @@ pub(crate) fn encode_snapshot_file(snapshot: &Snapshot) -> Vec<u8> {
     out
 }
 
-/// Decodes a snapshot file for the given index. The error describes why the file is invalid.
-pub(crate) fn decode_snapshot_file(bytes: &[u8], index: u64) -> Result<Snapshot, &'static str> {
+/// Decodes a snapshot file for the given index.
+pub(crate) fn decode_snapshot_file(bytes: &[u8], index: u64) -> Result<Snapshot, WalDefect> {
     let rest = bytes
         .strip_prefix(MAGIC)
-        .ok_or("the magic number is missing")?;
+        .ok_or(WalDefect::Malformed("the magic number is missing"))?;
     let (header, body) = rest
         .split_first_chunk::<HEADER_LENGTH>()
-        .ok_or("the file is truncated")?;
+        .ok_or(WalDefect::Damaged("the file is truncated"))?;
     if body_length(*header) != body.len() as u64 {
-        return Err("the file is truncated");
+        return Err(WalDefect::Damaged("the file is truncated"));
     }
     if !is_checksum_valid(index, MAGIC.len() as u64, *header, body) {
-        return Err("the checksum does not match");
+        return Err(WalDefect::Damaged("the checksum does not match"));
     }
     match decode(body)?.record {
         Record::Install(snapshot) if snapshot.index == index => Ok(snapshot),
-        _ => Err("the file does not contain the expected snapshot"),
+        _ => Err(WalDefect::Malformed(
+            "the file does not contain the expected snapshot",
+        )),
     }
 }
 
@@ -282,23 +284,22 @@ pub(super) fn is_batch(
         && is_checksum_valid(segment, offset, header, body)
 }
 
-/// Decodes a record body whose checksum has been verified. The error describes why the body is
-/// invalid.
-pub(super) fn decode(body: &[u8]) -> Result<FramedRecord, &'static str> {
+/// Decodes a record body whose checksum has been verified.
+pub(super) fn decode(body: &[u8]) -> Result<FramedRecord, WalDefect> {
     let mut rest = body;
     let kind = take_u8(&mut rest)?;
     let flags = take_u8(&mut rest)?;
     let group = GroupId(take(&mut rest)?);
     if flags & !FLAG_LAST != 0 {
-        return Err("unknown record flags");
+        return Err(WalDefect::Malformed("unknown record flags"));
     }
     let record = match kind {
         KIND_START => {
             if take::<8>(&mut rest)? != *MAGIC {
-                return Err("wrong magic number");
+                return Err(WalDefect::Malformed("wrong magic number"));
             }
             if u32::from_le_bytes(take(&mut rest)?) != VERSION {
-                return Err("unsupported format version");
+                return Err(WalDefect::Malformed("unsupported format version"));
             }
             Record::Start {
                 previous_length: take_u64(&mut rest)?,
@@ -309,7 +310,7 @@ pub(super) fn decode(body: &[u8]) -> Result<FramedRecord, &'static str> {
             0 => RecoveryState::Normal,
             1 => RecoveryState::Joining(take_catch_up_target(&mut rest)?),
             2 => RecoveryState::Recovering(take_catch_up_target(&mut rest)?),
-            _ => return Err("unknown recovery state"),
+            _ => return Err(WalDefect::Malformed("unknown recovery state")),
         }),
         KIND_INSTALL => Record::Install(take_snapshot(&mut rest)?),
         KIND_ENTRY => Record::Entry(take_entry(&mut rest)?),
@@ -326,10 +327,10 @@ pub(super) fn decode(body: &[u8]) -> Result<FramedRecord, &'static str> {
             snapshot: take_snapshot(&mut rest)?,
         }),
         KIND_REMOVE => Record::Remove,
-        _ => return Err("unknown record kind"),
+        _ => return Err(WalDefect::Malformed("unknown record kind")),
     };
     if !rest.is_empty() {
-        return Err("the record has trailing bytes");
+        return Err(WalDefect::Malformed("the record has trailing bytes"));
     }
     Ok(FramedRecord {
         group,
@@ -338,58 +339,60 @@ pub(super) fn decode(body: &[u8]) -> Result<FramedRecord, &'static str> {
     })
 }
 
-fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], &'static str> {
+fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], WalDefect> {
     let (bytes, tail) = rest
         .split_first_chunk::<N>()
-        .ok_or("the record is too short for its kind")?;
+        .ok_or(WalDefect::Malformed("the record is too short for its kind"))?;
     *rest = tail;
     Ok(*bytes)
 }
 
-fn take_u8(rest: &mut &[u8]) -> Result<u8, &'static str> {
+fn take_u8(rest: &mut &[u8]) -> Result<u8, WalDefect> {
     Ok(take::<1>(rest)?[0])
 }
 
-fn take_u64(rest: &mut &[u8]) -> Result<u64, &'static str> {
+fn take_u64(rest: &mut &[u8]) -> Result<u64, WalDefect> {
     Ok(u64::from_le_bytes(take(rest)?))
 }
 
 /// Reads an index or term and checks that it does not exceed [`MAX_NUMBER`].
-fn take_number(rest: &mut &[u8]) -> Result<u64, &'static str> {
+fn take_number(rest: &mut &[u8]) -> Result<u64, WalDefect> {
     match take_u64(rest)? {
         number @ ..=MAX_NUMBER => Ok(number),
-        _ => Err("an index or term is out of range"),
+        _ => Err(WalDefect::Malformed("an index or term is out of range")),
     }
 }
 
-fn take_catch_up_target(rest: &mut &[u8]) -> Result<CatchUpTarget, &'static str> {
+fn take_catch_up_target(rest: &mut &[u8]) -> Result<CatchUpTarget, WalDefect> {
     let (term, index) = (take_number(rest)?, take_number(rest)?);
     Ok(CatchUpTarget { term, index })
 }
 
-fn take_entry(rest: &mut &[u8]) -> Result<Entry, &'static str> {
+fn take_entry(rest: &mut &[u8]) -> Result<Entry, WalDefect> {
     let mut entry = Entry {
         index: take_number(rest)?,
         term: take_number(rest)?,
         ..Default::default()
     };
     if entry.index == 0 {
-        return Err("an entry has index 0");
+        return Err(WalDefect::Malformed("an entry has index 0"));
     }
     entry.set_entry_type(match take_u8(rest)? {
         0 => EntryType::EntryNormal,
         1 => EntryType::EntryConfChange,
         2 => EntryType::EntryConfChangeV2,
-        _ => return Err("unknown entry type"),
+        _ => return Err(WalDefect::Malformed("unknown entry type")),
     });
     entry.data = Bytes::copy_from_slice(std::mem::take(rest));
     Ok(entry)
 }
 
-fn take_snapshot(rest: &mut &[u8]) -> Result<Snapshot, &'static str> {
+fn take_snapshot(rest: &mut &[u8]) -> Result<Snapshot, WalDefect> {
     let (index, term, count) = (take_number(rest)?, take_number(rest)?, take_u64(rest)?);
     if count > (rest.len() / 8) as u64 {
-        return Err("the snapshot's member count exceeds the record length");
+        return Err(WalDefect::Malformed(
+            "the snapshot's member count exceeds the record length",
+        ));
     }
     let members = (0..count)
         .map(|_| take_u64(rest))

@@ -264,7 +264,7 @@ fn recovery_returns_prefix_with_all_durable_writes() {
     for seed in tier::seeds(300, 3000) {
         assert!(
             std::panic::catch_unwind(|| run_crash_simulation(seed)).is_ok(),
-            "to replay: TEST_SEED={seed} ./scripts/test -p quorate-consensus --run-ignored only log::tests::replay_seed"
+            "to replay: TEST_SEED={seed} ./scripts/test -p quorate-consensus --run-ignored only wal::tests::replay_seed"
         );
     }
 }

@@ -22,15 +22,17 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::{self, JoinHandle};
 
+use bytes::Bytes;
 use raft::eraftpb::{Entry, HardState};
 
 use self::index::WalIndex;
 use self::journal::WalWriter;
 pub(crate) use self::record::{decode_snapshot_file, encode_snapshot_file};
+use crate::GroupId;
 use crate::disk::Disk;
-use crate::group::membership_change_in;
+use crate::membership::{self, EntryError, MembershipChange};
+#[cfg(feature = "simulation")]
 use crate::simulation::SimDisk;
-use crate::{GroupId, MembershipChange, Snapshot};
 
 /// The maximum number of queued writes. When the queue is full, [`Wal::append`] blocks.
 pub const MAX_QUEUED_WRITES: usize = 16_384;
@@ -47,6 +49,19 @@ pub const MIN_WAL_BYTES: u64 = 64 << 20;
 
 /// The default limit on the WAL's disk usage, in bytes.
 pub const DEFAULT_WAL_BYTES: u64 = 4 << 30;
+
+/// A Raft snapshot: the state at a log index, which replaces all entries up to that index.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Snapshot {
+    /// The index of the last entry that the snapshot covers.
+    pub index: u64,
+    /// The term of the last entry that the snapshot covers.
+    pub term: u64,
+    /// The ids of the group's members, in ascending order.
+    pub members: Vec<u64>,
+    /// The application's state, which is opaque to the group.
+    pub data: Bytes,
+}
 
 /// An atomic update to a group's durable state: hard state, entries, a snapshot or a compaction.
 /// Only a [`Group`](crate::Group) creates these updates.
@@ -270,7 +285,7 @@ pub enum WalError {
         /// The byte offset of the corruption in the file.
         offset: u64,
         /// A description of the corruption.
-        reason: &'static str,
+        reason: WalDefect,
     },
     /// A segment has a format version that this binary cannot read.
     #[error(
@@ -293,10 +308,27 @@ pub enum WalError {
         /// The id of the incomplete group.
         group: GroupId,
         /// A description of the missing data.
-        reason: &'static str,
+        reason: WalDefect,
         /// The number of segments in the WAL.
         segments: usize,
     },
+}
+
+/// What is wrong with stored data. The text names the part that is affected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum WalDefect {
+    /// A record is incomplete or fails its checksum, as after a torn write.
+    #[error("{0}")]
+    Damaged(&'static str),
+    /// A record has invalid content, which a torn write cannot explain.
+    #[error("{0}")]
+    Malformed(&'static str),
+    /// A segment or a part of a group's state is absent.
+    #[error("{0}")]
+    Missing(&'static str),
+    /// A log entry cannot be interpreted.
+    #[error(transparent)]
+    Entry(#[from] EntryError),
 }
 
 impl WalError {
@@ -308,7 +340,7 @@ impl WalError {
         }
     }
 
-    fn corrupt(file: String, offset: u64, reason: &'static str) -> Self {
+    fn corrupt(file: String, offset: u64, reason: WalDefect) -> Self {
         Self::Corrupt {
             file,
             offset,
@@ -414,6 +446,7 @@ impl Wal {
     }
 
     /// Creates a synchronous in-memory WAL for tests.
+    #[cfg(feature = "simulation")]
     pub fn in_memory() -> Self {
         let opened = Self::open_inline(Arc::new(SimDisk::new(0)), WalOptions::default());
         opened.expect("opening an empty simulated disk succeeds").0
@@ -484,9 +517,9 @@ impl Wal {
             for entry in self.read_entries(group, next..found.last_index + 1, MAX_BATCH_BYTES)? {
                 next = entry.index + 1;
                 let change =
-                    membership_change_in(&entry).map_err(|reason| WalError::Inconsistent {
+                    membership::change_in(&entry).map_err(|reason| WalError::Inconsistent {
                         group,
-                        reason,
+                        reason: reason.into(),
                         segments: 1,
                     })?;
                 found
