@@ -5,9 +5,10 @@ use crate::support;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::support::{Party, Relay, TIMEOUT, name, no_connect_timeout, retry_rarely, wait_until};
+use crate::support::{Party, Relay, TIMEOUT, name, no_connect_timeout, retry_rarely};
 use quorate_messaging::{Change, DEFAULT_IDLE_TIMEOUT, DeliveryError, Direction, OutboundState};
 use quorate_testkit::paused::pace_clock;
+use quorate_testkit::poll::{until, within};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout};
 
@@ -57,7 +58,7 @@ async fn message_queued_during_fetch_is_sent() {
     for _ in 0..5 {
         let before = a.queue.delayed.load(Ordering::SeqCst);
         a.send(&b.name, b"first".to_vec());
-        wait_until("the queue has started a delayed fetch", || async {
+        until("the queue has started a delayed fetch", async || {
             a.queue.delayed.load(Ordering::SeqCst) > before
         })
         .await;
@@ -99,10 +100,7 @@ async fn sender_reconnects_to_restarted_receiver() {
     a.add_peer(&b);
     let mut events = a.handle.events();
     a.send_many(&b.name, 500);
-    wait_until("some messages have arrived", || async {
-        b.inbox.count() > 100
-    })
-    .await;
+    until("some messages have arrived", async || b.inbox.count() > 100).await;
     b.kill().await;
     a.send_many(&b.name, 500);
     a.wait_for_bridge(&b.name, "waiting", |state| state == OutboundState::Waiting)
@@ -134,7 +132,7 @@ async fn restarted_sender_resends_unsettled_messages() {
     a.add_peer(&b);
     for round in 1..=5 {
         a.send_many(&b.name, 1000);
-        wait_until("some messages have arrived", || async {
+        until("some messages have arrived", async || {
             b.inbox.count() > 1000 * round - 700
         })
         .await;
@@ -154,7 +152,7 @@ async fn messages_settle_only_when_durable() {
     b.inbox.open_gate(false);
     a.send_many(&b.name, 1000);
     // The window is full, and stays full.
-    wait_until("the window is full", || async {
+    until("the window is full", async || {
         a.handle.peer_status(&b.name).unwrap().unsettled == a.options.window
     })
     .await;
@@ -174,7 +172,7 @@ async fn transient_rejection_is_retried_in_order() {
         "the database is unavailable",
     )));
     a.send_many(&b.name, 300);
-    wait_until("the sender reports the reason", || async {
+    until("the sender reports the reason", async || {
         a.last_error(&b.name)
             .contains("the database is unavailable")
     })
@@ -197,7 +195,7 @@ async fn permanent_rejection_blocks_the_queue() {
         state == OutboundState::Rejected(1)
     })
     .await;
-    wait_until("the reason is shown", || async {
+    until("the reason is shown", async || {
         let error = a.last_error(&b.name);
         error.contains("message 1 to") && error.contains("the envelope has version 9")
     })
@@ -236,7 +234,7 @@ async fn sender_rejects_oversized_message() {
         state == OutboundState::Rejected(3)
     })
     .await;
-    wait_until("the first two are settled", || async {
+    until("the first two are settled", async || {
         a.queue.remaining(&b.name) == 2
     })
     .await;
@@ -277,7 +275,7 @@ async fn oversized_message_blocks_only_its_queue() {
             state == OutboundState::Rejected(sequence)
         })
         .await;
-        wait_until("the error names the limit", || async {
+        until("the error names the limit", async || {
             a.last_error(&b.name).contains("limit is 1")
         })
         .await;
@@ -373,10 +371,7 @@ async fn inbound_connection_cancels_backoff_repeatedly() {
     // The sender reconnects, and the peer crashes before it accepts any message.
     b.inbox.open_gate(false);
     a.add_peer(&b);
-    wait_until("a message is in flight", || async {
-        b.inbox.waiting() == 1
-    })
-    .await;
+    until("a message is in flight", async || b.inbox.waiting() == 1).await;
     b.kill().await;
     a.wait_for_bridge(&b.name, "waiting", |state| state == OutboundState::Waiting)
         .await;
@@ -400,7 +395,7 @@ async fn failover_is_not_delayed_by_hanging_address() {
     let silent = TcpListener::bind(support::localhost()).await.unwrap();
     a.add_peer_at(&b.name, &[silent.local_addr().unwrap(), b.address]);
     a.send_many(&b.name, 10);
-    wait_until("the standby has rejected a connection", || async {
+    until("the standby has rejected a connection", async || {
         a.last_error(&b.name).contains("cannot connect")
     })
     .await;
@@ -423,7 +418,7 @@ async fn new_address_replaces_pending_dials() {
         &[silent.local_addr().unwrap(), support::free_address()],
     );
     a.send_many(&b.name, 1);
-    wait_until("the second address has rejected a connection", || async {
+    until("the second address has rejected a connection", async || {
         a.last_error(&b.name).contains("cannot connect")
     })
     .await;
@@ -472,10 +467,13 @@ async fn idle_timeout_fires_during_large_message() {
         let change = event.expect("the connection is closed").unwrap().change;
         assert!(matches!(change, Change::Disconnected(_)), "{change:?}");
         a.wait_until_settled(&b.name).await;
-        wait_until("the receiver has closed the dead connection", || async {
-            b.handle.status().inbound_connections == 1
-        })
-        .await;
+        within(
+            TIMEOUT,
+            "the receiver has closed the dead connection",
+            async || b.handle.status().inbound_connections == 1,
+        )
+        .await
+        .unwrap();
     }
 }
 
@@ -515,7 +513,7 @@ async fn idle_bridge_disconnects_and_reconnects() {
         a.wait_until_settled(&b.name).await;
         a.wait_for_bridge(&b.name, "idle", |state| state == OutboundState::Idle)
             .await;
-        wait_until("the receiver has seen the disconnect", || async {
+        until("the receiver has seen the disconnect", async || {
             b.handle.status().inbound_connections == 0
         })
         .await;
@@ -529,7 +527,7 @@ async fn failed_queue_fetch_is_retried() {
     a.add_peer(&b);
     *a.queue.failing.lock().unwrap() = true;
     a.send_many(&b.name, 10);
-    wait_until("the failure is shown", || async {
+    until("the failure is shown", async || {
         a.last_error(&b.name)
             .contains("the database is unavailable")
     })
@@ -562,7 +560,7 @@ async fn shutdown_drains_only_in_flight_messages() {
     a.add_peer(&b);
     b.inbox.open_gate(false);
     a.send_many(&b.name, 1000);
-    wait_until("the window is full", || async {
+    until("the window is full", async || {
         a.handle.peer_status(&b.name).unwrap().unsettled == a.options.window
     })
     .await;
@@ -570,7 +568,7 @@ async fn shutdown_drains_only_in_flight_messages() {
         let handle = a.handle.clone();
         async move { handle.shutdown(TIMEOUT).await }
     });
-    wait_until("the port is closed", || async {
+    until("the port is closed", async || {
         TcpStream::connect(a.address).await.is_err()
     })
     .await;
@@ -592,7 +590,7 @@ async fn shutdown_aborts_after_timeout() {
     a.add_peer(&b);
     b.inbox.open_gate(false);
     a.send_many(&b.name, 10);
-    wait_until("messages are in flight", || async {
+    until("messages are in flight", async || {
         a.handle
             .peer_status(&b.name)
             .is_some_and(|status| status.unsettled > 0)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::support::{NOW, Party, TIMEOUT, keys, localhost, name, retry_rarely, wait_until};
+use crate::support::{NOW, Party, TIMEOUT, keys, localhost, name, retry_rarely};
 use fe2o3_amqp::Sender;
 use fe2o3_amqp::connection::ConnectionHandle;
 use fe2o3_amqp::sasl_profile::SaslProfile;
@@ -20,6 +20,7 @@ use quorate_identity::{
 };
 use quorate_messaging::{Options, OutboundState};
 use quorate_testkit::paused::pace_clock;
+use quorate_testkit::poll::{until, within};
 use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
@@ -69,7 +70,7 @@ async fn load_balancer_probes_are_harmless() {
             .await;
     }
     assert_served(&good, &node).await;
-    wait_until("all probe connections are closed", || async {
+    until("all probe connections are closed", async || {
         let status = node.handle.status();
         status.pending_handshakes == 0 && status.inbound_connections == 1 && status.peers.len() == 1
     })
@@ -105,7 +106,7 @@ async fn silent_connections_are_limited_and_time_out() {
     for tcp in &mut silent {
         assert_closed(tcp).await;
     }
-    wait_until("no handshakes are pending", || async {
+    until("no handshakes are pending", async || {
         node.handle.status().pending_handshakes == 0
     })
     .await;
@@ -157,7 +158,7 @@ async fn impostor_at_peer_address_receives_nothing() {
         let _ = timeout(TIMEOUT, tls.read_to_end(&mut received)).await;
         assert!(received.is_empty(), "{received:?}");
     }
-    wait_until("the error names both parties", || async {
+    until("the error names both parties", async || {
         let error = a.last_error(&b.name);
         error.contains("PartyC") && error.contains("PartyB")
     })
@@ -228,7 +229,7 @@ async fn foreign_certificate_is_rejected_on_both_sides() {
             .unwrap()
             .is_err()
     );
-    wait_until("the failure is shown", || async {
+    until("the failure is shown", async || {
         other.last_error(&node.name).contains("TLS handshake")
     })
     .await;
@@ -389,7 +390,7 @@ async fn protocol_violation_closes_only_that_connection() {
         assert_closed(&mut tls).await;
         assert_served(&good, &node).await;
     }
-    wait_until("only the good peer is left", || async {
+    until("only the good peer is left", async || {
         node.handle.status().inbound_connections == 1
     })
     .await;
@@ -595,17 +596,18 @@ async fn member_with_many_names_cannot_exhaust_connections() {
     assert_served(&new_peer, &node).await;
     assert_served(&good, &node).await;
     drop(silent);
-    wait_until("the silent connections are closed", || async {
+    within(TIMEOUT, "the silent connections are closed", async || {
         node.handle.status().inbound_connections == 2
     })
-    .await;
+    .await
+    .unwrap();
     for number in 0..3 {
         let link = raw_client(&node, &keys_for(number), &inbox_of(&node.name)).await;
         // The node's credit frame may cross the close frame, which the client library treats as an
         // error.
         let _ = link.unwrap().connection.close().await;
     }
-    wait_until(
+    until(
         "only peers that have sent a message are tracked",
         || async { node.handle.status().peers.len() == 2 },
     )
@@ -656,7 +658,7 @@ async fn newer_connection_replaces_older() {
         .send_batchable(message(properties(&own, &node.name, 2), b"x"))
         .await
         .unwrap();
-    wait_until("the message is being delivered", || async {
+    until("the message is being delivered", async || {
         node.inbox.waiting() > 0
     })
     .await;
@@ -666,7 +668,7 @@ async fn newer_connection_replaces_older() {
         let target: (SocketAddr, X500Name) = (node.address, node.name.clone());
         async move { raw_client_at(target, &keys, &address).await }
     });
-    wait_until("the newer connection is open", || async {
+    until("the newer connection is open", async || {
         node.handle.status().inbound_connections == 3
     })
     .await;
@@ -716,7 +718,7 @@ async fn repeated_inbound_connections_do_not_defeat_backoff() {
             }
         }));
         node.enter_backoff(&target, &[address]).await;
-        wait_until("the inbound connection triggers a dial", || async {
+        until("the inbound connection triggers a dial", async || {
             connect_once().await;
             dialled.load(Ordering::SeqCst) > 1
         })

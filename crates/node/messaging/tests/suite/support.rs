@@ -5,7 +5,7 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -17,6 +17,7 @@ use quorate_messaging::{
     OutboundQueue, OutboundState, Outgoing, QueueError, Security,
 };
 use quorate_runtime::{Entropy, Tasks};
+use quorate_testkit::poll::until;
 use quorate_testkit::ports::free_port;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
@@ -63,21 +64,6 @@ pub(crate) fn retry_rarely(options: &mut Options) {
 /// hangs.
 pub(crate) fn no_connect_timeout(options: &mut Options) {
     options.connect_timeout = 100 * TIMEOUT;
-}
-
-/// Waits until the condition holds.
-pub(crate) async fn wait_until<F: Future<Output = bool>>(
-    description: &str,
-    mut condition: impl FnMut() -> F,
-) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition().await {
-        assert!(
-            Instant::now() < deadline,
-            "timed out waiting until {description}"
-        );
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
 }
 
 /// One peer's queue.
@@ -501,16 +487,13 @@ impl Party {
         description: &str,
         mut condition: impl FnMut(OutboundState) -> bool,
     ) {
-        let deadline = Instant::now() + TIMEOUT;
-        while !condition(self.bridge(to)) {
-            assert!(
-                Instant::now() < deadline,
-                "{description}: {:?}, {}",
-                self.bridge(to),
-                self.last_error(to)
-            );
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
+        until(description, async || {
+            let state = self.bridge(to);
+            condition(state)
+                .then_some(())
+                .ok_or_else(|| format!("{:?}, {}", self.bridge(to), self.last_error(to)))
+        })
+        .await;
     }
 }
 

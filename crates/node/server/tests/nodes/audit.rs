@@ -7,6 +7,7 @@ use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_rpc::ErrorCode;
 use quorate_rpc::api::{ClientId, FlowKey};
 use quorate_storage::{RpcAuditFilter, RpcAuditRecord, Store};
+use quorate_testkit::poll::until;
 use serde_json::json;
 
 use crate::world::*;
@@ -165,7 +166,7 @@ async fn maintenance_windows_remove_expired_rows() {
     };
     // Maintenance windows keep recent records.
     let before = metric_value("windows_total").await;
-    eventually("two windows", || async {
+    until("two windows", async || {
         metric_value("windows_total").await >= before + 2
     })
     .await;
@@ -189,7 +190,7 @@ async fn maintenance_windows_remove_expired_rows() {
     // Each counter is updated after its commit, and the two tasks may remove their rows in
     // different windows.
     let calls = r#"removed_rows_total{task="rpc-audit"}"#;
-    eventually("the expired rows are removed", || async {
+    until("the expired rows are removed", async || {
         let messages = r#"removed_rows_total{task="processed-messages"}"#;
         audit(&store, &all).await.len() == 2
             && metric_value(messages).await == 2

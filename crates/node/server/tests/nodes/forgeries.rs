@@ -11,6 +11,7 @@ use quorate_ledger::{
     TransactionBuilder, TransactionState, sign_transaction,
 };
 use quorate_rpc::ErrorCode;
+use quorate_testkit::poll::until;
 use serde_json::json;
 
 use crate::world::*;
@@ -187,7 +188,7 @@ async fn forged_transactions_are_rejected_and_not_stored() {
     run(&client_a, "test.Offer", offer).await.unwrap();
     let gift = json!({ "peer": victim.name, "transaction": gift });
     run(&client_a, "test.Finish", gift).await.unwrap();
-    eventually("the gift has arrived", || async {
+    until("the gift has arrived", async || {
         balance(&client_b).await == 100
     })
     .await;
@@ -215,7 +216,7 @@ async fn forged_transactions_are_rejected_and_not_stored() {
     // The two nodes can still transact.
     issue(&client_a, "10").await;
     pay(&client_a, "4", "PartyB").await.unwrap();
-    eventually("the money has arrived", || async {
+    until("the money has arrived", async || {
         balance(&client_b).await == 500
     })
     .await;

@@ -7,6 +7,7 @@ use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_node::keys::hsm;
 use quorate_rpc::Client;
 use quorate_rpc::api::{FlowKey, FlowState};
+use quorate_testkit::poll::until;
 use quorate_testkit::softhsm::{PIN, Tokens, library, with_token};
 
 use crate::world::*;
@@ -65,7 +66,7 @@ async fn pay_through_outage(tokens: Tokens) {
     let (client_a, client_b) = (a.client().await, b.client().await);
     issue(&client_a, "100").await;
     pay(&client_a, "30", "PartyB").await.unwrap();
-    eventually("the money is there", || async {
+    until("the money is there", async || {
         balance(&client_b).await == 3000
     })
     .await;
@@ -77,7 +78,7 @@ async fn pay_through_outage(tokens: Tokens) {
         .await
         .unwrap();
     let key = || FlowKey::Flow(held.id().clone());
-    eventually("the flow is in the hospital", || async {
+    until("the flow is in the hospital", async || {
         state(&client_a, key()).await == FlowState::Hospitalised
     })
     .await;
@@ -96,7 +97,7 @@ async fn pay_through_outage(tokens: Tokens) {
     tokens.plug_in().unwrap();
     assert!(client_a.retry_flow(held.id().clone()).await.unwrap());
     held.result(TIMEOUT).await.unwrap();
-    eventually("both balances are correct", || async {
+    until("both balances are correct", async || {
         balance(&client_a).await == 6000 && balance(&client_b).await == 4000
     })
     .await;

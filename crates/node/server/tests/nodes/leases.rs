@@ -9,6 +9,7 @@ use quorate_rpc::api::FlowState;
 use quorate_runtime::Clock;
 use quorate_storage::lease::{AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{CommitError, Error, Store};
+use quorate_testkit::poll::{until, within};
 use serde_json::json;
 use tokio::net::TcpStream;
 
@@ -27,7 +28,7 @@ async fn wait_until_ports_closed(node: &ActiveNode) {
     let addresses = &node.addresses;
     let ports = [Some(addresses.p2p), Some(addresses.rpc), addresses.web];
     for address in ports.into_iter().flatten() {
-        eventually("the port is closed", || async {
+        until("the port is closed", async || {
             TcpStream::connect(address).await.is_err()
         })
         .await;
@@ -122,10 +123,11 @@ async fn handover_without_standby_is_reported() {
     }
     let promote = ControlRequest::Promote { force: false };
     assert!(a.control.handle(promote, &clock).await.ok);
-    eventually("the instance is active again", || async {
+    within(TIMEOUT, "the instance is active again", async || {
         a.control.handle(ControlRequest::Status, &clock).await.role == "active"
     })
-    .await;
+    .await
+    .unwrap();
     for node in [a, b] {
         node.stop().await;
     }
@@ -161,7 +163,7 @@ async fn safe_start_pauses_flows_once_per_process() {
     assert_eq!(states().await, [FlowState::Paused; 2]);
     assert!(client.retry_flow(naps[0].clone()).await.unwrap());
     let one_resumed = [FlowState::Suspended, FlowState::Paused];
-    eventually("one flow has resumed", async || {
+    until("one flow has resumed", async || {
         states().await == one_resumed
     })
     .await;
@@ -170,11 +172,12 @@ async fn safe_start_pauses_flows_once_per_process() {
     a.control.handle(ControlRequest::HandOver, &clock).await;
     let promote = ControlRequest::Promote { force: false };
     assert!(a.control.handle(promote, &clock).await.ok);
-    eventually("the instance is active again", async || {
+    within(TIMEOUT, "the instance is active again", async || {
         a.control.handle(ControlRequest::Status, &clock).await.role == "active"
     })
-    .await;
-    eventually("one flow has resumed", async || {
+    .await
+    .unwrap();
+    until("one flow has resumed", async || {
         states().await == one_resumed
     })
     .await;
@@ -193,7 +196,7 @@ async fn standby_that_cannot_acquire_lease_is_unhealthy() {
     let directory = world.directory("Hindered");
     let standby = world.launch("Hindered", &directory, world.apps("Hindered"));
     let standby = standby.await.unwrap();
-    eventually("the instance is on standby", async || {
+    until("the instance is on standby", async || {
         standby.role().await == "standby"
     })
     .await;
@@ -232,7 +235,7 @@ async fn write_failure_on_activation_returns_to_standby() {
     let directory = world.directory("Beginner");
     let instance = world.launch("Beginner", &directory, world.apps("Beginner"));
     let instance = instance.await.unwrap();
-    eventually("the instance is on standby", async || {
+    until("the instance is on standby", async || {
         instance.role().await == "standby"
     })
     .await;

@@ -8,6 +8,7 @@ use quorate_node::network::map::node_info_file;
 use quorate_rpc::api::{ClientId, FlowKey, FlowState, NetworkMapChange};
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{Received, Relevance, Store, UnitOfWork};
+use quorate_testkit::poll::until;
 use quorate_testkit::{directory, own_process, tier};
 use serde_json::json;
 
@@ -48,10 +49,10 @@ async fn start_and_stop_repeatedly() {
             run(&client, "test.Notify", text).await.unwrap();
         }
         a.stop().await;
-        eventually("all tasks have ended", || async { alive_tasks() <= 1 }).await;
+        until("all tasks have ended", async || alive_tasks() <= 1).await;
         // The first rounds fill caches and thread pools. Later rounds must not open more files.
         let description = format!("round {round}: no more than {before} open files");
-        eventually(&description, || async { open_files() <= before }).await;
+        until(&description, async || open_files() <= before).await;
         if round == 5 {
             before = open_files();
         }
@@ -96,13 +97,13 @@ async fn start_with_unusable_addresses() {
         let text = quorate_runtime::tasks::error_chain(&error.expect("the address is unusable"));
         assert!(text.contains(&unusable), "{text}");
         drop(occupied);
-        eventually("all tasks have ended", || async { alive_tasks() <= 1 }).await;
+        until("all tasks have ended", async || alive_tasks() <= 1).await;
         // Connections to the database close a moment later.
         match before {
             None => before = Some(open_files()),
             Some(before) => {
                 let description = format!("no more than {before} open files");
-                eventually(&description, || async { open_files() <= before }).await;
+                until(&description, async || open_files() <= before).await;
             }
         }
     }
@@ -149,13 +150,13 @@ async fn corrupt_flow_keeps_its_pending_messages() {
             .contains("cannot read the flow's checkpoint"),
         "{records:?}"
     );
-    eventually("PartyB has responded", || async {
+    until("PartyB has responded", async || {
         let client = b.client().await;
         let contacted = !client.diagnostics().await.unwrap().queues.is_empty();
         contacted && client.flows().await.unwrap().is_empty()
     })
     .await;
-    eventually("the response has arrived", || async {
+    until("the response has arrived", async || {
         let queues = b.client().await.diagnostics().await.unwrap().queues;
         queues.iter().all(|queue| queue.queued == 0)
     })
@@ -166,7 +167,7 @@ async fn corrupt_flow_keeps_its_pending_messages() {
     let result = client.flow_result(key, TIMEOUT).await.unwrap();
     assert_eq!(result, json!(2));
 
-    eventually("the notary has signed", || async {
+    until("the notary has signed", async || {
         let (_, metrics) = http(a.operations, "GET", "/metrics", None, "").await;
         let mut lines = metrics.lines();
         lines.any(|line| line.starts_with("quorate_notary_check_healthy{") && line.ends_with(" 1"))
@@ -221,7 +222,7 @@ async fn restored_node_communicates_with_existing_peers() {
     let (client_a, client_b) = (a.client().await, b.client().await);
     issue(&client_a, "100").await;
     pay(&client_a, "10", "PartyB").await.unwrap();
-    eventually("the money has arrived", || async {
+    until("the money has arrived", async || {
         balance(&client_b).await == 1_000 && client_b.flows().await.unwrap().is_empty()
     })
     .await;
@@ -240,7 +241,7 @@ async fn restored_node_communicates_with_existing_peers() {
     for _ in 0..2 {
         pay(&client_a, "5", "PartyB").await.unwrap();
     }
-    eventually("the response and the money have arrived", || async {
+    until("the response and the money have arrived", async || {
         client_b.flows().await.unwrap().is_empty() && balance(&client_b).await == 2_000
     })
     .await;
@@ -264,7 +265,7 @@ async fn restored_node_communicates_with_existing_peers() {
     assert!(client_b.kill_flow(request_flow).await.unwrap());
     assert_eq!(balance(&client_b).await, 1_000);
     pay(&client_a, "7", "PartyB").await.unwrap();
-    eventually("new money arrives", || async {
+    until("new money arrives", async || {
         balance(&client_b).await == 1_700
     })
     .await;
@@ -334,7 +335,7 @@ async fn operator_accepts_proposed_parameters() {
 
     issue(&client_a, "10").await;
     world.propose_parameters(Duration::from_secs(4)).await;
-    eventually("the proposal is known", || async {
+    until("the proposal is known", async || {
         let now = client_a.network_parameters().await.unwrap();
         now.update.is_some()
     })
@@ -345,7 +346,7 @@ async fn operator_accepts_proposed_parameters() {
         .accept_new_network_parameters(update.hash)
         .await
         .unwrap();
-    eventually("the new parameters are in effect", || async {
+    until("the new parameters are in effect", async || {
         client_a.network_parameters().await.unwrap().hash == update.hash
     })
     .await;
@@ -367,7 +368,7 @@ async fn operator_accepts_proposed_parameters() {
     std::fs::remove_file(file.with_file_name("network-parameters-update")).unwrap();
     let a = world.start("PartyA").await;
     let client_a = a.client().await;
-    eventually("the new parameters are in effect again", || async {
+    until("the new parameters are in effect again", async || {
         client_a.network_parameters().await.unwrap().hash == update.hash
     })
     .await;
@@ -410,7 +411,7 @@ async fn new_party_is_discovered_at_runtime() {
     for (from, to) in moved {
         std::fs::rename(from, to).unwrap();
     }
-    eventually("the node has read the file", || async {
+    until("the node has read the file", async || {
         client_a
             .party_from_name(name("PartyB"))
             .await
@@ -420,7 +421,7 @@ async fn new_party_is_discovered_at_runtime() {
     .await;
     assert_eq!(next().await, name("PartyB"));
     // A separate task passes the new network map to flows, so RPC can show the party first.
-    eventually("flows can find the party", || async {
+    until("flows can find the party", async || {
         match pay(&client_a, "4", "PartyB").await {
             Ok(_) => true,
             Err(error) if error.to_string().contains("not known") => false,
@@ -428,7 +429,7 @@ async fn new_party_is_discovered_at_runtime() {
         }
     })
     .await;
-    eventually("the money has arrived", || async {
+    until("the money has arrived", async || {
         balance(&client_b).await == 400
     })
     .await;
@@ -468,7 +469,7 @@ async fn peer_introduces_unknown_party() {
     let b = world.start("PartyB").await;
     let client_b = b.client().await;
     pay(&client_b, "4", "PartyC").await.unwrap();
-    eventually("the money has arrived", || async {
+    until("the money has arrived", async || {
         balance(&client_c).await == 800
     })
     .await;
@@ -476,7 +477,7 @@ async fn peer_introduces_unknown_party() {
     // PartyB's operator blocks PartyC with an empty node info file.
     let file = node_info_file(&name("PartyC"));
     std::fs::write(directory.join("additional-node-infos").join(file), b"").unwrap();
-    eventually("the node has seen the empty file", || async {
+    until("the node has seen the empty file", async || {
         let found = client_b.party_from_name(name("PartyC")).await.unwrap();
         found.is_none()
     })

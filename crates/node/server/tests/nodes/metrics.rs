@@ -1,6 +1,7 @@
 //! Tests the node's metrics and the Grafana dashboard that uses them.
 
 use quorate_testkit::grafana;
+use quorate_testkit::poll::until;
 
 use crate::world::*;
 
@@ -42,7 +43,7 @@ async fn flows_and_messages_are_measured_on_both_sides() {
         )
         .await
     };
-    eventually("a message waits for the peer", || async {
+    until("a message waits for the peer", async || {
         to_b("queue_length").await > Some(0.0)
             && to_b("first_message_age_seconds").await > Some(0.0)
     })
@@ -53,7 +54,7 @@ async fn flows_and_messages_are_measured_on_both_sides() {
     paying.result(TIMEOUT).await.unwrap();
     // The gauges are sampled once a second, so an empty queue may be a sample from before the last
     // message was queued.
-    eventually("the peer has accepted everything", || async {
+    until("the peer has accepted everything", async || {
         to_b("queue_length").await == Some(0.0)
             && to_b("connected").await == Some(1.0)
             && to_b("first_message_age_seconds").await == Some(0.0)
@@ -64,7 +65,7 @@ async fn flows_and_messages_are_measured_on_both_sides() {
     // PartyB has started no flows, so its only finished flow is the responder.
     let duration =
         r#"quorate_flows_duration_seconds_count{class="cash.Payment",outcome="success"}"#;
-    eventually("the responder flow has finished", || async {
+    until("the responder flow has finished", async || {
         metric_value(&b, duration).await == Some(1.0)
     })
     .await;

@@ -6,6 +6,7 @@ use quorate_ledger::vault::{Criteria, VaultQuery};
 use quorate_ledger::{StateRef, TxId};
 use quorate_node::NodeError;
 use quorate_testkit::directory;
+use quorate_testkit::poll::until;
 use serde_json::json;
 
 use crate::world::*;
@@ -28,12 +29,12 @@ async fn assert_double_spend_is_rejected(world: &TestNetwork) {
     assert_eq!(balance(&client_a).await, 600);
     // Build a longer backchain.
     for _ in 0..3 {
-        eventually("the money has arrived", || async {
+        until("the money has arrived", async || {
             balance(&client_b).await == 400
         })
         .await;
         pay(&client_b, "4", "PartyA").await.unwrap();
-        eventually("the money is back", || async {
+        until("the money is back", async || {
             balance(&client_a).await == 1000
         })
         .await;
@@ -99,7 +100,7 @@ async fn states_change_their_notary() {
         .await
         .unwrap();
     run(&client_a, "cash.Payment", under_new).await.unwrap();
-    eventually("the money has arrived", || async {
+    until("the money has arrived", async || {
         balance(&client_b).await == 300
     })
     .await;
@@ -133,7 +134,7 @@ async fn states_change_their_notary() {
         .unwrap();
     let changed: TxId = serde_json::from_value(changed).unwrap();
     let client_old = old.client().await;
-    eventually("the lender has the transaction", || async {
+    until("the lender has the transaction", async || {
         client_old.transaction(changed).await.is_ok()
     })
     .await;
@@ -155,7 +156,7 @@ async fn states_change_their_notary() {
     assert_eq!(known, (1, 1));
     let late = json!({ "amount": "1", "currency": "GBP", "recipient": name("PartyC"), "notary": name("OtherNotary") });
     run(&client_a, "cash.Payment", late).await.unwrap();
-    eventually("the money has arrived", || async {
+    until("the money has arrived", async || {
         balance(&client_c).await == 100
     })
     .await;
@@ -185,7 +186,7 @@ async fn clients_retry_overloaded_notary() {
     for flow in flows {
         flow.unwrap().result(TIMEOUT).await.unwrap();
     }
-    eventually("all has arrived", || async {
+    until("all has arrived", async || {
         balance(&client_b).await == PAYMENTS as i64 * 100
     })
     .await;

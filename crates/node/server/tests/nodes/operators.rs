@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_rpc::api::{AttachmentQuery, ClientId, FlowControl, FlowId, FlowKey, FlowState};
 use quorate_rpc::{Client, ClientError, ErrorCode};
+use quorate_testkit::poll::until;
 use serde_json::json;
 
 use crate::world::*;
@@ -18,10 +19,7 @@ async fn state(client: &Client, flow: &FlowId) -> FlowState {
 
 async fn wait_for_state(client: &Client, flow: &FlowId, expected: FlowState) {
     let description = format!("flow {flow} is {expected:?}");
-    eventually(&description, || async {
-        state(client, flow).await == expected
-    })
-    .await;
+    until(&description, async || state(client, flow).await == expected).await;
 }
 
 fn code(result: Result<impl Sized, ClientError>) -> ErrorCode {
@@ -153,7 +151,7 @@ async fn flows_are_listed_paused_retried_and_killed() {
             .iter()
             .any(|flow| flow.flow_id == *long.id() && flow.class == "test.Nap")
     );
-    eventually("the flow reports its progress", || async {
+    until("the flow reports its progress", async || {
         let status = long.status().await.unwrap();
         status.progress.as_deref() == Some("Sleeping.") && status.waiting_for.is_some()
     })
@@ -183,7 +181,7 @@ async fn flows_are_listed_paused_retried_and_killed() {
     );
     assert!(client.retry_flow(hospitalised.id().clone()).await.unwrap());
     // Wait for a new hospital record, because the flow state may still be from before the retry.
-    eventually("the retried flow is back in the hospital", || async {
+    until("the retried flow is back in the hospital", async || {
         let again = client.hospital().await.unwrap();
         again.len() == 1 && again[0] != records[0]
     })
@@ -225,7 +223,7 @@ async fn flows_are_listed_paused_retried_and_killed() {
     let client_b = b.client().await;
     let ask = json!({ "peer": name("PartyB"), "millis": 600_000 });
     let request_flow = client.start_flow("test.Ask", ask).await.unwrap();
-    eventually("the peer's flow runs", || async {
+    until("the peer's flow runs", async || {
         client_b.flows().await.unwrap().len() == 1
     })
     .await;
@@ -248,7 +246,7 @@ async fn flows_are_listed_paused_retried_and_killed() {
     );
     assert!(client_b.kill_flow(theirs).await.unwrap());
     for client in [&client, &client_b] {
-        eventually("no flow is left", || async {
+        until("no flow is left", async || {
             client.flows().await.unwrap().is_empty()
         })
         .await;
@@ -297,12 +295,12 @@ async fn safe_start_pauses_existing_flows() {
 
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
     let client_b = b.client().await;
-    eventually("PartyB has responded", || async {
+    until("PartyB has responded", async || {
         let contacted = !client_b.diagnostics().await.unwrap().queues.is_empty();
         contacted && client_b.flows().await.unwrap().is_empty()
     })
     .await;
-    eventually("the response has arrived", || async {
+    until("the response has arrived", async || {
         let queues = client_b.diagnostics().await.unwrap().queues;
         queues.iter().all(|queue| queue.queued == 0)
     })
@@ -362,17 +360,14 @@ async fn diagnostics_report_oldest_queued_message() {
     };
     let ask = json!({ "peer": name("PartyB"), "millis": 1 });
     let request_flow = client.start_flow("test.Ask", ask).await.unwrap();
-    eventually("the request is queued", || async {
-        queue().await.is_some()
-    })
-    .await;
+    until("the request is queued", async || queue().await.is_some()).await;
     let waiting = queue().await.unwrap();
     assert!(waiting.queued > 0, "{waiting:?}");
     let started_at = client.diagnostics().await.unwrap().started_at;
     assert!(waiting.oldest_at > Some(started_at), "{waiting:?}");
     let b = world.start("PartyB").await;
     request_flow.result(TIMEOUT).await.unwrap();
-    eventually("the queue is empty", || async {
+    until("the queue is empty", async || {
         let queue = queue().await.unwrap();
         queue.queued == 0 && queue.oldest_at.is_none()
     })
@@ -422,7 +417,7 @@ async fn draining_node_rejects_starts_and_defers_responders() {
         ),
         ErrorCode::Draining
     );
-    eventually("the peer's message is here", || async {
+    until("the peer's message is here", async || {
         let (_, text) = http(b.operations, "GET", "/metrics", None, "").await;
         text.contains("quorate_flows_held_messages 1")
     })
@@ -430,7 +425,7 @@ async fn draining_node_rejects_starts_and_defers_responders() {
     assert!(client_b.flows().await.unwrap().is_empty());
     assert!(!state(&client_a, waiting.id()).await.is_finished());
     client_b.set_flows_draining_mode(false).await.unwrap();
-    eventually("/readyz no longer reports draining", || async {
+    until("/readyz no longer reports draining", async || {
         !ready().await.1.contains("draining")
     })
     .await;
@@ -483,12 +478,12 @@ async fn graceful_shutdown_drains_flows() {
             diagnostics.stops_when_drained,
         )
     };
-    eventually("the pending shutdown is reported", || async {
+    until("the pending shutdown is reported", async || {
         will_stop().await == (true, true)
     })
     .await;
     client.set_flows_draining_mode(false).await.unwrap();
-    eventually("the shutdown is no longer reported", || async {
+    until("the shutdown is no longer reported", async || {
         will_stop().await == (false, false)
     })
     .await;
@@ -578,7 +573,7 @@ async fn effects_and_attachments() {
     let share = json!({ "attachment": id, "peer": name("PartyB") });
     let tx = run(&client_a, "test.Share", share).await.unwrap();
     let tx = tx.as_str().unwrap().parse().unwrap();
-    eventually("the peer has the transaction", || async {
+    until("the peer has the transaction", async || {
         client_b.transaction(tx).await.is_ok_and(|t| t.is_final)
     })
     .await;

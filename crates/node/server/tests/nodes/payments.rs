@@ -6,6 +6,7 @@ use quorate_ledger::TxId;
 use quorate_ledger::vault::{Criteria, StateStatus, VaultQuery};
 use quorate_rpc::api::{ClientId, FlowKey};
 use quorate_rpc::{ErrorCode, TrackFrom};
+use quorate_testkit::poll::until;
 use quorate_testkit::tier;
 use serde_json::json;
 
@@ -56,7 +57,7 @@ async fn pay_and_check_vaults(world: TestNetwork) {
 
     // Pay everything back, then try to overspend.
     pay(&client_b, "30.50", "PartyA").await.unwrap();
-    eventually("the money is back", || async {
+    until("the money is back", async || {
         balance(&client_a).await == 10000
     })
     .await;
@@ -177,7 +178,7 @@ async fn payments_survive_restarts_of_all_nodes() {
             };
             // The client retries a start whose response was lost. The client id makes the retry
             // safe.
-            eventually("the payment has started", async || match start().await {
+            until("the payment has started", async || match start().await {
                 Ok(_) => true,
                 Err(error) if error.is_retryable() => false,
                 Err(error) => panic!("{error}"),
@@ -203,13 +204,13 @@ async fn payments_survive_restarts_of_all_nodes() {
             .unwrap();
     }
     let all = payments as i64 * 100;
-    eventually("the recipient has it all", || async {
+    until("the recipient has it all", async || {
         balance(&client_b).await == all
     })
     .await;
     assert_eq!(balance(&client_a).await, 0);
     for client in [&client_a, &client_b] {
-        eventually("no flow is left", || async {
+        until("no flow is left", async || {
             client.flows().await.unwrap().is_empty()
         })
         .await;

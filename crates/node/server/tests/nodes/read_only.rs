@@ -6,6 +6,7 @@ use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_node::control::ControlRequest;
 use quorate_rpc::api::{ClientId, FlowControl, FlowKey, Role};
 use quorate_rpc::{Client, ErrorCode, Options, Password};
+use quorate_testkit::poll::until;
 use quorate_testkit::ports::free_port;
 use serde_json::json;
 use tokio::net::TcpStream;
@@ -51,7 +52,7 @@ enterpriseConfiguration {{ readOnlyMode = true }}
         Client::connect(Options::new([address], "admin", Password::new("secret")))
     };
     // The node publishes its role after it has opened its ports.
-    eventually("the instance is read-only", async || {
+    until("the instance is read-only", async || {
         reports.role().await == "read-only"
     })
     .await;

@@ -14,6 +14,7 @@ use quorate_rpc::Client;
 use quorate_rpc::api::ClientId;
 use quorate_runtime::Clock;
 use quorate_storage::{Store, migrate};
+use quorate_testkit::poll::until;
 use serde_json::json;
 
 use crate::world::*;
@@ -68,7 +69,7 @@ fn with_notary(state: &TransactionState) -> Option<Vec<ColumnValue>> {
 /// Waits until the node has the given balance. A recipient records a payment shortly after the
 /// payer does.
 async fn wait_for_balance(owner: &Client, pence: i64) {
-    eventually("the payment has come", async || {
+    until("the payment has come", async || {
         balance(owner).await == pence
     })
     .await;
@@ -141,7 +142,7 @@ async fn rolling_upgrade_with_migration_during_payments() {
     assert!(count_without_notary(&store).await > 0);
 
     let standby = world.launch("PartyB", &cold, next()).await.unwrap();
-    eventually("the new release is on standby", async || {
+    until("the new release is on standby", async || {
         standby.role().await == "standby"
     })
     .await;
@@ -158,7 +159,7 @@ async fn rolling_upgrade_with_migration_during_payments() {
     paying.await.unwrap();
     let owner = b.1.client().await;
     assert_eq!(count_without_notary(&store).await, 0);
-    eventually("the payment has come", async || {
+    until("the payment has come", async || {
         balance(&owner).await == 6_000
     })
     .await;
@@ -178,7 +179,7 @@ async fn rolling_upgrade_with_migration_during_payments() {
     let reason = quorate_runtime::tasks::error_chain(&rejected);
     assert!(reason.contains("newer"), "{reason}");
     let upgraded = world.launch("PartyB", &directory, next()).await.unwrap();
-    eventually("the first instance is on standby", async || {
+    until("the first instance is on standby", async || {
         upgraded.role().await == "standby"
     })
     .await;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use prost::Message;
+use quorate_testkit::poll::until;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -179,7 +180,7 @@ async fn a_payment_is_one_trace_through_all_nodes() {
     let traceparent = format!("00-{}-{}-01", caller.0, caller.1);
     let started = start_over_http(&a, &traceparent, &body.to_string()).await;
     assert!((200..300).contains(&started.0), "{started:?}");
-    eventually("the money has arrived", || async {
+    until("the money has arrived", async || {
         balance(&client_b).await == 400
     })
     .await;
@@ -197,7 +198,7 @@ async fn a_payment_is_one_trace_through_all_nodes() {
             spans.find(|(by, span)| by == node && span.name == span_name && span.kind == kind);
         found.map(|(_, span)| span.clone())
     };
-    eventually("all spans have come", || async {
+    until("all spans have come", async || {
         let spans = trace_spans(&seen);
         let flow = find(&spans, &party_a, "cash.Payment", 1);
         let responder = find(&spans, &party_b, "cash.Payment", SERVER);
@@ -244,7 +245,7 @@ async fn a_payment_is_one_trace_through_all_nodes() {
 
     // A failed flow has an error status.
     let error = pay(&client_a, "1000", "PartyB").await.unwrap_err();
-    eventually("the failure has come", || async {
+    until("the failure has come", async || {
         let spans = seen.lock().unwrap();
         let failed = spans.iter().filter(|(_, span)| span.name == "cash.Payment");
         failed

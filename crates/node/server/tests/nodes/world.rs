@@ -21,6 +21,7 @@ use quorate_rpc::{Client, ClientError, Options, Password};
 use quorate_runtime::operations::{Health, Operations, Readiness, Version};
 use quorate_runtime::telemetry::LogControl;
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
+use quorate_testkit::poll::until;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::postgres::{self, Postgres, PostgresError};
 use quorate_testkit::{directory, logs};
@@ -34,9 +35,6 @@ use crate::app::{ExternalSystem, TestApp};
 
 /// The timeout of every wait in these tests.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The poll interval of [`eventually`].
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The configuration of one node in a test network.
 pub(crate) struct NodeSpec {
@@ -453,31 +451,15 @@ impl ActiveNode {
     }
 }
 
-/// Waits until `condition` holds.
-pub(crate) async fn eventually<F: Future<Output = bool>>(
-    description: &str,
-    condition: impl Fn() -> F,
-) {
-    let waiting = async {
-        while !condition().await {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    };
-    if tokio::time::timeout(TIMEOUT, waiting).await.is_err() {
-        panic!("timed out waiting until: {description}");
-    }
-}
-
 /// Waits until the client's node has at least `count` unacknowledged messages for `peer`.
 pub(crate) async fn wait_until_queued(client: &Client, peer: &str, count: u64) {
-    eventually(
-        &format!("{count} messages are queued for {peer}"),
-        async || {
-            let queues = client.diagnostics().await.unwrap().queues;
-            let mut queues = queues.iter();
-            queues.any(|queue| queue.peer == name(peer) && queue.queued >= count)
-        },
-    )
+    let description = format!("{count} messages are queued for {peer}");
+    until(&description, async || {
+        let queues = client.diagnostics().await.unwrap().queues;
+        queues
+            .iter()
+            .any(|queue| queue.peer == name(peer) && queue.queued >= count)
+    })
     .await;
 }
 

@@ -21,6 +21,7 @@ use quorate_rpc::methods::Operations;
 use quorate_rpc::{Client, ErrorCode, Options, Password, RpcError, RpcResult, async_trait};
 use quorate_runtime::{Clock, Entropy, Tasks, Traces};
 use quorate_testkit::logs;
+use quorate_testkit::poll::until;
 use quorate_testkit::ports::free_port;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -875,22 +876,14 @@ pub(crate) fn options(addresses: &[SocketAddr], user: &str) -> Options {
     options
 }
 
-/// Waits until `condition` holds.
-pub(crate) async fn wait_until(condition: impl Fn() -> bool) {
-    let waiting = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    let waited = tokio::time::timeout(TIMEOUT, waiting).await;
-    waited.expect("the condition holds in time");
-}
-
 /// Connects a client whose calls time out quickly. The short timeout does not apply to connecting.
 pub(crate) async fn client_with_short_timeout(instance: &Instance) -> Client {
     let mut options = options(&[instance.rpc], "ops");
     options.call_timeout = Duration::from_secs(1);
     let client = Client::new(options).unwrap();
-    wait_until(|| client.connected_to().is_some()).await;
+    until("the client connects", async || {
+        client.connected_to().is_some()
+    })
+    .await;
     client
 }

@@ -13,15 +13,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use fake::{
-    FakeDatabase, Instance, TIMEOUT, client_with_short_timeout, options, party, wait_until,
-};
+use fake::{FakeDatabase, Instance, TIMEOUT, client_with_short_timeout, options, party};
 use quorate_ledger::vault::{PageRequest, VaultQuery};
 use quorate_node::api::ListenOptions;
 use quorate_rpc::api::{AttachmentQuery, ClientId, FlowControl, FlowId, FlowKey, FlowState, Role};
 use quorate_rpc::wire::proto;
 use quorate_rpc::wire::proto::node_rpc_client::NodeRpcClient;
 use quorate_rpc::{Client, ClientError, ErrorCode, Password, Tls};
+use quorate_testkit::poll::{until, within};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
@@ -292,7 +291,10 @@ async fn wrong_password_is_fatal_and_throttled() {
         // A throttled client retries until its call times out.
         wrong.call_timeout = Duration::from_millis(100);
         let client = Client::new(wrong).unwrap();
-        wait_until(|| has_failed_to_connect(&client)).await;
+        until("the connection fails", async || {
+            has_failed_to_connect(&client)
+        })
+        .await;
         let error = client.connected().await.unwrap_err();
         match attempt {
             0..3 => assert_eq!(error.code(), Some(ErrorCode::Unauthenticated), "{error}"),
@@ -630,7 +632,11 @@ async fn client_that_stops_reading_is_disconnected() {
     // Request more data than the socket buffers can hold.
     let large = b"GET /openapi.json HTTP/1.1\r\nHost: node\r\n\r\n".repeat(1_000);
     client.write_all(&large).await.unwrap();
-    wait_until(|| instance.connections() == 0).await;
+    within(TIMEOUT, "all connections are closed", async || {
+        instance.connections() == 0
+    })
+    .await
+    .unwrap();
 }
 
 #[tokio::test]
@@ -638,7 +644,10 @@ async fn wrong_port_is_reported() {
     let instance = Instance::start(&FakeDatabase::new());
     let client = Client::new(options(&[instance.web], "ops")).unwrap();
     let is_wrong_port = |reason: String| reason.contains("this is not an RPC port");
-    wait_until(|| client.connect_error().is_some_and(is_wrong_port)).await;
+    until("the wrong port is reported", async || {
+        client.connect_error().is_some_and(is_wrong_port)
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -691,7 +700,10 @@ async fn tls_handshake_verifies_server() {
             ..wrong
         };
         let rejected = Client::new(timed_out).unwrap();
-        wait_until(|| has_failed_to_connect(&rejected)).await;
+        until("the connection fails", async || {
+            has_failed_to_connect(&rejected)
+        })
+        .await;
         let error = rejected.connected().await.unwrap_err();
         assert!(matches!(error, ClientError::Unreachable { .. }), "{error}");
     }

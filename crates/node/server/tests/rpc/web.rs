@@ -1,5 +1,6 @@
 //! Tests the web server with raw HTTP requests.
 
+use quorate_testkit::poll::until;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -311,7 +312,7 @@ async fn vault_updates_support_polling_and_sse() {
         .await
     };
     let recording = async {
-        super::fake::wait_until(|| shared.has_waiter()).await;
+        until("the request waits", async || shared.has_waiter()).await;
         shared.record();
     };
     let ((_, batch), ()) = tokio::join!(waiting, recording);

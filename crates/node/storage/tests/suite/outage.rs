@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use quorate_storage::{CommitError, DatabaseUrl, Engine, Store, UnitOfWork, lease};
+use quorate_testkit::poll::until;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -41,21 +42,16 @@ async fn write_outage_is_reported_until_recovery() {
 
     reject_writes(&db).await;
     let started = Instant::now();
-    let outage = loop {
+    let outage = until("the outage is reported", async || {
         let unit = UnitOfWork::setting("a", Some("2".into()));
         let rejected = node.commit_error(unit).await;
         assert!(
             matches!(rejected, CommitError::Transient(_)),
             "{rejected:?}"
         );
-        if let Some(outage) = node.writer.health().outage() {
-            break outage;
-        }
-        assert!(
-            started.elapsed() < Duration::from_secs(60),
-            "the outage was not reported"
-        );
-    };
+        node.writer.health().outage()
+    })
+    .await;
     assert!(outage.since >= started);
     assert!(
         outage.reason.ends_with("in a read-only transaction"),
@@ -75,14 +71,11 @@ async fn lease_renewal_recovers_after_outage() {
     let store = db.store().await;
     let fence = take_lease(&store, "a").await;
     reject_writes(&db).await;
-    let started = Instant::now();
-    loop {
+    until("the renewal is rejected as read-only", async || {
         let error = lease::renew(&store, &fence).await.unwrap_err();
-        if format!("{error:?}").contains("in a read-only transaction") {
-            break;
-        }
-        assert!(started.elapsed() < Duration::from_secs(60), "{error:?}");
-    }
+        format!("{error:?}").contains("in a read-only transaction")
+    })
+    .await;
     accept_writes(&db).await;
     lease::renew(&store, &fence).await.unwrap();
 }
@@ -130,22 +123,17 @@ async fn reads_recover_from_unresponsive_connections() {
         // Give every reader in the pool a connection.
         let read = || async { store.outbox_peers().await };
         // On a heavily loaded host, even a healthy server can exceed the short statement timeout.
-        let started = Instant::now();
-        while let (Err(error), _) | (_, Err(error)) = tokio::join!(read(), read()) {
-            assert!(started.elapsed() < Duration::from_secs(60), "{error:?}");
-        }
+        until("both readers connect", async || {
+            let (first, second) = tokio::join!(read(), read());
+            first.and(second)
+        })
+        .await;
         generation.send_replace(round);
         // One read waits for its response, and the other is cancelled early.
         let cancelled_read = tokio::time::timeout(Duration::from_millis(50), read());
         let awaited_read = tokio::time::timeout(Duration::from_secs(60), read());
         let (_, waited) = tokio::join!(cancelled_read, awaited_read);
         assert!(waited.is_ok(), "the read hangs");
-        let started = Instant::now();
-        while let Err(error) = read().await {
-            assert!(
-                started.elapsed() < Duration::from_secs(60),
-                "reads did not recover: {error:?}"
-            );
-        }
+        until("reads recover", read).await;
     }
 }

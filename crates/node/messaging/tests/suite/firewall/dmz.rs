@@ -13,9 +13,10 @@ use quorate_messaging::firewall::{
 };
 use quorate_runtime::telemetry::{FileOptions, RollingFile};
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
+use quorate_testkit::poll::until;
 use serde_json::Value;
 
-use crate::support::{NOW, Party, free_address, name, wait_until};
+use crate::support::{NOW, Party, free_address, name};
 
 const PASSWORD: &str = "linkpass";
 
@@ -195,7 +196,7 @@ impl FirewallProcess {
 
     /// Waits until the firewall listens for peers, and returns the address.
     pub(crate) async fn listening(&self) -> SocketAddr {
-        wait_until("the float listens", || async {
+        until("the float listens", async || {
             self.handle.status().listening.is_some()
         })
         .await;
@@ -214,12 +215,8 @@ impl FirewallProcess {
                         && line.to_string().contains(needle)
                 })
         };
-        wait_until(
-            &format!("{event} {direction} {needle} is in the audit log"),
-            || async { find().is_some() },
-        )
-        .await;
-        find().unwrap()
+        let description = format!("{event} {direction} {needle} is in the audit log");
+        until(&description, async || find()).await
     }
 }
 

@@ -8,6 +8,7 @@ use futures::future::join_all;
 use quorate_identity::{
     CertificateAuthority, NodeKeys, SignatureScheme, TlsParty, X500Name, server_name,
 };
+use quorate_testkit::poll::until;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -15,7 +16,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::dmz::{Dmz, FirewallProcess};
-use crate::support::{NOW, Party, Relay, TIMEOUT, keys, name, wait_until};
+use crate::support::{NOW, Party, Relay, TIMEOUT, keys, name};
 
 struct Fixture {
     dmz: Dmz,
@@ -114,7 +115,7 @@ async fn float_rejects_and_audits_garbage() {
         .float
         .wait_for_audit("inbound", "refused", "127.0.0.1")
         .await;
-    wait_until("no handshakes are pending", || async {
+    until("no handshakes are pending", async || {
         fixture.float.handle.status().pending_handshakes == 0
     })
     .await;
@@ -198,11 +199,11 @@ async fn float_accepts_only_expected_bridge() {
         .bridge_as("outsider", &[node.address.into()], &[&fixture.float], "")
         .await;
     // The unexpected bridge connects to its node, but the float rejects it on every attempt.
-    wait_until("the node is linked", || async {
+    until("the node is linked", async || {
         outsider.handle.status().nodes == 1
     })
     .await;
-    wait_until("the float has closed a connection", || async {
+    until("the float has closed a connection", async || {
         relay.closed.load(Ordering::SeqCst) > 0
     })
     .await;
@@ -219,7 +220,7 @@ async fn peers_cannot_bypass_firewall() {
     let outside = Party::start("Shortcut");
     outside.add_peer_at(&fixture.inside.name, &[fixture.inside.address]);
     outside.send_many(&fixture.inside.name, 1);
-    wait_until("the connection is rejected", || async {
+    until("the connection is rejected", async || {
         !outside.last_error(&fixture.inside.name).is_empty()
     })
     .await;

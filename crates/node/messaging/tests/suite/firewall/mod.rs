@@ -11,8 +11,9 @@ mod proxies;
 use std::time::Duration;
 
 use self::dmz::{Dmz, FirewallProcess};
-use crate::support::{self, Party, wait_until};
+use crate::support::{self, Party};
 use quorate_messaging::HostAndPort;
+use quorate_testkit::poll::until;
 use quorate_testkit::tier;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -195,7 +196,7 @@ async fn float_listens_only_while_node_is_reachable() {
 
     // The float closes its port while the node is down, and reopens it when the node returns.
     inside.kill().await;
-    wait_until("the port is closed", || async {
+    until("the port is closed", async || {
         tokio::net::TcpStream::connect(float_address).await.is_err()
     })
     .await;
@@ -205,7 +206,7 @@ async fn float_listens_only_while_node_is_reachable() {
 
     // The same happens while the bridge is down.
     bridge.kill().await;
-    wait_until("the port is closed", || async {
+    until("the port is closed", async || {
         tokio::net::TcpStream::connect(float_address).await.is_err()
     })
     .await;

@@ -7,11 +7,12 @@ use std::sync::{Arc, Mutex};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use quorate_testkit::poll::until;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::dmz::{Dmz, FirewallProcess};
-use crate::support::{Party, wait_until};
+use crate::support::Party;
 
 #[derive(Debug, Clone, Copy)]
 enum ProxyKind {
@@ -241,7 +242,7 @@ async fn proxy_auth_error_names_proxy_and_reason() {
         inside.send_many(&outside.name, 1);
         // Keeps the matching error, because the next attempt may soon replace it with another.
         let last_error = Mutex::new(String::new());
-        wait_until("the reason is known", || async {
+        until("the reason is known", async || {
             let error = inside.last_error(&outside.name);
             let is_known = error.contains(reason);
             *last_error.lock().unwrap() = error;
@@ -266,7 +267,7 @@ async fn unreachable_peer_blocks_only_its_queue() {
     inside.send_many(&gone.name, 5);
     inside.send_many(&outside.name, 5);
     inside.wait_until_settled(&outside.name).await;
-    wait_until("the reason is known", || async {
+    until("the reason is known", async || {
         inside.last_error(&gone.name).contains("502")
     })
     .await;

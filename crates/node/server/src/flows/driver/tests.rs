@@ -20,6 +20,7 @@ use quorate_runtime::Metrics;
 use quorate_storage::lease::{Candidate, Holder, Policy};
 use quorate_storage::{Options, Relevance, WriterExit, migrate};
 use quorate_testkit::log_capture::LogCapture;
+use quorate_testkit::poll::until;
 use serde::{Deserialize, Serialize};
 
 use super::*;
@@ -280,21 +281,6 @@ impl TestNode {
         };
         Envelope::new(me.clone(), me.clone(), session, sequence, owner, body)
     }
-
-    /// Polls `probe` until it returns `Some`.
-    async fn wait_until<T>(&self, mut probe: impl AsyncFnMut() -> Option<T>) -> T {
-        let waiting = async {
-            loop {
-                if let Some(probe) = probe().await {
-                    return probe;
-                }
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        tokio::time::timeout(TIMEOUT, waiting)
-            .await
-            .expect("the condition holds before the timeout")
-    }
 }
 
 /// Arguments that make a `Recorder` flow record nothing.
@@ -366,12 +352,11 @@ async fn rejected_start_frees_client_id() {
         .await
         .unwrap();
     assert!(!again.reattached, "the client id was free");
-    let finished = node
-        .wait_until(async || {
-            let record = node.store.flow(again.flow).await.unwrap();
-            record.filter(|record| record.outcome.is_some())
-        })
-        .await;
+    let finished = until("the flow finishes", async || {
+        let record = node.store.flow(again.flow).await.unwrap();
+        record.filter(|record| record.outcome.is_some())
+    })
+    .await;
     assert_eq!(finished.status, FlowStatus::Completed);
     // Now the client id is taken. An equivalent request reattaches, regardless of its JSON
     // formatting.
@@ -401,12 +386,11 @@ async fn concurrent_starts_with_one_client_id_share_flow() {
 async fn panicking_request_hospitalises_flow() {
     let node = TestNode::new().await;
     let started = node.perform("bang", "order 1").await;
-    let hospitalised = node
-        .wait_until(async || {
-            let view = node.flows.view(started.flow).await?;
-            (view.status == FlowStatus::Hospitalised).then_some(view)
-        })
-        .await;
+    let hospitalised = until("the flow is hospitalised", async || {
+        let view = node.flows.view(started.flow).await?;
+        (view.status == FlowStatus::Hospitalised).then_some(view)
+    })
+    .await;
     let reason = hospitalised.hospital_reason.unwrap();
     assert!(reason.contains("panicked: bang"), "{reason}");
     // The flow can be retried, so the panic did not leave the request pending forever.
@@ -415,7 +399,7 @@ async fn panicking_request_hospitalises_flow() {
             .apply_action(started.flow, OperatorAction::Retry)
             .await
     );
-    node.wait_until(async || {
+    until("the flow is hospitalised again", async || {
         let view = node.flows.view(started.flow).await?;
         (view.status == FlowStatus::Hospitalised && view.admissions > hospitalised.admissions)
             .then_some(())
@@ -426,8 +410,10 @@ async fn panicking_request_hospitalises_flow() {
             .apply_action(started.flow, OperatorAction::Kill)
             .await
     );
-    node.wait_until(async || node.flows.view(started.flow).await.is_none().then_some(()))
-        .await;
+    until("the flow is removed", async || {
+        node.flows.view(started.flow).await.is_none().then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -455,8 +441,10 @@ async fn retried_request_appears_in_log_and_hospital() {
 
     // A second flow that fails for the same reason is not logged again.
     let another = node.perform("away", "order 2").await;
-    node.wait_until(async || node.flows.view(another.flow).await?.transient_failure)
-        .await;
+    until("the flow reports a failure", async || {
+        node.flows.view(another.flow).await?.transient_failure
+    })
+    .await;
     let lines = log_capture.take();
     let matching = lines.iter().filter(|line| line.contains("the printer"));
     assert_eq!(matching.count(), 1, "{lines:#?}");
@@ -472,7 +460,7 @@ async fn operator_action_cancels_hanging_request() {
         view.waiting_for
             .filter(|operation| operation.contains("effect"))
     };
-    node.wait_until(is_waiting).await;
+    until("the flow waits for the effect", is_waiting).await;
     assert!(node.flows.apply_action(flow, OperatorAction::Pause).await);
     assert!(node.flows.apply_action(flow, OperatorAction::Retry).await);
     let finished = async || {
@@ -480,7 +468,7 @@ async fn operator_action_cancels_hanging_request() {
         record.filter(|record| record.outcome.is_some())
     };
     assert_eq!(
-        node.wait_until(finished).await.status,
+        until("the flow finishes", finished).await.status,
         FlowStatus::Completed
     );
 }
@@ -633,8 +621,10 @@ async fn concurrent_flow_reads_are_limited() {
         };
         driver.spawn_read("test", read, |_, _| DriverCommand::InboxReplayed);
     }
-    node.wait_until(async || (done.load(Ordering::Relaxed) == FLOWS).then_some(()))
-        .await;
+    until("all flows are done", async || {
+        (done.load(Ordering::Relaxed) == FLOWS).then_some(())
+    })
+    .await;
     let peak = peak.load(Ordering::Relaxed);
     assert!(peak <= MAX_CONCURRENT_READS, "{peak}");
 }
