@@ -133,7 +133,7 @@ pub fn run(apps: Vec<Arc<dyn App>>) -> ExitCode {
             Command::Shell(arguments) => shell::run(arguments).await,
             Command::Explain(arguments) => explain::run(&arguments),
             Command::Demo(arguments) => demo::run(arguments, load_options()).await,
-            Command::Bench(arguments) => bench::run(arguments, load_options()).await,
+            Command::Bench(arguments) => bench::run(arguments).await,
         }
     });
     match result {

@@ -19,13 +19,12 @@ mod report;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
 use clap::{Args, Subcommand, ValueEnum};
 use quorate_cash::{Currency, Issue, IssueAndPay, Payment};
 use quorate_flow::Flow;
-use quorate_node::config::LoadOptions;
 use quorate_rpc::Client;
 use serde_json::json;
 use tokio::time::sleep;
@@ -36,15 +35,13 @@ use self::metrics::MetricsSnapshot;
 use self::processes::ProcessMonitor;
 use self::report::{Balances, NodeReport, ScenarioReport, Settings};
 use crate::holdings;
-use crate::local_network::{Engine, LocalNetwork, NetworkSpec};
-use crate::process::run_until_signal;
+use crate::local_network::{Engine, LocalNetwork, NetworkSpec, NodeSpec};
+use crate::process::{self, run_until_signal};
 
 /// How long the nodes stay idle before their idle memory usage is read.
 const IDLE_DELAY: Duration = Duration::from_secs(2);
 /// Timeout for the recipient of a payment to record a transaction that the payer has recorded.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Poll interval while waiting for the vault balances to settle.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The amount of every issuance and payment, in minor currency units.
 const AMOUNT: i64 = 100;
 
@@ -115,36 +112,31 @@ impl Scenario {
     }
 }
 
-/// Runs the selected benchmark. `load` must be the options with which `quorate node` loads a
-/// configuration. The exit code is a failure if the benchmark's results are incorrect.
+/// Runs the selected benchmark. The exit code is a failure if its results are incorrect.
 ///
 /// # Errors
 /// Returns an error if a process or a request fails, or if a signal interrupts the benchmark.
-pub async fn run(arguments: Arguments, load: LoadOptions) -> Result<ExitCode> {
+pub async fn run(arguments: Arguments) -> Result<ExitCode> {
     match arguments.command {
-        Command::Node(arguments) => run_until_signal(bench_node(arguments, load)).await,
+        Command::Node(arguments) => run_until_signal(bench_node(arguments)).await,
         Command::Notary(arguments) => run_until_signal(notary::run(arguments)).await,
         Command::Orderer(arguments) => run_until_signal(orderer::run(arguments)).await,
     }
 }
 
-async fn bench_node(arguments: NodeArguments, load: LoadOptions) -> Result<ExitCode> {
+async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
     let print_line = |text: String| {
         if !arguments.json {
             println!("{text}");
         }
     };
     let plan = NetworkSpec {
+        program: process::quorate,
         directory: arguments.dir.clone(),
         keep: false,
         engine: arguments.database,
-        nodes: vec![
-            ("Notary", "Zurich", "CH", true),
-            ("PartyA", "London", "GB", false),
-            ("PartyB", "New York", "US", false),
-        ],
-        pair: None,
-        load,
+        durable: true,
+        nodes: ["Notary", "PartyA", "PartyB"].map(NodeSpec::single).into(),
     };
     let mut network = LocalNetwork::prepare(&plan)?;
     let machine = MachineInfo::inspect(network.path())?;
@@ -192,14 +184,8 @@ async fn bench_node(arguments: NodeArguments, load: LoadOptions) -> Result<ExitC
             let coins = issue_payment_coins(&clients, &load, &arguments, currency).await?;
             report.balances.issued += coins * AMOUNT;
         }
-        let sampler = Sampler {
-            network: &network,
-            processes: &processes,
-        };
-        let run = load::run_load(&clients, scenario.flow_name(), &flow, &load, || {
-            sampler.sample()
-        })
-        .await?;
+        let sample = || Sample::take(&network, &processes);
+        let run = load::run_load(&clients, scenario.flow_name(), &flow, &load, sample).await?;
         let quantity = run.completed as i64 * AMOUNT;
         match scenario {
             Scenario::Issue => report.balances.issued += quantity,
@@ -218,7 +204,12 @@ async fn bench_node(arguments: NodeArguments, load: LoadOptions) -> Result<ExitC
 
     let client_a = network.node("PartyA").client().await?;
     let client_b = network.node("PartyB").client().await?;
-    check_balances(&client_a, &client_b, currency, &mut report.balances).await?;
+    let balances = &mut report.balances;
+    let expected = [balances.issued - balances.paid, balances.paid];
+    let [a, b] =
+        holdings::settle([&client_a, &client_b], currency, expected, SETTLE_TIMEOUT).await?;
+    (balances.party_a, balances.party_b) = (a.quantity, b.quantity);
+    balances.correct = a.states.is_disjoint(&b.states) && [a.quantity, b.quantity] == expected;
     print_line(report.balances.to_string());
     network.stop().await?;
     if arguments.json {
@@ -259,51 +250,20 @@ async fn issue_payment_coins(
     Ok(run.completed as i64)
 }
 
-/// Takes a [`Sample`] of the network at the start and at the end of a measurement.
-struct Sampler<'a> {
-    network: &'a LocalNetwork,
-    processes: &'a ProcessMonitor,
-}
-
 /// The CPU time of each process and the metrics of each node at one point in time.
 struct Sample {
     cpu: Vec<(String, f64)>,
     metrics: Vec<(String, MetricsSnapshot)>,
 }
 
-impl Sampler<'_> {
-    async fn sample(&self) -> Result<Sample> {
+impl Sample {
+    async fn take(network: &LocalNetwork, processes: &ProcessMonitor) -> Result<Self> {
         let mut metrics = Vec::new();
-        for node in &self.network.nodes {
+        for node in &network.nodes {
             let (_, text) = node.get("/metrics").await?;
-            metrics.push((node.label.to_owned(), MetricsSnapshot::parse(&text)));
+            metrics.push((node.label.clone(), MetricsSnapshot::parse(&text)));
         }
-        let cpu = self.processes.cpu()?;
-        Ok(Sample { cpu, metrics })
-    }
-}
-
-/// Waits for the payments to reach PartyB, then stores both vault balances in `balances` and checks
-/// them against the amounts issued and paid.
-async fn check_balances(
-    client_a: &Client,
-    client_b: &Client,
-    currency: Currency,
-    balances: &mut Balances,
-) -> Result<()> {
-    let started_at = Instant::now();
-    loop {
-        let holdings_b = holdings::query_cash(client_b, currency).await?;
-        if holdings_b.quantity == balances.paid || started_at.elapsed() > SETTLE_TIMEOUT {
-            let holdings_a = holdings::query_cash(client_a, currency).await?;
-            balances.party_a = holdings_a.quantity;
-            balances.party_b = holdings_b.quantity;
-            let disjoint = holdings_a.states.is_disjoint(&holdings_b.states);
-            balances.correct = disjoint
-                && balances.party_b == balances.paid
-                && balances.party_a == balances.issued - balances.paid;
-            return Ok(());
-        }
-        sleep(POLL_INTERVAL).await;
+        let cpu = processes.cpu()?;
+        Ok(Self { cpu, metrics })
     }
 }

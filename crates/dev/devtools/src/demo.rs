@@ -5,7 +5,6 @@
 
 mod cash;
 mod failover;
-mod haproxy;
 mod monitors;
 mod orderer;
 mod timeline;
@@ -20,20 +19,18 @@ use clap::{Args, ValueEnum};
 use quorate_cash::Amount;
 use quorate_flow::Flow;
 use quorate_node::config::LoadOptions;
-use quorate_rpc::api::FlowState;
 use quorate_rpc::{Client, RunningFlow};
+use quorate_testkit::poll;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::local_network::{Engine, LocalNetwork, NetworkSpec, RPC_USER};
-use crate::process::run_until_signal;
+use crate::local_network::{Engine, LocalNetwork, NetworkSpec, NodeSpec, RPC_USER, haproxy};
+use crate::process::{self, run_until_signal};
 
 /// Timeout for one flow. It allows for a node restart.
 const FLOW_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the recipient of a payment to record a transaction that the payer has recorded.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Poll interval while waiting for a condition.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 const PARTY_A: &str = "PartyA";
 const PARTY_B: &str = "PartyB";
@@ -85,22 +82,18 @@ pub async fn run(arguments: Arguments, load: LoadOptions) -> Result<ExitCode> {
         Engine::Sqlite
     };
     let mut plan = NetworkSpec {
+        program: process::quorate,
         directory: arguments.dir,
         keep: arguments.keep,
         engine,
-        nodes: vec![
-            (NOTARY, "Zurich", "CH", true),
-            (PARTY_A, "London", "GB", false),
-        ],
-        pair: None,
-        load,
+        durable: true,
+        nodes: vec![NodeSpec::single(NOTARY), NodeSpec::single(PARTY_A)],
     };
     if arguments.cash {
-        plan.nodes.push((PARTY_B, "New York", "US", false));
+        plan.nodes.push(NodeSpec::single(PARTY_B));
         run_until_signal(cash::run(&plan)).await
     } else {
-        plan.pair = Some(failover::party_b_pair(arguments.haproxy));
-        run_until_signal(failover::run(&plan)).await
+        run_until_signal(failover::run(plan, arguments.haproxy, &load)).await
     }
 }
 
@@ -130,7 +123,7 @@ async fn shut_down(network: &mut LocalNetwork, rpc_addresses: &[String]) -> Resu
     println!();
     if network.is_kept() {
         let path = network.path().display();
-        if network.postgres().is_some() {
+        if network.postgres.is_some() {
             println!("The network is kept in {path}, but its PostgreSQL server stops now.");
             return Ok(());
         }
@@ -138,8 +131,8 @@ async fn shut_down(network: &mut LocalNetwork, rpc_addresses: &[String]) -> Resu
         for node in &network.nodes {
             println!("  quorate node -b {}", node.directory.display());
         }
-        if network.balancer.is_some() {
-            println!("  {}", haproxy::HaProxy::restart_command(network.path()));
+        if let Some(command) = haproxy::restart_command(network.path()) {
+            println!("  {command}");
         }
         for address in rpc_addresses {
             println!("  quorate shell -u {RPC_USER} -a {address}");
@@ -159,13 +152,22 @@ async fn run_flow<F: Flow, R: DeserializeOwned>(
     Ok((serde_json::from_value(result)?, started_at.elapsed()))
 }
 
-/// Returns the number of unfinished flows on a node.
-async fn count_unfinished_flows(client: &Client) -> Result<usize> {
-    let flows = client.flows().await?;
-    Ok(flows
-        .iter()
-        .filter(|flow| !FlowState::is_finished(flow.state))
-        .count())
+/// Returns the number of unfinished flows of both parties, once it is zero or the timeout expires.
+async fn count_unfinished_flows(clients: [&Client; 2]) -> Result<usize> {
+    let count = async || {
+        let mut flows = clients[0].flows().await?;
+        flows.extend(clients[1].flows().await?);
+        flows.retain(|flow| !flow.state.is_finished());
+        anyhow::Ok(flows.len())
+    };
+    let finished = async || match count().await {
+        Ok(1..) => None,
+        result => Some(result),
+    };
+    match poll::within(SETTLE_TIMEOUT, "all flows finish", finished).await {
+        Ok(result) => result,
+        Err(_) => count().await,
+    }
 }
 
 /// Displays a duration in milliseconds below one second, and in seconds otherwise.

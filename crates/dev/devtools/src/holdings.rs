@@ -1,12 +1,14 @@
 //! Queries the cash in a node's vault over RPC.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use quorate_cash::{Cash, Currency};
 use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
 use quorate_ledger::{ContractState, StateRef};
 use quorate_rpc::Client;
+use quorate_testkit::poll;
 
 /// Number of states per vault query page, chosen so that a page fits into one RPC message.
 const PAGE_SIZE: u32 = 1_000;
@@ -44,5 +46,30 @@ pub(crate) async fn query_cash(client: &Client, currency: Currency) -> Result<Ho
             return Ok(holdings);
         }
         query.page.number += 1;
+    }
+}
+
+/// Returns the cash of two parties once their balances are `expected` or `timeout` expires. A
+/// recipient records a payment shortly after the payer's flow finishes, so an early mismatch is not
+/// an error.
+pub(crate) async fn settle(
+    [a, b]: [&Client; 2],
+    currency: Currency,
+    expected: [i64; 2],
+    timeout: Duration,
+) -> Result<[Holdings; 2]> {
+    let query = async || {
+        anyhow::Ok([
+            query_cash(a, currency).await?,
+            query_cash(b, currency).await?,
+        ])
+    };
+    let settled = async || match query().await {
+        Ok([a, b]) if [a.quantity, b.quantity] != expected => None,
+        result => Some(result),
+    };
+    match poll::within(timeout, "the balances settle", settled).await {
+        Ok(result) => result,
+        Err(_) => query().await,
     }
 }

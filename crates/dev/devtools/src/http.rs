@@ -13,7 +13,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_BODY_BYTES: usize = 64 * 1024 * 1024;
 
 /// Sends a GET request to `port` on 127.0.0.1 and returns the status and body.
-pub(crate) async fn get(port: u16, page: &str) -> Result<(u16, String)> {
+pub async fn get(port: u16, page: &str) -> Result<(u16, String)> {
     let url = format!("http://127.0.0.1:{port}{page}");
     let request = async {
         let client = Client::builder(TokioExecutor::new()).build_http::<Body>();

@@ -2,15 +2,15 @@
 //!
 //! Both start nodes or orderers as child processes of the running binary, which must therefore
 //! provide the `node` and `orderer` subcommands. `local_network` and `local_orderers` launch those
-//! processes. No server depends on this crate.
+//! processes, for the system tests too. No server depends on this crate.
 
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod bench;
 pub mod demo;
 mod holdings;
-mod http;
-mod local_network;
+pub mod http;
+pub mod local_network;
 mod local_orderers;
 mod network_dir;
-mod process;
+pub mod process;

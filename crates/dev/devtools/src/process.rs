@@ -26,19 +26,20 @@ pub(crate) fn quorate(subcommand: &str) -> Command {
 
 /// A child process that can be started several times. Dropping it kills the process.
 #[derive(Debug)]
-pub(crate) struct Process {
+pub struct Process {
     /// The file to which standard output and standard error are appended.
     log: PathBuf,
     child: Option<Child>,
 }
 
 impl Process {
-    pub(crate) fn new(log: PathBuf) -> Self {
+    /// Creates a process that is not running yet and whose output goes to `log`.
+    pub fn new(log: PathBuf) -> Self {
         Self { log, child: None }
     }
 
     /// Starts `command` unless the process is already running.
-    pub(crate) fn spawn(&mut self, command: &mut Command) -> Result<()> {
+    pub fn spawn(&mut self, command: &mut Command) -> Result<()> {
         if self.child.is_none() {
             let output = File::options()
                 .create(true)
@@ -52,12 +53,12 @@ impl Process {
     }
 
     /// Returns the process id, if the process is running.
-    pub(crate) fn pid(&self) -> Option<u32> {
+    pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
 
     /// Sends a signal, if the process is running.
-    pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
+    pub fn signal(&self, signal: Signal) -> Result<()> {
         if let Some(child) = &self.child {
             kill_process(Pid::from_child(child), signal)?;
         }
@@ -65,7 +66,7 @@ impl Process {
     }
 
     /// Kills the process with SIGKILL and waits for it to exit.
-    pub(crate) fn kill(&mut self) -> Result<()> {
+    pub fn kill(&mut self) -> Result<()> {
         if let Some(mut child) = self.child.take() {
             child.kill()?;
             child.wait()?;
@@ -74,7 +75,7 @@ impl Process {
     }
 
     /// Returns the exit status if the process has exited, after which it can be started again.
-    pub(crate) fn try_wait(&mut self) -> Result<Option<ExitStatus>> {
+    pub fn try_wait(&mut self) -> Result<Option<ExitStatus>> {
         let child = self.child.as_mut().context("the process was not started")?;
         let status = child.try_wait()?;
         if status.is_some() {
@@ -84,7 +85,7 @@ impl Process {
     }
 
     /// Waits until the process exits. After `timeout`, kills it and returns `None`.
-    pub(crate) async fn wait_or_kill(&mut self, timeout: Duration) -> Result<Option<ExitStatus>> {
+    pub async fn wait_or_kill(&mut self, timeout: Duration) -> Result<Option<ExitStatus>> {
         let started_at = Instant::now();
         while started_at.elapsed() < timeout {
             if let Some(status) = self.try_wait()? {
@@ -97,7 +98,7 @@ impl Process {
     }
 
     /// Returns the last lines of the process's output.
-    pub(crate) fn output_tail(&self) -> String {
+    pub fn output_tail(&self) -> String {
         tail(&self.log)
     }
 }

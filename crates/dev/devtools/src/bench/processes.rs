@@ -39,16 +39,15 @@ pub(super) struct MemoryUsage {
 }
 
 impl ProcessMonitor {
-    /// Monitors the currently running processes of `network`. Create a new monitor after restarting
-    /// a process.
+    /// Monitors the processes of `network`, which must all be running.
     pub(super) fn from_network(network: &LocalNetwork) -> Self {
         let nodes = network
             .nodes
             .iter()
-            .filter_map(|node| Some((node.label.to_owned(), node.process.pid()?)));
+            .map(|node| (node.label.clone(), node.pid()));
         Self {
             nodes: nodes.collect(),
-            postgres: network.postgres().and_then(|server| server.pid()),
+            postgres: network.postgres.as_ref().and_then(|server| server.pid()),
         }
     }
 

@@ -17,11 +17,10 @@ use quorate_ledger::TxId;
 use quorate_rpc::Client;
 use quorate_rpc::api::ClientId;
 use serde_json::json;
-use tokio::time::sleep;
 
 use super::{
-    FLOW_TIMEOUT, HumanDuration, NOTARY, PARTY_A, PARTY_B, POLL_INTERVAL, SETTLE_TIMEOUT,
-    balance_mismatch, count_unfinished_flows, print_verdict, run_flow, shut_down,
+    FLOW_TIMEOUT, HumanDuration, NOTARY, PARTY_A, PARTY_B, SETTLE_TIMEOUT, balance_mismatch,
+    count_unfinished_flows, print_verdict, run_flow, shut_down,
 };
 use crate::holdings;
 use crate::local_network::{LocalNetwork, NetworkSpec};
@@ -56,8 +55,8 @@ struct CashDemo {
     client_a: Client,
     client_b: Client,
     currency: Currency,
-    expected_a: Amount,
-    expected_b: Amount,
+    /// The balances of PartyA and PartyB, in minor currency units.
+    expected: [i64; 2],
     steps: u32,
     correct: bool,
 }
@@ -70,7 +69,7 @@ impl CashDemo {
         let elapsed = started_at.elapsed();
         println!("  node     process  P2P    RPC    web    operations");
         for node in &network.nodes {
-            let process = node.process.pid().unwrap_or_default();
+            let process = node.pid();
             let ports = &node.ports;
             println!(
                 "  {:<8} {process:<8} {:<6} {:<6} {:<6} {}",
@@ -90,8 +89,7 @@ impl CashDemo {
             client_a,
             client_b,
             currency,
-            expected_a: Amount::new(0, currency),
-            expected_b: Amount::new(0, currency),
+            expected: [0, 0],
             steps: 0,
             correct: true,
         })
@@ -183,8 +181,8 @@ impl CashDemo {
             done.extend(payments.join_next().await.transpose()?.transpose()?);
         }
         let node = self.network.node(victim);
-        let process = node.process.pid().unwrap_or_default();
-        node.process.kill()?;
+        let process = node.pid();
+        node.kill()?;
         let killed = Instant::now();
         while let Some(payment) = payments.try_join_next() {
             done.push(payment??);
@@ -196,7 +194,7 @@ impl CashDemo {
         let started = node.start().await?;
         println!(
             "    restarted    process {}, ready after {}",
-            node.process.pid().unwrap_or_default(),
+            node.pid(),
             HumanDuration(started)
         );
         while let Some(payment) = payments.join_next().await {
@@ -233,37 +231,18 @@ impl CashDemo {
     /// Adds the deltas (in minor currency units) to the expected balances, then prints and checks
     /// the actual balances.
     async fn expect_change(&mut self, delta_a: i64, delta_b: i64) -> Result<()> {
-        self.expected_a.quantity += delta_a;
-        self.expected_b.quantity += delta_b;
-        let (actual_a, actual_b) = self.settled_balances().await?;
+        self.expected = [self.expected[0] + delta_a, self.expected[1] + delta_b];
+        let clients = [&self.client_a, &self.client_b];
+        let held = holdings::settle(clients, self.currency, self.expected, SETTLE_TIMEOUT).await?;
+        let amount = |quantity| Amount::new(quantity, self.currency);
+        let [actual_a, actual_b] = held.map(|holdings| amount(holdings.quantity));
         println!("    balances     PartyA {actual_a:<12}  PartyB {actual_b}");
-        let expected = [self.expected_a, self.expected_b];
+        let expected = self.expected.map(amount);
         if let Some(mistake) = balance_mismatch([actual_a, actual_b], expected) {
             println!("    WRONG        {mistake}");
             self.correct = false;
         }
         Ok(())
-    }
-
-    /// Returns the balances of both parties once they match the expected ones or the timeout
-    /// expires. A recipient records a payment shortly after the payer's flow finishes, so an early
-    /// mismatch is not an error.
-    async fn settled_balances(&self) -> Result<(Amount, Amount)> {
-        let started_at = Instant::now();
-        loop {
-            let a = holdings::query_cash(&self.client_a, self.currency)
-                .await?
-                .quantity;
-            let b = holdings::query_cash(&self.client_b, self.currency)
-                .await?
-                .quantity;
-            let (a, b) = (Amount::new(a, self.currency), Amount::new(b, self.currency));
-            let is_settled = (a, b) == (self.expected_a, self.expected_b);
-            if is_settled || started_at.elapsed() > SETTLE_TIMEOUT {
-                return Ok((a, b));
-            }
-            sleep(POLL_INTERVAL).await;
-        }
     }
 
     /// Checks that the two vaults are consistent and that all flows have finished. Returns whether
@@ -274,24 +253,14 @@ impl CashDemo {
         let holdings_b = holdings::query_cash(&self.client_b, self.currency).await?;
         let shared = holdings_a.states.intersection(&holdings_b.states).count();
         let total = Amount::new(holdings_a.quantity + holdings_b.quantity, self.currency);
-        let issued = Amount::new(
-            self.expected_a.quantity + self.expected_b.quantity,
-            self.currency,
-        );
+        let issued = Amount::new(self.expected[0] + self.expected[1], self.currency);
         println!(
             "    states       PartyA {}, PartyB {}, claimed by both {shared}",
             holdings_a.states.len(),
             holdings_b.states.len()
         );
         println!("    total        {total} of {issued} issued");
-        let started_at = Instant::now();
-        let mut remaining = count_unfinished_flows(&self.client_a).await?
-            + count_unfinished_flows(&self.client_b).await?;
-        while remaining > 0 && started_at.elapsed() < SETTLE_TIMEOUT {
-            sleep(POLL_INTERVAL).await;
-            remaining = count_unfinished_flows(&self.client_a).await?
-                + count_unfinished_flows(&self.client_b).await?;
-        }
+        let remaining = count_unfinished_flows([&self.client_a, &self.client_b]).await?;
         println!("    flows        {remaining} unfinished");
         self.correct &= shared == 0 && total == issued && remaining == 0;
         self.expect_change(0, 0).await?;

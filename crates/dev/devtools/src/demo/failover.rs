@@ -18,7 +18,7 @@ use quorate_cash::{Amount, Currency, Issue, IssueResult, Payment, PaymentResult}
 use quorate_flow::Flow;
 use quorate_identity::X500Name;
 use quorate_ledger::TxId;
-use quorate_node::config::NodeConfiguration;
+use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_node::control::{self, ControlRequest};
 use quorate_rpc::api::{ClientId, FlowId};
 use quorate_rpc::{Client, RunningFlow};
@@ -26,17 +26,19 @@ use quorate_storage::{Store, lease};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-use super::haproxy::HaProxy;
 use super::monitors::{InstanceMonitor, VaultMonitor};
 use super::timeline::Timeline;
 use super::{
-    FLOW_TIMEOUT, HumanDuration, NOTARY, PARTY_A, PARTY_B, POLL_INTERVAL, SETTLE_TIMEOUT,
-    print_verdict, run_flow, shut_down,
+    FLOW_TIMEOUT, HumanDuration, NOTARY, PARTY_A, PARTY_B, SETTLE_TIMEOUT, print_verdict, run_flow,
+    shut_down,
 };
 use crate::holdings;
-use crate::local_network::{InstancePair, LocalNetwork, NetworkSpec, client_options};
+use crate::local_network::{
+    LocalNetwork, NetworkSpec, NodeSpec, Ports, failover_client_options, haproxy,
+};
+use crate::process::Process;
 
 const FIRST: &str = "PartyB-1";
 const SECOND: &str = "PartyB-2";
@@ -46,9 +48,6 @@ const SECOND: &str = "PartyB-2";
 const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 const WAIT_INTERVAL: Duration = Duration::from_millis(1500);
 
-/// The RPC keep-alive interval and timeout, which determine how quickly clients detect a hung
-/// instance.
-const KEEP_ALIVE: Duration = Duration::from_millis(500);
 /// Timeout for PartyB's active instance to start the responder flow of a payment.
 const FLOW_START_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -62,24 +61,22 @@ const PAID: i64 = 1_000;
 const PAID_DURING_FAILOVER: i64 = 500;
 const PAID_BACK: i64 = 200;
 
-/// Returns the description of PartyB's two instances. `balanced` puts them behind a load balancer.
-pub(super) fn party_b_pair(balanced: bool) -> InstancePair {
-    InstancePair {
-        organisation: PARTY_B,
-        locality: "New York",
-        country: "US",
-        instances: [FIRST, SECOND],
+/// Adds PartyB to `plan` and runs the demo. `balanced` puts PartyB's instances behind HAProxy.
+pub(super) async fn run(
+    mut plan: NetworkSpec,
+    balanced: bool,
+    load: &LoadOptions,
+) -> Result<ExitCode> {
+    let started_at = Instant::now();
+    // Check that HAProxy is installed before creating the network.
+    let haproxy = balanced.then(haproxy::installed).transpose()?;
+    let balancer = balanced.then(Ports::free);
+    plan.nodes.push(NodeSpec {
         update_interval: UPDATE_INTERVAL,
         wait_interval: WAIT_INTERVAL,
-        balanced,
-    }
-}
-
-pub(super) async fn run(plan: &NetworkSpec) -> Result<ExitCode> {
-    let started_at = Instant::now();
-    let balanced = plan.pair.as_ref().is_some_and(|pair| pair.balanced);
-    // Check that HAProxy is installed before creating the network.
-    let haproxy = balanced.then(HaProxy::version).transpose()?;
+        advertised: balancer.as_ref().map(|front| vec![front.p2p]),
+        ..NodeSpec::hot_cold(PARTY_B, &["", ""])
+    });
     println!(
         "PartyA pays PartyB, which runs as two processes: an active instance and a standby. \
          They"
@@ -94,13 +91,13 @@ pub(super) async fn run(plan: &NetworkSpec) -> Result<ExitCode> {
         WAIT_INTERVAL.as_millis()
     );
     match haproxy {
-        Some(version) => {
+        Some((_, version)) => {
             println!("HAProxy {version} routes connections to the instance whose ports are open.")
         }
         None => println!("PartyA and the clients know both addresses and try them in turn."),
     }
     println!();
-    let mut demo = FailoverDemo::start(plan).await?;
+    let mut demo = FailoverDemo::start(&plan, balancer, load).await?;
     demo.issue().await?;
     demo.pay("a").await?;
     demo.kill().await?;
@@ -146,7 +143,7 @@ struct LeaseChange {
 
 struct FailoverDemo {
     network: LocalNetwork,
-    _haproxy: Option<HaProxy>,
+    _haproxy: Option<Process>,
     /// PartyA's RPC client.
     client_a: Client,
     client_b: Client,
@@ -169,36 +166,30 @@ struct FailoverDemo {
 }
 
 impl FailoverDemo {
-    async fn start(plan: &NetworkSpec) -> Result<Self> {
+    async fn start(
+        plan: &NetworkSpec,
+        balancer: Option<Ports>,
+        load: &LoadOptions,
+    ) -> Result<Self> {
         let mut network = LocalNetwork::prepare(plan)?;
-        let path = network.path().to_owned();
-        let first = [NOTARY, PARTY_A, FIRST];
-        for label in first {
-            network.node(label).spawn()?;
-        }
-        for label in first {
-            network.node(label).wait_until_ready().await?;
-        }
-        network.node(SECOND).spawn()?;
-        network.node(SECOND).wait_until_standby().await?;
+        network.start().await?;
 
         println!("  instance  process  P2P    RPC    web    operations");
         for node in &network.nodes {
-            let (process, ports) = (node.process.pid().unwrap_or_default(), &node.ports);
+            let (process, ports) = (node.pid(), &node.ports);
             println!(
                 "  {:<9} {process:<8} {:<6} {:<6} {:<6} {}",
                 node.label, ports.p2p, ports.rpc, ports.web, ports.operations
             );
         }
-        let instances = [FIRST, SECOND].map(|label| network.node(label).ports.clone());
-        let haproxy = match &network.balancer {
+        let haproxy = match &balancer {
             None => None,
             Some(front) => {
-                let haproxy = HaProxy::start(&path, front, instances.each_ref()).await?;
+                let haproxy = haproxy::start(&network, PARTY_B, front).await?;
                 println!(
                     "  {:<9} {:<8} {:<6} {:<6} {}",
                     "HAProxy",
-                    haproxy.pid(),
+                    haproxy.pid().unwrap_or_default(),
                     front.p2p,
                     front.rpc,
                     front.web
@@ -206,17 +197,14 @@ impl FailoverDemo {
                 Some(haproxy)
             }
         };
-        let b_ports = match &network.balancer {
+        let b_ports = match &balancer {
             Some(front) => vec![front.rpc],
-            None => instances.iter().map(|ports| ports.rpc).collect(),
+            None => network.rpc_ports(PARTY_B),
         };
         let connect = || {
-            let mut options = client_options(&b_ports);
-            options.connect_timeout = KEEP_ALIVE;
-            options.keep_alive_interval = KEEP_ALIVE;
-            options.keep_alive_timeout = KEEP_ALIVE;
-            options.backoff_min = POLL_INTERVAL;
-            options.backoff_max = 5 * POLL_INTERVAL;
+            let mut options = failover_client_options(&b_ports);
+            options.backoff_min = Duration::from_millis(10);
+            options.backoff_max = Duration::from_millis(50);
             Client::connect(options)
         };
         let client_a = network.node(PARTY_A).client().await?;
@@ -224,8 +212,7 @@ impl FailoverDemo {
         let mut monitor = InstanceMonitor::start(connect().await?);
         monitor.wait_for_new_term(0).await?;
         let vault_tracker = VaultMonitor::follow(&client_b).await?;
-        let configuration =
-            NodeConfiguration::load(&network.node(FIRST).directory, None, &plan.load)?;
+        let configuration = NodeConfiguration::load(&network.node(FIRST).directory, None, load)?;
         let store = Store::connect(configuration.database.store_options(), Vec::new()).await?;
         let name_a = network.node(PARTY_A).name.clone();
         let name_b = network.node(FIRST).name.clone();
@@ -448,8 +435,8 @@ impl FailoverDemo {
         };
         let responder = timeout(FLOW_START_TIMEOUT, responder).await;
         let node = self.network.node(active.label);
-        let process = node.process.pid().unwrap_or_default();
-        node.process.kill()?;
+        let process = node.pid();
+        node.kill()?;
         let killed = Instant::now();
         let responder = responder.with_context(|| {
             format!("{} did not start the responder flow in time", active.label)
@@ -477,8 +464,8 @@ impl FailoverDemo {
         ));
         let before = self.monitor.terms().len();
         let node = self.network.node(active.label);
-        let process = node.process.pid().unwrap_or_default();
-        node.process.signal(Signal::STOP)?;
+        let process = node.pid();
+        node.signal(Signal::STOP)?;
         self.timeline
             .record(Instant::now(), format!("kill -STOP {process}"));
         let payments = self.pay_both_ways()?;
@@ -488,13 +475,14 @@ impl FailoverDemo {
 
         let node = self.network.node(active.label);
         let continued = Instant::now();
-        node.process.signal(Signal::CONT)?;
+        node.signal(Signal::CONT)?;
         let status = node.wait_for_exit().await?;
         let exited_at = Instant::now();
-        let last_line = node.last_output_line();
+        let console = node.console();
+        let last_line = console.lines().last().unwrap_or_default();
         let last_line = last_line
             .split_once(": ")
-            .map_or(&*last_line, |(_, reason)| reason);
+            .map_or(last_line, |(_, reason)| reason);
         if status.signal().is_some() {
             self.timeline.record(
                 continued,
@@ -554,9 +542,8 @@ impl FailoverDemo {
         self.timeline
             .start_step(&format!("{label} is restarted as a standby"));
         let node = self.network.node(label);
-        node.spawn()?;
         let started_at = Instant::now();
-        node.wait_until_standby().await?;
+        node.start_standby().await?;
         let standby_at = Instant::now();
         self.timeline
             .record(started_at, format!("{label} is started"));
@@ -572,8 +559,7 @@ impl FailoverDemo {
         let node = self.network.node(label);
         let ports = node.ports.clone();
         let (alive, _) = node.get("/healthz").await?;
-        let (ready, report) = node.get("/readyz").await?;
-        let report: Value = serde_json::from_str(&report)?;
+        let (ready, report) = node.readiness().await?;
         let closed = [ports.p2p, ports.rpc, ports.web]
             .iter()
             .all(|port| TcpStream::connect((Ipv4Addr::LOCALHOST, *port)).is_err());
@@ -614,22 +600,13 @@ impl FailoverDemo {
 
     /// Waits for the balances of both parties to settle, then prints and checks them.
     async fn check_balances(&mut self) -> Result<()> {
-        let started_at = Instant::now();
-        let amounts = |quantities: [i64; 2]| quantities.map(|quantity| self.amount(quantity));
-        let expected = amounts([self.expected_a, self.expected_b]);
-        let actual = loop {
-            let balance_a = holdings::query_cash(&self.client_a, self.currency)
-                .await?
-                .quantity;
-            let balance_b = holdings::query_cash(&self.client_b, self.currency)
-                .await?
-                .quantity;
-            let actual = amounts([balance_a, balance_b]);
-            if actual == expected || started_at.elapsed() > SETTLE_TIMEOUT {
-                break actual;
-            }
-            sleep(POLL_INTERVAL).await;
-        };
+        let (clients, expected) = (
+            [&self.client_a, &self.client_b],
+            [self.expected_a, self.expected_b],
+        );
+        let held = holdings::settle(clients, self.currency, expected, SETTLE_TIMEOUT).await?;
+        let actual = held.map(|holdings| self.amount(holdings.quantity));
+        let expected = expected.map(|quantity| self.amount(quantity));
         self.timeline.check_balances(actual, expected);
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! The tests that start real `quorate` processes. They form one binary, because linking is slow.
 //!
-//! Each module describes its tests and has its own launcher. All of them run [`binary`].
+//! Each module describes its tests. All of them run [`binary`].
 
 #![allow(
     clippy::unwrap_used,
@@ -18,8 +18,12 @@ mod sdk;
 mod watchdog;
 
 use std::path::Path;
+use std::process::Command;
 use std::sync::LazyLock;
+use std::time::Duration;
 use std::{fs, io};
+
+use quorate_testkit::poll::{self, Outcome, TimedOut};
 
 /// Returns the path of the program under test.
 ///
@@ -37,4 +41,28 @@ fn binary() -> &'static str {
         link.to_str().unwrap().to_owned()
     });
     &LINK
+}
+
+/// Returns a command that runs a subcommand of [`binary`], without any `QUORATE_` environment
+/// variables.
+fn quorate(subcommand: &str) -> Command {
+    let mut command = Command::new(binary());
+    command.arg(subcommand);
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("QUORATE_") {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
+/// Runs [`poll::within`] in a test that has no async runtime.
+fn wait<O: Outcome>(
+    timeout: Duration,
+    description: &str,
+    mut condition: impl FnMut() -> O,
+) -> Result<O::Value, TimedOut> {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let waiting = poll::within(timeout, description, async || condition());
+    runtime.enable_time().build().unwrap().block_on(waiting)
 }

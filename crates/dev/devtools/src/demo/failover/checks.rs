@@ -1,14 +1,11 @@
 //! The final step of the failover demo: cross-checks the lease history, the ledgers and the vaults.
 
-use std::time::Instant;
-
 use anyhow::Result;
 use quorate_ledger::TxId;
 use quorate_storage::lease;
-use tokio::time::sleep;
 
 use super::{ActiveInstance, FailoverDemo, ISSUED, LEASE_RESOURCE, instance_label, other_instance};
-use crate::demo::{HumanDuration, POLL_INTERVAL, SETTLE_TIMEOUT, count_unfinished_flows};
+use crate::demo::{HumanDuration, count_unfinished_flows};
 use crate::holdings;
 
 impl FailoverDemo {
@@ -103,14 +100,7 @@ impl FailoverDemo {
     }
 
     async fn check_vaults(&mut self) -> Result<()> {
-        let started_at = Instant::now();
-        let mut remaining = count_unfinished_flows(&self.client_a).await?
-            + count_unfinished_flows(&self.client_b).await?;
-        while remaining > 0 && started_at.elapsed() < SETTLE_TIMEOUT {
-            sleep(POLL_INTERVAL).await;
-            remaining = count_unfinished_flows(&self.client_a).await?
-                + count_unfinished_flows(&self.client_b).await?;
-        }
+        let remaining = count_unfinished_flows([&self.client_a, &self.client_b]).await?;
         self.check_balances().await?;
         let holdings_a = holdings::query_cash(&self.client_a, self.currency).await?;
         let holdings_b = holdings::query_cash(&self.client_b, self.currency).await?;

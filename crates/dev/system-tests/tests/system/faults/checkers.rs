@@ -1,18 +1,16 @@
 //! Tests that the consistency checker used by the other tests detects corrupt databases.
 
 use std::fs;
-use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
-
+use quorate_devtools::local_network::{DatabaseLocation, Engine, NodeSpec};
 use quorate_testkit::machine;
 
-use crate::faults::support::ledger_dump::{self, NodeDatabase};
-use crate::faults::support::network::{DatabaseLocation, Engine, Network, NodePlan};
-use crate::faults::support::payments::{Load, Payer, issue};
+use crate::faults::support::consistency::{NodeDatabase, reconcile, wait_until_idle};
+use crate::faults::support::network::Network;
+use crate::faults::support::payments::{Load, Payer};
 
 const COINS: usize = 3;
-const COIN_VALUE: i64 = 10_000;
 
 /// The node, the SQL statement that corrupts its database, and a fragment of the expected error.
 const CORRUPTIONS: [(&str, &str, &str); 8] = [
@@ -66,22 +64,13 @@ const CORRUPTIONS: [(&str, &str, &str); 8] = [
 async fn checker_detects_corrupt_databases() -> Result<()> {
     let _machine = machine::shared();
     let nodes = ["Notary", "PartyA", "PartyB"];
-    let mut network = Network::new(Engine::Sqlite, &nodes.map(NodePlan::single)).await?;
-    network.start().await?;
-    let payer = Payer {
-        client: network.client("PartyA")?,
-        recipient: network.machine("PartyB").name.clone(),
-        prefix: "payment",
-    };
-    issue(&payer.client, COINS, COIN_VALUE).await?;
-    let settled = Load::closed(payer, COINS, 8).join().await?;
-    ledger_dump::wait_until_idle(&network).await?;
-    network.stop().await?;
+    let mut network = Network::launch(Engine::Sqlite, &nodes.map(NodeSpec::single)).await?;
+    let payer = Payer::new(&network, "PartyA", "PartyB", COINS).await?;
+    let settled = Load::closed(payer.clone(), COINS, 8).join().await?;
+    wait_until_idle(&network).await?;
+    network.terminate().await?;
 
-    let issued = [("PartyA", COINS as i64 * COIN_VALUE)];
-    let check = async |payments: &[_]| {
-        ledger_dump::reconcile(&network, &issued, &[("PartyA", "PartyB", payments)]).await
-    };
+    let check = async |payments: &[_]| reconcile(&network, &[(&payer, payments)]).await;
     check(&settled).await?;
     // A payment that the client never saw, and a payment that it saw twice.
     ensure!(
@@ -95,16 +84,13 @@ async fn checker_detects_corrupt_databases() -> Result<()> {
     );
 
     for (owner, corruption, expected) in CORRUPTIONS {
-        let location = network
-            .machines_of(owner)
-            .map(|machine| machine.database.clone())
-            .next();
-        let Some(DatabaseLocation::Sqlite(path)) = location else {
+        let location = &network.instances(owner).next().unwrap().database;
+        let DatabaseLocation::Sqlite(path) = location else {
             anyhow::bail!("{owner} has no database file")
         };
-        let backup: PathBuf = path.with_extension("kept");
-        fs::copy(&path, &backup)?;
-        let mut database = NodeDatabase::open(&DatabaseLocation::Sqlite(path.clone())).await?;
+        let backup = path.with_extension("kept");
+        fs::copy(path, &backup)?;
+        let mut database = NodeDatabase::open(location).await?;
         ensure!(
             database.execute(corruption).await? > 0,
             "no rows were changed by {corruption}"
@@ -116,7 +102,7 @@ async fn checker_detects_corrupt_databases() -> Result<()> {
             text.as_ref().is_some_and(|text| text.contains(expected)),
             "{corruption}: unexpected result {text:?}"
         );
-        fs::copy(&backup, &path)?;
+        fs::copy(&backup, path)?;
     }
     check(&settled).await?;
     network.finish().await

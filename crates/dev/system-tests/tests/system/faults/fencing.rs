@@ -6,30 +6,30 @@
 //! by force, so the former holder resumes before any timeout has expired and the database must
 //! reject its writes.
 
+use std::ops::RangeInclusive;
 use std::os::unix::process::ExitStatusExt as _;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use quorate_devtools::local_network::{Engine, NodeSpec, failover_client_options};
+use quorate_rpc::Client;
+use quorate_testkit::poll::within;
+use quorate_testkit::{machine, tier};
 use rand::RngExt as _;
 use rand::rngs::Xoshiro256PlusPlus;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
-use quorate_testkit::{machine, tier};
-
-use crate::faults::support::ledger_dump::{self, NodeDatabase};
-use crate::faults::support::network::{
-    Engine, Network, NodePlan, SHORT_WAIT_INTERVAL, TAKEOVER_LIMIT, run,
-};
-use crate::faults::support::payments::{Load, Payer, issue};
-use crate::faults::support::{TIMEOUT, millis, until};
+use crate::faults::support::consistency::{NodeDatabase, audit};
+use crate::faults::support::network::{Network, SHORT_WAIT_INTERVAL, TAKEOVER_LIMIT, with_peers};
+use crate::faults::support::payments::{Load, Payer};
+use crate::faults::support::{TIMEOUT, millis};
 
 /// Each of the two instances is suspended once inside a transaction and once between transactions.
 const ROUNDS: usize = 4;
-const COIN_VALUE: i64 = 1_000_000;
 /// How long payments run before the instance is suspended, in the full tier.
-const LOAD_DURATION: (Duration, Duration) =
-    (Duration::from_millis(100), Duration::from_millis(500));
+const LOAD_DURATION: RangeInclusive<Duration> =
+    Duration::from_millis(100)..=Duration::from_millis(500);
 /// Maximum number of attempts to suspend the instance at the required point.
 const ATTEMPTS: usize = 500;
 
@@ -47,20 +47,14 @@ async fn check_fencing(engine: Engine) -> Result<()> {
     let _machine = machine::shared();
     let mut rng = tier::rng();
     let (in_flight, coins) = tier::scale((3, 6), (8, 30));
-    let node = NodePlan::hot_cold("PartyB", &["whenLost = EXIT", "whenLost = STANDBY"]);
-    let plan = [
-        NodePlan::single("Notary"),
-        NodePlan::single("PartyA"),
-        tier::scale(node.clone(), node.with_short_lease()),
-    ];
-    let mut network = Network::new(engine, &plan).await?;
-    network.start().await?;
-    let payer = Payer {
-        client: network.client_with_short_timeouts("PartyB")?,
-        recipient: network.machine("PartyA").name.clone(),
-        prefix: "payment",
-    };
-    issue(&payer.client, coins, COIN_VALUE).await?;
+    let node = NodeSpec::hot_cold("PartyB", &["whenLost = EXIT", "whenLost = STANDBY"]);
+    let plan = with_peers(tier::scale(
+        node.clone(),
+        node.with_wait_interval(SHORT_WAIT_INTERVAL),
+    ));
+    let mut network = Network::launch(engine, &plan).await?;
+    let client = Client::new(failover_client_options(&network.rpc_ports("PartyB")))?;
+    let payer = Payer::with_client(client, &network, "PartyB", "PartyA", coins).await?;
     let load = Load::closed(payer.clone(), in_flight, u64::MAX);
 
     let mut takeovers = Vec::new();
@@ -76,10 +70,7 @@ async fn check_fencing(engine: Engine) -> Result<()> {
         millis(takeovers[takeovers.len() - 1]),
         settled.len()
     );
-    payer.verify_results(&settled).await?;
-    ledger_dump::wait_until_idle(&network).await?;
-    let issued = [("PartyB", coins as i64 * COIN_VALUE)];
-    ledger_dump::reconcile(&network, &issued, &[("PartyB", "PartyA", &settled)]).await?;
+    audit(&network, &[(&payer, &settled)]).await?;
     network.finish().await
 }
 
@@ -91,25 +82,25 @@ async fn suspend_and_resume(
     rng: &mut Xoshiro256PlusPlus,
     in_transaction: bool,
 ) -> Result<Duration> {
-    let labels = ["PartyB/1", "PartyB/2"];
-    let first = network.machine(labels[0]).role().await;
-    let (hot, cold) = match first.as_deref() {
-        Some("active") => (labels[0], labels[1]),
+    let labels = ["PartyB-1", "PartyB-2"];
+    let first = network.node(labels[0]).role().await;
+    let (hot, cold) = match first.as_str() {
+        "active" => (labels[0], labels[1]),
         _ => (labels[1], labels[0]),
     };
     load.wait_for_payments(1).await?;
     if tier::is_full() {
-        sleep(rng.random_range(LOAD_DURATION.0..=LOAD_DURATION.1)).await;
+        sleep(rng.random_range(LOAD_DURATION)).await;
     }
 
-    let mut database = NodeDatabase::open(&network.machine(hot).database).await?;
+    let mut database = NodeDatabase::open(&network.node(hot).database).await?;
     let generation = database.generation().await?;
     suspend(network, hot, &mut database, rng, in_transaction).await?;
     let stopped = Instant::now();
     if !tier::is_full() {
-        run(&mut network.machine(cold).command(&["promote", "--force"]))?;
+        network.node(cold).run(&["promote", "--force"])?;
     }
-    network.machine(cold).wait_until_active().await?;
+    network.node(cold).wait_until_active().await?;
     let elapsed = stopped.elapsed();
     ensure!(
         elapsed <= SHORT_WAIT_INTERVAL + TAKEOVER_LIMIT,
@@ -118,16 +109,16 @@ async fn suspend_and_resume(
     );
     let before = written_under(&mut database, generation).await?;
 
-    let machine = network.machine(hot);
+    let machine = network.node(hot);
     machine.signal(Signal::CONT)?;
     let continued = Instant::now();
     let exits = machine.configuration.contains("whenLost = EXIT");
-    until("the former holder steps down", TIMEOUT, async || {
-        let role = machine.role().await.unwrap_or_default();
-        let done = !machine.is_running()? || (!exits && role == "standby");
-        Ok(if done { Ok(()) } else { Err(role) })
+    within(TIMEOUT, "the former holder steps down", async || {
+        let role = machine.role().await;
+        !machine.is_running().unwrap() || (!exits && role == "standby")
     })
     .await?;
+    let mut outcome = "stood by";
     if !machine.is_running()? {
         let status = machine.wait_for_exit().await?;
         ensure!(
@@ -153,22 +144,15 @@ async fn suspend_and_resume(
                 "the last log line of {hot} does not explain its exit: {last}"
             );
         }
-        println!(
-            "{hot} stopped {}: {cold} serves after {}; {hot} {} {} after it was continued",
-            describe_timing(in_transaction),
-            millis(elapsed),
-            if survived { "ended" } else { "had been ended" },
-            millis(continued.elapsed()),
-        );
+        outcome = if survived { "ended" } else { "had been ended" };
         machine.spawn()?;
-    } else {
-        println!(
-            "{hot} stopped {}: {cold} serves after {}; {hot} stood by {} after it was continued",
-            describe_timing(in_transaction),
-            millis(elapsed),
-            millis(continued.elapsed()),
-        );
     }
+    println!(
+        "{hot} stopped {}: {cold} serves after {}; {hot} {outcome} {} after it was continued",
+        describe_timing(in_transaction),
+        millis(elapsed),
+        millis(continued.elapsed())
+    );
     machine.wait_for_role("standby").await?;
     load.wait_for_payments(tier::scale(2, 5)).await?;
     // Later generations may have overwritten some of these rows.
@@ -207,7 +191,7 @@ async fn suspend(
     rng: &mut Xoshiro256PlusPlus,
     in_transaction: bool,
 ) -> Result<()> {
-    let machine = network.machine(hot);
+    let machine = network.node(hot);
     for _ in 0..ATTEMPTS {
         machine.signal(Signal::STOP)?;
         // Let the server process statements that were already sent.

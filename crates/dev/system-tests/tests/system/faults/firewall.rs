@@ -2,46 +2,42 @@
 //! has two floats and two bridges with their own keys. PartyA runs float and bridge in one process,
 //! with a copy of its TLS key.
 
-use std::fs::{self, File};
+use std::fs;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use quorate_devtools::http;
+use quorate_devtools::local_network::{Engine, NodeSpec, read_logs, run};
+use quorate_devtools::process::Process;
+use quorate_testkit::poll::within;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::{machine, tier};
 use rand::RngExt as _;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::faults::support::network::{Engine, Network, NodePlan, get, quorate, run};
-use crate::faults::support::payments::{Load, Payer, issue};
-use crate::faults::support::{TIMEOUT, choose_victim, ledger_dump, millis, until};
+use crate::faults::support::consistency::audit;
+use crate::faults::support::network::Network;
+use crate::faults::support::payments::{Load, Payer};
+use crate::faults::support::{TIMEOUT, choose_victim, millis};
 
-/// What each coin is worth, in minor units.
-const COIN_VALUE: i64 = 1_000_000;
 /// Range of the delay between two kills.
-const KILL_INTERVAL: (Duration, Duration) =
-    (Duration::from_millis(150), Duration::from_millis(700));
+const KILL_INTERVAL: RangeInclusive<Duration> =
+    Duration::from_millis(150)..=Duration::from_millis(700);
 /// Range of the delay before a killed process is restarted.
-const DOWNTIME: (Duration, Duration) = (Duration::ZERO, Duration::from_millis(300));
+const DOWNTIME: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_millis(300);
 
 pub(crate) const PASSWORD: &str = "linkpassword";
+const EXTERNAL_BRIDGE: &str = "enterpriseConfiguration.externalBridge = true";
 
 /// A firewall process: a float, a bridge, or both.
 struct Firewall {
     label: &'static str,
     directory: PathBuf,
     operations: u16,
-    command: Command,
-    child: Option<Child>,
-}
-
-impl Drop for Firewall {
-    fn drop(&mut self) {
-        // Errors cannot be reported from `drop`.
-        let _ = self.kill();
-    }
+    process: Process,
 }
 
 impl Firewall {
@@ -55,84 +51,38 @@ impl Firewall {
              artemisReconnectionIntervalMin = 200, artemisReconnectionIntervalMax = 500\n"
         );
         fs::write(directory.join("firewall.conf"), text)?;
-        let mut command = quorate();
-        command
-            .args(["firewall", "--base-directory"])
-            .arg(&directory);
+        let process = Process::new(directory.join("console.log"));
         Ok(Self {
             label,
             directory,
             operations,
-            command,
-            child: None,
+            process,
         })
     }
 
     fn spawn(&mut self) -> Result<()> {
-        let output = File::options()
-            .create(true)
-            .append(true)
-            .open(self.directory.join("console.log"))?;
-        let child = self
-            .command
-            .stdin(Stdio::null())
-            .stdout(output.try_clone()?)
-            .stderr(output)
-            .spawn()?;
-        self.child = Some(child);
-        Ok(())
-    }
-
-    /// Kills the process with SIGKILL.
-    fn kill(&mut self) -> Result<()> {
-        if let Some(mut child) = self.child.take() {
-            child.kill()?;
-            child.wait()?;
-        }
-        Ok(())
-    }
-
-    fn signal(&self, signal: Signal) -> Result<()> {
-        if let Some(child) = &self.child {
-            kill_process(Pid::from_child(child), signal)?;
-        }
-        Ok(())
+        let mut command = crate::quorate("firewall");
+        self.process
+            .spawn(command.arg("--base-directory").arg(&self.directory))
     }
 
     /// Waits until the firewall reports that it is ready for peers.
     async fn ready(&self) -> Result<()> {
         let what = format!("{} is ready", self.label);
-        let result = until(&what, TIMEOUT, async || {
-            Ok(match get(self.operations, "/readyz").await {
-                Ok((200, _)) => Ok(()),
-                Ok((_, body)) => Err(body),
-                Err(error) => Err(error.to_string()),
-            })
+        let ready = within(TIMEOUT, &what, async || {
+            let (status, body) = http::get(self.operations, "/readyz").await?;
+            ensure!(status == 200, "{body}");
+            Ok(())
         });
-        let console = || fs::read_to_string(self.directory.join("console.log"));
-        result
-            .await
-            .with_context(|| console().unwrap_or_default())
-            .map(drop)
-    }
-
-    /// Returns the contents of all log files, including the audit log.
-    fn logs(&self) -> String {
-        let files = fs::read_dir(self.directory.join("logs"))
-            .into_iter()
-            .flatten();
-        files
-            .flatten()
-            .map(|file| fs::read_to_string(file.path()).unwrap_or_default())
-            .collect()
+        ready.await.with_context(|| self.process.output_tail())
     }
 }
 
 /// Generates the key stores of an internal link with `quorate firewall`.
 pub(crate) fn generate_keys(kind: &str, dir: &Path, password: &Path) -> Result<()> {
-    let mut command = quorate();
+    let mut command = crate::quorate("firewall");
     command
-        .args(["firewall", kind, "--directory"])
+        .args([kind, "--directory"])
         .arg(dir)
         .arg("--key-store-password-file")
         .arg(password)
@@ -175,24 +125,21 @@ async fn start_network(engine: Engine) -> Result<FirewalledNetwork> {
     let (artemis, tunnel) = (keys.path().join("artemis"), keys.path().join("tunnel"));
     let float_ports_a = [free_port()];
     let float_ports_b = [free_port(), free_port()];
+    let link_keys = format!(
+        "enterpriseConfiguration.messagingServerSslConfiguration {{ {} }}",
+        key_store_config(&artemis, "artemis")
+    );
     let plans = [
-        NodePlan::single("Notary"),
-        NodePlan {
-            firewall: Some((float_ports_a.to_vec(), "externalBridge = true".to_owned())),
-            ..NodePlan::single("PartyA")
-        },
-        NodePlan {
-            firewall: Some((
-                float_ports_b.to_vec(),
-                format!(
-                    "externalBridge = true, messagingServerSslConfiguration {{ {} }}",
-                    key_store_config(&artemis, "artemis")
-                ),
-            )),
-            ..NodePlan::single("PartyB")
-        },
+        NodeSpec::single("Notary"),
+        NodeSpec::single("PartyA")
+            .behind(&float_ports_a)
+            .with_config(EXTERNAL_BRIDGE),
+        NodeSpec::single("PartyB")
+            .behind(&float_ports_b)
+            .with_config(EXTERNAL_BRIDGE)
+            .with_config(&link_keys),
     ];
-    let mut network = Network::new(engine, &plans).await?;
+    let mut network = Network::new(engine, &plans)?;
     for (kind, dir) in [
         ("generate-internal-artemis-ssl-keystores", &artemis),
         ("generate-internal-tunnel-ssl-keystores", &tunnel),
@@ -201,7 +148,7 @@ async fn start_network(engine: Engine) -> Result<FirewalledNetwork> {
     }
     network.start().await?;
 
-    let node_a = network.machine("PartyA");
+    let node_a = network.node("PartyA");
     let both = format!(
         "firewallMode = SenderReceiver, certificatesDirectory = \"{}/certificates\"\n\
          inboundConfig.listeningAddress = \"127.0.0.1:{}\"\n\
@@ -224,7 +171,7 @@ async fn start_network(engine: Engine) -> Result<FirewalledNetwork> {
         );
         firewalls.push(Firewall::configure(&network, label, &text)?);
     }
-    let node_b = network.machine("PartyB").ports.p2p;
+    let node_b = network.node("PartyB").ports.p2p;
     for label in ["bridge-1", "bridge-2"] {
         let text = format!(
             "firewallMode = BridgeInner\n\
@@ -245,7 +192,7 @@ async fn start_network(engine: Engine) -> Result<FirewalledNetwork> {
     }
     for firewall in &firewalls {
         firewall.ready().await?;
-        let (_, version) = get(firewall.operations, "/version").await?;
+        let (_, version) = http::get(firewall.operations, "/version").await?;
         let version: serde_json::Value = serde_json::from_str(&version)?;
         assert_eq!(version["CommitSHA"], quorate_cli::REVISION);
     }
@@ -253,14 +200,6 @@ async fn start_network(engine: Engine) -> Result<FirewalledNetwork> {
         firewalls,
         network,
         _keys: keys,
-    })
-}
-
-fn payer(network: &mut Network, payer: &str, payee: &str, prefix: &'static str) -> Result<Payer> {
-    Ok(Payer {
-        client: network.client(payer)?,
-        recipient: network.machine(payee).name.clone(),
-        prefix,
     })
 }
 
@@ -275,10 +214,8 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
         mut network,
         _keys,
     } = start_network(engine).await?;
-    let a = payer(&mut network, "PartyA", "PartyB", "from-a")?;
-    let b = payer(&mut network, "PartyB", "PartyA", "from-b")?;
-    issue(&a.client, coins, COIN_VALUE).await?;
-    issue(&b.client, coins, COIN_VALUE).await?;
+    let a = Payer::new(&network, "PartyA", "PartyB", coins).await?;
+    let b = Payer::new(&network, "PartyB", "PartyA", coins).await?;
 
     let started = Instant::now();
     let loads = [
@@ -297,13 +234,13 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
         if first_round {
             loads[0].wait_for_payments(1).await?;
         } else {
-            sleep(rng.random_range(KILL_INTERVAL.0..=KILL_INTERVAL.1)).await;
+            sleep(rng.random_range(KILL_INTERVAL)).await;
         }
         let victim = choose_victim(&mut rng, kills, victims);
-        let downtime = rng.random_range(DOWNTIME.0..=DOWNTIME.1);
+        let downtime = rng.random_range(DOWNTIME);
         match firewalls.get_mut(victim) {
             Some(firewall) => {
-                firewall.kill()?;
+                firewall.process.kill()?;
                 if first_round && firewall.label.starts_with("float") {
                     // At least one of these payments passes through the other float, whose log is
                     // checked below.
@@ -316,11 +253,10 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
                 }
             }
             None => {
-                let node = network.machine("PartyB");
+                let node = network.node("PartyB");
                 node.kill()?;
                 sleep(downtime).await;
-                node.spawn()?;
-                node.wait_until_active().await?;
+                node.start().await?;
             }
         }
         kills += 1;
@@ -332,19 +268,7 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
         settled_a.len() + settled_b.len(),
         millis(started.elapsed())
     );
-    a.verify_results(&settled_a).await?;
-    b.verify_results(&settled_b).await?;
-    ledger_dump::wait_until_idle(&network).await?;
-    let worth = coins as i64 * COIN_VALUE;
-    ledger_dump::reconcile(
-        &network,
-        &[("PartyA", worth), ("PartyB", worth)],
-        &[
-            ("PartyA", "PartyB", &settled_a),
-            ("PartyB", "PartyA", &settled_b),
-        ],
-    )
-    .await?;
+    audit(&network, &[(&a, &settled_a), (&b, &settled_b)]).await?;
 
     // A float writes nothing but logs in the DMZ, and the logs name the peers that connected.
     for float in firewalls
@@ -360,7 +284,7 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
             "{} has {names:?}",
             float.label
         );
-        let logs = float.logs();
+        let logs = read_logs(&float.directory);
         for expected in ["\"event\":\"connected\"", "O=PartyA, L=London, C=GB"] {
             ensure!(logs.contains(expected), "{} has no {expected}", float.label);
         }
@@ -383,11 +307,10 @@ async fn hung_bridge_or_float_fails_over() -> Result<()> {
     let _machine = machine::shared();
     let FirewalledNetwork {
         mut firewalls,
-        mut network,
+        network,
         _keys,
     } = start_network(Engine::Sqlite).await?;
-    let a = payer(&mut network, "PartyA", "PartyB", "from-a")?;
-    issue(&a.client, 1, COIN_VALUE).await?;
+    let a = Payer::new(&network, "PartyA", "PartyB", 1).await?;
     let mut settled = vec![a.pay(0, 100).await?];
     // Each round takes ten seconds or more, so the default tier stops a float and a bridge
     // together.
@@ -400,7 +323,7 @@ async fn hung_bridge_or_float_fails_over() -> Result<()> {
             let mut victims = firewalls
                 .iter()
                 .filter(|process| labels.contains(&process.label));
-            victims.try_for_each(|victim| victim.signal(signal))
+            victims.try_for_each(|victim| victim.process.signal(signal))
         };
         signal(Signal::STOP)?;
         let paid = timeout(FAILOVER_TIMEOUT, a.pay(number, 100)).await;
@@ -415,9 +338,7 @@ async fn hung_bridge_or_float_fails_over() -> Result<()> {
             firewall.ready().await?;
         }
     }
-    ledger_dump::wait_until_idle(&network).await?;
-    let issued = [("PartyA", COIN_VALUE)];
-    ledger_dump::reconcile(&network, &issued, &[("PartyA", "PartyB", &settled)]).await?;
+    audit(&network, &[(&a, &settled)]).await?;
     firewalls.clear();
     network.finish().await
 }

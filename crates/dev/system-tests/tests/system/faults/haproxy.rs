@@ -1,96 +1,25 @@
 //! HAProxy, configured as in `deploy/haproxy`, in front of the two instances of PartyB. Peers and
 //! clients know only the proxy's address and must reach the active instance.
 
-use std::fs::File;
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, ensure};
+use quorate_devtools::http;
+use quorate_devtools::local_network::{Engine, LocalNode, Ports, client_options, haproxy, run};
 use quorate_rpc::Client;
-use quorate_testkit::ports::free_port;
+use quorate_testkit::poll::within;
 use quorate_testkit::{machine, tier};
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
-use crate::faults::support::network::{Engine, Network, NodePlan, Ports, client_for, get, run};
-use crate::faults::support::payments::{Payer, issue};
-use crate::faults::support::{TIMEOUT, millis, until};
+use crate::faults::support::network::{Network, party_b_pair, with_peers};
+use crate::faults::support::payments::Payer;
+use crate::faults::support::{TIMEOUT, millis};
 
-/// Debian's installation path, which is not on every user's `PATH`.
-const HAPROXY_PATH: &str = "/usr/sbin/haproxy";
-const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// Time limit for traffic to reach the new active instance after the previous one on the same host
 /// has exited. Covers the takeover, two failed probes, one successful probe and client
 /// reconnection.
 const FAILOVER_LIMIT: Duration = Duration::from_secs(5);
-
-struct HaProxy(Child);
-
-impl Drop for HaProxy {
-    fn drop(&mut self) {
-        // Errors cannot be reported from `drop`.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-impl HaProxy {
-    fn start(network: &Network, front: &Ports) -> Result<Self> {
-        let config_file =
-            Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy/haproxy/quorate.cfg");
-        ensure!(
-            Path::new(HAPROXY_PATH).exists(),
-            "{HAPROXY_PATH} is missing; scripts/prepare test installs it (Debian: apt-get install haproxy)"
-        );
-        let mut command = Command::new(HAPROXY_PATH);
-        for (number, machine) in network.machines_of("PartyB").enumerate() {
-            let number = number + 1;
-            let ports = &machine.ports;
-            command
-                .env(format!("NODE{number}"), "127.0.0.1")
-                .env(format!("NODE{number}_P2P_PORT"), ports.p2p.to_string())
-                .env(format!("NODE{number}_RPC_PORT"), ports.rpc.to_string())
-                .env(format!("NODE{number}_WEB_PORT"), ports.web.to_string());
-        }
-        for (name, port) in [
-            ("P2P_BIND", front.p2p),
-            ("RPC_BIND", front.rpc),
-            ("WEB_BIND", front.web),
-        ] {
-            command.env(name, format!("127.0.0.1:{port}"));
-        }
-        command.env("PROBE_INTERVAL", haproxy_duration(PROBE_INTERVAL));
-        let check_output = run(command.args(["-c", "-f"]).arg(&config_file))?;
-        ensure!(
-            !check_output.contains("WARNING"),
-            "HAProxy warns of its configuration: {check_output}"
-        );
-
-        let mut command = with_environment_of(&command);
-        let output = File::create(network.path().join("haproxy.log"))?;
-        let child = command
-            .args(["-db", "-f"])
-            .arg(&config_file)
-            .stdin(Stdio::null())
-            .stdout(output.try_clone()?)
-            .stderr(output)
-            .spawn()?;
-        Ok(Self(child))
-    }
-}
-
-fn haproxy_duration(duration: Duration) -> String {
-    format!("{}ms", duration.as_millis())
-}
-
-fn with_environment_of(other: &Command) -> Command {
-    let mut command = Command::new(other.get_program());
-    for (name, value) in other.get_envs() {
-        command.env(name, value.unwrap_or_default());
-    }
-    command
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn haproxy_routes_to_active_instance() -> Result<()> {
@@ -100,47 +29,29 @@ async fn haproxy_routes_to_active_instance() -> Result<()> {
         &[Signal::KILL, Signal::TERM],
         &[Signal::KILL, Signal::TERM, Signal::KILL],
     );
-    let front = Ports {
-        p2p: free_port(),
-        rpc: free_port(),
-        web: free_port(),
-        operations: 0,
-    };
-    let behind = NodePlan {
-        front: Some(front.p2p),
-        ..NodePlan::hot_cold("PartyB", &["", ""])
-    };
-    let plan = [
-        NodePlan::single("Notary"),
-        NodePlan::single("PartyA"),
-        behind,
-    ];
-    let mut network = Network::new(Engine::Sqlite, &plan).await?;
-    network.start().await?;
-    let _proxy = HaProxy::start(&network, &front)?;
-    let a = Payer {
-        client: network.client("PartyA")?,
-        recipient: network.machine("PartyB").name.clone(),
-        prefix: "from A",
-    };
-    let b = Payer {
-        client: client_for([format!("127.0.0.1:{}", front.rpc)])?,
-        recipient: network.machine("PartyA").name.clone(),
-        prefix: "from B",
-    };
-    issue(&a.client, 2, 100_000).await?;
-    issue(&b.client, 2, 100_000).await?;
+    let front = Ports::free();
+    let plan = with_peers(party_b_pair().behind(&[front.p2p]));
+    let mut network = Network::launch(Engine::Sqlite, &plan).await?;
+    let report = run(haproxy::command(&network, "PartyB", &front)?.arg("-c"))?;
+    ensure!(
+        !report.contains("WARNING"),
+        "HAProxy warns of its configuration: {report}"
+    );
+    let _proxy = haproxy::start(&network, "PartyB", &front).await?;
+    let a = Payer::new(&network, "PartyA", "PartyB", 2).await?;
+    let client = Client::new(client_options(&[front.rpc]))?;
+    let b = Payer::with_client(client, &network, "PartyB", "PartyA", 2).await?;
 
     let mut number = 0;
-    let (mut hot, mut cold) = ("PartyB/1", "PartyB/2");
+    let (mut hot, mut cold) = ("PartyB-1", "PartyB-2");
     for &signal in signals {
         number += 1;
         check_frontends(&mut network, &front, &b.client, hot).await?;
         a.pay(number, 100).await?;
         b.pay(number, 100).await?;
-        check_quiet(&mut network).await?;
+        check_quiet(&network).await?;
 
-        network.machine(hot).signal(signal)?;
+        network.node(hot).signal(signal)?;
         let signalled_at = Instant::now();
         number += 1;
         let (to_b, from_b) = tokio::join!(a.pay(number, 100), b.pay(number, 100));
@@ -155,10 +66,10 @@ async fn haproxy_routes_to_active_instance() -> Result<()> {
             "traffic came back after {:?}",
             signalled_at.elapsed()
         );
-        network.machine(hot).wait_for_exit().await?;
+        network.node(hot).wait_for_exit().await?;
         check_frontends(&mut network, &front, &b.client, cold).await?;
-        network.machine(hot).spawn()?;
-        network.machine(hot).wait_for_role("standby").await?;
+        network.node(hot).spawn()?;
+        network.node(hot).wait_for_role("standby").await?;
         std::mem::swap(&mut hot, &mut cold);
     }
     network.finish().await
@@ -171,12 +82,11 @@ async fn check_frontends(
     client: &Client,
     hot: &str,
 ) -> Result<()> {
-    let expected = network.machine(hot).instance.clone();
-    until("the web front", TIMEOUT, async || {
-        Ok(match get(front.web, "/").await {
-            Ok((200, _)) => Ok(()),
-            other => Err(format!("{other:?}")),
-        })
+    let expected = network.node(hot).instance_name();
+    within(TIMEOUT, "the web frontend responds", async || {
+        let (status, body) = http::get(front.web, "/").await?;
+        ensure!(status == 200, "{status}: {body}");
+        Ok(())
     })
     .await?;
     let instance = client.diagnostics().await?.instance;
@@ -188,33 +98,19 @@ async fn check_frontends(
 }
 
 /// Checks that HAProxy's probes cause no log lines on an idle node.
-async fn check_quiet(network: &mut Network) -> Result<()> {
+async fn check_quiet(network: &Network) -> Result<()> {
+    let logs = || {
+        network
+            .instances("PartyB")
+            .map(LocalNode::log)
+            .collect::<Vec<_>>()
+    };
+    ensure!(!logs().is_empty(), "PartyB has no instances");
     // Poll, because the last payment may still be finishing.
-    let mut lines = Vec::new();
-    until("silence", TIMEOUT, async || {
-        let before: Vec<_> = network
-            .machines_of("PartyB")
-            .map(|machine| machine.log().lines().count())
-            .collect();
-        sleep(PROBE_INTERVAL * tier::scale(4, 20)).await;
-        lines = network
-            .machines_of("PartyB")
-            .map(|machine| machine.log().lines().count())
-            .collect();
-        Ok(if lines == before {
-            Ok(())
-        } else {
-            let tails: Vec<_> = network
-                .machines_of("PartyB")
-                .map(crate::faults::support::network::Machine::tail)
-                .collect();
-            Err(tails.join("\n"))
-        })
-    })
-    .await
-    .context("the nodes' logs are not quiet under probes")?;
-    if lines.is_empty() {
-        bail!("PartyB has no machines");
-    }
-    Ok(())
+    let quiet = within(TIMEOUT, "the logs are quiet under probes", async || {
+        let before = logs();
+        sleep(haproxy::PROBE_INTERVAL * tier::scale(4, 20)).await;
+        logs() == before
+    });
+    Ok(quiet.await?)
 }

@@ -7,11 +7,15 @@
 //! injects all of them on both nodes in one schedule, and checks that most takeovers are prompt.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use quorate_devtools::local_network::{Engine, NodeSpec, failover_client_options, run};
 use quorate_ledger::TxId;
 use quorate_rpc::{Client, Event, TrackFrom};
+use quorate_testkit::poll::within;
+use quorate_testkit::ports::free_port;
 use quorate_testkit::{machine, tier};
 use rand::RngExt as _;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -21,23 +25,20 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::faults::support::gate::ProxyMode;
-use crate::faults::support::ledger_dump::{self, NodeDatabase};
-use crate::faults::support::network::{
-    Engine, Network, NodePlan, PROMPT_TAKEOVER, SHORT_WAIT_INTERVAL, run,
-};
-use crate::faults::support::payments::{Load, Payer, Settled, issue};
-use crate::faults::support::{TIMEOUT, millis, until};
+use crate::faults::support::consistency::{NodeDatabase, audit};
+use crate::faults::support::network::{Network, PROMPT_TAKEOVER, SHORT_WAIT_INTERVAL};
+use crate::faults::support::payments::{Load, Payer, Settled};
+use crate::faults::support::proxy::{FaultProxy, ProxyMode};
+use crate::faults::support::{TIMEOUT, millis};
 
 /// Intervals between the payments of the two clients.
 const B_PAYS_EVERY: Duration = Duration::from_millis(150);
 const A_PAYS_EVERY: Duration = Duration::from_millis(400);
-const COIN_VALUE: i64 = 1_000_000;
 /// Range of the duration of a transient fault.
-const FAULT_DURATION: (Duration, Duration) =
-    (Duration::from_millis(300), Duration::from_millis(2_500));
+const FAULT_DURATION: RangeInclusive<Duration> =
+    Duration::from_millis(300)..=Duration::from_millis(2_500);
 /// Range of the delay before each fault.
-const FAULT_DELAY: (Duration, Duration) = (Duration::ZERO, Duration::from_millis(400));
+const FAULT_DELAY: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_millis(400);
 
 /// A fault of a node with two instances. It affects the active instance unless stated otherwise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -97,6 +98,14 @@ impl FaultKind {
         Self::PeerSilent,
         Self::PeerCut,
     ];
+
+    /// How a proxy simulates this fault, if it is a network fault.
+    fn proxy_mode(self) -> ProxyMode {
+        match self {
+            Self::DatabaseCut | Self::DatabaseCutForBoth | Self::PeerCut => ProxyMode::Cut,
+            _ => ProxyMode::Stalled,
+        }
+    }
 
     /// Whether this fault makes the other instance take over.
     fn causes_takeover(self) -> bool {
@@ -181,30 +190,25 @@ async fn inject(mut schedule: Schedule, mut rng: Xoshiro256PlusPlus) -> Result<T
     schedule.shuffle(&mut rng);
     // Each in-flight payment needs its own coin.
     let (in_flight, coins) = tier::scale((2, 6), (30, 100));
+    let pair = |name, instances: [&'static str; 2]| {
+        NodeSpec::hot_cold(name, &instances).with_wait_interval(SHORT_WAIT_INTERVAL)
+    };
+    let proxy_port = free_port();
     let plan = [
-        NodePlan::hot_cold("Notary", &["whenLost = STANDBY", "whenLost = EXIT"])
-            .with_short_lease()
-            .with_database_proxy(),
-        NodePlan::single("PartyA").with_peer_proxy(),
-        NodePlan::hot_cold("PartyB", &["whenLost = EXIT", "whenLost = STANDBY"])
-            .with_short_lease()
-            .with_database_proxy(),
+        pair("Notary", ["whenLost = STANDBY", "whenLost = EXIT"]),
+        NodeSpec::single("PartyA").behind(&[proxy_port]),
+        pair("PartyB", ["whenLost = EXIT", "whenLost = STANDBY"]),
     ];
-    let mut network = Network::new(Engine::Postgres, &plan).await?;
+    let mut network = Network::new(Engine::Postgres, &plan)?;
+    let peer_proxy = FaultProxy::start(proxy_port, network.node("PartyA").ports.p2p).await?;
+    for node in NODES {
+        network.add_database_proxies(node).await?;
+    }
     start(&mut network).await?;
-    let b = Payer {
-        client: network.client_with_short_timeouts("PartyB")?,
-        recipient: network.machine("PartyA").name.clone(),
-        prefix: "from B",
-    };
-    let a = Payer {
-        client: network.client("PartyA")?,
-        recipient: network.machine("PartyB").name.clone(),
-        prefix: "from A",
-    };
-    let monitor = ClientMonitor::start(&b.client, &mut network).await?;
-    issue(&a.client, coins, COIN_VALUE).await?;
-    issue(&b.client, coins, COIN_VALUE).await?;
+    let client = Client::new(failover_client_options(&network.rpc_ports("PartyB")))?;
+    let monitor = ClientMonitor::start(&client, &mut network).await?;
+    let a = Payer::new(&network, "PartyA", "PartyB", coins).await?;
+    let b = Payer::with_client(client, &network, "PartyB", "PartyA", coins).await?;
 
     let started = Instant::now();
     let loads = [
@@ -216,19 +220,19 @@ async fn inject(mut schedule: Schedule, mut rng: Xoshiro256PlusPlus) -> Result<T
     let mut number = 0;
     while let Some((kind, node)) = schedule.pop() {
         number += 1;
-        sleep(rng.random_range(FAULT_DELAY.0..=FAULT_DELAY.1)).await;
+        sleep(rng.random_range(FAULT_DELAY)).await;
         let at = started.elapsed();
         let fault = Fault {
             kind,
             node,
-            duration: rng.random_range(FAULT_DURATION.0..=FAULT_DURATION.1),
+            duration: rng.random_range(FAULT_DURATION),
         };
         let description = format!(
             "fault {number}: {kind:?} of {node} for {}",
             millis(fault.duration)
         );
         let elapsed = fault
-            .apply(&mut network)
+            .apply(&mut network, &peer_proxy)
             .await
             .with_context(|| description.clone())?;
         times.entry(kind).or_default().extend(elapsed);
@@ -258,16 +262,7 @@ async fn inject(mut schedule: Schedule, mut rng: Xoshiro256PlusPlus) -> Result<T
     let (from_b, from_a) = (from_b.stop().await?, from_a.stop().await?);
     print_summary(&times, started.elapsed(), &from_a, &from_b);
 
-    a.verify_results(&from_a).await?;
-    b.verify_results(&from_b).await?;
-    ledger_dump::wait_until_idle(&network).await?;
-    let issued = [
-        ("PartyA", coins as i64 * COIN_VALUE),
-        ("PartyB", coins as i64 * COIN_VALUE),
-    ];
-    let payments: [(_, _, &[Settled]); 2] =
-        [("PartyB", "PartyA", &from_b), ("PartyA", "PartyB", &from_a)];
-    ledger_dump::reconcile(&network, &issued, &payments).await?;
+    audit(&network, &[(&a, &from_a), (&b, &from_b)]).await?;
     monitor
         .check(&mut network, &[from_a, from_b].concat())
         .await?;
@@ -297,108 +292,88 @@ struct Fault {
 impl Fault {
     /// Injects the fault and then clears it. Returns the takeover time if the fault causes a
     /// takeover.
-    async fn apply(&self, network: &mut Network) -> Result<Option<Duration>> {
+    async fn apply(
+        &self,
+        network: &mut Network,
+        peer_proxy: &FaultProxy,
+    ) -> Result<Option<Duration>> {
         let Self {
             kind,
             node,
             duration,
         } = *self;
         if node == "all" {
-            match kind {
-                FaultKind::PeerSilent | FaultKind::PeerCut => {
-                    let gate = &network.peer_proxies["PartyA"];
-                    gate.set(if kind == FaultKind::PeerCut {
-                        ProxyMode::Cut
-                    } else {
-                        ProxyMode::Stalled
-                    });
-                    sleep(duration).await;
-                    gate.set(ProxyMode::Open);
-                }
-                _ => restart_database(network, kind == FaultKind::DatabaseCrash, duration).await?,
+            if matches!(kind, FaultKind::PeerSilent | FaultKind::PeerCut) {
+                peer_proxy.set(kind.proxy_mode());
+                sleep(duration).await;
+                peer_proxy.set(ProxyMode::Open);
+            } else {
+                restart_database(network, kind == FaultKind::DatabaseCrash, duration).await?;
             }
             return Ok(None);
         }
         let (hot, cold) = roles(network, node).await?;
         let started = Instant::now();
         match kind {
-            FaultKind::Kill => network.machine(&hot).kill()?,
+            FaultKind::Kill => network.node(&hot).kill()?,
             FaultKind::Crash => {
-                let mut database = NodeDatabase::open(&network.machine(&hot).database).await?;
+                let mut database = NodeDatabase::open(&network.node(&hot).database).await?;
                 database
                     .execute("UPDATE leases SET host = 'another'")
                     .await?;
-                network.machine(&hot).kill()?;
+                network.node(&hot).kill()?;
             }
-            FaultKind::Stop => network.machine(&hot).signal(Signal::STOP)?,
-            FaultKind::Terminate => network.machine(&hot).signal(Signal::TERM)?,
+            FaultKind::Stop => network.node(&hot).signal(Signal::STOP)?,
+            FaultKind::Terminate => network.node(&hot).signal(Signal::TERM)?,
             FaultKind::HandOver => {
-                let mut command = network.machine(&hot).command(&["handover"]);
+                let mut command = network.node(&hot).command(&["handover"]);
                 tokio::task::spawn_blocking(move || run(&mut command)).await??;
             }
-            FaultKind::KillCold => network.machine(&cold).kill()?,
+            FaultKind::KillCold => network.node(&cold).kill()?,
             FaultKind::KillBoth => {
-                network.machine(&hot).kill()?;
-                network.machine(&cold).kill()?;
+                network.node(&hot).kill()?;
+                network.node(&cold).kill()?;
             }
-            FaultKind::DatabaseSilent => set_database_proxy(network, &hot, ProxyMode::Stalled)?,
-            FaultKind::DatabaseCut => set_database_proxy(network, &hot, ProxyMode::Cut)?,
+            FaultKind::DatabaseSilent | FaultKind::DatabaseCut => {
+                network.set_database_proxy(&hot, kind.proxy_mode());
+            }
             FaultKind::DatabaseSilentForBoth | FaultKind::DatabaseCutForBoth => {
-                let mode = if kind == FaultKind::DatabaseCutForBoth {
-                    ProxyMode::Cut
-                } else {
-                    ProxyMode::Stalled
-                };
-                set_database_proxy(network, &hot, mode)?;
-                set_database_proxy(network, &cold, mode)?;
+                network.set_database_proxy(&hot, kind.proxy_mode());
+                network.set_database_proxy(&cold, kind.proxy_mode());
             }
-            FaultKind::DatabaseStop
-            | FaultKind::DatabaseCrash
-            | FaultKind::PeerSilent
-            | FaultKind::PeerCut => {
-                bail!("{kind:?} does not happen to one node")
-            }
+            _ => bail!("{kind:?} does not happen to one node"),
         }
         let mut elapsed = None;
         if kind.causes_takeover() {
-            network.machine(&cold).wait_until_active().await?;
+            network.node(&cold).wait_until_active().await?;
             elapsed = Some(started.elapsed());
         } else {
             sleep(duration).await;
         }
-        network.machine(&hot).signal(Signal::CONT)?;
-        set_database_proxy(network, &hot, ProxyMode::Open)?;
-        set_database_proxy(network, &cold, ProxyMode::Open)?;
+        network.node(&hot).signal(Signal::CONT)?;
+        network.set_database_proxy(&hot, ProxyMode::Open);
+        network.set_database_proxy(&cold, ProxyMode::Open);
         Ok(elapsed)
     }
 }
 
 /// Returns the labels of the active instance and the standby.
 async fn roles(network: &mut Network, node: &str) -> Result<(String, String)> {
-    let (first, second) = (format!("{node}/1"), format!("{node}/2"));
-    let mut hot_and_cold = None;
+    let (first, second) = (format!("{node}-1"), format!("{node}-2"));
     // Poll, because a stall of the test host can expire a lease at any time.
-    until("one hot and one cold machine", TIMEOUT, async || {
+    let found = within(TIMEOUT, "one instance is active", async || {
         for label in [&first, &second] {
-            network.machine(label).spawn()?;
+            network.node(label).spawn().unwrap();
         }
-        let first_role = network.machine(&first).role().await;
-        let second_role = network.machine(&second).role().await;
-        hot_and_cold = match (first_role.as_deref(), second_role.as_deref()) {
-            (Some("active"), Some("standby")) => Some((first.clone(), second.clone())),
-            (Some("standby"), Some("active")) => Some((second.clone(), first.clone())),
-            roles => return Ok(Err(format!("{node} has the roles {roles:?}"))),
-        };
-        Ok(Ok(()))
-    })
-    .await?;
-    hot_and_cold.context("the roles were just determined")
-}
-
-fn set_database_proxy(network: &mut Network, label: &str, mode: ProxyMode) -> Result<()> {
-    let gate = network.machine(label).database_proxy.as_ref();
-    gate.context("these machines have gates")?.set(mode);
-    Ok(())
+        let first_role = network.node(&first).role().await;
+        let second_role = network.node(&second).role().await;
+        match (first_role.as_str(), second_role.as_str()) {
+            ("active", "standby") => Ok((first.clone(), second.clone())),
+            ("standby", "active") => Ok((second.clone(), first.clone())),
+            roles => Err(format!("{node} has the roles {roles:?}")),
+        }
+    });
+    Ok(found.await?)
 }
 
 async fn restart_database(network: &Network, crash: bool, down: Duration) -> Result<()> {
@@ -416,28 +391,16 @@ async fn restart_database(network: &Network, crash: bool, down: Duration) -> Res
     Ok(())
 }
 
-/// Starts all machines. Unlike [`Network::start`], this tolerates a holder that stalls and loses
-/// its short lease.
+/// Starts all instances. Unlike `LocalNetwork::start`, this tolerates a holder that stalls and
+/// loses its short lease.
 async fn start(network: &mut Network) -> Result<()> {
-    until("the first machine of each node", TIMEOUT, async || {
-        let mut inactive = Vec::new();
-        for machine in &mut network.machines {
-            if machine.label.ends_with("/1") {
-                machine.spawn()?;
-                if machine.role().await.as_deref() != Some("active") {
-                    inactive.push(format!(
-                        "{} is not active:\n{}",
-                        machine.label,
-                        machine.tail()
-                    ));
-                }
-            }
+    within(TIMEOUT, "all first instances are active", async || {
+        let mut active = true;
+        for node in network.nodes.iter_mut().filter(|node| node.is_first) {
+            node.spawn().unwrap();
+            active &= node.role().await == "active";
         }
-        Ok(if inactive.is_empty() {
-            Ok(())
-        } else {
-            Err(inactive.join("\n"))
-        })
+        active
     })
     .await?;
     recover(network, &[]).await.map(drop)
@@ -447,35 +410,37 @@ async fn start(network: &mut Network) -> Result<()> {
 /// others are on standby, and payments settle in both directions.
 async fn recover(network: &mut Network, loads: &[Load]) -> Result<Duration> {
     let from: Vec<u64> = loads.iter().map(Load::count).collect();
-    until("recovery", TIMEOUT, async || {
-        if let Some(load) = loads.iter().find(|load| load.is_finished()) {
-            bail!("payments have ended early, after {}", load.count());
-        }
-        for machine in &mut network.machines {
-            machine.spawn()?;
+    let started = Instant::now();
+    within(TIMEOUT, "the network recovers", async || {
+        assert!(
+            !loads.iter().any(Load::is_finished),
+            "payments have ended early"
+        );
+        for node in &mut network.nodes {
+            node.spawn().unwrap();
         }
         for (load, from) in loads.iter().zip(&from) {
-            if load.count() < from + 2 {
-                return Ok(Err(format!("payments stand at {}", load.count())));
-            }
+            ensure!(
+                load.count() >= from + 2,
+                "payments stand at {}",
+                load.count()
+            );
         }
-        let mut all = BTreeMap::new();
-        for machine in &network.machines {
-            let role = machine.role().await.unwrap_or_default();
-            all.entry(machine.organisation)
-                .or_insert_with(Vec::new)
-                .push(role);
+        ensure!(
+            network.roles("PartyA").await == ["active"],
+            "PartyA is not active"
+        );
+        for node in NODES {
+            let roles = network.roles(node).await;
+            ensure!(
+                roles == ["active", "standby"],
+                "{node} has the roles {roles:?}"
+            );
         }
-        for (organisation, roles) in &all {
-            let hot = roles.iter().filter(|role| *role == "active").count();
-            let cold = roles.iter().filter(|role| *role == "standby").count();
-            if hot != 1 || hot + cold != roles.len() {
-                return Ok(Err(format!("{organisation} has the roles {roles:?}")));
-            }
-        }
-        Ok(Ok(()))
+        Ok(())
     })
-    .await
+    .await?;
+    Ok(started.elapsed())
 }
 
 /// Records the connection events and vault updates of a PartyB client. Updates must arrive without
@@ -506,7 +471,7 @@ impl ClientMonitor {
     async fn start(client: &Client, network: &mut Network) -> Result<Self> {
         let mut tracker = client.vault_track(TrackFrom::Now).await?;
         let mut events = client.events();
-        let mut database = NodeDatabase::open(&network.machine("PartyB").database).await?;
+        let mut database = NodeDatabase::open(&network.node("PartyB").database).await?;
         let initial_terms = database.terms().await?.len();
         let sender = watch::Sender::new(Observations::default());
         let observed = sender.subscribe();
@@ -549,23 +514,22 @@ impl ClientMonitor {
     /// Checks that the client received an update for every payment, and a disconnect event if there
     /// was a takeover.
     async fn check(mut self, network: &mut Network, settled: &[Settled]) -> Result<()> {
-        until("vault updates", TIMEOUT, async || {
+        within(TIMEOUT, "all vault updates arrive", async || {
             for task in &mut self.tasks {
                 if task.is_finished() {
-                    task.await??;
+                    task.await.unwrap().unwrap();
                 }
             }
             let observed = self.observed.borrow();
             let missing = settled
                 .iter()
-                .filter(|payment| !observed.transactions.contains(&payment.tx));
-            Ok(match missing.count() {
-                0 => Ok(()),
-                missing => Err(format!("{missing} transactions have no vault update")),
-            })
+                .filter(|payment| !observed.transactions.contains(&payment.tx))
+                .count();
+            ensure!(missing == 0, "{missing} transactions have no vault update");
+            Ok(())
         })
         .await?;
-        let terms = NodeDatabase::open(&network.machine("PartyB").database)
+        let terms = NodeDatabase::open(&network.node("PartyB").database)
             .await?
             .terms()
             .await?;

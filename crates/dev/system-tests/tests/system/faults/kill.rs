@@ -1,25 +1,25 @@
 //! Three nodes are killed with `kill -9` and restarted at random times during payments. No payment
 //! may be lost or duplicated.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use anyhow::Result;
+use quorate_devtools::local_network::{Engine, NodeSpec};
+use quorate_testkit::{machine, tier};
 use rand::RngExt as _;
 use tokio::time::{Instant, sleep};
 
-use quorate_testkit::{machine, tier};
+use crate::faults::support::consistency::audit;
+use crate::faults::support::network::Network;
+use crate::faults::support::payments::{Load, Payer};
+use crate::faults::support::{choose_victim, millis};
 
-use crate::faults::support::network::{Engine, Network, NodePlan};
-use crate::faults::support::payments::{Load, Payer, issue};
-use crate::faults::support::{choose_victim, ledger_dump, millis};
-
-/// What each coin is worth, in minor units.
-const COIN_VALUE: i64 = 1_000_000;
 /// Range of the delay between two kills.
-const KILL_INTERVAL: (Duration, Duration) =
-    (Duration::from_millis(150), Duration::from_millis(900));
+const KILL_INTERVAL: RangeInclusive<Duration> =
+    Duration::from_millis(150)..=Duration::from_millis(900);
 /// Range of the delay before a killed node is restarted.
-const DOWNTIME: (Duration, Duration) = (Duration::ZERO, Duration::from_millis(300));
+const DOWNTIME: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_millis(300);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn payments_survive_kills_on_sqlite() -> Result<()> {
@@ -38,14 +38,8 @@ async fn kills(engine: Engine) -> Result<()> {
     let mut rng = tier::rng();
     let (payments, in_flight, coins) = tier::scale((0, 4, 8), (1_000, 12, 40));
     let nodes = ["Notary", "PartyA", "PartyB"];
-    let mut network = Network::new(engine, &nodes.map(NodePlan::single)).await?;
-    network.start().await?;
-    let payer = Payer {
-        client: network.client("PartyA")?,
-        recipient: network.machine("PartyB").name.clone(),
-        prefix: "payment",
-    };
-    issue(&payer.client, coins, COIN_VALUE).await?;
+    let mut network = Network::launch(engine, &nodes.map(NodeSpec::single)).await?;
+    let payer = Payer::new(&network, "PartyA", "PartyB", coins).await?;
 
     let started = Instant::now();
     let load = Load::closed(payer.clone(), in_flight, u64::MAX);
@@ -56,32 +50,22 @@ async fn kills(engine: Engine) -> Result<()> {
             // recovery.
             load.wait_for_payments(2).await?;
         } else {
-            sleep(rng.random_range(KILL_INTERVAL.0..=KILL_INTERVAL.1)).await;
+            sleep(rng.random_range(KILL_INTERVAL)).await;
         }
-        let victim = network.machine(nodes[choose_victim(&mut rng, kills, nodes.len())]);
+        let victim = network.node(nodes[choose_victim(&mut rng, kills, nodes.len())]);
         victim.kill()?;
-        sleep(rng.random_range(DOWNTIME.0..=DOWNTIME.1)).await;
-        victim.spawn()?;
-        victim.wait_until_active().await?;
+        sleep(rng.random_range(DOWNTIME)).await;
+        victim.start().await?;
         kills += 1;
     }
     let settled = load.stop().await?;
+    let slowest = settled.iter().map(|payment| payment.elapsed).max();
     println!(
         "{} payments on {engine:?} in {}, under {kills} kills; the slowest took {}",
         settled.len(),
         millis(started.elapsed()),
-        millis(
-            settled
-                .iter()
-                .map(|payment| payment.elapsed)
-                .max()
-                .unwrap_or_default()
-        ),
+        millis(slowest.unwrap_or_default()),
     );
-    payer.verify_results(&settled).await?;
-    let rest = ledger_dump::wait_until_idle(&network).await?;
-    println!("idle {} later", millis(rest));
-    let issued = [("PartyA", coins as i64 * COIN_VALUE)];
-    ledger_dump::reconcile(&network, &issued, &[("PartyA", "PartyB", &settled)]).await?;
+    audit(&network, &[(&payer, &settled)]).await?;
     network.finish().await
 }

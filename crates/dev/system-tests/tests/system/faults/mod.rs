@@ -6,7 +6,7 @@
 //! of its processes.
 //!
 //! The tests run concurrently with other tests, so leases do not expire unless a test asks for that
-//! (`NodePlan::with_short_lease`). Tight bounds on failover time are checked only by tests that
+//! (`NodeSpec::with_wait_interval`). Tight bounds on failover time are checked only by tests that
 //! hold `machine::exclusive`.
 
 mod checkers;

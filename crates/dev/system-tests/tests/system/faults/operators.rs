@@ -8,19 +8,19 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use quorate_testkit::machine;
-use quorate_testkit::postgres;
+use quorate_devtools::http;
+use quorate_devtools::local_network::{Engine, LocalNode, NodeSpec, RPC_USER, run};
+use quorate_testkit::poll::within;
+use quorate_testkit::{machine, postgres};
 use rustix::process::Signal;
 use tokio::time::timeout;
 
-use crate::faults::support::ledger_dump::NodeDatabase;
-use crate::faults::support::network::{
-    Engine, Machine, Network, NodePlan, USER, get, quorate, run,
-};
-use crate::faults::support::{TIMEOUT, until};
+use crate::faults::support::TIMEOUT;
+use crate::faults::support::consistency::NodeDatabase;
+use crate::faults::support::network::{Network, SHORT_WAIT_INTERVAL, party_b_pair};
 
 /// Runs a node that must fail to start, and returns its output.
-async fn expect_startup_failure(machine: &Machine) -> Result<String> {
+async fn expect_startup_failure(machine: &LocalNode) -> Result<String> {
     let mut command = tokio::process::Command::from(machine.command(&[]));
     command.stdin(Stdio::null()).kill_on_drop(true);
     let output = timeout(TIMEOUT, command.output())
@@ -51,9 +51,9 @@ fn assert_error_mentions(text: &str, expected: &[&str]) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn wait_interval_must_exceed_update_interval() -> Result<()> {
     let _machine = machine::shared();
-    let plan = [NodePlan::hot_cold("PartyB", &["", ""]).with_short_lease()];
-    let network = Network::new(Engine::Sqlite, &plan).await?;
-    for machine in &network.machines {
+    let plan = [party_b_pair().with_wait_interval(SHORT_WAIT_INTERVAL)];
+    let network = Network::new(Engine::Sqlite, &plan)?;
+    for machine in &network.nodes {
         for interval in ["500", "499"] {
             let text = machine
                 .configuration
@@ -71,11 +71,10 @@ async fn wait_interval_must_exceed_update_interval() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn second_process_in_same_directory_is_rejected() -> Result<()> {
     let _machine = machine::shared();
-    let plan = [NodePlan::hot_cold("PartyB", &["", ""])];
-    let mut network = Network::new(Engine::Sqlite, &plan).await?;
-    network.start().await?;
+    let plan = [party_b_pair()];
+    let mut network = Network::launch(Engine::Sqlite, &plan).await?;
     // Concurrently, because each second process first waits for the running one to exit.
-    let attempts = network.machines.iter().map(async |machine| {
+    let attempts = network.nodes.iter().map(async |machine| {
         // Remove the shared operations port, so that a port conflict cannot cause the failure.
         let text = machine
             .configuration
@@ -95,12 +94,11 @@ async fn second_process_in_same_directory_is_rejected() -> Result<()> {
         Ok(())
     });
     futures::future::try_join_all(attempts).await?;
-    let roles = [("PartyB/1", "active"), ("PartyB/2", "standby")];
+    let roles = [("PartyB-1", "active"), ("PartyB-2", "standby")];
     for (label, role) in roles {
-        let machine = network.machine(label);
-        assert_eq!(machine.role().await.as_deref(), Some(role));
-        let mut command = machine.command(&["status"]);
-        let status = run(&mut command)?;
+        let machine = network.node(label);
+        assert_eq!(machine.role().await, role);
+        let status = machine.run(&["status"])?;
         ensure!(
             status.contains(&format!("role: {role}")),
             "{label} is asked for its status: {status}"
@@ -114,13 +112,12 @@ async fn second_process_in_same_directory_is_rejected() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn manual_lease_edits_never_reuse_a_generation() -> Result<()> {
     let _machine = machine::shared();
-    let plan = [NodePlan::hot_cold(
+    let plan = [NodeSpec::hot_cold(
         "PartyB",
         &["whenLost = STANDBY", "whenLost = STANDBY"],
     )];
-    let mut network = Network::new(Engine::Sqlite, &plan).await?;
-    network.start().await?;
-    let mut database = NodeDatabase::open(&network.machine("PartyB").database).await?;
+    let mut network = Network::launch(Engine::Sqlite, &plan).await?;
+    let mut database = NodeDatabase::open(&network.node("PartyB").database).await?;
     for edit in [
         "UPDATE leases SET generation = generation + 7",
         "UPDATE leases SET generation = 1",
@@ -138,28 +135,15 @@ async fn manual_lease_edits_never_reuse_a_generation() -> Result<()> {
                 // normally.
                 tokio::time::sleep(Duration::from_millis(800)).await;
             } else {
-                until("a new generation", TIMEOUT, async || {
-                    let terms = database.terms().await?;
-                    let newer = terms.len() > before.len();
-                    Ok(if newer {
-                        Ok(())
-                    } else {
-                        Err(format!("{terms:?}"))
-                    })
+                within(TIMEOUT, "a new generation begins", async || {
+                    database.terms().await.unwrap().len() > before.len()
                 })
                 .await?;
             }
-            until("one hot and one cold machine", TIMEOUT, async || {
-                let mut roles = Vec::new();
-                for machine in &network.machines {
-                    roles.push(machine.role().await.unwrap_or_default());
-                }
-                roles.sort_unstable();
-                Ok(if roles == ["active", "standby"] {
-                    Ok(())
-                } else {
-                    Err(format!("{roles:?}"))
-                })
+            within(TIMEOUT, "one instance is active", async || {
+                let roles = network.roles("PartyB").await;
+                ensure!(roles == ["active", "standby"], "{roles:?}");
+                Ok(())
             })
             .await?;
             database.check_single_writer().await
@@ -172,7 +156,7 @@ async fn manual_lease_edits_never_reuse_a_generation() -> Result<()> {
     database
         .execute("UPDATE leases SET generation = -5")
         .await?;
-    for machine in &mut network.machines {
+    for machine in &mut network.nodes {
         let status = machine.wait_for_exit().await?;
         ensure!(!status.success(), "{} ended with {status}", machine.label);
         assert_error_mentions(&machine.tail(), &["lease", "-5 is negative"])?;
@@ -189,13 +173,12 @@ async fn manual_lease_edits_never_reuse_a_generation() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn instance_with_different_keys_is_rejected() -> Result<()> {
     let _machine = machine::shared();
-    let plan = [NodePlan::hot_cold("PartyB", &["", ""])];
-    let mut network = Network::new(Engine::Sqlite, &plan).await?;
-    let first = network.machine("PartyB/1");
-    first.spawn()?;
-    first.wait_until_active().await?;
+    let plan = [party_b_pair()];
+    let mut network = Network::new(Engine::Sqlite, &plan)?;
+    let first = network.node("PartyB-1");
+    first.start().await?;
     // In development mode a node without keys generates new ones.
-    let other = network.machine("PartyB/2");
+    let other = network.node("PartyB-2");
     fs::remove_dir_all(other.directory.join("certificates"))?;
     let output = expect_startup_failure(other).await?;
     assert_error_mentions(&output, &["O=PartyB, L=New York, C=US", "certificates"])?;
@@ -205,8 +188,8 @@ async fn instance_with_different_keys_is_rejected() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn incompatible_schema_is_rejected() -> Result<()> {
     let _machine = machine::shared();
-    let mut network = Network::new(Engine::Sqlite, &[NodePlan::single("PartyB")]).await?;
-    let machine = network.machine("PartyB");
+    let mut network = Network::new(Engine::Sqlite, &[NodeSpec::single("PartyB")])?;
+    let machine = network.node("PartyB");
     machine.configure(
         &machine
             .configuration
@@ -219,25 +202,25 @@ async fn incompatible_schema_is_rejected() -> Result<()> {
         &["quorate database execute-migration", "runMigration"],
     )?;
     // Follow the advice in the error.
-    let missing = machine.run(&["database", "status", "-b"]);
+    let missing = machine.run_database(&["status"]);
     ensure!(
         missing.is_err(),
         "a status without what is missing: {missing:?}"
     );
-    let script = machine.run(&["database", "dry-run", "-b"])?;
+    let script = machine.run_database(&["dry-run"])?;
     ensure!(script.contains("CREATE TABLE"), "{script}");
-    machine.run(&["database", "execute-migration", "-b"])?;
+    machine.run_database(&["execute-migration"])?;
     // Reproduce the state that the generated script leaves.
     let mut database = NodeDatabase::open(&machine.database).await?;
     let by_hand = "UPDATE quorate_migrations SET applied_at = -applied_at WHERE component = 'app:cash' AND version = 1";
     let changed = database.execute(by_hand).await?;
     ensure!(changed == 1, "{changed} migrations");
     database.close().await?;
-    let status = machine.run(&["database", "status", "-b"])?;
+    let status = machine.run_database(&["status"])?;
     ensure!(status.contains(", backfill pending"), "{status}");
     let served = fs::read_to_string(machine.directory.join("node.conf"))?;
     machine.configure(&format!("{served}\njarDirs = [], sshd.port = 2222\n"))?;
-    let report = machine.run(&["node", "validate-configuration", "-b"])?;
+    let report = machine.run(&["validate-configuration"])?;
     for (kind, key) in [("note: ", "`jarDirs`"), ("warning: ", "`sshd`")] {
         let mut lines = report.lines();
         ensure!(
@@ -247,9 +230,8 @@ async fn incompatible_schema_is_rejected() -> Result<()> {
     }
     ensure!(report.contains("The configuration is valid."), "{report}");
     machine.configure(&served)?;
-    machine.spawn()?;
-    machine.wait_until_active().await?;
-    let status = machine.run(&["database", "status", "-b"])?;
+    machine.start().await?;
+    let status = machine.run_database(&["status"])?;
     ensure!(!status.contains("backfill pending"), "{status}");
     let rpc = format!(
         "RPC connection address            : 127.0.0.1:{}",
@@ -266,17 +248,9 @@ async fn incompatible_schema_is_rejected() -> Result<()> {
         "Node for \"PartyB\" started up and registered in ",
         " sec (lease generation ",
     ] {
-        until(line, TIMEOUT, async || {
-            let output = fs::read_to_string(machine.console())?;
-            Ok(if output.contains(line) {
-                Ok(())
-            } else {
-                Err(output)
-            })
-        })
-        .await?;
+        within(TIMEOUT, line, async || machine.console().contains(line)).await?;
     }
-    let early = machine.run(&["database", "restored", "-b"]);
+    let early = machine.run_database(&["restored"]);
     let early = early
         .err()
         .context("the restore was recorded while the node was running")?;
@@ -287,7 +261,7 @@ async fn incompatible_schema_is_rejected() -> Result<()> {
         "{early}"
     );
     machine.kill()?;
-    machine.run(&["database", "restored", "-b"])?;
+    machine.run_database(&["restored"])?;
     machine.configure(&machine.configuration)?;
     let mut database = NodeDatabase::open(&machine.database).await?;
     let newer = "INSERT INTO quorate_migrations SELECT component, 99, checksum, description, applied_at FROM quorate_migrations
@@ -301,13 +275,13 @@ async fn incompatible_schema_is_rejected() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn unprivileged_database_user_is_rejected() -> Result<()> {
     let _machine = machine::shared();
-    let mut network = Network::new(Engine::Postgres, &[NodePlan::single("PartyB")]).await?;
+    let mut network = Network::new(Engine::Postgres, &[NodeSpec::single("PartyB")])?;
     let server = network.postgres.clone().context("this is on PostgreSQL")?;
     server.psql(
         "partyb",
         "CREATE ROLE nobody_at_all LOGIN; CREATE ROLE reader LOGIN",
     )?;
-    let machine = network.machine("PartyB");
+    let machine = network.node("PartyB");
     let user = format!("user = \"{}\"", postgres::USER);
     let as_planned = machine.configuration.clone();
     let with = |other: &str| as_planned.replace(&user, &format!("user = \"{other}\""));
@@ -322,8 +296,7 @@ async fn unprivileged_database_user_is_rejected() -> Result<()> {
 
     // The tables exist, and this user has read-only access.
     machine.configure(&machine.configuration)?;
-    machine.spawn()?;
-    machine.wait_until_active().await?;
+    machine.start().await?;
     machine.kill()?;
     server.psql(
         "partyb",
@@ -337,11 +310,11 @@ async fn unprivileged_database_user_is_rejected() -> Result<()> {
 
 /// Runs a shell command on PartyB and returns its output.
 fn run_shell(network: &mut Network, tls: &[&str], command: &str) -> Result<String> {
-    let address = format!("127.0.0.1:{}", network.machine("PartyB").ports.rpc);
-    let mut shell = quorate();
+    let address = format!("127.0.0.1:{}", network.node("PartyB").ports.rpc);
+    let mut shell = crate::quorate("shell");
     shell
-        .args(["shell", "--address", &address])
-        .args(["--user", USER, "--password", USER])
+        .args(["--address", &address])
+        .args(["--user", RPC_USER, "--password", RPC_USER])
         .args(tls)
         .arg(command);
     run(&mut shell)
@@ -355,14 +328,13 @@ async fn rpc_tls_setup_and_certificate_renewal() -> Result<()> {
     const PAY: &str =
         "flow start cash.Payment amount: 1, currency: GBP, recipient: O=PartyB, L=New York, C=US";
     let _machine = machine::shared();
-    let plan = ["Notary", "PartyB"].map(NodePlan::single);
-    let mut network = Network::new(Engine::Sqlite, &plan).await?;
-    network.start().await?;
+    let plan = ["Notary", "PartyB"].map(NodeSpec::single);
+    let mut network = Network::launch(Engine::Sqlite, &plan).await?;
     let issue = "flow start cash.Issue amount: 5, currency: GBP";
     run_shell(&mut network, &[], issue)?;
     run_shell(&mut network, &[], PAY)?;
 
-    let machine = network.machine("PartyB");
+    let machine = network.node("PartyB");
     let password = machine.directory.join("rpc-password");
     fs::write(&password, PASSWORD)?;
     let mut generate = machine.command(&["generate-rpc-ssl-settings"]);
@@ -383,7 +355,7 @@ async fn rpc_tls_setup_and_certificate_renewal() -> Result<()> {
 
     let certificates = machine.directory.join("certificates");
     let before = fs::read(certificates.join("sslkeystore.json"))?;
-    let output = run(&mut machine.command(&["renew-certificates"]))?;
+    let output = machine.run(&["renew-certificates"])?;
     ensure!(output.contains("New certificates were written"), "{output}");
     let former = fs::read(certificates.join("sslkeystore.json.former"))?;
     ensure!(former == before, "the former key store is kept");
@@ -394,8 +366,7 @@ async fn rpc_tls_setup_and_certificate_renewal() -> Result<()> {
     let before = fs::read(info)?;
     machine.signal(Signal::TERM)?;
     machine.wait_for_exit().await?;
-    machine.spawn()?;
-    machine.wait_until_active().await?;
+    machine.start().await?;
     ensure!(fs::read(info)? != before, "{info} is not new");
 
     let web = machine.ports.web;
@@ -404,11 +375,16 @@ async fn rpc_tls_setup_and_certificate_renewal() -> Result<()> {
     run_shell(&mut network, &["--tls-trust", trust], PAY)?;
     let mut curl = Command::new("curl");
     curl.args(["--silent", "--show-error", "--fail", "--max-time", "20"])
-        .args(["--cacert", trust, "--user", &format!("{USER}:{USER}")])
+        .args([
+            "--cacert",
+            trust,
+            "--user",
+            &format!("{RPC_USER}:{RPC_USER}"),
+        ])
         .arg(format!("https://localhost:{web}/api/v1/node"));
     let node = run(&mut curl)?;
     ensure!(node.contains("O=PartyB"), "{node}");
-    let plain = get(web, "/").await;
+    let plain = http::get(web, "/").await;
     ensure!(plain.is_err(), "passwords could be sent in the clear");
     // The error for a client without TLS names the missing option.
     let rejected = run_shell(&mut network, &["--timeout", "3"], "run currentNodeTime");

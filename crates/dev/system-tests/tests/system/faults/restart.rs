@@ -8,51 +8,47 @@
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
+use quorate_devtools::local_network::{Engine, NodeSpec};
+use quorate_devtools::process::Process;
 use quorate_testkit::machine;
+use quorate_testkit::poll::within;
 use quorate_testkit::ports::free_port;
-use quorate_testkit::test_dir::{TestDir, create_log};
+use quorate_testkit::test_dir::TestDir;
 use tokio::net::UnixListener;
-use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use crate::faults::firewall::{PASSWORD, generate_keys, key_store_config};
-use crate::faults::support::network::{Engine, Network, NodePlan, quorate};
-use crate::faults::support::{TIMEOUT, until};
+use crate::faults::support::TIMEOUT;
+use crate::faults::support::network::Network;
 
 /// A server process that logs to a file. It is killed when dropped.
 struct Server {
-    child: Child,
+    process: Process,
     log: PathBuf,
 }
 
 impl Server {
-    fn start(command: std::process::Command, directory: &Path) -> Result<Self> {
+    fn start(mut command: Command, directory: &Path) -> Result<Self> {
         let log = directory.join("server.log");
-        let output = create_log(&log)?;
-        let child = Command::from(command)
-            .stdin(Stdio::null())
-            .stdout(output.try_clone()?)
-            .stderr(output)
-            .kill_on_drop(true)
-            .spawn()?;
-        Ok(Self { child, log })
+        let mut process = Process::new(log.clone());
+        process.spawn(&mut command)?;
+        Ok(Self { process, log })
     }
 
     /// Waits for a line that contains all of `parts`. Fails if the server exits.
     async fn wait_for_line(&mut self, parts: &[&str]) -> Result<()> {
-        let what = format!("a log line with {parts:?}");
-        let waited = until(&what, TIMEOUT, async || {
-            let status = self.child.try_wait()?;
-            let log = fs::read_to_string(&self.log)?;
-            ensure!(status.is_none(), "the server exited before {what}:\n{log}");
-            let mut lines = log.lines();
-            let found = lines.any(|line| parts.iter().all(|part| line.contains(part)));
-            Ok(if found { Ok(()) } else { Err(log) })
+        let what = format!("a log line has {parts:?}");
+        let waited = within(TIMEOUT, &what, async || {
+            let status = self.process.try_wait().unwrap();
+            let log = fs::read_to_string(&self.log).unwrap();
+            assert!(status.is_none(), "the server exited before {what}:\n{log}");
+            log.lines()
+                .any(|line| parts.iter().all(|part| line.contains(part)))
         });
-        waited.await.map(drop)
+        Ok(waited.await?)
     }
 
     /// Closes each port as soon as the server waits for it. They must be in the order in which the
@@ -84,8 +80,8 @@ fn hold_lock(directory: &Path, name: &str) -> Result<File> {
 #[tokio::test(flavor = "multi_thread")]
 async fn node_waits_for_the_control_socket_and_ports() -> Result<()> {
     let _machine = machine::shared();
-    let mut network = Network::new(Engine::Sqlite, &[NodePlan::single("PartyB")]).await?;
-    let node = network.machine("PartyB");
+    let mut network = Network::new(Engine::Sqlite, &[NodeSpec::single("PartyB")])?;
+    let node = network.node("PartyB");
     let control = UnixListener::bind(node.directory.join("control.sock"))?;
     let ports = &node.ports;
     let ports = hold_ports(&[ports.operations, ports.p2p, ports.rpc, ports.web])?;
@@ -139,8 +135,8 @@ ChannelParticipation: {{Enabled: true}}
         root.display()
     );
     fs::write(root.join("orderer.yaml"), configuration)?;
-    let mut command = quorate();
-    command.arg("orderer").env("FABRIC_CFG_PATH", root);
+    let mut command = crate::quorate("orderer");
+    command.env("FABRIC_CFG_PATH", root);
     let ports = hold_ports(&[general, cluster, operations, admin])?;
     let ledger_lock = hold_lock(&root.join("ledger"), "lock")?;
     let wal_lock = hold_lock(&root.join("wal/_log"), "LOCK")?;
@@ -178,10 +174,8 @@ floatOuterConfig {{
         key_store_config(&keys, "float")
     );
     fs::write(root.join("firewall.conf"), configuration)?;
-    let mut command = quorate();
-    command
-        .args(["firewall", "--log-to-console", "-b"])
-        .arg(root);
+    let mut command = crate::quorate("firewall");
+    command.args(["--log-to-console", "-b"]).arg(root);
     // The port for peers is bound only when a bridge connects, and is retried indefinitely.
     let ports = hold_ports(&[operations, tunnel])?;
 

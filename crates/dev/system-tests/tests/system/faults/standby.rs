@@ -1,41 +1,41 @@
 //! Behaviour of an instance that does not hold the lease, and of clients and peers after a
 //! takeover.
 
-use std::fs;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use quorate_cash::{Payment, PaymentResult};
+use quorate_devtools::local_network::{Engine, LocalNode, NodeSpec};
 use quorate_flow::Flow;
 use quorate_rpc::api::ClientId;
 use quorate_rpc::{Event, TrackFrom};
+use quorate_testkit::poll::within;
 use quorate_testkit::{machine, tier};
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-use crate::faults::support::gate::ProxyMode;
-use crate::faults::support::ledger_dump::NodeDatabase;
+use crate::faults::support::consistency::NodeDatabase;
 use crate::faults::support::network::{
-    Engine, LONG_WAIT_INTERVAL, Machine, Network, NodePlan, PROMPT_TAKEOVER, SHORT_WAIT_INTERVAL,
-    TAKEOVER_LIMIT, UPDATE_INTERVAL, client_for, run,
+    Network, PROMPT_TAKEOVER, SHORT_WAIT_INTERVAL, TAKEOVER_LIMIT, party_b_pair, with_peers,
 };
 use crate::faults::support::payments::{CURRENCY, Payer, issue};
-use crate::faults::support::{TIMEOUT, millis, until};
+use crate::faults::support::proxy::ProxyMode;
+use crate::faults::support::{TIMEOUT, millis};
 
 /// Time limit for a payment when the recipient's first address hangs. Well below the timeout of one
 /// connection attempt.
 const FALLBACK_PAYMENT_LIMIT: Duration = Duration::from_secs(5);
 
 /// Returns the names and numbers of an instance's P2P, RPC and web ports.
-fn service_ports(machine: &Machine) -> [(&'static str, u16); 3] {
+fn service_ports(machine: &LocalNode) -> [(&'static str, u16); 3] {
     let ports = &machine.ports;
     [("P2P", ports.p2p), ("RPC", ports.rpc), ("web", ports.web)]
 }
 
-async fn check_closed(machine: &Machine) -> Result<()> {
+async fn check_closed(machine: &LocalNode) -> Result<()> {
     for (service, port) in service_ports(machine) {
         let opened = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await;
         ensure!(
@@ -52,18 +52,18 @@ async fn check_closed(machine: &Machine) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn standby_opens_no_ports_and_reports_holder() -> Result<()> {
     let _machine = machine::shared();
-    let node = NodePlan::hot_cold("PartyB", &["", "", ""]);
-    let mut network = Network::new(Engine::Sqlite, &[node]).await?;
-    network.start().await?;
+    let node = NodeSpec::hot_cold("PartyB", &["", "", ""]);
+    let wait_interval = node.wait_interval;
+    let mut network = Network::launch(Engine::Sqlite, &[node]).await?;
 
-    let hot = network.machine("PartyB/1");
-    let holder = hot.instance.clone();
+    let hot = network.node("PartyB-1");
+    let holder = hot.instance_name();
     for (service, port) in service_ports(hot) {
         let opened = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await;
         ensure!(opened.is_ok(), "the hot one's {service} port is closed");
     }
-    for label in ["PartyB/2", "PartyB/3"] {
-        let cold = network.machine(label);
+    for label in ["PartyB-2", "PartyB-3"] {
+        let cold = network.node(label);
         check_closed(cold).await?;
         let (status, report) = cold.readiness().await?;
         assert_eq!(status, 503, "{report}");
@@ -72,7 +72,7 @@ async fn standby_opens_no_ports_and_reports_holder() -> Result<()> {
         assert_eq!(report["generation"], 1);
         let expires_in = report["takeoverInMillis"].as_u64().unwrap_or(u64::MAX);
         ensure!(
-            u128::from(expires_in) <= LONG_WAIT_INTERVAL.as_millis(),
+            u128::from(expires_in) <= wait_interval.as_millis(),
             "{report}"
         );
         ensure!(
@@ -83,54 +83,52 @@ async fn standby_opens_no_ports_and_reports_holder() -> Result<()> {
         let (_, version) = cold.get("/version").await?;
         let version: serde_json::Value = serde_json::from_str(&version)?;
         assert_eq!(version["CommitSHA"], quorate_cli::REVISION);
-        let status = run(&mut cold.command(&["status"]))?;
+        let status = cold.run(&["status"])?;
         ensure!(
             status.contains("role: standby") && status.contains(&holder),
             "{status}"
         );
     }
 
-    let mut hot = "PartyB/1".to_owned();
+    let mut hot = "PartyB-1".to_owned();
     for end in ["kill", "terminate", "hand over"] {
-        let machine = network.machine(&hot);
+        let machine = network.node(&hot);
         match end {
             "kill" => machine.kill()?,
             "terminate" => machine.signal(Signal::TERM)?,
-            _ => drop(run(&mut machine.command(&["handover"]))?),
+            _ => drop(machine.run(&["handover"])?),
         }
         let ended = Instant::now();
-        let mut next = None;
-        until("a takeover", TIMEOUT, async || {
-            for machine in &network.machines {
-                if machine.label != hot && machine.role().await.as_deref() == Some("active") {
-                    next = Some(machine.label.clone());
-                    return Ok(Ok(()));
+        let next = within(TIMEOUT, "another instance takes over", async || {
+            for machine in &network.nodes {
+                if machine.label != hot && machine.role().await == "active" {
+                    return Some(machine.label.clone());
                 }
             }
-            Ok(Err("the others still stand by".to_owned()))
+            None
         })
         .await?;
         println!(
             "{end}: another one serves after {}",
             millis(ended.elapsed())
         );
-        let former = std::mem::replace(&mut hot, next.unwrap_or_default());
+        let former = std::mem::replace(&mut hot, next);
         if end == "terminate" {
             // It releases the lease before it exits.
-            network.machine(&former).wait_for_exit().await?;
+            network.node(&former).wait_for_exit().await?;
         }
-        network.machine(&former).spawn()?;
-        network.machine(&former).wait_for_role("standby").await?;
+        network.node(&former).spawn()?;
+        network.node(&former).wait_for_role("standby").await?;
     }
-    let mut roles = Vec::new();
-    for machine in &network.machines {
-        roles.push(machine.role().await.unwrap_or_default());
-        if machine.role().await.as_deref() == Some("standby") {
+    for machine in &network.nodes {
+        if machine.role().await == "standby" {
             check_closed(machine).await?;
         }
     }
-    roles.sort_unstable();
-    assert_eq!(roles, ["active", "standby", "standby"]);
+    assert_eq!(
+        network.roles("PartyB").await,
+        ["active", "standby", "standby"]
+    );
     network.finish().await
 }
 
@@ -138,26 +136,25 @@ async fn standby_opens_no_ports_and_reports_holder() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn standby_reports_database_outage() -> Result<()> {
     let _machine = machine::shared();
-    let node = NodePlan::hot_cold("PartyB", &["", ""]).with_database_proxy();
-    let mut network = Network::new(Engine::Postgres, &[node]).await?;
+    let mut network = Network::new(Engine::Postgres, &[party_b_pair()])?;
+    network.add_database_proxies("PartyB").await?;
     network.start().await?;
-    let cold = network.machine("PartyB/2");
     for (mode, code) in [(ProxyMode::Cut, 503), (ProxyMode::Open, 200)] {
-        let gate = cold.database_proxy.as_ref();
-        gate.context("it has a gate")?.set(mode);
+        network.set_database_proxy("PartyB-2", mode);
+        let cold = network.node("PartyB-2");
         let (exit_code, expected_health, expected_console) = match mode {
             ProxyMode::Open => (0, "OK - PartyB: standby, standing by", "is on standby: "),
             _ => (2, "[errorCode=database]", "[errorCode=database, "),
         };
-        until("its health and console", TIMEOUT, async || {
-            let (status, health) = cold.get("/healthz").await?;
-            let console = fs::read_to_string(cold.console())?;
+        within(TIMEOUT, "the standby reports its state", async || {
+            let (status, health) = cold.get("/healthz").await.unwrap();
+            let console = cold.console();
             let last = console.lines().last().unwrap_or_default();
-            Ok(if status == code && last.contains(expected_console) {
-                Ok(())
-            } else {
-                Err(format!("{health}\n{last}"))
-            })
+            ensure!(
+                status == code && last.contains(expected_console),
+                "{health}\n{last}"
+            );
+            Ok(())
         })
         .await?;
         let health = cold.command(&["health"]).output()?;
@@ -167,7 +164,7 @@ async fn standby_reports_database_outage() -> Result<()> {
             "{output}"
         );
     }
-    cold.wait_for_role("standby").await?;
+    network.node("PartyB-2").wait_for_role("standby").await?;
     network.finish().await
 }
 
@@ -175,16 +172,15 @@ async fn standby_reports_database_outage() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn when_held_selects_wait_exit_or_manual() -> Result<()> {
     let _machine = machine::shared();
-    let plan = [NodePlan::hot_cold(
+    let plan = [NodeSpec::hot_cold(
         "PartyB",
         &["", "whenHeld = EXIT", "whenHeld = MANUAL"],
     )];
-    let mut network = Network::new(Engine::Sqlite, &plan).await?;
-    network.machine("PartyB/1").spawn()?;
-    network.machine("PartyB/1").wait_until_active().await?;
-    let holder = network.machine("PartyB/1").instance.clone();
+    let mut network = Network::new(Engine::Sqlite, &plan)?;
+    network.node("PartyB-1").start().await?;
+    let holder = network.node("PartyB-1").instance_name();
 
-    let leaving = network.machine("PartyB/2");
+    let leaving = network.node("PartyB-2");
     leaving.spawn()?;
     let status = leaving.wait_for_exit().await?;
     ensure!(
@@ -197,58 +193,49 @@ async fn when_held_selects_wait_exit_or_manual() -> Result<()> {
         "{console}"
     );
 
-    let manual = network.machine("PartyB/3");
+    let manual = network.node("PartyB-3");
     manual.spawn()?;
     manual.wait_for_role("standby").await?;
     assert_eq!(manual.readiness().await?.1["waitsForPromotion"], true);
     // The manual standby does not take over even after a clean shutdown. Another instance proves
     // that the lease is free.
-    network.machine("PartyB/1").signal(Signal::TERM)?;
-    network.machine("PartyB/1").wait_for_exit().await?;
-    network.machine("PartyB/2").spawn()?;
-    network.machine("PartyB/2").wait_until_active().await?;
-    network.machine("PartyB/2").kill()?;
-    let mut database = NodeDatabase::open(&network.machine("PartyB").database).await?;
+    network.node("PartyB-1").signal(Signal::TERM)?;
+    network.node("PartyB-1").wait_for_exit().await?;
+    network.node("PartyB-2").start().await?;
+    network.node("PartyB-2").kill()?;
+    let mut database = NodeDatabase::open(&network.node("PartyB").database).await?;
     database.execute("UPDATE leases SET renewed_at = 0").await?;
-    until(
-        "the standby reports an expired lease",
+    within(
         TIMEOUT,
+        "the standby reports an expired lease",
         async || {
-            let (_, report) = network.machine("PartyB/3").readiness().await?;
-            let expired = report["takeoverInMillis"] == 0 && report["failure"].is_string();
-            Ok(if expired {
-                Ok(())
-            } else {
-                Err(report.to_string())
-            })
+            let (_, report) = network.node("PartyB-3").readiness().await.unwrap();
+            report["takeoverInMillis"] == 0 && report["failure"].is_string()
         },
     )
     .await?;
-    assert_eq!(
-        network.machine("PartyB/3").role().await.as_deref(),
-        Some("standby")
-    );
+    assert_eq!(network.node("PartyB-3").role().await, "standby");
     let started = Instant::now();
-    let output = run(&mut network.machine("PartyB/3").command(&["promote"]))?;
+    let output = network.node("PartyB-3").run(&["promote"])?;
     ensure!(output.contains("takes over"), "{output}");
-    network.machine("PartyB/3").wait_until_active().await?;
+    network.node("PartyB-3").wait_until_active().await?;
     println!(
         "promoted with no active instance: active after {}",
         millis(started.elapsed())
     );
 
     // A forced promotion takes the lease from an active instance immediately.
-    let plain = network.machine("PartyB/1");
+    let plain = network.node("PartyB-1");
     plain.spawn()?;
     plain.wait_for_role("standby").await?;
     let started = Instant::now();
-    run(&mut plain.command(&["promote", "--force"]))?;
+    plain.run(&["promote", "--force"])?;
     plain.wait_until_active().await?;
     println!(
         "promoted by force: serves after {}",
         millis(started.elapsed())
     );
-    let fenced = network.machine("PartyB/3");
+    let fenced = network.node("PartyB-3");
     let status = fenced.wait_for_exit().await?;
     ensure!(!status.success(), "it was fenced, and ended with {status}");
     let last = fenced.tail();
@@ -259,10 +246,10 @@ async fn when_held_selects_wait_exit_or_manual() -> Result<()> {
 /// Stops the holder `from` and waits until `to` serves; returns how long that took. Checks, by the
 /// database's clock, that the short lease had expired.
 async fn take_over_from_stopped(network: &mut Network, from: &str, to: &str) -> Result<Duration> {
-    let mut database = NodeDatabase::open(&network.machine(from).database).await?;
+    let mut database = NodeDatabase::open(&network.node(from).database).await?;
     let renewed_at = database.renewed_at().await?;
-    network.machine(from).signal(Signal::STOP)?;
-    let elapsed = network.machine(to).wait_until_active().await?;
+    network.node(from).signal(Signal::STOP)?;
+    let elapsed = network.node(to).wait_until_active().await?;
     println!("{to} took over after {}", millis(elapsed));
     let term = database
         .terms()
@@ -282,10 +269,9 @@ async fn take_over_from_stopped(network: &mut Network, from: &str, to: &str) -> 
 #[tokio::test(flavor = "multi_thread")]
 async fn standby_takes_over_when_lease_expires() -> Result<()> {
     let _machine = machine::exclusive();
-    let plan = [NodePlan::hot_cold("PartyB", &["", ""]).with_short_lease()];
-    let mut network = Network::new(Engine::Sqlite, &plan).await?;
-    network.start().await?;
-    let elapsed = take_over_from_stopped(&mut network, "PartyB/1", "PartyB/2").await?;
+    let plan = [party_b_pair().with_wait_interval(SHORT_WAIT_INTERVAL)];
+    let mut network = Network::launch(Engine::Sqlite, &plan).await?;
+    let elapsed = take_over_from_stopped(&mut network, "PartyB-1", "PartyB-2").await?;
     ensure!(
         elapsed <= SHORT_WAIT_INTERVAL + PROMPT_TAKEOVER,
         "it took {elapsed:?}"
@@ -307,36 +293,36 @@ async fn slow_clock_does_not_affect_lease() -> Result<()> {
 /// takes over neither early nor late. `ahead` is `offset` in seconds.
 async fn check_clock_skew(offset: &'static str, ahead: i64) -> Result<()> {
     let _machine = machine::shared();
-    let plan = [NodePlan::hot_cold("PartyB", &["", ""]).with_short_lease()];
-    let mut network = Network::new(Engine::Postgres, &plan).await?;
-    network.machine("PartyB/2").clock = Some(offset);
+    let plan = [party_b_pair().with_wait_interval(SHORT_WAIT_INTERVAL)];
+    let mut network = Network::new(Engine::Postgres, &plan)?;
+    network.node("PartyB-2").clock = Some(offset);
     network.start().await?;
-    tokio::time::sleep(tier::scale(UPDATE_INTERVAL, SHORT_WAIT_INTERVAL * 2)).await;
-    assert_eq!(
-        network.machine("PartyB/1").role().await.as_deref(),
-        Some("active")
-    );
+    tokio::time::sleep(tier::scale(
+        plan[0].update_interval,
+        SHORT_WAIT_INTERVAL * 2,
+    ))
+    .await;
+    assert_eq!(network.node("PartyB-1").role().await, "active");
 
     // Suspend the instance with the correct clock first, then the one with the skewed clock.
-    for (from, to) in [("PartyB/1", "PartyB/2"), ("PartyB/2", "PartyB/1")] {
+    for (from, to) in [("PartyB-1", "PartyB-2"), ("PartyB-2", "PartyB-1")] {
         let elapsed = take_over_from_stopped(&mut network, from, to).await?;
         ensure!(
             elapsed <= SHORT_WAIT_INTERVAL + TAKEOVER_LIMIT,
             "{to} took over after {elapsed:?}"
         );
-        let address = format!("127.0.0.1:{}", network.machine(to).ports.rpc);
-        let client = client_for([address])?;
-        run(&mut network.machine(to).command(&["health"]))?;
+        let client = network.node(to).client().await?;
+        network.node(to).run(&["health"])?;
         let there = client.current_node_time().await?.as_micros() / 1_000_000;
         let here = std::time::SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
         let shown = there - i64::try_from(here)?;
-        let expected = if to == "PartyB/2" { ahead } else { 0 };
+        let expected = if to == "PartyB-2" { ahead } else { 0 };
         ensure!(
             (shown - expected).abs() < 60,
             "its clock is ahead by {shown} s"
         );
         drop(client);
-        let fenced = network.machine(from);
+        let fenced = network.node(from);
         fenced.signal(Signal::CONT)?;
         fenced.wait_for_exit().await?;
         fenced.spawn()?;
@@ -350,18 +336,13 @@ async fn check_clock_skew(offset: &'static str, ahead: i64) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn client_resumes_flows_and_updates_after_takeover() -> Result<()> {
     let _machine = machine::shared();
-    let plan = [
-        NodePlan::single("Notary"),
-        NodePlan::single("PartyA"),
-        NodePlan::hot_cold("PartyB", &["", ""]),
-    ];
-    let mut network = Network::new(Engine::Sqlite, &plan).await?;
-    network.start().await?;
-    let address = |machine: &Machine| format!("127.0.0.1:{}", machine.ports.rpc);
-    let first = client_for([address(network.machine("PartyB/1"))])?;
+    let plan = with_peers(party_b_pair());
+    let mut network = Network::launch(Engine::Sqlite, &plan).await?;
+    let address = |machine: &LocalNode| format!("127.0.0.1:{}", machine.ports.rpc);
+    let first = network.node("PartyB-1").client().await?;
     let both = network.client("PartyB")?;
     let mut tracker = first.vault_track(TrackFrom::Now).await?;
-    issue(&first, 5, 10_000).await?;
+    issue(&first, 5).await?;
     for _ in 0..3 {
         tracker.next().await?;
     }
@@ -371,31 +352,26 @@ async fn client_resumes_flows_and_updates_after_takeover() -> Result<()> {
 
     // The peer is down, so the flow is still running when the client disconnects and the instance
     // is killed.
-    network.machine("PartyA").kill()?;
-    let recipient = network.machine("PartyA").name.clone();
+    network.node("PartyA").kill()?;
+    let recipient = network.node("PartyA").name.clone();
     let arguments = json!({ "amount": "12.34", "currency": CURRENCY, "recipient": recipient });
     let id = ClientId::new("the one")?;
     let started = first
         .start_flow_with_client_id(id.clone(), Payment::NAME, arguments.clone())
         .await?;
     drop((tracker, first));
-    network.machine("PartyB/1").kill()?;
-    network.machine("PartyA").spawn()?;
-    network.machine("PartyB/2").wait_until_active().await?;
-    network.machine("PartyA").wait_until_active().await?;
+    network.node("PartyB-1").kill()?;
+    network.node("PartyA").spawn()?;
+    network.node("PartyB-2").wait_until_active().await?;
+    network.node("PartyA").wait_until_active().await?;
 
-    let second = client_for([address(network.machine("PartyB/2"))])?;
-    until(
-        "the flow finishes without a waiting client",
+    let second = network.node("PartyB-2").client().await?;
+    within(
         TIMEOUT,
+        "the flow finishes without a waiting client",
         async || {
-            let flows = second.finished_flows_with_client_ids().await?;
-            let ended = flows.iter().any(|flow| flow.client_id == id);
-            Ok(if ended {
-                Ok(())
-            } else {
-                Err(format!("{flows:?}"))
-            })
+            let flows = second.finished_flows_with_client_ids().await.unwrap();
+            flows.iter().any(|flow| flow.client_id == id)
         },
     )
     .await?;
@@ -433,8 +409,8 @@ async fn client_resumes_flows_and_updates_after_takeover() -> Result<()> {
         Event::Connected { address, .. } | Event::Disconnected { address, .. } => address.clone(),
     };
     let (one, two) = (
-        address(network.machine("PartyB/1")),
-        address(network.machine("PartyB/2")),
+        address(network.node("PartyB-1")),
+        address(network.node("PartyB-2")),
     );
     let addresses: Vec<_> = received.iter().map(address_of).collect();
     assert_eq!(addresses, [one, two], "{received:?}");
@@ -449,16 +425,14 @@ async fn client_resumes_flows_and_updates_after_takeover() -> Result<()> {
 #[ignore = "full tier: waits 40 s for a lease with the default intervals to expire"]
 async fn standby_takes_over_with_default_intervals() -> Result<()> {
     let _machine = machine::shared();
-    let mut node = NodePlan::hot_cold("PartyB", &["", ""]);
-    node.intervals = (Duration::from_secs(20), Duration::from_secs(40));
-    let mut network = Network::new(Engine::Sqlite, &[node]).await?;
-    network.start().await?;
-    network.machine("PartyB/1").signal(Signal::STOP)?;
+    let mut node = party_b_pair().with_wait_interval(Duration::from_secs(40));
+    node.update_interval = Duration::from_secs(20);
+    let mut network = Network::launch(Engine::Sqlite, &[node]).await?;
+    network.node("PartyB-1").signal(Signal::STOP)?;
     let stopped = Instant::now();
     let bound = Duration::from_secs(40) + TAKEOVER_LIMIT;
-    until("a takeover", bound, async || {
-        let role = network.machine("PartyB/2").role().await.unwrap_or_default();
-        Ok(if role == "active" { Ok(()) } else { Err(role) })
+    within(bound, "the standby takes over", async || {
+        network.node("PartyB-2").role().await == "active"
     })
     .await?;
     println!(
@@ -473,30 +447,19 @@ async fn standby_takes_over_with_default_intervals() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn peers_skip_unresponsive_address() -> Result<()> {
     let _machine = machine::exclusive();
-    let plan = [
-        NodePlan::single("Notary"),
-        NodePlan::single("PartyA"),
-        NodePlan::hot_cold("PartyB", &["", ""]),
-    ];
+    let plan = with_peers(party_b_pair());
     // Uses PostgreSQL because on SQLite the new holder may kill a suspended process that has the
     // file locked.
-    let mut network = Network::new(Engine::Postgres, &plan).await?;
-    network.start().await?;
-    let payer = Payer {
-        client: network.client("PartyA")?,
-        recipient: network.machine("PartyB").name.clone(),
-        prefix: "payment",
-    };
-    issue(&payer.client, 1, 10_000).await?;
+    let mut network = Network::launch(Engine::Postgres, &plan).await?;
+    let payer = Payer::new(&network, "PartyA", "PartyB", 1).await?;
     payer.pay(1, 100).await?;
-    network.machine("PartyB/1").signal(Signal::STOP)?;
-    run(&mut network.machine("PartyB/2").command(&["promote", "--force"]))?;
-    network.machine("PartyB/2").wait_until_active().await?;
+    network.node("PartyB-1").signal(Signal::STOP)?;
+    network.node("PartyB-2").run(&["promote", "--force"])?;
+    network.node("PartyB-2").wait_until_active().await?;
     // Restart PartyA to force a new connection. An existing connection would first have to time
     // out.
-    network.machine("PartyA").kill()?;
-    network.machine("PartyA").spawn()?;
-    network.machine("PartyA").wait_until_active().await?;
+    network.node("PartyA").kill()?;
+    network.node("PartyA").start().await?;
     let paid = payer.pay(2, 100).await?;
     println!(
         "a payment past a silent machine took {}",
@@ -508,7 +471,7 @@ async fn peers_skip_unresponsive_address() -> Result<()> {
         paid.elapsed
     );
     ensure!(
-        network.machine("PartyB/1").is_running()?,
+        network.node("PartyB-1").is_running()?,
         "the silent machine has ended"
     );
     network.finish().await

@@ -6,12 +6,10 @@
 
 use std::env;
 use std::fs::{self, File};
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -48,7 +46,7 @@ pub(crate) fn run(scenario: &str, orderer: &Orderer, count: u64) -> Value {
         .arg(scripts().join("run.js"))
         .args([scenario, &settings.to_string()])
         .env("NODE_PATH", packages());
-    let stdout = run_with_timeout(SCENARIO_TIMEOUT, &mut command);
+    let stdout = run_with_timeout(SCENARIO_TIMEOUT, command);
     let last = stdout.lines().last().unwrap_or_default();
     serde_json::from_str(last).unwrap_or_else(|error| panic!("{scenario}: {error}: {stdout}"))
 }
@@ -81,7 +79,7 @@ fn packages() -> &'static Path {
             .args(["--prefer-offline", "--fetch-retries=3"])
             .arg("--fetch-timeout=60000")
             .current_dir(&home);
-        run_with_timeout(INSTALL_TIMEOUT, &mut command);
+        run_with_timeout(INSTALL_TIMEOUT, command);
         // Written last, so that an interrupted installation is done again.
         fs::write(installed, lock_file).expect("the mark is written");
         modules
@@ -89,36 +87,20 @@ fn packages() -> &'static Path {
 }
 
 /// Runs a command that must succeed within `timeout`, and returns its standard output.
-fn run_with_timeout(timeout: Duration, command: &mut Command) -> String {
-    let mut child = command
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::inherit())
-        .spawn()
-        .unwrap_or_else(|error| {
-            let program = command.get_program();
-            panic!("{program:?} cannot be started ({error}); scripts/prepare full installs it")
-        });
-    let mut output = child.stdout.take().expect("the output is piped");
-    let reader = thread::spawn(move || {
-        let mut stdout = String::new();
-        output.read_to_string(&mut stdout).map(|_| stdout)
-    });
-    let deadline = Instant::now() + timeout;
-    let status = loop {
-        if let Some(status) = child.try_wait().expect("the process can be asked") {
-            break status;
-        }
-        if Instant::now() > deadline {
-            child.kill().expect("our process can be killed");
-            panic!("not done within {timeout:?}: {command:?}");
-        }
-        thread::sleep(Duration::from_millis(20));
-    };
-    let stdout = reader
-        .join()
-        .expect("the reader does not panic")
-        .expect("the output is UTF-8");
-    assert!(status.success(), "{status}: {command:?}: {stdout}");
+#[tokio::main(flavor = "current_thread")]
+async fn run_with_timeout(timeout: Duration, command: Command) -> String {
+    let mut command = tokio::process::Command::from(command);
+    command.stdin(Stdio::null()).kill_on_drop(true);
+    let output = tokio::time::timeout(timeout, command.output())
+        .await
+        .unwrap_or_else(|_| panic!("not done within {timeout:?}: {command:?}"))
+        .expect("the program starts; `scripts/prepare full` installs it");
+    eprint!("{}", String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8(output.stdout).expect("the output is UTF-8");
+    assert!(
+        output.status.success(),
+        "{}: {command:?}: {stdout}",
+        output.status
+    );
     stdout
 }

@@ -11,11 +11,16 @@ use crate::watchdog::processes::{BaseDirectory, Process, until};
 
 /// Runs a command on a node's directory. Returns the exit code and the output.
 fn run(base: &BaseDirectory, command: &[&str], environment: &[(&str, String)]) -> (i32, String) {
-    let directory = base.path().display().to_string();
-    let arguments = [command, &["-b", directory.as_str()]].concat();
-    let mut process = Process::start(&arguments, environment);
-    let code = process.exit_code();
-    (code, process.output())
+    let mut process = base.spawn(command, environment);
+    (process.exit_code(), process.output())
+}
+
+/// Runs a command that must exit with `code` and print `expected`. Returns the output.
+#[track_caller]
+fn check(base: &BaseDirectory, command: &[&str], code: i32, expected: &str) -> String {
+    let output = base.spawn(command, &[]).expect_exit(code);
+    assert!(output.contains(expected), "no {expected} in {output}");
+    output
 }
 
 #[test]
@@ -28,18 +33,15 @@ fn obfuscated_password_opens_key_store() {
         ("CONFIG_OBFUSCATION_SEED", "a seed".to_owned()),
         ("CONFIG_OBFUSCATION_PASSPHRASE", "a passphrase".to_owned()),
     ];
-    let (code, output) = run(&base, &["node", "obfuscate-config", "-w"], &secrets);
-    assert_eq!(code, 0, "{output}");
+    base.spawn(&["node", "obfuscate-config", "-w"], &secrets)
+        .expect_exit(0);
     let written = fs::read_to_string(base.path().join("node.conf")).unwrap();
     assert!(written.contains("keyStorePassword = \"<{"), "{written}");
     assert!(!written.contains("cordacadevpass"), "{written}");
 
     let generate = ["node", "generate-node-info"];
-    let (code, output) = run(&base, &generate, &[]);
-    assert_eq!(code, 1, "{output}");
-    assert!(output.contains("CONFIG_OBFUSCATION_PASSPHRASE"), "{output}");
-    let (code, output) = run(&base, &generate, &secrets);
-    assert_eq!(code, 0, "{output}");
+    check(&base, &generate, 1, "CONFIG_OBFUSCATION_PASSPHRASE");
+    let output = base.spawn(&generate, &secrets).expect_exit(0);
     // The command prints the path of the nodeInfo file.
     let info = fs::read(output.trim_end()).unwrap();
     let info = String::from_utf8_lossy(&info);
@@ -52,30 +54,23 @@ fn rpc_audit_is_readable_while_node_runs() {
         "rpcUsers = [{ user = ops, password = secret, permissions = [ALL] }]\n\
          enterpriseConfiguration.auditService.eventsToRecord = RPC",
     );
-    let directory = base.path().display().to_string();
-    let mut node = Process::start(&["node", "-b", directory.as_str()], &[]);
-    node.wait_until_started();
+    let _node = base.start_node();
     let address = base.rpc_address();
     let mut shell = Process::start(
         &["shell", "-a", &address, "-u", "ops", "run currentNodeTime"],
         &[("QUORATE_RPC_PASSWORD", "secret".to_owned())],
     );
-    assert_eq!(shell.exit_code(), 0, "{}", shell.output());
+    shell.expect_exit(0);
 
-    let check = |command: &[&str], code: i32, expected: &str| {
-        let (exit_code, output) = run(&base, command, &[]);
-        assert_eq!(exit_code, code, "{command:?}: {output}");
-        assert!(output.contains(expected), "{command:?}: {output}");
-    };
     let audit = ["database", "rpc-audit", "--user", "ops", "--json"];
-    check(&audit, 0, r#""action":"currentNodeTime""#);
+    check(&base, &audit, 0, r#""action":"currentNodeTime""#);
     let before = [&audit[..], &["--until", "2001-01-01T00:00:00Z"]].concat();
-    check(&before, 0, "has no matching audit records");
+    check(&base, &before, 0, "has no matching audit records");
     let query = "SELECT username, action FROM rpc_audit WHERE username = 'ops'";
     let row = r#"{"username":"ops","action":"currentNodeTime"}"#;
-    check(&["database", "query", query], 0, row);
+    check(&base, &["database", "query", query], 0, row);
     let order = ["database", "query", "DELETE FROM rpc_audit"];
-    check(&order, 1, "expected one SELECT statement");
+    check(&base, &order, 1, "expected one SELECT statement");
 }
 
 #[test]
@@ -83,8 +78,7 @@ fn corrupt_database_file_is_not_a_connection_error() {
     let base = BaseDirectory::new("");
     let text = "What somebody has copied here by mistake.\n".repeat(1_000);
     fs::write(base.path().join("persistence.db"), text).unwrap();
-    let (code, output) = run(&base, &["node"], &[]);
-    assert_eq!(code, 1, "{output}");
+    let output = base.spawn(&["node"], &[]).expect_exit(1);
     for expected in ["persistence.db", "from a backup", "[errorCode=database,"] {
         assert!(output.contains(expected), "no {expected} in {output}");
     }
@@ -94,41 +88,31 @@ fn corrupt_database_file_is_not_a_connection_error() {
 #[test]
 fn cash_is_removed_only_explicitly() {
     let base = BaseDirectory::new("");
-    let file = base.path().join("node.conf");
-    let development = fs::read_to_string(&file).unwrap();
     let production = "devMode = false, keyStorePassword = first, trustStorePassword = second";
-    let configure = |extra: &str| fs::write(&file, format!("{development}{extra}")).unwrap();
-    let check = |command: &[&str], code: i32, expected: &str| {
-        let (exit_code, output) = run(&base, command, &[]);
-        assert_eq!(exit_code, code, "{command:?}: {output}");
-        assert!(output.contains(expected), "{command:?}: {output}");
-        output
-    };
     let migrate = ["database", "execute-migration"];
 
     // A new production database has no cash tables. The node then stops at its development keys.
-    configure(production);
-    assert!(!check(&migrate, 0, "Done").contains("app:cash"));
-    check(&["node"], 78, "[errorCode=keys,");
+    base.configure(production);
+    assert!(!check(&base, &migrate, 0, "Done").contains("app:cash"));
+    check(&base, &["node"], 78, "[errorCode=keys,");
     let sql = ["database", "create-migration-sql-for-cordapp", "cash"];
-    check(&sql, 0, "app:cash");
+    check(&base, &sql, 0, "app:cash");
 
-    configure(&format!("{production}, builtInApps = [cash]"));
-    check(&migrate, 0, "app:cash");
-    configure(production);
-    check(&["node"], 78, "set builtInApps = [cash]");
+    base.configure(&format!("{production}, builtInApps = [cash]"));
+    check(&base, &migrate, 0, "app:cash");
+    base.configure(production);
+    check(&base, &["node"], 78, "set builtInApps = [cash]");
 
-    configure("builtInApps = []");
-    let mut node = Process::start(&["node", "-b", base.path().to_str().unwrap()], &[]);
-    node.wait_until_started();
+    base.configure("builtInApps = []");
+    let node = base.start_node();
     assert!(
         !node.output().contains("cash (version"),
         "{}",
         node.output()
     );
     drop(node);
-    configure("");
-    check(&["database", "status"], 0, "The schema is current.");
+    base.configure("");
+    check(&base, &["database", "status"], 0, "The schema is current.");
 }
 
 #[test]
@@ -136,9 +120,7 @@ fn operations_port_conflict_has_error_code() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap();
     let base = BaseDirectory::new(&format!("operations.address = \"{address}\""));
-    let (code, output) = run(&base, &["node"], &[]);
-    assert_eq!(code, 1, "{output}");
-    assert!(output.contains("[errorCode=port,"), "{output}");
+    check(&base, &["node"], 1, "[errorCode=port,");
 }
 
 #[test]
@@ -148,16 +130,14 @@ fn suggested_command_migrates_notary_database() {
          notary.jpa.dataSourceProperties.dataSource.url = \"jdbc:sqlite:shared.db\"\n\
          notary.jpa.database.runMigration = false",
     );
-    let (code, output) = run(&base, &["node"], &[]);
-    assert_eq!(code, 78, "{output}");
+    let output = base.spawn(&["node"], &[]).expect_exit(78);
     let command = format!(
         "`quorate database execute-migration -b {} --mode JPA_NOTARY`",
         base.path().display()
     );
     assert!(output.contains(&command), "no {command} in {output}");
     let migrate = ["database", "execute-migration", "--mode", "JPA_NOTARY"];
-    let (code, output) = run(&base, &migrate, &[]);
-    assert_eq!(code, 0, "{output}");
+    let output = base.spawn(&migrate, &[]).expect_exit(0);
     assert!(!output.contains("No migrations were pending"), "{output}");
 }
 
@@ -178,13 +158,14 @@ fn release_lock_terminates_hung_migration() {
         move || server.psql("solo", sql)
     });
     until("the migration is terminated", || {
-        let (code, output) = run(&base, &["database", "release-lock"], &[]);
-        assert_eq!(code, 0, "{output}");
-        output.contains("Terminated 1 migration(s)").then_some(())
+        let output = base
+            .spawn(&["database", "release-lock"], &[])
+            .expect_exit(0);
+        output.contains("Terminated 1 migration(s)")
     });
     assert!(hanging.join().unwrap().is_err(), "its session was ended");
-    let (code, output) = run(&base, &["database", "execute-migration"], &[]);
-    assert_eq!(code, 0, "{output}");
+    base.spawn(&["database", "execute-migration"], &[])
+        .expect_exit(0);
 }
 
 /// Follows the database guide: one user owns the tables, and the node connects as another.
@@ -224,9 +205,7 @@ fn node_runs_unprivileged_after_admin_migration() {
     };
     until("passwords are enforced", || {
         let (_, output) = as_administrator("status", "wrong");
-        output
-            .contains("password authentication failed")
-            .then_some(())
+        output.contains("password authentication failed")
     });
     let (code, output) = run(&base, &["database", "execute-migration"], &[]);
     assert!(
@@ -235,12 +214,9 @@ fn node_runs_unprivileged_after_admin_migration() {
     );
     let (code, output) = as_administrator("execute-migration", "admin-secret");
     assert_eq!(code, 0, "{output}");
-    let (code, output) = run(&base, &["database", "status"], &[]);
-    assert_eq!(code, 0, "{output}");
+    base.spawn(&["database", "status"], &[]).expect_exit(0);
 
-    let directory = base.path().display().to_string();
-    let mut node = Process::start(&["node", "-b", directory.as_str()], &[]);
-    node.wait_until_started();
+    let _node = base.start_node();
     let (code, line) = base.health();
     assert_eq!(code, 0, "{line}");
 }

@@ -16,7 +16,7 @@ use processes::{BaseDirectory, Process, until};
 use rustix::process::Signal;
 
 /// Watchdog arguments with short intervals.
-const FAST_WATCHDOG_ARGS: [&str; 12] = [
+const FAST_WATCHDOG_ARGS: [&str; 9] = [
     "--interval=0.2",
     "--check-timeout=11",
     "--failures=2",
@@ -26,24 +26,22 @@ const FAST_WATCHDOG_ARGS: [&str; 12] = [
     "--max-backoff=0.2",
     "--max-restarts=4",
     "--window=600",
-    "--",
-    "QUORATE",
-    "node",
 ];
 
 fn watchdog(base: &BaseDirectory, changed: &[&str]) -> Process {
-    let mut arguments: Vec<String> = vec!["watchdog".to_owned()];
+    let mut arguments = vec!["watchdog"];
     for option in FAST_WATCHDOG_ARGS {
-        let name = |option: &str| option.split_once('=').map(|(name, _)| name.to_owned());
-        let same = |other: &&&str| name(option).is_some() && name(other) == name(option);
-        let other = changed.iter().find(same);
-        arguments.push(match option {
-            "QUORATE" => crate::binary().to_owned(),
-            option => (*other.unwrap_or(&option)).to_owned(),
-        });
+        let same_name = |other: &&str| other.split('=').next() == option.split('=').next();
+        arguments.push(changed.iter().copied().find(same_name).unwrap_or(option));
     }
-    arguments.push("-b".to_owned());
-    arguments.push(base.path().display().to_string());
+    arguments.extend(["--", crate::binary(), "node"]);
+    base.spawn(&arguments, &[])
+}
+
+/// Starts a watchdog of a shell script.
+fn watch_script(option: &str, script: &str) -> Process {
+    let mut arguments = vec!["watchdog", "--base-directory=/nowhere", "--backoff=0.01"];
+    arguments.extend([option, "--", "sh", "-c", script]);
     Process::start(&arguments, &[])
 }
 
@@ -64,7 +62,7 @@ fn wait_until_healthy(watchdog: &Process, base: &BaseDirectory, nth: usize) -> i
     until(&format!("child {nth} is healthy"), || {
         let output = watchdog.output();
         assert!(!output.contains("GIVING UP"), "{output}");
-        (output.matches("the node is healthy").count() >= nth).then_some(())
+        output.matches("the node is healthy").count() >= nth
     });
     assert_eq!(base.health().0, 0);
     *child_pids(watchdog).last().expect("a child was started")
@@ -79,13 +77,9 @@ fn killed_node_is_restarted_and_sigterm_is_forwarded() {
     let second = wait_until_healthy(&watchdog, &base, 2);
     assert_ne!(first, second);
     watchdog.signal(Signal::TERM);
-    assert_eq!(watchdog.exit_code(), 0, "{}", watchdog.output());
+    let output = watchdog.expect_exit(0);
     assert!(!processes::is_running(second));
-    assert!(
-        watchdog.output().contains("on signal 9"),
-        "{}",
-        watchdog.output()
-    );
+    assert!(output.contains("on signal 9"), "{output}");
 }
 
 #[test]
@@ -105,7 +99,7 @@ fn hung_node_is_killed_and_restarted() {
         assert!(output.contains(expected), "{expected} is not in {output}");
     }
     watchdog.signal(Signal::INT);
-    assert_eq!(watchdog.exit_code(), 0, "{}", watchdog.output());
+    watchdog.expect_exit(0);
     assert!(!processes::is_running(second));
 }
 
@@ -115,53 +109,25 @@ fn node_stopped_by_operator_is_not_restarted() {
     let mut watchdog = watchdog(&base, &[]);
     let child = wait_until_healthy(&watchdog, &base, 1);
     processes::send_signal(child, Signal::TERM);
-    assert_eq!(watchdog.exit_code(), 0, "{}", watchdog.output());
+    watchdog.expect_exit(0);
     assert_eq!(child_pids(&watchdog), [child]);
 }
 
 #[test]
 fn watchdog_gives_up_after_max_restarts() {
-    let mut watchdog = Process::start(
-        &[
-            "watchdog",
-            "--base-directory=/nowhere",
-            "--backoff=0.01",
-            "--max-restarts=3",
-            "--",
-            "sh",
-            "-c",
-            "exit 5",
-        ],
-        &[],
-    );
-    assert_eq!(watchdog.exit_code(), 69, "{}", watchdog.output());
+    let mut watchdog = watch_script("--max-restarts=3", "exit 5");
+    let output = watchdog.expect_exit(69);
     assert_eq!(child_pids(&watchdog).len(), 4);
-    assert!(
-        watchdog.output().contains("GIVING UP"),
-        "{}",
-        watchdog.output()
-    );
+    assert!(output.contains("GIVING UP"), "{output}");
 }
 
 #[test]
 fn transient_failures_are_retried_indefinitely() {
-    let watchdog = Process::start(
-        &[
-            "watchdog",
-            "--base-directory=/nowhere",
-            "--backoff=0.01",
-            "--max-backoff=0.01",
-            "--",
-            "sh",
-            "-c",
-            "exit 1",
-        ],
-        &[],
-    );
+    let watchdog = watch_script("--max-backoff=0.01", "exit 1");
     until("it was started more than twenty times", || {
         let output = watchdog.output();
         assert!(!output.contains("GIVING UP"), "{output}");
-        (output.matches(" as process ").count() > 20).then_some(())
+        output.matches(" as process ").count() > 20
     });
 }
 
@@ -169,24 +135,14 @@ fn transient_failures_are_retried_indefinitely() {
 fn misconfiguration_stops_restarts() {
     let base = BaseDirectory::new("p2pAdress = nonsense");
     let mut watchdog = watchdog(&base, &[]);
-    assert_eq!(watchdog.exit_code(), 78, "{}", watchdog.output());
+    watchdog.expect_exit(78);
     assert_eq!(child_pids(&watchdog).len(), 3);
     let output = watchdog.output();
     assert!(output.contains("did you mean `p2pAddress`?"), "{output}");
     assert!(output.contains("because it is misconfigured"), "{output}");
 
-    let mut nothing = Process::start(
-        &[
-            "watchdog",
-            "--backoff=0.01",
-            "-b",
-            "/",
-            "--",
-            "/no/such/program",
-        ],
-        &[],
-    );
-    assert_eq!(nothing.exit_code(), 78, "{}", nothing.output());
+    let arguments = ["watchdog", "--backoff=0.01", "-b", "/", "--"];
+    Process::start(&[&arguments[..], &["/no/such/program"]].concat(), &[]).expect_exit(78);
 }
 
 #[test]
@@ -202,7 +158,7 @@ fn non_node_command_is_rejected() {
         let mut arguments = vec!["watchdog", "--"];
         arguments.extend(command);
         let mut watchdog = Process::start(&arguments, &[]);
-        assert_eq!(watchdog.exit_code(), 1);
+        watchdog.expect_exit(1);
         let output = watchdog.output();
         assert!(output.contains(reason), "{reason} is not in {output}");
     }
@@ -222,18 +178,18 @@ fn standby_is_healthy_and_when_held_exit_stops_watchdog() {
 
     let third = hot.second_instance(&exclusion("third", "EXIT"));
     let mut rejected = watchdog(&third, &[]);
-    assert_eq!(rejected.exit_code(), 75, "{}", rejected.output());
+    rejected.expect_exit(75);
     assert_eq!(child_pids(&rejected).len(), 1);
 
     active.signal(Signal::TERM);
-    assert_eq!(active.exit_code(), 0);
+    active.expect_exit(0);
     until("the standby serves", || {
-        cold.health().1.contains("OK - Solo: active").then_some(())
+        cold.health().1.contains("OK - Solo: active")
     });
     // The role has changed, the process has not.
     assert_eq!(child_pids(&standby), [standby_process]);
     standby.signal(Signal::TERM);
-    assert_eq!(standby.exit_code(), 0);
+    standby.expect_exit(0);
 }
 
 fn exclusion(machine: &str, when_held: &str) -> String {

@@ -1,32 +1,23 @@
 //! Helpers for running `quorate` processes and creating node directories.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use quorate_devtools::local_network::bootstrap;
+use quorate_devtools::process;
 use quorate_testkit::directory;
+use quorate_testkit::poll::Outcome;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::test_dir::TestDir;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, test_kill_process, waitpid};
 
-use crate::binary;
 use crate::watchdog::TIMEOUT;
+use crate::{quorate, wait};
 
-/// Waits for a condition.
-pub(crate) fn until<T>(description: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        if let Some(value) = condition() {
-            return value;
-        }
-        assert!(
-            Instant::now() < deadline,
-            "not within {TIMEOUT:?}: {description}"
-        );
-        thread::sleep(Duration::from_millis(50));
-    }
+/// Blocks until a condition holds.
+pub(crate) fn until<O: Outcome>(description: &str, condition: impl FnMut() -> O) -> O::Value {
+    wait(TIMEOUT, description, condition).unwrap()
 }
 
 fn pid(id: i32) -> Pid {
@@ -43,151 +34,125 @@ pub(crate) fn is_running(id: i32) -> bool {
 
 /// A `quorate` process. Dropping it stops the process and its children.
 pub(crate) struct Process {
-    child: Child,
-    output: PathBuf,
-    _directory: TestDir,
+    child: process::Process,
+    directory: TestDir,
 }
 
 impl Process {
-    pub(crate) fn start(arguments: &[impl AsRef<str>], environment: &[(&str, String)]) -> Self {
-        let directory = TestDir::new().expect("a directory for the output");
-        let output = directory.path().join("output.log");
-        let file = File::create(&output).expect("a file for the output");
-        let child = Command::new(binary())
-            .args(arguments.iter().map(AsRef::as_ref))
-            .envs(environment.iter().map(|(name, value)| (*name, value)))
-            .stdin(Stdio::null())
-            .stdout(file.try_clone().expect("the file handle can be cloned"))
-            .stderr(file)
-            .spawn()
-            .expect("the program starts");
-        Self {
-            child,
-            output,
-            _directory: directory,
-        }
-    }
-
-    pub(crate) fn id(&self) -> i32 {
-        i32::try_from(self.child.id()).expect("a process id")
+    /// Starts `quorate`. The first argument is the subcommand.
+    pub(crate) fn start(arguments: &[&str], environment: &[(&str, String)]) -> Self {
+        let directory = TestDir::new().unwrap();
+        let mut child = process::Process::new(directory.path().join("output.log"));
+        let mut command = quorate(arguments[0]);
+        command.args(&arguments[1..]).envs(environment.to_vec());
+        child.spawn(&mut command).unwrap();
+        Self { child, directory }
     }
 
     pub(crate) fn output(&self) -> String {
-        fs::read_to_string(&self.output).unwrap_or_default()
+        fs::read_to_string(self.directory.path().join("output.log")).unwrap_or_default()
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        send_signal(self.id(), signal);
+        self.child.signal(signal).unwrap();
     }
 
     /// Sends SIGSTOP and waits until all threads have stopped.
     pub(crate) fn suspend(&self) {
         self.signal(Signal::STOP);
-        waitpid(Some(pid(self.id())), WaitOptions::UNTRACED)
-            .expect("our process can be waited for");
+        let id = self.child.pid().unwrap().cast_signed();
+        waitpid(Some(pid(id)), WaitOptions::UNTRACED).unwrap();
     }
 
-    /// Waits until this node has started.
-    pub(crate) fn wait_until_started(&mut self) {
-        until("the node has started", || {
-            let status = self
-                .child
-                .try_wait()
-                .expect("our process can be waited for");
-            let output = self.output();
-            assert!(
-                status.is_none() && !output.contains("errorCode="),
-                "{output}"
-            );
-            output.contains("started up and registered").then_some(())
-        });
+    /// Waits for the process to exit with `code`, and returns its output.
+    #[track_caller]
+    pub(crate) fn expect_exit(&mut self, code: i32) -> String {
+        assert_eq!(self.exit_code(), code, "{}", self.output());
+        self.output()
     }
 
     /// Waits for the process to exit and returns its exit code, or -1 if a signal killed it.
     pub(crate) fn exit_code(&mut self) -> i32 {
-        let child = &mut self.child;
-        let status = until("the process ends", || {
-            child.try_wait().expect("our process can be waited for")
-        });
+        let status = until("the process ends", || self.child.try_wait().unwrap());
         status.code().unwrap_or(-1)
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        if matches!(self.child.try_wait(), Ok(Some(_))) {
-            return;
-        }
         // A watchdog forwards the first SIGTERM and kills its child on the second, which a
-        // suspended child needs.
+        // suspended child needs. Dropping `child` then kills a process that is still running.
         for _ in 0..2 {
-            let _ = kill_process(pid(self.id()), Signal::TERM);
-            let deadline = Instant::now() + Duration::from_secs(8);
-            while Instant::now() < deadline {
-                if matches!(self.child.try_wait(), Ok(Some(_))) {
-                    return;
-                }
-                thread::sleep(Duration::from_millis(20));
-            }
+            let _ = self.child.signal(Signal::TERM);
+            let exited = || !matches!(self.child.try_wait(), Ok(None));
+            let _ = wait(Duration::from_secs(8), "the process ends", exited);
         }
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
 /// The base directory of the only node of a network.
 pub(crate) struct BaseDirectory {
     path: PathBuf,
+    rpc_port: u16,
     _root: TestDir,
 }
 
 impl BaseDirectory {
     /// Bootstraps a node and appends `extra_config` to its configuration.
     pub(crate) fn new(extra_config: &str) -> Self {
-        let root = TestDir::new().expect("a directory");
-        let directory = root.path().canonicalize().expect("the directory's path");
-        fs::write(directory.join("Solo_node.conf"), configuration(""))
-            .expect("the configuration is written");
-        let bootstrap = Command::new(binary())
-            .args(["network", "bootstrap", "--dir"])
-            .arg(&directory)
-            .output()
-            .expect("the program runs");
-        assert!(bootstrap.status.success(), "{bootstrap:?}");
-        let path = directory.join("Solo");
-        fs::write(path.join("node.conf"), configuration(extra_config))
-            .expect("the configuration is written");
-        Self { path, _root: root }
+        let mut base = Self::without_keys("");
+        fs::rename(
+            base.path.join("node.conf"),
+            base.path.join("Solo_node.conf"),
+        )
+        .unwrap();
+        bootstrap(quorate, &base.path).unwrap();
+        base.path.push("Solo");
+        base.configure(extra_config);
+        base
     }
 
     /// A directory with only a configuration, for tests that start no node.
     pub(crate) fn without_keys(extra_config: &str) -> Self {
-        let root = TestDir::new().expect("a directory");
-        let path = root.path().canonicalize().expect("the directory's path");
-        fs::write(path.join("node.conf"), configuration(extra_config))
-            .expect("the configuration is written");
-        Self { path, _root: root }
+        let root = TestDir::new().unwrap();
+        let base = Self {
+            path: root.path().canonicalize().unwrap(),
+            rpc_port: free_port(),
+            _root: root,
+        };
+        base.configure(extra_config);
+        base
     }
 
     /// Creates the directory of another instance of this node, with copied keys, its own ports and
     /// the same database.
     pub(crate) fn second_instance(&self, extra_config: &str) -> Self {
-        let root = TestDir::new().expect("a directory");
-        let path = root.path().canonicalize().expect("the directory's path");
-        let parameters = "network-parameters";
-        fs::copy(self.path.join(parameters), path.join(parameters)).expect("the file is copied");
-        for name in ["certificates", "additional-node-infos"] {
-            directory::copy(&self.path.join(name), &path.join(name))
-                .expect("the directory is copied");
-        }
-        let database = self.path.join("persistence.db");
-        let extra_config = format!(
+        let second = Self::without_keys(&format!(
             "{extra_config}\ndataSourceProperties.dataSource.url = \"jdbc:sqlite:{}\"",
-            database.display()
+            self.path.join("persistence.db").display()
+        ));
+        let parameters = "network-parameters";
+        fs::copy(self.path.join(parameters), second.path.join(parameters)).unwrap();
+        for name in ["certificates", "additional-node-infos"] {
+            directory::copy(&self.path.join(name), &second.path.join(name)).unwrap();
+        }
+        second
+    }
+
+    /// Writes a minimal configuration, so that the tests cover the defaults, and `extra_config`.
+    pub(crate) fn configure(&self, extra_config: &str) {
+        let text = format!(
+            "myLegalName = \"O=Solo, L=Osaka, C=JP\"\n\
+             devMode = true\n\
+             p2pAddress = \"127.0.0.1:{}\"\n\
+             messagingServerAddress = ${{p2pAddress}}\n\
+             rpcSettings.address = \"{}\"\n\
+             notary.validating = false\n\
+             {extra_config}\n",
+            free_port(),
+            self.rpc_address()
         );
-        fs::write(path.join("node.conf"), configuration(&extra_config))
-            .expect("the configuration is written");
-        Self { path, _root: root }
+        fs::write(self.path.join("node.conf"), text).unwrap();
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -195,15 +160,28 @@ impl BaseDirectory {
     }
 
     pub(crate) fn rpc_address(&self) -> String {
-        let configuration =
-            fs::read_to_string(self.path.join("node.conf")).expect("the configuration is there");
-        let (_, address) = configuration
-            .split_once("rpcSettings.address = \"")
-            .expect("an RPC address");
-        let (address, _) = address
-            .split_once('"')
-            .expect("the address has a closing quote");
-        address.to_owned()
+        format!("127.0.0.1:{}", self.rpc_port)
+    }
+
+    /// Starts a `quorate` command on this directory.
+    pub(crate) fn spawn(&self, command: &[&str], environment: &[(&str, String)]) -> Process {
+        let arguments = [command, &["-b", self.path.to_str().unwrap()]].concat();
+        Process::start(&arguments, environment)
+    }
+
+    /// Starts the node and waits until it is active.
+    pub(crate) fn start_node(&self) -> Process {
+        let mut node = self.spawn(&["node"], &[]);
+        until("the node has started", || {
+            let status = node.child.try_wait().unwrap();
+            let output = node.output();
+            assert!(
+                status.is_none() && !output.contains("errorCode="),
+                "{output}"
+            );
+            output.contains("started up and registered")
+        });
+        node
     }
 
     pub(crate) fn health(&self) -> (i32, String) {
@@ -213,25 +191,11 @@ impl BaseDirectory {
 
 /// Runs `quorate node health` and returns its exit code and output.
 pub(crate) fn health_in(base: &Path) -> (i32, String) {
-    let output = Command::new(binary())
-        .args(["node", "health", "-b"])
+    let output = quorate("node")
+        .args(["health", "-b"])
         .arg(base)
         .output()
         .expect("the program runs");
     let line = String::from_utf8_lossy(&output.stdout).into_owned();
     (output.status.code().unwrap_or(-1), line)
-}
-
-fn configuration(extra_config: &str) -> String {
-    format!(
-        "myLegalName = \"O=Solo, L=Osaka, C=JP\"\n\
-         devMode = true\n\
-         p2pAddress = \"127.0.0.1:{}\"\n\
-         messagingServerAddress = ${{p2pAddress}}\n\
-         rpcSettings.address = \"127.0.0.1:{}\"\n\
-         notary.validating = false\n\
-         {extra_config}\n",
-        free_port(),
-        free_port()
-    )
 }

@@ -8,8 +8,8 @@ use quorate_testkit::postgres::{self, Postgres};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::watchdog::TIMEOUT;
-use crate::watchdog::processes::{BaseDirectory, Process};
+use crate::watchdog::exclusion;
+use crate::watchdog::processes::{BaseDirectory, until};
 
 /// systemd's watchdog interval. The node sends three heartbeats per interval.
 const WATCHDOG: Duration = Duration::from_millis(900);
@@ -53,15 +53,10 @@ impl FakeSystemd {
 
     /// Waits for a message that contains the line `expected`, and returns its lines.
     fn wait_for(&self, expected: &str) -> Vec<String> {
-        let deadline = Instant::now() + TIMEOUT;
-        while Instant::now() < deadline {
-            if let Some(lines) = self.receive()
-                && lines.iter().any(|line| line == expected)
-            {
-                return lines;
-            }
-        }
-        panic!("{expected} did not come");
+        until(expected, || {
+            self.receive()
+                .filter(|lines| lines.iter().any(|line| line == expected))
+        })
     }
 }
 
@@ -74,10 +69,7 @@ fn status(lines: &[String]) -> &str {
 fn node_notifies_readiness_heartbeats_and_shutdown() {
     let base = BaseDirectory::new("");
     let systemd = FakeSystemd::new();
-    let mut node = Process::start(
-        &["node", "-b", &base.path().display().to_string()],
-        &systemd.environment(),
-    );
+    let mut node = base.spawn(&["node"], &systemd.environment());
     let ready = systemd.wait_for("READY=1");
     assert!(
         status(&ready).starts_with("active in generation 1: P2P 127.0.0.1:"),
@@ -99,36 +91,29 @@ fn node_notifies_readiness_heartbeats_and_shutdown() {
     node.signal(Signal::TERM);
     let stopping = systemd.wait_for("STOPPING=1");
     assert_eq!(status(&stopping), "stopping: received a termination signal");
-    assert_eq!(node.exit_code(), 0);
+    node.expect_exit(0);
 }
 
 #[test]
 fn standby_notifies_readiness() {
-    let exclusion = "enterpriseConfiguration.mutualExclusionConfiguration { on = true, \
-                     updateInterval = 500, waitInterval = 60000, machineName = ";
-    let hot = BaseDirectory::new(&format!("{exclusion}hot }}"));
-    let cold = hot.second_instance(&format!("{exclusion}cold }}"));
+    let hot = BaseDirectory::new(&exclusion("hot", "WAIT"));
+    let cold = hot.second_instance(&exclusion("cold", "WAIT"));
     let (first, second) = (FakeSystemd::new(), FakeSystemd::new());
-    let start = |base: &BaseDirectory, systemd: &FakeSystemd| {
-        let directory = base.path().display().to_string();
-        let arguments = ["node", "-b", directory.as_str()];
-        Process::start(&arguments, &systemd.environment())
-    };
-    let mut active = start(&hot, &first);
+    let mut active = hot.spawn(&["node"], &first.environment());
     first.wait_for("READY=1");
-    let mut standby = start(&cold, &second);
+    let mut standby = cold.spawn(&["node"], &second.environment());
     let ready = second.wait_for("READY=1");
     assert!(status(&ready).starts_with("standby: hot:"), "{ready:?}");
     second.wait_for("WATCHDOG=1");
     active.signal(Signal::TERM);
-    assert_eq!(active.exit_code(), 0);
+    active.expect_exit(0);
     let promoted = second.wait_for("READY=1");
     assert!(
         status(&promoted).starts_with("active in generation 2"),
         "{promoted:?}"
     );
     standby.signal(Signal::TERM);
-    assert_eq!(standby.exit_code(), 0);
+    standby.expect_exit(0);
 }
 
 /// Otherwise systemd's start timeout would repeatedly kill a node that is waiting for its database.
@@ -141,19 +126,17 @@ fn standby_notifies_readiness_despite_database_failure() {
         server.port(),
         postgres::USER
     ));
-    let directory = base.path().display().to_string();
-    let migrate = ["database", "execute-migration", "-b", directory.as_str()];
-    let mut migration = Process::start(&migrate, &[]);
-    assert_eq!(migration.exit_code(), 0, "{}", migration.output());
+    base.spawn(&["database", "execute-migration"], &[])
+        .expect_exit(0);
     let fill = "CREATE FUNCTION no_room() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';
         CREATE TRIGGER no_room BEFORE INSERT ON leases FOR EACH ROW EXECUTE FUNCTION no_room()";
     server.psql("full", fill).unwrap();
 
     let systemd = FakeSystemd::new();
-    let mut node = Process::start(&["node", "-b", directory.as_str()], &systemd.environment());
+    let mut node = base.spawn(&["node"], &systemd.environment());
     let ready = systemd.wait_for("READY=1");
     assert!(status(&ready).starts_with("cannot serve: "), "{ready:?}");
     systemd.wait_for("WATCHDOG=1");
     node.signal(Signal::TERM);
-    assert_eq!(node.exit_code(), 0, "{}", node.output());
+    node.expect_exit(0);
 }

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::thread;
 
 use crate::binary;
-use crate::watchdog::processes::{BaseDirectory, Process, until};
+use crate::watchdog::processes::{BaseDirectory, until};
 
 /// The escape sequence that queries the cursor position, and the terminal's response.
 const CURSOR_QUERY: (&[u8], &[u8]) = (b"\x1b[6n", b"\x1b[1;1R");
@@ -15,15 +15,7 @@ const CURSOR_QUERY: (&[u8], &[u8]) = (b"\x1b[6n", b"\x1b[1;1R");
 fn shell_saves_history_and_exits_with_terminal() {
     let base =
         BaseDirectory::new("rpcUsers = [{ user = ops, password = secret, permissions = [ALL] }]");
-    let mut node = Process::start(
-        &[
-            "node",
-            "--base-directory",
-            &base.path().display().to_string(),
-        ],
-        &[],
-    );
-    node.wait_until_started();
+    let node = base.start_node();
     let address = base.rpc_address();
 
     let history = base.path().join("typed");
@@ -64,7 +56,7 @@ fn shell_saves_history_and_exits_with_terminal() {
 
     until("the line is in the history", || {
         let kept = fs::read_to_string(&history).unwrap_or_default();
-        (kept == "run currentNodeTime\n").then_some(())
+        kept == "run currentNodeTime\n"
     });
     terminal.kill().expect("the terminal is closed");
     terminal.wait().expect("it ends");
@@ -74,7 +66,7 @@ fn shell_saves_history_and_exits_with_terminal() {
     let id = fs::read_to_string(id).expect("the shell's process id");
     let process = format!("/proc/{}", id.trim());
     until("the shell has ended with its terminal", || {
-        (!fs::exists(&process).unwrap_or(true)).then_some(())
+        !fs::exists(&process).unwrap_or(true)
     });
     drop(node);
 }

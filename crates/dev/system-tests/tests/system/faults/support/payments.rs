@@ -7,21 +7,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use quorate_cash::{Issue, Payment, PaymentResult};
 use quorate_flow::Flow;
 use quorate_identity::X500Name;
 use quorate_ledger::TxId;
 use quorate_rpc::api::ClientId;
 use quorate_rpc::{Client, ClientError, RunningFlow};
+use quorate_testkit::poll::within;
 use serde_json::json;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+
+use super::network::Network;
 
 /// How long a payment may take, all faults included.
 const PAYMENT_TIMEOUT: Duration = Duration::from_secs(90);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_CONCURRENT_ISSUES: usize = 8;
+/// What each issued coin is worth, in minor units.
+const COIN_VALUE: i64 = 1_000_000;
 
 pub(crate) const CURRENCY: &str = "GBP";
 
@@ -40,20 +45,23 @@ pub(crate) struct Settled {
 #[derive(Debug, Clone)]
 pub(crate) struct Payer {
     pub(crate) client: Client,
+    pub(crate) organisation: &'static str,
     pub(crate) recipient: X500Name,
+    /// The amount that the payer has issued to itself, in minor units.
+    pub(crate) issued: i64,
     /// The prefix of the client ids.
     pub(crate) prefix: &'static str,
 }
 
-/// Issues `coins` states of `each` minor units, so that many payments can run concurrently.
-pub(crate) async fn issue(client: &Client, coins: usize, each: i64) -> Result<()> {
+/// Issues `coins` states, so that many payments can run concurrently.
+pub(crate) async fn issue(client: &Client, coins: usize) -> Result<()> {
     let mut issues = JoinSet::new();
     for number in 0..coins {
         if issues.len() >= MAX_CONCURRENT_ISSUES {
             issues.join_next().await.transpose()?.transpose()?;
         }
         let client = client.clone();
-        let arguments = json!({ "amount": decimal(each), "currency": CURRENCY });
+        let arguments = json!({ "amount": decimal(COIN_VALUE), "currency": CURRENCY });
         issues.spawn(async move {
             let id = ClientId::new(format!("issue {number}"))?;
             let started = client.start_flow_with_client_id(id, Issue::NAME, arguments);
@@ -72,14 +80,39 @@ fn decimal(quantity: i64) -> String {
 }
 
 impl Payer {
-    fn client_id(&self, number: u64) -> String {
-        format!("{} {number}", self.prefix)
+    /// Connects to the node `from`, issues `coins` there, and returns a payer that pays `to`.
+    pub(crate) async fn new(
+        network: &Network,
+        from: &'static str,
+        to: &str,
+        coins: usize,
+    ) -> Result<Self> {
+        Self::with_client(network.client(from)?, network, from, to, coins).await
+    }
+
+    /// Like [`Self::new`], with a client of the caller's choice.
+    pub(crate) async fn with_client(
+        client: Client,
+        network: &Network,
+        from: &'static str,
+        to: &str,
+        coins: usize,
+    ) -> Result<Self> {
+        issue(&client, coins).await?;
+        let recipient = network.instances(to).next().expect("the recipient exists");
+        Ok(Self {
+            client,
+            organisation: from,
+            recipient: recipient.name.clone(),
+            issued: coins as i64 * COIN_VALUE,
+            prefix: from,
+        })
     }
 
     /// Makes a payment whose client id is derived from `number`.
     pub(crate) async fn pay(&self, number: u64, quantity: i64) -> Result<Settled> {
         let started_at = Instant::now();
-        let client_id = self.client_id(number);
+        let client_id = format!("{} {number}", self.prefix);
         let payment = async {
             let flow = self.start(&client_id, quantity, started_at).await?;
             loop {
@@ -99,12 +132,11 @@ impl Payer {
                 return Err(error.context(context));
             }
         };
-        if paid.amount.quantity != quantity {
-            bail!(
-                "payment '{client_id}' was of {}, not {quantity}",
-                paid.amount
-            );
-        }
+        ensure!(
+            paid.amount.quantity == quantity,
+            "payment '{client_id}' was of {}, not {quantity}",
+            paid.amount
+        );
         Ok(Settled {
             client_id,
             tx: paid.tx,
@@ -135,14 +167,13 @@ impl Payer {
             let id = ClientId::new(payment.client_id.clone())?;
             let flow = self.client.reattach_flow_with_client_id(id).await?;
             let paid: PaymentResult = serde_json::from_value(flow.result(PAYMENT_TIMEOUT).await?)?;
-            if paid.tx != payment.tx {
-                bail!(
-                    "'{}' returned transaction {} first and {} later",
-                    payment.client_id,
-                    payment.tx,
-                    paid.tx
-                );
-            }
+            ensure!(
+                paid.tx == payment.tx,
+                "'{}' returned transaction {} first and {} later",
+                payment.client_id,
+                payment.tx,
+                paid.tx
+            );
         }
         Ok(())
     }
@@ -161,7 +192,7 @@ async fn wait_before_retry(error: ClientError, started_at: Instant) -> Result<()
 #[derive(Debug)]
 pub(crate) struct Load {
     stop: Arc<AtomicBool>,
-    pub(crate) settled: Arc<AtomicU64>,
+    settled: Arc<AtomicU64>,
     task: JoinHandle<Result<Vec<Settled>>>,
 }
 
@@ -230,16 +261,13 @@ impl Load {
     /// Waits until `more` further payments have settled.
     pub(crate) async fn wait_for_payments(&self, more: u64) -> Result<()> {
         let from = self.count();
-        let waited = super::until("payments", super::TIMEOUT, async || {
-            ensure!(!self.is_finished(), "the load has ended early");
+        let waited = within(super::TIMEOUT, "payments settle", async || {
+            assert!(!self.is_finished(), "the load has ended early");
             let made = self.count() - from;
-            Ok(if made >= more {
-                Ok(())
-            } else {
-                Err(format!("{made} of {more} payments were settled"))
-            })
+            ensure!(made >= more, "{made} of {more} payments were settled");
+            Ok(())
         });
-        waited.await.map(drop)
+        Ok(waited.await?)
     }
 
     /// Returns whether all payments have settled or one has failed.

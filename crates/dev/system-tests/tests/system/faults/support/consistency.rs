@@ -9,20 +9,24 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use quorate_cash::Cash;
+use quorate_devtools::local_network::{DatabaseLocation, Engine};
 use quorate_identity::SecureHash;
 use quorate_ledger::{ContractState, SignedTransaction, StateRef, TxId};
+use quorate_testkit::poll::within;
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Connection, Executor, Row};
 
-use super::network::{DatabaseLocation, Engine, Network};
-use super::payments::Settled;
-use super::until;
+use super::network::Network;
+use super::payments::{Payer, Settled};
 
 /// How long the nodes may take to become idle after the last payment.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// SQLite allows one writer at a time, and a slow disk can hold the lock for long.
 const SET_BUSY_TIMEOUT: &str = "PRAGMA busy_timeout = 30000";
+
+/// Each payer with the payments that it has made.
+type Payments<'a> = [(&'a Payer, &'a [Settled])];
 
 /// A direct connection to one node's database.
 pub(crate) struct NodeDatabase {
@@ -65,14 +69,18 @@ fn reference(row: &AnyRow) -> Result<StateRef> {
 impl NodeDatabase {
     pub(crate) async fn open(database: &DatabaseLocation) -> Result<Self> {
         sqlx::any::install_default_drivers();
-        let mut connection = AnyConnection::connect(&database.url()).await?;
-        let engine = match database {
-            DatabaseLocation::Sqlite(_) => {
-                connection.execute(SET_BUSY_TIMEOUT).await?;
-                Engine::Sqlite
+        let (engine, url) = match database {
+            DatabaseLocation::Sqlite(path) => {
+                (Engine::Sqlite, format!("sqlite://{}", path.display()))
             }
-            DatabaseLocation::Postgres { .. } => Engine::Postgres,
+            DatabaseLocation::Postgres { server, database } => {
+                (Engine::Postgres, server.url(database))
+            }
         };
+        let mut connection = AnyConnection::connect(&url).await?;
+        if engine == Engine::Sqlite {
+            connection.execute(SET_BUSY_TIMEOUT).await?;
+        }
         Ok(Self { connection, engine })
     }
 
@@ -271,46 +279,41 @@ impl NodeDatabase {
 }
 
 /// Waits until no node has anything left to do.
-pub(crate) async fn wait_until_idle(network: &Network) -> Result<Duration> {
-    until("all nodes are idle", IDLE_TIMEOUT, async || {
-        for machine in network
-            .machines
-            .iter()
-            .filter(|machine| machine.label.ends_with("/1"))
-        {
-            let mut database = NodeDatabase::open(&machine.database).await?;
-            let pending_work = database.pending_work().await?;
+pub(crate) async fn wait_until_idle(network: &Network) -> Result<()> {
+    let idle = within(IDLE_TIMEOUT, "all nodes are idle", async || {
+        for node in network.nodes.iter().filter(|node| node.is_first) {
+            let mut database = NodeDatabase::open(&node.database).await.unwrap();
+            let pending_work = database.pending_work().await.unwrap();
             if !pending_work.is_empty() {
-                let flows = database.unfinished_flows().await?;
-                return Ok(Err(format!(
-                    "{} has {pending_work} {flows:?}",
-                    machine.organisation
-                )));
+                let flows = database.unfinished_flows().await.unwrap();
+                bail!("{} has {pending_work} {flows:?}", node.organisation);
             }
         }
-        Ok(Ok(()))
-    })
-    .await
+        Ok(())
+    });
+    Ok(idle.await?)
+}
+
+/// The final check of a running network: every payment still returns the same result, all nodes
+/// become idle, and their ledgers pass [`reconcile`].
+pub(crate) async fn audit(network: &Network, payments: &Payments<'_>) -> Result<()> {
+    for (payer, settled) in payments {
+        payer.verify_results(settled).await?;
+    }
+    wait_until_idle(network).await?;
+    reconcile(network, payments).await
 }
 
 /// Checks the ledgers of an idle network. Every payment must be recorded once by both parties,
 /// every state must be consumed at most once, the parties must agree with the notary, and the cash
 /// must add up to the amount issued.
-pub(crate) async fn reconcile(
-    network: &Network,
-    issued: &[(&'static str, i64)],
-    payments: &[(&'static str, &'static str, &[Settled])],
-) -> Result<()> {
+pub(crate) async fn reconcile(network: &Network, payments: &Payments<'_>) -> Result<()> {
     let mut ledgers = Vec::new();
     let mut notarised = BTreeMap::new();
-    if let Some(log) = &network.notary_log {
+    if let Some(log) = &network.notary_database {
         notarised = NodeDatabase::open(log).await?.notarised().await?;
     }
-    for machine in network
-        .machines
-        .iter()
-        .filter(|machine| machine.label.ends_with("/1"))
-    {
+    for machine in network.nodes.iter().filter(|machine| machine.is_first) {
         let mut database = NodeDatabase::open(&machine.database).await?;
         database
             .check_single_writer()
@@ -372,10 +375,10 @@ pub(crate) async fn reconcile(
             );
         }
     }
-    check_cash(&ledgers, &all, &spent, issued, payments)?;
+    check_cash(&ledgers, &all, &spent, payments)?;
 
     let mut seen = BTreeSet::new();
-    for (payer, recipient, settled) in payments {
+    for (payer, settled) in payments {
         for payment in *settled {
             ensure!(
                 seen.insert(payment.tx),
@@ -383,8 +386,8 @@ pub(crate) async fn reconcile(
                 payment.tx,
                 payment.client_id
             );
-            for party in [payer, recipient] {
-                let ledger = ledgers.iter().find(|ledger| ledger.organisation == *party);
+            for party in [payer.organisation, payer.recipient.organisation()] {
+                let ledger = ledgers.iter().find(|ledger| ledger.organisation == party);
                 let known =
                     ledger.is_some_and(|ledger| ledger.transactions.contains_key(&payment.tx));
                 ensure!(
@@ -414,8 +417,7 @@ fn check_cash(
     ledgers: &[Ledger],
     all: &BTreeMap<TxId, &SignedTransaction>,
     spent: &BTreeMap<StateRef, TxId>,
-    issued: &[(&'static str, i64)],
-    payments: &[(&'static str, &'static str, &[Settled])],
+    payments: &Payments<'_>,
 ) -> Result<()> {
     let mut owned: BTreeMap<String, i64> = BTreeMap::new();
     for transaction in all.values() {
@@ -445,19 +447,16 @@ fn check_cash(
     }
     for ledger in ledgers {
         let name = ledger.organisation;
-        let paid = |by: &str, to: &str| -> i64 {
-            payments
-                .iter()
-                .filter(|(payer, recipient, _)| {
-                    (by.is_empty() || *payer == by) && (to.is_empty() || *recipient == to)
-                })
-                .flat_map(|(_, _, settled)| settled.iter())
-                .map(|payment| payment.quantity)
-                .sum()
-        };
-        let own = issued.iter().filter(|(issuer, _)| *issuer == name);
-        let start: i64 = own.map(|(_, quantity)| quantity).sum();
-        let expected = start + paid("", name) - paid(name, "");
+        let mut expected = 0;
+        for (payer, settled) in payments {
+            let paid: i64 = settled.iter().map(|payment| payment.quantity).sum();
+            if payer.organisation == name {
+                expected += payer.issued - paid;
+            }
+            if payer.recipient.organisation() == name {
+                expected += paid;
+            }
+        }
         let owns = owned.get(name).copied().unwrap_or_default();
         ensure!(
             owns == expected,

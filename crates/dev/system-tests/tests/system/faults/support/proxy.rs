@@ -23,7 +23,6 @@ pub(crate) enum ProxyMode {
 /// A proxy from one local port to another. It stops listening when dropped.
 #[derive(Debug)]
 pub(crate) struct FaultProxy {
-    pub(crate) port: u16,
     mode: watch::Sender<ProxyMode>,
     task: JoinHandle<()>,
 }
@@ -37,7 +36,6 @@ impl Drop for FaultProxy {
 impl FaultProxy {
     pub(crate) async fn start(port: u16, target: u16) -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
-        let port = listener.local_addr()?.port();
         let target = SocketAddr::from((Ipv4Addr::LOCALHOST, target));
         let (mode, state) = watch::channel(ProxyMode::Open);
         let task = tokio::spawn(async move {
@@ -54,7 +52,7 @@ impl FaultProxy {
                 });
             }
         });
-        Ok(Self { port, mode, task })
+        Ok(Self { mode, task })
     }
 
     pub(crate) fn set(&self, mode: ProxyMode) {

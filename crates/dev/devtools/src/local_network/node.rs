@@ -1,0 +1,273 @@
+//! Starts, signals and observes the process of one node instance.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitStatus};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use quorate_identity::X500Name;
+use quorate_rpc::Client;
+use quorate_testkit::poll;
+use rustix::process::Signal;
+use serde_json::Value;
+
+use super::{DatabaseLocation, Ports, Program, client_options, read_logs, run, write_file};
+use crate::http;
+use crate::process::Process;
+
+/// Timeout for an instance to change its role or to exit.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The file in the base directory to which the process's output is appended.
+const CONSOLE_FILE: &str = "console.log";
+/// Number of lines from the end of the log that are included in an error.
+const TAIL_LINES: usize = 15;
+
+/// One instance of a node. Its process may or may not be running.
+#[derive(Debug)]
+pub struct LocalNode {
+    // First, so that the process is killed before its database server stops.
+    pub(super) process: NodeProcess,
+    /// The organisation in the node's legal name.
+    pub organisation: &'static str,
+    /// The organisation, followed by a number if the node has several instances: `PartyB-2`.
+    pub label: String,
+    /// Whether this is the first instance of its node.
+    pub is_first: bool,
+    /// The node's legal name.
+    pub name: X500Name,
+    /// The instance's own ports, which peers may reach through a proxy.
+    pub ports: Ports,
+    /// The base directory.
+    pub directory: PathBuf,
+    /// The original text of `node.conf`.
+    pub configuration: String,
+    /// The database that all instances of the node share.
+    pub database: DatabaseLocation,
+    /// The offset of the instance's clock in libfaketime syntax, such as `+1h` or `-1h`.
+    pub clock: Option<&'static str>,
+}
+
+#[derive(Debug)]
+pub(super) struct NodeProcess {
+    program: Program,
+    child: Process,
+    /// The status of an exit that [`LocalNode::wait_for_exit`] has not returned yet.
+    exit_status: Option<ExitStatus>,
+    suspended: bool,
+}
+
+impl NodeProcess {
+    pub(super) fn new(program: Program, directory: &Path) -> Self {
+        Self {
+            program,
+            child: Process::new(directory.join(CONSOLE_FILE)),
+            exit_status: None,
+            suspended: false,
+        }
+    }
+}
+
+impl LocalNode {
+    /// Returns the name under which the instance holds the lease.
+    pub fn instance_name(&self) -> String {
+        format!("{}:{}", self.label, self.directory.display())
+    }
+
+    /// Writes the configuration with which the next process starts.
+    pub fn configure(&self, text: &str) -> Result<()> {
+        write_file(&self.directory.join("node.conf"), text)
+    }
+
+    /// Returns the command `quorate node` for this instance, followed by `arguments`.
+    pub fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = (self.process.program)("node");
+        command.arg("--base-directory").arg(&self.directory);
+        command.args(arguments);
+        if let Some(offset) = self.clock {
+            quorate_testkit::clock::shift(&mut command, offset);
+        }
+        command
+    }
+
+    /// Runs [`Self::command`], which must succeed, and returns its output.
+    pub fn run(&self, arguments: &[&str]) -> Result<String> {
+        run(&mut self.command(arguments))
+    }
+
+    /// Runs `quorate database` for this instance, which must succeed, and returns its output.
+    pub fn run_database(&self, arguments: &[&str]) -> Result<String> {
+        let mut command = (self.process.program)("database");
+        run(command.args(arguments).arg("-b").arg(&self.directory))
+    }
+
+    /// Starts the process unless it is already running.
+    pub fn spawn(&mut self) -> Result<()> {
+        if self.is_running()? {
+            return Ok(());
+        }
+        (self.process.exit_status, self.process.suspended) = (None, false);
+        let mut command = self.command(&[]);
+        let spawned = self.process.child.spawn(&mut command);
+        spawned.with_context(|| format!("cannot start node {}", self.label))
+    }
+
+    /// Starts the process and returns how long it took to become active.
+    pub async fn start(&mut self) -> Result<Duration> {
+        self.spawn()?;
+        self.wait_until_active().await
+    }
+
+    /// Starts the process and waits until it is a standby and knows the lease holder.
+    pub async fn start_standby(&mut self) -> Result<Duration> {
+        self.spawn()?;
+        self.wait_for_readiness("a standby", |status, report| {
+            status == 503 && report["status"] == "standby" && report["holder"].is_string()
+        })
+        .await
+    }
+
+    /// Returns the process id, or 0 if the process has been stopped.
+    pub(crate) fn pid(&self) -> u32 {
+        self.process.child.pid().unwrap_or_default()
+    }
+
+    /// Returns whether the process was started and has not exited.
+    pub fn is_running(&mut self) -> Result<bool> {
+        let process = &mut self.process;
+        if process.child.pid().is_some() {
+            process.exit_status = process.child.try_wait()?;
+        }
+        Ok(process.child.pid().is_some())
+    }
+
+    /// Kills the process with SIGKILL and waits for it to exit.
+    pub fn kill(&mut self) -> Result<()> {
+        self.process.child.kill()
+    }
+
+    /// Sends a signal, if the process is running.
+    pub fn signal(&mut self, signal: Signal) -> Result<()> {
+        if signal == Signal::STOP || signal == Signal::CONT {
+            self.process.suspended = signal == Signal::STOP;
+        }
+        self.process.child.signal(signal)
+    }
+
+    /// Waits until the process exits, and returns its exit status.
+    pub async fn wait_for_exit(&mut self) -> Result<ExitStatus> {
+        self.reap().await?;
+        let status = self.process.exit_status.take();
+        status.with_context(|| format!("node {} was not started", self.label))
+    }
+
+    /// Waits until the process exits, if it is running.
+    pub(super) async fn reap(&mut self) -> Result<()> {
+        if self.is_running()? {
+            self.process.exit_status = self.process.child.wait_or_kill(TIMEOUT).await?;
+            ensure!(
+                self.process.exit_status.is_some(),
+                "node {} did not exit within {TIMEOUT:?}:\n{}",
+                self.label,
+                self.tail()
+            );
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_clean_exit(&self) -> Result<()> {
+        let status = self.process.exit_status.unwrap_or_default();
+        ensure!(
+            status.success(),
+            "node {} exited with {status} during shutdown:\n{}",
+            self.label,
+            self.tail()
+        );
+        Ok(())
+    }
+
+    /// Waits until the instance reports that it is ready. Returns the time waited.
+    pub async fn wait_until_active(&mut self) -> Result<Duration> {
+        self.wait_for_readiness("active", |status, report| {
+            status == 200 && report["status"] == "active"
+        })
+        .await
+    }
+
+    /// Waits until the instance reports `role`. Returns the time waited.
+    pub async fn wait_for_role(&mut self, role: &str) -> Result<Duration> {
+        self.wait_for_readiness(role, |_, report| report["status"] == role)
+            .await
+    }
+
+    /// Polls `/readyz` until its status and report satisfy `condition`. Fails if the process exits.
+    async fn wait_for_readiness(
+        &mut self,
+        state: &str,
+        condition: impl Fn(u16, &Value) -> bool,
+    ) -> Result<Duration> {
+        let started_at = Instant::now();
+        let description = format!("node {} is {state}", self.label);
+        let waited = poll::within(TIMEOUT, &description, async || {
+            if self.is_running()? {
+                let (status, report) = self.readiness().await?;
+                ensure!(condition(status, &report), "{report}");
+            }
+            anyhow::Ok(())
+        })
+        .await;
+        waited.with_context(|| self.tail())?;
+        ensure!(
+            self.process.child.pid().is_some(),
+            "node {} exited with {}:\n{}",
+            self.label,
+            self.process.exit_status.unwrap_or_default(),
+            self.tail()
+        );
+        Ok(started_at.elapsed())
+    }
+
+    /// Returns the role that `/readyz` reports, or an empty string if there is no response.
+    pub async fn role(&self) -> String {
+        let (_, report) = self.readiness().await.unwrap_or_default();
+        report["status"].as_str().unwrap_or_default().to_owned()
+    }
+
+    /// Returns the HTTP status and the report of `/readyz`.
+    pub async fn readiness(&self) -> Result<(u16, Value)> {
+        // A suspended process would accept the connection and never respond.
+        ensure!(!self.process.suspended, "{} is suspended", self.label);
+        let (status, body) = self.get("/readyz").await?;
+        Ok((status, serde_json::from_str(&body)?))
+    }
+
+    /// Fetches a page from the operations endpoint and returns the HTTP status and body.
+    pub async fn get(&self, page: &str) -> Result<(u16, String)> {
+        http::get(self.ports.operations, page).await
+    }
+
+    /// Connects an RPC client to this instance.
+    pub async fn client(&self) -> Result<Client> {
+        Client::connect(client_options(&[self.ports.rpc]))
+            .await
+            .with_context(|| format!("cannot connect to the RPC port of {}", self.label))
+    }
+
+    /// Returns the output of all processes that this instance has run.
+    pub fn console(&self) -> String {
+        fs::read_to_string(self.directory.join(CONSOLE_FILE)).unwrap_or_default()
+    }
+
+    /// Returns the contents of all of the instance's log files.
+    pub fn log(&self) -> String {
+        read_logs(&self.directory)
+    }
+
+    /// Returns the last lines of the console output and of the log.
+    pub fn tail(&self) -> String {
+        let (console, log) = (self.process.child.output_tail(), self.log());
+        let lines: Vec<&str> = log.lines().collect();
+        let log = lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n");
+        format!("--- console\n{console}\n--- log\n{log}")
+    }
+}
