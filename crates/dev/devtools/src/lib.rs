@@ -1,8 +1,8 @@
 //! The `quorate demo` and `quorate bench` subcommands. Start with [`demo::run`] and [`bench::run`].
 //!
 //! Both start nodes or orderers as child processes of the running binary, which must therefore
-//! provide the `node` and `orderer` subcommands. `local_network` and `local_orderers` launch those
-//! processes, for the system tests too. No server depends on this crate.
+//! provide the `node`, `network` and `orderer` subcommands. `local_network` and `local_orderers`
+//! launch those processes, for the system tests too. No server depends on this crate.
 
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 

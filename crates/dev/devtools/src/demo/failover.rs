@@ -31,7 +31,7 @@ use tokio::time::timeout;
 use super::monitors::{InstanceMonitor, VaultMonitor};
 use super::timeline::Timeline;
 use super::{
-    FLOW_TIMEOUT, HumanDuration, NOTARY, PARTY_A, PARTY_B, SETTLE_TIMEOUT, print_verdict, run_flow,
+    FLOW_TIMEOUT, HumanDuration, PARTY_A, PARTY_B, SETTLE_TIMEOUT, print_verdict, run_flow,
     shut_down,
 };
 use crate::holdings;

@@ -1,7 +1,6 @@
 //! Test parties with an in-memory queue and inbox, connected by real sockets and TLS.
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};

@@ -601,7 +601,7 @@ async fn parameter_mismatch_is_logged_only_for_known_signers() {
 #[tokio::test]
 async fn concurrent_flow_reads_are_limited() {
     const FLOWS: usize = 4 * MAX_CONCURRENT_READS;
-    let (node, driver) = TestNode::with_idle_driver().await;
+    let (_node, driver) = TestNode::with_idle_driver().await;
     let [active, peak, done] = [(); 3].map(|()| Arc::new(AtomicUsize::new(0)));
     for _ in 0..FLOWS {
         let (active, peak, done) = (Arc::clone(&active), Arc::clone(&peak), Arc::clone(&done));
@@ -621,7 +621,7 @@ async fn concurrent_flow_reads_are_limited() {
         };
         driver.spawn_read("test", read, |_, _| DriverCommand::InboxReplayed);
     }
-    until("all flows are done", async || {
+    until("all reads are done", async || {
         (done.load(Ordering::Relaxed) == FLOWS).then_some(())
     })
     .await;
