@@ -64,20 +64,47 @@ pub async fn within<O: Outcome>(
 ) -> Result<O::Value, TimedOut> {
     let started = Instant::now();
     loop {
-        let state = match condition().await.into_value() {
+        match condition().await.into_value() {
             Ok(value) => return Ok(value),
-            Err(state) => state,
-        };
-        let waited = started.elapsed();
-        if waited >= timeout {
-            let state = state.map(|state| format!(": {state}")).unwrap_or_default();
-            return Err(TimedOut {
-                timeout,
-                description: format!("{description}{state}"),
-            });
+            Err(state) => sleep(next_interval(started, timeout, description, state)?).await,
         }
-        sleep((waited / 3).clamp(MIN_INTERVAL, MAX_INTERVAL)).await;
     }
+}
+
+/// Like [`within`], for a test that has no async runtime.
+///
+/// # Errors
+/// Fails if the condition does not hold after `timeout`. The error includes the last state.
+pub fn within_blocking<O: Outcome>(
+    timeout: Duration,
+    description: &str,
+    mut condition: impl FnMut() -> O,
+) -> Result<O::Value, TimedOut> {
+    let started = Instant::now();
+    loop {
+        match condition().into_value() {
+            Ok(value) => return Ok(value),
+            Err(state) => std::thread::sleep(next_interval(started, timeout, description, state)?),
+        }
+    }
+}
+
+/// Returns the delay before the next check, unless the wait has timed out.
+fn next_interval(
+    started: Instant,
+    timeout: Duration,
+    description: &str,
+    state: Option<String>,
+) -> Result<Duration, TimedOut> {
+    let waited = started.elapsed();
+    if waited >= timeout {
+        let state = state.map(|state| format!(": {state}")).unwrap_or_default();
+        return Err(TimedOut {
+            timeout,
+            description: format!("{description}{state}"),
+        });
+    }
+    Ok((waited / 3).clamp(MIN_INTERVAL, MAX_INTERVAL))
 }
 
 /// Polls `condition` until it holds, like [`within`].

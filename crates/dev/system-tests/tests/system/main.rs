@@ -20,10 +20,7 @@ mod watchdog;
 use std::path::Path;
 use std::process::Command;
 use std::sync::LazyLock;
-use std::time::Duration;
 use std::{fs, io};
-
-use quorate_testkit::poll::{self, Outcome, TimedOut};
 
 /// Returns the path of the program under test.
 ///
@@ -54,15 +51,4 @@ fn quorate(subcommand: &str) -> Command {
         }
     }
     command
-}
-
-/// Runs [`poll::within`] in a test that has no async runtime.
-fn wait<O: Outcome>(
-    timeout: Duration,
-    description: &str,
-    mut condition: impl FnMut() -> O,
-) -> Result<O::Value, TimedOut> {
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let waiting = poll::within(timeout, description, async || condition());
-    runtime.enable_time().build().unwrap().block_on(waiting)
 }

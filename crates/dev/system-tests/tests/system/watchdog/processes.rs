@@ -7,17 +7,17 @@ use std::time::Duration;
 use quorate_devtools::local_network::bootstrap;
 use quorate_devtools::process;
 use quorate_testkit::directory;
-use quorate_testkit::poll::Outcome;
+use quorate_testkit::poll::{Outcome, within_blocking};
 use quorate_testkit::ports::free_port;
 use quorate_testkit::test_dir::TestDir;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, test_kill_process, waitpid};
 
+use crate::quorate;
 use crate::watchdog::TIMEOUT;
-use crate::{quorate, wait};
 
 /// Blocks until a condition holds.
 pub(crate) fn until<O: Outcome>(description: &str, condition: impl FnMut() -> O) -> O::Value {
-    wait(TIMEOUT, description, condition).unwrap()
+    within_blocking(TIMEOUT, description, condition).unwrap()
 }
 
 fn pid(id: i32) -> Pid {
@@ -85,7 +85,7 @@ impl Drop for Process {
         for _ in 0..2 {
             let _ = self.child.signal(Signal::TERM);
             let exited = || !matches!(self.child.try_wait(), Ok(None));
-            let _ = wait(Duration::from_secs(8), "the process ends", exited);
+            let _ = within_blocking(Duration::from_secs(8), "the process ends", exited);
         }
     }
 }
