@@ -752,7 +752,8 @@ async fn exit_codes_distinguish_error_kinds() {
 
     let client = fake::client_with_short_timeout(&instance).await;
     instance.kill();
-    fake::wait_until(|| client.connected_to().is_none()).await;
+    let disconnected = async || client.connected_to().is_none();
+    quorate_testkit::poll::until("the client disconnects", disconnected).await;
     let mut shell = ShellSession::new(client, OutputFormat::Json, fake::TIMEOUT);
     let unreachable = run_command(&mut shell, "run nodeInfo").await.unwrap_err();
     assert_eq!(unreachable.exit_code(), 3, "{unreachable}");
