@@ -15,6 +15,7 @@ use quorate_identity::{Clock as TlsClock, UnixTime};
 use quorate_orderer_admin::grpc::dial;
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
 use quorate_testkit::paused::pace_clock;
+use quorate_testkit::poll::{until, within};
 use quorate_testkit::ports::free_port;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -302,16 +303,17 @@ pub(crate) fn raft_payload(text: &str) -> Bytes {
 
 /// Sends a consensus message repeatedly until the transport reports it as queued.
 async fn send_until_queued(node: &Node, to: u64, payload: &Bytes) {
-    let sending = async {
-        while node
-            .transport
-            .send("fixture", to, std::slice::from_ref(payload), &Bytes::new())
-            != SendOutcome::Queued
-        {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(TIMEOUT, sending).await.unwrap();
+    send_until(node, to, payload, SendOutcome::Queued).await;
+}
+
+/// Sends a consensus message repeatedly until the transport reports `expected`.
+async fn send_until(node: &Node, to: u64, payload: &Bytes, expected: SendOutcome) {
+    let (payloads, none) = (std::slice::from_ref(payload), Bytes::new());
+    let send = || node.transport.send("fixture", to, payloads, &none);
+    until(&format!("a send is {expected:?}"), async || {
+        send() == expected
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -421,12 +423,11 @@ async fn each_transaction_gets_its_response_after_negotiation() {
     }
     assert!(left.transport.validates_forwarded("fixture", 2));
     right.stop().await;
-    let ended = async {
-        while left.transport.validates_forwarded("fixture", 2) {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(TIMEOUT, ended).await.unwrap();
+    within(TIMEOUT, "the stream ends", async || {
+        !left.transport.validates_forwarded("fixture", 2)
+    })
+    .await
+    .unwrap();
     assert!(submit(None, &good).await.is_err());
     left.stop().await;
 }
@@ -479,27 +480,22 @@ async fn channels_share_a_connection_that_closes_when_unused() {
         left.transport.remove(&format!("channel{index}"));
     }
     left.transport.configure("fixture", &[]);
-    let gone = async {
-        while !right
+    within(TIMEOUT, "the streams are closed", async || {
+        right
             .metrics
             .render()
             .contains("cluster_comm_ingress_stream_count 0")
-        {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(TIMEOUT, gone).await.unwrap();
+    })
+    .await
+    .unwrap();
     // The connection closes once no channel uses it.
-    let closed = async {
-        while !left
-            .metrics
+    within(TIMEOUT, "the connection is closed", async || {
+        left.metrics
             .render()
             .contains("cluster_comm_egress_tls_connection_count 0")
-        {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(TIMEOUT, closed).await.unwrap();
+    })
+    .await
+    .unwrap();
     assert_eq!(
         left.transport
             .send("channel7", 2, &[raft_payload("x")], &Bytes::new()),
@@ -522,12 +518,7 @@ async fn shared_heartbeat_stream_survives_rejections() {
         let request = consensus_request(channel, &heartbeat, &none);
         remote.route.heartbeats.try_send_if_supported(&[request])
     };
-    let negotiated = async {
-        while !shared("fixture") {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(TIMEOUT, negotiated).await.unwrap();
+    until("heartbeats are negotiated", async || shared("fixture")).await;
     let expected =
         |channel: &str| Received::Consensus(channel.to_owned(), 1, heartbeat.clone(), none.clone());
     assert_eq!(right.next().await, expected("fixture"));
@@ -583,12 +574,11 @@ async fn idle_channels_spawn_no_tasks() {
         left.transport
             .send(&channel, 3, &[raft_payload("x")], &Bytes::new());
     }
-    let settled = async {
-        while left.tasks.running().len() > before.len() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(TIMEOUT, settled).await.unwrap();
+    within(TIMEOUT, "the tasks end", async || {
+        left.tasks.running().len() <= before.len()
+    })
+    .await
+    .unwrap();
 }
 
 #[tokio::test]
@@ -609,16 +599,7 @@ async fn consenter_sending_garbage_is_disconnected() {
     let mut left = NodeSetup::new(0).start().await;
     let members = members([left.address, address, unreachable_address()]);
     left.transport.configure("fixture", &members);
-    let lost = async {
-        while left
-            .transport
-            .send("fixture", 2, &[raft_payload("x")], &Bytes::new())
-            != SendOutcome::Lost
-        {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(TIMEOUT, lost).await.unwrap();
+    send_until(&left, 2, &raft_payload("x"), SendOutcome::Lost).await;
     // A client that does the same.
     let tcp = TcpStream::connect(left.address).await.unwrap();
     let (config, _) = client_tls(Some(orderer(1))).handshake_config(&[]);
@@ -678,16 +659,13 @@ async fn removed_consenter_gets_queued_messages_then_is_rejected() {
     assert!(
         matches!(right.next().await, Received::Consensus(_, 1, payload, _) if payload == "the last")
     );
-    let rejected = async {
-        while right
-            .transport
-            .send("fixture", 1, &[raft_payload("x")], &Bytes::new())
-            != SendOutcome::RejectedAsNonMember
-        {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(TIMEOUT, rejected).await.unwrap();
+    send_until(
+        &right,
+        1,
+        &raft_payload("x"),
+        SendOutcome::RejectedAsNonMember,
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -775,31 +753,18 @@ async fn transport_reconnects_to_restarted_orderer() {
     let address = right.address.to_string();
     right.stop().await;
     // The transport reports the loss to Raft.
-    let noticed = async {
-        while left
-            .transport
-            .send("fixture", 2, &[raft_payload("lost")], &Bytes::new())
-            != SendOutcome::Lost
-        {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(TIMEOUT, noticed).await.unwrap();
+    send_until(&left, 2, &raft_payload("lost"), SendOutcome::Lost).await;
     let mut setup = NodeSetup::new(1);
     setup.address = address;
     let mut right = setup.start().await;
     right.transport.configure("fixture", &members);
-    let reconnected = async {
-        loop {
-            left.transport
-                .send("fixture", 2, &[raft_payload("after")], &Bytes::new());
-            match right.received.try_recv() {
-                Ok(Received::Consensus(_, 1, payload, _)) if payload == "after" => break,
-                _ => tokio::time::sleep(Duration::from_millis(10)).await,
-            }
-        }
-    };
-    timeout(TIMEOUT, reconnected).await.unwrap();
+    until("the transport reconnects", async || {
+        left.transport
+            .send("fixture", 2, &[raft_payload("after")], &Bytes::new());
+        let received = right.received.try_recv();
+        matches!(received, Ok(Received::Consensus(_, 1, payload, _)) if payload == "after")
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -1053,33 +1018,24 @@ async fn new_root_ca_is_trusted_without_restart() {
     known.replace([org1.as_slice()]).unwrap();
     let (left, mut right) = pair(left, right).await;
     let envelope = RawEnvelope::decode(Bytes::new()).unwrap();
-    let rejected = async {
-        // In TLS 1.3 the rejection may arrive after the first message was sent.
-        while left
-            .transport
+    // In TLS 1.3 the rejection may arrive after the first message was sent.
+    until("the client is rejected", async || {
+        left.transport
             .submit("fixture", 2, &transaction(Some(0), envelope.encoded()))
             .await
-            .is_ok()
-        {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(TIMEOUT, rejected).await.unwrap();
+            .is_err()
+    })
+    .await;
     let orderers = read_fixture(
         "crypto/ordererOrganizations/orderer.test/msp/tlscacerts/tlsca.orderer.test-cert.pem",
     );
     known.replace([org1.as_slice(), &orderers]).unwrap();
-    let connected = async {
-        loop {
-            left.transport
-                .send("fixture", 2, &[raft_payload("new")], &Bytes::new());
-            match right.received.try_recv() {
-                Ok(_) => break,
-                Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
-            }
-        }
-    };
-    timeout(TIMEOUT, connected).await.unwrap();
+    until("the transport connects", async || {
+        left.transport
+            .send("fixture", 2, &[raft_payload("new")], &Bytes::new());
+        right.received.try_recv().is_ok()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -1195,14 +1151,12 @@ async fn server_only_rotation_is_pending_until_the_new_key_is_presented() {
     };
     let mut right = new.start().await;
     right.transport.configure("fixture", &original);
-    let reconnected = async {
-        while right.received.try_recv().is_err() {
-            left.transport
-                .send("fixture", 3, &[raft_payload("to it")], &Bytes::new());
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(TIMEOUT, reconnected).await.unwrap();
+    until("the transport reconnects", async || {
+        left.transport
+            .send("fixture", 3, &[raft_payload("to it")], &Bytes::new());
+        right.received.try_recv().is_ok()
+    })
+    .await;
     assert!(left.transport.rotated("fixture").is_empty());
 }
 

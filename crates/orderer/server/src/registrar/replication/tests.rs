@@ -22,6 +22,7 @@ use quorate_orderer_admin::grpc::DeliverResponse;
 use quorate_runtime::Metrics;
 use quorate_testkit::log_capture::LogCapture;
 use quorate_testkit::paused::pace_clock;
+use quorate_testkit::poll::within;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 use tonic::service::Routes;
@@ -323,12 +324,10 @@ async fn completed_probe_leaks_no_tasks() {
     for _ in 0..3 {
         puller.heights().await.unwrap();
     }
-    let finished = async {
-        while !tasks.running().is_empty() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    let finished = timeout(TIMEOUT, finished).await;
+    let finished = within(TIMEOUT, "the tasks end", async || {
+        tasks.running().is_empty()
+    })
+    .await;
     assert!(finished.is_ok(), "{:?}", tasks.running());
 }
 
@@ -422,16 +421,14 @@ async fn whole_chain_is_pulled_over_one_stream() {
     assert_complete_chain(&pull_all(puller).await);
     assert_eq!(behaviour.streams.load(Ordering::Relaxed), 1);
     // Dropping the puller closes its connections.
-    let ended = async {
-        while tasks
+    within(TIMEOUT, "the stream ends", async || {
+        !tasks
             .running()
             .iter()
             .any(|task| task.contains("replication"))
-        {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(TIMEOUT, ended).await.unwrap();
+    })
+    .await
+    .unwrap();
 }
 
 #[tokio::test(start_paused = true)]

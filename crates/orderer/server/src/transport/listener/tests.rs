@@ -6,6 +6,7 @@ use quorate_identity::mutual_tls::ClientTls;
 use quorate_orderer_admin::grpc::{ConnectError, Destination, Link, dial};
 use quorate_runtime::Metrics;
 use quorate_testkit::log_capture::LogCapture;
+use quorate_testkit::poll::within;
 use quorate_testkit::ports::free_port;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -48,12 +49,8 @@ async fn connect(
 }
 
 async fn wait_until(condition: impl Fn() -> bool) {
-    let waiting = async {
-        while !condition() {
-            sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(TIMEOUT, waiting).await.unwrap();
+    let result = within(TIMEOUT, "the listener reacts", async || condition()).await;
+    result.unwrap();
 }
 
 /// Waits until the server closes the connection.
