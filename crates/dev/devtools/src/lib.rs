@@ -11,6 +11,6 @@ pub mod demo;
 mod holdings;
 pub mod http;
 pub mod local_network;
-mod local_orderers;
+pub mod local_orderers;
 mod network_dir;
 pub mod process;

@@ -39,7 +39,7 @@ use super::machine_info::MachineInfo;
 use super::metrics::MetricsSnapshot;
 use super::processes::{MemoryUsage, OTHERS, ProcessMonitor};
 use super::report::{format_memory, millis, percentile};
-use crate::local_orderers::{CHANNEL, ClusterSpec, LocalOrderers, signed_message};
+use crate::local_orderers::{CHANNEL, ChannelSpec, ClusterSpec, LocalOrderers, signed_message};
 
 /// Number of distinct pre-signed messages. The senders cycle through them.
 const POOL_SIZE: usize = 20_000;
@@ -185,8 +185,7 @@ async fn prepare(
         keep: false,
         count: arguments.orderers.into(),
         spares,
-        max_message_count: arguments.block,
-        batch_timeout: Duration::from_millis(arguments.batch_timeout),
+        channel: ChannelSpec::with_batching(arguments.block, arguments.batch_timeout),
         committed,
     };
     let cluster = LocalOrderers::prepare(&plan)?;
@@ -219,7 +218,7 @@ fn print_report(report: &(impl Serialize + fmt::Display), json: bool) -> Result<
 /// Returns the processes of the running orderers.
 fn running_processes(cluster: &LocalOrderers) -> ProcessMonitor {
     let named = cluster.orderers.iter();
-    let named = named.filter_map(|orderer| Some((orderer.label.clone(), orderer.process.pid()?)));
+    let named = named.filter_map(|orderer| Some((orderer.label.clone(), orderer.pid()?)));
     ProcessMonitor::from_pids(named.collect())
 }
 

@@ -5,9 +5,10 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use quorate_testkit::poll::within;
 
 use crate::local_orderers::failover::{ChainSummary, FailoverLoad};
-use crate::local_orderers::{CHANNEL, ClusterSpec, LocalOrderers};
+use crate::local_orderers::{CHANNEL, ChannelSpec, ClusterSpec, LocalOrderers};
 
 /// The demo's load. The leader is killed after 40 % of the messages.
 const LOAD: FailoverLoad = FailoverLoad {
@@ -19,8 +20,6 @@ const LOAD: FailoverLoad = FailoverLoad {
 };
 /// Timeout for all orderers to reach the same height.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Poll interval while waiting for the orderers to reach the same height.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) async fn run(directory: Option<PathBuf>, keep: bool) -> Result<ExitCode> {
     let plan = ClusterSpec {
@@ -28,8 +27,7 @@ pub(super) async fn run(directory: Option<PathBuf>, keep: bool) -> Result<ExitCo
         keep,
         count: 3,
         spares: 0,
-        max_message_count: 500,
-        batch_timeout: Duration::from_millis(200),
+        channel: ChannelSpec::with_batching(500, 200),
         committed: true,
     };
     let started_at = Instant::now();
@@ -68,7 +66,7 @@ pub(super) async fn run(directory: Option<PathBuf>, keep: bool) -> Result<ExitCo
     ));
     cluster.orderers[killed].spawn()?;
     cluster.orderers[killed].wait_until_serving().await?;
-    cluster.orderers[killed].wait_for_leader().await?;
+    cluster.wait_for_leader(killed).await?;
     let height = wait_for_equal_heights(&cluster).await?;
     print_event(format!(
         "{} has restarted; all three have {height} blocks",
@@ -101,20 +99,21 @@ pub(super) async fn run(directory: Option<PathBuf>, keep: bool) -> Result<ExitCo
 
 /// Waits until all orderers have the same number of blocks, and returns that number.
 async fn wait_for_equal_heights(cluster: &LocalOrderers) -> Result<u64> {
-    let started_at = Instant::now();
-    loop {
+    let common_height = async || {
         let mut heights = Vec::new();
         for orderer in &cluster.orderers {
-            heights.push(orderer.height().await?);
-        }
-        if heights.iter().all(|height| *height == heights[0]) {
-            return Ok(heights[0]);
+            heights.push(orderer.height(CHANNEL).await?);
         }
         ensure!(
-            started_at.elapsed() < CATCH_UP_TIMEOUT,
-            "the orderers still have different heights {heights:?} after {} s",
-            CATCH_UP_TIMEOUT.as_secs()
+            heights.iter().all(|height| *height == heights[0]),
+            "they have {heights:?}"
         );
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+        anyhow::Ok(heights[0])
+    };
+    Ok(within(
+        CATCH_UP_TIMEOUT,
+        "the orderers have equal heights",
+        common_height,
+    )
+    .await?)
 }

@@ -139,7 +139,7 @@ impl FailoverLoad {
                 if done == self.kill_after
                     && let Some(on_kill) = on_kill.take()
                 {
-                    cluster.orderers[leader].process.kill()?;
+                    cluster.orderers[leader].kill()?;
                     on_kill(cluster, leader, done);
                 }
             }

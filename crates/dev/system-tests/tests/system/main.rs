@@ -12,8 +12,10 @@
 
 mod channel_tool;
 mod cluster;
+mod command;
 mod faults;
 mod orderer;
+mod orderer_harness;
 mod sdk;
 mod watchdog;
 

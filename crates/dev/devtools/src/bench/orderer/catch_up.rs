@@ -22,7 +22,7 @@ use super::{
     Arguments, BroadcastSender, POOL_SIZE, Settings, build_pool, prepare, print_report,
     running_processes,
 };
-use crate::local_orderers::LocalOrderers;
+use crate::local_orderers::{CHANNEL, LocalOrderers};
 
 /// Timeout for a new orderer to catch up, and for restarted orderers to resume ordering.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
@@ -71,7 +71,7 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
     let pool = build_pool(&cluster, POOL_SIZE.min(count as usize), arguments)?;
     cluster.start().await?;
     order_messages(&cluster, arguments, &pool, count as usize).await?;
-    let blocks = cluster.orderers[0].height().await?;
+    let blocks = cluster.orderers[0].height(CHANNEL).await?;
 
     let consenters = usize::from(arguments.orderers);
     let spare = consenters;
@@ -79,8 +79,11 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
     cluster.orderers[spare].wait_until_serving().await?;
     let monitored = running_processes(&cluster);
     let (before, started_at) = (monitored.cpu()?, Instant::now());
-    cluster.admin(spare)?.join(cluster.genesis()).await?;
-    while cluster.orderers[spare].height().await? < blocks {
+    cluster.orderers[spare]
+        .admin_client()?
+        .join(cluster.genesis())
+        .await?;
+    while cluster.orderers[spare].height(CHANNEL).await? < blocks {
         ensure!(
             started_at.elapsed() < CATCH_UP_TIMEOUT,
             "the new orderer did not catch up within {} s",
@@ -98,7 +101,7 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
     for (scenario, kill) in [("a graceful shutdown", false), ("kill -9", true)] {
         for orderer in &mut cluster.orderers[..consenters] {
             if kill {
-                orderer.process.kill()?;
+                orderer.kill()?;
             } else {
                 orderer.stop().await?;
             }

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::{Arguments, Settings, prepare, print_report, running_processes};
 use crate::bench::processes::{MemoryUsage, OTHERS};
 use crate::bench::report::{format_memory, millis, percentile};
-use crate::local_orderers::{LocalOrderer, LocalOrderers};
+use crate::local_orderers::{LocalOrderer, LocalOrderers, genesis_block};
 
 /// Timeout for all channels to elect a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(120);
@@ -62,7 +62,7 @@ struct RestartTiming {
 pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
     let (mut cluster, settings) = prepare(arguments, 0, arguments.committed).await?;
     let names = (0..count).map(|number| format!("channel-{number:04}"));
-    let blocks = names.map(|name| cluster.build_genesis(&name));
+    let blocks = names.map(|name| genesis_block(cluster.path(), &name));
     let blocks = blocks.collect::<Result<Vec<_>>>()?;
     for orderer in &mut cluster.orderers {
         orderer.spawn()?;
@@ -115,7 +115,7 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
         let orderers = &mut cluster.orderers[range];
         for orderer in orderers.iter_mut() {
             if kill {
-                orderer.process.kill()?;
+                orderer.kill()?;
             } else {
                 orderer.stop().await?;
             }
@@ -161,7 +161,7 @@ async fn join_all_channels(
     index: usize,
     blocks: &[Vec<u8>],
 ) -> Result<Vec<Duration>> {
-    let admin = cluster.admin(index)?;
+    let admin = cluster.orderers[index].admin_client()?;
     let mut times = Vec::with_capacity(blocks.len());
     for block in blocks {
         let started_at = Instant::now();

@@ -10,6 +10,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use super::{Arguments, Settings, prepare, print_report};
+use crate::local_orderers::CHANNEL;
 use crate::local_orderers::failover::{ChainSummary, FailoverLoad};
 
 /// Timeout for an acknowledged message to appear in the chain.
@@ -58,7 +59,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
     // The most recently acknowledged messages may not be in a block yet.
     let deadline = Instant::now() + COMMIT_TIMEOUT;
     let lost = loop {
-        let height = cluster.orderers[new_leader].height().await?;
+        let height = cluster.orderers[new_leader].height(CHANNEL).await?;
         let chain = ChainSummary::read(&cluster, new_leader, height).await?;
         match outcome.lost(&chain) {
             0 => break 0,

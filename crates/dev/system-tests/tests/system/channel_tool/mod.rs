@@ -8,23 +8,16 @@ mod sign;
 mod update;
 mod version;
 
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::Path;
 
-/// Returns the path of a recorded Fabric fixture.
-fn fixture(path: &str) -> PathBuf {
-    Path::new(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../../fixtures/fabric"
-    ))
-    .join(path)
-}
+use crate::command::quorate_command;
+use crate::orderer_harness::fixture;
 
 fn text(path: &Path) -> String {
     path.display().to_string()
 }
 
-/// The exit code and output of a command.
+/// The exit code and output of a command. Standard output may be a binary block.
 #[derive(Debug)]
 struct CommandOutput {
     code: i32,
@@ -52,24 +45,9 @@ impl CommandOutput {
     }
 }
 
-fn command(dir: &Path, arguments: &[&str], environment: &[(&str, &str)]) -> Command {
-    let mut command = Command::new(crate::binary());
-    command.args(arguments).current_dir(dir);
-    for name in [
-        "FABRIC_CFG_PATH",
-        "CORE_PEER_MSPCONFIGPATH",
-        "CORE_PEER_LOCALMSPID",
-    ] {
-        command.env_remove(name);
-    }
-    command
-        .envs(environment.iter().copied())
-        .stdin(Stdio::null());
-    command
-}
-
 fn quorate(dir: &Path, arguments: &[&str], environment: &[(&str, &str)]) -> CommandOutput {
-    let output = command(dir, arguments, environment).output().unwrap();
+    let mut command = quorate_command(dir, arguments);
+    let output = command.envs(environment.iter().copied()).output().unwrap();
     CommandOutput {
         code: output.status.code().unwrap(),
         out: output.stdout,

@@ -13,7 +13,7 @@ use quorate_fabric::proto::orderer::BroadcastResponse;
 use quorate_orderer::transport::grpc::{Broadcast, Caller, Requests, Responses};
 
 use crate::channel_tool::fetch::{Orderer, node};
-use crate::channel_tool::{command, fixture, quorate, text};
+use crate::channel_tool::{fixture, quorate, quorate_command, text};
 
 const UPDATE: &str = "config-updates/02-batch-timeout-by-org1-client";
 
@@ -111,7 +111,7 @@ async fn update_completes_when_stdout_is_closed() {
     // Close the pipe, as `grep -q` does after a match.
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
-    let outcome = command(orderer.dir(), &arguments, &[])
+    let outcome = quorate_command(orderer.dir(), &arguments)
         .stdout(writer)
         .stderr(Stdio::null())
         .status()

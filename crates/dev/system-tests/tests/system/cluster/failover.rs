@@ -5,13 +5,14 @@
 
 use std::time::Duration;
 
+use quorate_devtools::local_orderers::ChannelSpec;
+use quorate_testkit::poll::{TIMEOUT, until};
 use quorate_testkit::tier;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::support::checker::check_ledgers;
-use crate::cluster::support::client::{Load, Submissions, SubmitOutcome, transaction};
-use crate::cluster::support::network::{CHANNEL, ChannelSettings, Network, Orderer};
-use crate::cluster::support::{TIMEOUT, until};
+use crate::cluster::support::{Load, Network, SETTINGS, check_ledgers, failover_limit};
+use crate::orderer_harness::client::Submissions;
+use crate::orderer_harness::{CHANNEL, Orderer};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failover_after_kill_is_fast() {
@@ -36,25 +37,22 @@ async fn stopping_leader_transfers_leadership() {
 /// Terminates the leader repeatedly under load, and checks the failover time and that nothing is
 /// lost. Each time, a surviving orderer must log `why`.
 async fn check_failovers(end: impl AsyncFn(&mut Orderer), why: &str) {
-    let rules = ChannelSettings {
+    let settings = ChannelSpec {
         tick: 500,
         election_tick: tier::scale(40, 10),
-        ..ChannelSettings::default()
+        ..SETTINGS
     };
     let all = [0, 1, 2];
-    let mut network = Network::start(3, 3, &rules).await;
-    network.leader(&all).await;
+    let mut network = Network::start(3, 3, &settings).await;
     let load = Load::start(&network, &all, 4, 1);
     let mut probes = Submissions::new();
     let mut times = Vec::new();
     for number in 0..tier::scale(2, 3) {
         let leader = network.leader(&all).await;
         // A leader transfers leadership only to a follower that it counts as active.
-        let active = format!("consensus_etcdraft_active_nodes{{channel=\"{CHANNEL}\"}}");
-        until("the leader counts three active nodes", async || {
-            (network.orderers[leader].metric(&active).await == Some(3)).then_some(())
-        })
-        .await;
+        network.orderers[leader]
+            .wait_for_active_nodes(CHANNEL, 3)
+            .await;
         load.wait_for_progress(100).await;
         let survivor = (leader + 1) % 3;
         let count_reasons = |survivor: &Orderer| survivor.log().matches(why).count();
@@ -62,16 +60,14 @@ async fn check_failovers(end: impl AsyncFn(&mut Orderer), why: &str) {
         let start = Instant::now();
         end(&mut network.orderers[leader]).await;
         let client = network.orderers[survivor].client();
-        // Probe until the new leader acknowledges an envelope.
+        // Probe until the new leader acknowledges an envelope. The interval is constant, because
+        // the time is measured.
         loop {
             let name = format!("probe {} of end {number}", probes.len());
-            let response = client.submit(transaction(&name, &network.admin)).await;
-            let served = response.is_ok();
-            probes.push(match response {
-                Ok(()) => (name, SubmitOutcome::Acknowledged),
-                Err(_) => (name, SubmitOutcome::Unknown),
-            });
-            if served {
+            if client
+                .submit_recorded(name, &network.admin, &mut probes)
+                .await
+            {
                 break;
             }
             assert!(
@@ -82,7 +78,7 @@ async fn check_failovers(end: impl AsyncFn(&mut Orderer), why: &str) {
         }
         times.push(start.elapsed());
         until(why, async || {
-            (count_reasons(&network.orderers[survivor]) > before).then_some(())
+            count_reasons(&network.orderers[survivor]) > before
         })
         .await;
         network.run(leader).await;
@@ -93,11 +89,11 @@ async fn check_failovers(end: impl AsyncFn(&mut Orderer), why: &str) {
     println!("served after {times:?}");
     check_ledgers(&network, &all, &submissions).await;
     assert!(
-        times.iter().all(|time| *time <= rules.failover_limit()),
+        times.iter().all(|time| *time <= failover_limit(&settings)),
         "{times:?}"
     );
     // The host may be loaded, but at least one failover must beat the election timeout.
-    let election_timeout = Duration::from_millis(rules.tick * rules.election_tick);
+    let election_timeout = Duration::from_millis(settings.tick * settings.election_tick);
     assert!(
         times.iter().any(|time| *time < election_timeout),
         "{times:?}"

@@ -1,37 +1,27 @@
 //! Log messages about lost consenters that scripts and Fabric's test suites depend on.
 
-use crate::cluster::support::network::{ChannelSettings, Network};
-use crate::cluster::support::until;
+use quorate_devtools::local_orderers::ChannelSpec;
+
+use crate::cluster::support::{Network, SETTINGS, STABLE_LEADER};
 
 /// Starts `count` orderers with debug logging for etcdraft.
-async fn start_with_debug_log(count: usize, rules: &ChannelSettings) -> Network {
-    let mut network = Network::create(count, count, rules, |_| ()).await;
+async fn start_with_debug_log(count: usize, settings: &ChannelSpec) -> Network {
+    let mut network = Network::create(count, count, settings, |_| ()).await;
     for number in 0..count {
-        network.orderers[number].log_level("info:orderer.consensus.etcdraft=debug");
-        network.run(number).await;
-        network.orderers[number].join(&network.genesis).await;
+        network.orderers[number].set_variable(
+            "FABRIC_LOGGING_SPEC",
+            "info:orderer.consensus.etcdraft=debug",
+        );
+        network.run_and_join(number).await;
     }
     network
-}
-
-/// Waits until an orderer has logged the given strings in order.
-async fn wait_for_log(network: &Network, number: usize, words: &[&str]) {
-    until(&format!("orderer{number} logs {words:?}"), async || {
-        let log = network.orderers[number].log();
-        let mut rest = log.as_str();
-        for words in words {
-            rest = rest.split_once(words)?.1;
-        }
-        Some(())
-    })
-    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_leader_logs_active_nodes() {
     let all = [0, 1, 2];
     // The new leader must stay until it has logged the active nodes.
-    let mut network = start_with_debug_log(3, &ChannelSettings::stable_leader()).await;
+    let mut network = start_with_debug_log(3, &STABLE_LEADER).await;
     let lost = network.leader(&all).await;
     let left: Vec<usize> = all.into_iter().filter(|number| *number != lost).collect();
     network.orderers[lost].kill();
@@ -44,12 +34,14 @@ async fn new_leader_logs_active_nodes() {
         other + 1
     );
     let succeeded = format!("Raft leader changed: 0 -> {} ", leader + 1);
-    wait_for_log(&network, leader, &[&succeeded, &active]).await;
+    network.orderers[leader]
+        .wait_for_logs(&[&succeeded, &active])
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_without_quorum_logs_cluster_size() {
-    let mut network = start_with_debug_log(2, &ChannelSettings::default()).await;
+    let mut network = start_with_debug_log(2, &SETTINGS).await;
     let leader = network.leader(&[0, 1]).await;
     network.orderers[1 - leader].kill();
     let down = format!(
@@ -57,5 +49,5 @@ async fn leader_without_quorum_logs_cluster_size() {
         leader + 1
     );
     let words = [down.as_str(), "No leader is present, cluster size is 2"];
-    wait_for_log(&network, leader, &words).await;
+    network.orderers[leader].wait_for_logs(&words).await;
 }

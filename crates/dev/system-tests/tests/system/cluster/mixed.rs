@@ -9,14 +9,13 @@ use std::process::Command;
 use std::sync::OnceLock;
 use std::{env, fs};
 
-use prost::Message as _;
 use quorate_blockstore::Ledgers;
+use quorate_devtools::local_orderers::ChannelSpec;
+use quorate_testkit::poll::until;
 
-use crate::cluster::members::{as_consenter, change, latest_config};
-use crate::cluster::support::checker::check_ledgers;
-use crate::cluster::support::client::Load;
-use crate::cluster::support::network::{CHANNEL, ChannelSettings, Network};
-use crate::cluster::support::until;
+use crate::cluster::members::{add, remove};
+use crate::cluster::support::{Load, Network, SETTINGS, check_load};
+use crate::orderer_harness::{CHANNEL, Program};
 
 /// Logged by both implementations when the leader creates a block.
 const ORDERS: &str = "Created block [";
@@ -40,15 +39,14 @@ fn other_program() -> &'static Path {
 
 /// Creates `total` orderers and starts the first `members` as consenters. Those in `others` run the
 /// other implementation.
-async fn mixed(total: usize, members: usize, others: &[usize], rules: &ChannelSettings) -> Network {
+async fn mixed(total: usize, members: usize, others: &[usize], settings: &ChannelSpec) -> Network {
     let program = other_program();
-    let mut network = Network::create(total, members, rules, |_| ()).await;
+    let mut network = Network::create(total, members, settings, |_| ()).await;
     for number in others {
-        network.orderers[*number].run_as(Some(program));
+        network.orderers[*number].program = Program::Other(program.to_owned());
     }
     for number in 0..members {
-        network.run(number).await;
-        network.orderers[number].join(&network.genesis).await;
+        network.run_and_join(number).await;
     }
     network
 }
@@ -78,7 +76,7 @@ async fn force_leader(network: &mut Network, load: &Load, members: &[usize], exp
         let mut logs = expected
             .iter()
             .map(|number| network.orderers[*number].log());
-        logs.any(|log| log.contains(ORDERS)).then_some(())
+        logs.any(|log| log.contains(ORDERS))
     })
     .await;
 }
@@ -96,11 +94,11 @@ async fn leave(network: &mut Network, load: &Load, members: &[usize], number: us
 async fn each_implementation_leads_and_catches_up_the_other() {
     let (all, ours, other) = ([0, 1, 2], [0, 1], 2);
     for (snapshot_bytes, by_snapshot) in [(10_000_000, false), (20_000, true)] {
-        let rules = ChannelSettings {
+        let settings = ChannelSpec {
             snapshot_bytes,
-            ..ChannelSettings::default()
+            ..SETTINGS
         };
-        let mut network = mixed(3, 3, &[other], &rules).await;
+        let mut network = mixed(3, 3, &[other], &settings).await;
         network.leader(&all).await;
         // Only Quorate delays the response until the envelope is committed.
         let load = Load::start(&network, &ours, 4, 15);
@@ -115,8 +113,7 @@ async fn each_implementation_leads_and_catches_up_the_other() {
         let log = network.orderers[other].log();
         assert_eq!(log.contains(BY_SNAPSHOT), by_snapshot, "{log}");
 
-        let submissions = load.stop().await;
-        check_ledgers(&network, &all, &submissions).await;
+        check_load(&network, &all, load).await;
     }
 }
 
@@ -124,51 +121,31 @@ async fn each_implementation_leads_and_catches_up_the_other() {
 #[ignore = "full tier: builds a consenter in Go"]
 async fn membership_changes_work_across_implementations() {
     let ours = [0, 1];
-    let mut network = mixed(5, 3, &[2, 4], &ChannelSettings::default()).await;
+    let mut network = mixed(5, 3, &[2, 4], &SETTINGS).await;
     network.leader(&[0, 1, 2]).await;
     let load = Load::start(&network, &ours, 4, 16);
 
     force_leader(&mut network, &load, &[0, 1, 2], &[2]).await;
     for joiner in [3, 4] {
-        let consenter = as_consenter(&network.orderers[joiner]);
-        change(&network, 0, &ours, |consenters| {
-            consenters.push(consenter.clone());
-        })
-        .await;
-        let latest = latest_config(&network, 0).await.encode_to_vec();
-        network.run(joiner).await;
-        network.orderers[joiner].join(&latest).await;
-        network.orderers[joiner]
-            .wait_for_status("consenter", "active")
-            .await;
+        let consenter = network.orderers[joiner].as_consenter();
+        add(&network, 0, &ours, &consenter).await;
+        network.run_and_join_latest(joiner, 0).await;
+        network.orderers[joiner].wait_until_consenter().await;
         load.wait_for_progress(20).await;
         network.wait_for_sync(&[0, 1, 2, joiner]).await;
     }
-    let gone = as_consenter(&network.orderers[3]);
-    change(&network, 0, &ours, |consenters| {
-        consenters.retain(|consenter| *consenter != gone);
-    })
-    .await;
-    network.orderers[3]
-        .wait_for_status("follower", "active")
-        .await;
+    let gone = network.orderers[3].as_consenter();
+    remove(&network, 0, &ours, &gone).await;
+    network.orderers[3].wait_until_follower().await;
 
     force_leader(&mut network, &load, &[0, 1, 2, 4], &ours).await;
     // A consenter that lags when it is removed is not notified.
     network.wait_for_sync(&[0, 1, 2, 4]).await;
-    let gone = as_consenter(&network.orderers[2]);
-    change(&network, 0, &ours, |consenters| {
-        consenters.retain(|consenter| *consenter != gone);
-    })
-    .await;
-    until("the removed consenter stops its Raft node", async || {
-        let log = network.orderers[2].log();
-        log.contains("Raft node stopped").then_some(())
-    })
-    .await;
+    let gone = network.orderers[2].as_consenter();
+    remove(&network, 0, &ours, &gone).await;
+    network.orderers[2].wait_for_log("Raft node stopped").await;
     load.wait_for_progress(20).await;
-    let submissions = load.stop().await;
-    check_ledgers(&network, &[0, 1, 4], &submissions).await;
+    check_load(&network, &[0, 1, 4], load).await;
 }
 
 /// The guide's "Replace Fabric's orderers one after the other", under load.
@@ -176,7 +153,7 @@ async fn membership_changes_work_across_implementations() {
 #[ignore = "full tier: builds a consenter in Go"]
 async fn fabric_orderers_are_replaced_in_place() {
     let (all, mut others) = ([0, 1, 2], vec![1, 2]);
-    let mut network = mixed(3, 3, &others, &ChannelSettings::default()).await;
+    let mut network = mixed(3, 3, &others, &SETTINGS).await;
     network.leader(&all).await;
     let load = Load::start(&network, &[0], 4, 17);
     force_leader(&mut network, &load, &all, &others).await;
@@ -204,20 +181,15 @@ async fn fabric_orderers_are_replaced_in_place() {
             let store = ledgers.get_or_create(CHANNEL).unwrap();
             chain.iter().for_each(|block| store.append(block).unwrap());
         }
-        orderer.run_as(None);
+        orderer.program = Program::Subcommand;
         network.run(next).await;
         network.orderers[next].wait_until_ready().await;
-        assert!(
-            network.orderers[next]
-                .log()
-                .contains("does not read its WAL")
-        );
+        network.orderers[next].assert_logged("does not read its WAL");
     }
     // The two are a majority now.
     network.orderers[0].kill();
     network.leader(&[1, 2]).await;
     network.run(0).await;
     load.wait_for_progress(20).await;
-    let submissions = load.stop().await;
-    check_ledgers(&network, &all, &submissions).await;
+    check_load(&network, &all, load).await;
 }

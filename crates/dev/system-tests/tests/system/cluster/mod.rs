@@ -9,7 +9,7 @@
 //! guide.
 //!
 //! Tests run in parallel, so an election can happen at any time. A test that needs a stable leader
-//! uses `Rules::stable_leader`.
+//! uses `STABLE_LEADER`.
 
 mod disk;
 mod failover;

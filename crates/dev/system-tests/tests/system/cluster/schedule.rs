@@ -2,18 +2,14 @@
 
 use std::time::Duration;
 
-use prost::Message as _;
+use quorate_devtools::local_orderers::ChannelSpec;
 use quorate_testkit::tier;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
+use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::members::latest_config;
-use crate::cluster::support::checker::check_ledgers;
-use crate::cluster::support::client::Load;
-use crate::cluster::support::network::{ChannelSettings, Network};
-use crate::cluster::support::switch::Interruption;
-use crate::cluster::support::until;
+use crate::cluster::support::{Interruption, Load, Network, SETTINGS, check_load};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
@@ -87,13 +83,12 @@ async fn run_fault_schedule(orderers: usize, kinds: &[Fault], faults: usize) {
     let seed = tier::seed();
     let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
     let schedule = random_schedule(kinds, faults, rng);
-    let rules = ChannelSettings {
+    let settings = ChannelSpec {
         election_tick: 5,
-        ..ChannelSettings::default()
+        ..SETTINGS
     };
     let all: Vec<usize> = (0..orderers).collect();
-    let mut network = Network::start(orderers, orderers, &rules).await;
-    network.leader(&all).await;
+    let mut network = Network::start(orderers, orderers, &settings).await;
     let load = Load::start(&network, &all, tier::scale(4, 6), seed);
     load.wait_for_progress(20).await;
     let started = Instant::now();
@@ -121,8 +116,7 @@ async fn run_fault_schedule(orderers: usize, kinds: &[Fault], faults: usize) {
         schedule.len(),
         started.elapsed()
     );
-    let submissions = load.stop().await;
-    check_ledgers(&network, &all, &submissions).await;
+    check_load(&network, &all, load).await;
 }
 
 /// Injects a fault, waits until clients are served, and heals the fault. Returns how long the
@@ -180,12 +174,8 @@ async fn inject(
             network.orderers[follower].kill();
             let served = load.wait_for_progress(20).await;
             network.orderers[follower].delete_data("");
-            let latest = latest_config(network, leader).await.encode_to_vec();
-            network.run(follower).await;
-            network.orderers[follower].join(&latest).await;
-            network.orderers[follower]
-                .wait_for_status("consenter", "active")
-                .await;
+            network.run_and_join_latest(follower, leader).await;
+            network.orderers[follower].wait_until_consenter().await;
             served
         }
         Fault::LoseLog => {
@@ -200,30 +190,23 @@ async fn inject(
             let served = load.wait_for_progress(20).await;
             load.compact_logs().await;
             network.run(follower).await;
-            until("the orderer catches up from a snapshot", async || {
-                let log = network.orderers[follower].log();
-                log.contains("Catching up with snapshot").then_some(())
-            })
-            .await;
+            let orderer = &network.orderers[follower];
+            orderer.wait_for_log("Catching up with snapshot").await;
             served
         }
     }
 }
 
 async fn killed(network: &mut Network, load: &Load, which: &[usize]) -> Duration {
-    for number in which {
-        network.orderers[*number].kill();
-    }
+    network.kill_all(which);
     let served = load.wait_for_progress(20).await;
-    for number in which {
-        network.run(*number).await;
-    }
+    network.run_all(which).await;
     served
 }
 
 async fn paused(network: &Network, load: &Load, which: usize) -> Duration {
-    network.orderers[which].pause();
+    network.orderers[which].signal(Signal::STOP).unwrap();
     let served = load.wait_for_progress(20).await;
-    network.orderers[which].resume();
+    network.orderers[which].signal(Signal::CONT).unwrap();
     served
 }

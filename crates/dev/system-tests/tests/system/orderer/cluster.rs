@@ -10,33 +10,28 @@ use prost::Message as _;
 use quorate_blockstore::ChainReader;
 use quorate_blockstore::backup::chain_dir;
 use quorate_fabric::block;
+use quorate_testkit::poll::until;
 use quorate_testkit::ports::RecordedPorts;
 use serde_json::Value;
 
-use crate::orderer::single::{TIME_WINDOW, none};
+use crate::orderer::single::none;
 use crate::orderer::support::replay::{self, Differences, cases};
 use crate::orderer::support::{
-    GrpcConnection, HttpClient, Identity, Node, Orderer, bytes, json_fixture, same_text, text,
-    until,
+    GrpcConnection, Identity, Node, bytes, json_fixture, same_text, text,
 };
 
 const CHANNEL: &str = "fixture";
 
-fn node(number: usize) -> Node {
-    let (key, value) = TIME_WINDOW;
-    Node::recorded(number).with(key, value)
-}
-
 /// Starts orderer0 to orderer2, joins them to the channel and waits until all know the leader.
-async fn start_three_orderers() -> Vec<Orderer> {
+async fn start_three_orderers() -> Vec<Node> {
     let mut orderers = Vec::new();
     for number in 0..3 {
-        orderers.push(node(number).start().await);
+        orderers.push(Node::recorded(number).for_replay().start().await);
     }
     // The recorded leader joins first, so that no other orderer reaches its election timeout while
     // it waits.
     for number in [1, 0, 2] {
-        orderers[number].join("genesis/fixture.block").await;
+        orderers[number].join_recorded("fixture").await;
     }
     for orderer in &orderers {
         // The recorded leader: the rule for the first campaign chooses it.
@@ -47,33 +42,13 @@ async fn start_three_orderers() -> Vec<Orderer> {
     orderers
 }
 
-async fn line(orderer: &Orderer) -> GrpcConnection {
-    GrpcConnection::open(orderer.port(), None).await.unwrap()
-}
-
-/// Waits until an orderer reports `count` active consenters.
-async fn wait_for_active_nodes(orderer: &Orderer, count: usize) {
-    let expected = format!("consensus_etcdraft_active_nodes{{channel=\"{CHANNEL}\"}} {count}");
-    let client = HttpClient::plain(orderer.operations_port());
-    let what = format!("orderer at {} counts {count} active nodes", orderer.port());
-    until(&what, async || {
-        let response = client.try_request("GET", "/metrics", &[], b"").await.ok()?;
-        response
-            .body
-            .lines()
-            .any(|line| line == expected)
-            .then_some(())
-    })
-    .await;
-}
-
 #[tokio::test]
 async fn cluster_and_leaderless_responses_match_recording() {
     let _ports = RecordedPorts::reserve();
     let recorded = json_fixture("statuses/statuses.json");
     let mut differences = Differences::new();
     let mut orderers = start_three_orderers().await;
-    let line = line(&orderers[0]).await;
+    let line = orderers[0].connect().await;
     for case in cases(&recorded, "broadcast", "three") {
         differences.extend(replay::broadcast(&line, case).await);
     }
@@ -84,13 +59,10 @@ async fn cluster_and_leaderless_responses_match_recording() {
         differences.extend(replay::deliver(&line, case, none()).await);
     }
 
-    let mut dead = Vec::new();
     let leader = orderers[0].leader(CHANNEL).await;
     for case in cases(&recorded, "deliver", "no-leader") {
         if text(case, "name") == "leader-lost-while-waiting" {
-            let kill = async {
-                dead.extend(orderers.drain(1..).map(Orderer::kill));
-            };
+            let kill = async { orderers[1..].iter_mut().for_each(|orderer| orderer.kill()) };
             differences.extend(replay::deliver(&line, case, Some(kill)).await);
         } else {
             differences.extend(replay::deliver(&line, case, none()).await);
@@ -101,13 +73,13 @@ async fn cluster_and_leaderless_responses_match_recording() {
     }
     orderers[0].wait_for_leader_loss(CHANNEL, leader).await;
 
-    for node in dead {
-        orderers.push(node.start().await);
+    for orderer in &mut orderers[1..] {
+        orderer.run().await;
     }
     let transaction = &cases(&recorded, "broadcast", "three")[0];
     let transaction = replay::requests(transaction)[0].clone();
     until("there is a leader again", async || {
-        (line.submit(transaction.clone()).await.0 == 200).then_some(())
+        line.submit(transaction.clone()).await.0 == 200
     })
     .await;
     for orderer in &orderers {
@@ -118,14 +90,13 @@ async fn cluster_and_leaderless_responses_match_recording() {
 }
 
 /// Checks that the orderers together export every metric recorded from Fabric.
-async fn assert_all_metrics_present(orderers: &[Orderer]) {
+async fn assert_all_metrics_present(orderers: &[Node]) {
     let recorded = json_fixture("participation/metrics.json");
     let recorded = recorded.as_array().unwrap().iter();
     let mut missing: Vec<&str> = recorded.map(|metric| text(metric, "name")).collect();
     let size = format!("consensus_etcdraft_cluster_size{{channel=\"{CHANNEL}\"}} 3");
     for orderer in orderers {
-        let client = HttpClient::plain(orderer.operations_port());
-        let page = client.request("GET", "/metrics", &[], b"").await.body;
+        let (_, page) = orderer.get("/metrics").await.unwrap();
         missing.retain(|name| !page.contains(&format!("# TYPE {name} ")));
         assert!(page.lines().any(|line| line == size), "{page}");
     }
@@ -133,8 +104,8 @@ async fn assert_all_metrics_present(orderers: &[Orderer]) {
 }
 
 /// Fetches an encoded block from an orderer.
-async fn fetch(orderer: &Orderer, number: u64) -> Bytes {
-    let line = line(orderer).await;
+async fn fetch(orderer: &Node, number: u64) -> Bytes {
+    let line = orderer.connect().await;
     let block = crate::orderer::system::fetch(&line, CHANNEL, number).await;
     block.encoded().clone()
 }
@@ -142,28 +113,22 @@ async fn fetch(orderer: &Orderer, number: u64) -> Bytes {
 /// A cluster on which the recorded config updates are replayed.
 struct Updates {
     /// Indexed by orderer number.
-    orderers: Vec<Option<Orderer>>,
-    stopped: Option<Node>,
+    orderers: Vec<Node>,
     differences: Differences,
 }
 
 impl Updates {
-    fn orderer(&self, number: usize) -> &Orderer {
-        self.orderers[number].as_ref().unwrap()
-    }
-
     /// Replays the events that preceded the update `name` in the recording.
     async fn before(&mut self, name: &str) {
         match name {
             "03-x01-quorum-loss-by-removal" => {
-                wait_for_active_nodes(self.orderer(1), 3).await;
-                self.stopped = Some(self.orderers[2].take().unwrap().kill());
-                wait_for_active_nodes(self.orderer(1), 2).await;
+                self.orderers[1].wait_for_active_nodes(CHANNEL, 3).await;
+                self.orderers[2].kill();
+                self.orderers[1].wait_for_active_nodes(CHANNEL, 2).await;
             }
             "04-add-consenter-orderer3" => {
-                let node = self.stopped.take().unwrap();
-                self.orderers[2] = Some(node.start().await);
-                wait_for_active_nodes(self.orderer(1), 3).await;
+                self.orderers[2].run().await;
+                self.orderers[1].wait_for_active_nodes(CHANNEL, 3).await;
             }
             _ => {}
         }
@@ -173,24 +138,20 @@ impl Updates {
     async fn after(&mut self, name: &str) {
         match name {
             "04-add-consenter-orderer3" => {
-                let joining = node(3).start().await;
-                let block = fetch(self.orderer(1), 4).await;
+                let joining = Node::recorded(3).for_replay().start().await;
+                let block = fetch(&self.orderers[1], 4).await;
                 let response = joining.admin().join(&block).await;
                 assert_eq!(response.status, 201, "{}", response.body);
                 joining.wait_for_height(CHANNEL, 5).await;
-                self.orderers.push(Some(joining));
-                wait_for_active_nodes(self.orderer(1), 4).await;
+                self.orderers.push(joining);
+                self.orderers[1].wait_for_active_nodes(CHANNEL, 4).await;
             }
             "06-remove-consenter-orderer0" => {
-                let removed = self.orderers[0].take().unwrap();
-                until("the removed orderer follows", async || {
-                    let described = removed.describe(CHANNEL).await;
-                    (described["consensusRelation"] == "follower").then_some(())
-                })
-                .await;
+                let removed = &mut self.orderers[0];
+                removed.wait_for_status(CHANNEL, "follower", "active").await;
                 // The orderer discards its Raft state, so the block that removed it must be
                 // durable.
-                let chain = chain_dir(&removed.path().join("ledger"), CHANNEL);
+                let chain = chain_dir(&removed.data("ledger"), CHANNEL);
                 until("its removal is on its disk", async || {
                     let durable = ChainReader::open(&chain, CHANNEL)
                         .unwrap()
@@ -198,13 +159,14 @@ impl Updates {
                     (durable > 6).then_some(())
                 })
                 .await;
-                wait_for_active_nodes(self.orderer(1), 3).await;
+                self.orderers[1].wait_for_active_nodes(CHANNEL, 3).await;
+                self.orderers[0].kill();
             }
             "08-rotate-orderer2-new-key" => {
-                let mut node = self.orderers[2].take().unwrap().stop().await;
-                node.use_tls_pair("orderer2-tls-new-key");
-                self.orderers[2] = Some(node.start().await);
-                wait_for_active_nodes(self.orderer(1), 3).await;
+                self.orderers[2].stop_cleanly().await;
+                self.orderers[2].use_tls_pair("orderer2-tls-new-key");
+                self.orderers[2].run().await;
+                self.orderers[1].wait_for_active_nodes(CHANNEL, 3).await;
             }
             "11-maintenance-on" => self.maintenance().await,
             _ => {}
@@ -212,7 +174,7 @@ impl Updates {
     }
 
     async fn maintenance(&mut self) {
-        let line = line(self.orderer(1)).await;
+        let line = self.orderers[1].connect().await;
         let recorded = json_fixture("config-updates/maintenance.json");
         for case in recorded.as_array().unwrap() {
             let request = bytes(&format!("config-updates/{}", text(case, "request")));
@@ -236,7 +198,7 @@ impl Updates {
     async fn send(&mut self, case: &Value) {
         let name = text(case, "name");
         let request = bytes(&format!("config-updates/{}", text(case, "file")));
-        let line = line(self.orderer(1)).await;
+        let line = self.orderers[1].connect().await;
         let expected = &case["answer"];
         // After a change of leader, an orderer first has no leader, and then counts too few active
         // nodes until the new leader reports them. Both rejections are temporary and change
@@ -268,10 +230,10 @@ impl Updates {
     /// recording.
     async fn applied(&mut self, case: &Value) {
         let number = case["block_number"].as_u64().unwrap();
-        for orderer in self.orderers.iter().flatten() {
+        for orderer in self.orderers.iter().filter(|orderer| orderer.is_running()) {
             orderer.wait_for_height(CHANNEL, number + 1).await;
         }
-        let found = fetch(self.orderer(1), number).await;
+        let found = fetch(&self.orderers[1], number).await;
         let found = quorate_fabric::proto::common::Block::decode(found).unwrap();
         assert_eq!(block::last_config(&found).unwrap(), number);
         let metadata = block::consenter_metadata(&found).unwrap().unwrap();
@@ -293,8 +255,7 @@ async fn config_updates_match_recording() {
     let _ports = RecordedPorts::reserve();
     let recorded = json_fixture("config-updates/updates.json");
     let mut updates = Updates {
-        orderers: start_three_orderers().await.into_iter().map(Some).collect(),
-        stopped: None,
+        orderers: start_three_orderers().await,
         differences: Differences::new(),
     };
     for case in recorded.as_array().unwrap() {
@@ -337,7 +298,7 @@ const VERIFIED_AGAIN: &[(&str, &str)] = &[
     ),
 ];
 
-async fn step(orderer: &Orderer, case: &Value) -> Option<String> {
+async fn step(orderer: &Node, case: &Value) -> Option<String> {
     let mut case = case.clone();
     let name = text(&case, "name").to_owned();
     if let Some((_, ours)) = VERIFIED_AGAIN.iter().find(|(other, _)| *other == name) {
@@ -348,7 +309,7 @@ async fn step(orderer: &Orderer, case: &Value) -> Option<String> {
         Some(hex) => hex::decode(hex).unwrap().into(),
         None => bytes(&format!("raftpb/{}", text(case, "request_file"))),
     };
-    let line = GrpcConnection::open(orderer.port(), caller(&name).as_ref())
+    let line = GrpcConnection::open(orderer.ports.general, caller(&name).as_ref())
         .await
         .unwrap();
     match line.step().await {
@@ -381,17 +342,17 @@ async fn step_responses_match_recording() {
         unordered += u64::from(name == "submit-bad-signature");
         let height = case["height_after"].as_u64().unwrap() - unordered;
         orderers[to].wait_for_height(CHANNEL, height).await;
-        assert_eq!(orderers[to].height(CHANNEL).await, height, "after {name}");
+        assert_eq!(
+            orderers[to].height_in(CHANNEL).await,
+            height,
+            "after {name}"
+        );
     }
     orderers[2].wait_for_log("cowardly halting").await;
     let follower = orderers.pop().unwrap();
     // The chain restarts with its Raft state intact: a misaddressed message must not erase it.
-    until("the halted chain serves again", async || {
-        let log = follower.log();
-        let (_, after) = log.split_once("cowardly halting")?;
-        after.contains("Raft leader changed: 0 -> ").then_some(())
-    })
-    .await;
+    let restarted = ["cowardly halting", "Raft leader changed: 0 -> "];
+    follower.wait_for_logs(&restarted).await;
     assert!(!follower.log().contains("is not what it was"));
     assert!(!follower.log().contains("is lost"));
     let leader = follower.leader(CHANNEL).await;

@@ -11,11 +11,12 @@ use quorate_fabric::envelope::sign;
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{ChannelHeader, HeaderType};
 use quorate_orderer_admin::grpc::SeekTarget;
+use quorate_testkit::poll::until;
 use quorate_testkit::tier;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::orderer::single::{seek, wait_until_leader};
+use crate::orderer::single::seek;
 use crate::orderer::support::{GrpcConnection, Node, orderer_admin, random_delays};
 
 const CHANNEL: &str = "fixture1";
@@ -82,27 +83,27 @@ async fn acknowledged_envelopes_survive_kills_exactly_once() {
     let signer = Arc::new(orderer_admin());
     let sent = Arc::new(Mutex::new(Sent::default()));
 
-    let node = Node::on_free_ports(0).with("ORDERER_QUORATE_ACK", "committed");
+    let node = Node::on_free_ports(0).with("QUORATE_ACK", "committed");
     let mut orderer = node.start().await;
-    orderer.join("genesis/fixture1.block").await;
-    wait_until_leader(&orderer, CHANNEL).await;
+    orderer.join_recorded("fixture1").await;
+    orderer.wait_until_leader(CHANNEL).await;
     let mut waits = Vec::new();
     for delay in random_delays(tier::scale(2, 4), tier::scale(200, 400)) {
         let before = sent.lock().unwrap().acknowledged.len();
         let mut clients = JoinSet::new();
         for _ in 0..CLIENTS {
-            clients.spawn(client(orderer.port(), signer.clone(), sent.clone()));
+            clients.spawn(client(orderer.ports.general, signer.clone(), sent.clone()));
         }
-        crate::orderer::support::until("something is acknowledged", async || {
-            (sent.lock().unwrap().acknowledged.len() > before).then_some(())
+        until("something is acknowledged", async || {
+            sent.lock().unwrap().acknowledged.len() > before
         })
         .await;
         sleep(delay).await;
-        let node = orderer.kill();
+        orderer.kill();
         while clients.join_next().await.is_some() {}
-        orderer = node.start().await;
+        orderer.run().await;
         let began = Instant::now();
-        wait_until_leader(&orderer, CHANNEL).await;
+        orderer.wait_until_leader(CHANNEL).await;
         waits.push(began.elapsed());
     }
     // A sole consenter need not wait for an election timeout. One fast restart suffices, because
@@ -110,10 +111,10 @@ async fn acknowledged_envelopes_survive_kills_exactly_once() {
     assert!(waits.iter().any(|wait| *wait < ELECTION), "{waits:?}");
 
     // A final envelope flushes all earlier ones.
-    let line = GrpcConnection::open(orderer.port(), None).await.unwrap();
+    let line = orderer.connect().await;
     let response = line.submit(transaction(&signer, u64::MAX)).await;
     assert_eq!(response, (200, String::new()));
-    let height = orderer.height(CHANNEL).await;
+    let height = orderer.height_in(CHANNEL).await;
     let mut call = line.deliver().await;
     call.send(seek(
         CHANNEL,

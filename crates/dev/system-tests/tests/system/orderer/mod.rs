@@ -13,6 +13,6 @@ mod operations;
 mod participation;
 mod process;
 mod single;
-mod support;
+pub(crate) mod support;
 mod system;
 mod system_network;

@@ -7,27 +7,12 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::orderer::support::{
-    HttpClient, HttpResponse, Identity, Node, fixture, json_fixture, same_text, text,
+    HttpClient, HttpResponse, Identity, Node, json_fixture, same_text, text,
 };
-
-fn headers(case: &Value) -> Vec<(String, String)> {
-    let headers = case["request_headers"].as_object();
-    let headers = headers.into_iter().flatten();
-    headers
-        .map(|(name, value)| (name.clone(), value.as_str().unwrap().to_owned()))
-        .collect()
-}
 
 async fn send_case(client: &HttpClient, case: &Value) -> HttpResponse {
     let body = text(case, "request_body").as_bytes();
-    client
-        .request(
-            text(case, "method"),
-            text(case, "path"),
-            &headers(case),
-            body,
-        )
-        .await
+    client.replay(case, body).await
 }
 
 fn compare(response: &HttpResponse, case: &Value) -> Option<String> {
@@ -66,29 +51,25 @@ async fn operations_responses_match_recording() {
     let cases = recorded.as_array().unwrap();
     let mut differences = Vec::new();
 
-    let orderer = Node::on_free_ports(0).start().await;
-    let client = HttpClient::plain(orderer.operations_port());
+    let mut orderer = Node::on_free_ports(0).start().await;
+    let client = HttpClient::plain(orderer.ports.operations);
     for case in cases.iter().filter(|case| text(case, "setup").is_empty()) {
         differences.extend(compare(&send_case(&client, case).await, case));
     }
-    let version = client.request("GET", "/version", &[], b"").await;
+    let version = client.get("/version").await;
     let version: Value = serde_json::from_str(&version.body).unwrap();
     assert_eq!(version["CommitSHA"], quorate_cli::REVISION);
 
-    let tls =
-        fixture("crypto/ordererOrganizations/orderer.test/orderers/orderer0.orderer.test/tls");
-    let file = |name: &str| tls.join(name).display().to_string();
-    let mut node = orderer.stop().await;
-    node.set("ORDERER_OPERATIONS_TLS_ENABLED", "true");
-    node.set("ORDERER_OPERATIONS_TLS_CERTIFICATE", file("server.crt"));
-    node.set("ORDERER_OPERATIONS_TLS_PRIVATEKEY", file("server.key"));
-    node.set(
-        "ORDERER_OPERATIONS_TLS_CLIENTROOTCAS",
-        format!("[{}]", file("ca.crt")),
-    );
-    let orderer = node.start().await;
-    let anonymous = HttpClient::new(orderer.operations_port(), None);
-    let known = HttpClient::new(orderer.operations_port(), Some(Identity::admin()));
+    let [certificate, key, ca] =
+        ["server.crt", "server.key", "ca.crt"].map(|file| orderer.tls(file).display().to_string());
+    orderer.stop_cleanly().await;
+    orderer.set("OPERATIONS_TLS_ENABLED", "true");
+    orderer.set("OPERATIONS_TLS_CERTIFICATE", &certificate);
+    orderer.set("OPERATIONS_TLS_PRIVATEKEY", &key);
+    orderer.set("OPERATIONS_TLS_CLIENTROOTCAS", &format!("[{ca}]"));
+    orderer.run().await;
+    let anonymous = HttpClient::new(orderer.ports.operations, None);
+    let known = HttpClient::new(orderer.ports.operations, Some(Identity::admin()));
     for case in cases.iter().filter(|case| !text(case, "setup").is_empty()) {
         let without = text(case, "name").ends_with("without-client-certificate");
         let client = if without { &anonymous } else { &known };
@@ -99,18 +80,16 @@ async fn operations_responses_match_recording() {
 
 #[tokio::test]
 async fn log_format_and_sigusr1_report() {
-    let orderer = Node::on_free_ports(0)
-        .with("FABRIC_LOGGING_FORMAT", "json")
-        .with("ORDERER_CONSENSUS_TICKINTERVALOVERRIDE", "642ms")
-        .start()
-        .await;
-    orderer.join("genesis/fixture1.block").await;
+    let mut orderer = Node::on_free_ports(0).with("CONSENSUS_TICKINTERVALOVERRIDE", "642ms");
+    orderer.set_variable("FABRIC_LOGGING_FORMAT", "json");
+    orderer.run().await;
+    orderer.join_recorded("fixture1").await;
     orderer
         .wait_for_log(
             "TickIntervalOverride is set, overriding channel configuration tick interval to 642ms",
         )
         .await;
-    orderer.signal(Signal::USR1);
+    orderer.signal(Signal::USR1).unwrap();
     orderer.wait_for_log("Received signal: ").await;
     orderer.wait_for_log("Go routines report").await;
     let log = orderer.log();
@@ -121,9 +100,9 @@ async fn log_format_and_sigusr1_report() {
         assert!(read["fields"]["message"].is_string(), "{line}");
     }
 
-    let mut node = orderer.stop().await;
-    node.set("FABRIC_LOGGING_FORMAT", "%{level}|%{message}");
-    let orderer = node.start().await;
+    orderer.stop_cleanly().await;
+    orderer.set_variable("FABRIC_LOGGING_FORMAT", "%{level}|%{message}");
+    orderer.run().await;
     orderer
         .wait_for_log("INFO|Beginning to serve requests")
         .await;

@@ -6,11 +6,12 @@
 
 use std::fs;
 
+use quorate_testkit::poll::until;
 use quorate_testkit::ports::RecordedPorts;
 use serde_json::Value;
 
 use crate::orderer::support::{
-    HttpClient, HttpResponse, Node, Orderer, bytes, form, json_fixture, same_text, text, until,
+    HttpClient, HttpResponse, Node, bytes, form, json_fixture, same_text, text,
 };
 
 /// Returns the content of a form part from its description in the recording.
@@ -53,20 +54,7 @@ fn body(case: &Value) -> Vec<u8> {
 }
 
 async fn send_case(client: &HttpClient, case: &Value) -> HttpResponse {
-    let headers = case["request_headers"].as_object();
-    let headers: Vec<_> = headers
-        .into_iter()
-        .flatten()
-        .map(|(name, value)| (name.clone(), value.as_str().unwrap().to_owned()))
-        .collect();
-    client
-        .request(
-            text(case, "method"),
-            text(case, "path"),
-            &headers,
-            &body(case),
-        )
-        .await
+    client.replay(case, &body(case)).await
 }
 
 fn compare(response: &HttpResponse, case: &Value) -> Option<String> {
@@ -99,7 +87,7 @@ fn compare(response: &HttpResponse, case: &Value) -> Option<String> {
 }
 
 /// Replays `cases` in order and returns the differences.
-async fn replay<'a>(orderer: &Orderer, cases: impl IntoIterator<Item = &'a Value>) -> Vec<String> {
+async fn replay<'a>(orderer: &Node, cases: impl IntoIterator<Item = &'a Value>) -> Vec<String> {
     let client = orderer.admin();
     let mut differences = Vec::new();
     for case in cases {
@@ -119,15 +107,15 @@ async fn replay<'a>(orderer: &Orderer, cases: impl IntoIterator<Item = &'a Value
 /// Waits until a channel is gone. The API responds as soon as a removal has started.
 async fn wait_for_removal(client: &HttpClient, path: &str) {
     until("the channel is removed", async || {
-        (client.request("GET", path, &[], b"").await.status == 404).then_some(())
+        client.get(path).await.status == 404
     })
     .await;
 }
 
 /// Joins or removes the second channel, as happened between two recorded requests.
-async fn second_channel(orderer: &Orderer, before: &str) {
+async fn second_channel(orderer: &Node, before: &str) {
     if before == "list-two" {
-        orderer.join("genesis/fixturecrl.block").await;
+        orderer.join_recorded("fixturecrl").await;
         return;
     }
     let path = "/participation/v1/channels/fixturecrl";
@@ -148,28 +136,30 @@ fn between<'a>(cases: &'a [Value], first: &str, last: &str) -> &'a [Value] {
 async fn channels_are_joined_listed_and_removed_as_recorded() {
     let recorded = json_fixture("participation/participation.json");
     let cases = recorded.as_array().unwrap();
-    let orderer = Node::on_free_ports(0).start().await;
+    let mut orderer = Node::on_free_ports(0).start().await;
     let ours = between(cases, "list-empty", "join-after-remove");
     let mut differences = replay(&orderer, ours).await;
 
-    let rejected = HttpClient::new(orderer.admin_port(), None)
+    let rejected = HttpClient::new(orderer.ports.admin, None)
         .try_request("GET", "/participation/v1/channels", &[], b"")
         .await;
     assert!(rejected.is_err(), "no-client-certificate: {rejected:?}");
     let plain = between(cases, "plain-http", "plain-http");
-    let response = send_case(&HttpClient::plain(orderer.admin_port()), &plain[0]).await;
+    let response = send_case(&HttpClient::plain(orderer.ports.admin), &plain[0]).await;
     differences.extend(compare(&response, &plain[0]));
 
     // A joined channel survives a restart and a crash.
-    let orderer = orderer.stop().await.start().await;
+    orderer.stop_cleanly().await;
+    orderer.run().await;
     let one = between(cases, "list-one", "join-again");
     differences.extend(replay(&orderer, one).await);
-    let orderer = orderer.kill().start().await;
+    orderer.kill();
+    orderer.run().await;
     differences.extend(replay(&orderer, one).await);
 
-    let mut node = orderer.stop().await;
-    node.set("ORDERER_CHANNELPARTICIPATION_ENABLED", "false");
-    let orderer = node.start().await;
+    orderer.stop_cleanly().await;
+    orderer.set("CHANNELPARTICIPATION_ENABLED", "false");
+    orderer.run().await;
     let disabled = between(cases, "disabled-list", "disabled-join");
     differences.extend(replay(&orderer, disabled).await);
     assert!(differences.is_empty(), "{}", differences.join("\n"));
@@ -181,14 +171,15 @@ async fn followers_and_late_consenters_are_onboarded_as_recorded() {
     let _ports = RecordedPorts::reserve();
     let recorded = json_fixture("participation/participation.json");
     let cases = recorded.as_array().unwrap();
-    let orderer = Node::on_free_ports(4).start().await;
+    let mut orderer = Node::on_free_ports(4).start().await;
     let before = between(
         cases,
         "join-as-follower-genesis",
         "info-follower-onboarding",
     );
     let mut differences = replay(&orderer, before).await;
-    let orderer = orderer.stop().await.start().await;
+    orderer.stop_cleanly().await;
+    orderer.run().await;
     let after = between(
         cases,
         "info-follower-onboarding-after-restart",
@@ -218,33 +209,32 @@ async fn incomplete_join_block_is_rejected_cleanly() {
             response.body
         );
     }
-    let pending = orderer.path().join("ledger/pendingops/join");
+    let pending = orderer.data("ledger/pendingops/join");
     let left = fs::read_dir(pending).map_or(0, Iterator::count);
     assert_eq!(left, 0, "files of joins that failed");
-    orderer.join("genesis/fixture1.block").await;
+    orderer.join_recorded("fixture1").await;
 }
 
 #[tokio::test]
 async fn a_system_channel_is_joined_and_removed_as_recorded() {
     let recorded = json_fixture("participation/participation.json");
     let cases = recorded.as_array().unwrap();
-    let orderer = Node::on_free_ports(0).start().await;
+    let mut orderer = Node::on_free_ports(0).start().await;
     let before = between(
         cases,
         "join-system-channel",
         "remove-application-with-system-channel",
     );
     let mut differences = replay(&orderer, before).await;
-    let orderer = orderer.stop().await.start().await;
+    orderer.stop_cleanly().await;
+    orderer.run().await;
     let after = between(
         cases,
         "list-system-channel-restarted",
         "join-application-with-system-channel-restarted",
     );
     differences.extend(replay(&orderer, after).await);
-    orderer
-        .wait_for_log("Raft leader changed: 0 -> 1 channel=syschannel ")
-        .await;
+    orderer.wait_until_leader("syschannel").await;
     // The removal is synchronous, so the list is requested immediately.
     let client = orderer.admin();
     let removal = between(
@@ -255,30 +245,30 @@ async fn a_system_channel_is_joined_and_removed_as_recorded() {
     for case in removal {
         differences.extend(compare(&send_case(&client, case).await, case));
     }
-    let left = fs::read_dir(orderer.path().join("ledger/chains")).unwrap();
+    let left = fs::read_dir(orderer.data("ledger/chains")).unwrap();
     assert_eq!(left.count(), 0, "ledgers of removed channels");
     // The removal survives a crash.
-    let orderer = orderer.kill().start().await;
+    orderer.kill();
+    orderer.run().await;
     orderer
         .wait_for_log("Registrar initializing without a system channel")
         .await;
-    orderer.join("genesis/fixture1.block").await;
+    orderer.join_recorded("fixture1").await;
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
 #[tokio::test]
 async fn a_join_of_a_system_channel_survives_a_kill() {
-    let orderer = Node::on_free_ports(0).start().await;
-    orderer.join("genesis/syschannel.block").await;
-    let orderer = orderer.kill().start().await;
+    let mut orderer = Node::on_free_ports(0).start().await;
+    orderer.join_recorded("syschannel").await;
+    orderer.kill();
+    orderer.run().await;
     orderer
         .wait_for_log("Starting system channel 'syschannel' with genesis block hash ")
         .await;
-    orderer
-        .wait_for_log("Raft leader changed: 0 -> 1 channel=syschannel ")
-        .await;
-    let described = orderer.describe("syschannel").await;
-    assert_eq!(described["status"], "active");
-    let pending = orderer.path().join("ledger/pendingops/join");
+    orderer.wait_until_leader("syschannel").await;
+    let described = orderer.participation().info("syschannel").await;
+    assert_eq!(described.unwrap().status, "active");
+    let pending = orderer.data("ledger/pendingops/join");
     assert_eq!(fs::read_dir(pending).unwrap().count(), 0, "join blocks");
 }

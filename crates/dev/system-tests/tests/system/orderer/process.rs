@@ -5,15 +5,14 @@ use std::fs;
 use std::process::Command;
 
 use quorate_orderer_admin::grpc::SeekTarget;
+use quorate_testkit::poll::TIMEOUT;
 use rustix::process::Signal;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
-use crate::orderer::single::{seek, wait_until_leader};
-use crate::orderer::support::{
-    CallEvent, CallStatus, Delivery, GrpcConnection, Node, TIMEOUT, bytes,
-};
+use crate::orderer::single::seek;
+use crate::orderer::support::{CallEvent, CallStatus, Delivery, Node, bytes};
 
 /// The metrics that the integration tests of Fabric v2.5 and v3.1 expect at their StatsD server.
 const AWAITED: &[&str] = &[
@@ -42,18 +41,18 @@ fn missing(received: &[u8]) -> Vec<&'static str> {
 async fn statsd_metrics_and_sigterm_match_fabric() {
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = server.local_addr().unwrap().to_string();
-    let orderer = Node::on_free_ports(0)
-        .with("ORDERER_METRICS_PROVIDER", "statsd")
-        .with("ORDERER_METRICS_STATSD_NETWORK", "tcp")
-        .with("ORDERER_METRICS_STATSD_ADDRESS", address)
-        .with("ORDERER_METRICS_STATSD_WRITEINTERVAL", "200ms")
-        .with("ORDERER_METRICS_STATSD_PREFIX", "ordererorg_orderer")
+    let mut orderer = Node::on_free_ports(0)
+        .with("METRICS_PROVIDER", "statsd")
+        .with("METRICS_STATSD_NETWORK", "tcp")
+        .with("METRICS_STATSD_ADDRESS", &address)
+        .with("METRICS_STATSD_WRITEINTERVAL", "200ms")
+        .with("METRICS_STATSD_PREFIX", "ordererorg_orderer")
         .start()
         .await;
-    orderer.join("genesis/fixture1.block").await;
-    wait_until_leader(&orderer, "fixture1").await;
+    orderer.join_recorded("fixture1").await;
+    orderer.wait_until_leader("fixture1").await;
     // The orderer closes a call after any status other than SUCCESS.
-    let line = GrpcConnection::open(orderer.port(), None).await.unwrap();
+    let line = orderer.connect().await;
     let mut call = line.broadcast().await;
     call.send(bytes("statuses/requests/b-no-payload.pb"));
     assert_eq!(call.response().await.unwrap().0, 400);
@@ -84,24 +83,20 @@ async fn statsd_metrics_and_sigterm_match_fabric() {
     let in_time = timeout(TIMEOUT, listening).await.is_ok();
     assert!(in_time, "metrics not received: {:?}", missing(&received));
 
-    orderer.signal(Signal::TERM);
+    orderer.signal(Signal::TERM).unwrap();
     orderer
         .wait_for_log("Received signal: 15 (terminated)")
         .await;
-    orderer.stop().await;
+    orderer.stop_cleanly().await;
 }
 
 #[tokio::test]
 async fn startup_failure_is_reported() {
     let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = taken.local_addr().unwrap();
-    let node =
-        Node::on_free_ports(0).with("ORDERER_GENERAL_LISTENPORT", address.port().to_string());
-    let log = node.expect_failure().await;
-    assert!(
-        log.contains(&format!("cannot listen on {address}")),
-        "{log}"
-    );
+    let mut node = Node::on_free_ports(0).with("GENERAL_LISTENPORT", &address.port().to_string());
+    let reason = format!("cannot listen on {address}");
+    node.assert_start_fails(&reason).await;
 
     let dir = tempfile::tempdir().unwrap();
     let unknown = "General: { ListenHost: localhost }";

@@ -2,23 +2,19 @@
 //! `mutual-tls` and `follower`, with restarts in between.
 
 use std::future;
-use std::time::SystemTime;
 
 use bytes::Bytes;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_orderer_admin::grpc::{SeekRequest, SeekTarget};
+use quorate_runtime::Clock;
 use quorate_testkit::ports::RecordedPorts;
 use serde_json::Value;
 
 use crate::orderer::support::replay::{self, Differences, cases, requests};
 use crate::orderer::support::{
-    Delivery, GrpcConnection, Identity, Node, Orderer, bytes, fixture, json_fixture, orderer_admin,
-    text,
+    Delivery, GrpcConnection, Identity, Node, bytes, json_fixture, orderer_admin, text,
 };
-
-/// A time window wide enough to accept the timestamps of the recorded requests.
-pub(crate) const TIME_WINDOW: (&str, &str) =
-    ("ORDERER_GENERAL_AUTHENTICATION_TIMEWINDOW", "200000h");
+use crate::orderer_harness::fixture;
 
 /// A valid transaction on `fixture1`. The orderer accepts duplicates.
 const TRANSACTION: &str = "statuses/requests/b-ok-endorser-client.pb";
@@ -26,15 +22,10 @@ const TRANSACTION: &str = "statuses/requests/b-ok-endorser-client.pb";
 /// Returns a Deliver request signed by the orderer admin, with a timestamp `shift` seconds from
 /// now.
 pub(crate) fn seek(channel: &str, start: SeekTarget, stop: SeekTarget, shift: i64) -> Bytes {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_micros();
-    let request = SeekRequest::new(channel, start, stop)
-        .sign(
-            &orderer_admin(),
-            &[7; 24],
-            i64::try_from(now).unwrap() + shift * 1_000_000,
-        )
-        .unwrap();
-    request.encoded().clone()
+    let timestamp = Clock::system().now_micros() + shift * 1_000_000;
+    let request =
+        SeekRequest::new(channel, start, stop).sign(&orderer_admin(), &[7; 24], timestamp);
+    request.unwrap().encoded().clone()
 }
 
 /// The envelopes in a block.
@@ -45,12 +36,6 @@ pub(crate) async fn envelopes(line: &GrpcConnection, channel: &str, number: u64)
     call.block().await.block().data.unwrap().data
 }
 
-pub(crate) async fn wait_until_leader(orderer: &Orderer, channel: &str) {
-    orderer
-        .wait_for_log(&format!("Raft leader changed: 0 -> 1 channel={channel} "))
-        .await;
-}
-
 pub(crate) fn none() -> Option<future::Ready<()>> {
     None
 }
@@ -59,13 +44,12 @@ pub(crate) fn none() -> Option<future::Ready<()>> {
 async fn single_orderer_responses_match_recording() {
     let recorded = json_fixture("statuses/statuses.json");
     let mut differences = Differences::new();
-    let (key, value) = TIME_WINDOW;
-    let orderer = Node::on_free_ports(0).with(key, value).start().await;
+    let mut orderer = Node::on_free_ports(0).for_replay().start().await;
     for channel in ["fixture1", "fixturecrl"] {
-        orderer.join(&format!("genesis/{channel}.block")).await;
-        wait_until_leader(&orderer, channel).await;
+        orderer.join_recorded(channel).await;
+        orderer.wait_until_leader(channel).await;
     }
-    let line = GrpcConnection::open(orderer.port(), None).await.unwrap();
+    let line = orderer.connect().await;
 
     let broadcasts = cases(&recorded, "broadcast", "single");
     // This one was recorded after access had been withdrawn, below.
@@ -89,7 +73,7 @@ async fn single_orderer_responses_match_recording() {
         let (name, channel) = (text(case, "name"), text(case, "channel"));
         if let Some(height) = case["height_before"].as_u64() {
             orderer.wait_for_height(channel, height).await;
-            assert_eq!(orderer.height(channel).await, height, "before {name}");
+            assert_eq!(orderer.height_in(channel).await, height, "before {name}");
         }
         let new = match name {
             "block-then-new" | "next-commit-to-max" => 1,
@@ -106,7 +90,7 @@ async fn single_orderer_responses_match_recording() {
         } else if new > 0 {
             let more = async {
                 for _ in 0..new {
-                    let height = orderer.height(channel).await;
+                    let height = orderer.height_in(channel).await;
                     let response = line.submit(bytes(TRANSACTION)).await;
                     assert_eq!(response, (200, String::new()));
                     orderer.wait_for_height(channel, height + 1).await;
@@ -124,25 +108,23 @@ async fn single_orderer_responses_match_recording() {
 
     let roots =
         fixture("crypto/ordererOrganizations/orderer.test/tlsca/tlsca.orderer.test-cert.pem");
-    let mut node = orderer.stop().await;
-    node.set("ORDERER_GENERAL_TLS_CLIENTAUTHREQUIRED", "true");
-    node.set(
-        "ORDERER_GENERAL_TLS_CLIENTROOTCAS",
-        format!("[{}]", roots.display()),
-    );
-    let orderer = node.start().await;
+    orderer.stop_cleanly().await;
+    orderer.set("GENERAL_TLS_CLIENTAUTHREQUIRED", "true");
+    let roots = format!("[{}]", roots.display());
+    orderer.set("GENERAL_TLS_CLIENTROOTCAS", &roots);
+    orderer.run().await;
     for case in cases(&recorded, "deliver", "mutual-tls") {
         differences.extend(with_client_certificates(&orderer, case).await);
     }
 
-    let mut node = orderer.kill();
-    node.set("ORDERER_GENERAL_TLS_CLIENTAUTHREQUIRED", "false");
-    node.set(key, "15m");
-    let orderer = node.start().await;
-    let line = GrpcConnection::open(orderer.port(), None).await.unwrap();
+    orderer.kill();
+    orderer.set("GENERAL_TLS_CLIENTAUTHREQUIRED", "false");
+    orderer.unset("GENERAL_AUTHENTICATION_TIMEWINDOW");
+    orderer.run().await;
+    let line = orderer.connect().await;
     differences.extend(time_window(&line).await);
-    assert_eq!(orderer.height("fixture1").await, 44);
-    assert_eq!(orderer.height("fixturecrl").await, 4);
+    assert_eq!(orderer.height_in("fixture1").await, 44);
+    assert_eq!(orderer.height_in("fixturecrl").await, 4);
 
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
@@ -201,16 +183,16 @@ async fn stored(line: &GrpcConnection, case: &Value) -> Option<String> {
     })
 }
 
-async fn with_client_certificates(orderer: &Orderer, case: &Value) -> Differences {
+async fn with_client_certificates(orderer: &Node, case: &Value) -> Differences {
     if text(case, "name") != "mtls-no-client-cert" {
         let admin = Identity::admin();
-        let line = GrpcConnection::open(orderer.port(), Some(&admin))
+        let line = GrpcConnection::open(orderer.ports.general, Some(&admin))
             .await
             .unwrap();
         return replay::deliver(&line, case, none()).await;
     }
     // With TLS 1.3 the client completes the handshake before the server rejects it.
-    let rejected = match GrpcConnection::open(orderer.port(), None).await {
+    let rejected = match GrpcConnection::open(orderer.ports.general, None).await {
         Err(_) => true,
         Ok(line) => line.step().await.is_err(),
     };
@@ -245,10 +227,9 @@ async fn follower_responses_match_recording() {
     // The follower dials the recorded ports, and must not find the cluster of another test there.
     let _ports = RecordedPorts::reserve();
     let recorded = json_fixture("statuses/statuses.json");
-    let (key, value) = TIME_WINDOW;
-    let orderer = Node::on_free_ports(3).with(key, value).start().await;
-    orderer.join("genesis/fixture.block").await;
-    let line = GrpcConnection::open(orderer.port(), None).await.unwrap();
+    let orderer = Node::on_free_ports(3).for_replay().start().await;
+    orderer.join_recorded("fixture").await;
+    let line = orderer.connect().await;
     let mut differences = Differences::new();
     for case in cases(&recorded, "broadcast", "follower") {
         differences.extend(replay::broadcast(&line, case).await);

@@ -6,14 +6,15 @@ use prost::Message as _;
 use quorate_blockstore::StoredBlock;
 use quorate_fabric::block;
 use quorate_fabric::config::CreatedChannel;
-use quorate_fabric::proto::common::{Block, ConfigEnvelope};
+use quorate_fabric::proto::common::Block;
 use quorate_fabric::proto::etcdraft::Options;
 use quorate_orderer_admin::grpc::SeekTarget;
 
-use crate::orderer::single::{TIME_WINDOW, envelopes, none, seek, wait_until_leader};
+use crate::orderer::single::{envelopes, none, seek};
 use crate::orderer::support::replay::{self, Differences, cases, requests};
 use crate::orderer::support::{GrpcConnection, Node, bytes, json_fixture, text};
-use crate::orderer::system_network::{genesis_block, genesis_config, with_metadata};
+use crate::orderer::system_network::{genesis_block, genesis_config};
+use crate::orderer_harness::client::edit_raft;
 
 const SYSTEM: &str = "syschannel";
 const CREATED: &str = "fixturetx";
@@ -34,15 +35,14 @@ fn creation(block: &Block) -> CreatedChannel {
 #[tokio::test]
 async fn system_channel_responses_match_recording() {
     let recorded = json_fixture("statuses/statuses.json");
-    let (key, value) = TIME_WINDOW;
-    let mut node = Node::on_free_ports(0).with(key, value);
+    let mut node = Node::on_free_ports(0).for_replay();
     node.bootstrap(&bytes("genesis/syschannel.block"));
-    let orderer = node.start().await;
+    let mut orderer = node.start().await;
     orderer
         .wait_for_log("Initialized the system channel 'syschannel' from bootstrap block")
         .await;
-    wait_until_leader(&orderer, SYSTEM).await;
-    let line = GrpcConnection::open(orderer.port(), None).await.unwrap();
+    orderer.wait_until_leader(SYSTEM).await;
+    let line = orderer.connect().await;
     let mut differences = Differences::new();
     for case in cases(&recorded, "broadcast", "system-channel") {
         differences.extend(replay::broadcast(&line, case).await);
@@ -54,11 +54,11 @@ async fn system_channel_responses_match_recording() {
             "sys-create" => {
                 orderer.wait_for_height(SYSTEM, 3).await;
                 // The channel exists as soon as its creation block is visible.
-                assert_eq!(orderer.describe(CREATED).await["height"], 1);
+                assert_eq!(orderer.height_in(CREATED).await, 1);
                 orderer
                     .wait_for_log(&format!("Created and started new channel {CREATED}"))
                     .await;
-                wait_until_leader(&orderer, CREATED).await;
+                orderer.wait_until_leader(CREATED).await;
             }
             "sys-created-channel-transaction" => {
                 orderer.wait_for_height(CREATED, 2).await;
@@ -71,7 +71,7 @@ async fn system_channel_responses_match_recording() {
         let channel = text(case, "channel");
         assert_eq!(
             case["height_before"],
-            orderer.height(channel).await,
+            orderer.height_in(channel).await,
             "{channel}"
         );
         differences.extend(replay::deliver(&line, case, none()).await);
@@ -82,16 +82,19 @@ async fn system_channel_responses_match_recording() {
     assert_matches_fabric_blocks(&transaction, &fetch(&line, CREATED, 0).await.block());
 
     // The bootstrap file is ignored once channels exist.
-    let mut node = orderer.kill();
-    node.bootstrap(b"no block");
-    let orderer = node.start().await;
+    orderer.kill();
+    orderer.bootstrap(b"no block");
+    orderer.run().await;
     orderer
         .wait_for_log("Not bootstrapping the system channel because of existing channels")
         .await;
-    wait_until_leader(&orderer, CREATED).await;
-    wait_until_leader(&orderer, SYSTEM).await;
+    orderer.wait_until_leader(CREATED).await;
+    orderer.wait_until_leader(SYSTEM).await;
     assert_eq!(
-        (orderer.height(SYSTEM).await, orderer.height(CREATED).await),
+        (
+            orderer.height_in(SYSTEM).await,
+            orderer.height_in(CREATED).await
+        ),
         (3, 2)
     );
 }
@@ -127,26 +130,14 @@ fn assert_matches_fabric_blocks(transaction: &Block, genesis: &Block) {
 async fn assert_bootstrap_fails(block: &[u8], expected: &str) {
     let mut node = Node::on_free_ports(0);
     node.bootstrap(block);
-    let log = node.expect_failure().await;
-    assert!(log.contains(expected), "{expected}: {log}");
+    node.assert_start_fails(expected).await;
 }
 
 /// The system channel's first block with other Raft options.
 fn with_options(change: impl FnOnce(&mut Options)) -> Bytes {
-    let mut config: ConfigEnvelope = genesis_config();
-    let group = config
-        .config
-        .as_mut()
-        .unwrap()
-        .channel_group
-        .as_mut()
-        .unwrap();
-    let orderer = group.groups.get_mut("Orderer").unwrap();
-    let value = orderer.values.get_mut("ConsensusType").unwrap();
-    value.value = with_metadata(&value.value, |metadata| {
-        change(metadata.options.as_mut().unwrap())
-    });
-    genesis_block(&config)
+    let mut config = genesis_config();
+    edit_raft(&mut config, |raft| change(raft.options.as_mut().unwrap()));
+    genesis_block(config)
 }
 
 #[tokio::test]
@@ -164,9 +155,9 @@ async fn invalid_bootstrap_file_fails_startup() {
     )
     .await;
     // And without the file.
-    let node = Node::on_free_ports(0)
-        .with("ORDERER_GENERAL_BOOTSTRAPMETHOD", "file")
-        .with("ORDERER_GENERAL_BOOTSTRAPFILE", "/nowhere/genesis.block");
-    let log = node.expect_failure().await;
-    assert!(log.contains("cannot read /nowhere/genesis.block"), "{log}");
+    let mut node = Node::on_free_ports(0)
+        .with("GENERAL_BOOTSTRAPMETHOD", "file")
+        .with("GENERAL_BOOTSTRAPFILE", "/nowhere/genesis.block");
+    let reason = "cannot read /nowhere/genesis.block";
+    node.assert_start_fails(reason).await;
 }

@@ -2,33 +2,33 @@
 //! joins late, is removed while it is down, and is added again.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::time::SystemTime;
 
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_blockstore::StoredBlock;
 use quorate_fabric::block;
-use quorate_fabric::config::{ChannelConfig, compute_update, sign_update};
-use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope, sign};
+use quorate_fabric::config::ChannelConfig;
+use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{
-    Block, ChannelHeader, Config, ConfigEnvelope, ConfigGroup, ConfigUpdate, ConfigUpdateEnvelope,
-    ConfigValue, HeaderType, OrdererAddresses,
+    Block, Config, ConfigEnvelope, ConfigGroup, HeaderType, OrdererAddresses,
 };
 use quorate_fabric::proto::etcdraft::{ConfigMetadata, Consenter};
-use quorate_fabric::proto::orderer::ConsensusType;
 use quorate_orderer_admin::grpc::SeekTarget;
+use quorate_testkit::poll::until;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::tier;
 use tokio::time::sleep;
 
 use crate::orderer::single::seek;
 use crate::orderer::support::{
-    Delivery, GrpcConnection, HttpClient, Node, Orderer, bytes, fixture, orderer_admin,
-    random_delays, until,
+    Delivery, GrpcConnection, HttpClient, Node, bytes, orderer_admin, random_delays,
 };
 use crate::orderer::system::fetch;
+use crate::orderer_harness::client::{
+    creation_update, edit_consensus, edit_raft, envelope, orderer_group, signed_update, update,
+};
+use crate::orderer_harness::fixture;
 
 const SYSTEM: &str = "syschannel";
 /// Smaller than a channel creation block.
@@ -41,159 +41,90 @@ fn org1_admin() -> LocalMsp {
     LocalMsp::load(&dir, "Org1MSP").unwrap()
 }
 
-fn nonce() -> [u8; 24] {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_nanos();
-    let mut nonce = [0; 24];
-    nonce[..16].copy_from_slice(&now.to_be_bytes());
-    nonce
-}
-
-fn message(kind: HeaderType, channel: &str, data: Vec<u8>, signer: &LocalMsp) -> RawEnvelope {
-    let header = ChannelHeader {
-        r#type: kind.into(),
-        channel_id: channel.to_owned(),
-        ..ChannelHeader::default()
-    };
-    sign(&header, data, &nonce(), signer).unwrap()
-}
-
 /// Returns the genesis configuration of the recorded system channel.
-pub(crate) fn genesis_config() -> ConfigEnvelope {
+pub(crate) fn genesis_config() -> Config {
     let block = Block::decode(bytes("genesis/syschannel.block")).unwrap();
     let envelope = RawEnvelope::decode(block.data.unwrap().data[0].clone()).unwrap();
-    ConfigEnvelope::decode(EnvelopeParts::parse(&envelope).unwrap().data).unwrap()
+    let data = EnvelopeParts::parse(&envelope).unwrap().data;
+    ConfigEnvelope::decode(data).unwrap().config.unwrap()
 }
 
 /// A system channel's first block.
-pub(crate) fn genesis_block(config: &ConfigEnvelope) -> Bytes {
-    let data = config.encode_to_vec();
-    let message = message(HeaderType::Config, SYSTEM, data, &orderer_admin());
+pub(crate) fn genesis_block(config: Config) -> Bytes {
+    let data = ConfigEnvelope {
+        config: Some(config),
+        last_update: None,
+    }
+    .encode_to_vec();
+    let message = envelope(SYSTEM, HeaderType::Config, data, &orderer_admin());
     let block = block::new_block(0, &[], vec![message.encoded().clone()]);
     block.encode_to_vec().into()
 }
 
-fn orderer_group(config: &mut Config) -> &mut ConfigGroup {
-    let channel = config.channel_group.as_mut().unwrap();
-    channel.groups.get_mut("Orderer").unwrap()
-}
-
-/// The value `ConsensusType` with other metadata.
-pub(crate) fn with_metadata(value: &[u8], edit: impl FnOnce(&mut ConfigMetadata)) -> Vec<u8> {
-    let mut kind = ConsensusType::decode(value).unwrap();
-    let mut metadata = ConfigMetadata::decode(kind.metadata.as_slice()).unwrap();
-    edit(&mut metadata);
-    kind.metadata = metadata.encode_to_vec();
-    kind.encode_to_vec()
-}
-
-fn with_consenters(value: &[u8], consenters: &[Consenter]) -> Vec<u8> {
-    with_metadata(value, |metadata| {
+fn set_consenters(config: &mut Config, consenters: &[Consenter]) {
+    edit_raft(config, |metadata| {
         metadata.consenters = consenters.to_vec();
         // So that logs are compacted, and orderers that were away catch up by snapshot.
         metadata.options.as_mut().unwrap().snapshot_interval_size = SNAPSHOT_BYTES;
-    })
+    });
 }
 
-fn set_consenters(config: &mut Config, consenters: &[Consenter]) {
-    let value = orderer_group(config)
-        .values
-        .get_mut("ConsensusType")
-        .unwrap();
-    value.value = with_consenters(&value.value, consenters);
-}
-
-fn consenter(number: usize, port: u16) -> Consenter {
-    let certificate = fs::read(fixture(&format!(
-        "crypto/ordererOrganizations/orderer.test/orderers/orderer{number}.orderer.test/tls/server.crt"
-    )))
-    .unwrap();
-    Consenter {
-        host: "127.0.0.1".to_owned(),
-        port: port.into(),
-        client_tls_cert: certificate.clone(),
-        server_tls_cert: certificate,
-    }
+fn set_endpoints(config: &mut Config, ports: impl IntoIterator<Item = u16>) {
+    let addresses = ports.into_iter().map(|port| format!("127.0.0.1:{port}"));
+    let addresses = OrdererAddresses {
+        addresses: addresses.collect(),
+    };
+    let organisation = orderer_group(config).groups.get_mut("OrdererOrg").unwrap();
+    organisation.values.get_mut("Endpoints").unwrap().value = addresses.encode_to_vec();
 }
 
 /// Orderers, some of which run.
 struct Network {
-    orderers: Vec<Option<Orderer>>,
-    /// The stopped orderers.
-    nodes: Vec<Option<Node>>,
+    orderers: Vec<Node>,
     consenters: Vec<Consenter>,
 }
 
 impl Network {
     /// Creates `total` orderers and bootstraps a network from the first `members`.
     async fn start(total: usize, members: usize) -> Self {
-        let all: Vec<usize> = (0..members).collect();
-        Self::start_some(total, members, &all).await
+        Self::start_some(total, members, members).await
     }
 
-    /// Like [`Self::start`], but starts only the orderers in `running`.
-    async fn start_some(total: usize, members: usize, running: &[usize]) -> Self {
-        let nodes: Vec<Node> = (0..total).map(Node::on_free_ports).collect();
-        let consenters: Vec<Consenter> = (nodes.iter().enumerate())
-            .map(|(number, node)| consenter(number, node.port()))
-            .collect();
+    /// Like [`Self::start`], but starts only the first `running` orderers.
+    async fn start_some(total: usize, members: usize, running: usize) -> Self {
+        let mut orderers: Vec<Node> = (0..total).map(Node::on_free_ports).collect();
+        let consenters = Vec::from_iter(orderers.iter().map(|node| node.as_consenter()));
         let mut config = genesis_config();
-        let channel = config.config.as_mut().unwrap();
-        set_consenters(channel, &consenters[..members]);
-        let addresses = OrdererAddresses {
-            addresses: nodes[..members]
-                .iter()
-                .map(|node| format!("127.0.0.1:{}", node.port()))
-                .collect(),
-        };
-        let organisation = orderer_group(channel).groups.get_mut("OrdererOrg").unwrap();
-        organisation.values.get_mut("Endpoints").unwrap().value = addresses.encode_to_vec();
-        let genesis = genesis_block(&config);
-        let mut network = Self {
-            orderers: (0..total).map(|_| None).collect(),
-            nodes: nodes.into_iter().map(Some).collect(),
+        set_consenters(&mut config, &consenters[..members]);
+        let ports = orderers[..members].iter().map(|node| node.ports.general);
+        set_endpoints(&mut config, ports);
+        let genesis = genesis_block(config);
+        for orderer in &mut orderers[..members] {
+            orderer.bootstrap(&genesis);
+        }
+        for orderer in &mut orderers[..running] {
+            orderer.run().await;
+        }
+        let network = Self {
+            orderers,
             consenters,
         };
-        for number in 0..members {
-            network.nodes[number].as_mut().unwrap().bootstrap(&genesis);
-        }
-        for number in running {
-            network.run(*number).await;
-        }
-        for number in running {
-            network.wait_until_serving(*number, SYSTEM).await;
+        for number in 0..running {
+            network.wait_until_serving(number, SYSTEM).await;
         }
         network
     }
 
-    fn orderer(&self, number: usize) -> &Orderer {
-        self.orderers[number].as_ref().unwrap()
-    }
-
     async fn line(&self, number: usize) -> GrpcConnection {
-        GrpcConnection::open(self.orderer(number).port(), None)
-            .await
-            .unwrap()
-    }
-
-    async fn run(&mut self, number: usize) {
-        let node = self.nodes[number].take().unwrap();
-        self.orderers[number] = Some(node.start().await);
-    }
-
-    fn kill(&mut self, number: usize) {
-        let orderer = self.orderers[number].take().unwrap();
-        self.nodes[number] = Some(orderer.kill());
+        self.orderers[number].connect().await
     }
 
     /// Waits until an orderer is a consenter of a channel and knows its leader.
     async fn wait_until_serving(&self, number: usize, channel: &str) {
-        let orderer = self.orderer(number);
-        until(&format!("orderer{number} serves {channel}"), async || {
-            let described = orderer.describe(channel).await;
-            (described["consensusRelation"] == "consenter" && described["status"] == "active")
-                .then_some(())
-        })
-        .await;
+        let orderer = &self.orderers[number];
+        orderer
+            .wait_for_status(channel, "consenter", "active")
+            .await;
         until(&format!("{channel} has a leader"), async || {
             let log = orderer.log();
             let last = log.lines().rev().find(|line| {
@@ -209,7 +140,7 @@ impl Network {
     async fn submit(&self, through: usize, envelope: &Bytes) {
         let mut last = None;
         until("the message is ordered", async || {
-            let line = GrpcConnection::open(self.orderer(through).port(), None)
+            let line = GrpcConnection::open(self.orderers[through].ports.general, None)
                 .await
                 .ok()?;
             let (status, info) = line.submit(envelope.clone()).await;
@@ -229,13 +160,13 @@ impl Network {
         } else {
             org1_admin()
         };
-        let words = message(kind, channel, b"words".to_vec(), &signer);
+        let words = envelope(channel, kind, b"words".to_vec(), &signer);
         self.submit(through, words.encoded()).await;
     }
 
     async fn config(&self, from: usize, channel: &str) -> (ChannelConfig, StoredBlock) {
         let line = self.line(from).await;
-        let height = self.orderer(from).height(channel).await;
+        let height = self.orderers[from].height_in(channel).await;
         let newest = fetch(&line, channel, height - 1).await;
         let block = fetch(&line, channel, newest.last_config().unwrap()).await;
         (ChannelConfig::from_block(&block.block()).unwrap(), block)
@@ -267,15 +198,13 @@ impl Network {
         let (current, _) = self.config(through, channel).await;
         let mut desired = current.proto().clone();
         edit(&mut desired);
-        let update = compute_update(channel, current.proto(), &desired).unwrap();
-        let signed = signed_update(&update, &[&orderer_admin()]);
-        let envelope = message(HeaderType::ConfigUpdate, channel, signed, &orderer_admin());
+        let envelope = update(channel, &current, &desired, &orderer_admin());
         self.submit(through, envelope.encoded()).await;
         let goal = current.sequence() + 1;
         for number in on {
             until("the update is in effect", async || {
                 let (now, _) = self.config(*number, channel).await;
-                (now.sequence() >= goal).then_some(())
+                now.sequence() >= goal
             })
             .await;
         }
@@ -286,11 +215,11 @@ impl Network {
     async fn assert_same_chains(&self, channel: &str, among: &[usize]) -> u64 {
         let mut highest = 0;
         for number in among {
-            highest = highest.max(self.orderer(*number).height(channel).await);
+            highest = highest.max(self.orderers[*number].height_in(channel).await);
         }
         let mut first: Option<Vec<StoredBlock>> = None;
         for number in among {
-            self.orderer(*number)
+            self.orderers[*number]
                 .wait_for_height(channel, highest)
                 .await;
             let chain = self.chain(*number, channel, highest).await;
@@ -327,22 +256,17 @@ impl Network {
     /// Checks that an orderer tracks `channel` as inactive at `height`, and rejects requests for
     /// it.
     async fn assert_inactive(&self, number: usize, channel: &str, height: u64) {
-        let orderer = self.orderer(number);
-        until(
-            &format!("orderer{number} is inactive in {channel}"),
-            async || {
-                let described = orderer.describe(channel).await;
-                let as_expected = described["consensusRelation"] == "config-tracker"
-                    && described["status"] == "inactive"
-                    && described["height"] == height;
-                as_expected.then_some(())
-            },
-        )
+        let orderer = &self.orderers[number];
+        until(&format!("orderer{number} is inactive"), async || {
+            let info = orderer.participation().info(channel).await.ok()?;
+            let state = (&*info.consensus_relation, &*info.status, info.height);
+            (state == ("config-tracker", "inactive", height)).then_some(())
+        })
         .await;
         let line = self.line(number).await;
-        let words = message(
-            HeaderType::EndorserTransaction,
+        let words = envelope(
             channel,
+            HeaderType::EndorserTransaction,
             b"words".to_vec(),
             &org1_admin(),
         );
@@ -360,18 +284,6 @@ impl Network {
     }
 }
 
-fn signed_update(update: &ConfigUpdate, signers: &[&LocalMsp]) -> Vec<u8> {
-    let config_update = update.encode_to_vec();
-    let signatures = (signers.iter())
-        .map(|signer| sign_update(&config_update, &nonce(), *signer).unwrap())
-        .collect();
-    ConfigUpdateEnvelope {
-        config_update,
-        signatures,
-    }
-    .encode_to_vec()
-}
-
 /// Returns a signed channel creation request like configtxgen's, optionally with its own consenter
 /// set.
 fn creation(channel: &str, consenters: Option<&[Consenter]>) -> Bytes {
@@ -383,19 +295,13 @@ fn creation_with(
     consenters: Option<&[Consenter]>,
     edit: impl FnOnce(&mut ConfigMetadata),
 ) -> Bytes {
-    let envelope = RawEnvelope::decode(bytes("genesis/fixturetx.pb")).unwrap();
-    let data = EnvelopeParts::parse(&envelope).unwrap().data;
-    let unsigned = ConfigUpdateEnvelope::decode(data).unwrap();
-    let mut update = ConfigUpdate::decode(unsigned.config_update.as_slice()).unwrap();
-    update.channel_id = channel.to_owned();
+    let mut update = creation_update(channel);
     if let Some(consenters) = consenters {
-        let mut config = genesis_config().config.unwrap();
-        let value = &orderer_group(&mut config).values["ConsensusType"];
-        let written = ConfigValue {
-            version: 1,
-            value: with_metadata(&with_consenters(&value.value, consenters), edit),
-            mod_policy: value.mod_policy.clone(),
-        };
+        let mut config = genesis_config();
+        set_consenters(&mut config, consenters);
+        edit_raft(&mut config, edit);
+        let mut written = orderer_group(&mut config).values["ConsensusType"].clone();
+        written.version = 1;
         let read = update.read_set.get_or_insert_default();
         read.groups
             .insert("Orderer".to_owned(), ConfigGroup::default());
@@ -406,11 +312,8 @@ fn creation_with(
         };
         write.groups.insert("Orderer".to_owned(), group);
     }
-    let admin = org1_admin();
-    let signed = signed_update(&update, &[&admin, &orderer_admin()]);
-    message(HeaderType::ConfigUpdate, channel, signed, &admin)
-        .encoded()
-        .clone()
+    let signed = signed_update(&update, &[&org1_admin(), &orderer_admin()]);
+    signed.encoded().clone()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -433,7 +336,7 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
     network.assert_inactive(2, "beta", 1).await;
 
     // A channel's consenters must be consenters of the system channel.
-    let non_member = [consenter(4, 7050)];
+    let non_member = [Node::on_free_ports(4).as_consenter()];
     let (status, info) = network
         .line(0)
         .await
@@ -452,14 +355,11 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
     let words =
         "invalid new config metadata: ElectionTick (10) must be greater than HeartbeatTick (10)";
     assert!(status == 400 && info.contains(words), "{status} {info}");
-    until("the error is also logged", async || {
-        network.orderer(0).log().contains(words).then_some(())
-    })
-    .await;
+    network.orderers[0].wait_for_log(words).await;
 
     // Three concurrent requests for the same channel go to different orderers. Exactly one
     // succeeds.
-    let height = network.orderer(0).height(SYSTEM).await;
+    let height = network.orderers[0].height_in(SYSTEM).await;
     let ask = async |number: usize| {
         let line = network.line(number).await;
         line.submit_with_retry(creation("delta", None)).await
@@ -486,7 +386,7 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
         let mut call = line.broadcast().await;
         call.send(request.clone());
         sleep(delay).await;
-        network.kill(dies);
+        network.orderers[dies].kill();
         let (status, info) = call.response().await.unwrap_or_default();
         println!(
             "{name}: orderer{dies} was killed after {delay:?}; the response was {status} \
@@ -497,7 +397,7 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
             // The outcome is unknown, so retry. If the channel exists, the request fails as an
             // invalid update.
             until("the channel exists", async || {
-                let line = GrpcConnection::open(network.orderer(asks).port(), None)
+                let line = GrpcConnection::open(network.orderers[asks].ports.general, None)
                     .await
                     .ok()?;
                 let (status, info) = line.submit(request.clone()).await;
@@ -511,17 +411,17 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
             network.wait_until_serving(number, &name).await;
         }
         network.transaction(asks, &name).await;
-        network.run(dies).await;
+        network.orderers[dies].run().await;
         network.wait_until_serving(dies, &name).await;
         network.transaction(dies, &name).await;
     }
 
     // All channels survive a crash of all orderers.
     for number in all {
-        network.kill(number);
+        network.orderers[number].kill();
     }
     for number in all {
-        network.run(number).await;
+        network.orderers[number].run().await;
     }
     let names = (0..creations).map(|round| format!("round{round}"));
     for channel in names.chain(["alpha".to_owned(), SYSTEM.to_owned()]) {
@@ -535,7 +435,7 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
     network.assert_inactive(2, "beta", 1).await;
     // The genesis block plus exactly one block per channel.
     assert_eq!(
-        network.orderer(0).height(SYSTEM).await,
+        network.orderers[0].height_in(SYSTEM).await,
         4 + creations as u64
     );
 }
@@ -561,12 +461,9 @@ async fn late_orderer_replicates_its_channels() {
     network.submit(0, &creation("gamma", None)).await;
     network.transaction(2, "alpha").await;
 
-    network.nodes[3]
-        .as_mut()
-        .unwrap()
-        .bootstrap(block.encoded());
-    network.run(3).await;
-    let late = network.orderer(3);
+    network.orderers[3].bootstrap(block.encoded());
+    network.orderers[3].run().await;
+    let late = &network.orderers[3];
     late.wait_for_log("I do not belong to channel beta or am forbidden pulling it (not in the channel), skipping chain retrieval").await;
     network.wait_until_serving(3, "alpha").await;
     network.wait_until_serving(3, SYSTEM).await;
@@ -590,10 +487,10 @@ async fn late_orderer_replicates_its_channels() {
     assert!(!late.log().contains(" ERRO "), "{}", late.log());
 
     // An orderer that is removed while down detects its eviction and keeps its blocks.
-    network.kill(3);
+    network.orderers[3].kill();
     network.change_consenters(0, "beta", &three, &three).await;
-    network.run(3).await;
-    let late = network.orderer(3);
+    network.orderers[3].run().await;
+    let late = &network.orderers[3];
     late.wait_for_log("Detected our own eviction from the channel in block")
         .await;
     late.wait_for_log("Periodic check is stopping. channel=beta")
@@ -601,17 +498,17 @@ async fn late_orderer_replicates_its_channels() {
     late.wait_for_log("Pulled all blocks up to eviction block. channel=beta")
         .await;
     for number in three {
-        let other = network.orderer(number);
+        let other = &network.orderers[number];
         other
             .wait_for_log("certificate extracted from TLS connection isn't authorized")
             .await;
     }
-    let height = network.orderer(0).height("beta").await;
+    let height = network.orderers[0].height_in("beta").await;
     network.assert_inactive(3, "beta", height).await;
     network.transaction(0, "beta").await;
-    network.kill(3);
-    network.run(3).await;
-    let late = network.orderer(3);
+    network.orderers[3].kill();
+    network.orderers[3].run().await;
+    let late = &network.orderers[3];
     late.wait_for_log("Found 1 inactive chains").await;
     late.wait_for_log("I do not belong to channel beta or am forbidden pulling it")
         .await;
@@ -629,26 +526,21 @@ async fn late_orderer_replicates_its_channels() {
 async fn onboarding_orderer_is_alive_but_not_ready() {
     // Bootstrap from a later block of a system channel whose orderers are unreachable.
     let mut config = genesis_config();
-    let unreachable_addresses = OrdererAddresses {
-        addresses: vec![format!("127.0.0.1:{}", free_port())],
-    };
-    let groups = &mut orderer_group(config.config.as_mut().unwrap()).groups;
-    let organisation = groups.get_mut("OrdererOrg").unwrap();
-    organisation.values.get_mut("Endpoints").unwrap().value = unreachable_addresses.encode_to_vec();
-    let mut block = Block::decode(genesis_block(&config)).unwrap();
+    set_endpoints(&mut config, [free_port()]);
+    let mut block = Block::decode(genesis_block(config)).unwrap();
     block.header.as_mut().unwrap().number = 1;
-    let mut node = Node::on_free_ports(0);
-    node.bootstrap(&block.encode_to_vec());
-    let orderer = node.spawn();
+    let mut orderer = Node::on_free_ports(0);
+    orderer.bootstrap(&block.encode_to_vec());
+    orderer.spawn();
     orderer.wait_for_log("Will now replicate chains").await;
 
-    let client = HttpClient::plain(orderer.operations_port());
+    let client = HttpClient::plain(orderer.ports.operations);
     for (page, status, words) in [
         ("/healthz", 200, r#""status":"OK""#),
         ("/readyz", 503, r#""status":"starting""#),
         ("/healthz/detailed", 200, r#""status":"Starting""#),
     ] {
-        let response = client.request("GET", page, &[], b"").await;
+        let response = client.get(page).await;
         assert_eq!(response.status, status, "{page}: {}", response.body);
         assert!(response.body.contains(words), "{page}: {}", response.body);
     }
@@ -656,25 +548,18 @@ async fn onboarding_orderer_is_alive_but_not_ready() {
 }
 
 /// The names in the list of channels: the system channel's, and the others'.
-async fn listed(orderer: &Orderer) -> (Option<String>, Vec<String>) {
-    let response = orderer
-        .admin()
-        .request("GET", "/participation/v1/channels", &[], b"")
-        .await;
-    let list: serde_json::Value = serde_json::from_str(&response.body).unwrap();
-    let name = |channel: &serde_json::Value| channel["name"].as_str().map(str::to_owned);
-    let channels = list["channels"].as_array().into_iter().flatten();
-    (
-        name(&list["systemChannel"]),
-        channels.filter_map(name).collect(),
-    )
+async fn listed(orderer: &Node) -> (Option<String>, Vec<String>) {
+    let list = orderer.participation().list().await.unwrap();
+    let others = list.channels.into_iter().flatten();
+    let others = others.map(|channel| channel.name).collect();
+    (list.system_channel.map(|channel| channel.name), others)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn catch_up_and_system_channel_removal() {
     let mut network = Network::start(4, 3).await;
     let (two, three, all) = ([0, 1], [0, 1, 2], [0, 1, 2, 3]);
-    network.kill(2);
+    network.orderers[2].kill();
     network.wait_until_serving(0, SYSTEM).await;
     let channels = ["alpha", "beta", "gamma"];
     for channel in channels {
@@ -687,19 +572,20 @@ async fn catch_up_and_system_channel_removal() {
     // Compact the creations out of the Raft log, so that the stopped orderer must fetch their
     // blocks.
     for _ in 0..=KEPT_ENTRIES {
-        let height = network.orderer(0).height(SYSTEM).await;
+        let height = network.orderers[0].height_in(SYSTEM).await;
         network.transaction(1, SYSTEM).await;
-        network.orderer(0).wait_for_height(SYSTEM, height + 1).await;
+        network.orderers[0]
+            .wait_for_height(SYSTEM, height + 1)
+            .await;
     }
-    network.run(2).await;
+    network.orderers[2].run().await;
     for channel in channels {
         network.wait_until_serving(2, channel).await;
         network.transaction(2, channel).await;
         network.assert_same_chains(channel, &three).await;
     }
     network.assert_same_chains(SYSTEM, &three).await;
-    network
-        .orderer(2)
+    network.orderers[2]
         .wait_for_log("Catching up with snapshot taken at block [")
         .await;
 
@@ -708,8 +594,8 @@ async fn catch_up_and_system_channel_removal() {
         network.change_consenters(0, channel, &all, &three).await;
     }
     let (_, block) = network.config(1, SYSTEM).await;
-    network.run(3).await;
-    let response = network.orderer(3).admin().join(block.encoded()).await;
+    network.orderers[3].run().await;
+    let response = network.orderers[3].admin().join(block.encoded()).await;
     assert_eq!(response.status, 201, "{}", response.body);
     assert!(
         response
@@ -718,13 +604,14 @@ async fn catch_up_and_system_channel_removal() {
         "{}",
         response.body
     );
-    network.kill(3);
+    network.orderers[3].kill();
     for delay in random_delays(tier::scale(2, 4), 256) {
-        let node = network.nodes[3].take().unwrap();
-        network.nodes[3] = Some(node.kill_after(delay).await);
+        network.orderers[3].spawn();
+        sleep(delay).await;
+        network.orderers[3].kill();
     }
-    network.run(3).await;
-    let (system, mut others) = listed(network.orderer(3)).await;
+    network.orderers[3].run().await;
+    let (system, mut others) = listed(&network.orderers[3]).await;
     others.sort();
     assert_eq!(
         (system.as_deref(), others),
@@ -737,15 +624,7 @@ async fn catch_up_and_system_channel_removal() {
     network.assert_inactive(3, "beta", 1).await;
 
     // Maintenance mode: no channels are created.
-    let maintenance = |config: &mut Config| {
-        let value = orderer_group(config)
-            .values
-            .get_mut("ConsensusType")
-            .unwrap();
-        let mut kind = ConsensusType::decode(value.value.as_slice()).unwrap();
-        kind.state = 1;
-        value.value = kind.encode_to_vec();
-    };
+    let maintenance = |config: &mut Config| edit_consensus(config, |kind| kind.state = 1);
     network.update(0, SYSTEM, maintenance, &all).await;
     let line = network.line(0).await;
     assert_eq!(
@@ -759,13 +638,12 @@ async fn catch_up_and_system_channel_removal() {
     // Removing the system channel also removes inactive channels. The other channels continue.
     for number in all {
         let path = format!("/participation/v1/channels/{SYSTEM}");
-        let response = network
-            .orderer(number)
+        let response = network.orderers[number]
             .admin()
             .request("DELETE", &path, &[], b"")
             .await;
         assert_eq!(response.status, 204, "{}", response.body);
-        let (system, others) = listed(network.orderer(number)).await;
+        let (system, others) = listed(&network.orderers[number]).await;
         assert_eq!(
             (system, others.len()),
             (None, if number == 3 { 1 } else { 3 })
@@ -783,16 +661,13 @@ async fn catch_up_and_system_channel_removal() {
     network.assert_same_chains("alpha", &all).await;
     // Without a system channel, a removed consenter becomes a follower.
     network.change_consenters(0, "beta", &two, &two).await;
-    until("orderer2 follows", async || {
-        let described = network.orderer(2).describe("beta").await;
-        (described["consensusRelation"] == "follower").then_some(())
-    })
-    .await;
-    network.orderer(3).join("genesis/fixture1.block").await;
-    network.kill(1);
-    network.run(1).await;
-    network
-        .orderer(1)
+    network.orderers[2]
+        .wait_for_status("beta", "follower", "active")
+        .await;
+    network.orderers[3].join_recorded("fixture1").await;
+    network.orderers[1].kill();
+    network.orderers[1].run().await;
+    network.orderers[1]
         .wait_for_log(
             "Registrar initializing without a system channel, number of application channels: 3",
         )
@@ -803,31 +678,30 @@ async fn catch_up_and_system_channel_removal() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn orderer_catches_up_with_membership_changes() {
     // The fourth is a consenter from the beginning, and has never run.
-    let mut network = Network::start_some(5, 4, &[0, 1, 2]).await;
+    let mut network = Network::start_some(5, 4, 3).await;
     network
         .change_consenters(0, SYSTEM, &[0, 1, 2, 3, 4], &[0, 1, 2])
         .await;
     let (_, block) = network.config(0, SYSTEM).await;
-    network.nodes[4]
-        .as_mut()
-        .unwrap()
-        .bootstrap(block.encoded());
-    network.run(4).await;
+    network.orderers[4].bootstrap(block.encoded());
+    network.orderers[4].run().await;
     network.wait_until_serving(4, SYSTEM).await;
     // The consenters that the fourth orderer knows stop or fall behind. Only the fifth, which it
     // does not know, can lead.
-    let height = network.orderer(0).height(SYSTEM).await;
-    network.kill(0);
+    let height = network.orderers[0].height_in(SYSTEM).await;
+    network.orderers[0].kill();
     network.transaction(4, SYSTEM).await;
     // The acknowledgement comes before the block. Without the block, orderer0 is not behind and can
     // win the election.
-    network.orderer(4).wait_for_height(SYSTEM, height + 1).await;
+    network.orderers[4]
+        .wait_for_height(SYSTEM, height + 1)
+        .await;
     network.assert_same_chains(SYSTEM, &[1, 2, 4]).await;
-    network.kill(1);
-    network.kill(2);
-    network.run(3).await;
-    network.run(0).await;
-    let behind = network.orderer(3);
+    network.orderers[1].kill();
+    network.orderers[2].kill();
+    network.orderers[3].run().await;
+    network.orderers[0].run().await;
+    let behind = &network.orderers[3];
     behind
         .wait_for_log("Suspecting our own eviction from the channel")
         .await;

@@ -8,14 +8,16 @@
 //! `tutorial`, which runs the commands of the guide's first page.
 
 mod node;
-mod orderer;
+
 mod tutorial;
 
 use std::process::{Command, Stdio};
 
 use node::{run, text};
-use orderer::{Orderer, fixture};
 use serde_json::{Value, json};
+
+use crate::orderer::support::Node;
+use crate::orderer_harness::fixture;
 
 /// Envelopes that a scenario sends; more than one block of the channel holds.
 const COUNT: u64 = 15;
@@ -46,15 +48,25 @@ fn tx_ids(blocks: &[Value]) -> Vec<String> {
         .collect()
 }
 
-fn join_channel(orderer: &Orderer) {
+/// Starts an orderer without channels. With `mutual`, its clients need a certificate of Org1.
+async fn start(mutual: bool) -> Node {
+    let mut node = Node::on_free_ports(0);
+    let clients = fixture("crypto/peerOrganizations/org1.test/tlsca/tlsca.org1.test-cert.pem");
+    let tls = &mut node.configuration["General"]["TLS"];
+    tls["ClientAuthRequired"] = mutual.into();
+    tls["ClientRootCAs"] = json!([clients]);
+    node.start().await
+}
+
+fn join_channel(orderer: &Node) {
     let seen = run("participation", orderer, COUNT);
     assert_eq!(seen.pointer("/joined/status"), Some(&json!(201)), "{seen}");
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "full tier: needs Node.js and packages from the npm registry"]
-fn node_joins_a_channel_as_osnadmin_does() {
-    let orderer = Orderer::start(false);
+async fn node_joins_a_channel_as_osnadmin_does() {
+    let orderer = start(false).await;
     let seen = run("participation", &orderer, COUNT);
     assert_eq!(
         text(&seen["withoutCertificate"]["error"]),
@@ -107,8 +119,8 @@ fn node_joins_a_channel_as_osnadmin_does() {
         ))
         .args(["--http1.0", "--write-out", "%{http_code}"])
         .arg(format!(
-            "https://{}/participation/v1/channels/fixture1",
-            orderer.admin()
+            "https://127.0.0.1:{}/participation/v1/channels/fixture1",
+            orderer.ports.admin
         ))
         .output()
         .unwrap();
@@ -126,8 +138,8 @@ fn node_joins_a_channel_as_osnadmin_does() {
 
 /// Checks that transactions from fabric-common are ordered exactly once, and that its event service
 /// sees the same chain.
-fn transactions_are_ordered(mutual: bool) {
-    let orderer = Orderer::start(mutual);
+async fn transactions_are_ordered(mutual: bool) {
+    let orderer = start(mutual).await;
     join_channel(&orderer);
     let seen = run("transactions", &orderer, COUNT);
 
@@ -175,22 +187,22 @@ fn transactions_are_ordered(mutual: bool) {
     assert_eq!(events[1]["signers"], json!(["OrdererOrgMSP"]));
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "full tier: needs Node.js and packages from the npm registry"]
-fn fabric_common_broadcasts_and_receives_blocks() {
-    transactions_are_ordered(false);
+async fn fabric_common_broadcasts_and_receives_blocks() {
+    transactions_are_ordered(false).await;
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "full tier: needs Node.js and packages from the npm registry"]
-fn fabric_common_works_over_mutual_tls() {
-    transactions_are_ordered(true);
+async fn fabric_common_works_over_mutual_tls() {
+    transactions_are_ordered(true).await;
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "full tier: needs Node.js and packages from the npm registry"]
-fn grpc_streams_behave_as_clients_expect() {
-    let orderer = Orderer::start(false);
+async fn grpc_streams_behave_as_clients_expect() {
+    let orderer = start(false).await;
     join_channel(&orderer);
     let seen = run("streams", &orderer, COUNT);
 
@@ -270,10 +282,10 @@ fn grpc_streams_behave_as_clients_expect() {
     }
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "full tier: needs Node.js and packages from the npm registry"]
-fn the_configuration_is_read_and_changed() {
-    let orderer = Orderer::start(false);
+async fn the_configuration_is_read_and_changed() {
+    let orderer = start(false).await;
     join_channel(&orderer);
     let seen = run("configuration", &orderer, COUNT);
 
@@ -298,17 +310,13 @@ fn the_configuration_is_read_and_changed() {
     assert_eq!(after["sequence"], 1, "{after}");
     assert_eq!(after["maxMessageCount"], 7, "{after}");
     assert_eq!(seen["repeated"]["answer"]["status"], "BAD_REQUEST");
-    assert!(
-        orderer
-            .log()
-            .contains("Rejecting broadcast of config message from 127.0.0.1:")
-    );
+    orderer.assert_logged("Rejecting broadcast of config message from 127.0.0.1:");
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "full tier: needs Node.js and packages from the npm registry"]
-fn mutual_tls_requires_bound_client_certificate() {
-    let orderer = Orderer::start(true);
+async fn mutual_tls_requires_bound_client_certificate() {
+    let orderer = start(true).await;
     join_channel(&orderer);
     let seen = run("bindings", &orderer, COUNT);
     for (client, alert) in [
@@ -329,9 +337,9 @@ fn mutual_tls_requires_bound_client_certificate() {
     }
 }
 
-#[test]
-fn openssl_agrees_on_tls_and_http2() {
-    let orderer = Orderer::start(false);
+#[tokio::test]
+async fn openssl_agrees_on_tls_and_http2() {
+    let orderer = start(false).await;
     for version in ["-tls1_2", "-tls1_3"] {
         let client = Command::new("openssl")
             .args(["s_client", "-alpn", "h2", "-verify_return_error"])
@@ -340,7 +348,7 @@ fn openssl_agrees_on_tls_and_http2() {
                 "-servername",
                 "localhost",
                 "-connect",
-                &orderer.address(),
+                &format!("127.0.0.1:{}", orderer.ports.general),
             ])
             .arg("-CAfile")
             .arg(fixture(

@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::sdk::orderer::{Orderer, fixture};
+use crate::orderer::support::Node;
+use crate::orderer_harness::fixture;
 
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -31,14 +32,14 @@ pub(crate) fn text(value: &Value) -> String {
 }
 
 /// Runs one scenario against `orderer` and returns its JSON report.
-pub(crate) fn run(scenario: &str, orderer: &Orderer, count: u64) -> Value {
+pub(crate) fn run(scenario: &str, orderer: &Node, count: u64) -> Value {
     let fixtures = fixture("").canonicalize().expect("the fixtures are there");
     let settings = json!({
-        "orderer": orderer.address(),
-        "admin": orderer.admin(),
+        "orderer": format!("127.0.0.1:{}", orderer.ports.general),
+        "admin": format!("127.0.0.1:{}", orderer.ports.admin),
         "fixtures": fixtures,
         "channel": "fixture1",
-        "mutual": orderer.mutual,
+        "mutual": orderer.configuration["General"]["TLS"]["ClientAuthRequired"],
         "count": count,
     });
     let mut command = Command::new("node");

@@ -2,20 +2,19 @@
 
 use std::fs;
 
+use quorate_testkit::poll::until;
 use quorate_testkit::tier;
 
 use super::{
     block_file, chain_dir, command, flip_bit, flip_last_bit, run_ok, segment, text,
     wait_until_voting,
 };
-use crate::cluster::support::checker::check_ledgers;
-use crate::cluster::support::client::Load;
-use crate::cluster::support::network::{CHANNEL, ChannelSettings, Network};
-use crate::cluster::support::until;
+use crate::cluster::support::{Load, Network, SETTINGS, check_load};
+use crate::orderer_harness::CHANNEL;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_old_block_is_restored_from_backup() {
-    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
+    let mut network = Network::start(3, 3, &SETTINGS).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 31);
@@ -23,8 +22,7 @@ async fn corrupt_old_block_is_restored_from_backup() {
     load.wait_for_acks(tier::scale(30, 300)).await;
     network.wait_for_sync(&all).await;
     let corrupted = (leader + 1) % 3;
-    let output = run_ok(&network.orderers[corrupted], &["verify"]);
-    assert!(output.contains("intact"), "{output}");
+    command(&network.orderers[corrupted], &["verify"]).assert_success(&["intact"]);
     let backup = tempfile::tempdir().unwrap();
     let to = text(backup.path());
     run_ok(&network.orderers[corrupted], &["backup", "--to", to]);
@@ -32,20 +30,10 @@ async fn corrupt_old_block_is_restored_from_backup() {
     network.orderers[corrupted].kill();
     let file = block_file(&network.orderers[corrupted], 0);
     let at = flip_bit(&file, 1, 2);
-    let found = command(&network.orderers[corrupted], &["verify"]);
-    assert_eq!(found.code, 1, "{}", found.text);
-    assert!(
-        found
-            .text
-            .contains(&format!("{} at offset", file.display())),
-        "{}",
-        found.text
-    );
+    command(&network.orderers[corrupted], &["verify"])
+        .assert_failure(&[&format!("{} at offset", file.display())]);
     let json = command(&network.orderers[corrupted], &["verify", "--json"]);
-    let reports: serde_json::Value = serde_json::from_str(
-        &json.text[json.text.find('[').unwrap()..=json.text.rfind(']').unwrap()],
-    )
-    .unwrap();
+    let reports: serde_json::Value = serde_json::from_str(&json.out).unwrap();
     let finding = &reports[0]["findings"][0];
     let (block, offset) = (
         finding["block"].as_u64().unwrap(),
@@ -64,30 +52,18 @@ async fn corrupt_old_block_is_restored_from_backup() {
         .await
         .unwrap_err();
     assert!(rejected.contains("ServiceUnavailable"), "{rejected}");
-    let log = network.orderers[corrupted].log();
-    assert!(
-        log.contains(&format!(
-            "block file {} is corrupt at offset",
-            file.display()
-        )),
-        "{log}"
-    );
+    network.orderers[corrupted].assert_logged(&format!(
+        "block file {} is corrupt at offset",
+        file.display()
+    ));
     load.wait_for_progress(50).await;
 
     // A damaged ledger does not get into a backup.
-    let rejected = command(&network.orderers[corrupted], &["backup", "--to", to]);
-    assert_eq!(rejected.code, 1, "{}", rejected.text);
+    command(&network.orderers[corrupted], &["backup", "--to", to]).assert_failure(&[]);
     // Restore does not overwrite the corrupt ledger.
     network.orderers[corrupted].kill();
-    let rejected = command(&network.orderers[corrupted], &["restore", "--from", to]);
-    assert_eq!(rejected.code, 1, "{}", rejected.text);
-    assert!(
-        rejected
-            .text
-            .contains("run `quorate orderer verify` to find out which"),
-        "{}",
-        rejected.text
-    );
+    command(&network.orderers[corrupted], &["restore", "--from", to])
+        .assert_failure(&["run `quorate orderer verify` to find out which"]);
 
     // Remedy: move the ledger away and restore the backup.
     let dir = chain_dir(&network.orderers[corrupted]);
@@ -98,13 +74,12 @@ async fn corrupt_old_block_is_restored_from_backup() {
     network.run(corrupted).await;
     network.wait_for_sync(&all).await;
     run_ok(&network.orderers[corrupted], &["verify"]);
-    let submissions = load.stop().await;
-    check_ledgers(&network, &all, &submissions).await;
+    check_load(&network, &all, load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_newest_block_fails_channel_until_rejoin() {
-    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
+    let mut network = Network::start(3, 3, &SETTINGS).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 32);
@@ -121,16 +96,9 @@ async fn corrupt_newest_block_fails_channel_until_rejoin() {
     network.run(corrupted).await;
     let described = network.orderers[corrupted].describe().await.unwrap();
     assert_eq!(described.status, "failed");
-    let log = network.orderers[corrupted].log();
-    assert!(
-        log.contains(&format!("Channel {CHANNEL} cannot be served")),
-        "{log}"
-    );
-    assert!(
-        log.contains(&format!("{} is corrupt at offset", file.display())),
-        "{log}"
-    );
-    assert!(log.contains("join the channel again"), "{log}");
+    network.orderers[corrupted].assert_logged(&format!("Channel {CHANNEL} cannot be served"));
+    network.orderers[corrupted].assert_logged(&format!("{} is corrupt at offset", file.display()));
+    network.orderers[corrupted].assert_logged("join the channel again");
     load.wait_for_progress(50).await;
 
     // Repair the files in place. The WAL must have survived the failed start.
@@ -147,24 +115,20 @@ async fn corrupt_newest_block_fails_channel_until_rejoin() {
     network.orderers[corrupted].stop().await;
     flip_last_bit(&file);
     network.run(corrupted).await;
-    let participation = network.orderers[corrupted].participation();
-    participation.remove(CHANNEL).await.unwrap();
+    network.orderers[corrupted].leave(CHANNEL).await;
     until("the channel is gone", async || {
-        let gone = network.orderers[corrupted].describe().await.is_none();
-        gone.then_some(())
+        network.orderers[corrupted].describe().await.is_none()
     })
     .await;
     network.orderers[corrupted].join(&network.genesis).await;
     network.wait_for_sync(&all).await;
     wait_until_voting(&network, corrupted).await;
-    let submissions = load.stop().await;
-    check_ledgers(&network, &all, &submissions).await;
+    check_load(&network, &all, load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_index_is_rebuilt() {
-    let mut network = Network::start(1, 1, &ChannelSettings::default()).await;
-    network.leader(&[0]).await;
+    let mut network = Network::start(1, 1, &SETTINGS).await;
     let load = Load::start(&network, &[0], 4, 33);
     load.wait_for_acks(tier::scale(30, 300)).await;
     let index = chain_dir(&network.orderers[0]).join("index.quorate");
@@ -178,13 +142,12 @@ async fn corrupt_index_is_rebuilt() {
         client.fetch_chain(height, &network.admin).await.unwrap();
     }
     run_ok(&network.orderers[0], &["verify"]);
-    let submissions = load.stop().await;
-    check_ledgers(&network, &[0], &submissions).await;
+    check_load(&network, &[0], load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_wal_prevents_startup_until_moved() {
-    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
+    let mut network = Network::start(3, 3, &SETTINGS).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 34);
@@ -195,13 +158,10 @@ async fn corrupt_wal_prevents_startup_until_moved() {
     let file = segment(&network.orderers[corrupted], true);
     flip_bit(&file, 1, 2);
 
-    network.spawn(corrupted);
-    let log = network.orderers[corrupted].wait_for_exit().await;
-    assert!(
-        log.contains(&format!("{} is damaged at offset", file.display())),
-        "{log}"
-    );
-    assert!(log.contains("move the directory"), "{log}");
+    let orderer = &mut network.orderers[corrupted];
+    let reason = format!("{} is damaged at offset", file.display());
+    orderer.assert_start_fails(&reason).await;
+    orderer.assert_logged("move the directory");
     load.wait_for_progress(50).await;
 
     // Remedy: move the WAL away.
@@ -211,10 +171,7 @@ async fn corrupt_wal_prevents_startup_until_moved() {
     network.wait_for_sync(&all).await;
     wait_until_voting(&network, corrupted).await;
     // After catching up, the orderer counts towards the quorum again.
-    network.orderers[leader].kill();
-    load.wait_for_progress(50).await;
-    network.run(leader).await;
+    load.assert_progress_without(&mut network, leader, 50).await;
     network.wait_for_sync(&all).await;
-    let submissions = load.stop().await;
-    check_ledgers(&network, &all, &submissions).await;
+    check_load(&network, &all, load).await;
 }

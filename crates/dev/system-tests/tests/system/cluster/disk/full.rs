@@ -8,14 +8,15 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use quorate_devtools::local_orderers::ChannelSpec;
+use quorate_testkit::poll::until;
 use quorate_testkit::tier;
 use tokio::time::sleep;
 
 use super::{block_file, command, segment};
-use crate::cluster::support::checker::check_ledgers;
-use crate::cluster::support::client::{Load, Submissions, transaction};
-use crate::cluster::support::network::{CHANNEL, ChannelSettings, Network};
-use crate::cluster::support::until;
+use crate::cluster::support::{Load, Network, SETTINGS, check_ledgers};
+use crate::orderer_harness::client::{Submissions, transaction};
+use crate::orderer_harness::{CHANNEL, Program};
 
 /// File size limit in KiB. Large enough for an orderer's log file in these tests.
 const LIMIT: u64 = 600;
@@ -24,11 +25,11 @@ const LIMIT: u64 = 600;
 async fn leader_with_full_wal_steps_down_and_recovers() {
     // The WAL stores each block twice, as an entry and in a snapshot, so it fills up before the
     // ledger.
-    let rules = ChannelSettings {
+    let settings = ChannelSpec {
         snapshot_bytes: 1,
-        ..ChannelSettings::default()
+        ..SETTINGS
     };
-    let mut network = Network::start(3, 3, &rules).await;
+    let mut network = Network::start(3, 3, &settings).await;
     let all = [0, 1, 2];
     let load = Load::start(&network, &all, 4, 41);
     load.wait_for_progress(50).await;
@@ -38,7 +39,7 @@ async fn leader_with_full_wal_steps_down_and_recovers() {
         .unwrap()
         .len()
         / 1024;
-    network.orderers[full].limit_files(Some(used + LIMIT));
+    network.orderers[full].program = Program::FileLimit(used + LIMIT);
     network.run(full).await;
     let client = network.orderers[(full + 1) % 3].client();
     let mut submissions = Submissions::new();
@@ -58,20 +59,13 @@ async fn leader_with_full_wal_steps_down_and_recovers() {
         sleep(Duration::from_millis(50)).await;
     }
     load.wait_for_progress(100).await;
-    let log = network.orderers[full].log();
-    assert!(
-        log.contains("free or replace the disk and restart"),
-        "{log}"
-    );
-    let health = network.orderers[full].operations("/healthz").await.unwrap();
-    assert!(health.contains("503"), "{health}");
-    assert!(health.contains("WAL"), "{health}");
-    let status = command(&network.orderers[full], &["status"]);
-    assert_eq!(status.code, 1);
-    assert!(status.text.contains("WAL FAILS"), "{}", status.text);
+    network.orderers[full].assert_logged("free or replace the disk and restart");
+    let (code, health) = network.orderers[full].get("/healthz").await.unwrap();
+    assert!(code == 503 && health.contains("WAL"), "{code} {health}");
+    command(&network.orderers[full], &["status"]).assert_failure(&["WAL FAILS"]);
 
     network.orderers[full].kill();
-    network.orderers[full].limit_files(None);
+    network.orderers[full].program = Program::Subcommand;
     network.run(full).await;
     network.wait_for_sync(&all).await;
     submissions.extend(load.stop().await);
@@ -80,7 +74,7 @@ async fn leader_with_full_wal_steps_down_and_recovers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_ledger_fails_its_channel() {
-    let mut network = Network::start(4, 3, &ChannelSettings::default()).await;
+    let mut network = Network::start(4, 3, &SETTINGS).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     // Make the ledger larger than any WAL segment will become.
@@ -90,9 +84,8 @@ async fn full_ledger_fails_its_channel() {
         .await;
     network.wait_for_sync(&all).await;
     // A follower also fails, and its metrics report the failure.
-    network.orderers[3].limit_files(Some(LIMIT));
-    network.run(3).await;
-    network.orderers[3].join(&network.genesis).await;
+    network.orderers[3].program = Program::FileLimit(LIMIT);
+    network.run_and_join(3).await;
     network.orderers[3].wait_for_status_metrics(2, 3).await;
 
     let full = (leader + 1) % 3;
@@ -102,16 +95,11 @@ async fn full_ledger_fails_its_channel() {
         .unwrap()
         .len()
         / 1024;
-    network.orderers[full].limit_files(Some(used + 20));
+    network.orderers[full].program = Program::FileLimit(used + 20);
     network.run(full).await;
     let load = Load::start(&network, &all, 4, 42);
-    load.at_high_rate(until("the disk is full", async || {
-        network.orderers[full]
-            .log()
-            .contains("Cannot write to the ledger")
-            .then_some(())
-    }))
-    .await;
+    let failure = network.orderers[full].wait_for_log("Cannot write to the ledger");
+    load.at_high_rate(failure).await;
     load.wait_for_progress(50).await;
     let described = until("the channel has failed", async || {
         let described = network.orderers[full].describe().await?;
@@ -119,8 +107,8 @@ async fn full_ledger_fails_its_channel() {
     })
     .await;
     assert_eq!(described.name, CHANNEL);
-    let ready = network.orderers[full].operations("/readyz").await.unwrap();
-    assert!(ready.contains("503") && ready.contains("failed"), "{ready}");
+    let (code, ready) = network.orderers[full].get("/readyz").await.unwrap();
+    assert!(code == 503 && ready.contains("failed"), "{code} {ready}");
     // Status 503 makes clients such as Fabric's gateway try another orderer.
     let client = network.orderers[full].client();
     let rejection = until("the orderer returns a status", async || {
@@ -134,16 +122,10 @@ async fn full_ledger_fails_its_channel() {
     assert!(rejection.starts_with("503 "), "{rejection}");
     let rejection = client.fetch_chain(1, &network.admin).await.unwrap_err();
     assert!(rejection.contains("ServiceUnavailable"), "{rejection}");
-    let status = command(&network.orderers[full], &["status"]);
-    assert_eq!(status.code, 1);
-    assert!(
-        status.text.contains("FAILED: cannot write"),
-        "{}",
-        status.text
-    );
+    command(&network.orderers[full], &["status"]).assert_failure(&["FAILED: cannot write"]);
 
     network.orderers[full].kill();
-    network.orderers[full].limit_files(None);
+    network.orderers[full].program = Program::Subcommand;
     network.run(full).await;
     network.wait_for_sync(&all).await;
     submissions.extend(load.stop().await);
@@ -192,13 +174,12 @@ impl Drop for SmallDisk {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier: needs permission to mount a tmpfs"]
 async fn orderer_recovers_from_full_disk() {
-    let mut network = Network::create(3, 3, &ChannelSettings::default(), |_| ()).await;
+    let mut network = Network::create(3, 3, &SETTINGS, |_| ()).await;
     let all = [0, 1, 2];
     // The tmpfs holds the WAL, ledger and snapshots of orderer 0.
     let small = SmallDisk::mount(&network.orderers[0].data(""), 6);
     for number in all {
-        network.run(number).await;
-        network.orderers[number].join(&network.genesis).await;
+        network.run_and_join(number).await;
     }
     network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 43);
@@ -219,20 +200,17 @@ async fn orderer_recovers_from_full_disk() {
     // The other orderers continue, and orderer 0 reports its failure.
     load.wait_for_progress(100).await;
     until("the orderer is not ready", async || {
-        let ready = network.orderers[0].operations("/readyz").await.ok()?;
-        ready.contains(" 503 ").then_some(())
+        matches!(network.orderers[0].get("/readyz").await, Ok((503, _)))
     })
     .await;
-    let status = command(&network.orderers[0], &["status"]);
-    assert_eq!(status.code, 1);
-    assert!(status.text.contains("FAIL"), "{}", status.text);
+    command(&network.orderers[0], &["status"]).assert_failure(&["FAIL"]);
 
     // A restart on the full disk is harmless. With more space, the orderer recovers.
     network.orderers[0].kill();
     network.spawn(0);
     load.wait_for_progress(50).await;
     small.grow(60);
-    if network.orderers[0].has_exited() {
+    if network.orderers[0].try_wait().unwrap().is_some() {
         println!("the orderer did not start on the full disk");
     } else {
         network.orderers[0].kill();

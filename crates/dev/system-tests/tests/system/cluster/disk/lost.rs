@@ -5,48 +5,42 @@ use std::ops::Range;
 use std::time::Duration;
 
 use prost::Message as _;
+use quorate_devtools::local_orderers::ChannelSpec;
 use quorate_testkit::directory;
+use quorate_testkit::poll::until;
 use quorate_testkit::tier;
 use rand::RngExt as _;
+use rustix::process::Signal;
 use tokio::time::sleep;
 
 use super::{command, wait_until_voting};
-use crate::cluster::support::checker::check_ledgers;
-use crate::cluster::support::client::{Load, Submissions};
-use crate::cluster::support::network::{CHANNEL, ChannelSettings, Network};
-use crate::cluster::support::switch::Interruption;
-use crate::cluster::support::until;
+use crate::cluster::support::{
+    Interruption, Load, Network, SETTINGS, STABLE_LEADER, check_ledgers, check_load, failover_limit,
+};
+use crate::orderer_harness::CHANNEL;
+use crate::orderer_harness::client::Submissions;
 
 const BUFFER: &str = "GENERAL_CLUSTER_REPLICATIONBUFFERSIZE";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wiped_orderer_recovers_by_rejoining() {
-    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
+    let mut network = Network::start(3, 3, &SETTINGS).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 21);
     load.wait_for_progress(150).await;
     let wiped = (leader + 1) % 3;
-    network.orderers[wiped].kill();
-    network.orderers[wiped].delete_data("");
+    network.orderers[wiped].wipe();
     load.wait_for_progress(50).await;
     network.run(wiped).await;
     assert!(network.orderers[wiped].describe().await.is_none());
-    let height = network.orderers[leader].height().await;
-    let client = network.orderers[leader].client();
-    let chain = client.fetch_chain(height, &network.admin).await.unwrap();
-    let config = &chain[usize::try_from(chain.last().unwrap().last_config().unwrap()).unwrap()];
-    network.orderers[wiped]
-        .join(&config.block().encode_to_vec())
-        .await;
+    let latest = network.latest_config(leader).await.encode_to_vec();
+    network.orderers[wiped].join(&latest).await;
     network.wait_for_sync(&all).await;
     wait_until_voting(&network, wiped).await;
     // The rejoined orderer counts towards the quorum, so another may fail.
-    network.orderers[leader].kill();
-    load.wait_for_progress(50).await;
-    network.run(leader).await;
-    let submissions = load.stop().await;
-    check_ledgers(&network, &all, &submissions).await;
+    load.assert_progress_without(&mut network, leader, 50).await;
+    check_load(&network, &all, load).await;
 }
 
 /// The whole disk is rolled back, as with a virtual machine snapshot. The leader can prove to the
@@ -55,7 +49,7 @@ async fn wiped_orderer_recovers_by_rejoining() {
 async fn leader_repairs_rolled_back_disk() {
     // The leader is alone for a moment. If it stepped down, it would forget what the old disk had
     // acknowledged.
-    let mut network = Network::start(3, 3, &ChannelSettings::stable_leader()).await;
+    let mut network = Network::start(3, 3, &STABLE_LEADER).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 22);
@@ -71,27 +65,19 @@ async fn leader_repairs_rolled_back_disk() {
     // be rolled back.
     network.orderers[other].kill();
     load.wait_for_progress(100).await;
-    network.orderers[old].kill();
-    network.orderers[old].delete_data("");
+    network.orderers[old].wipe();
     directory::copy(image.path(), &network.orderers[old].data("")).unwrap();
     network.run(old).await;
     // The orderer cannot rule out that it voted for the third orderer in a later term.
-    until(
-        "the orderer logs which consenters it is waiting for",
-        async || {
-            let waits = format!(
-                "have reported their term, and consenters [{}] have not",
-                other + 1
-            );
-            network.orderers[old].log().contains(&waits).then_some(())
-        },
-    )
-    .await;
+    let waits = format!(
+        "have reported their term, and consenters [{}] have not",
+        other + 1
+    );
+    network.orderers[old].wait_for_log(&waits).await;
     network.run(other).await;
     load.wait_for_progress(50).await;
     network.wait_for_sync(&all).await;
-    let submissions = load.stop().await;
-    check_ledgers(&network, &all, &submissions).await;
+    check_load(&network, &all, load).await;
 }
 
 /// A disk is rolled back while the leader is paused. With its old WAL, the orderer could elect a
@@ -99,7 +85,7 @@ async fn leader_repairs_rolled_back_disk() {
 /// marker next to the ledgers tells the orderer that it is recovering.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolled_back_orderer_without_wal_does_not_vote() {
-    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
+    let mut network = Network::start(3, 3, &SETTINGS).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 24);
@@ -113,41 +99,33 @@ async fn rolled_back_orderer_without_wal_does_not_vote() {
     network.orderers[other].kill();
     load.wait_for_progress(100).await;
     network.orderers[old].kill();
-    network.orderers[leader].pause();
+    network.orderers[leader].signal(Signal::STOP).unwrap();
     network.orderers[old].delete_data("");
     directory::copy(image.path(), &network.orderers[old].data("")).unwrap();
     network.orderers[old].delete_data("wal/_log");
     network.run(old).await;
     network.run(other).await;
     let before = load.acknowledged();
-    let window = tier::scale(2, 4) * ChannelSettings::default().failover_limit();
+    let window = tier::scale(2, 4) * failover_limit(&SETTINGS);
     load.at_high_rate(sleep(window)).await;
     assert_eq!(
         load.acknowledged(),
         before,
         "two outdated consenters formed a quorum"
     );
-    let status = command(&network.orderers[old], &["status"]);
-    assert_eq!(status.code, 1);
-    assert!(
-        status.text.contains("does not vote until a leader"),
-        "{}",
-        status.text
-    );
-    assert!(status.text.contains("NO LEADER"), "{}", status.text);
+    command(&network.orderers[old], &["status"])
+        .assert_failure(&["does not vote until a leader", "NO LEADER"]);
 
-    network.orderers[leader].resume();
+    network.orderers[leader].signal(Signal::CONT).unwrap();
     load.wait_for_progress(50).await;
     network.wait_for_sync(&all).await;
-    let submissions = load.stop().await;
-    check_ledgers(&network, &all, &submissions).await;
+    check_load(&network, &all, load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_snapshots_and_wal_lose_no_data() {
-    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
+    let mut network = Network::start(3, 3, &SETTINGS).await;
     let all = [0, 1, 2];
-    network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 23);
     load.wait_for_progress(100).await;
     // Delete the snapshots of each orderer in turn, then of all at once.
@@ -161,23 +139,16 @@ async fn lost_snapshots_and_wal_lose_no_data() {
         network.orderers[number].kill();
         network.orderers[number].delete_data("snap");
     }
-    for number in all {
-        network.run(number).await;
-    }
+    network.run_all(&all).await;
     load.wait_for_progress(30).await;
     // Delete one orderer's WAL. The orderer logs the loss and recovers from the leader.
     network.orderers[1].kill();
     network.orderers[1].delete_data("wal");
     network.run(1).await;
-    let log = network.orderers[1].log();
-    assert!(
-        log.contains("is lost: this orderer takes no part in elections"),
-        "{log}"
-    );
+    network.orderers[1].assert_logged("is lost: this orderer takes no part in elections");
     load.wait_for_progress(30).await;
     network.wait_for_sync(&all).await;
-    let submissions = load.stop().await;
-    check_ledgers(&network, &all, &submissions).await;
+    check_load(&network, &all, load).await;
 }
 
 /// Submits one transaction per number, each large enough to fill a block.
@@ -191,11 +162,11 @@ async fn fill(network: &Network, through: usize, numbers: Range<usize>) -> Submi
 async fn lagging_consenter_fetches_missing_blocks() {
     let (missed, again, kills) = tier::scale((16, 8, 2), (250, 60, 5));
     // The log keeps the last blocks only.
-    let rules = ChannelSettings {
+    let settings = ChannelSpec {
         snapshot_bytes: 1,
-        ..ChannelSettings::stable_leader()
+        ..STABLE_LEADER
     };
-    let mut network = Network::start(3, 3, &rules).await;
+    let mut network = Network::start(3, 3, &settings).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let away = (leader + 1) % 3;
@@ -207,8 +178,7 @@ async fn lagging_consenter_fetches_missing_blocks() {
     let mut submissions = fill(&network, leader, 0..missed).await;
     network.run(away).await;
     network.wait_for_sync(&all).await;
-    let log = network.orderers[away].log();
-    assert!(log.contains("Catching up with snapshot taken at block ["));
+    network.orderers[away].assert_logged("Catching up with snapshot taken at block [");
     // Scripts count these files: one directory per channel, one file per snapshot, and nothing
     // else.
     let count = |number: usize, dir: &str| {
@@ -217,7 +187,7 @@ async fn lagging_consenter_fetches_missing_blocks() {
     };
     until(
         "the leader has five snapshot files and the follower has one",
-        async || ((count(leader, CHANNEL), count(away, CHANNEL)) == (5, 1)).then_some(()),
+        async || (count(leader, CHANNEL), count(away, CHANNEL)) == (5, 1),
     )
     .await;
     assert_eq!((count(leader, ""), count(away, "")), (1, 1));
@@ -241,16 +211,14 @@ async fn lagging_consenter_fetches_missing_blocks() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replication_resumes_after_kill() {
     let (blocks, kills) = tier::scale((60, 3), (300, 12));
-    let mut network = Network::start(2, 1, &ChannelSettings::default()).await;
-    network.leader(&[0]).await;
+    let mut network = Network::start(2, 1, &SETTINGS).await;
     let submissions = fill(&network, 0, 0..blocks).await;
     let expected = network.orderers[0].height().await;
 
     // At first slowly, and block by block: 14 blocks per second leave time to observe the progress.
     network.switch.isolate([1], Interruption::Slow);
     network.orderers[1].set(BUFFER, "64 KB");
-    network.run(1).await;
-    network.orderers[1].join(&network.genesis).await;
+    network.run_and_join(1).await;
     let joiner = &network.orderers[1];
     let shown = until("the orderer reports replication progress", async || {
         joiner.describe().await?.replication
@@ -262,15 +230,13 @@ async fn replication_resumes_after_kill() {
         shown.height < expected && shown.target >= expected,
         "{shown:?} of {expected}"
     );
-    let metric = format!("quorate_replication_target_height{{channel=\"{CHANNEL}\"}}");
+    let metric = "quorate_replication_target_height";
     let target = until("the metric reports the target height", async || {
-        joiner.metric(&metric).await
+        joiner.metric(metric, CHANNEL).await
     })
     .await;
     assert_eq!(target, shown.target);
-    let status = command(joiner, &["status"]).text;
-    let expected_text = format!(" of {target} blocks, ");
-    assert!(status.contains(&expected_text), "{status}");
+    command(joiner, &["status"]).assert_contains(&[&format!(" of {target} blocks, ")]);
     network.orderers[1].kill();
     network.orderers[1].unset(BUFFER);
     network.switch.heal();
@@ -287,9 +253,7 @@ async fn replication_resumes_after_kill() {
     println!("killed with {heights:?} of {expected} blocks");
     // No restart lost any blocks.
     assert!(heights.is_sorted(), "{heights:?}");
-    network.orderers[1]
-        .wait_for_status("follower", "active")
-        .await;
+    network.orderers[1].wait_until_follower().await;
     network.wait_for_sync(&[0, 1]).await;
     check_ledgers(&network, &[0], &submissions).await;
 }

@@ -10,31 +10,16 @@ mod retention;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use crate::cluster::support::network::{CHANNEL, Network, Orderer};
-
-/// The exit code and output of a command.
-#[derive(Debug)]
-struct CommandOutput {
-    code: i32,
-    /// Standard output followed by standard error.
-    text: String,
-}
+use crate::cluster::support::Network;
+use crate::command::{CommandOutput, quorate_command};
+use crate::orderer_harness::{CHANNEL, Orderer};
 
 /// Runs `quorate orderer <arguments>` with the configuration of an orderer.
 fn command(orderer: &Orderer, arguments: &[&str]) -> CommandOutput {
-    let output = Command::new(crate::binary())
-        .arg("orderer")
-        .args(arguments)
-        .env("FABRIC_CFG_PATH", orderer.directory())
-        .output()
-        .unwrap();
-    let bytes = [output.stdout, output.stderr].concat();
-    let outcome = CommandOutput {
-        code: output.status.code().unwrap(),
-        text: String::from_utf8(bytes).unwrap(),
-    };
+    let mut command = quorate_command(orderer.directory(), &["orderer"]);
+    command.env("FABRIC_CFG_PATH", orderer.directory());
+    let outcome = command.args(arguments).output().unwrap().into();
     println!("quorate orderer {arguments:?}: {outcome:?}");
     outcome
 }
@@ -42,20 +27,15 @@ fn command(orderer: &Orderer, arguments: &[&str]) -> CommandOutput {
 /// Runs `quorate orderer <arguments>`, asserts success and returns the output.
 fn run_ok(orderer: &Orderer, arguments: &[&str]) -> String {
     let outcome = command(orderer, arguments);
-    assert_eq!(outcome.code, 0, "{}", outcome.text);
-    outcome.text
+    outcome.assert_success(&[]);
+    outcome.text()
 }
 
-/// Runs `quorate channel <arguments>` in the cluster's root directory and asserts success.
-fn channel(network: &Network, arguments: &[&str]) {
-    let output = Command::new(crate::binary())
-        .arg("channel")
-        .args(arguments)
-        .current_dir(network.path())
-        .env_remove("FABRIC_CFG_PATH")
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{output:?}");
+/// Runs `quorate channel <arguments>` against an orderer's admin endpoint and asserts success.
+fn channel(orderer: &Orderer, arguments: &[&str]) {
+    let mut command = quorate_command(orderer.directory(), &["channel"]);
+    command.args(arguments).args(orderer.admin_options());
+    CommandOutput::from(command.output().unwrap()).assert_success(&[]);
 }
 
 fn text(path: &Path) -> &str {
@@ -105,8 +85,6 @@ fn segment(orderer: &Orderer, newest: bool) -> PathBuf {
 /// Waits until the orderer is an active consenter and votes. A consenter that lost its WAL can be
 /// active and have all blocks before it votes again.
 async fn wait_until_voting(network: &Network, number: usize) {
-    network.orderers[number]
-        .wait_for_status("consenter", "active")
-        .await;
+    network.orderers[number].wait_until_consenter().await;
     network.orderers[number].wait_until_ready().await;
 }

@@ -3,21 +3,31 @@
 use std::fs;
 use std::path::Path;
 
+use quorate_devtools::local_orderers::ChannelSpec;
+
 use super::{block_file, chain_dir, command, run_ok, text, wait_until_voting};
-use crate::cluster::support::checker::check_ledgers;
-use crate::cluster::support::client::{Load, Submissions};
-use crate::cluster::support::network::{ChannelSettings, Network};
+use crate::cluster::support::{Load, Network, SETTINGS, check_ledgers};
+use crate::command::CommandOutput;
+use crate::orderer_harness::client::Submissions;
+use crate::orderer_harness::{CHANNEL, Orderer};
 
 /// The number of 900 KB envelopes needed to fill more than one 64 MiB block file.
 const ENVELOPES: usize = 80;
 
+const KEEP_FIVE: [&str; 2] = ["--keep-blocks", "5"];
+
+fn prune(orderer: &Orderer, archive: &Path, options: &[&str]) -> CommandOutput {
+    let prune = ["prune", "-c", CHANNEL, "--archive", text(archive)];
+    command(orderer, &[&prune, options].concat())
+}
+
 /// Starts `count` orderers and fills the first block file of each.
 async fn filled_network(count: usize) -> (Network, Submissions) {
-    let rules = ChannelSettings {
+    let settings = ChannelSpec {
         snapshot_bytes: 4_000_000,
-        ..ChannelSettings::default()
+        ..SETTINGS
     };
-    let network = Network::start(count, count, &rules).await;
+    let network = Network::start(count, count, &settings).await;
     let all: Vec<usize> = (0..count).collect();
     let client = network.orderers[network.leader(&all).await].client();
     let submissions = client
@@ -32,58 +42,26 @@ async fn filled_network(count: usize) -> (Network, Submissions) {
 async fn prune_running(network: &mut Network, load: &Load, pruned: usize, archive: &Path) {
     let height = network.orderers[pruned].height().await;
     let to = text(archive);
-    let prune = |orderer: &crate::cluster::support::network::Orderer, live: bool, more: &[&str]| {
-        let options = orderer.admin_options();
-        let mut arguments = vec!["prune", "-c", "books", "--archive", to];
-        arguments.extend(more);
-        if live {
-            arguments.extend(options.iter().map(String::as_str));
-        }
-        command(orderer, &arguments)
-    };
     let target = &network.orderers[pruned];
     // Pruning a running orderer requires its admin endpoint.
-    let rejected = prune(target, false, &["--keep-blocks", "5"]);
-    assert_eq!(rejected.code, 1);
-    assert!(
-        rejected.text.contains("admin endpoint"),
-        "{}",
-        rejected.text
-    );
+    prune(target, archive, &KEEP_FIVE).assert_failure(&["admin endpoint"]);
     // The archive must not be the ledger itself.
     let ledger = target.data("ledger");
-    let itself = [
-        "prune",
-        "-c",
-        "books",
-        "--archive",
-        text(&ledger),
-        "--keep-blocks",
-        "5",
-    ];
-    let rejected = command(target, &itself);
-    assert_eq!(rejected.code, 1);
-    assert!(
-        rejected.text.contains("choose another directory"),
-        "{}",
-        rejected.text
-    );
+    prune(target, &ledger, &KEEP_FIVE).assert_failure(&["choose another directory"]);
     assert!(block_file(target, 0).exists());
 
-    let output = prune(target, true, &["--keep-blocks", "5"]);
-    assert_eq!(output.code, 0);
-    assert!(output.text.contains("1 block file(s)"), "{}", output.text);
+    let admin = target.admin_options();
+    let admin = admin.each_ref().map(String::as_str);
+    prune(target, archive, &[&KEEP_FIVE[..], &admin].concat()).assert_success(&["1 block file(s)"]);
     assert!(!block_file(target, 0).exists());
     assert!(archive.join("chains/books/blockfile_000000").exists());
     // Pruning again with the same or a lower limit removes nothing.
-    for more in [["--keep-blocks", "5"], ["--below", "3"]] {
-        let again = prune(target, true, &more);
-        assert_eq!(again.code, 0);
-        assert!(again.text.contains("nothing to remove"), "{}", again.text);
+    for more in [KEEP_FIVE, ["--below", "3"]] {
+        prune(target, archive, &[&more[..], &admin].concat())
+            .assert_success(&["nothing to remove"]);
     }
     run_ok(target, &["verify", "--ledger", to]);
-    let output = run_ok(target, &["verify"]);
-    assert!(output.contains("older blocks were pruned"), "{output}");
+    command(target, &["verify"]).assert_success(&["older blocks were pruned"]);
     let client = target.client();
     let blocks = client.fetch_chain(height, &network.admin).await.unwrap();
     let first = blocks[0].number();
@@ -107,8 +85,7 @@ async fn running_orderer_moves_old_blocks_to_the_archive() {
 
     let orderer = &mut network.orderers[0];
     orderer.kill();
-    let output = run_ok(orderer, &["verify"]);
-    assert!(output.contains("intact"), "{output}");
+    command(orderer, &["verify"]).assert_success(&["intact"]);
 
     orderer.delete_data("");
     run_ok(
@@ -132,38 +109,21 @@ async fn channel_keeps_ordering_after_pruning() {
     network.wait_for_sync(&all).await;
 
     // A wiped orderer replicates from the orderer that still has all blocks.
-    network.orderers[leader].kill();
-    network.orderers[leader].delete_data("");
-    network.run(leader).await;
-    network.orderers[leader].join(&network.genesis).await;
+    network.orderers[leader].wipe();
+    network.run_and_join(leader).await;
     network.wait_for_sync(&all).await;
     wait_until_voting(&network, leader).await;
     assert!(block_file(&network.orderers[leader], 0).exists());
 
     // Once no orderer has the old blocks, they are restored from the archive.
     let others = tempfile::tempdir().unwrap();
-    let elsewhere = text(others.path());
     network.orderers[whole].kill();
-    let output = command(
-        &network.orderers[whole],
-        &[
-            "prune",
-            "-c",
-            "books",
-            "--archive",
-            elsewhere,
-            "--keep-blocks",
-            "5",
-        ],
-    );
-    assert_eq!(output.code, 0);
-    assert!(output.text.contains("1 block file(s)"), "{}", output.text);
+    prune(&network.orderers[whole], others.path(), &KEEP_FIVE).assert_success(&["1 block file(s)"]);
     network.run(whole).await;
     wait_until_voting(&network, whole).await;
-    network.orderers[leader].kill();
-    network.orderers[leader].delete_data("");
-    let output = run_ok(&network.orderers[leader], &["restore", "--from", to]);
-    assert!(output.contains("common blocks are identical"), "{output}");
+    network.orderers[leader].wipe();
+    command(&network.orderers[leader], &["restore", "--from", to])
+        .assert_success(&["common blocks are identical"]);
     network.run(leader).await;
     network.wait_for_sync(&all).await;
     wait_until_voting(&network, leader).await;
@@ -175,8 +135,7 @@ async fn channel_keeps_ordering_after_pruning() {
     assert_eq!(blocks[0].number(), 0);
     for number in all {
         network.orderers[number].kill();
-        let output = run_ok(&network.orderers[number], &["verify"]);
-        assert!(output.contains("intact"), "{output}");
+        command(&network.orderers[number], &["verify"]).assert_success(&["intact"]);
     }
     assert!(
         fs::read_dir(chain_dir(&network.orderers[leader]))

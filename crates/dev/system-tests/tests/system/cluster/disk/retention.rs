@@ -2,12 +2,12 @@
 
 use std::fs;
 
+use quorate_devtools::local_orderers::{ChannelSpec, genesis_block};
 use quorate_testkit::tier;
 
-use super::{channel, text};
-use crate::cluster::support::checker::check_ledgers;
-use crate::cluster::support::client::{SubmitOutcome, transaction, transaction_in};
-use crate::cluster::support::network::{CHANNEL, ChannelSettings, Network};
+use crate::cluster::support::{Network, SETTINGS, check_ledgers};
+use crate::orderer_harness::CHANNEL;
+use crate::orderer_harness::client::transaction_in;
 
 /// The minimum value of `Quorate.WALSize`.
 const LIMIT: u64 = 64 << 20;
@@ -26,28 +26,15 @@ fn size(dir: &std::path::Path) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wal_size_limit_overrides_channel_settings() {
     // With this snapshot interval alone, the WAL would keep growing.
-    let rules = ChannelSettings {
+    let settings = ChannelSpec {
         snapshot_bytes: 1 << 30,
-        ..ChannelSettings::default()
+        ..SETTINGS
     };
-    let mut network = Network::create(1, 1, &rules, |_| ()).await;
+    let mut network = Network::create(1, 1, &settings, |_| ()).await;
     network.orderers[0].set("QUORATE_WALSIZE", "64 MB");
-    network.run(0).await;
-    network.orderers[0].join(&network.genesis).await;
-    let first = network.path().join("resting.block");
-    channel(
-        &network,
-        &[
-            "genesis",
-            "--profile",
-            "Books",
-            "-c",
-            "resting",
-            "--output-block",
-            text(&first),
-        ],
-    );
-    network.orderers[0].join(&fs::read(&first).unwrap()).await;
+    network.run_and_join(0).await;
+    let genesis = genesis_block(network.path(), "resting").unwrap();
+    network.orderers[0].join(&genesis).await;
     network.leader(&[0]).await;
     network.leader_in("resting", &[0]).await;
 
@@ -69,13 +56,9 @@ async fn wal_size_limit_overrides_channel_settings() {
     // With the other channel's messages, more than the limit. In the full tier, twice the limit.
     for number in 0..tier::scale(70, 140) {
         let words = format!("{number} {}", "b".repeat(MESSAGE));
-        let message = transaction(&words, &network.admin);
-        let response = match line.submit(message).await {
-            Ok(()) => SubmitOutcome::Acknowledged,
-            // A loaded host may time out. The final ledger check covers these envelopes.
-            Err(_) => SubmitOutcome::Unknown,
-        };
-        books.push((words, response));
+        // A loaded host may time out. The final ledger check covers these envelopes.
+        line.submit_recorded(words, &network.admin, &mut books)
+            .await;
         longest = longest.max(size(&log));
     }
     println!("the log had {} MB at most", longest >> 20);
@@ -88,7 +71,7 @@ async fn wal_size_limit_overrides_channel_settings() {
             .any(|line| line.contains(words) && line.contains(&format!("channel={name} ")));
         assert!(taken, "{name} took no snapshot");
     }
-    let metrics = network.orderers[0].operations("/metrics").await.unwrap();
+    let (_, metrics) = network.orderers[0].get("/metrics").await.unwrap();
     assert!(metrics.contains("\nquorate_wal_bytes "));
 
     // No acknowledged envelope depended on a deleted segment.

@@ -1,17 +1,14 @@
 //! Rolling rotation of TLS certificates under load.
 
 use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
+use quorate_devtools::local_orderers::ChannelSpec;
 use quorate_testkit::tier;
 use tokio::time::Instant;
 
-use super::system_channel::genesis;
 use super::tool::Operator;
-use crate::cluster::support::checker::check_ledgers;
-use crate::cluster::support::client::Load;
-use crate::cluster::support::network::{ChannelSettings, Network};
+use crate::cluster::support::{Load, Network, SETTINGS, check_load, failover_limit};
 
 /// Runs `work` and measures the longest interval without an acknowledgement.
 async fn longest_ack_gap<T>(load: &Load, work: impl Future<Output = T>) -> (T, Duration) {
@@ -31,22 +28,14 @@ async fn longest_ack_gap<T>(load: &Load, work: impl Future<Output = T>) -> (T, D
     }
 }
 
-/// Installs a new certificate on a stopped orderer and starts it.
-pub(crate) async fn start_with_certificate(network: &mut Network, number: usize, next: &Path) {
-    for file in ["server.crt", "server.key"] {
-        fs::copy(next.join(file), network.orderers[number].tls(file)).unwrap();
-    }
-    network.run(number).await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_rotate_under_load() {
     // With Fabric's tick interval, an election is distinguishable from delays on a loaded host.
-    let rules = ChannelSettings {
+    let settings = ChannelSpec {
         tick: 500,
-        ..ChannelSettings::default()
+        ..SETTINGS
     };
-    let mut network = Network::start(3, 3, &rules).await;
+    let mut network = Network::start(3, 3, &settings).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 31);
@@ -56,18 +45,10 @@ async fn certificates_rotate_under_load() {
         let operator = Operator::new(&network, (number + 1) % 3);
         let address = operator.address(number).to_owned();
         let next = network.next_tls(number);
-        let certificate = next.join("server.crt").display().to_string();
         let network = &mut network;
         let rotated = async {
             operator
-                .channel(&[
-                    "consenter",
-                    "rotate",
-                    &address,
-                    "--tls-cert",
-                    &certificate,
-                    "--wait",
-                ])
+                .rotate(number, &next, &["--wait"])
                 .await
                 .assert_success(&[
                     &format!("- {address}, "),
@@ -90,10 +71,9 @@ async fn certificates_rotate_under_load() {
                 .channel(&["consenter", "remove", &other])
                 .await
                 .assert_failure(&["would lose its quorum", &address]);
-            start_with_certificate(network, number, &next).await;
-            network.orderers[number]
-                .wait_for_status("consenter", "active")
-                .await;
+            network.orderers[number].install_certificate(&next);
+            network.run(number).await;
+            network.orderers[number].wait_until_consenter().await;
             network.wait_for_sync(&all).await;
         };
         let ((), silence) = longest_ack_gap(&load, rotated).await;
@@ -101,90 +81,66 @@ async fn certificates_rotate_under_load() {
         load.wait_for_progress(50).await;
     }
     println!("clients waited {silences:.2?} at most, for each orderer");
-    let submissions = load.stop().await;
-    check_ledgers(&network, &all, &submissions).await;
+    check_load(&network, &all, load).await;
     for silence in &silences {
-        assert!(*silence <= rules.failover_limit(), "{silences:?}");
+        assert!(*silence <= failover_limit(&settings), "{silences:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rotated_consenter_votes_before_restart() {
-    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
+    let mut network = Network::start(3, 3, &SETTINGS).await;
     let all = [0, 1, 2];
     let rotated = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 33);
     load.wait_for_progress(50).await;
     let operator = Operator::new(&network, rotated);
-    let address = operator.address(rotated).to_owned();
     let next = network.next_tls(rotated);
-    let certificate = next.join("server.crt").display().to_string();
     operator
-        .channel(&[
-            "consenter",
-            "rotate",
-            &address,
-            "--tls-cert",
-            &certificate,
-            "--wait",
-        ])
+        .rotate(rotated, &next, &["--wait"])
         .await
         .assert_success(&["in effect on all remaining consenters"]);
     // Another orderer fails before the rotated one restarts. The quorum needs the rotated orderer.
     let failing = (rotated + 1) % 3;
-    network.orderers[failing].kill();
-    load.wait_for_progress(100).await;
-    network.run(failing).await;
+    load.assert_progress_without(&mut network, failing, 100)
+        .await;
     load.wait_for_progress(50).await;
     // The restarted orderer still accepts the old certificate, so the third may fail too.
-    network.orderers[failing]
-        .wait_for_status("consenter", "active")
-        .await;
+    network.orderers[failing].wait_until_consenter().await;
     network.wait_for_sync(&all).await;
     let third = (rotated + 2) % 3;
-    network.orderers[third].kill();
-    load.wait_for_progress(100).await;
-    network.run(third).await;
+    load.assert_progress_without(&mut network, third, 100).await;
     load.wait_for_progress(50).await;
 
     network.orderers[rotated].stop().await;
-    start_with_certificate(&mut network, rotated, &next).await;
-    network.orderers[rotated]
-        .wait_for_status("consenter", "active")
-        .await;
+    network.orderers[rotated].install_certificate(&next);
+    network.run(rotated).await;
+    network.orderers[rotated].wait_until_consenter().await;
     network.wait_for_sync(&all).await;
     // All orderers accept the new certificate.
-    network.orderers[failing].kill();
-    load.wait_for_progress(50).await;
-    network.run(failing).await;
-    let submissions = load.stop().await;
-    check_ledgers(&network, &all, &submissions).await;
+    load.assert_progress_without(&mut network, failing, 50)
+        .await;
+    check_load(&network, &all, load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_orderer_rotates_certificate() {
-    let mut network = Network::start(1, 1, &ChannelSettings::default()).await;
-    network.leader(&[0]).await;
+    let mut network = Network::start(1, 1, &SETTINGS).await;
     let operator = Operator::new(&network, 0);
     let address = operator.address(0).to_owned();
     let next = network.next_tls(0);
-    let certificate = next.join("server.crt").display().to_string();
     operator
-        .channel(&["consenter", "rotate", &address, "--tls-cert", &certificate])
+        .rotate(0, &next, &[])
         .await
         .assert_success(&["in effect since block 1"]);
     // Restarted with the old certificate, the orderer cannot order and logs why.
-    network.orderers[0].stop().await;
-    network.run(0).await;
-    network.orderers[0]
-        .wait_for_status("follower", "active")
-        .await;
-    let log = network.orderers[0].log();
+    network.restart(0).await;
+    network.orderers[0].wait_until_follower().await;
     let expected_text = format!("the channel has another TLS certificate for {address}");
-    assert!(log.contains(&expected_text), "{log}");
+    network.orderers[0].assert_logged(&expected_text);
     // The readiness check halts a rolling restart here.
-    let ready = network.orderers[0].operations("/readyz").await.unwrap();
-    assert!(ready.contains(" 503 "), "{ready}");
+    let (code, ready) = network.orderers[0].get("/readyz").await.unwrap();
+    assert_eq!(code, 503, "{ready}");
     network.orderers[0].stop().await;
     // With the new server certificate but the old client certificate, the orderer orders but
     // reports the mismatch.
@@ -199,10 +155,11 @@ async fn single_orderer_rotates_certificate() {
         fs::copy(network.orderers[0].tls(file), &kept).unwrap();
         network.orderers[0].set(key, &kept.display().to_string());
     }
-    start_with_certificate(&mut network, 0, &next).await;
+    network.orderers[0].install_certificate(&next);
+    network.run(0).await;
     network.leader(&[0]).await;
     let page = "/healthz/detailed";
-    let status = network.orderers[0].operations(page).await.unwrap();
+    let (_, status) = network.orderers[0].get(page).await.unwrap();
     assert!(status.contains(&expected_text), "{status}");
     network.orderers[0].stop().await;
     for (_, key) in client {
@@ -210,19 +167,17 @@ async fn single_orderer_rotates_certificate() {
     }
     network.run(0).await;
     network.leader(&[0]).await;
-    let status = network.orderers[0].operations(page).await.unwrap();
+    let (_, status) = network.orderers[0].get(page).await.unwrap();
     assert!(!status.contains(&expected_text), "{status}");
     let load = Load::start(&network, &[0], 2, 32);
     load.wait_for_progress(20).await;
-    let submissions = load.stop().await;
-    check_ledgers(&network, &[0], &submissions).await;
+    check_load(&network, &[0], load).await;
 }
 
 /// The certificate files are replaced before the channel is updated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn early_certificate_swap_is_reported() {
-    let mut network = Network::start(1, 1, &ChannelSettings::default()).await;
-    network.leader(&[0]).await;
+    let mut network = Network::start(1, 1, &SETTINGS).await;
     network.orderers[0].stop().await;
     let operator = Operator::new(&network, 0);
     let own = network.orderers[0].tls("");
@@ -243,15 +198,12 @@ async fn early_certificate_swap_is_reported() {
         .await
         .assert_success(&["orderer0.orderer.test"]);
     network.run(0).await;
-    network.orderers[0]
-        .wait_for_status("follower", "active")
-        .await;
-    let log = network.orderers[0].log();
+    network.orderers[0].wait_until_follower().await;
     let expected_text = format!(
         "the channel has another TLS certificate for {}",
         operator.address(0)
     );
-    assert!(log.contains(&expected_text), "{log}");
+    network.orderers[0].assert_logged(&expected_text);
 
     network.orderers[0].stop().await;
     fs::remove_dir_all(&own).unwrap();
@@ -262,12 +214,10 @@ async fn early_certificate_swap_is_reported() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rotation_covers_all_channels_and_is_reversible() {
-    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
+    let mut network = Network::start(3, 3, &SETTINGS).await;
     let all = [0, 1, 2];
-    network.leader(&all).await;
     let operator = Operator::new(&network, 0).for_channel("books,next");
-    genesis(&operator, "Books", "next").await;
-    let first = fs::read(operator.file("next.block")).unwrap();
+    let first = operator.genesis("Local", "next").await;
     for number in all {
         network.orderers[number].join(&first).await;
     }
@@ -275,7 +225,6 @@ async fn rotation_covers_all_channels_and_is_reversible() {
     let load = Load::start(&network, &all, 4, 34);
     load.wait_for_progress(20).await;
 
-    let address = operator.address(2).to_owned();
     let (next, kept) = (network.next_tls(2), operator.file("kept"));
     fs::create_dir(&kept).unwrap();
     for file in ["server.crt", "server.key"] {
@@ -283,24 +232,21 @@ async fn rotation_covers_all_channels_and_is_reversible() {
     }
     // Rotate, then revert.
     for tls in [&next, &kept] {
-        let certificate = tls.join("server.crt").display().to_string();
-        let rotate = ["consenter", "rotate", &address, "--tls-cert", &certificate];
-        operator
-            .channel(&[&rotate[..], &["--wait"]].concat())
-            .await
-            .assert_success(&["channel books", "channel next", "restart it"]);
+        operator.rotate(2, tls, &["--wait"]).await.assert_success(&[
+            "channel books",
+            "channel next",
+            "restart it",
+        ]);
         network.orderers[2].stop().await;
-        start_with_certificate(&mut network, 2, tls).await;
+        network.orderers[2].install_certificate(tls);
+        network.run(2).await;
+        network.orderers[2].wait_until_consenter().await;
         network.orderers[2]
-            .wait_for_status("consenter", "active")
-            .await;
-        network.orderers[2]
-            .wait_for_status_in("next", "consenter", "active")
+            .wait_for_status("next", "consenter", "active")
             .await;
         network.wait_for_sync(&all).await;
         network.leader_in("next", &all).await;
         load.wait_for_progress(20).await;
     }
-    let submissions = load.stop().await;
-    check_ledgers(&network, &all, &submissions).await;
+    check_load(&network, &all, load).await;
 }

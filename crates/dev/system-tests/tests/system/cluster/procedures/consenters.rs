@@ -4,24 +4,15 @@ use std::fs;
 
 use quorate_fabric::config::ChannelConfig;
 use quorate_testkit::directory;
+use quorate_testkit::poll::until;
 
-use super::tool::Operator;
-use crate::cluster::support::checker::check_ledgers;
-use crate::cluster::support::client::Load;
-use crate::cluster::support::network::{CHANNEL, ChannelSettings, Network};
-use crate::cluster::support::until;
+use super::tool::{ORG1_ADMIN, Operator};
+use crate::cluster::support::{Load, Network, SETTINGS, STABLE_LEADER, check_ledgers, check_load};
+use crate::orderer_harness::{CHANNEL, contains_in_order};
 
 /// Returns the consenter addresses and the client endpoints in an orderer's configuration.
 async fn addresses(network: &Network, from: usize) -> (Vec<String>, Vec<String>) {
-    let height = network.orderers[from].height().await;
-    let chain = network.orderers[from]
-        .client()
-        .fetch_chain(height, &network.admin)
-        .await
-        .unwrap();
-    let number = chain.last().unwrap().last_config().unwrap();
-    let block = chain[usize::try_from(number).unwrap()].block();
-    let config = ChannelConfig::from_block(&block).unwrap();
+    let config = ChannelConfig::from_block(&network.latest_config(from).await).unwrap();
     let consenters = &config.raft_metadata().consenters;
     (
         consenters
@@ -38,8 +29,7 @@ async fn addresses(network: &Network, from: usize) -> (Vec<String>, Vec<String>)
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn channel_grows_and_shrinks_under_load() {
-    let mut network = Network::start(5, 3, &ChannelSettings::default()).await;
-    network.leader(&[0, 1, 2]).await;
+    let mut network = Network::start(5, 3, &SETTINGS).await;
     let load = Load::start(&network, &[0, 1, 2], 4, 21);
     load.wait_for_progress(100).await;
     let operator = Operator::new(&network, 0);
@@ -51,17 +41,14 @@ async fn channel_grows_and_shrinks_under_load() {
         added.assert_success(&["+ /Channel/Orderer/Admins", "Endpoints"]);
         // The orderer replicates the blocks, then becomes a consenter, then is published to
         // clients.
-        let mut rest = added.out.as_str();
-        for words in [
+        let steps: [&str; 5] = [
             &format!("{address} joined with block"),
             &format!("{address} has "),
             &format!("+ {address}, "),
             "in effect on all remaining consenters",
             &format!("{address} is an active consenter with "),
-        ] {
-            let found = rest.split_once(words);
-            (_, rest) = found.unwrap_or_else(|| panic!("no {words:?} in its place: {}", added.out));
-        }
+        ];
+        assert!(contains_in_order(&added.out, &steps), "{}", added.out);
         let (consenters, endpoints) = addresses(&network, joiner).await;
         assert_eq!(consenters.len(), joiner + 1);
         assert_eq!(endpoints, consenters);
@@ -85,9 +72,7 @@ async fn channel_grows_and_shrinks_under_load() {
             &format!("- {address}, "),
             "in effect on all remaining consenters",
         ]);
-        network.orderers[leaver]
-            .wait_for_status("follower", "active")
-            .await;
+        network.orderers[leaver].wait_until_follower().await;
         load.wait_for_progress(50).await;
         Operator::new(&network, (leaver + 2) % 5)
             .remove(leaver)
@@ -103,15 +88,14 @@ async fn channel_grows_and_shrinks_under_load() {
     assert_eq!(endpoints, consenters);
     load.wait_for_progress(50).await;
 
-    let submissions = load.stop().await;
     // Those that were removed follow, and have the same chain.
-    check_ledgers(&network, &rest, &submissions).await;
+    check_load(&network, &rest, load).await;
     network.wait_for_sync(&all).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unsafe_membership_changes_are_rejected() {
-    let mut network = Network::start(4, 3, &ChannelSettings::default()).await;
+    let mut network = Network::start(4, 3, &SETTINGS).await;
     let leader = network.leader(&[0, 1, 2]).await;
     let load = Load::start(&network, &[0, 1, 2], 4, 22);
     load.wait_for_progress(50).await;
@@ -205,13 +189,12 @@ async fn unsafe_membership_changes_are_rejected() {
         .await
         .assert_success(&["is an active consenter with"]);
     load.wait_for_progress(50).await;
-    let submissions = load.stop().await;
-    check_ledgers(&network, &[0, 1, 2, 3], &submissions).await;
+    check_load(&network, &[0, 1, 2, 3], load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consenter_with_separate_listener_is_added_and_removed() {
-    let mut network = Network::start(4, 3, &ChannelSettings::default()).await;
+    let mut network = Network::start(4, 3, &SETTINGS).await;
     let old = [0, 1, 2];
     let leader = network.leader(&old).await;
     let load = Load::start(&network, &old, 4, 25);
@@ -222,7 +205,7 @@ async fn consenter_with_separate_listener_is_added_and_removed() {
     let client = network.orderers[3].tls("server.crt").display().to_string();
     network.run(3).await;
     let operator = Operator::new(&network, leader);
-    let address = format!("localhost:{}", network.orderers[3].cluster);
+    let address = format!("localhost:{}", network.orderers[3].advertised_port);
     let endpoint = format!("localhost:{clients}");
     let certificate = server.join("server.crt");
     let mut options = vec!["--client-tls-cert", &client];
@@ -241,9 +224,7 @@ async fn consenter_with_separate_listener_is_added_and_removed() {
     assert!(endpoints.contains(&endpoint), "{endpoints:?}");
     // The new consenter counts towards the quorum, so another may fail.
     let away = (leader + 1) % 3;
-    network.orderers[away].kill();
-    load.wait_for_progress(50).await;
-    network.run(away).await;
+    load.assert_progress_without(&mut network, away, 50).await;
     network.wait_for_sync(&[0, 1, 2, 3]).await;
 
     operator
@@ -253,16 +234,14 @@ async fn consenter_with_separate_listener_is_added_and_removed() {
     let (consenters, endpoints) = addresses(&network, leader).await;
     assert_eq!(consenters.len(), 3);
     assert_eq!(endpoints, consenters, "the client endpoint was not removed");
-    let submissions = load.stop().await;
-    check_ledgers(&network, &old, &submissions).await;
+    check_load(&network, &old, load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier: a slower variant of `consenter_with_separate_listener_*`"]
 async fn separate_listeners_on_one_host_are_distinguished() {
-    let mut network = Network::start(5, 3, &ChannelSettings::default()).await;
+    let mut network = Network::start(5, 3, &SETTINGS).await;
     let old = [0, 1, 2];
-    network.leader(&old).await;
     let load = Load::start(&network, &old, 4, 26);
     load.wait_for_progress(20).await;
     let operator = Operator::new(&network, 0);
@@ -273,7 +252,7 @@ async fn separate_listeners_on_one_host_are_distinguished() {
         network.run(joiner).await;
         let orderer = &network.orderers[joiner];
         let client = orderer.tls("server.crt").display().to_string();
-        let address = format!("localhost:{}", orderer.cluster);
+        let address = format!("localhost:{}", orderer.advertised_port);
         let endpoint = format!("localhost:{clients}");
         let options = ["--client-tls-cert", &client, "--endpoint", &endpoint];
         operator
@@ -313,9 +292,7 @@ async fn separate_listeners_on_one_host_are_distinguished() {
     network.orderers[4].set("GENERAL_CLUSTER_SERVERCERTIFICATE", &own[0]);
     network.orderers[4].set("GENERAL_CLUSTER_SERVERPRIVATEKEY", &own[1]);
     network.run(4).await;
-    network.orderers[4]
-        .wait_for_status("consenter", "active")
-        .await;
+    network.orderers[4].wait_until_consenter().await;
     load.wait_for_progress(50).await;
     network.wait_for_sync(&[0, 1, 2, 3, 4]).await;
 
@@ -327,14 +304,12 @@ async fn separate_listeners_on_one_host_are_distinguished() {
     let (_, endpoints) = addresses(&network, 0).await;
     assert!(endpoints.contains(endpoint), "{endpoints:?}");
     assert!(!endpoints.contains(gone_endpoint), "{endpoints:?}");
-    let submissions = load.stop().await;
-    check_ledgers(&network, &old, &submissions).await;
+    check_load(&network, &old, load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_orderer_follows_until_update_is_signed() {
-    let mut network = Network::start(4, 3, &ChannelSettings::default()).await;
-    network.leader(&[0, 1, 2]).await;
+    let mut network = Network::start(4, 3, &SETTINGS).await;
     let operator = Operator::new(&network, 0);
     // The second organisation of the orderers is Org1 by another name.
     let org1 = "crypto/peerOrganizations/org1.test";
@@ -375,27 +350,17 @@ async fn new_orderer_follows_until_update_is_signed() {
         "quorate channel update update.pb SIGNED -c books -o 127.0.0.1:",
         "without --output",
     ]);
-    network.orderers[3]
-        .wait_for_status("follower", "active")
-        .await;
+    network.orderers[3].wait_until_follower().await;
     assert_eq!(addresses(&network, 0).await.0.len(), 3);
     // Repeating the command does not overwrite the update file.
     add(&output)
         .await
         .assert_failure(&["has already joined the channel", "update.pb already exists"]);
 
+    let mut second = ORG1_ADMIN;
+    second[1] = "SecondMSP";
     operator
-        .run(&[
-            "channel",
-            "sign",
-            "update.pb",
-            "--msp-id",
-            "SecondMSP",
-            "--msp-dir",
-            &format!("{org1}/users/Admin@org1.test/msp"),
-            "--output",
-            "second.pb",
-        ])
+        .sign("update.pb", second, &["--output", "second.pb"])
         .await
         .assert_success(&["written to second.pb"]);
     operator
@@ -417,8 +382,7 @@ async fn new_orderer_follows_until_update_is_signed() {
 /// Simulates an orderer that crashed right after the join request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pending_join_resumes_at_startup() {
-    let mut network = Network::start(3, 1, &ChannelSettings::default()).await;
-    network.leader(&[0]).await;
+    let mut network = Network::start(3, 1, &SETTINGS).await;
     for joiner in [1, 2] {
         let ledger = network.orderers[joiner].data("ledger");
         let joins = ledger.join("pendingops/join");
@@ -428,9 +392,7 @@ async fn pending_join_resumes_at_startup() {
             fs::create_dir_all(ledger.join("chains").join(CHANNEL)).unwrap();
         }
         network.run(joiner).await;
-        network.orderers[joiner]
-            .wait_for_status("follower", "active")
-            .await;
+        network.orderers[joiner].wait_until_follower().await;
         // The metrics report the finished join without any request to the orderer.
         network.orderers[joiner].wait_for_status_metrics(2, 1).await;
     }
@@ -440,8 +402,7 @@ async fn pending_join_resumes_at_startup() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier: a slower variant of `pending_join_resumes_at_startup`"]
 async fn interrupted_join_uses_join_block_endpoints() {
-    let mut network = Network::start(4, 1, &ChannelSettings::default()).await;
-    network.leader(&[0]).await;
+    let mut network = Network::start(4, 1, &SETTINGS).await;
     // Simulate a join that was interrupted after the genesis block.
     network.orderers[0].stop().await;
     let ledger = network.orderers[3].data("ledger");
@@ -474,9 +435,7 @@ async fn interrupted_join_uses_join_block_endpoints() {
     .unwrap();
 
     network.run(3).await;
-    network.orderers[3]
-        .wait_for_status("follower", "active")
-        .await;
+    network.orderers[3].wait_until_follower().await;
     network.wait_for_sync(&[1, 2, 3]).await;
     operator
         .add(&network, 3)
@@ -487,7 +446,7 @@ async fn interrupted_join_uses_join_block_endpoints() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier: a slower variant of `evicted_orderer_learns_*`"]
 async fn consenter_removed_while_down_can_be_re_added() {
-    let mut network = Network::start(4, 4, &ChannelSettings::default()).await;
+    let mut network = Network::start(4, 4, &SETTINGS).await;
     let all = [0, 1, 2, 3];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 23);
@@ -504,22 +463,15 @@ async fn consenter_removed_while_down_can_be_re_added() {
     load.wait_for_progress(100).await;
     // The orderer learns of its removal from the other orderers' blocks.
     network.run(away).await;
-    network.orderers[away]
-        .wait_for_status("follower", "active")
-        .await;
+    network.orderers[away].wait_until_follower().await;
     // Scripts look for these lines, in this order.
     let log = network.orderers[away].log();
-    let mut rest = log.as_str();
-    for line in [
+    let lines = [
         "Detected our own eviction from the channel in block [",
         "Periodic check is stopping. channel=",
         "Pulled all blocks up to eviction block. channel=",
-    ] {
-        let found = rest.split_once(line);
-        rest = found
-            .unwrap_or_else(|| panic!("`{line}` is missing: {log}"))
-            .1;
-    }
+    ];
+    assert!(contains_in_order(&log, &lines), "{log}");
     load.wait_for_progress(50).await;
 
     operator.add(&network, away).await.assert_success(&[
@@ -528,9 +480,7 @@ async fn consenter_removed_while_down_can_be_re_added() {
     ]);
     // The orderer counts towards the quorum again, so another may fail.
     let other = (leader + 2) % 4;
-    network.orderers[other].kill();
-    load.wait_for_progress(50).await;
-    network.run(other).await;
+    load.assert_progress_without(&mut network, other, 50).await;
 
     // If removed and added again while down, the orderer resumes with its new id.
     network.wait_for_sync(&all).await;
@@ -539,32 +489,23 @@ async fn consenter_removed_while_down_can_be_re_added() {
     load.wait_for_progress(20).await;
     let certificate = network.orderers[away].tls("server.crt");
     let certificate = certificate.display().to_string();
-    let address = operator.address(away).to_owned();
+    let address = operator.address(away);
+    let add = ["consenter", "add", address, "--tls-cert", &certificate];
     operator
-        .channel(&[
-            "consenter",
-            "add",
-            &address,
-            "--tls-cert",
-            &certificate,
-            "--wait",
-        ])
+        .channel(&[&add[..], &["--wait"]].concat())
         .await
         .assert_success(&["in effect", "quorate channel join"]);
     load.wait_for_progress(20).await;
     network.run(away).await;
-    network.orderers[away]
-        .wait_for_status("consenter", "active")
-        .await;
+    network.orderers[away].wait_until_consenter().await;
     load.wait_for_progress(50).await;
     network.wait_for_sync(&all).await;
-    let submissions = load.stop().await;
-    check_ledgers(&network, &all, &submissions).await;
+    check_load(&network, &all, load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn evicted_orderer_learns_of_removal_from_former_consenter() {
-    let mut network = Network::start(4, 3, &ChannelSettings::default()).await;
+    let mut network = Network::start(4, 3, &SETTINGS).await;
     let leader = network.leader(&[0, 1, 2]).await;
     let load = Load::start(&network, &[0, 1, 2], 4, 26);
     load.wait_for_progress(50).await;
@@ -582,9 +523,7 @@ async fn evicted_orderer_learns_of_removal_from_former_consenter() {
     let operator = Operator::new(&network, joiner);
     for leaver in previous {
         operator.remove(leaver).await.assert_success(&["in effect"]);
-        network.orderers[leaver]
-            .wait_for_status("follower", "active")
-            .await;
+        network.orderers[leaver].wait_until_follower().await;
     }
 
     // A former consenter serves no clients, even those of the orderer organisation.
@@ -600,9 +539,7 @@ async fn evicted_orderer_learns_of_removal_from_former_consenter() {
     network.run(source).await;
     network.orderers[away].set("CONSENSUS_EVICTIONSUSPICION", "2s");
     network.run(away).await;
-    network.orderers[away]
-        .wait_for_status("follower", "active")
-        .await;
+    network.orderers[away].wait_until_follower().await;
     network.wait_for_sync(&[away, joiner]).await;
 
     // The orderer now knows the current consenters and no longer needs the former one.
@@ -618,27 +555,13 @@ async fn evicted_orderer_learns_of_removal_from_former_consenter() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reconfiguration_does_not_affect_other_channels() {
     const OTHER: &str = "other";
-    let network = Network::start(3, 3, &ChannelSettings::stable_leader()).await;
+    let network = Network::start(3, 3, &STABLE_LEADER).await;
     let all = [0, 1, 2];
-    network.leader(&all).await;
     // A second channel of the same orderers, from the same profile.
     let operator = Operator::new(&network, 0);
-    operator
-        .run(&[
-            "channel",
-            "genesis",
-            "--profile",
-            "Books",
-            "-c",
-            OTHER,
-            "--output-block",
-            "other.block",
-        ])
-        .await
-        .assert_success(&["genesis block of channel other"]);
-    let genesis = fs::read(operator.file("other.block")).unwrap();
+    let genesis = operator.genesis("Local", OTHER).await;
     for orderer in &network.orderers {
-        orderer.participation().join(&genesis).await.unwrap();
+        orderer.join(&genesis).await;
     }
     let leader = network.leader_in(OTHER, &all).await;
     let load = Load::start(&network, &all, 4, 24);
@@ -646,7 +569,8 @@ async fn reconfiguration_does_not_affect_other_channels() {
     let changes = async || {
         let mut changes = Vec::new();
         for orderer in &network.orderers {
-            changes.push(orderer.leader_changes(CHANNEL).await.unwrap());
+            let count = orderer.metric("consensus_etcdraft_leader_changes", CHANNEL);
+            changes.push(count.await.unwrap());
         }
         changes
     };
@@ -656,7 +580,7 @@ async fn reconfiguration_does_not_affect_other_channels() {
     let operator = Operator::new(&network, (leader + 1) % 3).for_channel(OTHER);
     let is = async |relation: &str| {
         let orderer = &network.orderers[leader];
-        orderer.wait_for_status_in(OTHER, relation, "active").await;
+        orderer.wait_for_status(OTHER, relation, "active").await;
     };
     operator.remove(leader).await.assert_success(&["in effect"]);
     is("follower").await;
@@ -674,11 +598,7 @@ async fn reconfiguration_does_not_affect_other_channels() {
     // Remove it permanently, together with its ledger.
     operator.remove(leader).await.assert_success(&["in effect"]);
     is("follower").await;
-    network.orderers[leader]
-        .participation()
-        .remove(OTHER)
-        .await
-        .unwrap();
+    network.orderers[leader].leave(OTHER).await;
     load.wait_for_progress(50).await;
 
     assert_eq!(changes().await, before, "leaders changed in {CHANNEL}");
@@ -686,8 +606,7 @@ async fn reconfiguration_does_not_affect_other_channels() {
         let described = orderer.describe().await.unwrap();
         assert_eq!(described.consensus_relation, "consenter");
     }
-    let submissions = load.stop().await;
-    check_ledgers(&network, &all, &submissions).await;
+    check_load(&network, &all, load).await;
     // Remove the orderer from both channels at once. It has already left one.
     let both = format!("{OTHER},{CHANNEL}");
     let operator = Operator::new(&network, (leader + 1) % 3).for_channel(&both);
@@ -695,19 +614,14 @@ async fn reconfiguration_does_not_affect_other_channels() {
         "is not a consenter of channel other",
         "succeeded in 1 of 2 channels; failed in other",
     ]);
-    network.orderers[leader]
-        .wait_for_status("follower", "active")
-        .await;
+    network.orderers[leader].wait_until_follower().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn update_without_leader_fails_with_reason() {
-    let mut network = Network::start(3, 3, &ChannelSettings::default()).await;
-    network.leader(&[0, 1, 2]).await;
+    let mut network = Network::start(3, 3, &SETTINGS).await;
     let operator = Operator::new(&network, 0);
-    for away in [1, 2] {
-        network.orderers[away].kill();
-    }
+    network.kill_all(&[1, 2]);
     let once = Operator::new(&network, 0).without_retries();
     // The remaining orderer takes a while to notice that it has no quorum.
     until("the last one has no leader", async || {
@@ -716,7 +630,6 @@ async fn update_without_leader_fails_with_reason() {
         outcome
             .err
             .contains("a channel without a leader cannot be changed")
-            .then_some(())
     })
     .await;
     network.run(1).await;

@@ -8,13 +8,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use quorate_devtools::local_orderers::ChannelSpec;
+use quorate_testkit::poll::until;
 use quorate_testkit::tier;
 
-use super::tool::Operator;
-use crate::cluster::support::checker::check_ledgers;
-use crate::cluster::support::client::{Load, transaction};
-use crate::cluster::support::network::{CHANNEL, ChannelSettings, Network, Orderer};
-use crate::cluster::support::until;
+use super::tool::{ORDERER_ADMIN, Operator};
+use crate::cluster::support::{Load, Network, SETTINGS, check_load};
+use crate::orderer_harness::client::transaction;
+use crate::orderer_harness::{CHANNEL, Orderer};
 
 /// How long the certificates of these tests are valid, in days.
 const VALIDITY_DAYS: u32 = 30;
@@ -22,18 +23,21 @@ const VALIDITY_DAYS: u32 = 30;
 const BEFORE: &str = "+25d";
 /// A clock offset after expiry.
 const AFTER: &str = "+31d";
-/// A TLS handshake time shift of two days, in seconds.
-const TWO_DAYS: &str = "172800";
+/// The option for a TLS handshake time shift of two days.
+const TIME_SHIFT: &str = "--tls-handshake-time-shift=172800";
 
 const ORDERERS: &str = "ordererOrganizations/orderer.test";
 
+/// Returns the path of the certificate in a CA's directory.
+fn ca_certificate(ca: &Path) -> PathBuf {
+    let mut files = fs::read_dir(ca).unwrap().map(|entry| entry.unwrap().path());
+    let is_pem = |path: &PathBuf| path.extension().is_some_and(|kind| kind == "pem");
+    files.find(is_pem).unwrap()
+}
+
 /// Reissues a certificate for the same key, valid for `days` days from now.
 fn renew(certificate: &Path, key: &Path, ca: &Path, days: u32) {
-    let root = fs::read_dir(ca)
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .find(|path| path.extension().is_some_and(|kind| kind == "pem"))
-        .unwrap();
+    let root = ca_certificate(ca);
     let request = certificate.with_extension("csr");
     let openssl = |arguments: &[&str], files: &[(&str, &Path)]| {
         let mut command = Command::new("openssl");
@@ -102,27 +106,24 @@ async fn restart_at(network: &mut Network, number: usize, ahead: &'static str) {
         orderer.stop().await;
     }
     orderer.set("GENERAL_AUTHENTICATION_TIMEWINDOW", "8760h");
-    orderer.set_clock(Some(ahead));
+    orderer.clock = Some(ahead);
     network.run(number).await;
 }
 
 /// Returns the output of `quorate orderer status`.
 async fn status(operator: &Operator, orderer: &Orderer) -> String {
     let directory = orderer.directory().display().to_string();
-    let outcome = operator
-        .run(&["orderer", "--config-path", &directory, "status"])
-        .await;
-    outcome.out + &outcome.err
+    let status = ["orderer", "--config-path", &directory, "status"];
+    operator.run(&status).await.text()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_recovers_from_expired_tls_certificates() {
     let all = [0, 1, 2];
-    let mut network = Network::start_with(3, 3, &ChannelSettings::default(), |crypto| {
+    let mut network = Network::start_with(3, 3, &SETTINGS, |crypto| {
         renew_tls(crypto, 0..3, VALIDITY_DAYS);
     })
     .await;
-    network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 51);
     load.wait_for_progress(50).await;
 
@@ -131,16 +132,12 @@ async fn cluster_recovers_from_expired_tls_certificates() {
     load.wait_for_progress(50).await;
     let operator = Operator::new(&network, 0).with_clock_offset(BEFORE);
     let orderer = &network.orderers[0];
-    let log = orderer.log();
-    assert!(
-        log.contains("The server TLS certificate expires within 4 days"),
-        "{log}"
-    );
+    orderer.assert_logged("The server TLS certificate expires within 4 days");
     until("the others' certificates are warned of", async || {
         let log = orderer.log();
         // Followers do not connect to each other, so a follower sees only the leader's certificate.
         let of = |number| format!("Certificate of orderer{number}.orderer.test from");
-        (1..3).any(|number| log.contains(&of(number))).then_some(())
+        (1..3).any(|number| log.contains(&of(number)))
     })
     .await;
     let output = status(&operator, orderer).await;
@@ -148,7 +145,7 @@ async fn cluster_recovers_from_expired_tls_certificates() {
         output.contains("server TLS certificate EXPIRES SOON"),
         "{output}"
     );
-    let metrics = orderer.operations("/metrics").await.unwrap();
+    let (_, metrics) = orderer.get("/metrics").await.unwrap();
     let metric = "quorate_certificate_expiration_timestamp{role=\"server TLS\"} ";
     let end: i64 = metrics
         .lines()
@@ -156,7 +153,7 @@ async fn cluster_recovers_from_expired_tls_certificates() {
         .unwrap()
         .parse()
         .unwrap();
-    let left = end - crate::cluster::support::now_micros() / 1_000_000;
+    let left = end - quorate_runtime::Clock::system().now_seconds();
     assert!((29 * 86_400..=30 * 86_400).contains(&left), "{left}");
 
     // The certificates expire without being renewed.
@@ -169,10 +166,9 @@ async fn cluster_recovers_from_expired_tls_certificates() {
         let orderer = &network.orderers[number];
         until("the reason is in the log", async || {
             let log = orderer.log();
-            (log.contains("The server TLS certificate has expired")
+            log.contains("The server TLS certificate has expired")
                 && log.contains("certificate has expired or is not yet valid")
-                && log.contains("tls: bad certificate"))
-            .then_some(())
+                && log.contains("tls: bad certificate")
         })
         .await;
     }
@@ -194,30 +190,15 @@ async fn cluster_recovers_from_expired_tls_certificates() {
     load.wait_for_progress(50).await;
     for number in all {
         let operator = Operator::new(&network, (number + 1) % 3).with_clock_offset(AFTER);
-        let address = operator.address(number).to_owned();
         let next = network.next_tls(number);
-        let certificate = next.join("server.crt").display().to_string();
         operator
-            .channel(&[
-                "consenter",
-                "rotate",
-                &address,
-                "--tls-cert",
-                &certificate,
-                "--tls-handshake-time-shift",
-                TWO_DAYS,
-                "--wait",
-            ])
+            .rotate(number, &next, &[TIME_SHIFT, "--wait"])
             .await
             .assert_success(&["in effect on all remaining consenters", "restart it"]);
         network.orderers[number].stop().await;
-        for file in ["server.crt", "server.key"] {
-            fs::copy(next.join(file), network.orderers[number].tls(file)).unwrap();
-        }
+        network.orderers[number].install_certificate(&next);
         network.run(number).await;
-        network.orderers[number]
-            .wait_for_status("consenter", "active")
-            .await;
+        network.orderers[number].wait_until_consenter().await;
         network.leader(&all).await;
         load.wait_for_progress(20).await;
     }
@@ -228,8 +209,7 @@ async fn cluster_recovers_from_expired_tls_certificates() {
     }
     load.wait_for_progress(50).await;
     network.wait_for_sync(&all).await;
-    let submissions = load.stop().await;
-    check_ledgers(&network, &all, &submissions).await;
+    check_load(&network, &all, load).await;
 }
 
 /// A separate cluster listener has its own time shift setting.
@@ -239,28 +219,25 @@ async fn separate_listeners_recover_from_expired_certificates() {
     let all = [0, 1, 2];
     // Disable WAL compaction: the channel does not list the client ports, so blocks cannot be
     // fetched.
-    let rules = ChannelSettings {
+    let settings = ChannelSpec {
         snapshot_bytes: 1 << 30,
-        ..ChannelSettings::default()
+        ..SETTINGS
     };
-    let mut network = Network::create(3, 3, &rules, |crypto| {
+    let mut network = Network::create(3, 3, &settings, |crypto| {
         renew_tls(crypto, 0..3, VALIDITY_DAYS);
     })
     .await;
     for number in all {
         let own = network.orderers[number].tls("");
         network.orderers[number].use_cluster_listener(&own);
-        network.run(number).await;
-        network.orderers[number].join(&network.genesis).await;
+        network.run_and_join(number).await;
     }
     network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 54);
     load.wait_for_progress(50).await;
 
     // Two orderers have the time shift and form a quorum. The third cannot connect.
-    for number in all {
-        network.orderers[number].kill();
-    }
+    network.kill_all(&all);
     for number in all {
         if number != 2 {
             network.orderers[number].set(SHIFT, "48h");
@@ -273,7 +250,7 @@ async fn separate_listeners_recover_from_expired_certificates() {
     until("both sides give the reason in the log", async || {
         let refuses = without.log();
         let refuses = refuses.contains("certificate has expired or is not yet valid");
-        (refuses && with.log().contains("tls: bad certificate")).then_some(())
+        refuses && with.log().contains("tls: bad certificate")
     })
     .await;
     // Orderer 1 may have acknowledged the envelopes before orderer 0 wrote their block.
@@ -297,18 +274,13 @@ async fn separate_listeners_recover_from_expired_certificates() {
             println!("{round}");
         }
     }
-    let submissions = load.stop().await;
-    check_ledgers(&network, &all, &submissions).await;
+    check_load(&network, &all, load).await;
 }
 
 /// Reissues the TLS CA certificate for the same key and replaces all copies of it.
 fn renew_ca(crypto: &Path, days: u32) {
     let ca = crypto.join(ORDERERS).join("tlsca");
-    let certificate = fs::read_dir(&ca)
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .find(|path| path.extension().is_some_and(|kind| kind == "pem"))
-        .unwrap();
+    let certificate = ca_certificate(&ca);
     let previous = fs::read(&certificate).unwrap();
     let output = Command::new("openssl")
         .args(["x509", "-days", &days.to_string(), "-in"])
@@ -337,12 +309,11 @@ fn replace(dir: &Path, previous: &[u8], next: &[u8]) {
 async fn cluster_recovers_from_expired_tls_ca() {
     let count = tier::scale(1, 3);
     let all: Vec<usize> = (0..count).collect();
-    let mut network = Network::start_with(count, count, &ChannelSettings::default(), |crypto| {
+    let mut network = Network::start_with(count, count, &SETTINGS, |crypto| {
         renew_ca(crypto, VALIDITY_DAYS);
         renew_tls(crypto, 0..count, VALIDITY_DAYS);
     })
     .await;
-    network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 53);
     load.wait_for_progress(50).await;
 
@@ -358,12 +329,8 @@ async fn cluster_recovers_from_expired_tls_ca() {
     assert!(output.contains("TLS CA certificate EXPIRED"), "{output}");
 
     // Another certificate from the expired CA is rejected.
-    let address = operator.address(0).to_owned();
-    let next = network.next_tls(0).join("server.crt").display().to_string();
-    let time_shift = ["--tls-handshake-time-shift", TWO_DAYS];
-    let rotate = ["consenter", "rotate", &address, "--tls-cert", &next];
     operator
-        .channel(&[&rotate[..], &time_shift].concat())
+        .rotate(0, &network.next_tls(0), &[TIME_SHIFT])
         .await
         .assert_failure(&["has expired", "quorate channel set --org orderer/NAME"]);
 
@@ -373,16 +340,14 @@ async fn cluster_recovers_from_expired_tls_ca() {
     let msp = format!("crypto/{ORDERERS}/msp");
     let give = ["set", "--org", "orderer/OrdererOrg", "--org-msp-dir", &msp];
     operator
-        .channel(&[&give[..], &time_shift, &["--wait"]].concat())
+        .channel(&[&give[..], &[TIME_SHIFT, "--wait"]].concat())
         .await
         .assert_success(&["in effect on all remaining consenters"]);
     renew_tls(&crypto, 0..count, 2 * VALIDITY_DAYS);
     for round in ["renewed certificates", "time shift removed"] {
         for number in 0..count {
             restart_at(&mut network, number, AFTER).await;
-            network.orderers[number]
-                .wait_for_status("consenter", "active")
-                .await;
+            network.orderers[number].wait_until_consenter().await;
             network.leader(&all).await;
             load.wait_for_progress(20).await;
             network.orderers[number].unset("GENERAL_TLS_TLSHANDSHAKETIMESHIFT");
@@ -398,13 +363,12 @@ async fn cluster_recovers_from_expired_tls_ca() {
     let leader = network.leader(&all).await;
     let output = status(&operator, &network.orderers[leader]).await;
     assert!(!output.contains("EXPIRED"), "{output}");
-    let submissions = load.stop().await;
-    check_ledgers(&network, &all, &submissions).await;
+    check_load(&network, &all, load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_orderer_recovers_from_expired_certificates() {
-    let mut network = Network::start_with(1, 1, &ChannelSettings::default(), |crypto| {
+    let mut network = Network::start_with(1, 1, &SETTINGS, |crypto| {
         renew_tls(crypto, 0..1, VALIDITY_DAYS);
         renew_identity(crypto, "orderers/orderer0.orderer.test", VALIDITY_DAYS);
         let admin = crypto.join(ORDERERS).join("users/Admin@orderer.test/tls");
@@ -417,22 +381,17 @@ async fn single_orderer_recovers_from_expired_certificates() {
         );
     })
     .await;
-    network.leader(&[0]).await;
     let load = Load::start(&network, &[0], 2, 52);
     load.wait_for_progress(20).await;
 
     // The orderer fails to start and logs the remedy.
     network.orderers[0].stop().await;
-    network.orderers[0].set_clock(Some(AFTER));
-    network.spawn(0);
-    let output = network.orderers[0].wait_for_exit().await;
-    for words in [
-        "the signing identity expired 1 day(s) ago",
-        "General.LocalMSPDir",
-        "General.Authentication.NoExpirationChecks",
-    ] {
-        assert!(output.contains(words), "{output}");
-    }
+    network.orderers[0].clock = Some(AFTER);
+    let orderer = &mut network.orderers[0];
+    let reason = "the signing identity expired 1 day(s) ago";
+    orderer.assert_start_fails(reason).await;
+    orderer.assert_logged("General.LocalMSPDir");
+    orderer.assert_logged("General.Authentication.NoExpirationChecks");
     // With expiry checks disabled, the orderer serves until its identity is renewed.
     network.orderers[0].set("GENERAL_AUTHENTICATION_NOEXPIRATIONCHECKS", "true");
     restart_at(&mut network, 0, AFTER).await;
@@ -440,31 +399,25 @@ async fn single_orderer_recovers_from_expired_certificates() {
 
     // The administrator's TLS certificate has expired as well.
     let operator = Operator::new(&network, 0).with_clock_offset(AFTER);
-    let time_shift = ["--tls-handshake-time-shift", TWO_DAYS];
     let admin = network.orderers[0].admin_options();
-    let admin: Vec<&str> = admin.iter().map(String::as_str).collect();
-    let list = [&["channel", "list"], &admin[..], &time_shift].concat();
+    let mut list = vec!["channel", "list", TIME_SHIFT];
+    list.extend(admin.iter().map(String::as_str));
     operator.run(&list).await.assert_failure(&[]);
     network.orderers[0].set("ADMIN_TLS_TLSHANDSHAKETIMESHIFT", "48h");
     restart_at(&mut network, 0, AFTER).await;
     operator.run(&list).await.assert_success(&[CHANNEL]);
 
     // A new TLS key needs a channel update. Renewing the identity with the same key does not.
-    let address = operator.address(0).to_owned();
     let next = network.next_tls(0);
-    let certificate = next.join("server.crt").display().to_string();
-    let rotate = ["consenter", "rotate", &address, "--tls-cert", &certificate];
     operator
-        .channel(&rotate)
+        .rotate(0, &next, &[])
         .await
         .assert_failure(&["certificate has expired", "--tls-handshake-time-shift"]);
     operator
-        .channel(&[&rotate[..], &time_shift].concat())
+        .rotate(0, &next, &[TIME_SHIFT])
         .await
         .assert_success(&["in effect since block"]);
-    for file in ["server.crt", "server.key"] {
-        fs::copy(next.join(file), network.orderers[0].tls(file)).unwrap();
-    }
+    network.orderers[0].install_certificate(&next);
     let crypto = network.path().join("crypto");
     renew_identity(&crypto, "orderers/orderer0.orderer.test", 2 * VALIDITY_DAYS);
     network.orderers[0].unset("GENERAL_AUTHENTICATION_NOEXPIRATIONCHECKS");
@@ -474,17 +427,15 @@ async fn single_orderer_recovers_from_expired_certificates() {
         .channel(&["fetch", "newest", "newest.block"])
         .await
         .assert_success(&["Received block"]);
-    let submissions = load.stop().await;
-    check_ledgers(&network, &[0], &submissions).await;
+    check_load(&network, &[0], load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_identities_are_rejected_with_workarounds() {
-    let mut network = Network::start_with(1, 1, &ChannelSettings::default(), |crypto| {
+    let mut network = Network::start_with(1, 1, &SETTINGS, |crypto| {
         renew_identity(crypto, "users/Admin@orderer.test", VALIDITY_DAYS);
     })
     .await;
-    network.leader(&[0]).await;
     let client = network.orderers[0].client();
     client
         .submit(transaction("in time", &network.admin))
@@ -504,8 +455,7 @@ async fn expired_identities_are_rejected_with_workarounds() {
         .channel(&["fetch", "newest", "newest.block"])
         .await
         .assert_failure(&["FORBIDDEN", "Admin@orderer.test", "expired at"]);
-    let log = network.orderers[0].log();
-    assert!(log.contains("deliver client identity expired"), "{log}");
+    network.orderers[0].assert_logged("deliver client identity expired");
 
     // An expired administrator can still sign an update that another identity creates and submits.
     let set = ["set", "--batch-timeout", "60ms"];
@@ -515,17 +465,7 @@ async fn expired_identities_are_rejected_with_workarounds() {
         .await
         .assert_success(&["signatures are missing"]);
     operator
-        .run(&[
-            "channel",
-            "sign",
-            "update.pb",
-            "--msp-id",
-            "OrdererOrgMSP",
-            "--msp-dir",
-            &format!("crypto/{ORDERERS}/users/Admin@orderer.test/msp"),
-            "--output",
-            "signed.pb",
-        ])
+        .sign("update.pb", ORDERER_ADMIN, &["--output", "signed.pb"])
         .await
         .assert_success(&["written to signed.pb"]);
     operator

@@ -2,17 +2,16 @@
 
 use std::fs;
 
-use super::system_channel::genesis;
-use super::tool::Operator;
-use crate::cluster::support::checker::check_ledgers;
-use crate::cluster::support::client::{Load, transaction};
-use crate::cluster::support::network::{CHANNEL, ChannelSettings, Network};
-use crate::cluster::support::until;
+use quorate_devtools::local_orderers::ChannelSpec;
+
+use super::tool::{ORDERER_ADMIN, ORG1_ADMIN, Operator};
+use crate::cluster::support::{Load, Network, SETTINGS, check_load};
+use crate::orderer_harness::CHANNEL;
+use crate::orderer_harness::client::transaction;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn settings_change_by_flags_and_by_file() {
-    let network = Network::start(1, 1, &ChannelSettings::default()).await;
-    network.leader(&[0]).await;
+    let network = Network::start(1, 1, &SETTINGS).await;
     let operator = Operator::new(&network, 0);
     let set = async |arguments: &[&str]| operator.channel(&[&["set"], arguments].concat()).await;
 
@@ -96,11 +95,7 @@ async fn settings_change_by_flags_and_by_file() {
          100ms",
         "After the orderers restart, the election timeout is 12ms",
     ] {
-        until("the orderer warns", async || {
-            let log = network.orderers[0].log();
-            log.contains(warning).then_some(())
-        })
-        .await;
+        network.orderers[0].wait_for_log(warning).await;
     }
     set(&["--tick-interval", "110ms"])
         .await
@@ -154,12 +149,8 @@ async fn settings_change_by_flags_and_by_file() {
         .submit(transaction(&afterwards, &network.admin))
         .await
         .unwrap();
-    until("a snapshot is taken by the new size", async || {
-        let log = network.orderers[0].log();
-        log.contains("exceeding size limit (30720 bytes), taking snapshot at block [")
-            .then_some(())
-    })
-    .await;
+    let snapshot = "exceeding size limit (30720 bytes), taking snapshot at block [";
+    network.orderers[0].wait_for_log(snapshot).await;
 }
 
 /// During the rolling restart, orderers run with different tick settings.
@@ -168,13 +159,12 @@ async fn tick_settings_apply_after_rolling_restart() {
     const FORMER: &str = "In this channel the election timeout is 900ms";
     // Slightly below the recommended minimum, so that a log warning shows which settings an orderer
     // uses.
-    let rules = ChannelSettings {
+    let settings = ChannelSpec {
         tick: 90,
-        ..ChannelSettings::default()
+        ..SETTINGS
     };
-    let mut network = Network::start(3, 3, &rules).await;
+    let mut network = Network::start(3, 3, &settings).await;
     let all = [0, 1, 2];
-    network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 42);
     load.wait_for_progress(50).await;
     let ticks = ["--tick-interval", "110ms", "--election-tick", "12"];
@@ -186,17 +176,14 @@ async fn tick_settings_apply_after_rolling_restart() {
             "in effect on all remaining consenters",
         ]);
     for number in all {
-        let log = network.orderers[number].log();
-        assert!(log.contains(FORMER), "{log}");
-        network.orderers[number].stop().await;
-        network.run(number).await;
+        network.orderers[number].assert_logged(FORMER);
+        network.restart(number).await;
         let log = network.orderers[number].log();
         assert!(!log.contains(FORMER), "{log}");
         network.wait_for_sync(&all).await;
         load.wait_for_progress(50).await;
     }
-    let submissions = load.stop().await;
-    check_ledgers(&network, &all, &submissions).await;
+    check_load(&network, &all, load).await;
 }
 
 /// With a tick interval of one hour, no orderer starts an election after a restart of the whole
@@ -206,14 +193,13 @@ async fn tick_override_recovers_leaderless_channel() {
     const OVERRIDE: &str = "CONSENSUS_TICKINTERVALOVERRIDE";
     const DANGER: &str = "In this channel the election timeout is";
     // A small `ElectionTick` keeps the election under the override short.
-    let rules = ChannelSettings {
+    let settings = ChannelSpec {
         tick: 200,
         election_tick: 5,
-        ..ChannelSettings::default()
+        ..SETTINGS
     };
-    let mut network = Network::start(3, 3, &rules).await;
+    let mut network = Network::start(3, 3, &settings).await;
     let all = [0, 1, 2];
-    network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 43);
     load.wait_for_progress(50).await;
     let operator = Operator::new(&network, 0);
@@ -222,13 +208,10 @@ async fn tick_override_recovers_leaderless_channel() {
         .await
         .assert_success(&["use at most 60s", "in effect on all remaining consenters"]);
     load.wait_for_progress(20).await;
-    for number in all {
-        network.orderers[number].kill();
-    }
+    network.kill_all(&all);
     for number in all {
         network.run(number).await;
-        let log = network.orderers[number].log();
-        assert!(log.contains(DANGER), "{log}");
+        network.orderers[number].assert_logged(DANGER);
     }
     let repair = ["set", "--tick-interval", "500ms", "--wait"];
     Operator::new(&network, 0)
@@ -258,14 +241,12 @@ async fn tick_override_recovers_leaderless_channel() {
         network.wait_for_sync(&all).await;
         load.wait_for_progress(20).await;
     }
-    let submissions = load.stop().await;
-    check_ledgers(&network, &all, &submissions).await;
+    check_load(&network, &all, load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn update_collects_signatures_from_several_organisations() {
-    let network = Network::start(1, 1, &ChannelSettings::default()).await;
-    network.leader(&[0]).await;
+    let network = Network::start(1, 1, &SETTINGS).await;
     let load = Load::start(&network, &[0], 2, 41);
     let operator = Operator::new(&network, 0);
 
@@ -288,23 +269,16 @@ async fn update_collects_signatures_from_several_organisations() {
         .channel(&["fetch", "config", "config.block"])
         .await
         .assert_success(&["Received block: 0"]);
-    let org1 = operator.org1();
-    let org1: Vec<&str> = org1.iter().map(String::as_str).collect();
-    let sign = [
-        &["channel", "sign", "update.pb"],
-        &org1[..],
-        &["--output", "org1.pb", "--config-block", "config.block"],
-    ]
-    .concat();
-    operator.run(&sign).await.assert_success(&[
+    let options = ["--output", "org1.pb", "--config-block", "config.block"];
+    let signed = operator.sign("update.pb", ORG1_ADMIN, &options).await;
+    signed.assert_success(&[
         "configuration update for channel books",
         "+ V1_4_3",
         "- /Channel/Application/Org1/Admins: a signature of Org1MSP.admin",
         "written to org1.pb",
     ]);
-    let again = [&["channel", "sign", "org1.pb"], &org1[..]].concat();
     operator
-        .run(&again)
+        .sign("org1.pb", ORG1_ADMIN, &[])
         .await
         .assert_success(&["has already signed"]);
     // The submitter adds its own signature, which completes only the other organisation's copy.
@@ -357,12 +331,7 @@ async fn update_collects_signatures_from_several_organisations() {
         .await
         .assert_success(&["+ Org9", "peer0.org9.test:7051", "in effect"]);
     // A majority now needs both organisations. Org9 reuses the administrator of Org1.
-    let as_org9 = format!(
-        "Org9MSP={}",
-        operator
-            .file("crypto/peerOrganizations/org1.test/users/Admin@org1.test/msp")
-            .display()
-    );
+    let as_org9 = format!("Org9MSP={}", operator.file(ORG1_ADMIN[3]).display());
     let acl = [
         "set",
         "--acl",
@@ -382,14 +351,13 @@ async fn update_collects_signatures_from_several_organisations() {
         .assert_success(&["- Org9", "in effect"]);
 
     load.wait_for_progress(20).await;
-    let submissions = load.stop().await;
-    check_ledgers(&network, &[0], &submissions).await;
+    check_load(&network, &[0], load).await;
 }
 
 /// Simulates TLS termination in front of the orderers. Replication also uses the plaintext port.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn separate_cluster_listener_allows_plaintext_clients() {
-    let mut network = Network::create(4, 3, &ChannelSettings::default(), |_| ()).await;
+    let mut network = Network::create(4, 3, &SETTINGS, |_| ()).await;
     let configtx = network.path().join("configtx.yaml");
     let mut profile = fs::read_to_string(&configtx).unwrap();
     let endpoint = |port: u16| format!("- 127.0.0.1:{port}\n");
@@ -398,13 +366,12 @@ async fn separate_cluster_listener_allows_plaintext_clients() {
         let own = orderer.tls("");
         let clients = orderer.use_cluster_listener(&own);
         orderer.set("GENERAL_TLS_ENABLED", "false");
-        profile = profile.replace(&endpoint(orderer.cluster), &endpoint(clients));
+        profile = profile.replace(&endpoint(orderer.advertised_port), &endpoint(clients));
         ports.push(clients);
     }
     fs::write(&configtx, profile).unwrap();
     let operator = Operator::new(&network, 0);
-    genesis(&operator, "Books", CHANNEL).await;
-    let first = fs::read(operator.file(&format!("{CHANNEL}.block"))).unwrap();
+    let first = operator.genesis("Local", CHANNEL).await;
     let members = [0, 1, 2];
     for number in members {
         network.run(number).await;
@@ -412,27 +379,14 @@ async fn separate_cluster_listener_allows_plaintext_clients() {
     }
     network.leader(&members).await;
 
+    let address = format!("127.0.0.1:{}", ports[0]);
+    let set = ["channel", "set", "--batch-timeout", "70ms"];
     operator
-        .run(&[
-            "channel",
-            "set",
-            "--batch-timeout",
-            "70ms",
-            "-c",
-            CHANNEL,
-            "-o",
-            &format!("127.0.0.1:{}", ports[0]),
-            "--msp-id",
-            "OrdererOrgMSP",
-            "--msp-dir",
-            "crypto/ordererOrganizations/orderer.test/users/Admin@orderer.test/msp",
-        ])
+        .run(&[set, ["-c", CHANNEL, "-o", &address], ORDERER_ADMIN].concat())
         .await
         .assert_success(&["timeout: 50ms -> 70ms", "in effect since block 1"]);
     network.run(3).await;
     network.orderers[3].join(&first).await;
     network.wait_for_sync(&[0, 1, 2, 3]).await;
-    network.orderers[3]
-        .wait_for_status("follower", "active")
-        .await;
+    network.orderers[3].wait_until_follower().await;
 }

@@ -2,27 +2,22 @@
 
 use std::fs;
 
-use prost::Message as _;
-use quorate_fabric::config::sign_update;
-use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope, sign};
+use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::msp::LocalMsp;
-use quorate_fabric::proto::common::{
-    ChannelHeader, ConfigUpdate, ConfigUpdateEnvelope, HeaderType,
-};
+use quorate_testkit::poll::until;
 
-use super::certificates::start_with_certificate;
-use super::tool::{CommandOutput, Operator};
-use crate::cluster::support::checker::check_ledgers;
-use crate::cluster::support::client::Load;
-use crate::cluster::support::network::{CHANNEL, ChannelSettings, Network};
-use crate::cluster::support::until;
+use super::tool::Operator;
+use crate::cluster::support::{Load, Network, SETTINGS, check_load};
+use crate::command::CommandOutput;
+use crate::orderer_harness::CHANNEL;
+use crate::orderer_harness::client::{creation_update, signed_update};
 
 const SYSTEM: &str = "syschannel";
 
 /// Creates `total` orderers and bootstraps three from a system channel genesis block.
 /// `participation` enables the channel participation API.
 async fn old_network(total: usize, participation: bool) -> Network {
-    let mut network = Network::create(total, 3, &ChannelSettings::default(), |_| ()).await;
+    let mut network = Network::create(total, 3, &SETTINGS, |_| ()).await;
     let here = network.path().to_owned();
     // The organisations of the channel's applications become a consortium.
     let profile = fs::read_to_string(here.join("configtx.yaml")).unwrap();
@@ -32,21 +27,17 @@ async fn old_network(total: usize, participation: bool) -> Network {
         .lines()
         .map(|client| format!("    {client}\n"))
         .collect();
-    let orderers = orderers.replace("Profiles:\n  Books:", "  System:");
+    let orderers = orderers.replace("Profiles:\n  Local:", "  System:");
     let both = format!(
         "{profile}{orderers}    Consortiums:\n      FixtureConsortium:\n        Organizations:\n{organizations}"
     );
     fs::write(here.join("configtx.yaml"), both).unwrap();
-    genesis(&Operator::new(&network, 0), "System", SYSTEM).await;
-    let file = here.join(format!("{SYSTEM}.block"));
+    let genesis = Operator::new(&network, 0).genesis("System", SYSTEM).await;
     for orderer in &mut network.orderers[..3] {
-        orderer.set("GENERAL_BOOTSTRAPMETHOD", "file");
-        orderer.set("GENERAL_BOOTSTRAPFILE", &file.display().to_string());
+        orderer.bootstrap(&genesis);
         orderer.set("CHANNELPARTICIPATION_ENABLED", &participation.to_string());
     }
-    for number in 0..3 {
-        network.run(number).await;
-    }
+    network.run_all(&[0, 1, 2]).await;
     create(&network, CHANNEL, 0).await;
     network.leader(&[0, 1, 2]).await;
     network
@@ -65,49 +56,11 @@ async fn create(network: &Network, channel: &str, through: usize) {
     .await;
 }
 
-/// Writes a channel's genesis block to `<channel>.block`.
-pub(crate) async fn genesis(operator: &Operator, profile: &str, channel: &str) {
-    let file = format!("{channel}.block");
-    operator
-        .run(&[
-            "channel",
-            "genesis",
-            "--profile",
-            profile,
-            "-c",
-            channel,
-            "--output-block",
-            &file,
-        ])
-        .await
-        .assert_success(&[&format!("genesis block of channel {channel}")]);
-}
-
 /// Builds a channel creation request as `configtxgen` and `peer channel create` do.
 fn creation(network: &Network, channel: &str) -> RawEnvelope {
     let dir = "crypto/peerOrganizations/org1.test/users/Admin@org1.test/msp";
     let org1 = LocalMsp::load(&network.path().join(dir), "Org1MSP").unwrap();
-    let recorded = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../../fixtures/fabric/genesis/fixturetx.pb"
-    );
-    let recorded = RawEnvelope::decode(fs::read(recorded).unwrap().into()).unwrap();
-    let data = EnvelopeParts::parse(&recorded).unwrap().data;
-    let unsigned = ConfigUpdateEnvelope::decode(data).unwrap();
-    let mut update = ConfigUpdate::decode(unsigned.config_update.as_slice()).unwrap();
-    update.channel_id = channel.to_owned();
-    let config_update = update.encode_to_vec();
-    let signatures = vec![sign_update(&config_update, &[7; 24], &org1).unwrap()];
-    let signed = ConfigUpdateEnvelope {
-        config_update,
-        signatures,
-    };
-    let header = ChannelHeader {
-        r#type: HeaderType::ConfigUpdate.into(),
-        channel_id: channel.to_owned(),
-        ..ChannelHeader::default()
-    };
-    sign(&header, signed.encode_to_vec(), &[8; 24], &org1).unwrap()
+    signed_update(&creation_update(channel), &[&org1])
 }
 
 /// Runs `quorate channel <arguments>` against an orderer's admin endpoint.
@@ -136,8 +89,7 @@ async fn system_channel_consenter_joins_channels_automatically() {
         "must be restarted to serve it",
         "run the same command to continue",
     ]);
-    network.orderers[3].stop().await;
-    network.run(3).await;
+    network.restart(3).await;
     system.add(&network, 3).await.assert_success(&[
         "has already joined the channel",
         "is an active consenter with",
@@ -150,8 +102,7 @@ async fn system_channel_consenter_joins_channels_automatically() {
             "is an active consenter with",
         ]);
     load.wait_for_progress(20).await;
-    let submissions = load.stop().await;
-    check_ledgers(&network, &[0, 1, 2, 3], &submissions).await;
+    check_load(&network, &[0, 1, 2, 3], load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -169,7 +120,7 @@ async fn removed_orderer_is_inactive_until_re_added() {
     let leaves_both = async |network: &Network| {
         for channel in [SYSTEM, CHANNEL] {
             network.orderers[leaver]
-                .wait_for_status_in(channel, "config-tracker", "inactive")
+                .wait_for_status(channel, "config-tracker", "inactive")
                 .await;
         }
     };
@@ -185,8 +136,7 @@ async fn removed_orderer_is_inactive_until_re_added() {
     // New channels exclude the removed orderer, even after it restarts with its bootstrap file.
     create(&network, "next", others[0]).await;
     network.leader_in("next", &others).await;
-    network.orderers[leaver].stop().await;
-    network.run(leaver).await;
+    network.restart(leaver).await;
     leaves_both(&network).await;
     let next = network.orderers[leaver].participation().info("next").await;
     assert!(next.is_err(), "{next:?}");
@@ -200,7 +150,7 @@ async fn removed_orderer_is_inactive_until_re_added() {
         "is an active consenter with",
     ]);
     network.orderers[leaver]
-        .wait_for_status_in("next", "config-tracker", "inactive")
+        .wait_for_status("next", "config-tracker", "inactive")
         .await;
     load.wait_for_progress(20).await;
 
@@ -215,8 +165,7 @@ async fn removed_orderer_is_inactive_until_re_added() {
     network.run(leaver).await;
     leaves_both(&network).await;
     load.wait_for_progress(20).await;
-    let submissions = load.stop().await;
-    check_ledgers(&network, &others, &submissions).await;
+    check_load(&network, &others, load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -225,10 +174,8 @@ async fn restart_with_old_certificate_is_reported() {
     let operator = Operator::new(&network, 0).for_channel(&format!("{SYSTEM},{CHANNEL}"));
     let address = operator.address(2).to_owned();
     let next = network.next_tls(2);
-    let certificate = next.join("server.crt").display().to_string();
-    let rotate = ["consenter", "rotate", &address, "--tls-cert", &certificate];
     operator
-        .channel(&[&rotate[..], &["--wait"]].concat())
+        .rotate(2, &next, &["--wait"])
         .await
         .assert_success(&["restart it"]);
     // `--wait` does not wait for the rotated consenter. Without the config block it would restart
@@ -236,23 +183,22 @@ async fn restart_with_old_certificate_is_reported() {
     for channel in [SYSTEM, CHANNEL] {
         network.wait_for_sync_in(channel, &[0, 1, 2]).await;
     }
-    network.orderers[2].stop().await;
-    network.run(2).await;
+    network.restart(2).await;
     for channel in [SYSTEM, CHANNEL] {
         network.orderers[2]
-            .wait_for_status_in(channel, "config-tracker", "inactive")
+            .wait_for_status(channel, "config-tracker", "inactive")
             .await;
     }
-    let status = network.orderers[2].operations("/healthz/detailed").await;
-    let status = status.unwrap();
+    let (_, status) = network.orderers[2].get("/healthz/detailed").await.unwrap();
     let expected_text = format!("the channel has another TLS certificate for {address}");
     assert_eq!(status.matches(&expected_text).count(), 2, "{status}");
 
     network.orderers[2].stop().await;
-    start_with_certificate(&mut network, 2, &next).await;
+    network.orderers[2].install_certificate(&next);
+    network.run(2).await;
     for channel in [SYSTEM, CHANNEL] {
         network.orderers[2]
-            .wait_for_status_in(channel, "consenter", "active")
+            .wait_for_status(channel, "consenter", "active")
             .await;
     }
 }
@@ -269,9 +215,7 @@ async fn system_channel_is_removed_under_load() {
         network.orderers[number].stop().await;
         network.orderers[number].unset("CHANNELPARTICIPATION_ENABLED");
         network.run(number).await;
-        network.orderers[number]
-            .wait_for_status("consenter", "active")
-            .await;
+        network.orderers[number].wait_until_consenter().await;
         load.wait_for_progress(20).await;
     }
     let operator = Operator::new(&network, 0);
@@ -305,23 +249,16 @@ async fn system_channel_is_removed_under_load() {
     for number in all {
         network.orderers[number].unset("GENERAL_BOOTSTRAPMETHOD");
         network.orderers[number].unset("GENERAL_BOOTSTRAPFILE");
-        network.orderers[number].stop().await;
-        network.run(number).await;
-        network.orderers[number]
-            .wait_for_status("consenter", "active")
-            .await;
+        network.restart(number).await;
+        network.orderers[number].wait_until_consenter().await;
         load.wait_for_progress(20).await;
-        let log = network.orderers[number].log();
-        assert!(
-            log.contains(
-                "Registrar initializing without a system channel, number of application channels: 1"
-            ),
-            "{log}"
+        network.orderers[number].assert_logged(
+            "Registrar initializing without a system channel, number of application channels: 1",
         );
     }
 
     // Channels are joined and removed one by one from now on.
-    genesis(&operator, "Books", "next").await;
+    operator.genesis("Local", "next").await;
     for number in all {
         admin(&operator, &network, number, &["join", "-b", "next.block"])
             .await
@@ -330,11 +267,10 @@ async fn system_channel_is_removed_under_load() {
     until("the new channel is ordered", async || {
         let operator = Operator::new(&network, 1).for_channel("next");
         let fetched = operator.channel(&["fetch", "newest", "newest.block"]).await;
-        (fetched.code == 0).then_some(())
+        fetched.code == 0
     })
     .await;
 
     load.wait_for_progress(20).await;
-    let submissions = load.stop().await;
-    check_ledgers(&network, &all, &submissions).await;
+    check_load(&network, &all, load).await;
 }

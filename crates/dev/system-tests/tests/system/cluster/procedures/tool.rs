@@ -1,53 +1,21 @@
 //! Runs `quorate` commands as an operator would.
 
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 
 use quorate_testkit::clock;
+use quorate_testkit::poll::until;
 use tokio::process::Command;
 
-use crate::cluster::support::network::{CHANNEL, Network};
-use crate::cluster::support::until;
+use crate::cluster::support::Network;
+use crate::command::{CommandOutput, quorate_command};
+use crate::orderer_harness::CHANNEL;
 
-/// The exit code and output of a command.
-#[derive(Debug)]
-pub(crate) struct CommandOutput {
-    pub(crate) code: i32,
-    pub(crate) out: String,
-    pub(crate) err: String,
-}
-
-impl CommandOutput {
-    /// Asserts that the command succeeded and printed all the given strings.
-    pub(crate) fn assert_success(&self, words: &[&str]) -> &Self {
-        assert_eq!(self.code, 0, "{}{}", self.out, self.err);
-        self.assert_contains(words)
-    }
-
-    /// Asserts that the command exited with code 1 and printed all the given strings.
-    pub(crate) fn assert_failure(&self, words: &[&str]) -> &Self {
-        assert_eq!(self.code, 1, "{}{}", self.out, self.err);
-        self.assert_contains(words)
-    }
-
-    /// Whether the command failed because an orderer knew no leader.
-    fn failed_without_leader(&self) -> bool {
-        let no_block = self.err.contains("cannot fetch a block from any orderer")
-            && self.err.contains("SERVICE_UNAVAILABLE");
-        self.code == 1 && (no_block || self.err.contains("knows no leader"))
-    }
-
-    fn assert_contains(&self, words: &[&str]) -> &Self {
-        for word in words {
-            assert!(
-                self.out.contains(word) || self.err.contains(word),
-                "no {word:?} in:\n{}{}",
-                self.out,
-                self.err
-            );
-        }
-        self
-    }
+/// Returns whether a command failed because an orderer knew no leader.
+fn failed_without_leader(output: &CommandOutput) -> bool {
+    let no_block = output.err.contains("cannot fetch a block from any orderer")
+        && output.err.contains("SERVICE_UNAVAILABLE");
+    output.code == 1 && (no_block || output.err.contains("knows no leader"))
 }
 
 /// Runs commands as the orderer administrator against a chosen orderer.
@@ -64,7 +32,21 @@ pub(crate) struct Operator {
 }
 
 const ORDERER_ORG: &str = "crypto/ordererOrganizations/orderer.test";
-const ORG1: &str = "crypto/peerOrganizations/org1.test";
+
+/// The options that select the orderer administrator's identity.
+pub(crate) const ORDERER_ADMIN: [&str; 4] = [
+    "--msp-id",
+    "OrdererOrgMSP",
+    "--msp-dir",
+    "crypto/ordererOrganizations/orderer.test/users/Admin@orderer.test/msp",
+];
+/// The options that select the Org1 administrator's identity.
+pub(crate) const ORG1_ADMIN: [&str; 4] = [
+    "--msp-id",
+    "Org1MSP",
+    "--msp-dir",
+    "crypto/peerOrganizations/org1.test/users/Admin@org1.test/msp",
+];
 
 impl Operator {
     pub(crate) fn new(network: &Network, first: usize) -> Self {
@@ -73,10 +55,10 @@ impl Operator {
             dir: network.path().to_owned(),
             addresses: orderers
                 .clone()
-                .map(|orderer| format!("127.0.0.1:{}", orderer.cluster))
+                .map(|orderer| format!("127.0.0.1:{}", orderer.advertised_port))
                 .collect(),
             admins: orderers
-                .map(|orderer| format!("127.0.0.1:{}", orderer.admin))
+                .map(|orderer| format!("127.0.0.1:{}", orderer.ports.admin))
                 .collect(),
             first,
             channel: CHANNEL.to_owned(),
@@ -121,54 +103,42 @@ impl Operator {
 
     /// Runs `quorate` with exactly the given arguments.
     pub(crate) async fn run(&self, arguments: &[&str]) -> CommandOutput {
-        let mut command = Command::new(crate::binary());
+        let mut command = Command::from(quorate_command(&self.dir, arguments));
         if let Some(offset) = self.clock {
             clock::shift(command.as_std_mut(), offset);
         }
-        let output = command
-            .args(arguments)
-            .current_dir(&self.dir)
-            .env_remove("FABRIC_CFG_PATH")
-            .env_remove("CORE_PEER_MSPCONFIGPATH")
-            .env_remove("CORE_PEER_LOCALMSPID")
-            .stdin(Stdio::null())
-            .kill_on_drop(true)
-            .output()
+        command.kill_on_drop(true).output().await.unwrap().into()
+    }
+
+    /// Writes a channel's genesis block to `<channel>.block` and returns it.
+    pub(crate) async fn genesis(&self, profile: &str, channel: &str) -> Vec<u8> {
+        let file = format!("{channel}.block");
+        let genesis = ["channel", "genesis", "--profile", profile, "-c", channel];
+        self.run(&[&genesis[..], &["--output-block", &file]].concat())
             .await
-            .unwrap();
-        CommandOutput {
-            code: output.status.code().unwrap(),
-            out: String::from_utf8(output.stdout).unwrap(),
-            err: String::from_utf8(output.stderr).unwrap(),
-        }
+            .assert_success(&[&format!("genesis block of channel {channel}")]);
+        fs::read(self.file(&file)).unwrap()
+    }
+
+    /// Signs the update in `file` with the given identity options.
+    pub(crate) async fn sign(
+        &self,
+        file: &str,
+        identity: [&str; 4],
+        options: &[&str],
+    ) -> CommandOutput {
+        self.run(&[&["channel", "sign", file][..], &identity, options].concat())
+            .await
     }
 
     /// Runs a `quorate channel` command as the orderer administrator.
     pub(crate) async fn channel(&self, arguments: &[&str]) -> CommandOutput {
-        let identity = [
-            "--msp-id",
-            "OrdererOrgMSP",
-            "--msp-dir",
-            &format!("{ORDERER_ORG}/users/Admin@orderer.test/msp"),
-        ];
-        self.channel_as(arguments, &identity).await
+        self.channel_as(arguments, &ORDERER_ADMIN).await
     }
 
     /// Runs a `quorate channel` command as the Org1 administrator.
     pub(crate) async fn channel_as_org1(&self, arguments: &[&str]) -> CommandOutput {
-        let identity = self.org1();
-        let identity: Vec<&str> = identity.iter().map(String::as_str).collect();
-        self.channel_as(arguments, &identity).await
-    }
-
-    /// Returns the options that select the Org1 administrator's identity.
-    pub(crate) fn org1(&self) -> [String; 4] {
-        [
-            "--msp-id".to_owned(),
-            "Org1MSP".to_owned(),
-            "--msp-dir".to_owned(),
-            format!("{ORG1}/users/Admin@org1.test/msp"),
-        ]
+        self.channel_as(arguments, &ORG1_ADMIN).await
     }
 
     /// The commands fail at once if an orderer knows no leader, as after a restart or during an
@@ -185,7 +155,7 @@ impl Operator {
         let last = until("the orderers know a leader", async || {
             let outcome = self.run(&all).await;
             out.push_str(&outcome.out);
-            if self.waits_for_leader && outcome.failed_without_leader() {
+            if self.waits_for_leader && failed_without_leader(&outcome) {
                 println!("retrying {arguments:?}: {}", outcome.err);
                 return None;
             }
@@ -240,6 +210,19 @@ impl Operator {
             "--wait",
         ];
         self.channel(&[&add, options].concat()).await
+    }
+
+    /// Changes an orderer's TLS certificate in the channel to the one in the directory `tls`.
+    pub(crate) async fn rotate(
+        &self,
+        number: usize,
+        tls: &Path,
+        options: &[&str],
+    ) -> CommandOutput {
+        let (address, certificate) = (self.address(number), tls.join("server.crt"));
+        let certificate = certificate.to_str().unwrap();
+        let rotate = ["consenter", "rotate", address, "--tls-cert", certificate];
+        self.channel(&[&rotate, options].concat()).await
     }
 
     /// Removes an orderer.

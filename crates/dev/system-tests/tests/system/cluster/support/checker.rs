@@ -9,8 +9,9 @@ use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::proto::common::{BlockHeader, Payload};
 
-use super::client::{Submissions, SubmitOutcome, words};
+use super::load::Load;
 use super::network::Network;
+use crate::orderer_harness::client::{Submissions, SubmitOutcome, words};
 
 /// The policy that block signatures must satisfy.
 const BLOCK_VALIDATION: &str = "/Channel/Orderer/BlockValidation";
@@ -39,6 +40,11 @@ pub(crate) async fn check_ledgers(
     let chain = first.unwrap();
     check_submissions(&chain, submissions);
     chain
+}
+
+/// Stops `load` and checks its submissions with [`check_ledgers`].
+pub(crate) async fn check_load(network: &Network, among: &[usize], load: Load) {
+    check_ledgers(network, among, &load.stop().await).await;
 }
 
 /// Verifies the hash chain, and each block's signatures against the preceding configuration.

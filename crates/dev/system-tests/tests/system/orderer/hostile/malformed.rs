@@ -12,7 +12,8 @@ use tokio::time::{Duration, timeout};
 
 use super::frames::{END_HEADERS, HEADERS, call, frame, hello, message};
 use super::victim::Victim;
-use crate::orderer::support::{GrpcConnection, Identity, fixture};
+use crate::orderer::support::{GrpcConnection, Identity};
+use crate::orderer_harness::fixture;
 
 /// Returns opening bytes of HTTP, gRPC and TLS connections, as seeds for the fuzzer.
 fn seed_inputs() -> Vec<Vec<u8>> {
@@ -50,7 +51,7 @@ async fn send_and_read(
 /// hold [`RecordedPorts`].
 async fn consenter() -> Victim {
     let victim = Victim::start().await;
-    victim.orderer().join("genesis/fixture.block").await;
+    victim.orderer().join_recorded("fixture").await;
     victim
 }
 
@@ -60,14 +61,9 @@ async fn fuzzed_input_on_every_port_is_harmless() {
     let victim = consenter().await;
     let samples = seed_inputs();
     let mut forger = Mutator::new(tier::seed() + 1, InputFormat::Plain, &samples);
-    let orderer = victim.orderer();
     for round in 0..tier::scale(10, 40) {
         let mut tasks = Vec::new();
-        for port in [
-            orderer.port(),
-            orderer.admin_port(),
-            orderer.operations_port(),
-        ] {
+        for port in victim.ports() {
             for _ in 0..5 {
                 let input = forger.next_input();
                 tasks.push(tokio::spawn(async move {
@@ -109,7 +105,7 @@ async fn fuzzed_step_requests_are_harmless() {
     let mut forger = Mutator::new(tier::seed() + 2, InputFormat::Protobuf, &samples);
     for number in 0..tier::scale(10, 40) {
         let identity = Identity::orderer(1 + number % 2);
-        let line = GrpcConnection::open(victim.orderer().port(), Some(&identity))
+        let line = GrpcConnection::open(victim.orderer().ports.general, Some(&identity))
             .await
             .unwrap();
         for _ in 0..8 {
@@ -125,6 +121,6 @@ async fn fuzzed_step_requests_are_harmless() {
     }
     victim.assert_healthy(300 * 1024);
     // The targeted channel is intact.
-    assert_eq!(victim.orderer().height("fixture").await, 1);
+    assert_eq!(victim.orderer().height_in("fixture").await, 1);
     victim.stop().await;
 }

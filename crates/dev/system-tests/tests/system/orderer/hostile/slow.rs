@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::frames::{END_HEADERS, HEADERS, call, frame, hello, message};
 use super::victim::{TRANSACTION, Victim, raise_open_file_limit};
-use crate::orderer::support::{GrpcConnection, bytes};
+use crate::orderer::support::bytes;
 
 const DELIVER: &str = "/orderer.AtomicBroadcast/Deliver";
 const BROADCAST: &str = "/orderer.AtomicBroadcast/Broadcast";
@@ -24,9 +24,7 @@ const AT_ONCE: usize = 64;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unread_deliver_calls_use_little_memory() {
     let victim = Victim::start().await;
-    let line = GrpcConnection::open(victim.orderer().port(), None)
-        .await
-        .unwrap();
+    let line = victim.orderer().connect().await;
     // A chain of some megabytes.
     let transaction = bytes("statuses/requests/b-size-at-limit.pb");
     let mut sender = line.broadcast().await;
@@ -62,7 +60,7 @@ async fn unread_deliver_calls_use_little_memory() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unread_metrics_do_not_block_health_checks() {
     let victim = Victim::start().await;
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, victim.orderer().operations_port()));
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, victim.orderer().ports.operations));
     let requests = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(16);
     let mut held = Vec::new();
     for _ in 0..300 {
@@ -92,11 +90,7 @@ async fn slow_senders_do_not_block_clients() {
     }
     let mut plain = Vec::new();
     for _ in 0..100 {
-        for port in [
-            victim.orderer().port(),
-            victim.orderer().admin_port(),
-            victim.orderer().operations_port(),
-        ] {
+        for port in victim.ports() {
             plain.push(TcpStream::connect(("127.0.0.1", port)).await.unwrap());
         }
     }
@@ -124,11 +118,7 @@ async fn slow_senders_do_not_block_clients() {
 async fn stalled_handshakes_do_not_block_clients() {
     let victim = Victim::start().await;
     let hello = [22, 3, 1, 2, 0, 1, 0, 1, 252, 3, 3];
-    for port in [
-        victim.orderer().port(),
-        victim.orderer().admin_port(),
-        victim.orderer().operations_port(),
-    ] {
+    for port in victim.ports() {
         let mut held = Vec::new();
         for _ in 0..tier::scale(MAX_PENDING_HANDSHAKES + 100, 1_500) {
             let mut connection = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
@@ -155,7 +145,7 @@ async fn idle_connections_do_not_block_clients() {
     let victim = Victim::start().await;
     let started = std::time::Instant::now();
     let connector = crate::orderer::support::connector(None, &[b"h2"]);
-    let port = victim.orderer().port();
+    let port = victim.orderer().ports.general;
     let held: Vec<_> = stream::iter(0..count)
         .map(|_| async {
             let socket = TcpStream::connect(("127.0.0.1", port)).await.unwrap();

@@ -1,25 +1,19 @@
 //! The orderer under attack, and the checks that it must always pass.
 
-use std::time::Duration;
-
+use quorate_testkit::poll::TIMEOUT;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::client::TlsStream;
 
-use crate::orderer::support::{
-    GrpcConnection, HttpClient, Identity, Node, Orderer, bytes, connector,
-};
-
-/// Timeout for a legitimate request during an attack. Generous because other tests share the CPUs.
-const TIMEOUT: Duration = Duration::from_secs(90);
+use crate::orderer::support::{HttpClient, Identity, Node, bytes, connector};
 
 /// A valid transaction on `fixture1`. The orderer accepts duplicates.
 pub(crate) const TRANSACTION: &str = "statuses/requests/b-ok-endorser-client.pb";
 
 /// One orderer that serves the channel `fixture1` alone.
 pub(crate) struct Victim {
-    orderer: Orderer,
+    orderer: Node,
 }
 
 impl Victim {
@@ -27,18 +21,22 @@ impl Victim {
         // The tests open many connections.
         raise_open_file_limit();
         let node = Node::on_free_ports(0)
-            .with("ORDERER_GENERAL_AUTHENTICATION_TIMEWINDOW", "200000h")
-            .with("ORDERER_GENERAL_MAXRECVMSGSIZE", "1048576");
+            .for_replay()
+            .with("GENERAL_MAXRECVMSGSIZE", "1048576");
         let orderer = node.start().await;
-        orderer.join("genesis/fixture1.block").await;
-        orderer
-            .wait_for_log("Raft leader changed: 0 -> 1 channel=fixture1 ")
-            .await;
+        orderer.join_recorded("fixture1").await;
+        orderer.wait_until_leader("fixture1").await;
         Self { orderer }
     }
 
-    pub(crate) fn orderer(&self) -> &Orderer {
+    pub(crate) fn orderer(&self) -> &Node {
         &self.orderer
+    }
+
+    /// Returns the gRPC, admin and operations ports.
+    pub(crate) fn ports(&self) -> [u16; 3] {
+        let ports = self.orderer.ports;
+        [ports.general, ports.admin, ports.operations]
     }
 
     /// Opens a TLS connection to the gRPC port.
@@ -46,7 +44,7 @@ impl Victim {
         &self,
         identity: Option<&Identity>,
     ) -> std::io::Result<TlsStream<TcpStream>> {
-        let socket = TcpStream::connect(("127.0.0.1", self.orderer.port())).await?;
+        let socket = TcpStream::connect(("127.0.0.1", self.orderer.ports.general)).await?;
         let name = rustls::pki_types::ServerName::try_from("localhost").unwrap();
         connector(identity, &[b"h2"]).connect(name, socket).await
     }
@@ -55,17 +53,16 @@ impl Victim {
     pub(crate) async fn assert_serving(&self, attack: &str) {
         let started = Instant::now();
         let client = async {
-            let line = GrpcConnection::open(self.orderer.port(), None)
-                .await
-                .unwrap();
+            let line = self.orderer.connect().await;
             assert_eq!(line.submit(bytes(TRANSACTION)).await.0, 200, "{attack}");
         };
         let served = timeout(TIMEOUT, client).await;
         assert!(served.is_ok(), "{attack}: no client is served");
-        let operator = timeout(TIMEOUT, self.orderer.describe("fixture1")).await;
+        let admin = self.orderer.admin();
+        let operator = timeout(TIMEOUT, admin.get("/participation/v1/channels/fixture1")).await;
         assert!(operator.is_ok(), "{attack}: no operator is served");
-        let health = HttpClient::plain(self.orderer.operations_port());
-        let health = timeout(TIMEOUT, health.request("GET", "/healthz", &[], b"")).await;
+        let health = HttpClient::plain(self.orderer.ports.operations);
+        let health = timeout(TIMEOUT, health.get("/healthz")).await;
         assert!(
             health.is_ok_and(|response| response.status == 200),
             "{attack}: health"
@@ -85,8 +82,8 @@ impl Victim {
     }
 
     /// Checks that the orderer still shuts down cleanly.
-    pub(crate) async fn stop(self) {
-        self.orderer.stop().await;
+    pub(crate) async fn stop(mut self) {
+        self.orderer.stop_cleanly().await;
     }
 }
 

@@ -9,6 +9,7 @@ use quorate_blockstore::StoredBlock;
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::orderer::{BroadcastResponse, DeliverResponse, deliver_response::Type};
 use quorate_orderer::transport::raw_codec::RawCodec;
+use quorate_testkit::poll::{TIMEOUT, until};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -17,7 +18,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use tonic::{Request, Streaming};
 
-use super::{TIMEOUT, fixture, until};
+use crate::orderer_harness::fixture;
 
 const BROADCAST: &str = "/orderer.AtomicBroadcast/Broadcast";
 const DELIVER: &str = "/orderer.AtomicBroadcast/Deliver";

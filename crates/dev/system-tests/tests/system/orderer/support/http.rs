@@ -5,16 +5,19 @@ use std::fs;
 use std::io;
 use std::sync::Arc;
 
+use quorate_testkit::poll::TIMEOUT;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
+use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::calls::ROOTS;
-use super::{Identity, TIMEOUT, fixture};
+use super::{Identity, text};
+use crate::orderer_harness::fixture;
 
 /// Separates the parts of recorded forms.
 const BOUNDARY: &str = "fixture-boundary-0123456789";
@@ -88,7 +91,7 @@ impl HttpClient {
         self.try_request(method, path, headers, body).await.unwrap()
     }
 
-    /// Like [`Self::signed_request`], but returns I/O errors instead of panicking.
+    /// Like [`Self::request`], but returns I/O errors instead of panicking.
     pub(crate) async fn try_request(
         &self,
         method: &str,
@@ -110,6 +113,21 @@ impl HttpClient {
         timeout(TIMEOUT, work)
             .await
             .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+    }
+
+    /// Sends a GET request.
+    pub(crate) async fn get(&self, path: &str) -> HttpResponse {
+        self.request("GET", path, &[], b"").await
+    }
+
+    /// Sends the method, path and headers of a recorded case with `body`.
+    pub(crate) async fn replay(&self, case: &Value, body: &[u8]) -> HttpResponse {
+        let headers = case["request_headers"].as_object().into_iter().flatten();
+        let headers: Vec<_> = headers
+            .map(|(name, value)| (name.clone(), value.as_str().unwrap().to_owned()))
+            .collect();
+        let (method, path) = (text(case, "method"), text(case, "path"));
+        self.request(method, path, &headers, body).await
     }
 
     /// Joins a channel with this block.
@@ -165,8 +183,8 @@ async fn exchange(
 }
 
 fn read(received: &[u8]) -> Option<HttpResponse> {
-    let text = String::from_utf8_lossy(received);
-    let (head, body) = text.split_once("\r\n\r\n")?;
+    let received = String::from_utf8_lossy(received);
+    let (head, body) = received.split_once("\r\n\r\n")?;
     let mut lines = head.split("\r\n");
     let status = lines.next()?.split(' ').nth(1)?.parse().ok()?;
     let headers: BTreeMap<String, String> = lines

@@ -1,19 +1,11 @@
 //! Loads the recordings and compares responses with them.
 
 use std::fs;
-use std::path::PathBuf;
 
 use bytes::Bytes;
 use serde_json::Value;
 
-/// The path of a fixture.
-pub(crate) fn fixture(path: &str) -> PathBuf {
-    PathBuf::from(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../../fixtures/fabric"
-    ))
-    .join(path)
-}
+use crate::orderer_harness::fixture;
 
 /// The bytes of a fixture.
 pub(crate) fn bytes(path: &str) -> Bytes {

@@ -1,11 +1,10 @@
 //! Replays a recorded Broadcast or Deliver case and reports the differences.
 
 use bytes::Bytes;
+use quorate_testkit::poll::TIMEOUT;
 use serde_json::Value;
 
-use super::{
-    Call, CallEvent, CallStatus, Delivery, GrpcConnection, TIMEOUT, bytes, same_text, text,
-};
+use super::{Call, CallEvent, CallStatus, Delivery, GrpcConnection, bytes, same_text, text};
 
 /// Descriptions of the responses that differ from the recording.
 pub(crate) type Differences = Vec<String>;

@@ -1,0 +1,284 @@
+//! One local orderer: its directory, its configuration and its process.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitStatus};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use quorate_identity::UnixTime;
+use quorate_identity::mutual_tls::{ClientTls, Credentials, Roots};
+use quorate_orderer_admin::admin_client::AdminClient;
+use quorate_runtime::Clock;
+use quorate_testkit::ports::free_port;
+use quorate_testkit::test_dir::create_log;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use crate::http;
+use crate::process::{self, Process};
+
+/// The MSP id of the orderer organisation.
+pub const ORDERER_MSP: &str = "OrdererOrgMSP";
+/// Timeout for client requests, and for an orderer to start, stop or find a leader.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
+/// Poll interval while an orderer starts. It is short because benchmarks report the startup time.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const LOG_FILE: &str = "orderer.log";
+
+/// The ports of an orderer on 127.0.0.1.
+#[derive(Debug, Clone, Copy)]
+pub struct Ports {
+    /// Broadcast, Deliver and the cluster service.
+    pub general: u16,
+    /// The channel participation API.
+    pub admin: u16,
+    /// Health checks and metrics.
+    pub operations: u16,
+}
+
+impl Ports {
+    /// Reserves free ports. They stay reserved while the orderer is stopped.
+    pub fn reserve() -> Self {
+        Self {
+            general: free_port(),
+            admin: free_port(),
+            operations: free_port(),
+        }
+    }
+}
+
+/// An orderer that can be started several times. Dropping it kills its process.
+#[derive(Debug)]
+pub struct LocalOrderer {
+    /// `orderer0`, `orderer1` and so on.
+    pub label: String,
+    /// The ports that the initial configuration names.
+    pub ports: Ports,
+    /// The port that the channel configuration lists. It differs from the general port if the
+    /// orderer is behind a proxy.
+    pub advertised_port: u16,
+    /// The contents of `orderer.yaml`, which is written at every start.
+    pub configuration: Value,
+    /// Additional environment variables for later starts.
+    pub environment: BTreeMap<String, String>,
+    /// The directory of the orderer organisation's keys and certificates.
+    organisation: PathBuf,
+    directory: PathBuf,
+    process: Process,
+}
+
+impl LocalOrderer {
+    /// Creates the directory of orderer `number` below `root`. `crypto` is a directory with the
+    /// layout that [`generate_crypto`](super::generate_crypto) writes.
+    pub fn create(number: usize, root: &Path, crypto: &Path, ports: Ports) -> Result<Self> {
+        let label = format!("orderer{number}");
+        let directory = root.join(&label);
+        fs::create_dir_all(&directory)?;
+        let mut orderer = Self {
+            label,
+            ports,
+            advertised_port: ports.general,
+            configuration: Value::Null,
+            environment: BTreeMap::new(),
+            organisation: crypto.join("ordererOrganizations/orderer.test"),
+            process: Process::new(directory.join(LOG_FILE)),
+            directory,
+        };
+        orderer.configuration = orderer.initial_configuration();
+        Ok(orderer)
+    }
+
+    fn initial_configuration(&self) -> Value {
+        let text = |path: PathBuf| path.display().to_string();
+        let [certificate, key, ca] =
+            ["server.crt", "server.key", "ca.crt"].map(|file| text(self.tls(file)));
+        let tls = json!({"Enabled": true, "PrivateKey": key, "Certificate": certificate, "RootCAs": [ca]});
+        let mut mutual_tls = tls.clone();
+        mutual_tls["ClientAuthRequired"] = true.into();
+        mutual_tls["ClientRootCAs"] = json!([ca]);
+        let address = |port: u16| format!("127.0.0.1:{port}");
+        json!({
+            "General": {
+                "ListenAddress": "127.0.0.1",
+                "ListenPort": self.ports.general,
+                "TLS": tls,
+                "Cluster": {
+                    "ClientCertificate": certificate,
+                    "ClientPrivateKey": key,
+                    "RootCAs": [ca],
+                },
+                "BootstrapMethod": "none",
+                "LocalMSPDir": text(self.crypto_dir().join("msp")),
+                "LocalMSPID": ORDERER_MSP,
+            },
+            "FileLedger": {"Location": text(self.data("ledger"))},
+            "Consensus": {"WALDir": text(self.data("wal")), "SnapDir": text(self.data("snap"))},
+            "Operations": {"ListenAddress": address(self.ports.operations)},
+            "Metrics": {"Provider": "prometheus"},
+            "Admin": {"ListenAddress": address(self.ports.admin), "TLS": mutual_tls},
+            "ChannelParticipation": {"Enabled": true, "MaxRequestBodySize": "1 MB"},
+        })
+    }
+
+    fn crypto_dir(&self) -> PathBuf {
+        let host = format!("{}.orderer.test", self.label);
+        self.organisation.join("orderers").join(host)
+    }
+
+    /// Returns the path of a file in the orderer's TLS directory.
+    pub fn tls(&self, file: &str) -> PathBuf {
+        self.crypto_dir().join("tls").join(file)
+    }
+
+    /// Returns the path of a file in the TLS directory of the organisation's administrator.
+    pub fn admin_tls(&self, file: &str) -> PathBuf {
+        let user = self.organisation.join("users/Admin@orderer.test");
+        user.join("tls").join(file)
+    }
+
+    /// Returns the directory that contains `orderer.yaml` and the logs.
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// Returns a path below the data directory, which contains `ledger`, `wal` and `snap`.
+    pub fn data(&self, part: &str) -> PathBuf {
+        self.directory.join("data").join(part)
+    }
+
+    /// Returns the output since the last start. Earlier output is in `orderer.1.log` and so on.
+    pub fn log(&self) -> String {
+        fs::read_to_string(self.directory.join(LOG_FILE)).unwrap_or_default()
+    }
+
+    /// Starts the orderer as a subcommand of the running binary, unless it is already running.
+    pub(crate) fn spawn(&mut self) -> Result<()> {
+        self.spawn_with(process::quorate("orderer"))
+    }
+
+    /// Starts `command` as this orderer, unless the orderer is already running.
+    pub fn spawn_with(&mut self, mut command: Command) -> Result<()> {
+        if self.is_running() {
+            return Ok(());
+        }
+        // JSON is valid YAML.
+        let configuration = format!("{:#}\n", self.configuration);
+        fs::write(self.directory.join("orderer.yaml"), configuration)?;
+        create_log(&self.directory.join(LOG_FILE))?;
+        command.env("FABRIC_CFG_PATH", &self.directory);
+        self.process
+            .spawn(command.envs(&self.environment))
+            .with_context(|| format!("cannot start {}", self.label))
+    }
+
+    /// Returns the process id, if the orderer is running.
+    pub fn pid(&self) -> Option<u32> {
+        self.process.pid()
+    }
+
+    /// Returns whether the orderer was started and its exit has not been observed.
+    pub fn is_running(&self) -> bool {
+        self.pid().is_some()
+    }
+
+    /// Sends a signal, if the orderer is running.
+    pub fn signal(&self, signal: Signal) -> Result<()> {
+        self.process.signal(signal)
+    }
+
+    /// Kills the process with SIGKILL and waits for it to exit.
+    pub fn kill(&mut self) -> Result<()> {
+        self.process.kill()
+    }
+
+    /// Returns the exit status if the process has exited, after which it can be started again.
+    pub fn try_wait(&mut self) -> Result<Option<ExitStatus>> {
+        self.process.try_wait()
+    }
+
+    /// Sends SIGTERM, if the orderer is running, and waits for it to exit. A process that misses
+    /// the timeout is killed, and an error is returned.
+    pub(crate) async fn stop(&mut self) -> Result<()> {
+        if self.is_running() {
+            self.signal(Signal::TERM)?;
+            if self.process.wait_or_kill(TIMEOUT).await?.is_none() {
+                bail!(self.timeout_message("stop"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the orderer has finished starting and accepts connections.
+    pub(crate) async fn wait_until_serving(&mut self) -> Result<()> {
+        let started_at = Instant::now();
+        while started_at.elapsed() < TIMEOUT {
+            if let Some(status) = self.try_wait()? {
+                let output = self.process.output_tail();
+                bail!("{} exited with {status}:\n{output}", self.label);
+            }
+            // The operations endpoint opens before the other ports, and reports `starting` until
+            // they are open.
+            if (self.readiness().await).is_ok_and(|report| report["status"] != "starting") {
+                return Ok(());
+            }
+            sleep(START_POLL_INTERVAL).await;
+        }
+        bail!(self.timeout_message("start serving"))
+    }
+
+    /// Describes a timeout, with the end of the orderer's log.
+    pub(super) fn timeout_message(&self, action: &str) -> String {
+        let (label, seconds) = (&self.label, TIMEOUT.as_secs());
+        let output = self.process.output_tail();
+        format!("{label} did not {action} within {seconds} s:\n{output}")
+    }
+
+    /// Returns TLS settings with the certificate of the organisation's administrator.
+    pub(super) fn client_tls(&self) -> Result<ClientTls> {
+        let read = |file: &str| fs::read(self.admin_tls(file));
+        let credentials = Credentials::from_pem(&read("client.crt")?, &read("client.key")?)?;
+        let clock = Clock::system();
+        Ok(ClientTls {
+            credentials: Some(credentials),
+            roots: Roots::from_pem([read("ca.crt")?.as_slice()])?,
+            clock: Arc::new(move || UnixTime(clock.now_seconds())),
+            grace: Duration::ZERO,
+            alpn: Vec::new(),
+        })
+    }
+
+    /// Returns a client for the channel participation API.
+    pub fn admin_client(&self) -> Result<AdminClient> {
+        let (address, tls) = (
+            format!("127.0.0.1:{}", self.ports.admin),
+            self.client_tls()?,
+        );
+        Ok(AdminClient::new(address, Some(tls), TIMEOUT)?)
+    }
+
+    /// Fetches a page from the operations endpoint and returns the HTTP status and body.
+    pub async fn get(&self, page: &str) -> Result<(u16, String)> {
+        http::get(self.ports.operations, page).await
+    }
+
+    async fn readiness(&self) -> Result<Value> {
+        Ok(serde_json::from_str(&self.get("/readyz").await?.1)?)
+    }
+
+    /// Returns the Raft id of the channel's leader according to this orderer, or 0 if it knows no
+    /// leader. Returns `None` if the request fails or the orderer is not a consenter.
+    pub async fn reported_leader(&self, channel: &str) -> Option<u64> {
+        self.readiness().await.ok()?["channels"][channel]["leader"].as_u64()
+    }
+
+    /// Returns the number of blocks of `channel` that this orderer has.
+    pub(crate) async fn height(&self, channel: &str) -> Result<u64> {
+        self.readiness().await?["channels"][channel]["height"]
+            .as_u64()
+            .context("the orderer did not report the channel's height")
+    }
+}
