@@ -555,7 +555,7 @@ pub(crate) fn read_policy(
     section: &str,
     policy: &yaml::Policy,
 ) -> Result<ConfigPolicy, GenesisError> {
-    let invalid = |kind: &str, problem: String| {
+    let invalid = |kind: &str, problem: rule::RuleError| {
         let problem = format!("invalid {kind} policy rule '{}': {problem}", policy.rule);
         setting_error(section, problem)
     };

@@ -14,17 +14,45 @@ use quorate_fabric::proto::common::{
 /// deeper nesting.
 const MAX_DEPTH: usize = 32;
 
+/// A syntax error in a policy rule.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RuleError {
+    #[error("expected two space separated tokens, but got {0}")]
+    WordCount(usize),
+    #[error("unknown rule type '{0}', expected ALL, ANY, or MAJORITY")]
+    UnknownType(String),
+    #[error("unrecognized token '{0}' in policy string")]
+    UnknownToken(String),
+    #[error("a quoted string is not closed")]
+    UnclosedQuote,
+    #[error("expected {0}, found {1}")]
+    Expected(&'static str, String),
+    #[error("unexpected end of the rule")]
+    UnexpectedEnd,
+    #[error("unexpected {0} after the end of the rule")]
+    Trailing(String),
+    #[error("a principal is not allowed without a gate: write OR('...')")]
+    NoGate,
+    #[error("gates are nested more than {MAX_DEPTH} levels deep")]
+    TooDeep,
+    #[error("the first argument of OutOf must be a number")]
+    NoThreshold,
+    #[error("expected at least two arguments to OutOf")]
+    NoOperands,
+    #[error("invalid t-out-of-n predicate, t {n}, n {count}")]
+    Threshold { n: i32, count: i32 },
+    #[error("error parsing principal {0}")]
+    Principal(String),
+}
+
 /// Parses an implicit meta policy of the form `ANY|ALL|MAJORITY <policy name>`.
-pub(super) fn implicit_meta(text: &str) -> Result<ImplicitMetaPolicy, String> {
+pub(super) fn implicit_meta(text: &str) -> Result<ImplicitMetaPolicy, RuleError> {
     let words: Vec<&str> = text.split(' ').collect();
     let [rule, sub_policy] = words[..] else {
         let got = words.len();
-        return Err(format!(
-            "expected two space separated tokens, but got {got}"
-        ));
+        return Err(RuleError::WordCount(got));
     };
-    let rule = Rule::from_str_name(rule)
-        .ok_or_else(|| format!("unknown rule type '{rule}', expected ALL, ANY, or MAJORITY"))?;
+    let rule = Rule::from_str_name(rule).ok_or_else(|| RuleError::UnknownType(rule.to_owned()))?;
     Ok(ImplicitMetaPolicy {
         sub_policy: sub_policy.to_owned(),
         rule: rule as i32,
@@ -33,17 +61,17 @@ pub(super) fn implicit_meta(text: &str) -> Result<ImplicitMetaPolicy, String> {
 
 /// Parses a signature policy: a gate (`AND`, `OR` or `OutOf`) whose operands are principals or
 /// other gates.
-pub(super) fn signature(text: &str) -> Result<SignaturePolicyEnvelope, String> {
+pub(super) fn signature(text: &str) -> Result<SignaturePolicyEnvelope, RuleError> {
     let mut parser = Parser { rest: text };
     let term = parser.term(0)?;
     if let Some(token) = parser.token()? {
-        return Err(format!("unexpected {token} after the end of the rule"));
+        return Err(RuleError::Trailing(token.to_string()));
     }
     let mut identities = Vec::new();
     let rule = match term {
         Term::Gate(gate) => assemble(gate, &mut identities),
         Term::Principal(_) => {
-            return Err("a principal is not allowed without a gate: write OR('...')".to_owned());
+            return Err(RuleError::NoGate);
         }
     };
     Ok(SignaturePolicyEnvelope {
@@ -111,6 +139,12 @@ enum Token<'a> {
     Quoted(&'a str),
 }
 
+impl Token<'_> {
+    fn instead_of(&self, expected: &'static str) -> RuleError {
+        RuleError::Expected(expected, self.to_string())
+    }
+}
+
 impl std::fmt::Display for Token<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
@@ -123,7 +157,7 @@ impl std::fmt::Display for Token<'_> {
 }
 
 impl<'a> Parser<'a> {
-    fn token(&mut self) -> Result<Option<Token<'a>>, String> {
+    fn token(&mut self) -> Result<Option<Token<'a>>, RuleError> {
         self.rest = self.rest.trim_start();
         let Some(first) = self.rest.chars().next() else {
             return Ok(None);
@@ -134,9 +168,7 @@ impl<'a> Parser<'a> {
             ',' => (Token::Comma, 1),
             '\'' | '"' => {
                 let inner = &self.rest[1..];
-                let end = inner
-                    .find(first)
-                    .ok_or_else(|| "a quoted string is not closed".to_owned())?;
+                let end = inner.find(first).ok_or(RuleError::UnclosedQuote)?;
                 (Token::Quoted(&inner[..end]), end + 2)
             }
             c if c.is_ascii_alphanumeric() => {
@@ -144,39 +176,36 @@ impl<'a> Parser<'a> {
                 let end = end.unwrap_or(self.rest.len());
                 (Token::Word(&self.rest[..end]), end)
             }
-            other => return Err(format!("unrecognized token '{other}' in policy string")),
+            other => return Err(RuleError::UnknownToken(other.to_string())),
         };
         self.rest = &self.rest[length..];
         Ok(Some(token))
     }
 
-    fn expect_token(&mut self) -> Result<Token<'a>, String> {
-        self.token()?
-            .ok_or_else(|| "unexpected end of the rule".to_owned())
+    fn expect_token(&mut self) -> Result<Token<'a>, RuleError> {
+        self.token()?.ok_or(RuleError::UnexpectedEnd)
     }
 
-    fn term(&mut self, depth: usize) -> Result<Term, String> {
+    fn term(&mut self, depth: usize) -> Result<Term, RuleError> {
         if depth > MAX_DEPTH {
-            return Err(format!(
-                "gates are nested more than {MAX_DEPTH} levels deep"
-            ));
+            return Err(RuleError::TooDeep);
         }
         match self.expect_token()? {
             Token::Quoted(text) => principal(text).map(Term::Principal),
             Token::Word(gate) => self.gate(gate, depth).map(Term::Gate),
-            other => Err(format!("expected a gate or a principal, found {other}")),
+            other => Err(other.instead_of("a gate or a principal")),
         }
     }
 
-    fn gate(&mut self, name: &str, depth: usize) -> Result<Gate, String> {
+    fn gate(&mut self, name: &str, depth: usize) -> Result<Gate, RuleError> {
         let out_of = matches!(name, "OutOf" | "outof" | "OUTOF");
         let and = matches!(name, "And" | "and" | "AND");
         if !(out_of || and || matches!(name, "Or" | "or" | "OR")) {
-            return Err(format!("unrecognized token '{name}' in policy string"));
+            return Err(RuleError::UnknownToken(name.to_owned()));
         }
         match self.expect_token()? {
             Token::Open => {}
-            other => return Err(format!("expected '(', found {other}")),
+            other => return Err(other.instead_of("'('")),
         }
         let mut n = None;
         if out_of {
@@ -184,9 +213,9 @@ impl<'a> Parser<'a> {
                 Token::Word(text) | Token::Quoted(text) => text.parse::<i32>().ok(),
                 _ => None,
             };
-            n = Some(number.ok_or("the first argument of OutOf must be a number")?);
+            n = Some(number.ok_or(RuleError::NoThreshold)?);
             if self.expect_token()? != Token::Comma {
-                return Err("expected at least two arguments to OutOf".to_owned());
+                return Err(RuleError::NoOperands);
             }
         }
         let mut terms = vec![self.term(depth + 1)?];
@@ -194,7 +223,7 @@ impl<'a> Parser<'a> {
             match self.expect_token()? {
                 Token::Comma => terms.push(self.term(depth + 1)?),
                 Token::Close => break,
-                other => return Err(format!("expected ',' or ')', found {other}")),
+                other => return Err(other.instead_of("',' or ')'")),
             }
         }
         let count = i32::try_from(terms.len()).unwrap_or(i32::MAX);
@@ -202,14 +231,14 @@ impl<'a> Parser<'a> {
         // The threshold may exceed the number of operands by one, which expresses a policy that can
         // never be satisfied.
         if n < 0 || n > count.saturating_add(1) {
-            return Err(format!("invalid t-out-of-n predicate, t {n}, n {count}"));
+            return Err(RuleError::Threshold { n, count });
         }
         Ok(Gate { n, terms })
     }
 }
 
-fn principal(text: &str) -> Result<MspPrincipal, String> {
-    let error = || format!("error parsing principal {text}");
+fn principal(text: &str) -> Result<MspPrincipal, RuleError> {
+    let error = || RuleError::Principal(text.to_owned());
     let (msp, role) = text.rsplit_once('.').ok_or_else(error)?;
     let role = match role {
         "member" => MspRoleType::Member,
@@ -242,7 +271,7 @@ mod tests {
 
     /// Parses a signature policy and returns the rule, with principals as indexes, and the list of
     /// principals.
-    fn read(text: &str) -> Result<(String, String), String> {
+    fn read(text: &str) -> Result<(String, String), RuleError> {
         fn show(rule: &SignaturePolicy) -> String {
             match rule.r#type.as_ref().unwrap() {
                 Type::SignedBy(index) => index.to_string(),
@@ -299,7 +328,7 @@ mod tests {
     #[test]
     fn invalid_rules_report_reason() {
         let assert_rejected = |text: &str, reason: &str| {
-            let error = read(text).unwrap_err();
+            let error = read(text).unwrap_err().to_string();
             assert!(error.contains(reason), "{text}: {error}");
         };
         assert_rejected("", "unexpected end of the rule");
@@ -316,10 +345,16 @@ mod tests {
         assert_rejected("OutOf('A.member', 'A.member')", "must be a number");
         assert_rejected("OR('A.member'; 'B.member')", "unrecognized token ';'");
         assert_rejected(&"OR(".repeat(100), "deep");
-        assert!(implicit_meta("ANY").unwrap_err().contains("but got 1"));
+        assert!(
+            implicit_meta("ANY")
+                .unwrap_err()
+                .to_string()
+                .contains("but got 1")
+        );
         assert!(
             implicit_meta("any Admins")
                 .unwrap_err()
+                .to_string()
                 .contains("unknown rule type 'any'")
         );
     }
