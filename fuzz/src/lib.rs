@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use quorate_consensus::{CommittedKind, Group, Options, Wal};
+use quorate_consensus::{CommittedKind, Group, Options, RaftId, Wal};
 use quorate_fabric::config::ChannelConfig;
 use quorate_identity::UnixTime;
 
@@ -53,7 +53,7 @@ pub fn channel_config(name: &str) -> ChannelConfig {
 /// Returns the options of Raft member 1.
 pub fn raft_options() -> Options {
     Options {
-        id: 1,
+        id: RaftId(1),
         name: "fuzz".to_owned(),
         election_tick: 5,
         heartbeat_tick: 1,

@@ -7,6 +7,7 @@ use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
 use prost::Message as _;
+use quorate_consensus::RaftId;
 use quorate_fabric::config::{ChannelConfig, compute_update, config_update_message, sign_update};
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{ConfigUpdate, ConfigUpdateEnvelope};
@@ -48,8 +49,8 @@ fn apply(encoded: &[u8], create: bool) {
     let request = config_update_message(&update.channel_id, &signed, NOW.0, NONCE, signer).unwrap();
     let context = UpdateContext {
         config: if create { &SYSTEM_CHANNEL } else { &CHANNEL },
-        consenters: &[1, 2, 3],
-        active: &[1, 2, 3],
+        consenters: &[1, 2, 3].map(RaftId),
+        active: &[1, 2, 3].map(RaftId),
         signer,
         entropy: &Entropy::seeded(1),
     };

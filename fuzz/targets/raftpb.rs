@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use quorate_consensus::{Group, GroupId, Wal};
+use quorate_consensus::{Group, GroupId, RaftId, Wal};
 use quorate_fabric::raftpb::{check_well_formed, decode_message, encode_message};
 use quorate_fuzz::{drive, parts, raft_options};
 use quorate_orderer::fuzzing;
@@ -15,7 +15,8 @@ use quorate_orderer::fuzzing;
 fuzz_target!(|input: &[u8]| {
     let log = Wal::in_memory();
     let entries = Arc::new(log.clone());
-    let mut group = Group::create(GroupId([1; 16]), raft_options(), &[1, 2, 3], entries)
+    let members = [1, 2, 3].map(RaftId);
+    let mut group = Group::create(GroupId([1; 16]), raft_options(), &members, entries)
         .unwrap()
         .with_seed(1);
     for part in parts(input) {

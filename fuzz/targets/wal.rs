@@ -13,7 +13,7 @@ use crc32c::{crc32c, crc32c_append};
 use libfuzzer_sys::fuzz_target;
 use quorate_consensus::disk::Disk as _;
 use quorate_consensus::simulation::SimDisk;
-use quorate_consensus::{Group, Wal, WalOptions};
+use quorate_consensus::{Group, LogIndex, Wal, WalOptions};
 use quorate_fuzz::{drive, parts, raft_options, seed};
 
 const START_KIND: u8 = 1;
@@ -42,7 +42,9 @@ fn recover(input: &[u8]) -> usize {
 
     for recovered in again {
         let entries = Arc::new(log.clone());
-        let applied = recovered.snapshot().map_or(0, |snapshot| snapshot.index);
+        let applied = recovered
+            .snapshot()
+            .map_or(LogIndex::ZERO, |snapshot| snapshot.index);
         let Ok(group) = Group::recover(recovered, raft_options(), applied, entries) else {
             continue;
         };

@@ -26,10 +26,10 @@ pub use self::values::{
     CommittedEntry, CommittedKind, GroupError, GroupState, MemberProgress, Options, Ready, Role,
     Status,
 };
-use crate::GroupId;
 use crate::logger::LOG_TARGET;
 use crate::membership::{self, EntryError, MembershipChange};
 use crate::wal::{Compaction, RecoveryState, Snapshot, WalError, WalWrite};
+use crate::{GroupId, LogIndex, RaftId, Term};
 
 /// The number of entries kept before a snapshot, so that slightly lagging followers can catch up
 /// without receiving the snapshot.
@@ -98,17 +98,17 @@ pub struct Group {
     /// Whether to campaign as soon as the pending writes are durable.
     campaign_deferred: bool,
     /// The last index that the application had applied when the group was started.
-    applied: u64,
+    applied: LogIndex,
     /// The last committed index that was delivered to the application.
-    last_delivered: u64,
+    last_delivered: LogIndex,
     /// The last index that the application has reported as applied since the group was started.
-    last_applied: u64,
+    last_applied: LogIndex,
     /// Membership changes that were delivered to the application but not yet passed to
     /// [`Group::apply_membership`].
-    pending_changes: VecDeque<(u64, MembershipChange)>,
+    pending_changes: VecDeque<(LogIndex, MembershipChange)>,
     /// Each member set since the newest snapshot, with the index at which it took effect. Sorted by
     /// index and never empty.
-    membership_history: VecDeque<(u64, Vec<u64>)>,
+    membership_history: VecDeque<(LogIndex, Vec<RaftId>)>,
     reported_role: Role,
     /// In deterministic tests, the seed for election timeouts and a counter of role changes.
     seed: Option<(u64, u64)>,
@@ -120,9 +120,9 @@ struct PendingWrite {
     /// The `raft` crate's number for the same ready, or `None` for the bootstrap write.
     raft_ready_number: Option<u64>,
     /// The index of the last entry in this write that no later write has replaced.
-    last_index: u64,
+    last_index: LogIndex,
     /// The index of the snapshot that this write installs, if any.
-    snapshot_index: Option<u64>,
+    snapshot_index: Option<LogIndex>,
 }
 
 impl Group {
@@ -208,7 +208,7 @@ impl Group {
     /// Returns [`GroupError::WalLost`] if the message proves that this member has lost its WAL,
     /// which should be reported to the operator. Any other error affects only this message.
     pub fn step(&mut self, mut message: Message) -> Result<(), GroupError> {
-        let (kind, from) = (message.get_msg_type(), message.from);
+        let (kind, from) = (message.get_msg_type(), RaftId(message.from));
         let rejection = |reason| {
             Err(GroupError::InvalidMessage {
                 from,
@@ -265,7 +265,7 @@ impl Group {
                 tracing::info!(
                     target: LOG_TARGET,
                     channel = self.options.name,
-                    node = self.options.id,
+                    node = self.options.id.0,
                     "ignored {kind:?} from {from}: this member abstains from elections until \
                      it has caught up"
                 );
@@ -331,7 +331,7 @@ impl Group {
             });
         }
         let mut message = Message {
-            from: self.options.id,
+            from: self.options.id.0,
             ..Default::default()
         };
         message.set_msg_type(MessageType::MsgPropose);
@@ -347,27 +347,27 @@ impl Group {
         } else {
             Err(GroupError::NotLeader {
                 id: self.options.id,
-                leader: self.node.raft.leader_id,
+                leader: RaftId(self.node.raft.leader_id),
             })
         }
     }
 
     /// Requests that the current leader, which may be another member, transfers leadership to
     /// member `to`. A successful transfer appears as a change of [`Role`].
-    pub fn transfer_leader(&mut self, to: u64) {
-        self.node.transfer_leader(to);
+    pub fn transfer_leader(&mut self, to: RaftId) {
+        self.node.transfer_leader(to.0);
     }
 
     /// Reports that a message to member `to` could not be sent.
-    pub fn report_unreachable(&mut self, to: u64) {
-        self.node.report_unreachable(to);
+    pub fn report_unreachable(&mut self, to: RaftId) {
+        self.node.report_unreachable(to.0);
     }
 
     /// Reports whether a snapshot message was successfully sent to member `to`. Call this for every
     /// snapshot message, or replication to that member stalls.
-    pub fn report_snapshot(&mut self, to: u64, sent: bool) {
+    pub fn report_snapshot(&mut self, to: RaftId, sent: bool) {
         self.node.report_snapshot(
-            to,
+            to.0,
             if sent {
                 SnapshotStatus::Finish
             } else {
@@ -388,7 +388,7 @@ impl Group {
             let last = bootstrap_write
                 .entries
                 .last()
-                .map_or(0, |entry| entry.index);
+                .map_or(LogIndex::ZERO, |entry| LogIndex(entry.index));
             let number = self.number();
             self.pending_writes.push_back(PendingWrite {
                 number,
@@ -454,19 +454,19 @@ impl Group {
             self.node.mut_store().install(snapshot.clone());
             self.pending_writes
                 .iter_mut()
-                .for_each(|write| write.last_index = 0);
+                .for_each(|write| write.last_index = LogIndex::ZERO);
             // The snapshot includes any membership changes that the application has not applied
             // yet.
             self.membership_history = VecDeque::from([(snapshot.index, snapshot.members.clone())]);
             self.last_delivered = snapshot.index;
         }
         if let Some(first) = entries.first() {
-            self.pending_writes
-                .iter_mut()
-                .for_each(|write| write.last_index = write.last_index.min(first.index - 1));
+            self.pending_writes.iter_mut().for_each(|write| {
+                write.last_index = write.last_index.min(LogIndex(first.index - 1))
+            });
         }
         self.node.mut_store().append(&entries);
-        self.node.mut_store().trim(self.last_delivered);
+        self.node.mut_store().trim(self.last_delivered.0);
         let number = raft.number();
         self.node.advance_append_async(raft);
 
@@ -474,7 +474,9 @@ impl Group {
             self.pending_writes.push_back(PendingWrite {
                 number: ready.number,
                 raft_ready_number: Some(number),
-                last_index: entries.last().map_or(0, |entry| entry.index),
+                last_index: entries
+                    .last()
+                    .map_or(LogIndex::ZERO, |entry| LogIndex(entry.index)),
                 snapshot_index: installed.as_ref().map(|snapshot| snapshot.index),
             });
             ready.write = Some(WalWrite {
@@ -494,7 +496,7 @@ impl Group {
             self.pending_writes.push_back(PendingWrite {
                 number: ready.number,
                 raft_ready_number: Some(number),
-                last_index: 0,
+                last_index: LogIndex::ZERO,
                 snapshot_index: None,
             });
             ready.write = Some(WalWrite::default());
@@ -509,7 +511,7 @@ impl Group {
     /// Reports that the writes of the [`Ready`] with this number and of all earlier ones are
     /// durable.
     pub fn persisted(&mut self, number: u64) {
-        let (mut raft, mut last, mut installed) = (None, 0, None);
+        let (mut raft, mut last, mut installed) = (None, LogIndex::ZERO, None);
         while let Some(write) = self
             .pending_writes
             .pop_front_if(|write| write.number <= number)
@@ -526,8 +528,8 @@ impl Group {
         if let Some(number) = raft {
             self.node.on_persist_ready(number);
         }
-        self.node.mut_store().mark_durable(last);
-        self.node.mut_store().trim(self.last_delivered);
+        self.node.mut_store().mark_durable(last.0);
+        self.node.mut_store().trim(self.last_delivered.0);
         if let Some(index) = installed {
             // The `raft` crate adopted the snapshot's members on receipt, and has no older entries
             // to apply.
@@ -542,14 +544,14 @@ impl Group {
     }
 
     /// Reports that the application has applied all entries up to and including `index`.
-    pub fn applied(&mut self, index: u64) {
+    pub fn applied(&mut self, index: LogIndex) {
         self.last_applied = self.last_applied.max(index.min(self.last_delivered));
         self.advance_raft_applied(self.last_applied);
     }
 
-    fn advance_raft_applied(&mut self, index: u64) {
+    fn advance_raft_applied(&mut self, index: LogIndex) {
         let log = &self.node.raft.raft_log;
-        let index = index.min(log.committed).min(log.persisted);
+        let index = index.0.min(log.committed).min(log.persisted);
         if index > log.applied {
             self.node.advance_apply_to(index);
         }
@@ -561,7 +563,7 @@ impl Group {
     ///
     /// Panics unless `change` is the next membership change delivered in a [`Ready`]. Continuing
     /// with a member set that differs from the rest of the group would be unsafe.
-    pub fn apply_membership(&mut self, change: MembershipChange) -> Vec<u64> {
+    pub fn apply_membership(&mut self, change: MembershipChange) -> Vec<RaftId> {
         let (index, expected) = self
             .pending_changes
             .pop_front()
@@ -579,7 +581,7 @@ impl Group {
         }
         match self.node.apply_conf_change(&membership::to_raft(change)) {
             Ok(state) => {
-                let mut members = state.voters;
+                let mut members: Vec<_> = state.voters.into_iter().map(RaftId).collect();
                 members.sort_unstable();
                 self.node.mut_store().set_members(members.clone());
                 self.membership_history.push_back((index, members));
@@ -587,7 +589,7 @@ impl Group {
             Err(error) => tracing::error!(
                 target: LOG_TARGET,
                 channel = self.options.name,
-                node = self.options.id,
+                node = self.options.id.0,
                 "cannot apply the committed membership change {change:?} at index {index}: \
                  {error}"
             ),
@@ -612,9 +614,11 @@ impl Group {
     ///
     /// Taking a snapshot right after a membership change lets a new member start with the current
     /// member set.
-    pub fn take_snapshot(&mut self, index: u64, data: Bytes) -> Result<WalWrite, GroupError> {
-        let (applied, store) = (self.node.raft.raft_log.applied, self.node.store());
-        let previous = store.newest_snapshot().map_or(0, |snapshot| snapshot.index);
+    pub fn take_snapshot(&mut self, index: LogIndex, data: Bytes) -> Result<WalWrite, GroupError> {
+        let (applied, store) = (LogIndex(self.node.raft.raft_log.applied), self.node.store());
+        let previous = store
+            .newest_snapshot()
+            .map_or(LogIndex::ZERO, |snapshot| snapshot.index);
         let rejection = GroupError::InvalidSnapshotIndex {
             index,
             applied,
@@ -626,7 +630,7 @@ impl Group {
         if index > applied || index <= previous {
             return Err(rejection);
         }
-        let term = store.term_of(index).ok_or(rejection)?;
+        let term = store.term_of(index.0).map(Term).ok_or(rejection)?;
         while self
             .membership_history
             .get(1)
@@ -648,7 +652,7 @@ impl Group {
         let store = self.node.mut_store();
         store.compact(
             snapshot.clone(),
-            (index + 1).saturating_sub(CATCH_UP_ENTRIES),
+            (index.0 + 1).saturating_sub(CATCH_UP_ENTRIES),
         );
         let compact = Compaction {
             snapshot,
@@ -670,35 +674,35 @@ impl Group {
     pub fn status(&self) -> Status {
         let (raft, store) = (&self.node.raft, self.node.store());
         let is_leader = raft.state == StateRole::Leader;
-        let member = |&id: &u64| match raft.prs().get(id).filter(|_| is_leader) {
+        let member = |&id: &RaftId| match raft.prs().get(id.0).filter(|_| is_leader) {
             Some(progress) => MemberProgress {
                 id,
-                matched: progress.matched,
-                next: progress.next_idx,
+                matched: LogIndex(progress.matched),
+                next: LogIndex(progress.next_idx),
                 recent_active: progress.recent_active || id == self.options.id,
             },
             None => MemberProgress {
                 id,
-                matched: 0,
-                next: 0,
+                matched: LogIndex::ZERO,
+                next: LogIndex::ZERO,
                 recent_active: id == self.options.id,
             },
         };
         Status {
             id: self.options.id,
             role: self.role(),
-            term: raft.term,
-            commit: raft.raft_log.committed,
+            term: Term(raft.term),
+            commit: LogIndex(raft.raft_log.committed),
             applied: self.applied.max(self.last_applied),
-            first: store.first_index(),
-            last: raft.raft_log.last_index(),
+            first: LogIndex(store.first_index()),
+            last: LogIndex(raft.raft_log.last_index()),
             members: store.members().iter().map(member).collect(),
         }
     }
 
     /// Returns the current term and the id of its leader. The id is 0 if no leader is known.
-    pub fn term_and_leader(&self) -> (u64, u64) {
-        (self.node.raft.term, self.node.raft.leader_id)
+    pub fn term_and_leader(&self) -> (Term, RaftId) {
+        (Term(self.node.raft.term), RaftId(self.node.raft.leader_id))
     }
 
     /// Returns whether `request` is a vote or pre-vote request from a candidate whose log is behind
@@ -717,7 +721,7 @@ impl Group {
     fn role(&self) -> Role {
         let raft = &self.node.raft;
         Role {
-            leader: raft.leader_id,
+            leader: RaftId(raft.leader_id),
             state: match raft.state {
                 StateRole::Follower => GroupState::Follower,
                 StateRole::PreCandidate => GroupState::PreCandidate,
@@ -751,7 +755,7 @@ impl Group {
         // Use the `raft` crate's voter set, because an incoming snapshot changes it before the
         // store is updated.
         let voters = self.node.raft.prs().conf().voters().ids();
-        let is_sole_voter = voters.iter().all(|id| id == self.options.id);
+        let is_sole_voter = voters.iter().all(|id| RaftId(id) == self.options.id);
         let has_pending_data = self.bootstrap_write.is_some()
             || !self.pending_writes.is_empty()
             || self.has_unpersisted_entries();
@@ -769,7 +773,7 @@ impl Group {
             || self
                 .pending_writes
                 .iter()
-                .any(|write| write.last_index > 0 || write.snapshot_index.is_some())
+                .any(|write| write.last_index > LogIndex::ZERO || write.snapshot_index.is_some())
     }
 
     /// If a seed is set, replaces the `raft` crate's random election timeout with one derived from
@@ -792,11 +796,12 @@ impl Group {
 
 fn from_raft_snapshot(snapshot: &raft::eraftpb::Snapshot) -> Snapshot {
     let metadata = snapshot.get_metadata();
-    let mut members = metadata.get_conf_state().voters.clone();
+    let voters = &metadata.get_conf_state().voters;
+    let mut members: Vec<_> = voters.iter().copied().map(RaftId).collect();
     members.sort_unstable();
     Snapshot {
-        index: metadata.index,
-        term: metadata.term,
+        index: LogIndex(metadata.index),
+        term: Term(metadata.term),
         members,
         data: snapshot.data.clone(),
     }
@@ -809,8 +814,8 @@ fn committed(entry: Entry) -> Result<CommittedEntry, EntryError> {
         None => CommittedKind::Data(entry.data),
     };
     Ok(CommittedEntry {
-        index: entry.index,
-        term: entry.term,
+        index: LogIndex(entry.index),
+        term: Term(entry.term),
         kind,
     })
 }

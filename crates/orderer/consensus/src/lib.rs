@@ -17,6 +17,7 @@ pub mod disk;
 mod group;
 mod logger;
 mod membership;
+mod numbers;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 pub mod snapshots;
@@ -29,6 +30,7 @@ pub use group::{
 };
 pub use logger::LOG_TARGET;
 pub use membership::{EntryError, MAX_MEMBERSHIP_CONTEXT_BYTES, MembershipChange};
+pub use numbers::{LogIndex, RaftId, Term};
 pub use raft::eraftpb;
 pub use wal::{
     DEFAULT_WAL_BYTES, EntryReader, MAX_BATCH_BYTES, MAX_QUEUED_WRITES, MAX_SEGMENT_BYTES,

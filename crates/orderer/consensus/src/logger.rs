@@ -8,11 +8,13 @@ use std::fmt::{self, Write as _};
 
 use slog::{Drain, KV, Level, Logger, OwnedKVList, Record, Serializer};
 
+use crate::RaftId;
+
 /// The `tracing` target of consensus log messages, which matches Fabric's logger name.
 pub const LOG_TARGET: &str = "orderer.consensus.etcdraft";
 
 /// Creates the `slog` logger for member `id` of the group called `name`.
-pub(crate) fn logger(name: &str, id: u64) -> Logger {
+pub(crate) fn logger(name: &str, id: RaftId) -> Logger {
     Logger::root(
         TracingDrain {
             name: name.to_owned(),
@@ -25,7 +27,7 @@ pub(crate) fn logger(name: &str, id: u64) -> Logger {
 
 struct TracingDrain {
     name: String,
-    id: u64,
+    id: RaftId,
 }
 
 impl Drain for TracingDrain {
@@ -49,7 +51,7 @@ impl Drain for TracingDrain {
         if !self.is_enabled(record.level()) {
             return Ok(());
         }
-        let mut text = format!("{:x} {}", self.id, record.msg());
+        let mut text = format!("{:x} {}", self.id.0, record.msg());
         let mut pairs = PairWriter {
             message: record.msg().to_string(),
             text: &mut text,
@@ -60,7 +62,7 @@ impl Drain for TracingDrain {
         if pairs.count > 0 {
             text.push(']');
         }
-        let (channel, node) = (self.name.as_str(), self.id);
+        let (channel, node) = (self.name.as_str(), self.id.0);
         match record.level() {
             Level::Critical | Level::Error => {
                 tracing::error!(target: LOG_TARGET, channel, node, "{text}");

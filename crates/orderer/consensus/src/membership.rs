@@ -8,13 +8,15 @@ use bytes::Bytes;
 use prost::encoding::{decode_varint, encode_varint};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
 
+use crate::RaftId;
+
 /// The addition or removal of a single group member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MembershipChange {
     /// Adds the member with this id. Has no effect if it is already a member.
-    Add(u64),
+    Add(RaftId),
     /// Removes the member with this id. Has no effect if it is not a member.
-    Remove(u64),
+    Remove(RaftId),
 }
 
 /// The reason why a log entry cannot be interpreted.
@@ -55,7 +57,7 @@ pub(crate) fn encode(change: MembershipChange, context: &[u8]) -> Bytes {
         MembershipChange::Remove(member) => (REMOVE_NODE, member),
     };
     let mut out = Vec::with_capacity(16 + context.len());
-    for (field, value) in [(FIELD_ID, 0), (FIELD_TYPE, kind), (FIELD_NODE_ID, member)] {
+    for (field, value) in [(FIELD_ID, 0), (FIELD_TYPE, kind), (FIELD_NODE_ID, member.0)] {
         encode_varint(field << 3 | WIRE_VARINT, &mut out);
         encode_varint(value, &mut out);
     }
@@ -120,8 +122,8 @@ fn decode(bytes: &Bytes) -> Result<(MembershipChange, Bytes), EntryError> {
         ));
     }
     match kind {
-        ADD_NODE => Ok((MembershipChange::Add(member), context)),
-        REMOVE_NODE => Ok((MembershipChange::Remove(member), context)),
+        ADD_NODE => Ok((MembershipChange::Add(RaftId(member)), context)),
+        REMOVE_NODE => Ok((MembershipChange::Remove(RaftId(member)), context)),
         _ => Err(EntryError::Malformed(
             "the membership change neither adds nor removes a member",
         )),
@@ -134,11 +136,11 @@ pub(crate) fn to_raft(change: MembershipChange) -> ConfChangeV2 {
     match change {
         MembershipChange::Add(member) => {
             single.set_change_type(ConfChangeType::AddNode);
-            single.node_id = member;
+            single.node_id = member.0;
         }
         MembershipChange::Remove(member) => {
             single.set_change_type(ConfChangeType::RemoveNode);
-            single.node_id = member;
+            single.node_id = member.0;
         }
     }
     let mut changes = ConfChangeV2::default();
@@ -147,7 +149,7 @@ pub(crate) fn to_raft(change: MembershipChange) -> ConfChangeV2 {
 }
 
 /// Applies a membership change to a sorted list of member ids.
-pub(crate) fn apply(members: &mut Vec<u64>, change: MembershipChange) {
+pub(crate) fn apply(members: &mut Vec<RaftId>, change: MembershipChange) {
     match (
         change,
         members.binary_search(&match change {
@@ -185,11 +187,11 @@ mod tests {
     #[test]
     fn encoding_matches_etcd() {
         assert_eq!(
-            &encode(MembershipChange::Add(3), b"")[..],
+            &encode(MembershipChange::Add(RaftId(3)), b"")[..],
             [0x08, 0, 0x10, 0, 0x18, 3]
         );
         assert_eq!(
-            &encode(MembershipChange::Remove(300), b"x")[..],
+            &encode(MembershipChange::Remove(RaftId(300)), b"x")[..],
             [0x08, 0, 0x10, 1, 0x18, 0xac, 2, 0x22, 1, b'x']
         );
     }
@@ -199,7 +201,7 @@ mod tests {
         let decoded = |bytes: &[u8]| decode(&Bytes::copy_from_slice(bytes));
         assert_eq!(
             decoded(&[0x18, 7]),
-            Ok((MembershipChange::Add(7), Bytes::new()))
+            Ok((MembershipChange::Add(RaftId(7)), Bytes::new()))
         );
         assert!(decoded(&[0x10, 2, 0x18, 7]).is_err());
         assert!(decoded(&[0x10, 0]).is_err());
@@ -215,7 +217,7 @@ mod tests {
     proptest! {
         #[test]
         fn what_was_encoded_is_decoded(member in 1_u64.., add: bool, context: Vec<u8>) {
-            let change = if add { MembershipChange::Add(member) } else { MembershipChange::Remove(member) };
+            let change = if add { MembershipChange::Add(RaftId(member)) } else { MembershipChange::Remove(RaftId(member)) };
             prop_assert_eq!(decode(&encode(change, &context)), Ok((change, Bytes::from(context))));
         }
 

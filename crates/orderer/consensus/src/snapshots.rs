@@ -42,7 +42,7 @@ impl SnapshotFiles {
     pub fn save(&self, snapshot: &Snapshot) -> io::Result<()> {
         // An operator may have deleted the directory, which must not stop the group.
         fs::create_dir_all(&self.dir)?;
-        let name = format!("{:016x}-{:016x}.snap", snapshot.term, snapshot.index);
+        let name = format!("{:016x}-{:016x}.snap", snapshot.term.0, snapshot.index.0);
         let path = self.dir.join(name);
         let mut file = OpenOptions::new()
             .create(true)
@@ -103,12 +103,13 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::{LogIndex, RaftId, Term};
 
     fn snapshot(index: u64) -> Snapshot {
         Snapshot {
-            index,
-            term: 2,
-            members: vec![1, 2],
+            index: LogIndex(index),
+            term: Term(2),
+            members: vec![RaftId(1), RaftId(2)],
             data: Bytes::from(vec![index as u8; 100]),
         }
     }

@@ -28,11 +28,11 @@ use raft::eraftpb::{Entry, HardState};
 use self::index::WalIndex;
 use self::journal::WalWriter;
 pub(crate) use self::record::{decode_snapshot_file, encode_snapshot_file};
-use crate::GroupId;
 use crate::disk::Disk;
 use crate::membership::{self, EntryError, MembershipChange};
 #[cfg(feature = "simulation")]
 use crate::simulation::SimDisk;
+use crate::{GroupId, LogIndex, RaftId, Term};
 
 /// The maximum number of queued writes. When the queue is full, [`Wal::append`] blocks.
 pub const MAX_QUEUED_WRITES: usize = 16_384;
@@ -54,11 +54,11 @@ pub const DEFAULT_WAL_BYTES: u64 = 4 << 30;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
     /// The index of the last entry that the snapshot covers.
-    pub index: u64,
+    pub index: LogIndex,
     /// The term of the last entry that the snapshot covers.
-    pub term: u64,
+    pub term: Term,
     /// The ids of the group's members, in ascending order.
-    pub members: Vec<u64>,
+    pub members: Vec<RaftId>,
     /// The application's state, which is opaque to the group.
     pub data: Bytes,
 }
@@ -197,7 +197,7 @@ pub struct RecoveredGroup {
     /// The first index of each term, as `(index, term)` pairs.
     pub(crate) terms: VecDeque<(u64, u64)>,
     /// The membership changes after the snapshot, with their indexes.
-    pub(crate) membership_changes: Vec<(u64, MembershipChange)>,
+    pub(crate) membership_changes: Vec<(LogIndex, MembershipChange)>,
 }
 
 impl RecoveredGroup {
@@ -208,8 +208,8 @@ impl RecoveredGroup {
 
     /// Returns the index of the last entry, or the snapshot's index if there are no entries, or 0
     /// if there is neither.
-    pub fn last_index(&self) -> u64 {
-        self.last_index
+    pub fn last_index(&self) -> LogIndex {
+        LogIndex(self.last_index)
     }
 
     /// Returns the group's newest snapshot, if any.
@@ -239,9 +239,9 @@ impl RecoveredGroup {
             .terms
             .iter()
             .rev()
-            .find(|(since, _)| *since <= snapshot.index)
+            .find(|(since, _)| *since <= snapshot.index.0)
             .map_or(self.prev_term, |&(_, term)| term);
-        if snapshot.term != snapshot_term || snapshot.members.contains(&0) {
+        if snapshot.term != Term(snapshot_term) || snapshot.members.contains(&RaftId::NONE) {
             return Some("the snapshot's term or members do not match the log");
         }
         None
@@ -495,7 +495,7 @@ impl Wal {
             return Ok(None);
         };
         let snapshot = group_view.snapshot(group)?;
-        let snapshot_index = snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
+        let snapshot_index = snapshot.as_ref().map_or(0, |snapshot| snapshot.index.0);
         let mut found = RecoveredGroup {
             group,
             recovery_state: group_view.recovery_state,
@@ -524,7 +524,7 @@ impl Wal {
                     })?;
                 found
                     .membership_changes
-                    .extend(change.map(|change| (entry.index, change)));
+                    .extend(change.map(|change| (LogIndex(entry.index), change)));
             }
         }
         Ok(Some(found))
@@ -548,8 +548,8 @@ impl Wal {
     }
 
     /// Returns the size on disk, in bytes, of a group's entries from index `first` onwards.
-    pub fn entry_bytes(&self, group: GroupId, first: u64) -> u64 {
-        self.wal_index().entry_bytes(group, first)
+    pub fn entry_bytes(&self, group: GroupId, first: LogIndex) -> u64 {
+        self.wal_index().entry_bytes(group, first.0)
     }
 
     fn wal_index(&self) -> MutexGuard<'_, WalIndex> {

@@ -48,6 +48,7 @@ mod state_machine;
 mod status;
 mod timing;
 
+use quorate_consensus::Term;
 use quorate_fabric::envelope::RawEnvelope;
 
 use self::checks::{MessageKind, Rejection};
@@ -86,7 +87,7 @@ pub struct Submission {
     pub validated_at: Option<u64>,
     /// If set, this orderer may order the message only as the leader of this term
     /// ([`Transaction::term`]).
-    pub term: Option<u64>,
+    pub term: Option<Term>,
     /// The point at which the submission is acknowledged.
     pub ack: Ack,
 }

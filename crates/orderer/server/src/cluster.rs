@@ -31,6 +31,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
+use quorate_consensus::{RaftId, Term};
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::proto::common::Status;
 use quorate_fabric::raftpb::is_heartbeat;
@@ -92,7 +93,7 @@ pub(crate) trait Dispatch: Send + Sync + 'static {
     fn consensus(
         &self,
         channel: &str,
-        from: u64,
+        from: RaftId,
         payload: Bytes,
         metadata: Bytes,
     ) -> Result<(), StepError>;
@@ -115,7 +116,7 @@ pub(crate) struct Forwarded {
         not(test),
         expect(dead_code, reason = "only the protocol tests check it")
     )]
-    pub from: u64,
+    pub from: RaftId,
     /// The configuration sequence at which the sender claims to have validated the transaction.
     #[cfg_attr(
         not(test),
@@ -123,7 +124,7 @@ pub(crate) struct Forwarded {
     )]
     pub last_validation_seq: u64,
     /// The Raft term to which the transaction is restricted, see [`Transaction::term`].
-    pub term: Option<u64>,
+    pub term: Option<Term>,
     /// The transaction's envelope.
     pub envelope: RawEnvelope,
 }
@@ -183,7 +184,7 @@ enum LookupError {
     #[error("channel {0} doesn't exist")]
     Channel(String),
     #[error("node {0} doesn't exist in channel {1}'s membership")]
-    Member(u64, String),
+    Member(RaftId, String),
 }
 
 /// The outcome of sending a consensus message.
@@ -229,12 +230,12 @@ struct TransportContext {
 /// The consenters of one channel, indexed for sending and for authentication.
 #[derive(Clone, Default)]
 struct ChannelMembers {
-    by_id: BTreeMap<u64, Arc<RemoteConsenter>>,
-    by_client_key: HashMap<Vec<u8>, u64>,
+    by_id: BTreeMap<RaftId, Arc<RemoteConsenter>>,
+    by_client_key: HashMap<Vec<u8>, RaftId>,
     /// The public keys from the channel configuration, by Raft ID.
-    keys: BTreeMap<u64, ConsenterKeys>,
+    keys: BTreeMap<RaftId, ConsenterKeys>,
     /// The consenters whose certificates were rotated and that have not presented the new ones yet.
-    overlaps: BTreeMap<u64, RotationOverlap>,
+    overlaps: BTreeMap<RaftId, RotationOverlap>,
 }
 
 /// The public keys of a consenter's client and server certificates.
@@ -280,7 +281,7 @@ impl ChannelMembers {
     }
 
     /// Returns whether `client_key` differs from the configured client key of consenter `id`.
-    fn is_previous_client_key(&self, id: u64, client_key: &[u8]) -> bool {
+    fn is_previous_client_key(&self, id: RaftId, client_key: &[u8]) -> bool {
         self.keys
             .get(&id)
             .is_some_and(|keys| keys.client != client_key)
@@ -288,7 +289,7 @@ impl ChannelMembers {
 
     /// Returns whether consenter `id` presents a server key other than its configured one. Returns
     /// `false` while it is not connected.
-    fn presents_previous_server_key(&self, id: u64) -> bool {
+    fn presents_previous_server_key(&self, id: RaftId) -> bool {
         let remote = self.by_id.get(&id);
         let presented = remote.and_then(|remote| remote.route.connection.server_certificate());
         presented
@@ -460,7 +461,7 @@ impl Transport {
     /// Returns the Raft IDs of the consenters whose certificates were rotated and that have not yet
     /// called with the new client certificate, or still present the previous server certificate.
     #[must_use]
-    pub(crate) fn rotated(&self, channel: &str) -> Vec<u64> {
+    pub(crate) fn rotated(&self, channel: &str) -> Vec<RaftId> {
         let now = Instant::now();
         let consenters = self.core.consenters(channel).unwrap_or_default();
         let overlaps = consenters.overlaps.iter();
@@ -478,7 +479,7 @@ impl Transport {
     /// it is not connected. The certificate may differ from the configured one if it has the same
     /// key.
     #[must_use]
-    pub(crate) fn peer_certificate_expiry(&self, channel: &str, id: u64) -> Option<UnixTime> {
+    pub(crate) fn peer_certificate_expiry(&self, channel: &str, id: RaftId) -> Option<UnixTime> {
         let remote = self.core.lookup(channel, id).ok()?;
         let server = remote.route.connection.server_certificate()?;
         Some(server.not_after)
@@ -489,7 +490,7 @@ impl Transport {
     pub(crate) fn send(
         &self,
         channel: &str,
-        to: u64,
+        to: RaftId,
         payload: &[Bytes],
         metadata: &Bytes,
     ) -> SendOutcome {
@@ -522,7 +523,7 @@ impl Transport {
     /// `timeout`.
     ///
     /// Never resolves if `id` is not a consenter. Call this again after [`Transport::configure`].
-    pub(crate) async fn wait_unreachable(&self, channel: &str, id: u64, timeout: Duration) {
+    pub(crate) async fn wait_unreachable(&self, channel: &str, id: RaftId, timeout: Duration) {
         let found = self.core.lookup(channel, id);
         // Hold only the connection, so that the consenter's streams can end when it is replaced.
         match found.map(|remote| remote.route.connection.clone()) {
@@ -534,7 +535,7 @@ impl Transport {
     /// Returns whether consenter `id` validates forwarded transactions and responds to them, which
     /// Quorate does and Fabric does not. Returns `false` unless a transaction stream is open.
     #[must_use]
-    pub(crate) fn validates_forwarded(&self, channel: &str, id: u64) -> bool {
+    pub(crate) fn validates_forwarded(&self, channel: &str, id: RaftId) -> bool {
         self.core
             .lookup(channel, id)
             .is_ok_and(|remote| remote.transactions.supports_responses())
@@ -552,7 +553,7 @@ impl Transport {
     pub(crate) async fn submit(
         &self,
         channel: &str,
-        to: u64,
+        to: RaftId,
         transaction: &Transaction,
     ) -> Result<(), ForwardError> {
         let found = self.core.lookup(channel, to);
@@ -601,7 +602,7 @@ impl TransportState {
 
     /// Returns the Raft ID of the consenter with `client_key`, or the error that Fabric returns for
     /// such a caller.
-    fn authenticate(&self, channel: &str, client_key: Option<&[u8]>) -> Result<u64, StepError> {
+    fn authenticate(&self, channel: &str, client_key: Option<&[u8]>) -> Result<RaftId, StepError> {
         self.authenticate_at(channel, client_key, Instant::now())
     }
 
@@ -610,7 +611,7 @@ impl TransportState {
         channel: &str,
         client_key: Option<&[u8]>,
         now: Instant,
-    ) -> Result<u64, StepError> {
+    ) -> Result<RaftId, StepError> {
         let reject = |text: &str| Err(StepError(text.to_owned()));
         if channel.is_empty() {
             return reject("badly formatted message, cannot extract channel");
@@ -638,7 +639,7 @@ impl TransportState {
     }
 
     /// Stops accepting the previous certificates of consenter `id`.
-    fn end_overlap(&self, channel: &str, id: u64) {
+    fn end_overlap(&self, channel: &str, id: RaftId) {
         let mut channels = self
             .channels
             .write()
@@ -667,7 +668,7 @@ impl TransportState {
         channels.insert(channel.to_owned(), Arc::new(next));
     }
 
-    fn lookup(&self, channel: &str, id: u64) -> Result<Arc<RemoteConsenter>, LookupError> {
+    fn lookup(&self, channel: &str, id: RaftId) -> Result<Arc<RemoteConsenter>, LookupError> {
         let consenters = self
             .consenters(channel)
             .ok_or_else(|| LookupError::Channel(channel.to_owned()))?;
@@ -675,7 +676,7 @@ impl TransportState {
         remote.ok_or_else(|| LookupError::Member(id, channel.to_owned()))
     }
 
-    fn remote(&self, channel: &str, id: u64, destination: Destination) -> RemoteConsenter {
+    fn remote(&self, channel: &str, id: RaftId, destination: Destination) -> RemoteConsenter {
         let route = self.route(&destination);
         let send_queue = |kind| {
             let connection = route.connection.clone();
@@ -713,7 +714,13 @@ impl TransportState {
         let dialler = self.context.dialler.clone();
         let connection = Arc::new(Connection::new(destination.clone(), dialler));
         let context = self.context.clone();
-        let heartbeats = SendQueue::new(context, "", 0, StreamKind::Heartbeats, connection.clone());
+        let heartbeats = SendQueue::new(
+            context,
+            "",
+            RaftId::NONE,
+            StreamKind::Heartbeats,
+            connection.clone(),
+        );
         let new = Arc::new(Route {
             connection,
             heartbeats,

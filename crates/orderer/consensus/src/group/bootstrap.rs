@@ -13,9 +13,9 @@ use super::{
     Group, GroupError, GroupState, JOIN_ABSTAIN_TIMEOUTS, MAX_COMMITTED_BYTES, MAX_MEMBERS,
     MembershipChange, Options, Role, Snapshot, membership,
 };
-use crate::GroupId;
 use crate::logger::logger;
 use crate::wal::{CatchUpTarget, EntryReader, RecoveredGroup, RecoveryState, WalWrite};
+use crate::{GroupId, LogIndex, RaftId};
 
 impl Group {
     /// Bootstraps a member of a new group. Every member must call this with the same `members` in
@@ -24,7 +24,7 @@ impl Group {
     pub fn create(
         id: GroupId,
         options: Options,
-        members: &[u64],
+        members: &[RaftId],
         entry_reader: Arc<dyn EntryReader>,
     ) -> Result<Self, GroupError> {
         let mut sorted = members.to_vec();
@@ -36,7 +36,7 @@ impl Group {
                 reason,
             })
         };
-        if sorted.len() != members.len() || sorted.first() == Some(&0) {
+        if sorted.len() != members.len() || sorted.first() == Some(&RaftId::NONE) {
             return invalid_members("member ids must be unique and non-zero");
         }
         if sorted.is_empty() || sorted.len() > MAX_MEMBERS {
@@ -73,7 +73,7 @@ impl Group {
             options,
             store,
             RecoveryState::Normal,
-            0,
+            LogIndex::ZERO,
             Some(bootstrap_write),
         )
     }
@@ -87,7 +87,7 @@ impl Group {
         snapshot: Snapshot,
         entry_reader: Arc<dyn EntryReader>,
     ) -> Result<Self, GroupError> {
-        let (index, term) = (snapshot.index, snapshot.term);
+        let (index, term) = (snapshot.index.0, snapshot.term.0);
         let hard_state = HardState {
             term,
             commit: index,
@@ -118,7 +118,7 @@ impl Group {
             options,
             store,
             RecoveryState::Normal,
-            index,
+            LogIndex(index),
             Some(bootstrap_write),
         )
     }
@@ -166,7 +166,14 @@ impl Group {
             ..Default::default()
         };
         let store = RaftStorage::empty(id, entry_reader);
-        Self::start(id, options, store, recovery_state, 0, Some(bootstrap_write))
+        Self::start(
+            id,
+            options,
+            store,
+            recovery_state,
+            LogIndex::ZERO,
+            Some(bootstrap_write),
+        )
     }
 
     /// Restarts a member from its state in the WAL. `applied` is the last index that the
@@ -177,7 +184,7 @@ impl Group {
     pub fn recover(
         mut recovered: RecoveredGroup,
         options: Options,
-        applied: u64,
+        applied: LogIndex,
         entry_reader: Arc<dyn EntryReader>,
     ) -> Result<Self, GroupError> {
         if let Some(reason) = recovered.find_inconsistency() {
@@ -189,12 +196,14 @@ impl Group {
         // Entries after the known commit index may differ from those that the application has
         // applied, which it may have obtained elsewhere. Only a leader can confirm them.
         let snapshot = recovered.snapshot.as_ref();
-        let snapshot_index = snapshot.map_or(0, |snapshot| snapshot.index);
+        let snapshot_index = snapshot.map_or(LogIndex::ZERO, |snapshot| snapshot.index);
         recovered.hard_state.commit = recovered
             .hard_state
             .commit
-            .clamp(snapshot_index, recovered.last_index);
-        let start = applied.min(recovered.hard_state.commit).max(snapshot_index);
+            .clamp(snapshot_index.0, recovered.last_index);
+        let start = applied
+            .min(LogIndex(recovered.hard_state.commit))
+            .max(snapshot_index);
         let mut members = snapshot.map_or_else(Vec::new, |snapshot| snapshot.members.clone());
         let mut membership_history = VecDeque::from([(snapshot_index, members.clone())]);
         for &(index, change) in &recovered.membership_changes {
@@ -216,14 +225,14 @@ impl Group {
         options: Options,
         store: RaftStorage,
         recovery_state: RecoveryState,
-        applied: u64,
+        applied: LogIndex,
         bootstrap_write: Option<WalWrite>,
     ) -> Result<Self, GroupError> {
         let config = Config {
-            id: options.id,
+            id: options.id.0,
             election_tick: options.election_tick,
             heartbeat_tick: options.heartbeat_tick,
-            applied,
+            applied: applied.0,
             max_size_per_msg: options.max_size_per_message,
             max_inflight_msgs: options.max_inflight,
             max_committed_size_per_ready: MAX_COMMITTED_BYTES,
@@ -254,7 +263,7 @@ impl Group {
             pending_changes: VecDeque::new(),
             membership_history,
             reported_role: Role {
-                leader: 0,
+                leader: RaftId::NONE,
                 state: GroupState::Follower,
             },
             seed: None,

@@ -18,6 +18,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::{Group, GroupError};
 use crate::wal::{CatchUpTarget, RecoveryState};
+use crate::{LogIndex, RaftId};
 
 /// The number of election timeouts for which a member that is probing for the term responds to
 /// heartbeats, which preserves the leader's quorum. After that, a leader that cannot commit without
@@ -31,10 +32,10 @@ const WAL_LOSS_CONTEXT: Bytes = Bytes::from_static(b"LogLost");
 /// Tracks which members have responded to a recovering member's request for the current term.
 #[derive(Default)]
 pub(super) struct TermProbe {
-    responded: Vec<u64>,
-    pending: Vec<u64>,
+    responded: Vec<RaftId>,
+    pending: Vec<RaftId>,
     /// The pending members that are themselves probing for the term.
-    also_probing: Vec<u64>,
+    also_probing: Vec<RaftId>,
     ticks: usize,
 }
 
@@ -61,7 +62,7 @@ impl Group {
     ///
     /// Returns the members that have not responded. This member follows no leader until the result
     /// is empty.
-    pub fn probe_term(&mut self, members: &[u64]) -> &[u64] {
+    pub fn probe_term(&mut self, members: &[RaftId]) -> &[RaftId] {
         let own_id = self.options.id;
         let Some(probe) = &mut self.term_probe else {
             return &[];
@@ -84,8 +85,8 @@ impl Group {
             .msgs
             .extend(pending.iter().map(|&to| Message {
                 msg_type: MessageType::MsgRequestPreVote,
-                from: own_id,
-                to,
+                from: own_id.0,
+                to: to.0,
                 term: 1,
                 ..Default::default()
             }));
@@ -97,7 +98,7 @@ impl Group {
         let Some(probe) = &mut self.term_probe else {
             return;
         };
-        let (raft, from) = (&mut self.node.raft, message.from);
+        let (raft, from) = (&mut self.node.raft, RaftId(message.from));
         let is_real_term = match message.msg_type {
             MessageType::MsgRequestPreVote => false,
             MessageType::MsgRequestPreVoteResponse => message.reject,
@@ -113,8 +114,8 @@ impl Group {
             // that this member could not vote for again.
             MessageType::MsgHeartbeat if supports_leader => raft.msgs.push(Message {
                 msg_type: MessageType::MsgHeartbeatResponse,
-                from: self.options.id,
-                to: from,
+                from: self.options.id.0,
+                to: from.0,
                 term: message.term,
                 ..Default::default()
             }),
@@ -163,9 +164,9 @@ impl Group {
         }
         Err(GroupError::WalLost {
             id: self.options.id,
-            leader: message.from,
-            acknowledged: message.commit,
-            last,
+            leader: RaftId(message.from),
+            acknowledged: LogIndex(message.commit),
+            last: LogIndex(last),
         })
     }
 
@@ -248,7 +249,7 @@ impl Group {
         heartbeat.commit = self.node.raft.raft_log.committed;
         let _ = self.node.step(heartbeat);
         self.apply_seeded_timeout();
-        rejection.from = self.options.id;
+        rejection.from = self.options.id.0;
         rejection.term = self.node.raft.term;
         self.node.raft.msgs.push(rejection);
     }

@@ -9,8 +9,8 @@ use raft::eraftpb::{self, ConfState, Entry, HardState};
 use raft::{GetEntriesContext, RaftState, StorageError};
 
 use super::{MAX_COMMITTED_BYTES, Snapshot};
-use crate::GroupId;
 use crate::wal::{EntryReader, RecoveredGroup, WalError};
+use crate::{GroupId, RaftId};
 
 /// The size, in bytes, of a group's cache of durable, committed entries for followers. Entries that
 /// are not yet durable stay in memory regardless, and are limited only by the number of proposals
@@ -24,7 +24,7 @@ pub(super) struct RaftStorage {
     group: GroupId,
     entries: Arc<dyn EntryReader>,
     hard_state: HardState,
-    members: Vec<u64>,
+    members: Vec<RaftId>,
     snapshot: Option<Snapshot>,
     /// The index of the first entry in the log.
     first_index: u64,
@@ -62,7 +62,7 @@ impl RaftStorage {
 
     pub(super) fn from_recovered(
         recovered: RecoveredGroup,
-        members: Vec<u64>,
+        members: Vec<RaftId>,
         entries: Arc<dyn EntryReader>,
     ) -> Self {
         Self {
@@ -86,11 +86,11 @@ impl RaftStorage {
         self.snapshot.as_ref()
     }
 
-    pub(super) fn members(&self) -> &[u64] {
+    pub(super) fn members(&self) -> &[RaftId] {
         &self.members
     }
 
-    pub(super) fn set_members(&mut self, members: Vec<u64>) {
+    pub(super) fn set_members(&mut self, members: Vec<RaftId>) {
         self.members = members;
     }
 
@@ -174,10 +174,10 @@ impl RaftStorage {
 
     /// Replaces the whole log with a snapshot received from the leader.
     pub(super) fn install(&mut self, snapshot: Snapshot) {
-        self.first_index = snapshot.index + 1;
-        self.prev_term = snapshot.term;
-        self.last_index = snapshot.index;
-        self.durable_index = snapshot.index;
+        self.first_index = snapshot.index.0 + 1;
+        self.prev_term = snapshot.term.0;
+        self.last_index = snapshot.index.0;
+        self.durable_index = snapshot.index.0;
         self.terms.clear();
         self.tail.clear();
         self.tail_bytes = 0;
@@ -187,7 +187,7 @@ impl RaftStorage {
 
     /// Stores a locally taken snapshot and discards the entries before `keep_from`.
     pub(super) fn compact(&mut self, snapshot: Snapshot, keep_from: u64) {
-        let keep_from = keep_from.clamp(self.first_index, snapshot.index + 1);
+        let keep_from = keep_from.clamp(self.first_index, snapshot.index.0 + 1);
         self.prev_term = self
             .term_of(keep_from - 1)
             .expect("the new first index is within the log");
@@ -239,9 +239,9 @@ fn cached_size(entry: &Entry) -> u64 {
     entry.data.len() as u64 + ENTRY_OVERHEAD
 }
 
-pub(super) fn conf_state(members: &[u64]) -> ConfState {
+pub(super) fn conf_state(members: &[RaftId]) -> ConfState {
     ConfState {
-        voters: members.to_vec(),
+        voters: members.iter().map(|id| id.0).collect(),
         ..Default::default()
     }
 }
@@ -307,8 +307,8 @@ impl raft::Storage for RaftStorage {
             ..Default::default()
         };
         let metadata = message.mut_metadata();
-        metadata.index = snapshot.index;
-        metadata.term = snapshot.term;
+        metadata.index = snapshot.index.0;
+        metadata.term = snapshot.term.0;
         // Send the current members instead of those at the snapshot's index. A member that was
         // added later rejects a snapshot that does not list it.
         metadata.set_conf_state(conf_state(&self.members));

@@ -5,6 +5,7 @@
 
 use raft::eraftpb::{ConfState, Entry, Message, MessageType};
 
+use crate::RaftId;
 use crate::membership::{self, EntryError};
 
 /// The maximum size of an entry's data, in bytes. It is far above the largest block that a channel
@@ -32,13 +33,13 @@ pub enum MessageError {
 }
 
 /// Checks that a message addressed to member `own_id` is well formed.
-pub(super) fn validate_message(own_id: u64, message: &Message) -> Result<(), MessageError> {
-    if message.to != own_id {
+pub(super) fn validate_message(own_id: RaftId, message: &Message) -> Result<(), MessageError> {
+    if message.to != own_id.0 {
         return Err(MessageError::Invalid(
             "the message is addressed to another member",
         ));
     }
-    if message.from == 0 || message.from == own_id {
+    if message.from == 0 || message.from == own_id.0 {
         return Err(MessageError::Invalid(
             "the sender id is 0 or this member's own id",
         ));

@@ -6,15 +6,15 @@ use raft::eraftpb::Message;
 #[cfg(doc)]
 use super::Group;
 use super::{MAX_ENTRY_BYTES, MessageError};
-use crate::GroupId;
 use crate::membership::MembershipChange;
 use crate::wal::{Snapshot, WalError, WalWrite};
+use crate::{GroupId, LogIndex, RaftId, Term};
 
 /// The Raft settings of one group member.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// This member's Raft id. Must not be 0.
-    pub id: u64,
+    pub id: RaftId,
     /// The group's name, which is logged in the `channel` field.
     pub name: String,
     /// The election timeout in ticks. It is also the interval at which a leader checks that it has
@@ -33,9 +33,9 @@ pub struct Options {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommittedEntry {
     /// The entry's index in the Raft log.
-    pub index: u64,
+    pub index: LogIndex,
     /// The term in which the entry was proposed.
-    pub term: u64,
+    pub term: Term,
     /// The entry's type and payload.
     pub kind: CommittedKind,
 }
@@ -72,8 +72,8 @@ pub enum GroupState {
 /// The current leader of a group and this member's Raft state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Role {
-    /// The leader's id, or 0 if no leader is known.
-    pub leader: u64,
+    /// The leader's id, or [`RaftId::NONE`] if no leader is known.
+    pub leader: RaftId,
     /// This member's Raft state.
     pub state: GroupState,
 }
@@ -109,19 +109,19 @@ pub struct Ready {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     /// This member's Raft id.
-    pub id: u64,
+    pub id: RaftId,
     /// The current leader and this member's Raft state.
     pub role: Role,
     /// The current Raft term.
-    pub term: u64,
+    pub term: Term,
     /// The highest index that this member knows to be committed.
-    pub commit: u64,
+    pub commit: LogIndex,
     /// The last index that the application has applied.
-    pub applied: u64,
+    pub applied: LogIndex,
     /// The index of the first entry that has not been compacted.
-    pub first: u64,
+    pub first: LogIndex,
     /// The index of the last entry in the log.
-    pub last: u64,
+    pub last: LogIndex,
     /// The group's members, sorted by id. Replication progress is filled in only on the leader.
     pub members: Vec<MemberProgress>,
 }
@@ -130,11 +130,11 @@ pub struct Status {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberProgress {
     /// The member's Raft id.
-    pub id: u64,
+    pub id: RaftId,
     /// The index of the last entry known to be replicated to the member.
-    pub matched: u64,
+    pub matched: LogIndex,
     /// The index of the next entry to send to the member.
-    pub next: u64,
+    pub next: LogIndex,
     /// Whether the member has been active since the last quorum check, which runs every
     /// `election_tick` ticks. Always true for the local member.
     pub recent_active: bool,
@@ -150,7 +150,7 @@ pub enum GroupError {
     #[error("cannot start a Raft group with members {members:?}: {reason}")]
     InvalidMembers {
         /// The rejected member ids.
-        members: Vec<u64>,
+        members: Vec<RaftId>,
         /// The reason why the member list is invalid.
         reason: &'static str,
     },
@@ -169,9 +169,9 @@ pub enum GroupError {
     #[error("member {id} is not the leader; the current leader is {leader} (0 means none)")]
     NotLeader {
         /// This member's Raft id.
-        id: u64,
-        /// The leader's id, or 0 if no leader is known.
-        leader: u64,
+        id: RaftId,
+        /// The leader's id, or [`RaftId::NONE`] if no leader is known.
+        leader: RaftId,
     },
     /// A leadership transfer is in progress. Retry the proposal once there is a new leader.
     #[error("a leadership transfer is in progress; retry the proposal when it has finished")]
@@ -181,7 +181,7 @@ pub enum GroupError {
     MembershipPending,
     /// The change would remove the group's only member.
     #[error("cannot remove member {0}: it is the only member of the group")]
-    LastMember(u64),
+    LastMember(RaftId),
     /// The proposal or snapshot exceeds the maximum entry size.
     #[error(
         "the proposal of {bytes} bytes exceeds the entry size limit of {MAX_ENTRY_BYTES} \
@@ -195,7 +195,7 @@ pub enum GroupError {
     #[error("rejected a {kind} message from member {from}: {reason}")]
     InvalidMessage {
         /// The sender's Raft id.
-        from: u64,
+        from: RaftId,
         /// The Raft message type.
         kind: String,
         /// The reason why the message is invalid.
@@ -205,7 +205,7 @@ pub enum GroupError {
     #[error("{from} is not a member of the group")]
     NotMember {
         /// The sender's Raft id.
-        from: u64,
+        from: RaftId,
     },
     /// The leader relies on entries that this member acknowledged but no longer has.
     #[error(
@@ -217,13 +217,13 @@ pub enum GroupError {
     )]
     WalLost {
         /// This member's Raft id.
-        id: u64,
+        id: RaftId,
         /// The id of the leader whose heartbeat revealed the loss.
-        leader: u64,
+        leader: RaftId,
         /// An index that this member had acknowledged before the loss.
-        acknowledged: u64,
+        acknowledged: LogIndex,
         /// The last index in this member's log now.
-        last: u64,
+        last: LogIndex,
     },
     /// The requested snapshot index has not been applied yet, or is not after the previous
     /// snapshot.
@@ -233,11 +233,11 @@ pub enum GroupError {
     )]
     InvalidSnapshotIndex {
         /// The requested snapshot index.
-        index: u64,
+        index: LogIndex,
         /// The last index that has been applied.
-        applied: u64,
+        applied: LogIndex,
         /// The index of the previous snapshot, or 0 if there is none.
-        previous: u64,
+        previous: LogIndex,
     },
     /// Entries could not be read back from the WAL. The group cannot continue.
     #[error("cannot read the group's entries from the WAL")]

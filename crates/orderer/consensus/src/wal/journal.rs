@@ -97,8 +97,8 @@ impl Batch {
         }
         if let Some(snapshot) = write.install {
             let change = IndexChange::Install {
-                index: snapshot.index,
-                term: snapshot.term,
+                index: snapshot.index.0,
+                term: snapshot.term.0,
             };
             records.push((Record::Install(snapshot), change));
         }

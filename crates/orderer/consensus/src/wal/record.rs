@@ -24,7 +24,7 @@ use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, HardState};
 
 use super::{CatchUpTarget, Compaction, RecoveryState, Snapshot, WalDefect};
-use crate::GroupId;
+use crate::{GroupId, LogIndex, RaftId, Term};
 
 /// The length of a record header, which holds the checksum and the body length.
 pub(super) const HEADER_LENGTH: usize = 8;
@@ -180,7 +180,7 @@ pub(crate) fn encode_snapshot_file(snapshot: &Snapshot) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     put(
         &mut out,
-        snapshot.index,
+        snapshot.index.0,
         0,
         GroupId([0; 16]),
         true,
@@ -204,7 +204,7 @@ pub(crate) fn decode_snapshot_file(bytes: &[u8], index: u64) -> Result<Snapshot,
         return Err(WalDefect::Damaged("the checksum does not match"));
     }
     match decode(body)?.record {
-        Record::Install(snapshot) if snapshot.index == index => Ok(snapshot),
+        Record::Install(snapshot) if snapshot.index == LogIndex(index) => Ok(snapshot),
         _ => Err(WalDefect::Malformed(
             "the file does not contain the expected snapshot",
         )),
@@ -230,13 +230,13 @@ fn put_u64(out: &mut Vec<u8>, value: u64) {
 }
 
 fn put_snapshot(out: &mut Vec<u8>, snapshot: &Snapshot) {
-    put_u64(out, snapshot.index);
-    put_u64(out, snapshot.term);
+    put_u64(out, snapshot.index.0);
+    put_u64(out, snapshot.term.0);
     put_u64(out, snapshot.members.len() as u64);
     snapshot
         .members
         .iter()
-        .for_each(|&member| put_u64(out, member));
+        .for_each(|&member| put_u64(out, member.0));
     out.extend_from_slice(&snapshot.data);
 }
 
@@ -395,11 +395,11 @@ fn take_snapshot(rest: &mut &[u8]) -> Result<Snapshot, WalDefect> {
         ));
     }
     let members = (0..count)
-        .map(|_| take_u64(rest))
+        .map(|_| take_u64(rest).map(RaftId))
         .collect::<Result<_, _>>()?;
     Ok(Snapshot {
-        index,
-        term,
+        index: LogIndex(index),
+        term: Term(term),
         members,
         data: Bytes::copy_from_slice(std::mem::take(rest)),
     })
@@ -417,12 +417,12 @@ mod tests {
         (
             0..=MAX_NUMBER,
             0..=MAX_NUMBER,
-            any::<Vec<u64>>(),
+            prop::collection::vec(any::<u64>().prop_map(RaftId), 0..100),
             any::<Vec<u8>>(),
         )
             .prop_map(|(index, term, members, data)| Snapshot {
-                index,
-                term,
+                index: LogIndex(index),
+                term: Term(term),
                 members,
                 data: data.into(),
             })

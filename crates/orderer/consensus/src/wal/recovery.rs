@@ -14,9 +14,9 @@ use super::record::{
     Salt,
 };
 use super::{RecoveredGroup, RecoveryState, Snapshot, WalDefect, WalError};
-use crate::GroupId;
 use crate::disk::{Disk, File};
 use crate::membership::{self, MembershipChange};
+use crate::{GroupId, LogIndex};
 
 /// The number of bytes read from a segment at a time. A larger record is read in one piece.
 const READ_BUFFER_BYTES: u64 = 1 << 20;
@@ -310,8 +310,8 @@ fn apply(
         Record::HardState(state) => builder.state = Some((state, location)),
         Record::Install(snapshot) => {
             builder.entries.clear();
-            builder.first_index = snapshot.index + 1;
-            builder.prev_term = snapshot.term;
+            builder.first_index = snapshot.index.0 + 1;
+            builder.prev_term = snapshot.term.0;
             builder.snapshot = Some((snapshot, location));
         }
         Record::Compact(compaction) => {
@@ -398,7 +398,7 @@ impl GroupBuilder {
         (index.first_index, index.prev_term) = (self.first_index, self.prev_term);
         index.snapshot_location = self.snapshot.as_ref().map(|(_, location)| *location);
         let snapshot = self.snapshot.map(|(snapshot, _)| snapshot);
-        let snapshot_index = snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
+        let snapshot_index = snapshot.as_ref().map_or(0, |snapshot| snapshot.index.0);
         if self.first_index == 0 || self.first_index > snapshot_index + 1 {
             return Err(inconsistent("entries after the snapshot are missing"));
         }
@@ -429,7 +429,9 @@ impl GroupBuilder {
             if let Some(change) = change
                 && entry_index > snapshot_index
             {
-                found.membership_changes.push((entry_index, *change));
+                found
+                    .membership_changes
+                    .push((LogIndex(entry_index), *change));
             }
         }
         if found.last_index < snapshot_index {

@@ -59,19 +59,28 @@ impl Model {
             0 => {
                 let index = self.last() + 1 + rng.random_range(0..5);
                 let snapshot = Snapshot {
-                    index,
-                    term: self.term() + 1,
-                    members: vec![1, 2, 3],
+                    index: LogIndex(index),
+                    term: Term(self.term() + 1),
+                    members: vec![RaftId(1), RaftId(2), RaftId(3)],
                     data: Bytes::from(vec![7; rng.random_range(0..300)]),
                 };
-                (self.first, self.prev_term) = (index + 1, snapshot.term);
+                (self.first, self.prev_term) = (index + 1, snapshot.term.0);
                 self.entries.clear();
                 self.snapshot = Some(snapshot.clone());
                 self.state.commit = index;
                 write.install = Some(snapshot);
             }
-            1 | 2 if self.last() > self.snapshot.as_ref().map_or(0, |snapshot| snapshot.index) => {
-                let snapshot_index = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
+            1 | 2
+                if self.last()
+                    > self
+                        .snapshot
+                        .as_ref()
+                        .map_or(0, |snapshot| snapshot.index.0) =>
+            {
+                let snapshot_index = self
+                    .snapshot
+                    .as_ref()
+                    .map_or(0, |snapshot| snapshot.index.0);
                 let index = snapshot_index + 1 + rng.random_range(0..self.last() - snapshot_index);
                 let keep_from = (index + 1)
                     .saturating_sub(rng.random_range(0..3))
@@ -81,9 +90,9 @@ impl Model {
                     None => self.prev_term,
                 };
                 let snapshot = Snapshot {
-                    index,
-                    term: term_of(index),
-                    members: vec![1],
+                    index: LogIndex(index),
+                    term: Term(term_of(index)),
+                    members: vec![RaftId(1)],
                     data: Bytes::from(vec![9; rng.random_range(0..100)]),
                 };
                 let prev_term = term_of(keep_from - 1);
@@ -103,7 +112,10 @@ impl Model {
             4 => write.hard_state = Some(self.state.clone()),
             5 => return write,
             _ => {
-                let snapshot_index = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
+                let snapshot_index = self
+                    .snapshot
+                    .as_ref()
+                    .map_or(0, |snapshot| snapshot.index.0);
                 let from =
                     self.last() + 1 - rng.random_range(0..3_u64).min(self.last() - snapshot_index);
                 self.entries.truncate((from - self.first) as usize);
@@ -382,9 +394,9 @@ fn missing_segment_is_detected() {
 /// Replaces the state of group 1 with a snapshot that contains `data`.
 fn install(writer: &mut WalWriter, data: &[u8]) {
     let snapshot = Snapshot {
-        index: 1,
-        term: 1,
-        members: vec![1],
+        index: LogIndex(1),
+        term: Term(1),
+        members: vec![RaftId(1)],
         data: Bytes::copy_from_slice(data),
     };
     let write = WalWrite {
@@ -523,14 +535,14 @@ fn idle_group_does_not_pin_segments() {
         writer.flush().unwrap();
         if busy.entries.len() > 20 {
             let snapshot = Snapshot {
-                index: busy.last(),
-                term: busy.term(),
+                index: LogIndex(busy.last()),
+                term: Term(busy.term()),
                 members: vec![],
                 data: Bytes::new(),
             };
             let compact = Compaction {
-                keep_from: snapshot.index + 1,
-                prev_term: snapshot.term,
+                keep_from: snapshot.index.0 + 1,
+                prev_term: snapshot.term.0,
                 snapshot,
             };
             (busy.first, busy.prev_term) = (compact.keep_from, compact.prev_term);
@@ -677,8 +689,8 @@ fn measure_throughput() {
             };
             if index.is_multiple_of(1000) {
                 let snapshot = Snapshot {
-                    index: index - 1,
-                    term: 1,
+                    index: LogIndex(index - 1),
+                    term: Term(1),
                     members: vec![],
                     data: Bytes::new(),
                 };

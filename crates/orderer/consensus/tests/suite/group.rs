@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_consensus::MAX_CACHED_BYTES;
 use quorate_consensus::eraftpb::{Entry, EntryType, Message, MessageType};
 use quorate_consensus::{
-    CommittedKind, Group, GroupError, GroupId, GroupState, MembershipChange, Options, Snapshot, Wal,
+    CommittedKind, Group, GroupError, GroupId, GroupState, LogIndex, MAX_CACHED_BYTES,
+    MembershipChange, Options, RaftId, Snapshot, Term, Wal,
 };
 use quorate_testkit::tier;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -16,8 +16,8 @@ use rand::{RngExt as _, SeedableRng as _};
 struct Node {
     group: Group,
     log: Wal,
-    data: Vec<(u64, Bytes)>,
-    members: Vec<u64>,
+    data: Vec<(LogIndex, Bytes)>,
+    members: Vec<RaftId>,
     snapshot: Option<Snapshot>,
 }
 
@@ -31,7 +31,7 @@ struct Cluster {
 
 fn options(id: u64) -> Options {
     Options {
-        id,
+        id: RaftId(id),
         name: "testchannel".to_owned(),
         election_tick: 10,
         heartbeat_tick: 1,
@@ -52,10 +52,11 @@ impl Cluster {
             cut: Vec::new(),
             drop_filter: Box::new(|_| false),
         };
+        let ids: Vec<_> = members.iter().copied().map(RaftId).collect();
         for &id in members {
             let log = Wal::in_memory();
             let group =
-                Group::create(group_id(id), options(id), members, Arc::new(log.clone())).unwrap();
+                Group::create(group_id(id), options(id), &ids, Arc::new(log.clone())).unwrap();
             cluster.add(id, group, log);
         }
         cluster.settle();
@@ -92,7 +93,8 @@ impl Cluster {
     fn restart(&mut self, id: u64) {
         let log = self.nodes[&id].log.clone();
         let found = log.recover(group_id(id)).unwrap().unwrap();
-        let group = Group::recover(found, options(id), 0, Arc::new(log.clone())).unwrap();
+        let group =
+            Group::recover(found, options(id), LogIndex::ZERO, Arc::new(log.clone())).unwrap();
         self.add(id, group, log);
     }
 
@@ -146,7 +148,7 @@ impl Cluster {
                             .get_mut(&from)
                             .unwrap()
                             .group
-                            .report_snapshot(to, true);
+                            .report_snapshot(RaftId(to), true);
                     }
                 }
             }
@@ -158,7 +160,7 @@ impl Cluster {
 
     fn tick(&mut self, times: usize) {
         for _ in 0..times {
-            let members: Vec<u64> = self.nodes.keys().copied().collect();
+            let members: Vec<_> = self.nodes.keys().copied().map(RaftId).collect();
             for node in self.nodes.values_mut() {
                 node.group.tick();
                 node.group.probe_term(&members);
@@ -178,7 +180,7 @@ impl Cluster {
     }
 
     fn transfer_leadership(&mut self, from: u64, to: u64) {
-        self.group(from).transfer_leader(to);
+        self.group(from).transfer_leader(RaftId(to));
         self.settle();
         assert_eq!(self.group(to).status().role.state, GroupState::Leader);
     }
@@ -203,13 +205,16 @@ impl Cluster {
 fn single_member_group_bootstraps_like_etcd() {
     let mut cluster = Cluster::new(&[1]);
     let status = cluster.group(1).status();
-    assert_eq!((status.term, status.commit, status.last), (1, 1, 1));
+    assert_eq!(
+        (status.term, status.commit, status.last),
+        (Term(1), LogIndex(1), LogIndex(1))
+    );
     cluster.elect(1);
     cluster.propose(1, "a");
     assert_eq!(cluster.texts(1), ["a"]);
     // Entry 1 adds the member, entry 2 is the new leader's empty entry, and entry 3 is the
     // proposal.
-    assert_eq!(cluster.nodes[&1].data[0].0, 3);
+    assert_eq!(cluster.nodes[&1].data[0].0, LogIndex(3));
 }
 
 #[test]
@@ -224,7 +229,10 @@ fn only_leader_accepts_proposals() {
     let rejected = cluster.group(1).propose(Bytes::from_static(b"c"));
     assert!(matches!(
         rejected,
-        Err(GroupError::NotLeader { id: 1, leader: 2 })
+        Err(GroupError::NotLeader {
+            id: RaftId(1),
+            leader: RaftId(2)
+        })
     ));
     cluster.transfer_leadership(2, 3);
 }
@@ -283,32 +291,32 @@ fn new_member_receives_snapshot_with_current_membership() {
 
     cluster
         .group(1)
-        .propose_membership(MembershipChange::Add(2), Bytes::new())
+        .propose_membership(MembershipChange::Add(RaftId(2)), Bytes::new())
         .unwrap();
     let second = cluster
         .group(1)
-        .propose_membership(MembershipChange::Add(3), Bytes::new());
+        .propose_membership(MembershipChange::Add(RaftId(3)), Bytes::new());
     assert!(matches!(second, Err(GroupError::MembershipPending)));
     cluster.settle();
     cluster.join(2);
     cluster.tick(15);
     assert_eq!(cluster.nodes[&2].snapshot.as_ref().unwrap().data, "state");
-    assert_eq!(cluster.nodes[&2].members, [1, 2]);
+    assert_eq!(cluster.nodes[&2].members, [1, 2].map(RaftId));
     cluster.propose(1, "h");
     assert_eq!(cluster.texts(2), ["h"]);
 
     cluster.transfer_leadership(1, 2);
     cluster
         .group(2)
-        .propose_membership(MembershipChange::Remove(1), Bytes::new())
+        .propose_membership(MembershipChange::Remove(RaftId(1)), Bytes::new())
         .unwrap();
     cluster.settle();
-    assert_eq!(cluster.nodes[&2].members, [2]);
+    assert_eq!(cluster.nodes[&2].members, [2].map(RaftId));
     assert!(matches!(
         cluster
             .group(2)
-            .propose_membership(MembershipChange::Remove(2), Bytes::new()),
-        Err(GroupError::LastMember(2))
+            .propose_membership(MembershipChange::Remove(RaftId(2)), Bytes::new()),
+        Err(GroupError::LastMember(RaftId(2)))
     ));
     cluster.propose(2, "i");
     assert_eq!(cluster.texts(2), ["h", "i"]);
@@ -320,12 +328,12 @@ fn a_leader_that_removes_itself_steps_down() {
     cluster.elect(1);
     cluster
         .group(1)
-        .propose_membership(MembershipChange::Remove(1), Bytes::new())
+        .propose_membership(MembershipChange::Remove(RaftId(1)), Bytes::new())
         .unwrap();
     cluster.settle();
     assert_eq!(cluster.group(1).status().role.state, GroupState::Follower);
     cluster.tick(60);
-    assert_eq!(cluster.nodes[&2].members, [2, 3]);
+    assert_eq!(cluster.nodes[&2].members, [2, 3].map(RaftId));
     assert!((2..=3).any(|id| cluster.group(id).status().role.state == GroupState::Leader));
 }
 
@@ -339,7 +347,7 @@ fn recovering_member_does_not_vote() {
     let mut heartbeat = Message {
         from: 1,
         to: 2,
-        term: cluster.group(1).status().term,
+        term: cluster.group(1).status().term.0,
         commit: 4,
         ..Default::default()
     };
@@ -347,18 +355,18 @@ fn recovering_member_does_not_vote() {
     assert!(matches!(
         cluster.group(2).step(heartbeat),
         Err(GroupError::WalLost {
-            id: 2,
-            leader: 1,
-            acknowledged: 4,
-            last: 0
+            id: RaftId(2),
+            leader: RaftId(1),
+            acknowledged: LogIndex(4),
+            last: LogIndex::ZERO
         })
     ));
     // The recovering member notices that there is no leader, but does not vote for the only
     // candidate.
-    assert_eq!(cluster.group(2).status().role.leader, 1);
+    assert_eq!(cluster.group(2).status().role.leader, RaftId(1));
     cluster.cut = vec![1];
     cluster.tick(30);
-    assert_eq!(cluster.group(2).status().role.leader, 0);
+    assert_eq!(cluster.group(2).status().role.leader, RaftId::NONE);
     cluster.group(3).campaign();
     cluster.settle();
     assert_ne!(cluster.group(3).status().role.state, GroupState::Leader);
@@ -392,7 +400,13 @@ fn current_leader_restores_lost_log() {
     assert_eq!(cluster.texts(2), ["a", "b", "c"]);
     assert!(!cluster.group(2).is_recovering());
     let log = Wal::in_memory();
-    let group = Group::create(group_id(3), options(3), &[1, 2, 3], Arc::new(log.clone())).unwrap();
+    let group = Group::create(
+        group_id(3),
+        options(3),
+        &[1, 2, 3].map(RaftId),
+        Arc::new(log.clone()),
+    )
+    .unwrap();
     cluster.add(3, group, log);
     cluster.tick(5);
     assert_eq!(cluster.texts(3), ["a", "b", "c"]);
@@ -417,7 +431,7 @@ fn partly_recovered_member_does_not_vote() {
         let second = cluster.group(1).status().commit;
         cluster.cut = vec![];
         cluster.drop_filter =
-            Box::new(move |message| message.entries.iter().any(|entry| entry.index == second));
+            Box::new(move |message| message.entries.iter().any(|entry| entry.index == second.0));
 
         let log = Wal::in_memory();
         let constructor = if knows {
@@ -440,7 +454,7 @@ fn partly_recovered_member_does_not_vote() {
         cluster.cut = vec![1];
         cluster.drop_filter = Box::new(|_| false);
         cluster.tick(100);
-        assert_eq!(cluster.group(3).status().role.leader, 0);
+        assert_eq!(cluster.group(3).status().role.leader, RaftId::NONE);
 
         cluster.cut = vec![];
         cluster.tick(100);
@@ -460,7 +474,7 @@ fn recovery_completes_after_restart_in_idle_group() {
     let last = cluster.group(1).status().last + 1;
     cluster.cut = vec![];
     cluster.drop_filter =
-        Box::new(move |message| (message.from, message.to) == (1, 3) || message.commit == last);
+        Box::new(move |message| (message.from, message.to) == (1, 3) || message.commit == last.0);
     cluster.propose(1, "b");
     cluster.tick(3);
     assert_eq!(cluster.group(2).status().last, last);
@@ -541,7 +555,7 @@ fn leader_steps_down_if_recovery_stalls() {
     cluster.wipe(2);
     cluster.cut = vec![3];
     cluster.tick(150);
-    assert_eq!(cluster.group(1).status().role.leader, 0);
+    assert_eq!(cluster.group(1).status().role.leader, RaftId::NONE);
 }
 
 #[test]
@@ -552,7 +566,7 @@ fn log_is_not_restored_before_loss_is_detected() {
     cluster.drop_filter = Box::new(|message| message.msg_type == MessageType::MsgHeartbeat);
     cluster.propose(1, "a");
     cluster.propose(1, "b");
-    assert_eq!(cluster.group(2).status().last, 0);
+    assert_eq!(cluster.group(2).status().last, LogIndex::ZERO);
     cluster.drop_filter = Box::new(|_| false);
     cluster.tick(5);
     assert_eq!(cluster.texts(2), ["a", "b"]);
@@ -562,7 +576,7 @@ fn log_is_not_restored_before_loss_is_detected() {
 fn invalid_messages_are_rejected() {
     let mut cluster = Cluster::new(&[1, 2]);
     cluster.elect(1);
-    let term = cluster.group(2).status().term;
+    let Term(term) = cluster.group(2).status().term;
     let kinds = [
         MessageType::MsgHup,
         MessageType::MsgBeat,
@@ -740,11 +754,12 @@ fn send_forged_messages(seed: u64) {
         match rng.random_range(0..10) {
             0 => {
                 node.group.tick();
-                node.group.probe_term(&Vec::from_iter(1..=size));
+                node.group
+                    .probe_term(&Vec::from_iter((1..=size).map(RaftId)));
             }
             1 => drop(node.group.propose(Bytes::from_static(b"b"))),
             2 => drop(node.group.propose_membership(
-                MembershipChange::Add(1 + rng.random_range(0..4)),
+                MembershipChange::Add(RaftId(1 + rng.random_range(0..4))),
                 Bytes::new(),
             )),
             3 => node.group.campaign(),

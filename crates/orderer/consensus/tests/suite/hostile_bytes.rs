@@ -10,7 +10,8 @@ use quorate_consensus::disk::DirectoryDisk;
 use quorate_consensus::eraftpb::{Message, MessageType};
 use quorate_consensus::snapshots::SnapshotFiles;
 use quorate_consensus::{
-    CommittedKind, Group, GroupId, MembershipChange, Options, Snapshot, Wal, WalOptions,
+    CommittedKind, Group, GroupId, LogIndex, MembershipChange, Options, RaftId, Snapshot, Term,
+    Wal, WalOptions,
 };
 use quorate_testkit::hostile::{InputFormat, Mutator, fuzz};
 use quorate_testkit::tier;
@@ -19,7 +20,7 @@ const GROUP: GroupId = GroupId([7; 16]);
 
 fn options() -> Options {
     Options {
-        id: 1,
+        id: RaftId(1),
         name: "testchannel".to_owned(),
         election_tick: 5,
         heartbeat_tick: 1,
@@ -60,7 +61,7 @@ fn settle(group: &mut Group, log: &Wal) {
 fn sample() -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
     let (log, _) = open(dir.path()).unwrap();
-    let mut group = Group::create(GROUP, options(), &[1], Arc::new(log.clone())).unwrap();
+    let mut group = Group::create(GROUP, options(), &[RaftId(1)], Arc::new(log.clone())).unwrap();
     settle(&mut group, &log);
     group.campaign();
     settle(&mut group, &log);
@@ -75,7 +76,7 @@ fn sample() -> Vec<u8> {
         }
     }
     group
-        .propose_membership(MembershipChange::Add(2), Bytes::new())
+        .propose_membership(MembershipChange::Add(RaftId(2)), Bytes::new())
         .unwrap();
     settle(&mut group, &log);
     log.append(
@@ -141,7 +142,7 @@ fn exercise_wal(dir: &Path, name: &str, bytes: &[u8]) {
             assert_eq!(again.as_ref(), Some(&found));
         }
         let applied = found.last_index();
-        for applied in [0, applied / 2, applied] {
+        for applied in [0, applied.0 / 2, applied.0].map(LogIndex) {
             let entries = Arc::new(log.clone());
             let Ok(mut group) = Group::recover(found.clone(), options(), applied, entries) else {
                 continue;
@@ -156,7 +157,7 @@ fn exercise_wal(dir: &Path, name: &str, bytes: &[u8]) {
                 let mut message = Message {
                     from: 2,
                     to: 1,
-                    term,
+                    term: term.0,
                     ..Message::default()
                 };
                 message.set_msg_type(kind);
@@ -273,9 +274,9 @@ fn damaged_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     let files = SnapshotFiles::open(dir.path()).unwrap();
     let snapshot = Snapshot {
-        index: 5,
-        term: 2,
-        members: vec![1, 2, 3],
+        index: LogIndex(5),
+        term: Term(2),
+        members: vec![RaftId(1), RaftId(2), RaftId(3)],
         data: Bytes::from_static(b"a block"),
     };
     files.save(&snapshot).unwrap();

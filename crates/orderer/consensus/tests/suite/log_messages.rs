@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::{Group, GroupId, LOG_TARGET, Options, Wal};
+use quorate_consensus::{Group, GroupId, LOG_TARGET, Options, RaftId, Wal};
 use quorate_testkit::log_capture::LogCapture;
 
 fn drive(group: &mut Group, log: &Wal) {
@@ -25,20 +25,26 @@ fn quorum_loss_is_logged_with_node_and_channel() {
     let capture = LogCapture::start(|metadata| metadata.target() == LOG_TARGET);
     let log = Wal::in_memory();
     let options = Options {
-        id: 1,
+        id: RaftId(1),
         name: "testchannel".to_owned(),
         election_tick: 10,
         heartbeat_tick: 1,
         max_inflight: 5,
         max_size_per_message: 1024,
     };
-    let mut group = Group::create(GroupId([1; 16]), options, &[1], Arc::new(log.clone())).unwrap();
+    let mut group = Group::create(
+        GroupId([1; 16]),
+        options,
+        &[RaftId(1)],
+        Arc::new(log.clone()),
+    )
+    .unwrap();
     drive(&mut group, &log);
     group.campaign();
     drive(&mut group, &log);
     group
         .propose_membership(
-            quorate_consensus::MembershipChange::Add(2),
+            quorate_consensus::MembershipChange::Add(RaftId(2)),
             Default::default(),
         )
         .unwrap();

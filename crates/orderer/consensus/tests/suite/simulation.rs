@@ -16,8 +16,8 @@ use bytes::Bytes;
 use quorate_consensus::eraftpb::{Message, MessageType};
 use quorate_consensus::simulation::{Fault, SimDisk};
 use quorate_consensus::{
-    CommittedEntry, CommittedKind, Group, GroupError, GroupId, GroupState, MembershipChange,
-    Options, Wal, WalError, WalOptions, WalWrite,
+    CommittedEntry, CommittedKind, Group, GroupError, GroupId, GroupState, LogIndex,
+    MembershipChange, Options, RaftId, Term, Wal, WalError, WalOptions, WalWrite,
 };
 use quorate_testkit::tier;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -52,9 +52,9 @@ const EVENTS: [&str; 10] = [
 #[derive(Default)]
 struct GroupHistory {
     /// The leader of each term.
-    leaders: BTreeMap<u64, u64>,
+    leaders: BTreeMap<Term, u64>,
     /// The committed entry at each index.
-    committed: BTreeMap<u64, CommittedEntry>,
+    committed: BTreeMap<LogIndex, CommittedEntry>,
     /// The highest member id allocated so far.
     max_id: u64,
 }
@@ -64,7 +64,7 @@ struct Replica {
     /// The entries that the application has applied and stored.
     store: Vec<CommittedEntry>,
     /// The last index that the application has synced.
-    synced: u64,
+    synced: LogIndex,
 }
 
 /// A pending WAL write, and the messages to send once it is durable.
@@ -82,7 +82,7 @@ struct Node {
     replicas: Vec<Option<Replica>>,
     pending: VecDeque<PendingWrite>,
     /// Each group's application store and synced index, kept while the node is down.
-    stores: Vec<(Vec<CommittedEntry>, u64)>,
+    stores: Vec<(Vec<CommittedEntry>, LogIndex)>,
     /// Whether the node has ever lost its WAL.
     wiped: bool,
     /// The node is paused until this round: it neither receives messages nor ticks.
@@ -108,7 +108,7 @@ struct Simulation {
     /// The partitioned links, as directed `(from, to)` pairs.
     cut: BTreeSet<(u64, u64)>,
     history: Vec<GroupHistory>,
-    initial_members: Vec<u64>,
+    initial_members: Vec<RaftId>,
     proposals: u64,
     trace: DefaultHasher,
     /// Which of [`EVENTS`] have occurred.
@@ -121,7 +121,7 @@ fn group_id(group: usize) -> GroupId {
 
 fn options(id: u64) -> Options {
     Options {
-        id,
+        id: RaftId(id),
         name: "simulation".to_owned(),
         election_tick: ELECTION_TICK,
         heartbeat_tick: 1,
@@ -130,15 +130,15 @@ fn options(id: u64) -> Options {
     }
 }
 
-fn last(store: &[CommittedEntry]) -> u64 {
-    store.last().map_or(0, |entry| entry.index)
+fn last(store: &[CommittedEntry]) -> LogIndex {
+    store.last().map_or(LogIndex::ZERO, |entry| entry.index)
 }
 
 impl Simulation {
     fn new(seed: u64) -> Self {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let size = [1, 3, 5][rng.random_range(0..3)];
-        let initial_members: Vec<u64> = (1..=size).collect();
+        let initial_members: Vec<RaftId> = (1..=size).map(RaftId).collect();
         let mut world = Self {
             seed,
             rng,
@@ -154,12 +154,12 @@ impl Simulation {
                     ..GroupHistory::default()
                 })
                 .collect(),
-            initial_members: initial_members.clone(),
+            initial_members,
             proposals: 0,
             trace: DefaultHasher::new(),
             events: BTreeSet::new(),
         };
-        for id in initial_members {
+        for id in 1..=size {
             world.add(id);
         }
         world
@@ -172,7 +172,7 @@ impl Simulation {
             log: None,
             replicas: (0..GROUPS).map(|_| None).collect(),
             pending: VecDeque::new(),
-            stores: vec![(Vec::new(), 0); GROUPS],
+            stores: vec![(Vec::new(), LogIndex::ZERO); GROUPS],
             wiped: false,
             paused_until: 0,
         };
@@ -217,12 +217,12 @@ impl Simulation {
                 None if node.wiped => Group::rejoin_after_wal_loss(gid, options, entries),
                 None => {
                     assert!(store.is_empty(), "seed {seed}, node {id}: a group is gone");
-                    if initial_members.contains(&id) {
+                    if initial_members.contains(&RaftId(id)) {
                         Group::create(gid, options, initial_members, entries)
                     } else if history[group]
                         .committed
                         .values()
-                        .any(|entry| matches!(entry.kind, CommittedKind::MembershipChange { change, .. } if change == MembershipChange::Add(id)))
+                        .any(|entry| matches!(entry.kind, CommittedKind::MembershipChange { change, .. } if change == MembershipChange::Add(RaftId(id))))
                     {
                         Group::join(gid, options, entries)
                     } else {
@@ -409,14 +409,14 @@ impl Simulation {
                 let reported = !(lost && self.rng.random_bool(0.5));
                 let sender = self.nodes.get_mut(&message.from).unwrap();
                 if let Some(replica) = sender.replicas[group].as_mut() {
-                    replica.group.report_snapshot(message.to, reported);
+                    replica.group.report_snapshot(RaftId(message.to), reported);
                 }
             }
             if lost {
                 if self.rng.random_bool(0.2) {
                     let sender = self.nodes.get_mut(&message.from).unwrap();
                     if let Some(replica) = sender.replicas[group].as_mut() {
-                        replica.group.report_unreachable(message.to);
+                        replica.group.report_unreachable(RaftId(message.to));
                     }
                 }
                 continue;
@@ -497,19 +497,19 @@ impl Simulation {
             if self.rng.random_bool(0.2) {
                 replica.synced = last(&replica.store);
             }
-            if roll < 8 && last(&replica.store) > 0 {
+            if roll < 8 && last(&replica.store) > LogIndex::ZERO {
                 // The application state must be durable before the WAL discards the entries that
                 // produced it.
-                let index = last(&replica.store)
+                let index = last(&replica.store).0
                     - self
                         .rng
                         .random_range(0..3_u64)
-                        .min(last(&replica.store) - 1);
+                        .min(last(&replica.store).0 - 1);
                 if let Ok(write) = replica
                     .group
-                    .take_snapshot(index, Bytes::from(index.to_string()))
+                    .take_snapshot(LogIndex(index), Bytes::from(index.to_string()))
                 {
-                    replica.synced = replica.synced.max(index);
+                    replica.synced = replica.synced.max(LogIndex(index));
                     node.pending.push_back(PendingWrite {
                         group,
                         write,
@@ -530,11 +530,11 @@ impl Simulation {
                 );
                 let _ = replica.group.propose(data.into());
             } else if roll < 44 && !self.faults_stopped && !self.wipes {
-                let members: Vec<u64> = status.members.iter().map(|member| member.id).collect();
+                let members: Vec<RaftId> = status.members.iter().map(|member| member.id).collect();
                 let change = if self.rng.random_bool(0.5) && members.len() > 2 {
                     MembershipChange::Remove(members[self.rng.random_range(0..members.len())])
                 } else if history.max_id < MAX_NODES && members.len() < 5 {
-                    MembershipChange::Add(history.max_id + 1)
+                    MembershipChange::Add(RaftId(history.max_id + 1))
                 } else {
                     continue;
                 };
@@ -544,7 +544,7 @@ impl Simulation {
                     .is_ok()
                     && let MembershipChange::Add(added) = change
                 {
-                    history.max_id = added;
+                    history.max_id = added.0;
                 }
             } else if roll < 47 {
                 let to = status.members[self.rng.random_range(0..status.members.len())].id;
@@ -564,7 +564,7 @@ impl Simulation {
                 CommittedKind::MembershipChange {
                     change: MembershipChange::Add(id),
                     ..
-                } => Some(id),
+                } => Some(id.0),
                 _ => None,
             })
             .collect();
@@ -575,7 +575,7 @@ impl Simulation {
             } else if let Some(log) = self.nodes[&id].log.clone() {
                 for group in 0..GROUPS {
                     let is_added = self.history[group].committed.values().any(|entry| {
-                        matches!(entry.kind, CommittedKind::MembershipChange { change, .. } if change == MembershipChange::Add(id))
+                        matches!(entry.kind, CommittedKind::MembershipChange { change, .. } if change == MembershipChange::Add(RaftId(id)))
                     });
                     let node = self.nodes.get_mut(&id).unwrap();
                     if is_added && node.replicas[group].is_none() {
@@ -585,7 +585,7 @@ impl Simulation {
                         node.replicas[group] = Some(Replica {
                             group: created.with_seed(self.seed),
                             store: Vec::new(),
-                            synced: 0,
+                            synced: LogIndex::ZERO,
                         });
                         self.settle(id);
                     }
@@ -712,7 +712,7 @@ impl Simulation {
                 .keys()
                 .next_back()
                 .copied()
-                .unwrap_or(0);
+                .unwrap_or(LogIndex::ZERO);
             let recent = self.history[group]
                 .committed
                 .values()
@@ -720,7 +720,7 @@ impl Simulation {
                 .is_some_and(|entry| entry.term == leader.term);
             recent
                 && leader.members.iter().all(|member| {
-                    replica(&member.id).is_some_and(|replica| {
+                    replica(&member.id.0).is_some_and(|replica| {
                         // Proposals keep arriving, so allow a small lag.
                         last(&replica.store) + 5 > all
                             && replica.group.can_vote()
@@ -775,8 +775,8 @@ impl Simulation {
 
 /// Fills in the entries that a snapshot covers from the global history, as an orderer fetches
 /// missing blocks.
-fn catch_up(store: &mut Vec<CommittedEntry>, index: u64, history: &GroupHistory, seed: u64) {
-    for missing in last(store) + 1..=index {
+fn catch_up(store: &mut Vec<CommittedEntry>, index: LogIndex, history: &GroupHistory, seed: u64) {
+    for missing in (last(store).0 + 1..=index.0).map(LogIndex) {
         let entry = history.committed.get(&missing);
         let entry = entry.unwrap_or_else(|| {
             panic!("seed {seed}: the snapshot covers the uncommitted entry {missing}")

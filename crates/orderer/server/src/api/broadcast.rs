@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{self, Stream, StreamExt as _};
+use quorate_consensus::Term;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::envelope::{ChannelHeader, RawEnvelope};
 use quorate_fabric::msp::Signer;
@@ -386,7 +387,11 @@ impl MessageValidator {
 
 /// A transaction forwarded by another orderer: the channel or the lookup error, the Raft term to
 /// which the transaction is restricted (if any), and the envelope.
-pub type ForwardedEnvelope = (Result<ChannelHandle, SubmitError>, Option<u64>, RawEnvelope);
+pub type ForwardedEnvelope = (
+    Result<ChannelHandle, SubmitError>,
+    Option<Term>,
+    RawEnvelope,
+);
 
 /// Waits until the envelope fits into the stream's budget of in-flight bytes.
 async fn reserve(

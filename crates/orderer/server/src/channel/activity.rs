@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_consensus::{GroupState, Status};
+use quorate_consensus::{GroupState, RaftId, Status};
 use quorate_fabric::proto::etcdraft::ClusterMetadata;
 
 /// Ticks for which the number of active nodes must stay unchanged before the leader sends the
@@ -25,26 +25,26 @@ const MAX_MISSED_OBSERVATIONS: u32 = 2;
 /// follower.
 #[derive(Debug, Default)]
 pub(super) struct ActivityTracker {
-    active: Vec<u64>,
+    active: Vec<RaftId>,
     stable_ticks: u32,
     /// The number of consecutive observations that each follower has missed.
-    missed: BTreeMap<u64, u32>,
+    missed: BTreeMap<RaftId, u32>,
     /// Raft IDs that do not count as active, even if those consenters respond.
-    excluded: Vec<u64>,
+    excluded: Vec<RaftId>,
     /// Encoded `ClusterMetadata` to attach to the next Raft message, by destination.
-    pending_metadata: BTreeMap<u64, Bytes>,
+    pending_metadata: BTreeMap<RaftId, Bytes>,
 }
 
 impl ActivityTracker {
     /// Returns the Raft IDs of the nodes known to be active. The result is empty while there is no
     /// leader.
-    pub(super) fn active(&self) -> &[u64] {
+    pub(super) fn active(&self) -> &[RaftId] {
         &self.active
     }
 
     /// Picks the best other member for a leadership transfer, excluding `tried`. Prefers active
     /// members, then the longest replicated log.
-    pub(super) fn pick_transferee(&self, status: &Status, tried: &[u64]) -> Option<u64> {
+    pub(super) fn pick_transferee(&self, status: &Status, tried: &[RaftId]) -> Option<RaftId> {
         status
             .members
             .iter()
@@ -63,14 +63,14 @@ impl ActivityTracker {
     ///
     /// A consenter that still runs with its certificates from before a rotation is lost as soon as
     /// it restarts with them. Fabric's orderers no longer accept its messages either.
-    pub(super) fn set_excluded(&mut self, excluded: Vec<u64>) {
+    pub(super) fn set_excluded(&mut self, excluded: Vec<RaftId>) {
         self.excluded = excluded;
     }
 
     /// Updates the active set from the Raft status after a tick. Returns the active IDs when they
     /// have been stable for long enough to be sent to the followers.
-    pub(super) fn observe(&mut self, status: &Status) -> Option<&[u64]> {
-        if status.role.leader == 0 {
+    pub(super) fn observe(&mut self, status: &Status) -> Option<&[RaftId]> {
+        if status.role.leader == RaftId::NONE {
             self.active.clear();
             self.pending_metadata.clear();
             self.missed.clear();
@@ -112,7 +112,7 @@ impl ActivityTracker {
         self.stable_ticks = 0;
         let message = Bytes::from(
             ClusterMetadata {
-                active_nodes: self.active.clone(),
+                active_nodes: self.active.iter().map(|id| id.0).collect(),
             }
             .encode_to_vec(),
         );
@@ -127,7 +127,7 @@ impl ActivityTracker {
 
     /// Takes the metadata to attach to the next Raft message for consenter `to`. The result is
     /// usually empty.
-    pub(super) fn take_metadata(&mut self, to: u64) -> Bytes {
+    pub(super) fn take_metadata(&mut self, to: RaftId) -> Bytes {
         self.pending_metadata.remove(&to).unwrap_or_default()
     }
 
@@ -138,8 +138,9 @@ impl ActivityTracker {
     pub(super) fn update_from_leader(
         &mut self,
         metadata: &[u8],
-    ) -> Result<&[u64], prost::DecodeError> {
-        self.active = ClusterMetadata::decode(metadata)?.active_nodes;
+    ) -> Result<&[RaftId], prost::DecodeError> {
+        let active = ClusterMetadata::decode(metadata)?.active_nodes;
+        self.active = active.into_iter().map(RaftId).collect();
         Ok(&self.active)
     }
 }
@@ -148,24 +149,27 @@ impl ActivityTracker {
 mod tests {
     #![allow(clippy::unwrap_used, clippy::panic)]
 
-    use quorate_consensus::{MemberProgress, Role};
+    use quorate_consensus::{LogIndex, MemberProgress, Role, Term};
 
     use super::*;
 
     fn status(state: GroupState, leader: u64, active_ids: &[u64]) -> Status {
         Status {
-            id: 2,
-            role: Role { leader, state },
-            term: 1,
-            commit: 1,
-            applied: 1,
-            first: 1,
-            last: 1,
+            id: RaftId(2),
+            role: Role {
+                leader: RaftId(leader),
+                state,
+            },
+            term: Term(1),
+            commit: LogIndex(1),
+            applied: LogIndex(1),
+            first: LogIndex(1),
+            last: LogIndex(1),
             members: (1..=3)
                 .map(|id| MemberProgress {
-                    id,
-                    matched: 1,
-                    next: 2,
+                    id: RaftId(id),
+                    matched: LogIndex(1),
+                    next: LogIndex(2),
                     recent_active: active_ids.contains(&id),
                 })
                 .collect(),
@@ -181,19 +185,25 @@ mod tests {
         for _ in 0..4 {
             assert_eq!(activity.observe(&leading(&[1, 3])), None);
         }
-        assert_eq!(activity.take_metadata(1), Bytes::new());
-        assert_eq!(activity.observe(&leading(&[1, 3])), Some(&[2, 1, 3][..]));
-        let metadata = activity.take_metadata(1);
-        assert_eq!(activity.take_metadata(1), Bytes::new());
-        assert!(!activity.take_metadata(3).is_empty());
+        assert_eq!(activity.take_metadata(RaftId(1)), Bytes::new());
+        assert_eq!(
+            activity.observe(&leading(&[1, 3])),
+            Some(&[2, 1, 3].map(RaftId)[..])
+        );
+        let metadata = activity.take_metadata(RaftId(1));
+        assert_eq!(activity.take_metadata(RaftId(1)), Bytes::new());
+        assert!(!activity.take_metadata(RaftId(3)).is_empty());
 
         let mut follower = ActivityTracker::default();
-        assert_eq!(follower.update_from_leader(&metadata).unwrap(), [2, 1, 3]);
+        assert_eq!(
+            follower.update_from_leader(&metadata).unwrap(),
+            [2, 1, 3].map(RaftId)
+        );
         assert_eq!(
             follower.observe(&status(GroupState::Follower, 2, &[])),
             None
         );
-        assert_eq!(follower.active(), [2, 1, 3]);
+        assert_eq!(follower.active(), [2, 1, 3].map(RaftId));
         follower.observe(&status(GroupState::PreCandidate, 0, &[]));
         assert!(follower.active().is_empty());
         assert!(follower.update_from_leader(b"\xff").is_err());
@@ -202,10 +212,10 @@ mod tests {
         // active set.
         for _ in 0..2 {
             assert_eq!(activity.observe(&leading(&[3])), None);
-            assert_eq!(activity.active(), [2, 1, 3]);
+            assert_eq!(activity.active(), [2, 1, 3].map(RaftId));
         }
         activity.observe(&leading(&[3]));
-        assert_eq!(activity.active(), [2, 3]);
+        assert_eq!(activity.active(), [2, 3].map(RaftId));
     }
 
     #[test]
@@ -220,9 +230,12 @@ mod tests {
             (vec![2], &[2, 1, 3]),
             (vec![], &[2, 1, 3]),
         ] {
-            activity.set_excluded(rotated);
+            activity.set_excluded(rotated.into_iter().map(RaftId).collect());
             activity.observe(&leading);
-            assert_eq!(activity.active(), active);
+            assert_eq!(
+                activity.active(),
+                Vec::from_iter(active.iter().copied().map(RaftId))
+            );
         }
     }
 
@@ -237,7 +250,7 @@ mod tests {
             let observed = activity.observe(&status(GroupState::Leader, 2, active_ids));
             broadcasts += u32::from(observed.is_some());
             if tick > 0 {
-                assert_eq!(activity.active(), [2, 1, 3], "at tick {tick}");
+                assert_eq!(activity.active(), [2, 1, 3].map(RaftId), "at tick {tick}");
             }
         }
         assert!(broadcasts > 3, "the active set was sent {broadcasts} times");

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_blockstore::StoredBlock;
-use quorate_consensus::{MembershipChange, Snapshot};
+use quorate_consensus::{LogIndex, MembershipChange, RaftId, Snapshot};
 use quorate_fabric::block::{self, BlockError};
 use quorate_fabric::config::raft_config::{self, RaftOptions};
 use quorate_fabric::config::{ChannelConfig, ConfigError, CreatedChannel};
@@ -36,11 +36,11 @@ use super::timing::Timing;
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ApplyError {
     #[error("the committed Raft entry {0} is not a valid block")]
-    InvalidEntry(u64, #[source] prost::DecodeError),
+    InvalidEntry(LogIndex, #[source] prost::DecodeError),
     #[error("the block in the committed Raft entry {0} has no header")]
-    NoHeader(u64),
+    NoHeader(LogIndex),
     #[error("the snapshot at Raft index {0} does not contain a valid block")]
-    InvalidSnapshot(u64),
+    InvalidSnapshot(LogIndex),
     #[error(
         "the committed block {number} does not follow block {tip}, the last block in the local \
          ledger"
@@ -132,7 +132,7 @@ pub(super) struct Chain {
     tip: Tip,
     last_config: u64,
     /// The `raft_index` in the newest block's metadata.
-    raft_index: u64,
+    raft_index: LogIndex,
     /// The number of the newest block that Raft has delivered as committed since the channel
     /// started. The ledger may be ahead of it.
     last_committed_block: u64,
@@ -157,7 +157,7 @@ impl Chain {
             consenters,
             tip: Tip::from_block(&setup.newest),
             last_config: setup.last_config,
-            raft_index: metadata.map_or(0, |metadata| metadata.raft_index),
+            raft_index: metadata.map_or(LogIndex::ZERO, |metadata| LogIndex(metadata.raft_index)),
             last_committed_block: 0,
             channels: setup.channels.clone(),
         })
@@ -184,7 +184,7 @@ impl Chain {
     }
 
     /// Publishes the configuration and the consenters, of which those in `active` are active.
-    pub(super) fn publish_view(&self, active: &[u64], outbox: &mut Outbox) {
+    pub(super) fn publish_view(&self, active: &[RaftId], outbox: &mut Outbox) {
         outbox.push(Action::View(View {
             config: self.config.clone(),
             consenters: self.consenters.ids().into(),
@@ -206,7 +206,7 @@ impl Chain {
     pub(super) fn revalidate_config(
         &self,
         envelope: &RawEnvelope,
-        active: &[u64],
+        active: &[RaftId],
         now: UnixTime,
     ) -> Result<RawEnvelope, Rejection> {
         let context = UpdateContext {
@@ -228,9 +228,9 @@ impl Chain {
     /// ledger already has a block with that number.
     pub(super) fn append_committed(
         &mut self,
-        index: u64,
+        index: LogIndex,
         data: Bytes,
-        active: &[u64],
+        active: &[RaftId],
         outbox: &mut Outbox,
     ) -> Result<Option<AppendedBlock>, ApplyError> {
         let block = Block::decode(data).map_err(|error| ApplyError::InvalidEntry(index, error))?;
@@ -291,7 +291,7 @@ impl Chain {
     pub(super) fn append_fetched(
         &mut self,
         stored: StoredBlock,
-        active: &[u64],
+        active: &[RaftId],
         outbox: &mut Outbox,
     ) -> Result<AppendedBlock, ApplyError> {
         let (number, tip) = (stored.number(), self.tip.number);
@@ -313,7 +313,7 @@ impl Chain {
             next.change.membership = None;
         }
         if let Some(metadata) = metadata {
-            self.raft_index = metadata.raft_index;
+            self.raft_index = LogIndex(metadata.raft_index);
         }
         let envelopes = block.data.unwrap_or_default().data;
         Ok(self.append(stored, envelopes, content, active, outbox))
@@ -404,7 +404,7 @@ impl Chain {
         stored: StoredBlock,
         envelopes: Vec<Bytes>,
         content: BlockContent,
-        active: &[u64],
+        active: &[RaftId],
         outbox: &mut Outbox,
     ) -> AppendedBlock {
         self.tip = Tip::from_block(&stored);

@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use prost::Message as _;
+use quorate_consensus::RaftId;
 use quorate_fabric::config::{
     ChannelConfig, ConfigError, ConsensusState, CreatedChannel, raft_config,
 };
@@ -234,9 +235,9 @@ pub struct UpdateContext<'a> {
     /// The current configuration, to which the update applies.
     pub config: &'a ChannelConfig,
     /// The consenters' Raft IDs, in configuration order.
-    pub consenters: &'a [u64],
+    pub consenters: &'a [RaftId],
     /// The Raft IDs of the active consenters.
-    pub active: &'a [u64],
+    pub active: &'a [RaftId],
     /// Signs the resulting `CONFIG` message.
     pub signer: &'a dyn Signer,
     /// The source of the `CONFIG` message's nonce.
@@ -265,11 +266,12 @@ pub fn validate_update(
         ))
     };
     let proposed = config.propose_update(envelope).map_err(apply_error)?;
+    let numbers = |ids: &[RaftId]| ids.iter().map(|id| id.0).collect::<Vec<_>>();
     raft_config::check_change(
         config,
         &proposed.next,
-        context.consenters,
-        context.active,
+        &numbers(context.consenters),
+        &numbers(context.active),
         now,
     )
     .map_err(apply_error)?;

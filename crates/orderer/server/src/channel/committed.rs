@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 
 use prost::Message as _;
-use quorate_consensus::{CommittedEntry, CommittedKind, Group};
+use quorate_consensus::{CommittedEntry, CommittedKind, Group, LogIndex};
 use quorate_fabric::proto::common::Block;
 
 /// Maximum number of committed entries buffered while missing blocks are fetched. Beyond this limit
@@ -17,7 +17,7 @@ const MAX_BUFFERED_ENTRIES: usize = 64;
 /// The entries that are committed but not applied.
 #[derive(Debug)]
 pub(super) struct CommittedEntries {
-    applied: u64,
+    applied: LogIndex,
     deferred: Vec<CommittedEntry>,
     /// Set during a catch-up: the number of the last block to fetch.
     catch_up_target: Option<u64>,
@@ -26,7 +26,7 @@ pub(super) struct CommittedEntries {
 }
 
 impl CommittedEntries {
-    pub(super) fn new(applied: u64) -> Self {
+    pub(super) fn new(applied: LogIndex) -> Self {
         Self {
             applied,
             deferred: Vec::new(),
@@ -36,12 +36,12 @@ impl CommittedEntries {
     }
 
     /// Returns the index up to which all entries are applied.
-    pub(super) fn applied(&self) -> u64 {
+    pub(super) fn applied(&self) -> LogIndex {
         self.applied
     }
 
     /// Records that the entry at `index` is applied.
-    pub(super) fn mark_applied(&mut self, index: u64, group: &mut Group) {
+    pub(super) fn mark_applied(&mut self, index: LogIndex, group: &mut Group) {
         // During a catch-up, membership changes are applied ahead of earlier entries that are still
         // buffered.
         if self.buffered.is_empty() {
@@ -50,12 +50,12 @@ impl CommittedEntries {
     }
 
     /// Skips all entries up to `index`, which a snapshot replaces.
-    pub(super) fn skip_to(&mut self, index: u64, group: &mut Group) {
+    pub(super) fn skip_to(&mut self, index: LogIndex, group: &mut Group) {
         self.buffered.retain(|buffered| buffered.index > index);
         self.advance(index, group);
     }
 
-    fn advance(&mut self, index: u64, group: &mut Group) {
+    fn advance(&mut self, index: LogIndex, group: &mut Group) {
         if index > self.applied {
             self.applied = index;
             group.applied(index);

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use prost::Message as _;
-use quorate_consensus::MembershipChange;
+use quorate_consensus::{LogIndex, MembershipChange, RaftId};
 use quorate_fabric::config::ConfigError;
 use quorate_fabric::config::raft_config::{self, ConsenterChange};
 use quorate_fabric::proto::common::{
@@ -23,9 +23,9 @@ use crate::channel::Member;
 #[derive(Debug, Clone, PartialEq)]
 pub struct Consenters {
     /// The Raft IDs, in the order in which block metadata lists them.
-    ids: Vec<u64>,
-    next_id: u64,
-    by_id: BTreeMap<u64, Consenter>,
+    ids: Vec<RaftId>,
+    next_id: RaftId,
+    by_id: BTreeMap<RaftId, Consenter>,
 }
 
 /// The effect of a configuration block on the consenter set.
@@ -37,7 +37,7 @@ pub struct Change {
     pub membership: Option<MembershipChange>,
     /// The Raft ID of the consenter whose certificates were replaced, if any. The consenter keeps
     /// its ID, so no Raft membership change is needed.
-    pub rotated: Option<u64>,
+    pub rotated: Option<RaftId>,
 }
 
 /// An error in deriving a channel's consenter set.
@@ -73,11 +73,12 @@ impl Consenters {
         let count = config.consenters.len();
         let (ids, next_id) = match metadata {
             Some(metadata) if !metadata.consenter_ids.is_empty() => {
-                (metadata.consenter_ids.clone(), metadata.next_consenter_id)
+                let ids: Vec<_> = metadata.consenter_ids.iter().copied().map(RaftId).collect();
+                (ids, RaftId(metadata.next_consenter_id))
             }
             _ => {
                 let count = u64::try_from(count).unwrap_or(u64::MAX);
-                ((1..=count).collect(), count + 1)
+                ((1..=count).map(RaftId).collect(), RaftId(count + 1))
             }
         };
         if ids.len() != count {
@@ -99,7 +100,7 @@ impl Consenters {
     }
 
     /// Returns the Raft IDs in configuration order.
-    pub fn ids(&self) -> &[u64] {
+    pub fn ids(&self) -> &[RaftId] {
         &self.ids
     }
 
@@ -109,12 +110,12 @@ impl Consenters {
     }
 
     /// Returns whether a consenter has the Raft ID `id`.
-    pub fn contains(&self, id: u64) -> bool {
+    pub fn contains(&self, id: RaftId) -> bool {
         self.by_id.contains_key(&id)
     }
 
     /// Returns the Raft ID of the first consenter that matches `predicate`.
-    pub fn find(&self, predicate: impl Fn(&Consenter) -> bool) -> Option<u64> {
+    pub fn find(&self, predicate: impl Fn(&Consenter) -> bool) -> Option<RaftId> {
         self.ids
             .iter()
             .copied()
@@ -122,11 +123,11 @@ impl Consenters {
     }
 
     /// Builds the consenter metadata for a block committed at `raft_index`.
-    pub fn metadata(&self, raft_index: u64) -> BlockMetadata {
+    pub fn metadata(&self, raft_index: LogIndex) -> BlockMetadata {
         BlockMetadata {
-            consenter_ids: self.ids.clone(),
-            next_consenter_id: self.next_id,
-            raft_index,
+            consenter_ids: self.ids.iter().map(|id| id.0).collect(),
+            next_consenter_id: self.next_id.0,
+            raft_index: raft_index.0,
         }
     }
 
@@ -184,23 +185,24 @@ impl Consenters {
             .iter()
             .filter_map(|id| self.by_id.get(id).cloned())
             .collect();
-        let change = raft_config::membership_change(&self.metadata(0), &old, &new.consenters)?;
+        let change =
+            raft_config::membership_change(&self.metadata(LogIndex::ZERO), &old, &new.consenters)?;
         let (membership, rotated) = match change.change {
             ConsenterChange::None => (None, None),
-            ConsenterChange::Added(id) => (Some(MembershipChange::Add(id)), None),
-            ConsenterChange::Removed(id) => (Some(MembershipChange::Remove(id)), None),
-            ConsenterChange::Rotated(id) => (None, Some(id)),
+            ConsenterChange::Added(id) => (Some(MembershipChange::Add(RaftId(id))), None),
+            ConsenterChange::Removed(id) => (Some(MembershipChange::Remove(RaftId(id))), None),
+            ConsenterChange::Rotated(id) => (None, Some(RaftId(id))),
         };
-        let by_id = change
-            .consenter_ids
+        let ids: Vec<_> = change.consenter_ids.into_iter().map(RaftId).collect();
+        let by_id = ids
             .iter()
             .copied()
             .zip(new.consenters.iter().cloned())
             .collect();
         Ok(Change {
             consenters: Consenters {
-                ids: change.consenter_ids,
-                next_id: change.next_consenter_id,
+                ids,
+                next_id: RaftId(change.next_consenter_id),
                 by_id,
             },
             membership,
@@ -212,12 +214,12 @@ impl Consenters {
 /// Returns the Raft ID, from 1 to `count`, of the consenter that campaigns first in a new channel,
 /// which avoids split votes. This is Fabric's rule, so Quorate and Fabric orderers pick the same
 /// consenter.
-pub fn first_candidate(channel: &str, count: usize) -> u64 {
+pub fn first_candidate(channel: &str, count: usize) -> RaftId {
     let count = u64::try_from(count).unwrap_or(u64::MAX).max(1);
     let hash = SecureHash::sha256(channel.as_bytes());
     // Fabric decodes an unterminated varint as zero.
     let number = prost::encoding::decode_varint(&mut &hash.as_bytes()[24..]).unwrap_or(0);
-    number % count + 1
+    RaftId(number % count + 1)
 }
 
 /// Returns the bytes that identify the update that produced `config`, and whether that update
@@ -252,12 +254,12 @@ mod tests {
     #[test]
     fn first_candidate_matches_fabric() {
         // Values taken from the logs of Fabric's orderers.
-        assert_eq!(first_candidate("systemchannel", 3), 2);
-        assert_eq!(first_candidate("testchannel", 3), 2);
-        assert_eq!(first_candidate("participation-trophy", 3), 1);
+        assert_eq!(first_candidate("systemchannel", 3), RaftId(2));
+        assert_eq!(first_candidate("testchannel", 3), RaftId(2));
+        assert_eq!(first_candidate("participation-trophy", 3), RaftId(1));
         // In both recorded traces of this channel, orderer1 (Raft ID 2) campaigns first.
-        assert_eq!(first_candidate("fixture", 3), 2);
-        assert_eq!(first_candidate("anything", 1), 1);
+        assert_eq!(first_candidate("fixture", 3), RaftId(2));
+        assert_eq!(first_candidate("anything", 1), RaftId(1));
     }
 
     fn consenter(name: &str) -> Consenter {
@@ -279,22 +281,22 @@ mod tests {
     #[test]
     fn ids_are_never_reused_and_rotation_keeps_the_id() {
         let initial = Consenters::new(None, &config(&["a", "b", "c"])).unwrap();
-        assert_eq!(initial.ids(), [1, 2, 3]);
+        assert_eq!(initial.ids(), [1, 2, 3].map(RaftId));
 
         let grown = initial.change(&config(&["a", "b", "c", "d"])).unwrap();
-        assert_eq!(grown.membership, Some(MembershipChange::Add(4)));
-        assert_eq!(grown.consenters.ids(), [1, 2, 3, 4]);
+        assert_eq!(grown.membership, Some(MembershipChange::Add(RaftId(4))));
+        assert_eq!(grown.consenters.ids(), [1, 2, 3, 4].map(RaftId));
 
         let shrunk = grown.consenters.change(&config(&["a", "c", "d"])).unwrap();
-        assert_eq!(shrunk.membership, Some(MembershipChange::Remove(2)));
-        assert_eq!(shrunk.consenters.ids(), [1, 3, 4]);
+        assert_eq!(shrunk.membership, Some(MembershipChange::Remove(RaftId(2))));
+        assert_eq!(shrunk.consenters.ids(), [1, 3, 4].map(RaftId));
 
         let readded = shrunk
             .consenters
             .change(&config(&["a", "c", "d", "b"]))
             .unwrap();
-        assert_eq!(readded.membership, Some(MembershipChange::Add(5)));
-        let metadata = readded.consenters.metadata(7);
+        assert_eq!(readded.membership, Some(MembershipChange::Add(RaftId(5))));
+        let metadata = readded.consenters.metadata(LogIndex(7));
         assert_eq!(metadata.consenter_ids, [1, 3, 4, 5]);
         assert_eq!((metadata.next_consenter_id, metadata.raft_index), (6, 7));
 
@@ -302,8 +304,11 @@ mod tests {
             .consenters
             .change(&config(&["a", "e", "d", "b"]))
             .unwrap();
-        assert_eq!((rotated.membership, rotated.rotated), (None, Some(3)));
-        assert_eq!(rotated.consenters.find(|c| c.host == "e"), Some(3));
+        assert_eq!(
+            (rotated.membership, rotated.rotated),
+            (None, Some(RaftId(3)))
+        );
+        assert_eq!(rotated.consenters.find(|c| c.host == "e"), Some(RaftId(3)));
 
         assert!(matches!(
             rotated.consenters.change(&config(&["a", "x", "y", "b"])),
@@ -312,7 +317,7 @@ mod tests {
         // The set round-trips through block metadata.
         assert_eq!(
             Consenters::new(
-                Some(&rotated.consenters.metadata(9)),
+                Some(&rotated.consenters.metadata(LogIndex(9))),
                 &config(&["a", "e", "d", "b"])
             )
             .unwrap(),

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use quorate_consensus::{Group, GroupState, Role};
+use quorate_consensus::{Group, GroupState, RaftId, Role};
 
 use super::activity::ActivityTracker;
 use super::label::{Label, log};
@@ -28,7 +28,7 @@ enum ShutdownPhase {
     /// This orderer was the leader and is transferring leadership.
     Transferring {
         /// The consenters that were already asked to take over.
-        tried: Vec<u64>,
+        tried: Vec<RaftId>,
         /// The time at which the next consenter is asked.
         next_attempt: Duration,
     },
@@ -64,11 +64,11 @@ impl Departure {
     }
 
     /// Returns whether a shutdown has started and no longer waits for another consenter to lead.
-    pub(super) fn is_transfer_done(&self, leader: u64) -> bool {
+    pub(super) fn is_transfer_done(&self, leader: RaftId) -> bool {
         match self.shutdown {
             None => false,
             Some(ShutdownPhase::Transferring { .. }) => {
-                ![0, self.label.raft_id()].contains(&leader)
+                ![RaftId::NONE, self.label.raft_id()].contains(&leader)
             }
             Some(ShutdownPhase::Draining) => true,
         }

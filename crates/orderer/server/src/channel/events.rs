@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_blockstore::StoredBlock;
-use quorate_consensus::{Snapshot, WalWrite};
+use quorate_consensus::{RaftId, Snapshot, WalWrite};
 use quorate_fabric::config::{ChannelConfig, CreatedChannel};
 use quorate_identity::UnixTime;
 
@@ -40,7 +40,7 @@ pub enum Event {
     /// Another consenter sent a consensus message.
     Message {
         /// The sender's Raft ID, as authenticated by the transport.
-        from: u64,
+        from: RaftId,
         /// The encoded Raft message.
         payload: Bytes,
         /// The encoded `ClusterMetadata` attached to the message. May be empty.
@@ -64,13 +64,13 @@ pub enum Event {
     WalTooLarge(Arc<StoredBlock>),
     /// The result of [`Action::Watch`]: the consenter with this Raft ID is disconnected and
     /// reconnecting failed.
-    PeerUnreachable(u64),
+    PeerUnreachable(RaftId),
     /// Another consenter rejected this orderer as a non-member of the channel. Either of the two
     /// may be missing recent blocks.
     RejectedAsNonMember,
     /// The complete list of consenters that still present their certificates from before a
     /// rotation.
-    Rotated(Vec<u64>),
+    Rotated(Vec<RaftId>),
     /// The result of [`Action::Compare`] if the ledger's block differs from the committed block.
     Forked {
         /// The block number.
@@ -119,7 +119,7 @@ pub enum Action {
     /// Send a consensus message. Delivery is best effort.
     Send {
         /// The recipient's Raft ID.
-        to: u64,
+        to: RaftId,
         /// The encoded Raft message, split into chunks.
         payload: Vec<Bytes>,
         /// The encoded `ClusterMetadata` to attach. May be empty.
@@ -130,19 +130,19 @@ pub enum Action {
         /// The ID to return in [`Event::Forwarded`].
         id: ForwardId,
         /// The leader's Raft ID.
-        to: u64,
+        to: RaftId,
         /// The transaction to forward.
         transaction: Transaction,
     },
     /// Send the response to a submission.
     Reply(Ticket, Result<(), SubmitError>),
     /// Publish the Raft ID of the new leader, or 0 if there is no leader.
-    Leader(u64),
+    Leader(RaftId),
     /// Keep a connection to the leader, and send [`Event::PeerUnreachable`] once if connecting
     /// fails for the whole `timeout`. Replaces any earlier watch.
     Watch {
         /// The leader's Raft ID, or `None` if there is no leader or this orderer is the leader.
-        leader: Option<u64>,
+        leader: Option<RaftId>,
         /// How long connection attempts must fail before the leader counts as unreachable.
         timeout: Duration,
     },
@@ -188,7 +188,7 @@ pub struct View {
     /// The current channel configuration.
     pub config: Arc<ChannelConfig>,
     /// The consenters' Raft IDs, in configuration order.
-    pub consenters: Arc<[u64]>,
+    pub consenters: Arc<[RaftId]>,
     /// The Raft IDs of the active consenters.
-    pub active: Arc<[u64]>,
+    pub active: Arc<[RaftId]>,
 }

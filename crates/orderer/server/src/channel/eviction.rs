@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_consensus::Group;
+use quorate_consensus::{Group, RaftId};
 use quorate_fabric::config::duration::GoDuration;
 
 use super::events::Action;
@@ -83,7 +83,7 @@ impl EvictionSuspicion {
     /// A consenter without a WAL waits until the `awaited` members report their term and a leader
     /// admits it. If no consenter has a WAL, as when all Fabric orderers are replaced at once, they
     /// all wait forever.
-    pub(super) fn on_not_admitted(&mut self, now: Duration, awaited: &[u64]) {
+    pub(super) fn on_not_admitted(&mut self, now: Duration, awaited: &[RaftId]) {
         let timeout = if awaited.is_empty() {
             ADMISSION_REPORT_INTERVAL
         } else {

@@ -20,7 +20,7 @@
 use std::time::Duration;
 
 use quorate_consensus::eraftpb::{Message, MessageType};
-use quorate_consensus::{Group, GroupState};
+use quorate_consensus::{Group, GroupState, RaftId, Term};
 
 use super::consenters::first_candidate;
 use super::events::Action;
@@ -41,7 +41,7 @@ pub(super) struct FastFailover {
     label: Label,
     heartbeat_interval: Duration,
     /// The leader's Raft ID, or 0 if there is no leader.
-    leader: u64,
+    leader: RaftId,
     /// The time of the last message from the leader.
     last_leader_contact: Duration,
     /// Set while the leader is unreachable: the time at which it is presumed dead unless a message
@@ -60,7 +60,7 @@ struct LeaderlessPeriod {
     /// This follower's position in the campaign order, from 0.
     rank: u32,
     /// The term in which both this follower and another member were candidates.
-    contested_term: Option<u64>,
+    contested_term: Option<Term>,
 }
 
 impl FastFailover {
@@ -68,7 +68,7 @@ impl FastFailover {
         Self {
             label,
             heartbeat_interval,
-            leader: 0,
+            leader: RaftId::NONE,
             last_leader_contact: Duration::ZERO,
             leader_deadline: None,
             leaderless: None,
@@ -91,23 +91,24 @@ impl FastFailover {
     pub(super) fn watch_leader(&mut self, outbox: &mut Outbox) {
         self.leader_deadline = None;
         outbox.push(Action::Watch {
-            leader: Some(self.leader).filter(|id| *id != 0 && *id != self.label.raft_id()),
+            leader: Some(self.leader)
+                .filter(|id| *id != RaftId::NONE && *id != self.label.raft_id()),
             timeout: self.heartbeat_interval,
         });
     }
 
     /// Starts over with a new leader, which is 0 if the leader was lost.
-    pub(super) fn on_leader_changed(&mut self, now: Duration, leader: u64, outbox: &mut Outbox) {
+    pub(super) fn on_leader_changed(&mut self, now: Duration, leader: RaftId, outbox: &mut Outbox) {
         self.leader = leader;
         self.last_leader_contact = now;
-        if leader != 0 {
+        if leader != RaftId::NONE {
             self.leaderless = None;
         }
         self.watch_leader(outbox);
     }
 
     /// Starts the countdown to failover if `peer`, to which connections fail, is the leader.
-    pub(super) fn on_unreachable(&mut self, peer: u64) {
+    pub(super) fn on_unreachable(&mut self, peer: RaftId) {
         if peer == self.leader && peer != self.label.raft_id() {
             // Allow for a slightly late heartbeat.
             let silence = self.heartbeat_interval.saturating_mul(5) / 4;
@@ -123,7 +124,7 @@ impl FastFailover {
         group: &Group,
         outbox: &mut Outbox,
     ) {
-        if message.from == self.leader {
+        if RaftId(message.from) == self.leader {
             self.last_leader_contact = now;
             if self.leader_deadline.is_some() {
                 self.watch_leader(outbox);
@@ -135,15 +136,18 @@ impl FastFailover {
         };
         let status = group.status();
         let other_is_campaigning = match message.msg_type {
-            MessageType::MsgRequestVote => message.term >= status.term,
+            MessageType::MsgRequestVote => Term(message.term) >= status.term,
             // The other candidate's vote request may still be in transit.
-            MessageType::MsgRequestPreVoteResponse => message.reject && message.term > status.term,
+            MessageType::MsgRequestPreVoteResponse => {
+                message.reject && Term(message.term) > status.term
+            }
             _ => false,
         };
         if status.role.state == GroupState::Follower && group.is_ahead_of_candidate(message) {
             leaderless.next_campaign = now;
         } else if other_is_campaigning {
-            let delay = if status.role.state == GroupState::Candidate && message.term == status.term
+            let delay = if status.role.state == GroupState::Candidate
+                && Term(message.term) == status.term
             {
                 leaderless.contested_term = Some(status.term);
                 // With other voters present, one of the two candidates may still win.
@@ -161,7 +165,7 @@ impl FastFailover {
     }
 
     /// Runs the failover steps that are due.
-    pub(super) fn run_timers(&mut self, now: Duration, consenters: &[u64], group: &mut Group) {
+    pub(super) fn run_timers(&mut self, now: Duration, consenters: &[RaftId], group: &mut Group) {
         let heartbeat_interval = self.heartbeat_interval;
         if self.leader_deadline.take_if(|end| *end <= now).is_some() {
             log!(
@@ -201,14 +205,14 @@ impl FastFailover {
     }
 
     /// Returns this follower's position in the campaign order, from 0.
-    fn campaign_rank(&self, consenters: &[u64]) -> u32 {
+    fn campaign_rank(&self, consenters: &[RaftId]) -> u32 {
         let mut candidates = consenters.to_vec();
         candidates.retain(|id| *id != self.leader);
         let Some(position) = candidates.iter().position(|id| *id == self.label.raft_id()) else {
             return 0;
         };
         // Rotate the order by channel name, or one orderer would become the leader of all channels.
-        let first = first_candidate(self.label.channel(), candidates.len()) as usize - 1;
+        let first = first_candidate(self.label.channel(), candidates.len()).0 as usize - 1;
         u32::try_from((position + candidates.len() - first) % candidates.len()).unwrap_or(0)
     }
 }

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use quorate_consensus::RaftId;
+
 /// The log target, which is the name of Fabric's logger for the same messages.
 pub(super) const LOG: &str = "orderer.consensus.etcdraft";
 
@@ -9,11 +11,11 @@ pub(super) const LOG: &str = "orderer.consensus.etcdraft";
 #[derive(Debug, Clone)]
 pub(super) struct Label {
     channel: Arc<str>,
-    raft_id: u64,
+    raft_id: RaftId,
 }
 
 impl Label {
-    pub(super) fn new(channel: &str, raft_id: u64) -> Self {
+    pub(super) fn new(channel: &str, raft_id: RaftId) -> Self {
         Self {
             channel: channel.into(),
             raft_id,
@@ -24,7 +26,7 @@ impl Label {
         &self.channel
     }
 
-    pub(super) fn raft_id(&self) -> u64 {
+    pub(super) fn raft_id(&self) -> RaftId {
         self.raft_id
     }
 }
@@ -35,7 +37,7 @@ macro_rules! labelled_log {
         tracing::$level!(
             target: $crate::channel::label::LOG,
             channel = %$label.channel(),
-            node = $label.raft_id(),
+            node = $label.raft_id().0,
             $($message)+
         )
     };
@@ -43,7 +45,7 @@ macro_rules! labelled_log {
 pub(super) use labelled_log as log;
 
 /// Formats Raft IDs as Fabric's log messages do: `[1 2 3]`.
-pub(super) fn format_ids(ids: &[u64]) -> String {
-    let ids: Vec<String> = ids.iter().map(u64::to_string).collect();
+pub(super) fn format_ids(ids: &[RaftId]) -> String {
+    let ids: Vec<String> = ids.iter().map(RaftId::to_string).collect();
     format!("[{}]", ids.join(" "))
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::eraftpb::{Message, MessageType};
-use quorate_consensus::{Group, GroupError};
+use quorate_consensus::{Group, GroupError, RaftId};
 use quorate_fabric::raftpb;
 
 use super::activity::ActivityTracker;
@@ -40,9 +40,9 @@ impl RaftMessages {
 
     /// Decodes a message that consenter `from` sent. Logs the reason and returns `None` if the
     /// message is malformed or names another sender.
-    pub(super) fn decode(&self, from: u64, payload: &Bytes) -> Option<Message> {
+    pub(super) fn decode(&self, from: RaftId, payload: &Bytes) -> Option<Message> {
         match raftpb::decode_message(payload) {
-            Ok(message) if message.from == from => return Some(message),
+            Ok(message) if RaftId(message.from) == from => return Some(message),
             Ok(message) => log!(
                 warn,
                 self.label,
@@ -105,14 +105,14 @@ pub(super) fn send(
 ) {
     for message in messages {
         outbox.push(Action::Send {
-            to: message.to,
+            to: RaftId(message.to),
             payload: raftpb::encode_message_chunks(&message),
-            metadata: activity.take_metadata(message.to),
+            metadata: activity.take_metadata(RaftId(message.to)),
         });
         if message.msg_type == MessageType::MsgSnapshot {
             // The transport does not confirm delivery, so report success. If the snapshot was
             // lost, the follower rejects the next append and Raft sends a snapshot again.
-            group.report_snapshot(message.to, true);
+            group.report_snapshot(RaftId(message.to), true);
         }
     }
 }

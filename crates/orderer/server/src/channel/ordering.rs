@@ -34,7 +34,7 @@ mod updates;
 
 use std::time::Duration;
 
-use quorate_consensus::Group;
+use quorate_consensus::{Group, LogIndex, RaftId, Term};
 use quorate_fabric::envelope::RawEnvelope;
 
 pub(super) use self::pipeline::Pipeline;
@@ -61,12 +61,12 @@ pub(super) struct Context<'a> {
     pub label: &'a Label,
     pub now: Now,
     /// The leader's Raft ID, or 0 if there is no leader.
-    pub leader: u64,
+    pub leader: RaftId,
     /// Whether a failover or leadership transfer is in progress.
     pub expects_leader_soon: bool,
     pub is_catching_up: bool,
     /// The index up to which all Raft entries are applied.
-    pub applied: u64,
+    pub applied: LogIndex,
     pub limit: ProposalLimit,
     pub chain: &'a Chain,
     pub activity: &'a ActivityTracker,
@@ -93,7 +93,7 @@ struct AcceptedMessage {
     validated_at: Option<u64>,
     /// The only term in which the message may be ordered. Set if a follower retains the message and
     /// retries it itself.
-    term: Option<u64>,
+    term: Option<Term>,
     ack: Ack,
     /// The submitter's ticket, or `None` once the response has been sent.
     ticket: Option<Ticket>,

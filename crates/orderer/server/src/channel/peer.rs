@@ -2,6 +2,7 @@
 //! implements the communication.
 
 use bytes::Bytes;
+use quorate_consensus::{RaftId, Term};
 
 use super::checks::Rejection;
 
@@ -9,7 +10,7 @@ use super::checks::Rejection;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     /// The consenter's Raft ID.
-    pub id: u64,
+    pub id: RaftId,
     /// The host of the consenter's cluster service.
     pub host: String,
     /// The port of the consenter's cluster service.
@@ -37,7 +38,7 @@ pub struct Transaction {
     /// If set, only the leader of this term may order the transaction, and only during that term.
     /// The sender retains the transaction and forwards it to the next leader if it does not commit.
     /// If `None`, the receiver is responsible for getting it ordered.
-    pub term: Option<u64>,
+    pub term: Option<Term>,
     /// The encoded envelope.
     pub envelope: Bytes,
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_blockstore::StoredBlock;
-use quorate_consensus::Group;
+use quorate_consensus::{Group, LogIndex, RaftId};
 use quorate_fabric::block;
 use quorate_fabric::config::{ChannelConfig, ConfigError};
 use quorate_fabric::msp::Signer;
@@ -19,7 +19,7 @@ use crate::config::ChannelOptions;
 /// The initial state and the dependencies of a [`Channel`].
 pub struct ChannelSetup {
     /// This orderer's Raft ID.
-    pub raft_id: u64,
+    pub raft_id: RaftId,
     /// The channel configuration in effect at the newest block.
     pub config: Arc<ChannelConfig>,
     /// The newest block in the ledger.
@@ -66,6 +66,7 @@ pub enum SetupError {
 ///
 /// # Errors
 /// Returns an error if the block's metadata cannot be decoded.
-pub fn applied_index(newest: &StoredBlock) -> Result<u64, block::BlockError> {
-    Ok(block::consenter_metadata(&newest.block())?.map_or(0, |metadata| metadata.raft_index))
+pub fn applied_index(newest: &StoredBlock) -> Result<LogIndex, block::BlockError> {
+    Ok(block::consenter_metadata(&newest.block())?
+        .map_or(LogIndex::ZERO, |metadata| LogIndex(metadata.raft_index)))
 }

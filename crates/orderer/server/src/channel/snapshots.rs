@@ -1,7 +1,7 @@
 //! Takes Raft snapshots, which let the WAL discard entries. A snapshot's data is the newest block.
 
 use bytes::Bytes;
-use quorate_consensus::Group;
+use quorate_consensus::{Group, LogIndex};
 
 use super::chain::Chain;
 use super::events::Action;
@@ -47,7 +47,7 @@ impl Snapshotter {
     /// snapshot if `SnapshotIntervalSize` is reached. The entry must be marked as applied.
     pub(super) fn on_block_applied(
         &mut self,
-        index: u64,
+        index: LogIndex,
         data: Bytes,
         chain: &Chain,
         group: &mut Group,
@@ -76,7 +76,7 @@ impl Snapshotter {
     /// shared WAL can shrink.
     pub(super) fn force(
         &mut self,
-        index: u64,
+        index: LogIndex,
         number: u64,
         data: Bytes,
         group: &mut Group,
@@ -94,7 +94,7 @@ impl Snapshotter {
 
     fn take(
         &mut self,
-        index: u64,
+        index: LogIndex,
         number: u64,
         data: Bytes,
         group: &mut Group,

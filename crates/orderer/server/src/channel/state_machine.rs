@@ -23,8 +23,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_blockstore::StoredBlock;
 use quorate_consensus::{
-    CommittedEntry, CommittedKind, Group, GroupState, MembershipChange, Ready, Role, Snapshot,
-    Status, eraftpb,
+    CommittedEntry, CommittedKind, Group, GroupState, LogIndex, MembershipChange, RaftId, Ready,
+    Role, Snapshot, Status, eraftpb,
 };
 use quorate_runtime::tasks::error_chain;
 
@@ -97,7 +97,7 @@ impl Channel {
             now,
             group,
             role: Role {
-                leader: 0,
+                leader: RaftId::NONE,
                 state: GroupState::Follower,
             },
             halted: false,
@@ -135,7 +135,7 @@ impl Channel {
     }
 
     /// Returns the leader's Raft ID, or 0 if no leader is known.
-    pub fn leader(&self) -> u64 {
+    pub fn leader(&self) -> RaftId {
         self.role.leader
     }
 
@@ -157,7 +157,7 @@ impl Channel {
     /// Returns whether the channel has a leader and, at the last tick, no member was known to lag.
     /// Heartbeats then only prove liveness, so they can wait until the next tick.
     pub(super) fn is_quiescent(&self) -> bool {
-        self.ticker.is_quiescent() && self.role.leader != 0
+        self.ticker.is_quiescent() && self.role.leader != RaftId::NONE
     }
 
     /// Returns the current values of the channel's metrics.
@@ -191,7 +191,10 @@ impl Channel {
 
     /// Returns whether a snapshot would free more than `bytes` bytes of the WAL.
     pub(super) fn wal_usage_exceeds(&self, bytes: u64) -> bool {
-        let covered = self.group.snapshot().map_or(0, |snapshot| snapshot.index);
+        let covered = self
+            .group
+            .snapshot()
+            .map_or(LogIndex::ZERO, |snapshot| snapshot.index);
         self.snapshotter.bytes_since_snapshot() > bytes
             && !self.committed.is_catching_up()
             && self.committed.applied() > covered
@@ -257,7 +260,7 @@ impl Channel {
             Event::Pulled(blocks) => self.on_blocks_pulled(blocks),
             // A leader replicates all changes, so these reports do not matter while there is one.
             Event::Evicted(_) | Event::StillMember(_) | Event::RejectedAsNonMember
-                if self.role.leader != 0 => {}
+                if self.role.leader != RaftId::NONE => {}
             Event::Evicted(number) => {
                 log!(
                     warn,
@@ -354,11 +357,11 @@ impl Channel {
         }
     }
 
-    fn on_message(&mut self, from: u64, payload: &Bytes, metadata: &Bytes) {
+    fn on_message(&mut self, from: RaftId, payload: &Bytes, metadata: &Bytes) {
         let Some(message) = self.messages.decode(from, payload) else {
             return;
         };
-        if message.to != self.label.raft_id() {
+        if RaftId(message.to) != self.label.raft_id() {
             log!(
                 warn,
                 self.label,
@@ -518,7 +521,7 @@ impl Channel {
                 .on_leader_changed(now, role.leader, &mut self.outbox);
             self.pipeline.on_leader_changed(now, role.leader);
         }
-        if role.leader == 0 {
+        if role.leader == RaftId::NONE {
             self.eviction
                 .on_no_leader(now, self.chain.consenters().count());
         } else {
@@ -572,7 +575,7 @@ impl Channel {
         }
     }
 
-    fn apply_block(&mut self, index: u64, data: Bytes) {
+    fn apply_block(&mut self, index: LogIndex, data: Bytes) {
         let (active, outbox) = (self.activity.active(), &mut self.outbox);
         match self
             .chain

@@ -1,6 +1,6 @@
 //! What a channel reports to operators: its metrics and its Raft status.
 
-use quorate_consensus::Status;
+use quorate_consensus::{RaftId, Status};
 use quorate_orderer_admin::status::Progress;
 
 use super::peer::Member;
@@ -38,7 +38,7 @@ pub struct RaftStatus {
     /// not.
     pub can_vote: bool,
     /// The Raft IDs of the active consenters.
-    pub active: Vec<u64>,
+    pub active: Vec<RaftId>,
     /// All consenters of the channel.
     pub consenters: Vec<Member>,
     /// The block number of the newest snapshot, or 0 if there is none.

@@ -14,6 +14,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
+use quorate_consensus::RaftId;
 use quorate_fabric::config::duration::GoDuration;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_runtime::metrics::IntCounter;
@@ -334,7 +335,7 @@ impl StepReader {
         }
     }
 
-    fn authenticate(&self, channel: &str) -> Result<u64, StepError> {
+    fn authenticate(&self, channel: &str) -> Result<RaftId, StepError> {
         let certificate = self
             .peer
             .as_ref()

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::Stream;
+use quorate_consensus::RaftId;
 use quorate_fabric::config::duration::GoDuration;
 use quorate_orderer_admin::grpc::ConnectError;
 use quorate_runtime::Backoff;
@@ -114,7 +115,7 @@ pub(super) struct SendQueue {
 /// `id` is 0.
 struct StreamLabel {
     channel: String,
-    id: u64,
+    id: RaftId,
     endpoint: String,
     kind: StreamKind,
 }
@@ -254,7 +255,7 @@ impl SendQueue {
     pub(super) fn new(
         context: Arc<TransportContext>,
         channel: &str,
-        id: u64,
+        id: RaftId,
         kind: StreamKind,
         connection: Arc<Connection>,
     ) -> Self {

@@ -98,8 +98,8 @@ fn transaction(validated_at: Option<u64>, envelope: &Bytes) -> Transaction {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Received {
-    Consensus(String, u64, Bytes, Bytes),
-    Submit(String, u64, u64, Bytes),
+    Consensus(String, RaftId, Bytes, Bytes),
+    Submit(String, RaftId, u64, Bytes),
 }
 
 /// A dispatcher that passes everything it receives to the test. If `stuck` is set, submissions
@@ -113,7 +113,7 @@ impl Dispatch for Recorder {
     fn consensus(
         &self,
         channel: &str,
-        from: u64,
+        from: RaftId,
         payload: Bytes,
         metadata: Bytes,
     ) -> Result<(), StepError> {
@@ -268,7 +268,7 @@ fn member(index: u64, address: SocketAddr) -> Member {
         tls_dir(index)
     )));
     Member {
-        id: index + 1,
+        id: RaftId(index + 1),
         host: address.ip().to_string(),
         port: address.port(),
         client_cert: certificate.clone(),
@@ -302,12 +302,12 @@ pub(crate) fn raft_payload(text: &str) -> Bytes {
 }
 
 /// Sends a consensus message repeatedly until the transport reports it as queued.
-async fn send_until_queued(node: &Node, to: u64, payload: &Bytes) {
+async fn send_until_queued(node: &Node, to: RaftId, payload: &Bytes) {
     send_until(node, to, payload, SendOutcome::Queued).await;
 }
 
 /// Sends a consensus message repeatedly until the transport reports `expected`.
-async fn send_until(node: &Node, to: u64, payload: &Bytes, expected: SendOutcome) {
+async fn send_until(node: &Node, to: RaftId, payload: &Bytes, expected: SendOutcome) {
     let (payloads, none) = (std::slice::from_ref(payload), Bytes::new());
     let send = || node.transport.send("fixture", to, payloads, &none);
     until(&format!("a send is {expected:?}"), async || {
@@ -336,13 +336,16 @@ async fn captured_requests_arrive_unchanged_and_in_order() {
             wire::Step::Consensus {
                 payload, metadata, ..
             } => {
-                let sent =
-                    left.transport
-                        .send("fixture", 2, std::slice::from_ref(&payload), &metadata);
+                let sent = left.transport.send(
+                    "fixture",
+                    RaftId(2),
+                    std::slice::from_ref(&payload),
+                    &metadata,
+                );
                 assert_eq!(sent, SendOutcome::Queued);
                 consensus.push(Received::Consensus(
                     "fixture".to_owned(),
-                    1,
+                    RaftId(1),
                     payload,
                     metadata,
                 ));
@@ -351,10 +354,10 @@ async fn captured_requests_arrive_unchanged_and_in_order() {
                 let raw = RawEnvelope::decode(envelope.clone()).unwrap();
                 let submitted = left
                     .transport
-                    .submit("fixture", 2, &transaction(Some(7), raw.encoded()))
+                    .submit("fixture", RaftId(2), &transaction(Some(7), raw.encoded()))
                     .await;
                 assert_eq!(submitted, Ok(()));
-                let expected = Received::Submit("fixture".to_owned(), 1, 7, envelope);
+                let expected = Received::Submit("fixture".to_owned(), RaftId(1), 7, envelope);
                 loop {
                     match right.next().await {
                         received @ Received::Submit(..) => break assert_eq!(received, expected),
@@ -393,13 +396,13 @@ async fn each_transaction_gets_its_response_after_negotiation() {
         let (transport, envelope) = (left.transport.clone(), envelope.clone());
         async move {
             transport
-                .submit("fixture", 2, &transaction(validated_at, &envelope))
+                .submit("fixture", RaftId(2), &transaction(validated_at, &envelope))
                 .await
         }
     };
-    assert!(!left.transport.validates_forwarded("fixture", 2));
+    assert!(!left.transport.validates_forwarded("fixture", RaftId(2)));
     let negotiated = async {
-        while !left.transport.validates_forwarded("fixture", 2) {
+        while !left.transport.validates_forwarded("fixture", RaftId(2)) {
             assert_eq!(submit(Some(3), &good).await, Ok(()));
             right.next().await;
         }
@@ -421,10 +424,10 @@ async fn each_transaction_gets_its_response_after_negotiation() {
             (_, other) => panic!("{number}: {other:?}"),
         }
     }
-    assert!(left.transport.validates_forwarded("fixture", 2));
+    assert!(left.transport.validates_forwarded("fixture", RaftId(2)));
     right.stop().await;
     within(TIMEOUT, "the stream ends", async || {
-        !left.transport.validates_forwarded("fixture", 2)
+        !left.transport.validates_forwarded("fixture", RaftId(2))
     })
     .await
     .unwrap();
@@ -441,15 +444,15 @@ async fn unvalidated_transaction_is_not_sent_to_fabric_orderer() {
     for _ in 0..20 {
         let sent = left
             .transport
-            .submit("fixture", 2, &transaction(Some(3), &envelope))
+            .submit("fixture", RaftId(2), &transaction(Some(3), &envelope))
             .await;
         assert_eq!(sent, Ok(()));
         right.next().await;
     }
-    assert!(!left.transport.validates_forwarded("fixture", 2));
+    assert!(!left.transport.validates_forwarded("fixture", RaftId(2)));
     let rejected = left
         .transport
-        .submit("fixture", 2, &transaction(None, &envelope))
+        .submit("fixture", RaftId(2), &transaction(None, &envelope))
         .await;
     assert_eq!(rejected, Err(ForwardError::Unsupported));
     assert!(right.received.try_recv().is_err());
@@ -466,7 +469,7 @@ async fn channels_share_a_connection_that_closes_when_unused() {
         left.transport.configure(&channel, &members);
         right.transport.configure(&channel, &members);
         left.transport
-            .send(&channel, 2, &[raft_payload("x")], &Bytes::new());
+            .send(&channel, RaftId(2), &[raft_payload("x")], &Bytes::new());
     }
     for _ in 0..200 {
         right.next().await;
@@ -498,7 +501,7 @@ async fn channels_share_a_connection_that_closes_when_unused() {
     .unwrap();
     assert_eq!(
         left.transport
-            .send("channel7", 2, &[raft_payload("x")], &Bytes::new()),
+            .send("channel7", RaftId(2), &[raft_payload("x")], &Bytes::new()),
         SendOutcome::Lost
     );
 }
@@ -514,13 +517,19 @@ async fn shared_heartbeat_stream_survives_rejections() {
     let heartbeat = Bytes::from_static(&[0x08, 8, 0x10, 2]);
     let none = Bytes::new();
     let shared = |channel: &str| {
-        let remote = left.transport.core.lookup(channel, 2).unwrap();
+        let remote = left.transport.core.lookup(channel, RaftId(2)).unwrap();
         let request = consensus_request(channel, &heartbeat, &none);
         remote.route.heartbeats.try_send_if_supported(&[request])
     };
     until("heartbeats are negotiated", async || shared("fixture")).await;
-    let expected =
-        |channel: &str| Received::Consensus(channel.to_owned(), 1, heartbeat.clone(), none.clone());
+    let expected = |channel: &str| {
+        Received::Consensus(
+            channel.to_owned(),
+            RaftId(1),
+            heartbeat.clone(),
+            none.clone(),
+        )
+    };
     assert_eq!(right.next().await, expected("fixture"));
     // The peer rejects the heartbeat of an unknown channel, but later heartbeats still arrive.
     assert!(shared("only left") && shared("second"));
@@ -538,10 +547,10 @@ async fn shared_heartbeat_stream_survives_rejections() {
     };
     let (left, mut right) = pair(NodeSetup::new(0), silent).await;
     for _ in 0..3 {
-        send_until_queued(&left, 2, &heartbeat).await;
+        send_until_queued(&left, RaftId(2), &heartbeat).await;
         assert_eq!(right.next().await, expected("fixture"));
     }
-    let remote = left.transport.core.lookup("fixture", 2).unwrap();
+    let remote = left.transport.core.lookup("fixture", RaftId(2)).unwrap();
     assert!(!remote.route.heartbeats.supports_responses());
     left.stop().await;
     right.stop().await;
@@ -565,14 +574,18 @@ async fn idle_channels_spawn_no_tasks() {
     let envelope = RawEnvelope::decode(Bytes::new()).unwrap();
     assert!(
         left.transport
-            .submit("channel0", 3, &transaction(Some(0), envelope.encoded()))
+            .submit(
+                "channel0",
+                RaftId(3),
+                &transaction(Some(0), envelope.encoded())
+            )
             .await
             .is_err()
     );
     for index in 0..1000 {
         let channel = format!("channel{index}");
         left.transport
-            .send(&channel, 3, &[raft_payload("x")], &Bytes::new());
+            .send(&channel, RaftId(3), &[raft_payload("x")], &Bytes::new());
     }
     within(TIMEOUT, "the tasks end", async || {
         left.tasks.running().len() <= before.len()
@@ -599,7 +612,7 @@ async fn consenter_sending_garbage_is_disconnected() {
     let mut left = NodeSetup::new(0).start().await;
     let members = members([left.address, address, unreachable_address()]);
     left.transport.configure("fixture", &members);
-    send_until(&left, 2, &raft_payload("x"), SendOutcome::Lost).await;
+    send_until(&left, RaftId(2), &raft_payload("x"), SendOutcome::Lost).await;
     // A client that does the same.
     let tcp = TcpStream::connect(left.address).await.unwrap();
     let (config, _) = client_tls(Some(orderer(1))).handshake_config(&[]);
@@ -614,7 +627,7 @@ async fn consenter_sending_garbage_is_disconnected() {
     let call = step(left.address, Some(orderer(1)), vec![request]);
     tokio::select! {
         ended = call => panic!("{ended:?}"),
-        received = left.next() => assert!(matches!(received, Received::Consensus(_, 2, ..))),
+        received = left.next() => assert!(matches!(received, Received::Consensus(_, RaftId(2), ..))),
     }
 }
 
@@ -646,22 +659,22 @@ async fn step(
 #[tokio::test]
 async fn removed_consenter_gets_queued_messages_then_is_rejected() {
     let (left, mut right) = pair(NodeSetup::new(0), NodeSetup::new(1)).await;
-    send_until_queued(&left, 2, &raft_payload("before")).await;
+    send_until_queued(&left, RaftId(2), &raft_payload("before")).await;
     assert!(
-        matches!(right.next().await, Received::Consensus(_, 1, payload, _) if payload == "before")
+        matches!(right.next().await, Received::Consensus(_, RaftId(1), payload, _) if payload == "before")
     );
     let rest: Vec<Member> = members([left.address, right.address, unreachable_address()])
         .into_iter()
-        .filter(|member| member.id != 2)
+        .filter(|member| member.id != RaftId(2))
         .collect();
-    send_until_queued(&left, 2, &raft_payload("the last")).await;
+    send_until_queued(&left, RaftId(2), &raft_payload("the last")).await;
     left.transport.configure("fixture", &rest);
     assert!(
-        matches!(right.next().await, Received::Consensus(_, 1, payload, _) if payload == "the last")
+        matches!(right.next().await, Received::Consensus(_, RaftId(1), payload, _) if payload == "the last")
     );
     send_until(
         &right,
-        1,
+        RaftId(1),
         &raft_payload("x"),
         SendOutcome::RejectedAsNonMember,
     )
@@ -720,7 +733,7 @@ async fn invalid_callers_and_requests_get_fabric_errors() {
                     ended = call => panic!("{name}: {ended:?}"),
                     received = node.next() => match received {
                         Received::Consensus(channel, from, ..) | Received::Submit(channel, from, ..) => {
-                            assert_eq!((channel.as_str(), from), ("fixture", 2), "{name}");
+                            assert_eq!((channel.as_str(), from), ("fixture", RaftId(2)), "{name}");
                         }
                     },
                 }
@@ -745,24 +758,28 @@ async fn non_member_message_size_is_limited() {
 #[tokio::test]
 async fn transport_reconnects_to_restarted_orderer() {
     let (left, mut right) = pair(NodeSetup::new(0), NodeSetup::new(1)).await;
-    send_until_queued(&left, 2, &raft_payload("before")).await;
+    send_until_queued(&left, RaftId(2), &raft_payload("before")).await;
     assert!(
-        matches!(right.next().await, Received::Consensus(_, 1, payload, _) if payload == "before")
+        matches!(right.next().await, Received::Consensus(_, RaftId(1), payload, _) if payload == "before")
     );
     let members = members([left.address, right.address, unreachable_address()]);
     let address = right.address.to_string();
     right.stop().await;
     // The transport reports the loss to Raft.
-    send_until(&left, 2, &raft_payload("lost"), SendOutcome::Lost).await;
+    send_until(&left, RaftId(2), &raft_payload("lost"), SendOutcome::Lost).await;
     let mut setup = NodeSetup::new(1);
     setup.address = address;
     let mut right = setup.start().await;
     right.transport.configure("fixture", &members);
     until("the transport reconnects", async || {
-        left.transport
-            .send("fixture", 2, &[raft_payload("after")], &Bytes::new());
+        left.transport.send(
+            "fixture",
+            RaftId(2),
+            &[raft_payload("after")],
+            &Bytes::new(),
+        );
         let received = right.received.try_recv();
-        matches!(received, Ok(Received::Consensus(_, 1, payload, _)) if payload == "after")
+        matches!(received, Ok(Received::Consensus(_, RaftId(1), payload, _)) if payload == "after")
     })
     .await;
 }
@@ -795,10 +812,11 @@ async fn consenter_is_unreachable_only_when_reconnecting_fails() {
             });
         }
     });
-    let mut lost = Box::pin(
-        left.transport
-            .wait_unreachable("fixture", 2, unreachable_after),
-    );
+    let mut lost = Box::pin(left.transport.wait_unreachable(
+        "fixture",
+        RaftId(2),
+        unreachable_after,
+    ));
     for _ in 0..4 {
         assert!(timeout(unreachable_after / 2, &mut lost).await.is_err());
         let _ = cut.send(());
@@ -812,7 +830,7 @@ async fn consenter_is_unreachable_only_when_reconnecting_fails() {
     // A consenter that was never connected is unreachable too.
     let never = left
         .transport
-        .wait_unreachable("fixture", 3, unreachable_after);
+        .wait_unreachable("fixture", RaftId(3), unreachable_after);
     timeout(TIMEOUT, never).await.unwrap();
     relaying.abort();
     drop(lost);
@@ -834,7 +852,7 @@ async fn queue_overflow_drops_the_stream() {
     left.transport.configure("fixture", &members);
     let send = || {
         left.transport
-            .send("fixture", 2, &[raft_payload("x")], &Bytes::new())
+            .send("fixture", RaftId(2), &[raft_payload("x")], &Bytes::new())
     };
     for _ in 0..5 {
         assert_eq!(send(), SendOutcome::Queued);
@@ -873,7 +891,11 @@ async fn forwarding_to_bad_destinations_fails_with_specific_errors() {
     let envelope = RawEnvelope::decode(Bytes::new()).unwrap();
     let failed = left
         .transport
-        .submit("fixture", 2, &transaction(Some(0), envelope.encoded()))
+        .submit(
+            "fixture",
+            RaftId(2),
+            &transaction(Some(0), envelope.encoded()),
+        )
         .await;
     assert_eq!(
         failed.unwrap_err().to_string(),
@@ -881,7 +903,11 @@ async fn forwarding_to_bad_destinations_fails_with_specific_errors() {
     );
     let failed = left
         .transport
-        .submit("fixture", 3, &transaction(Some(0), envelope.encoded()))
+        .submit(
+            "fixture",
+            RaftId(3),
+            &transaction(Some(0), envelope.encoded()),
+        )
         .await;
     assert!(
         failed
@@ -891,7 +917,11 @@ async fn forwarding_to_bad_destinations_fails_with_specific_errors() {
     );
     assert_eq!(
         left.transport
-            .submit("fixture", 9, &transaction(Some(0), envelope.encoded()))
+            .submit(
+                "fixture",
+                RaftId(9),
+                &transaction(Some(0), envelope.encoded())
+            )
             .await
             .unwrap_err()
             .to_string(),
@@ -899,7 +929,11 @@ async fn forwarding_to_bad_destinations_fails_with_specific_errors() {
     );
     assert_eq!(
         left.transport
-            .submit("nowhere", 1, &transaction(Some(0), envelope.encoded()))
+            .submit(
+                "nowhere",
+                RaftId(1),
+                &transaction(Some(0), envelope.encoded())
+            )
             .await
             .unwrap_err()
             .to_string(),
@@ -925,7 +959,7 @@ async fn stalled_transaction_stream_times_out_without_blocking_consensus() {
     for _ in 0..64 {
         if let Err(error) = left
             .transport
-            .submit("fixture", 2, &transaction(Some(0), large.encoded()))
+            .submit("fixture", RaftId(2), &transaction(Some(0), large.encoded()))
             .await
         {
             rejected = Some(error.to_string());
@@ -939,10 +973,10 @@ async fn stalled_transaction_stream_times_out_without_blocking_consensus() {
         "{rejected}"
     );
     // Consensus messages use a separate stream.
-    send_until_queued(&left, 2, &raft_payload("alive")).await;
+    send_until_queued(&left, RaftId(2), &raft_payload("alive")).await;
     let found = async {
         loop {
-            if matches!(right.next().await, Received::Consensus(_, 1, payload, _) if payload == "alive")
+            if matches!(right.next().await, Received::Consensus(_, RaftId(1), payload, _) if payload == "alive")
             {
                 break;
             }
@@ -975,11 +1009,18 @@ async fn expired_certificate_is_accepted_within_grace_period() {
         let envelope = RawEnvelope::decode(Bytes::new()).unwrap();
         let submitted = left
             .transport
-            .submit("fixture", 5, &transaction(Some(3), envelope.encoded()))
+            .submit(
+                "fixture",
+                RaftId(5),
+                &transaction(Some(3), envelope.encoded()),
+            )
             .await;
         if connects {
             assert_eq!(submitted, Ok(()));
-            assert!(matches!(right.next().await, Received::Submit(_, 1, 3, _)));
+            assert!(matches!(
+                right.next().await,
+                Received::Submit(_, RaftId(1), 3, _)
+            ));
         } else {
             let text = submitted.unwrap_err().to_string();
             assert!(text.contains("x509: certificate has expired"), "{text}");
@@ -999,14 +1040,21 @@ async fn connection_succeeds_once_certificate_becomes_valid() {
     for _ in 0..20 {
         let rejected = left
             .transport
-            .submit("fixture", 2, &transaction(Some(0), envelope.encoded()))
+            .submit(
+                "fixture",
+                RaftId(2),
+                &transaction(Some(0), envelope.encoded()),
+            )
             .await;
         let text = rejected.unwrap_err().to_string();
         assert!(text.contains("not yet valid"), "{text}");
     }
     time.store(NOW, std::sync::atomic::Ordering::Relaxed);
-    send_until_queued(&left, 2, &raft_payload("at last")).await;
-    assert!(matches!(right.next().await, Received::Consensus(_, 1, ..)));
+    send_until_queued(&left, RaftId(2), &raft_payload("at last")).await;
+    assert!(matches!(
+        right.next().await,
+        Received::Consensus(_, RaftId(1), ..)
+    ));
 }
 
 #[tokio::test]
@@ -1021,7 +1069,11 @@ async fn new_root_ca_is_trusted_without_restart() {
     // In TLS 1.3 the rejection may arrive after the first message was sent.
     until("the client is rejected", async || {
         left.transport
-            .submit("fixture", 2, &transaction(Some(0), envelope.encoded()))
+            .submit(
+                "fixture",
+                RaftId(2),
+                &transaction(Some(0), envelope.encoded()),
+            )
             .await
             .is_err()
     })
@@ -1032,7 +1084,7 @@ async fn new_root_ca_is_trusted_without_restart() {
     known.replace([org1.as_slice(), &orderers]).unwrap();
     until("the transport connects", async || {
         left.transport
-            .send("fixture", 2, &[raft_payload("new")], &Bytes::new());
+            .send("fixture", RaftId(2), &[raft_payload("new")], &Bytes::new());
         right.received.try_recv().is_ok()
     })
     .await;
@@ -1051,7 +1103,11 @@ async fn server_with_wrong_key_is_rejected() {
     let envelope = RawEnvelope::decode(Bytes::new()).unwrap();
     let rejected = left
         .transport
-        .submit("fixture", 2, &transaction(Some(0), envelope.encoded()))
+        .submit(
+            "fixture",
+            RaftId(2),
+            &transaction(Some(0), envelope.encoded()),
+        )
         .await;
     let text = rejected.unwrap_err().to_string();
     assert!(text.contains("doesn't match"), "{text}");
@@ -1085,8 +1141,13 @@ async fn both_keys_are_accepted_until_the_new_key_is_presented() {
 
     // The rotated consenter has not restarted, so it presents its previous certificate as server
     // and as client.
-    send_until_queued(&left, 3, &raft_payload("to it")).await;
-    let arrived = Received::Consensus("fixture".to_owned(), 1, raft_payload("to it"), Bytes::new());
+    send_until_queued(&left, RaftId(3), &raft_payload("to it")).await;
+    let arrived = Received::Consensus(
+        "fixture".to_owned(),
+        RaftId(1),
+        raft_payload("to it"),
+        Bytes::new(),
+    );
     assert_eq!(right.next().await, arrived);
     let request = || {
         vec![consensus_request(
@@ -1102,7 +1163,7 @@ async fn both_keys_are_accepted_until_the_new_key_is_presented() {
         tokio::select! {
             ended = call => panic!("{ended:?}"),
             received = left.next() => {
-                assert_eq!(received, Received::Consensus("fixture".to_owned(), from, raft_payload("from it"), Bytes::new()));
+                assert_eq!(received, Received::Consensus("fixture".to_owned(), RaftId(from), raft_payload("from it"), Bytes::new()));
             }
         }
     }
@@ -1114,7 +1175,11 @@ async fn both_keys_are_accepted_until_the_new_key_is_presented() {
     let envelope = RawEnvelope::decode(Bytes::new()).unwrap();
     let rejected = left
         .transport
-        .submit("fixture", 3, &transaction(Some(0), envelope.encoded()))
+        .submit(
+            "fixture",
+            RaftId(3),
+            &transaction(Some(0), envelope.encoded()),
+        )
         .await;
     let text = rejected.unwrap_err().to_string();
     assert!(text.contains("doesn't match"), "{text}");
@@ -1138,9 +1203,9 @@ async fn server_only_rotation_is_pending_until_the_new_key_is_presented() {
     let mut members = rotation_members(left.address, right.address, true);
     members[1].client_cert = original[1].client_cert.clone();
     left.transport.configure("fixture", &members);
-    send_until_queued(&left, 3, &raft_payload("to it")).await;
+    send_until_queued(&left, RaftId(3), &raft_payload("to it")).await;
     right.next().await;
-    assert_eq!(left.transport.rotated("fixture"), [3]);
+    assert_eq!(left.transport.rotated("fixture"), [RaftId(3)]);
 
     let address = right.address.to_string();
     right.stop().await;
@@ -1152,8 +1217,12 @@ async fn server_only_rotation_is_pending_until_the_new_key_is_presented() {
     let mut right = new.start().await;
     right.transport.configure("fixture", &original);
     until("the transport reconnects", async || {
-        left.transport
-            .send("fixture", 3, &[raft_payload("to it")], &Bytes::new());
+        left.transport.send(
+            "fixture",
+            RaftId(3),
+            &[raft_payload("to it")],
+            &Bytes::new(),
+        );
         right.received.try_recv().is_ok()
     })
     .await;
@@ -1180,13 +1249,13 @@ async fn previous_key_is_dropped_when_another_consenter_uses_it() {
     let mut members = rotation_members(left, right, true);
     node.configure("fixture", &members);
     let accepted = || {
-        let remote = node.core.lookup("fixture", 3).unwrap();
+        let remote = node.core.lookup("fixture", RaftId(3)).unwrap();
         remote.destination.public_keys.len()
     };
     assert_eq!(accepted(), 2);
     // The previous certificate is added again as a separate consenter at the same address.
     members.push(Member {
-        id: 4,
+        id: RaftId(4),
         ..member(2, right)
     });
     node.configure("fixture", &members);
@@ -1214,10 +1283,10 @@ async fn previous_key_expires_after_rotation_overlap() {
     // Repeating the same configuration does not extend the overlap.
     for after in [Duration::ZERO, ROTATION_OVERLAP * 2 / 3] {
         configure(true, after);
-        assert_eq!(caller(&previous, after), Ok(3));
+        assert_eq!(caller(&previous, after), Ok(RaftId(3)));
     }
     assert!(caller(&previous, ROTATION_OVERLAP).is_err());
-    assert_eq!(caller(&new, ROTATION_OVERLAP), Ok(3));
+    assert_eq!(caller(&new, ROTATION_OVERLAP), Ok(RaftId(3)));
     assert!(caller(&previous, Duration::ZERO).is_err());
 }
 
@@ -1235,12 +1304,12 @@ async fn previous_key_is_rejected_after_address_change() {
             );
             node.core.authenticate("fixture", Some(&previous))
         };
-        assert_eq!(configure(unreachable_address(), false), Ok(3));
+        assert_eq!(configure(unreachable_address(), false), Ok(RaftId(3)));
         if rotates_first {
-            assert_eq!(configure(unreachable_address(), true), Ok(3));
+            assert_eq!(configure(unreachable_address(), true), Ok(RaftId(3)));
         }
         assert!(configure(elsewhere, true).is_err());
-        let remote = node.core.lookup("fixture", 3).unwrap();
+        let remote = node.core.lookup("fixture", RaftId(3)).unwrap();
         assert_eq!(remote.destination.public_keys.len(), 1);
     }
 }
@@ -1260,9 +1329,9 @@ async fn garbage_and_idle_connections_do_not_affect_consenters() {
             }
         }
     }
-    send_until_queued(&left, 2, &raft_payload("served")).await;
+    send_until_queued(&left, RaftId(2), &raft_payload("served")).await;
     assert!(
-        matches!(right.next().await, Received::Consensus(_, 1, payload, _) if payload == "served")
+        matches!(right.next().await, Received::Consensus(_, RaftId(1), payload, _) if payload == "served")
     );
 }
 

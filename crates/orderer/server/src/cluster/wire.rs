@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use prost::Message as _;
+use quorate_consensus::Term;
 use quorate_fabric::proto::common::Status;
 use quorate_fabric::proto::orderer::{StepResponse, SubmitResponse, step_response};
 use quorate_fabric::wire::{self, Field, FieldReader, Malformed, Value};
@@ -27,7 +28,7 @@ pub(super) enum Step {
     Submit {
         channel: String,
         last_validation_seq: u64,
-        term: Option<u64>,
+        term: Option<Term>,
         envelope: Bytes,
     },
     /// A request that has neither a consensus nor a submit payload.
@@ -104,7 +105,7 @@ impl Step {
             match (number, value) {
                 (1, Value::Bytes(range)) => channel = decode_string(&encoded[range])?,
                 (2, Value::Varint(value)) => last_validation_seq = value,
-                (TERM_FIELD, Value::Varint(value)) => term = Some(value),
+                (TERM_FIELD, Value::Varint(value)) => term = Some(Term(value)),
                 // Protobuf merges repeated occurrences of a message field, which is equivalent to
                 // concatenating their bytes.
                 (3, Value::Bytes(range)) if envelope.is_empty() => envelope = encoded.slice(range),
@@ -156,7 +157,7 @@ pub(super) fn encode_submit(channel: &str, transaction: &Transaction) -> Bytes {
     // A message field is encoded even when it is empty.
     wire::put_header(&mut before, 3, envelope.len());
     if let Some(term) = transaction.term {
-        wire::put_varint(&mut after, TERM_FIELD, term);
+        wire::put_varint(&mut after, TERM_FIELD, term.0);
     }
     let mut header = Vec::new();
     wire::put_header(&mut header, 2, before.len() + envelope.len() + after.len());
@@ -219,7 +220,7 @@ mod tests {
 
     use super::*;
 
-    fn transaction(sequence: u64, term: Option<u64>, envelope: Bytes) -> Transaction {
+    fn transaction(sequence: u64, term: Option<Term>, envelope: Bytes) -> Transaction {
         Transaction {
             validated_at: Some(sequence),
             term,
@@ -348,7 +349,7 @@ mod tests {
             }));
             let encoded_request = encode_submit(&channel, &transaction(sequence, None, encoded.clone()));
             prop_assert_eq!(&encoded_request[..], &protobuf[..]);
-            for term in [None, Some(sequence / 2)] {
+            for term in [None, Some(Term(sequence / 2))] {
                 let encoded_request = encode_submit(&channel, &transaction(sequence, term, encoded.clone()));
                 let (channel, envelope) = (channel.clone(), encoded.clone());
                 let expected = Step::Submit { channel, last_validation_seq: sequence, term, envelope };

@@ -117,7 +117,7 @@ impl File for InstrumentedFile {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::panic)]
 mod tests {
-    use quorate_consensus::{Group, GroupId, Options, Wal, WalOptions};
+    use quorate_consensus::{Group, GroupId, Options, RaftId, Wal, WalOptions};
     use quorate_runtime::Metrics;
 
     use super::*;
@@ -140,14 +140,14 @@ mod tests {
         let (sender, durable) = std::sync::mpsc::channel();
         let id = GroupId([1; 16]);
         let options = Options {
-            id: 1,
+            id: RaftId(1),
             name: "one".to_owned(),
             election_tick: 10,
             heartbeat_tick: 1,
             max_inflight: 5,
             max_size_per_message: 1 << 20,
         };
-        let mut group = Group::create(id, options, &[1], Arc::new(log.clone())).unwrap();
+        let mut group = Group::create(id, options, &[RaftId(1)], Arc::new(log.clone())).unwrap();
         log.append(
             id,
             group.ready().unwrap().unwrap().write.unwrap(),

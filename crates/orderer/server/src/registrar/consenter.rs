@@ -7,7 +7,8 @@ use std::sync::atomic::AtomicBool;
 use quorate_blockstore::{BlockStore, StoreError, StoredBlock};
 use quorate_consensus::snapshots::SnapshotFiles;
 use quorate_consensus::{
-    EntryReader, Group, GroupError, Options as GroupOptions, Snapshot, WalError,
+    EntryReader, Group, GroupError, LogIndex, Options as GroupOptions, RaftId, Snapshot, Term,
+    WalError,
 };
 use quorate_fabric::block;
 use quorate_fabric::config::{ChannelConfig, ConfigError, raft_config};
@@ -140,7 +141,7 @@ impl StoredChain {
 
     /// Returns this orderer's Raft ID if it is a consenter of the channel. The orderer is
     /// identified by the public key of its cluster listener's certificate.
-    pub(super) fn raft_id(&self, context: &RegistrarContext) -> Result<Option<u64>, StartError> {
+    pub(super) fn raft_id(&self, context: &RegistrarContext) -> Result<Option<RaftId>, StartError> {
         let consenters = Consenters::new(self.metadata()?.as_ref(), self.config.raft_metadata())?;
         Ok(consenters.find(|consenter| context.is_own_certificate(&consenter.server_tls_cert)))
     }
@@ -263,7 +264,7 @@ impl StoredChain {
     /// is a system channel.
     pub(super) fn serve(
         self,
-        raft_id: u64,
+        raft_id: RaftId,
         context: &Arc<RegistrarContext>,
         creator: Arc<dyn ChannelCreator>,
         tasks: &Tasks,
@@ -271,7 +272,9 @@ impl StoredChain {
         let creator = self.config.consortiums().map(|_| creator);
         let name = self.config.channel_id().to_owned();
         let metadata = self.metadata()?;
-        let raft_index = metadata.as_ref().map_or(0, |metadata| metadata.raft_index);
+        let raft_index = metadata
+            .as_ref()
+            .map_or(LogIndex::ZERO, |metadata| LogIndex(metadata.raft_index));
         let options = raft_config::options(self.config.raft_metadata()).map_err(|source| {
             StartError::Config {
                 number: self.last_config,
@@ -296,7 +299,9 @@ impl StoredChain {
         let (incarnation, group, is_new_group) =
             self.open_group(&name, options, members.ids(), raft_index, context)?;
         let id = incarnation.group();
-        let covered = group.snapshot().map_or(0, |snapshot| snapshot.index);
+        let covered = group
+            .snapshot()
+            .map_or(LogIndex::ZERO, |snapshot| snapshot.index);
         let snapshots = SnapshotFiles::open(context.consensus.snap_dir.join(&name))
             .map_err(StartError::Snapshots)?;
         let snapshot_block = group.snapshot().and_then(|snapshot| {
@@ -373,8 +378,8 @@ impl StoredChain {
         &self,
         name: &str,
         options: GroupOptions,
-        members: &[u64],
-        raft_index: u64,
+        members: &[RaftId],
+        raft_index: LogIndex,
         context: &RegistrarContext,
     ) -> Result<(Incarnation, Group, bool), StartError> {
         let incarnation = match context.incarnations.read(name)? {
@@ -399,14 +404,14 @@ impl StoredChain {
                  group on all of them with `quorate orderer restore --begin-at`",
                 context.consensus.wal_dir.display());
             (Group::rejoin_after_wal_loss(id, options, entries)?, false)
-        } else if continues && raft_index > 0 {
+        } else if continues && raft_index > LogIndex::ZERO {
             tracing::warn!(target: LOG, channel = name,
                 "Channel {name} continues from block [{}] with a new Raft group, because it \
                  was restored on all consenters after WAL loss",
                 self.newest.number());
             let snapshot = Snapshot {
                 index: raft_index,
-                term: 1,
+                term: Term(1),
                 members: members.to_vec(),
                 data: self.newest.encoded().clone(),
             };

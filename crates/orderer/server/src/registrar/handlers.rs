@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::StreamExt as _;
 use quorate_blockstore::{BlockStore, PruneSummary};
+use quorate_consensus::RaftId;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::proto::common::Status;
 use quorate_fabric::raftpb;
@@ -120,7 +121,7 @@ impl Dispatch for Registrar {
     fn consensus(
         &self,
         channel: &str,
-        from: u64,
+        from: RaftId,
         payload: Bytes,
         metadata: Bytes,
     ) -> Result<(), StepError> {

@@ -1,6 +1,6 @@
 //! Builds the channel status reports for operators.
 
-use quorate_consensus::GroupState;
+use quorate_consensus::{GroupState, RaftId};
 use quorate_identity::UnixTime;
 use quorate_orderer_admin::status::{ChannelOverview, ConsenterOverview, RaftOverview};
 use quorate_runtime::operations::ReadinessReport;
@@ -72,18 +72,18 @@ pub(super) fn rotated(address: &str) -> String {
 /// certificates from before a rotation.
 fn raft_overview(
     raft_status: &RaftStatus,
-    rotated: &[u64],
-    certificate_expiry: impl Fn(u64) -> Option<UnixTime>,
+    rotated: &[RaftId],
+    certificate_expiry: impl Fn(RaftId) -> Option<UnixTime>,
 ) -> RaftOverview {
     let status = &raft_status.status;
     let is_leader = status.role.state == GroupState::Leader;
-    let lag = |id: u64| {
+    let lag = |id: RaftId| {
         let member = status.members.iter().find(|member| member.id == id)?;
-        is_leader.then(|| status.commit.saturating_sub(member.matched))
+        is_leader.then(|| status.commit.entries_since(member.matched))
     };
     RaftOverview {
-        id: status.id,
-        leader: status.role.leader,
+        id: status.id.0,
+        leader: status.role.leader.0,
         role: match status.role.state {
             GroupState::Leader => "leader",
             GroupState::Follower => "follower",
@@ -91,18 +91,18 @@ fn raft_overview(
             GroupState::PreCandidate => "pre-candidate",
         }
         .to_owned(),
-        term: status.term,
-        commit: status.commit,
-        applied: status.applied,
-        log: (status.first, status.last),
+        term: status.term.0,
+        commit: status.commit.0,
+        applied: status.applied.0,
+        log: (status.first.0, status.last.0),
         snapshot_block: raft_status.snapshot_block,
         votes: raft_status.can_vote,
-        active: raft_status.active.clone(),
+        active: raft_status.active.iter().map(|id| id.0).collect(),
         consenters: raft_status
             .consenters
             .iter()
             .map(|member| ConsenterOverview {
-                id: member.id,
+                id: member.id.0,
                 address: member.address(),
                 lag: if member.id == status.id {
                     None
@@ -134,11 +134,11 @@ pub(crate) fn readiness_report(registrar: &Registrar) -> ReadinessReport {
         };
         let leader = registrar.consenter(&name).map(|channel| {
             let leader = *channel.leader().borrow();
-            all_have_leader &= leader != 0;
+            all_have_leader &= leader != RaftId::NONE;
             if channel.is_recovering() {
                 recovering.push(name.clone());
             }
-            leader
+            leader.0
         });
         unavailable |= registrar.is_degraded(&name);
         failed |= info.status == ChannelStatus::Failed;

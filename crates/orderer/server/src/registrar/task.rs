@@ -8,7 +8,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use quorate_blockstore::{BlockStore, StoreError};
-use quorate_consensus::GroupId;
+use quorate_consensus::{GroupId, RaftId};
 use quorate_fabric::config::ChannelConfig;
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::{blocking, error_chain};
@@ -403,7 +403,7 @@ impl RegistrarTask {
                     trusted_config = current_view.config.clone();
                 }
                 let small = current_view.consenters.len() <= MAX_SMALL_CLUSTER_SIZE;
-                let leaderless = *leader.borrow_and_update() == 0;
+                let leaderless = *leader.borrow_and_update() == RaftId::NONE;
                 outage_tx.send_if_modified(|outage| {
                     let previous = std::mem::replace(outage, leaderless && !small);
                     previous != *outage

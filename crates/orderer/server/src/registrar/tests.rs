@@ -5,6 +5,7 @@
 use std::path::Path;
 
 use quorate_blockstore::StoredBlock;
+use quorate_consensus::RaftId;
 use quorate_runtime::Metrics;
 use quorate_testkit::log_capture::LogCapture;
 use tokio::time::timeout;
@@ -86,7 +87,7 @@ async fn follower_is_published_before_stop_is_logged() {
     // A Raft append message from consenter 2, addressed to consenter 9.
     let misaddressed = Bytes::from_static(&[0x08, 3, 0x10, 9, 0x18, 2, 0x20, 1]);
     let consenter = registrar.consenter(CHANNEL).unwrap();
-    consenter.step(2, misaddressed, Bytes::new());
+    consenter.step(RaftId(2), misaddressed, Bytes::new());
     for awaited in ["Raft node stopped", "Created and started"] {
         let (line, is_followed) = timeout(TIMEOUT, observations.recv())
             .await

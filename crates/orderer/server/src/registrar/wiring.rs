@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_blockstore::verify::ChainVerifier;
 use quorate_blockstore::{BlockStore, StoredBlock};
+use quorate_consensus::RaftId;
 use quorate_fabric::config::ChannelConfig;
 
 use super::{LOG, RegistrarContext};
@@ -33,7 +34,7 @@ impl Peers for ChannelPeers {
         self.transport.configure(&self.channel, &members);
     }
 
-    fn send(&self, to: u64, payload: Vec<Bytes>, metadata: Bytes) {
+    fn send(&self, to: RaftId, payload: Vec<Bytes>, metadata: Bytes) {
         // Other losses need no handling, because Raft retransmits and the transport counts them.
         let sent = self.transport.send(&self.channel, to, &payload, &metadata);
         if sent == SendOutcome::RejectedAsNonMember {
@@ -45,22 +46,22 @@ impl Peers for ChannelPeers {
         self.rejected_as_non_member.swap(false, Ordering::Relaxed)
     }
 
-    fn rotated(&self) -> Vec<u64> {
+    fn rotated(&self) -> Vec<RaftId> {
         self.transport.rotated(&self.channel)
     }
 
-    fn wait_unreachable(&self, id: u64, timeout: Duration) -> BoxFuture<'static, ()> {
+    fn wait_unreachable(&self, id: RaftId, timeout: Duration) -> BoxFuture<'static, ()> {
         let (transport, channel) = (self.transport.clone(), self.channel.clone());
         Box::pin(async move { transport.wait_unreachable(&channel, id, timeout).await })
     }
 
-    fn validates_forwarded(&self, to: u64) -> bool {
+    fn validates_forwarded(&self, to: RaftId) -> bool {
         self.transport.validates_forwarded(&self.channel, to)
     }
 
     fn forward(
         &self,
-        to: u64,
+        to: RaftId,
         transaction: Transaction,
     ) -> BoxFuture<'static, Result<(), ForwardError>> {
         let (transport, channel) = (self.transport.clone(), self.channel.clone());

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 use quorate_blockstore::{BlockStore, Ledgers, StoredBlock};
 use quorate_consensus::snapshots::SnapshotFiles;
-use quorate_consensus::{Group, GroupId, Options, Wal};
+use quorate_consensus::{Group, GroupId, Options, RaftId, Wal};
 use quorate_fabric::config::{ChannelConfig, raft_config};
 use quorate_fabric::envelope::{self, RawEnvelope};
 use quorate_fabric::msp::LocalMsp;
@@ -44,16 +44,16 @@ struct NoPeers;
 
 impl Peers for NoPeers {
     fn connect(&self, _: Vec<Member>) {}
-    fn send(&self, _: u64, _: Vec<Bytes>, _: Bytes) {}
-    fn wait_unreachable(&self, _: u64, _: Duration) -> BoxFuture<'static, ()> {
+    fn send(&self, _: RaftId, _: Vec<Bytes>, _: Bytes) {}
+    fn wait_unreachable(&self, _: RaftId, _: Duration) -> BoxFuture<'static, ()> {
         Box::pin(std::future::pending())
     }
 
-    fn validates_forwarded(&self, _: u64) -> bool {
+    fn validates_forwarded(&self, _: RaftId) -> bool {
         false
     }
 
-    fn forward(&self, _: u64, _: Transaction) -> BoxFuture<'static, Result<(), ForwardError>> {
+    fn forward(&self, _: RaftId, _: Transaction) -> BoxFuture<'static, Result<(), ForwardError>> {
         Box::pin(async { Err(ForwardError::Failed("the channel has no peers".to_owned())) })
     }
 }
@@ -118,7 +118,7 @@ impl Orderer {
             let options = raft_config::options(config.raft_metadata()).unwrap();
             let group = GroupId([u8::try_from(at).unwrap(); 16]);
             let setup = ChannelSetup {
-                raft_id: 1,
+                raft_id: RaftId(1),
                 config,
                 newest: Arc::new(genesis),
                 last_config: 0,
@@ -127,14 +127,14 @@ impl Orderer {
                 group: Group::create(
                     group,
                     Options {
-                        id: 1,
+                        id: RaftId(1),
                         name: (*name).to_owned(),
                         election_tick: options.election_tick as usize,
                         heartbeat_tick: options.heartbeat_tick as usize,
                         max_inflight: options.max_inflight_blocks as usize,
                         max_size_per_message: 1 << 20,
                     },
-                    &[1],
+                    &[RaftId(1)],
                     Arc::new(log.clone()),
                 )
                 .unwrap(),
@@ -165,7 +165,10 @@ impl Orderer {
         }
         for channel in &channels {
             let mut leader = channel.leader();
-            leader.wait_for(|leader| *leader == 1).await.unwrap();
+            leader
+                .wait_for(|leader| *leader == RaftId(1))
+                .await
+                .unwrap();
         }
         let checker = MessageValidator::new(
             2,

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate_blockstore::StoredBlock;
+use quorate_consensus::RaftId;
 use quorate_fabric::block;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::proto::common::Block;
@@ -28,7 +29,7 @@ fn elected(world: &Simulation) -> bool {
         world
             .nodes
             .values()
-            .all(|node| node.halted.is_some() || node.core.leader() == leader)
+            .all(|node| node.halted.is_some() || node.core.leader().0 == leader)
     })
 }
 
@@ -506,7 +507,7 @@ impl FaultRun {
         }
         let knows = |id: &u64| {
             let view = self.world.nodes[id].view.as_ref();
-            view.is_some_and(|view| view.consenters.contains(&4))
+            view.is_some_and(|view| view.consenters.contains(&RaftId(4)))
         };
         if let Some(source) = self.world.nodes.keys().copied().find(|id| knows(id)) {
             self.world.join(4, source);
@@ -867,7 +868,7 @@ fn an_update_that_removes_the_leader_is_not_lost() {
         let leader = world.leader().unwrap();
         assert_eq!(
             world.nodes[&leader].view.as_ref().unwrap().consenters[..],
-            [2, 3, 4]
+            [2, 3, 4].map(RaftId)
         );
         let envelope = world.envelope(b"after");
         let after = world.submit(leader, envelope, Ack::Committed);
@@ -1068,7 +1069,7 @@ fn max_inflight_blocks_is_enforced() {
         let mut undecided = 0;
         while world.outcomes.contains(&Outcome::Pending) {
             let status = world.nodes[&leader].core.raft_status().status;
-            undecided = undecided.max(status.last - status.applied);
+            undecided = undecided.max(status.last.entries_since(status.applied));
             world.step();
         }
         assert_eq!(undecided, u64::from(limit));
@@ -1184,7 +1185,7 @@ fn next_leader_completes_membership_change() {
         world.check_chains();
         assert_eq!(
             world.nodes[&leader].view.as_ref().unwrap().consenters[..],
-            [1, 2, 3, 4]
+            [1, 2, 3, 4].map(RaftId)
         );
     }
 }
@@ -1213,7 +1214,7 @@ fn leader_elected_during_catch_up_serves_afterwards() {
     });
     let kept = |world: &Simulation| {
         let candidate = status(world, candidate);
-        candidate.commit - candidate.applied
+        candidate.commit.entries_since(candidate.applied)
     };
     let is_level =
         |world: &Simulation| status(world, candidate).commit == status(world, leader).commit;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use prost::Message as _;
+use quorate_consensus::RaftId;
 use quorate_fabric::block;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::envelope::RawEnvelope;
@@ -80,8 +81,8 @@ fn validate(
             let entropy = Entropy::seeded(1);
             let context = UpdateContext {
                 config,
-                consenters: &[1],
-                active: &[1],
+                consenters: &[1].map(RaftId),
+                active: &[1].map(RaftId),
                 signer,
                 entropy: &entropy,
             };
@@ -201,6 +202,7 @@ fn config_update_responses_match_fabric() {
         let consenters = block::consenter_metadata(&base)
             .unwrap()
             .map_or_else(|| vec![1, 2, 3], |metadata| metadata.consenter_ids);
+        let consenters: Vec<_> = consenters.into_iter().map(RaftId).collect();
         let active = match name {
             name if name.contains("quorum-loss") => &consenters[..2],
             _ => &consenters[..],
@@ -255,10 +257,11 @@ fn update_is_revalidated_against_current_config() {
     let entropy = Entropy::seeded(7);
     let rules = ValidationRules::default();
     let base = ChannelConfig::from_block(&block("genesis/fixture.block")).unwrap();
+    let ids = [1, 2, 3].map(RaftId);
     let context = |config| UpdateContext {
         config,
-        consenters: &[1, 2, 3],
-        active: &[1, 2, 3],
+        consenters: &ids,
+        active: &ids,
         signer: &signer,
         entropy: &entropy,
     };

@@ -14,6 +14,7 @@ use hyper::Request;
 use prost::Message as _;
 use quorate_blockstore::verify::ChainVerifier;
 use quorate_blockstore::{Ledgers, PruneSummary, StoredBlock};
+use quorate_consensus::RaftId;
 use quorate_fabric::block;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::envelope::RawEnvelope;
@@ -184,8 +185,8 @@ fn client_messages() {
     let entropy = Entropy::seeded(7);
     let context = UpdateContext {
         config: &config,
-        consenters: &[1, 2, 3],
-        active: &[1, 2, 3],
+        consenters: &[1, 2, 3].map(RaftId),
+        active: &[1, 2, 3].map(RaftId),
         signer: &signer,
         entropy: &entropy,
     };

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use quorate_blockstore::StoredBlock;
 use quorate_consensus::simulation::{Fault, SimDisk};
-use quorate_consensus::{Group, GroupId, Options, Wal, WalOptions, WalWrite};
+use quorate_consensus::{Group, GroupId, Options, RaftId, Wal, WalOptions, WalWrite};
 use quorate_fabric::block;
 use quorate_fabric::config::{ChannelConfig, compute_update, sign_update};
 use quorate_fabric::envelope::{self, RawEnvelope};
@@ -267,7 +267,7 @@ impl Simulation {
             let group = Group::create(
                 GROUP,
                 world.options(id, std::slice::from_ref(&genesis)),
-                &[1, 2, 3],
+                &[1, 2, 3].map(RaftId),
                 Arc::new(log.clone()),
             )
             .unwrap();
@@ -280,7 +280,7 @@ impl Simulation {
         let (config, _) = config_of(chain);
         let options = quorate_fabric::config::raft_config::options(config.raft_metadata()).unwrap();
         Options {
-            id,
+            id: RaftId(id),
             name: config.channel_id().to_owned(),
             election_tick: options.election_tick as usize,
             heartbeat_tick: options.heartbeat_tick as usize,
@@ -301,7 +301,7 @@ impl Simulation {
         self.next_incarnation += 1;
         let (config, last_config) = config_of(&chain);
         let setup = ChannelSetup {
-            raft_id: id,
+            raft_id: RaftId(id),
             config,
             newest: Arc::new(chain.last().unwrap().clone()),
             last_config,
@@ -404,7 +404,7 @@ impl Simulation {
             Some(found) => Group::recover(found, options, applied, entries).unwrap(),
             // The node crashed before its first WAL write.
             None if id > 3 => Group::join(GROUP, options, entries).unwrap(),
-            None => Group::create(GROUP, options, &[1, 2, 3], entries).unwrap(),
+            None => Group::create(GROUP, options, &[1, 2, 3].map(RaftId), entries).unwrap(),
         };
         self.add(id, chain, group, false, log, disk);
     }
@@ -514,7 +514,9 @@ impl Simulation {
     /// Returns the leader, if exactly one running node considers itself the leader.
     pub(crate) fn leader(&self) -> Option<u64> {
         let mut leaders = self.nodes.iter().filter(|(id, node)| {
-            node.halted.is_none() && node.core.gauges().is_leader && node.core.leader() == **id
+            node.halted.is_none()
+                && node.core.gauges().is_leader
+                && node.core.leader() == RaftId(**id)
         });
         let leader = *leaders.next()?.0;
         leaders.next().is_none().then_some(leader)
@@ -611,7 +613,7 @@ impl Simulation {
                     return;
                 }
                 Event::Message {
-                    from,
+                    from: RaftId(from),
                     payload,
                     metadata,
                 }
@@ -661,7 +663,7 @@ impl Simulation {
                     self.schedule_probe(to, leader, timeout);
                     return;
                 }
-                Event::PeerUnreachable(leader)
+                Event::PeerUnreachable(RaftId(leader))
             }
             // A newer request has superseded this one.
             Delivery::Pull(.., catch_up_requests)
@@ -809,7 +811,7 @@ impl Simulation {
                 }
                 Action::SaveSnapshot(_) => node.snapshots += 1,
                 Action::Send {
-                    to,
+                    to: RaftId(to),
                     payload,
                     metadata,
                 } => {
@@ -829,7 +831,7 @@ impl Simulation {
                 }
                 Action::Forward {
                     id: forward,
-                    to,
+                    to: RaftId(to),
                     transaction,
                 } => {
                     node.forwards += 1;
@@ -877,7 +879,7 @@ impl Simulation {
                 Action::Watch { leader, timeout } => {
                     node.watch_requests += 1;
                     if let Some(leader) = leader {
-                        self.schedule_probe(id, leader, timeout);
+                        self.schedule_probe(id, leader.0, timeout);
                     }
                 }
                 Action::Leader(_)

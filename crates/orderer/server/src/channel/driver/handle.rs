@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use quorate_blockstore::BlockStore;
+use quorate_consensus::RaftId;
 use quorate_fabric::config::ChannelConfig;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -30,7 +31,7 @@ struct Shared {
     store: BlockStore,
     peers: Arc<dyn Peers>,
     view: watch::Receiver<View>,
-    leader: watch::Receiver<u64>,
+    leader: watch::Receiver<RaftId>,
     halted: watch::Receiver<Option<Halt>>,
     is_recovering: Arc<AtomicBool>,
     submissions: SubmissionSender,
@@ -54,7 +55,7 @@ impl ChannelHandle {
                 consenters: Arc::from([]),
                 active: Arc::from([]),
             }),
-            leader: watch::Sender::new(0),
+            leader: watch::Sender::new(RaftId::NONE),
             halted: watch::Sender::new(None),
             is_recovering: Arc::default(),
         };
@@ -96,7 +97,7 @@ impl ChannelHandle {
     }
 
     /// Subscribes to the leader's Raft ID, which is 0 while there is no leader.
-    pub fn leader(&self) -> watch::Receiver<u64> {
+    pub fn leader(&self) -> watch::Receiver<RaftId> {
         self.shared.leader.clone()
     }
 
@@ -112,7 +113,7 @@ impl ChannelHandle {
     /// ends up ordering the message, it is validated at that point.
     pub fn leader_validates(&self) -> bool {
         let leader = *self.shared.leader.borrow();
-        leader != 0 && self.shared.peers.validates_forwarded(leader)
+        leader != RaftId::NONE && self.shared.peers.validates_forwarded(leader)
     }
 
     /// Returns the status of the channel's Raft group as this orderer sees it, or `None` if the
@@ -170,7 +171,7 @@ impl ChannelHandle {
 
     /// Delivers a consensus message from consenter `from`. Never blocks, and drops the message if
     /// the queue is full.
-    pub fn step(&self, from: u64, payload: Bytes, metadata: Bytes) {
+    pub fn step(&self, from: RaftId, payload: Bytes, metadata: Bytes) {
         self.shared.inbox.send(from, payload, metadata);
     }
 }
@@ -194,7 +195,7 @@ pub(super) enum ControlRequest {
 /// Publishes the values that a [`ChannelHandle`] returns.
 pub(super) struct Publisher {
     view: watch::Sender<View>,
-    leader: watch::Sender<u64>,
+    leader: watch::Sender<RaftId>,
     halted: watch::Sender<Option<Halt>>,
     is_recovering: Arc<AtomicBool>,
 }
@@ -204,7 +205,7 @@ impl Publisher {
         self.view.send_replace(view);
     }
 
-    pub(super) fn set_leader(&self, leader: u64) {
+    pub(super) fn set_leader(&self, leader: RaftId) {
         self.leader.send_replace(leader);
     }
 

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use quorate_consensus::RaftId;
 use quorate_fabric::raftpb::is_heartbeat;
 use quorate_runtime::Clock;
 use tokio::sync::mpsc;
@@ -43,7 +44,7 @@ pub(super) fn inbox(clock: Clock) -> (InboxSender, Inbox) {
 
 /// A queued consensus message.
 pub(super) struct Message {
-    from: u64,
+    from: RaftId,
     payload: Bytes,
     metadata: Bytes,
 }
@@ -82,7 +83,7 @@ pub(super) struct InboxSender {
 
 impl InboxSender {
     /// Queues or defers a message. Never blocks, and drops the message if the queue is full.
-    pub(super) fn send(&self, from: u64, payload: Bytes, metadata: Bytes) {
+    pub(super) fn send(&self, from: RaftId, payload: Bytes, metadata: Bytes) {
         if self.try_defer(from, &payload, &metadata) {
             return;
         }
@@ -107,7 +108,7 @@ impl InboxSender {
 
     /// Defers the message if it is a heartbeat, and returns whether it was deferred. A second
     /// heartbeat from the same consenter is not deferred, because it may need a prompt reaction.
-    fn try_defer(&self, from: u64, payload: &Bytes, metadata: &Bytes) -> bool {
+    fn try_defer(&self, from: RaftId, payload: &Bytes, metadata: &Bytes) -> bool {
         let may_defer = self.shared.may_defer.load(Ordering::Relaxed)
             && payload.len() + metadata.len() <= MAX_DEFERRED_HEARTBEAT_BYTES
             && is_heartbeat(payload);
@@ -177,15 +178,15 @@ mod tests {
         let (sender, inbox) = inbox(clock);
         let heartbeat = Bytes::from_static(&[0x08, 8, 0x10, 2]);
         let (vote, empty) = (Bytes::from_static(&[0x08, 5, 0x10, 2]), Bytes::new());
-        assert!(!sender.try_defer(1, &heartbeat, &empty));
+        assert!(!sender.try_defer(RaftId(1), &heartbeat, &empty));
         inbox.set_defer_heartbeats(true);
-        assert!(!sender.try_defer(1, &vote, &empty));
+        assert!(!sender.try_defer(RaftId(1), &vote, &empty));
         let long = Bytes::from(vec![0; MAX_DEFERRED_HEARTBEAT_BYTES]);
-        assert!(!sender.try_defer(1, &heartbeat, &long));
-        assert!(sender.try_defer(1, &heartbeat, &empty));
+        assert!(!sender.try_defer(RaftId(1), &heartbeat, &long));
+        assert!(sender.try_defer(RaftId(1), &heartbeat, &empty));
         clock_control.advance(Duration::from_millis(30));
-        assert!(!sender.try_defer(1, &heartbeat, &empty));
-        assert!(sender.try_defer(2, &heartbeat, &empty));
+        assert!(!sender.try_defer(RaftId(1), &heartbeat, &empty));
+        assert!(sender.try_defer(RaftId(2), &heartbeat, &empty));
         let arrived: Vec<_> = inbox
             .take_heartbeats()
             .map(|(at, _)| at.monotonic)

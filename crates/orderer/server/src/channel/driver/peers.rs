@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _};
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use quorate_consensus::RaftId;
 
 use super::await_optional;
 use crate::channel::events::{Event, ForwardId};
@@ -20,11 +21,11 @@ pub trait Peers: Send + Sync + 'static {
     fn connect(&self, members: Vec<Member>);
 
     /// Sends a consensus message, given in chunks, with best-effort delivery. Never blocks.
-    fn send(&self, to: u64, payload: Vec<Bytes>, metadata: Bytes);
+    fn send(&self, to: RaftId, payload: Vec<Bytes>, metadata: Bytes);
 
     /// Keeps a connection to consenter `id`, and resolves when connecting has failed for the whole
     /// `timeout`.
-    fn wait_unreachable(&self, id: u64, timeout: Duration) -> BoxFuture<'static, ()>;
+    fn wait_unreachable(&self, id: RaftId, timeout: Duration) -> BoxFuture<'static, ()>;
 
     /// Returns whether another consenter has rejected this orderer as a non-member since the last
     /// call.
@@ -34,13 +35,13 @@ pub trait Peers: Send + Sync + 'static {
 
     /// Returns the Raft IDs of the consenters that have not yet presented their new certificates
     /// after a rotation.
-    fn rotated(&self) -> Vec<u64> {
+    fn rotated(&self) -> Vec<RaftId> {
         Vec::new()
     }
 
     /// Returns whether consenter `to` validates forwarded transactions and responds to each of
     /// them.
-    fn validates_forwarded(&self, to: u64) -> bool;
+    fn validates_forwarded(&self, to: RaftId) -> bool;
 
     /// Forwards a transaction to consenter `to`. Resolves when that consenter has accepted it or,
     /// if the consenter sends no responses, when the connection has taken it.
@@ -49,7 +50,7 @@ pub trait Peers: Send + Sync + 'static {
     /// restricted to a term is sent only to a consenter that enforces the restriction.
     fn forward(
         &self,
-        to: u64,
+        to: RaftId,
         transaction: Transaction,
     ) -> BoxFuture<'static, Result<(), ForwardError>>;
 }
@@ -61,7 +62,7 @@ pub(super) struct PeerLink {
     /// Resolves when the watched leader becomes unreachable.
     leader_watch: Option<BoxFuture<'static, Event>>,
     /// The last result of [`Peers::rotated`] that was passed to the state machine.
-    rotated: Vec<u64>,
+    rotated: Vec<RaftId>,
     next_poll: Duration,
 }
 
@@ -80,7 +81,7 @@ impl PeerLink {
         self.peers.as_ref()
     }
 
-    pub(super) fn forward(&mut self, id: ForwardId, to: u64, transaction: Transaction) {
+    pub(super) fn forward(&mut self, id: ForwardId, to: RaftId, transaction: Transaction) {
         let forward = self.peers.forward(to, transaction);
         self.forwards.push(
             forward
@@ -89,7 +90,7 @@ impl PeerLink {
         );
     }
 
-    pub(super) fn watch(&mut self, leader: Option<u64>, timeout: Duration) {
+    pub(super) fn watch(&mut self, leader: Option<RaftId>, timeout: Duration) {
         self.leader_watch = leader.map(|leader| {
             let unreachable = self.peers.wait_unreachable(leader, timeout);
             unreachable

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_consensus::{RaftId, Term};
 
 use super::backlog::Backlog;
 use super::updates::UpdateId;
@@ -47,14 +48,14 @@ pub(super) struct Forwarder {
     /// Whether the leader is assumed not to support term restrictions.
     leader_ignores_terms: bool,
     /// No retained message belongs to a term before this one.
-    oldest_retained_term: u64,
+    oldest_retained_term: Term,
 }
 
 #[derive(Debug)]
 enum PendingForward {
     Normal(AcceptedMessage),
     /// A retained message that was forwarded to the leader of the given term.
-    Retained(Ticket, u64),
+    Retained(Ticket, Term),
     Config(UpdateId),
 }
 
@@ -226,7 +227,7 @@ impl Forwarder {
     }
 
     /// Queues the retained messages that were forwarded before `term` for a retry, oldest first.
-    pub(super) fn retry_before(&mut self, term: u64, backlog: &mut Backlog) {
+    pub(super) fn retry_before(&mut self, term: Term, backlog: &mut Backlog) {
         if term <= self.oldest_retained_term {
             return;
         }
@@ -265,7 +266,7 @@ impl Forwarder {
                 let passed = retained
                     .grace_deadline
                     .is_some_and(|deadline| deadline <= now);
-                passed && retained.term == term && leader != 0
+                passed && retained.term == term && leader != RaftId::NONE
             });
             grace_expired || waiter.deadline <= now
         });
@@ -298,7 +299,7 @@ struct Waiter {
 #[derive(Debug)]
 struct Retained {
     message: AcceptedMessage,
-    term: u64,
+    term: Term,
     /// Set when forwarding failed: the time until which the message may still appear in a block.
     grace_deadline: Option<Duration>,
 }
@@ -354,7 +355,7 @@ impl CommitWaiters {
     }
 
     /// Returns the retained message with this ticket, if it was forwarded in `term`.
-    fn retained(&mut self, ticket: Ticket, term: u64) -> Option<&mut Retained> {
+    fn retained(&mut self, ticket: Ticket, term: Term) -> Option<&mut Retained> {
         let retained = self.by_ticket.get_mut(&ticket)?.retained.as_mut()?;
         (retained.term == term).then_some(retained)
     }

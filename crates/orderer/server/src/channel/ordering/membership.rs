@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::MembershipChange;
+use quorate_consensus::{MembershipChange, RaftId};
 
 use super::Context;
 use crate::channel::label::log;
@@ -72,7 +72,7 @@ impl MembershipProposal {
 /// Returns the next change that the Raft group needs in order to match the consenter set.
 pub(super) fn unfinished_change(cx: &Context<'_>) -> Option<MembershipChange> {
     let status = cx.group.status();
-    let members: Vec<u64> = status.members.iter().map(|member| member.id).collect();
+    let members: Vec<RaftId> = status.members.iter().map(|member| member.id).collect();
     let desired = cx.chain.consenters().ids();
     let missing = desired.iter().copied().find(|id| !members.contains(id));
     let surplus = members.iter().copied().find(|id| !desired.contains(id));

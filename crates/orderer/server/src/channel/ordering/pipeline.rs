@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::MembershipChange;
+use quorate_consensus::{MembershipChange, RaftId, Term};
 use quorate_fabric::config::BatchSize;
 
 use super::backlog::Backlog;
@@ -39,7 +39,7 @@ pub(in crate::channel) struct Pipeline {
     forwarder: Forwarder,
     updates: ConfigUpdates,
     /// The newest term of which an entry has been applied, together with all earlier entries.
-    applied_term: u64,
+    applied_term: Term,
 }
 
 impl Pipeline {
@@ -51,7 +51,7 @@ impl Pipeline {
             membership: MembershipProposal::default(),
             forwarder: Forwarder::default(),
             updates: ConfigUpdates::default(),
-            applied_term: 0,
+            applied_term: Term::ZERO,
         }
     }
 
@@ -94,12 +94,12 @@ impl Pipeline {
         submission: Submission,
         cx: &mut Context<'_>,
     ) {
-        if cx.leader == 0 && !cx.expects_leader_soon {
+        if cx.leader == RaftId::NONE && !cx.expects_leader_soon {
             cx.outbox.reply_unavailable([ticket], NO_LEADER);
         } else if submission.kind == MessageKind::Config {
             cx.counters.config_proposals_received += 1;
             self.updates.accept(ticket, submission, cx);
-        } else if cx.leader != 0 && !self.backlog.has_parked() && self.can_dispatch(cx) {
+        } else if cx.leader != RaftId::NONE && !self.backlog.has_parked() && self.can_dispatch(cx) {
             self.accept_normal(ticket, submission, cx);
         } else {
             self.backlog.park(ticket, submission);
@@ -119,7 +119,7 @@ impl Pipeline {
         }
         if self.proposer.is_leading() {
             self.order_pending(cx);
-        } else if cx.leader != 0 {
+        } else if cx.leader != RaftId::NONE {
             self.forward_pending(cx);
         } else {
             if !cx.expects_leader_soon {
@@ -206,8 +206,8 @@ impl Pipeline {
     }
 
     /// Handles a new leader, which is 0 if the leader was lost.
-    pub(in crate::channel) fn on_leader_changed(&mut self, now: Duration, leader: u64) {
-        if leader != 0 {
+    pub(in crate::channel) fn on_leader_changed(&mut self, now: Duration, leader: RaftId) {
+        if leader != RaftId::NONE {
             self.forwarder.on_leader_elected(now);
         }
         self.backlog.resume_forwarding();
@@ -216,7 +216,7 @@ impl Pipeline {
 
     // ---- leader ----
 
-    pub(in crate::channel) fn start_leading(&mut self, term: u64) {
+    pub(in crate::channel) fn start_leading(&mut self, term: Term) {
         self.proposer.start_leading(term);
     }
 
@@ -331,7 +331,7 @@ impl Pipeline {
     // ---- committed entries ----
 
     /// Records that an entry of `term`, and every entry before it, was applied.
-    pub(in crate::channel) fn on_entry_applied(&mut self, term: u64) {
+    pub(in crate::channel) fn on_entry_applied(&mut self, term: Term) {
         self.applied_term = self.applied_term.max(term);
         self.proposer.on_entry_applied(term);
     }

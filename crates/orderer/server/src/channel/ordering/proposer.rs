@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_consensus::GroupError;
+use quorate_consensus::{GroupError, Term};
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::proto::common::Block;
 
@@ -25,7 +25,7 @@ pub(super) struct Proposer {
 
 #[derive(Debug, Default)]
 struct Leadership {
-    term: u64,
+    term: Term,
     /// Whether the first entry of this term, and therefore every earlier entry, has been applied.
     term_applied: bool,
     /// The block that the next proposal follows, or `None` until the leader accepts requests.
@@ -39,13 +39,13 @@ struct Leadership {
 #[derive(Debug)]
 struct InFlightBlock {
     /// The term in which the block was proposed.
-    term: u64,
+    term: Term,
     block: Tip,
     messages: Vec<AcceptedMessage>,
 }
 
 impl Proposer {
-    pub(super) fn start_leading(&mut self, term: u64) {
+    pub(super) fn start_leading(&mut self, term: Term) {
         self.leading = Some(Leadership {
             term,
             ..Leadership::default()
@@ -62,7 +62,7 @@ impl Proposer {
 
     /// Returns whether a message restricted to `term` may be ordered, which requires that this
     /// orderer leads that term. Unrestricted messages always may.
-    pub(super) fn may_order_in(&self, term: Option<u64>) -> bool {
+    pub(super) fn may_order_in(&self, term: Option<Term>) -> bool {
         let leading = self.leading.as_ref();
         term.is_none_or(|term| leading.is_some_and(|leading| leading.term == term))
     }
@@ -104,7 +104,7 @@ impl Proposer {
 
     /// Records that an entry of `term` was applied. If that is this leader's term, all entries of
     /// previous leaders are applied too.
-    pub(super) fn on_entry_applied(&mut self, term: u64) {
+    pub(super) fn on_entry_applied(&mut self, term: Term) {
         if let Some(leading) = &mut self.leading
             && leading.term == term
         {
@@ -212,7 +212,7 @@ impl Proposer {
     }
 
     /// Queues the messages of all proposals from before `term` for a retry.
-    pub(super) fn retry_before(&mut self, term: u64, backlog: &mut Backlog) {
+    pub(super) fn retry_before(&mut self, term: Term, backlog: &mut Backlog) {
         while let Some(block) = self.in_flight.pop_front_if(|block| block.term < term) {
             backlog.retry(block.messages);
         }

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_consensus::MembershipChange;
+use quorate_consensus::{MembershipChange, RaftId};
 use quorate_fabric::envelope::RawEnvelope;
 
 use super::{Context, ORDERING_TIMEOUT, OUTCOME_UNKNOWN};
@@ -71,7 +71,7 @@ struct LeadershipTransfer {
     update: UpdateId,
     deadline: Duration,
     next_attempt: Duration,
-    tried: Vec<u64>,
+    tried: Vec<RaftId>,
 }
 
 impl ConfigUpdates {
@@ -191,7 +191,7 @@ impl ConfigUpdates {
 
     /// Returns the consenter that should take over before update `id` is ordered, if the update
     /// removes this leader or rotates its certificate.
-    pub(super) fn required_transferee(&self, id: UpdateId, cx: &Context<'_>) -> Option<u64> {
+    pub(super) fn required_transferee(&self, id: UpdateId, cx: &Context<'_>) -> Option<RaftId> {
         let update = self
             .pending
             .get(&id)
@@ -218,7 +218,12 @@ impl ConfigUpdates {
     }
 
     /// Transfers leadership to `transferee`, and holds update `id` back meanwhile.
-    pub(super) fn start_transfer(&mut self, id: UpdateId, transferee: u64, cx: &mut Context<'_>) {
+    pub(super) fn start_transfer(
+        &mut self,
+        id: UpdateId,
+        transferee: RaftId,
+        cx: &mut Context<'_>,
+    ) {
         let (now, election_timeout) = (cx.now.monotonic, cx.chain.timing().election_timeout());
         self.set_stage(id, Stage::AwaitingTransfer);
         self.transfer = Some(LeadershipTransfer {
