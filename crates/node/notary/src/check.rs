@@ -14,7 +14,6 @@ pub(crate) struct ValidatedRequest {
 }
 
 impl ValidatedRequest {
-    /// Returns the ID of the transaction to notarise.
     pub(crate) fn tx(&self) -> TxId {
         self.entry.tx
     }
@@ -65,10 +64,8 @@ pub(crate) fn validate_request(
     }
     let signature = &message.request_signature;
     if signature.by != requester.owning_key {
-        return Err(NotaryError::RequestSignatureInvalid(format!(
-            "the signing key does not belong to {}",
-            requester.name
-        )));
+        let reason = format!("the signing key does not belong to {}", requester.name);
+        return Err(NotaryError::RequestSignatureInvalid(reason));
     }
     let request = payload.request();
     request
@@ -78,10 +75,9 @@ pub(crate) fn validate_request(
     if request.inputs().is_empty() && request.references().is_empty() && window.is_none() {
         // The transaction needs no notarisation, and the signature could be misused as the consent
         // of a party with the same key.
-        return Err(NotaryError::TransactionInvalid(
-            "the transaction has no inputs, references or time window, and needs no notary"
-                .to_owned(),
-        ));
+        let reason =
+            "the transaction has no inputs, references or time window, and needs no notary";
+        return Err(NotaryError::TransactionInvalid(reason.to_owned()));
     }
     Ok(ValidatedRequest {
         window,

@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use prometheus::{IntCounter, IntGauge};
 use quorate_flow::{Envelope, InboxId, SessionId, SessionMessage};
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::{NotarisationMessage, NotarisationResponse, NotaryError};
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::metrics::NotaryMetrics;
@@ -51,16 +51,6 @@ pub(crate) struct ReturnAddress {
     pub(crate) session: SessionId,
     /// The name to which the request was addressed: the notary service or one of its nodes.
     pub(crate) recipient: X500Name,
-}
-
-impl ReturnAddress {
-    fn from_envelope(envelope: &Envelope) -> Self {
-        Self {
-            peer: envelope.sender.clone(),
-            session: envelope.session,
-            recipient: envelope.recipient.clone(),
-        }
-    }
 }
 
 /// A notarisation request that was admitted to the queue.
@@ -105,9 +95,7 @@ struct QueueState {
     limits: QueueLimits,
     bytes: AtomicUsize,
     estimator: Mutex<RateEstimator>,
-    length: IntGauge,
-    eta: IntGauge,
-    overloads: IntCounter,
+    metrics: NotaryMetrics,
 }
 
 /// Estimates the notary's throughput with exponential moving averages.
@@ -144,9 +132,7 @@ pub(crate) fn queue(limits: QueueLimits, metrics: &NotaryMetrics) -> (NotaryHand
             batch_duration: None,
             requests_per_batch: limits.batch_size.max(1) as f64,
         }),
-        length: metrics.queue.clone(),
-        eta: metrics.eta.clone(),
-        overloads: metrics.overloads.clone(),
+        metrics: metrics.clone(),
     });
     let handle = NotaryHandle {
         shared: Arc::clone(&shared),
@@ -166,42 +152,37 @@ impl NotaryHandle {
     /// receives an overload response with a retry delay. This method blocks only if the queue of
     /// overload responses is full.
     pub async fn submit(&self, inbox: InboxId, envelope: Envelope) {
-        let return_address = ReturnAddress::from_envelope(&envelope);
+        let return_address = ReturnAddress {
+            peer: envelope.sender,
+            session: envelope.session,
+            recipient: envelope.recipient,
+        };
         let request = match envelope.body {
             SessionMessage::Initiate { first, .. } => first,
             _ => None,
         };
-        let admitted = self.admit(request.as_ref().map_or(0, Vec::len));
-        let (inbox, return_address) = match admitted {
-            Err(_) => (inbox, return_address),
-            Ok(permit) => {
-                let job = Job::Message {
-                    inbox,
-                    return_address,
-                    request,
-                    permit,
-                };
-                match self.jobs.try_send(job) {
-                    Ok(()) => return self.update_metrics(),
-                    Err(mpsc::error::TrySendError::Full(Job::Message {
+        if let Some(permit) = self.admit(request.as_ref().map_or(0, Vec::len)) {
+            match self.jobs.try_reserve() {
+                Ok(slot) => {
+                    slot.send(Job::Message {
                         inbox,
                         return_address,
-                        ..
-                    })) => (inbox, return_address),
-                    // The service has stopped, so the request stays in the inbox.
-                    Err(_) => return,
+                        request,
+                        permit,
+                    });
+                    return self.update_metrics();
                 }
+                Err(TrySendError::Full(())) => {}
+                // The service has stopped, so the request stays in the inbox.
+                Err(TrySendError::Closed(())) => return,
             }
+        }
+        let declined = DeclinedRequest {
+            error: self.overloaded(return_address.session.as_bytes()[0]),
+            inbox,
+            return_address,
         };
-        let error = self.overloaded(return_address.session.as_bytes()[0]);
-        let _ = self
-            .declined
-            .send(DeclinedRequest {
-                inbox,
-                return_address,
-                error,
-            })
-            .await;
+        let _ = self.declined.send(declined).await;
     }
 
     /// Notarises a transaction that this node has already verified. Returns `None` if the notary is
@@ -212,7 +193,7 @@ impl NotaryHandle {
         message: NotarisationMessage,
     ) -> Option<NotarisationResponse> {
         let jitter = message.payload.id().as_bytes()[0];
-        if self.admit(0).is_err() {
+        if self.admit(0).is_none() {
             return Some(NotarisationResponse::Refused(self.overloaded(jitter)));
         }
         let (reply, response) = oneshot::channel();
@@ -226,10 +207,10 @@ impl NotaryHandle {
                 self.update_metrics();
                 response.await.ok()
             }
-            Err(mpsc::error::TrySendError::Full(_)) => {
+            Err(TrySendError::Full(_)) => {
                 Some(NotarisationResponse::Refused(self.overloaded(jitter)))
             }
-            Err(mpsc::error::TrySendError::Closed(_)) => None,
+            Err(TrySendError::Closed(_)) => None,
         }
     }
 
@@ -245,13 +226,13 @@ impl NotaryHandle {
         self.shared.update_metrics(self.queued());
     }
 
-    /// Reserves `bytes` of the queue's byte budget. Fails if the budget is exhausted or the
-    /// expected wait is too long.
-    fn admit(&self, bytes: usize) -> Result<Permit, QueueFullError> {
+    /// Reserves `bytes` of the queue's byte budget. Returns `None` if the budget is exhausted or
+    /// the expected wait is too long.
+    fn admit(&self, bytes: usize) -> Option<Permit> {
         let shared = &self.shared;
         let queued = self.queued();
         if queued >= shared.limits.batch_size && self.eta() > shared.limits.max_eta {
-            return Err(QueueFullError);
+            return None;
         }
         let before = shared.bytes.fetch_add(bytes, Ordering::Relaxed);
         let permit = Permit {
@@ -259,16 +240,13 @@ impl NotaryHandle {
             bytes,
         };
         // On rejection, dropping the permit releases its bytes.
-        if before > 0 && before + bytes > MAX_QUEUE_BYTES {
-            return Err(QueueFullError);
-        }
-        Ok(permit)
+        (before == 0 || before + bytes <= MAX_QUEUE_BYTES).then_some(permit)
     }
 
     /// Builds the overload error. `jitter` adds up to 50 % to the retry delay, so that rejected
     /// requesters do not all retry at once.
     fn overloaded(&self, jitter: u8) -> NotaryError {
-        self.shared.overloads.inc();
+        self.shared.metrics.overloads.inc();
         let delay = self.eta().clamp(*RETRY_AFTER.start(), *RETRY_AFTER.end());
         let delay = delay.mul_f64(1.0 + 0.5 * f64::from(jitter) / 255.0);
         NotaryError::Overloaded {
@@ -276,9 +254,6 @@ impl NotaryHandle {
         }
     }
 }
-
-#[derive(Debug)]
-struct QueueFullError;
 
 impl Queue {
     /// Updates the throughput estimate with a batch of `requests` that took `elapsed`. `full` is
@@ -316,9 +291,9 @@ impl QueueState {
     }
 
     fn update_metrics(&self, queued: usize) {
-        self.length.set(queued as i64);
+        self.metrics.queue.set(queued as i64);
         let eta = self.estimator().eta(queued);
-        self.eta.set(eta.as_secs_f64().round() as i64);
+        self.metrics.eta.set(eta.as_secs_f64().round() as i64);
     }
 }
 
@@ -326,10 +301,7 @@ impl RateEstimator {
     /// Estimates the time to process a request that has `queued` requests ahead of it.
     fn eta(&self, queued: usize) -> Duration {
         let batches = (queued as f64 / self.requests_per_batch).floor() + 1.0;
-        self.batch_duration
-            .map_or(Duration::ZERO, |batch_duration| {
-                batch_duration.mul_f64(batches)
-            })
+        self.batch_duration.unwrap_or_default().mul_f64(batches)
     }
 }
 
@@ -337,18 +309,21 @@ impl RateEstimator {
 mod tests {
     use super::*;
 
-    fn metrics() -> NotaryMetrics {
-        NotaryMetrics::new(&quorate_runtime::Metrics::new())
-    }
-
-    #[test]
-    fn eta_tracks_batch_duration_and_size() {
+    fn test_queue() -> (NotaryHandle, Queue) {
         let limits = QueueLimits {
             requests: 1_000,
             batch_size: 10,
             max_eta: Duration::from_secs(2),
         };
-        let (handle, queue) = queue(limits, &metrics());
+        queue(
+            limits,
+            &NotaryMetrics::new(&quorate_runtime::Metrics::new()),
+        )
+    }
+
+    #[test]
+    fn eta_tracks_batch_duration_and_size() {
+        let (handle, queue) = test_queue();
         // Before the first batch there is no estimate, so only the capacity limits apply.
         assert_eq!(handle.shared.estimator().eta(1_000), Duration::ZERO);
         queue.observe(1, false, Duration::from_secs(1));
@@ -369,20 +344,15 @@ mod tests {
 
     #[test]
     fn byte_budget_is_limited_and_released() {
-        let limits = QueueLimits {
-            requests: 1_000,
-            batch_size: 10,
-            max_eta: Duration::from_secs(2),
-        };
-        let (handle, _queue) = queue(limits, &metrics());
+        let (handle, _queue) = test_queue();
         let large = handle
             .admit(MAX_QUEUE_BYTES + 1)
             .expect("an oversized request is admitted to an empty queue");
-        assert!(handle.admit(1).is_err());
+        assert!(handle.admit(1).is_none());
         drop(large);
         let almost_all = handle.admit(MAX_QUEUE_BYTES - 1).unwrap();
         let last = handle.admit(1).unwrap();
-        assert!(handle.admit(1).is_err());
+        assert!(handle.admit(1).is_none());
         drop((almost_all, last));
         assert_eq!(handle.shared.bytes.load(Ordering::Relaxed), 0);
     }

@@ -76,7 +76,6 @@ impl BatchResponder {
         Ok(committed.into_iter().zip(signatures).collect())
     }
 
-    /// Builds the response to one request.
     pub(crate) fn response(
         &self,
         status: &RequestStatus,
@@ -120,24 +119,15 @@ impl BatchResponder {
         results: &[NotaryResult],
     ) -> Result<Vec<Envelope>, SigningError> {
         let batch_signatures = self.signatures(results)?;
-        let envelopes = self
-            .sessions
-            .iter()
-            .map(|(address, status)| {
-                let payload = self.response(status, results, &batch_signatures).encode();
-                Envelope::new(
-                    address.recipient.clone(),
-                    address.peer.clone(),
-                    (address.session, false),
-                    0,
-                    self.identity.owner.clone(),
-                    SessionMessage::Data {
-                        payload,
-                        last: true,
-                    },
-                )
-            })
-            .collect();
-        Ok(envelopes)
+        let envelopes = self.sessions.iter().map(|(address, status)| {
+            let body = SessionMessage::Data {
+                payload: self.response(status, results, &batch_signatures).encode(),
+                last: true,
+            };
+            let (from, to) = (address.recipient.clone(), address.peer.clone());
+            let owner = self.identity.owner.clone();
+            Envelope::new(from, to, (address.session, false), 0, owner, body)
+        });
+        Ok(envelopes.collect())
     }
 }

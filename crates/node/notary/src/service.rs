@@ -238,7 +238,6 @@ impl Service {
         full
     }
 
-    /// Decodes and validates a dequeued request.
     fn prepare(&self, job: Job) -> PendingRequest {
         match job {
             Job::Call {
@@ -257,7 +256,7 @@ impl Service {
                 return_address,
                 request,
                 // Hold the permit until the request's bytes are dropped.
-                permit: _place,
+                permit: _permit,
             } => PendingRequest {
                 data: RequestData {
                     validation: self.decode_and_validate(&return_address.peer, request.as_deref()),
@@ -300,10 +299,6 @@ impl Service {
         validate_request(notary, self.options.validating, requester, message)
     }
 
-    fn now(&self) -> Timestamp {
-        Timestamp::from_micros(self.clock.now_micros())
-    }
-
     /// Commits a batch of requests and sends the responses. If the store rejects the batch, the
     /// requests are retried individually, so that one bad request does not affect the others.
     async fn process(
@@ -312,14 +307,12 @@ impl Service {
         shutdown: &Shutdown,
         sink: &Sink,
     ) -> Result<(), FatalError> {
-        let (batch, mut replies): (Vec<_>, Vec<_>) = pending
+        let (mut batch, mut replies): (Vec<_>, Vec<_>) = pending
             .into_iter()
             .map(|request| (request.data, request.reply))
             .unzip();
-        let Err(rejection) = self
-            .process_batch(&batch, &mut replies, shutdown, sink)
-            .await?
-        else {
+        let processed = self.process_batch(&batch, &mut replies, shutdown, sink);
+        let Err(rejection) = processed.await? else {
             return Ok(());
         };
         tracing::error!(
@@ -327,11 +320,7 @@ impl Service {
             requests = batch.len(),
             "the store rejected a notary batch; retrying its requests individually"
         );
-        for (mut single, mut reply) in batch.into_iter().zip(replies) {
-            let (single, reply) = (
-                std::slice::from_mut(&mut single),
-                std::slice::from_mut(&mut reply),
-            );
+        for (single, reply) in batch.chunks_mut(1).zip(replies.chunks_mut(1)) {
             let Err(rejection) = self.process_batch(single, reply, shutdown, sink).await? else {
                 continue;
             };
@@ -350,11 +339,8 @@ impl Service {
                  details"
                     .to_owned(),
             ));
-            if self
-                .process_batch(single, reply, shutdown, sink)
-                .await?
-                .is_err()
-            {
+            let processed = self.process_batch(single, reply, shutdown, sink);
+            if processed.await?.is_err() {
                 tracing::error!(
                     reason,
                     ?inbox,
@@ -375,7 +361,7 @@ impl Service {
         shutdown: &Shutdown,
         sink: &Sink,
     ) -> Result<Result<(), UniquenessError>, FatalError> {
-        let now = self.now();
+        let now = Timestamp::from_micros(self.clock.now_micros());
         let mut entries: Vec<NotaryEntry> = Vec::new();
         let mut transactions = Vec::new();
         let mut consumed = Vec::new();
@@ -421,22 +407,24 @@ impl Service {
         };
         self.record_metrics(requests, &results);
         sink(queued);
-        if !callers.is_empty() {
-            // The results are durable. A caller that gets no response retries and receives the same
-            // result.
-            let signatures = match responses.signatures(&results) {
-                Ok(signatures) => signatures,
-                Err(error) => {
-                    tracing::warn!(%error, "cannot sign the notary batch for local flows; the flows will retry");
-                    return Ok(Ok(()));
-                }
-            };
-            for (index, status) in callers {
-                if let Some(reply) = replies[index].take() {
-                    // The flow may have been killed in the meantime.
-                    let _ = reply.send(responses.response(&status, &results, &signatures));
+        if callers.is_empty() {
+            return Ok(Ok(()));
+        }
+        // The results are durable. A caller that gets no response retries and receives the same
+        // result.
+        match responses.signatures(&results) {
+            Ok(signatures) => {
+                for (index, status) in callers {
+                    if let Some(reply) = replies[index].take() {
+                        // The flow may have been killed in the meantime.
+                        let _ = reply.send(responses.response(&status, &results, &signatures));
+                    }
                 }
             }
+            Err(error) => tracing::warn!(
+                %error,
+                "cannot sign the notary batch for local flows; the flows will retry"
+            ),
         }
         Ok(Ok(()))
     }
@@ -495,20 +483,20 @@ impl Service {
                 NotaryResult::OutsideTimeWindow => self.metrics.rejections.inc(),
             }
         }
-        // Overload rejections are counted by the queue.
-        let rejection = requests.iter().filter(|requests| {
-            matches!(&requests.validation, Err(error) if !matches!(error, NotaryError::Overloaded { .. }))
-        });
-        self.metrics.rejections.inc_by(rejection.count() as u64);
+        for request in requests {
+            match &request.validation {
+                // Overload rejections are counted by the queue.
+                Ok(_) | Err(NotaryError::Overloaded { .. }) => {}
+                Err(_) => self.metrics.rejections.inc(),
+            }
+        }
     }
 }
 
 impl PendingRequest {
     fn state_count(&self) -> usize {
-        self.data
-            .validation
-            .as_ref()
-            .map_or(0, ValidatedRequest::state_count)
+        let validated = self.data.validation.as_ref();
+        validated.map_or(0, ValidatedRequest::state_count)
     }
 }
 

@@ -1,6 +1,5 @@
 //! Uniqueness providers, which record the states that have been consumed.
 
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -42,7 +41,8 @@ impl UniquenessError {
 
 /// Returns true if the commit failed only because the notary's key could not sign the responses.
 fn is_signing_failure(error: &CommitError) -> bool {
-    matches!(error, CommitError::Rejected(refusal) if matches!(**refusal, RejectionError::ResponseFailed(_)))
+    matches!(error, CommitError::Rejected(rejection)
+        if matches!(**rejection, RejectionError::ResponseFailed(_)))
 }
 
 /// Commits batches of notarisation requests and prevents double spends.

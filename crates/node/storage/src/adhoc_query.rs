@@ -42,47 +42,37 @@ impl Store {
                 }
                 Engine::Sqlite => format!("SELECT * FROM ({statement}\n) LIMIT $1"),
             };
-            let rows = connection
-                .fetch_dynamic(operation, sql, values![limit])
-                .await?;
-            rows.iter().map(Row::json).collect()
+            let rows = connection.fetch_dynamic(operation, sql, values![limit]);
+            rows.await?.iter().map(Row::json).collect()
         });
-        found
-            .await
-            .map_err(|error: Error| AdHocQueryError::Rejected(error_chain(&error)))
+        let rejected = |error: Error| AdHocQueryError::Rejected(error_chain(&error));
+        found.await.map_err(rejected)
     }
 }
 
 /// Checks that `sql` is a single SELECT, WITH or VALUES statement, and returns it without trailing
 /// semicolons.
 fn single_select(sql: &str) -> Result<&str, AdHocQueryError> {
+    let invalid = |reason| Err(AdHocQueryError::NotSingleSelect(reason));
     let text = sql
         .trim()
         .trim_end_matches(|c: char| c == ';' || c.is_whitespace());
     let keyword: String = text.chars().take_while(char::is_ascii_alphabetic).collect();
     if !["SELECT", "WITH", "VALUES"].contains(&keyword.to_ascii_uppercase().as_str()) {
-        return Err(AdHocQueryError::NotSingleSelect(
-            "the text does not start with SELECT, WITH or VALUES",
-        ));
+        return invalid("the text does not start with SELECT, WITH or VALUES");
     }
     let mut open_quote = None;
     for character in text.chars() {
         match (open_quote, character) {
             (None, '\'' | '"') => open_quote = Some(character),
-            (None, ';') => {
-                return Err(AdHocQueryError::NotSingleSelect(
-                    "the text contains several statements",
-                ));
-            }
+            (None, ';') => return invalid("the text contains several statements"),
             (Some(quote), _) if quote == character => open_quote = None,
             _ => {}
         }
     }
     match open_quote {
         None => Ok(text),
-        Some(_) => Err(AdHocQueryError::NotSingleSelect(
-            "the text has an unterminated quote",
-        )),
+        Some(_) => invalid("the text has an unterminated quote"),
     }
 }
 

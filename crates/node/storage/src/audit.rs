@@ -6,7 +6,7 @@ use crate::Store;
 use crate::error::Error;
 use crate::reads::MAX_ROWS;
 use crate::sql::{Row, values};
-use crate::unit::{Cleanup, Epoch, InvocationId, Outdated};
+use crate::unit::{Cleanup, InvocationId, Outdated};
 
 /// Maximum number of outdated rows that one database transaction deletes.
 pub const MAX_CLEANUP_ROWS: u32 = 500;
@@ -54,8 +54,10 @@ impl Store {
         limit: u32,
     ) -> Result<Vec<RpcAuditRecord>, Error> {
         let operation = "reading the RPC audit log";
-        let sql = "SELECT recorded_at, invocation_id, username, interface, action, parameters, allowed FROM rpc_audit
-                   WHERE (recorded_at, invocation_id) > ($1, $2) AND recorded_at >= $3 AND recorded_at < $4
+        let sql = "SELECT recorded_at, invocation_id, username, interface, action, parameters,
+                       allowed FROM rpc_audit
+                   WHERE (recorded_at, invocation_id) > ($1, $2) AND recorded_at >= $3
+                       AND recorded_at < $4
                      AND ($5 IS NULL OR username = $5) AND ($6 IS NULL OR action = $6)
                    ORDER BY recorded_at, invocation_id LIMIT $7";
         let after = after.map_or((i64::MIN, Vec::new()), |(at, id)| {
@@ -77,9 +79,8 @@ impl Store {
     /// Returns the current time by the database's clock.
     pub async fn now(&self) -> Result<Timestamp, Error> {
         let operation = "reading the database's clock";
-        let rows = self
-            .fetch_rows(operation, "SELECT {now}", values![])
-            .await?;
+        let sql = "SELECT {now}";
+        let rows = self.fetch_rows(operation, sql, values![]).await?;
         let micros = rows.first().map_or(Ok(0), |row| row.int(0));
         Ok(Timestamp::from_micros(micros?))
     }
@@ -91,11 +92,8 @@ impl Store {
         let sql = "SELECT recorded_at, invocation_id FROM rpc_audit WHERE recorded_at < $1
                    ORDER BY recorded_at, invocation_id LIMIT $2";
         let parameters = values![before.as_micros(), MAX_CLEANUP_ROWS];
-        let mut found = Vec::new();
-        for row in self.fetch_rows(operation, sql, parameters).await? {
-            let at = row.timestamp(0)?;
-            found.push((at, row.array(1, "RPC invocation id")?));
-        }
+        let key = |row: &Row| Ok((row.timestamp(0)?, row.array(1, "RPC invocation id")?));
+        let found = self.fetch_all(operation, sql, parameters, key).await?;
         Ok(Cleanup(Outdated::RpcAudit(found)))
     }
 
@@ -109,20 +107,15 @@ impl Store {
                         WHERE n.peer = m.peer AND n.base >= m.base + m.sequence AND n.begun_at < $1)
                    ORDER BY m.peer, m.epoch LIMIT $2";
         let parameters = values![before.as_micros(), MAX_CLEANUP_ROWS];
-        let superseded = self.fetch_rows(operation, sql, parameters).await?;
+        let key = |row: &Row| Ok((row.text(0)?, row.epoch(1)?));
+        let superseded = self.fetch_all(operation, sql, parameters, key).await?;
         let sql = "SELECT peer, epoch FROM inbound_marks WHERE begun_at IS NULL LIMIT $1";
-        let undated = self
-            .fetch_rows(operation, sql, values![MAX_CLEANUP_ROWS])
-            .await?;
-        let read = |rows: Vec<Row>| -> Result<Vec<(String, Epoch)>, Error> {
-            rows.iter()
-                .map(|row| Ok((row.text(0)?, row.epoch(1)?)))
-                .collect()
-        };
+        let parameters = values![MAX_CLEANUP_ROWS];
+        let undated = self.fetch_all(operation, sql, parameters, key).await?;
         Ok(Cleanup(Outdated::Epochs {
-            superseded: read(superseded)?,
+            superseded,
             before,
-            undated: read(undated)?,
+            undated,
         }))
     }
 }

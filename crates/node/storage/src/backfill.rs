@@ -83,14 +83,10 @@ impl TableScan {
         schemas: &Schemas,
         connection: &mut Connection,
     ) -> Result<BackfillPage, Error> {
-        let sql = "SELECT tx_id, idx, state FROM vault_states WHERE (tx_id, idx) > ($1, $2) ORDER BY tx_id, idx LIMIT $3";
-        let found = connection
-            .fetch(
-                OPERATION,
-                sql,
-                values![self.after.0.as_slice(), self.after.1, PAGE_SIZE],
-            )
-            .await?;
+        let sql = "SELECT tx_id, idx, state FROM vault_states WHERE (tx_id, idx) > ($1, $2)
+                   ORDER BY tx_id, idx LIMIT $3";
+        let parameters = values![self.after.0.as_slice(), self.after.1, PAGE_SIZE];
+        let found = connection.fetch(OPERATION, sql, parameters).await?;
         let mut page = BackfillPage {
             schema: self.schema,
             state_keys: Vec::new(),
@@ -107,12 +103,11 @@ impl TableScan {
                 self.mapping_error_count += 1;
                 self.first_mapping_error.get_or_insert(error);
             }
-            for (_, columns) in mapped_rows
-                .into_iter()
-                .filter(|(schema, _)| *schema == self.schema)
-            {
-                page.rows.extend(key.iter().cloned());
-                page.rows.extend(columns);
+            for (schema, columns) in mapped_rows {
+                if schema == self.schema {
+                    page.rows.extend(key.iter().cloned());
+                    page.rows.extend(columns);
+                }
             }
             page.state_keys.extend(key);
         }

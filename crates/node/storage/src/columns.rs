@@ -1,11 +1,34 @@
-//! Decodes ids, times and states from the columns of a result row.
+//! Converts ids, times and states to bind parameters, and decodes them from result rows.
 
 use quorate_flow::FlowId;
-use quorate_identity::SecureHash;
+use quorate_identity::{SecureHash, X500Name};
 use quorate_ledger::{StateAndRef, StateRef, Timestamp, TransactionState, TxId};
 
 use crate::error::Error;
-use crate::sql::Row;
+use crate::sql::{Row, Value};
+
+impl From<&FlowId> for Value {
+    fn from(flow: &FlowId) -> Self {
+        flow.as_bytes().into()
+    }
+}
+
+impl From<&TxId> for Value {
+    fn from(tx: &TxId) -> Self {
+        tx.as_bytes().into()
+    }
+}
+
+impl From<&X500Name> for Value {
+    fn from(name: &X500Name) -> Self {
+        name.as_str().into()
+    }
+}
+
+/// Builds the input rows of a batch statement whose only column is an id.
+pub(crate) fn id_rows(ids: impl IntoIterator<Item = impl Into<Value>>) -> Vec<Value> {
+    ids.into_iter().map(Into::into).collect()
+}
 
 impl Row {
     /// Returns a binary column of exactly `N` bytes. `what` names the value in the error.
@@ -54,10 +77,8 @@ impl Row {
     pub(crate) fn state_ref(&self, first: usize) -> Result<StateRef, Error> {
         let index = self.count(first + 1)?;
         let index = u32::try_from(index).map_err(|_| {
-            Error::corrupt(
-                "state reference",
-                format!("{index} is not a valid output index"),
-            )
+            let reason = format!("{index} is not a valid output index");
+            Error::corrupt("state reference", reason)
         })?;
         Ok(StateRef::new(self.tx_id(first)?, index))
     }

@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::fs;
-use std::future::Future;
 use std::os::unix::fs::OpenOptionsExt;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -15,7 +14,7 @@ use sqlx::{ConnectOptions, Connection as _, Pool, Postgres, Sqlite};
 use tracing::{info, warn};
 
 use crate::error::{Error, ErrorClass, ErrorContext, classify};
-use crate::options::{DatabaseUrl, Engine, Options, Tls};
+use crate::options::{DatabaseUrl, Engine, Options, Tls, UrlError};
 use crate::sql::{Connection, ConnectionHandle, Pooled, STATEMENT_CACHE, values};
 
 /// Size of the connection pool for lease operations. It is separate from the reader pool, so that
@@ -103,10 +102,8 @@ fn network_file_system(path: &std::path::Path) -> Option<&'static str> {
     let stats = rustix::fs::statfs(dir.unwrap_or(std::path::Path::new("."))).ok()?;
     // The magic number has 32 bits, regardless of the width of the field.
     let magic = stats.f_type as u32;
-    KINDS
-        .iter()
-        .find(|(kind, _)| *kind == magic)
-        .map(|(_, name)| *name)
+    let known = KINDS.iter().find(|(kind, _)| *kind == magic);
+    known.map(|(_, name)| *name)
 }
 
 /// Creates a new database file that only its owner can access, because it holds all of the node's
@@ -158,15 +155,12 @@ impl Database {
                     );
                 }
                 let postgres = postgres_options(&options)?;
+                let session = |purpose| session_options(&postgres, &options, purpose);
                 Pools::Postgres {
-                    readers: pool(&options, options.readers).connect_lazy_with(session_options(
-                        &postgres,
-                        &options,
-                        ConnectionPurpose::Read,
-                    )),
-                    control: pool(&options, CONTROL_CONNECTIONS).connect_lazy_with(
-                        session_options(&postgres, &options, ConnectionPurpose::Control),
-                    ),
+                    readers: pool(&options, options.readers)
+                        .connect_lazy_with(session(ConnectionPurpose::Read)),
+                    control: pool(&options, CONTROL_CONNECTIONS)
+                        .connect_lazy_with(session(ConnectionPurpose::Control)),
                     options: Box::new(postgres),
                 }
             }
@@ -209,11 +203,10 @@ impl Database {
     pub(crate) async fn connect(&self, purpose: ConnectionPurpose) -> Result<Connection, Error> {
         let connection = async {
             Ok(match &self.pools {
-                Pools::Postgres { options, .. } => Connection::from(
-                    session_options(options, &self.options, purpose)
-                        .connect()
-                        .await?,
-                ),
+                Pools::Postgres { options, .. } => {
+                    let options = session_options(options, &self.options, purpose);
+                    Connection::from(options.connect().await?)
+                }
                 Pools::Sqlite { options, .. } => {
                     let busy = match purpose {
                         // A lease candidate does not wait for the lock. It identifies the blocking
@@ -257,12 +250,10 @@ impl Database {
         &self,
         pool: &Pool<D>,
     ) -> Result<ConnectionHandle<D>, Error> {
-        pool.acquire()
-            .await
-            .map(|connection| {
-                ConnectionHandle::Pooled(Pooled::new(connection, self.response_timeout()))
-            })
-            .map_err(|source| self.connect_error(source))
+        let connection = pool.acquire().await;
+        let connection = connection.map_err(|source| self.connect_error(source))?;
+        let pooled = Pooled::new(connection, self.response_timeout());
+        Ok(ConnectionHandle::Pooled(pooled))
     }
 
     /// Runs `work` in a read-only transaction in which all reads see the same snapshot.
@@ -273,25 +264,16 @@ impl Database {
         // If this future is dropped inside the transaction, the guard closes the connection instead
         // of returning it to the pool.
         let mut guard = DiscardGuard(Some(self.reader().await?));
-        let Some(connection) = guard.0.as_mut() else {
-            unreachable!("the guard holds a connection")
-        };
-        connection
-            .begin_snapshot()
-            .await
-            .context("starting a read transaction")?;
+        let connection = guard.0.as_mut().expect("the guard holds a connection");
+        let begun = connection.begin_snapshot().await;
+        begun.context("starting a read transaction")?;
         let result = work(connection).await;
-        if result
-            .as_ref()
-            .is_err_and(|error| error.class() == ErrorClass::Connection)
-        {
+        if matches!(&result, Err(error) if error.class() == ErrorClass::Connection) {
             // A broken connection cannot roll back, so the guard closes it.
             return result;
         }
-        connection
-            .rollback()
-            .await
-            .context("ending a read transaction")?;
+        let ended = connection.rollback().await;
+        ended.context("ending a read transaction")?;
         guard.0.take();
         result
     }
@@ -320,7 +302,8 @@ impl Database {
         }
         let operation = "reading the server's settings";
         let sql = "SELECT name, setting FROM pg_settings
-                   WHERE name IN ('fsync', 'full_page_writes', 'synchronous_commit', 'server_version')";
+                   WHERE name IN ('fsync', 'full_page_writes', 'synchronous_commit',
+                       'server_version')";
         for row in connection.fetch(operation, sql, values![]).await? {
             let (name, setting) = (row.text(0)?, row.text(1)?);
             if name == "server_version" {
@@ -380,9 +363,8 @@ fn postgres_options(options: &Options) -> Result<PgConnectOptions, Error> {
         ..
     } = &options.url
     else {
-        return Err(Error::Url(crate::options::UrlError::Engine {
-            engine: options.url.to_string(),
-        }));
+        let engine = options.url.to_string();
+        return Err(UrlError::Engine { engine }.into());
     };
     let mut postgres = PgConnectOptions::new_without_pgpass()
         .host(host)
@@ -399,22 +381,16 @@ fn postgres_options(options: &Options) -> Result<PgConnectOptions, Error> {
     if let Some(schema) = options.postgres_schema() {
         check_schema_name(schema)?;
     }
-    Ok(
-        match options
-            .tls
-            .as_ref()
-            .or(tls.as_ref())
-            .unwrap_or(&Tls::Prefer)
-        {
-            Tls::Off => postgres.ssl_mode(PgSslMode::Disable),
-            Tls::Prefer => postgres.ssl_mode(PgSslMode::Prefer),
-            Tls::Require => postgres.ssl_mode(PgSslMode::Require),
-            Tls::Verify { root: None } => postgres.ssl_mode(PgSslMode::VerifyFull),
-            Tls::Verify { root: Some(root) } => {
-                postgres.ssl_mode(PgSslMode::VerifyFull).ssl_root_cert(root)
-            }
-        },
-    )
+    let tls = options.tls.as_ref().or(tls.as_ref());
+    Ok(match tls.unwrap_or(&Tls::Prefer) {
+        Tls::Off => postgres.ssl_mode(PgSslMode::Disable),
+        Tls::Prefer => postgres.ssl_mode(PgSslMode::Prefer),
+        Tls::Require => postgres.ssl_mode(PgSslMode::Require),
+        Tls::Verify { root: None } => postgres.ssl_mode(PgSslMode::VerifyFull),
+        Tls::Verify { root: Some(root) } => {
+            postgres.ssl_mode(PgSslMode::VerifyFull).ssl_root_cert(root)
+        }
+    })
 }
 
 /// Validates a schema name, which is inserted into session settings where bind parameters are not
@@ -426,7 +402,7 @@ fn check_schema_name(schema: &str) -> Result<(), Error> {
             "'{}' is not a valid schema name: use 1 to 63 letters, digits or '_'",
             schema.escape_debug()
         );
-        return Err(Error::Url(crate::options::UrlError::Malformed { reason }));
+        return Err(UrlError::Malformed { reason }.into());
     }
     Ok(())
 }
@@ -448,11 +424,10 @@ fn session_options(
         _ => options.idle_transaction_timeout,
     };
     settings.push(("idle_in_transaction_session_timeout", millis(idle)));
-    // A migration may rewrite large tables.
-    let statement = if purpose == ConnectionPurpose::Migrate {
-        Duration::ZERO
-    } else {
-        options.statement_timeout
+    let statement = match purpose {
+        // A migration may rewrite large tables.
+        ConnectionPurpose::Migrate => Duration::ZERO,
+        _ => options.statement_timeout,
     };
     settings.push(("statement_timeout", millis(statement)));
     settings.push(("jit", "off".into()));
@@ -469,10 +444,9 @@ fn session_options(
     if let Some(schema) = options.postgres_schema() {
         settings.push(("search_path", schema.to_owned()));
     }
-    let name = if purpose == ConnectionPurpose::Candidate {
-        CANDIDATE_APPLICATION_NAME
-    } else {
-        APPLICATION_NAME
+    let name = match purpose {
+        ConnectionPurpose::Candidate => CANDIDATE_APPLICATION_NAME,
+        _ => APPLICATION_NAME,
     };
     postgres.clone().application_name(name).options(settings)
 }

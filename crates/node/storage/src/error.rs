@@ -165,7 +165,8 @@ pub enum Error {
 pub enum SchemaError {
     /// The database lacks migrations that this binary requires.
     #[error(
-        "the database schema is not current, {} missing: {}; run `quorate database execute-migration{command_args}` (or set database.runMigration = true)",
+        "the database schema is not current, {} missing: {}; run \
+         `quorate database execute-migration{command_args}` (or set database.runMigration = true)",
         if .pending.len() == 1 { "one migration is" } else { "migrations are" },
         .pending.join(", ")
     )]
@@ -203,7 +204,8 @@ pub enum SchemaError {
     },
     /// Another migration holds the migration lock.
     #[error(
-        "another migration is running ({holder}): wait for it, or run `quorate database release-lock{command_args}` if it hangs"
+        "another migration is running ({holder}): wait for it, or run \
+         `quorate database release-lock{command_args}` if it hangs"
     )]
     Locked {
         /// A description of the session or process that holds the lock.
@@ -237,7 +239,7 @@ pub enum SchemaError {
 
 /// Converts a sqlx error into a storage [`Error`] that names the failed operation.
 pub(crate) trait ErrorContext<T> {
-    fn context(self, context: &'static str) -> Result<T, Error>;
+    fn context(self, operation: &'static str) -> Result<T, Error>;
 }
 
 impl<T> ErrorContext<T> for Result<T, sqlx::Error> {
@@ -261,7 +263,6 @@ pub(crate) enum ErrorClass {
     Operation,
 }
 
-/// Classifies a sqlx error by its cause.
 pub(crate) fn classify(error: &sqlx::Error) -> ErrorClass {
     use sqlx::Error as E;
     match error {
@@ -329,7 +330,6 @@ impl Error {
         }
     }
 
-    /// Classifies this error by its cause.
     pub(crate) fn class(&self) -> ErrorClass {
         match self {
             Self::Connect { .. } | Self::Open { .. } => ErrorClass::Connection,

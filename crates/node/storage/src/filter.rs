@@ -38,9 +38,8 @@ impl Filter {
         };
         filter.condition = filter.translate(schemas, criteria)?;
         if filter.values.len() > MAX_QUERY_PARAMETERS {
-            return Err(QueryError::TooManyValues {
-                count: filter.values.len(),
-            });
+            let count = filter.values.len();
+            return Err(QueryError::TooManyValues { count });
         }
         Ok(filter)
     }
@@ -74,17 +73,16 @@ impl Filter {
         column: &str,
     ) -> Result<String, QueryError> {
         if schemas.column(schema, column)?.1.kind != ColumnKind::BigInt {
-            let reason = "only numeric columns can be summed".to_owned();
             return Err(QueryError::Value {
                 column: column.to_owned(),
-                reason,
+                reason: "only numeric columns can be summed".to_owned(),
             });
         }
         self.column(schemas, schema, column)
     }
 
-    fn any_of(&mut self, column: &str, values: Vec<Value>) -> String {
-        let values: Vec<String> = values.into_iter().map(|value| self.bind(value)).collect();
+    fn any_of(&mut self, column: &str, values: impl Iterator<Item = impl Into<Value>>) -> String {
+        let values: Vec<String> = values.map(|value| self.bind(value)).collect();
         match &values[..] {
             [] => FALSE.into(),
             [value] => format!("{column} = {value}"),
@@ -97,14 +95,8 @@ impl Filter {
             Criteria::All | Criteria::Status(StateStatus::All) => TRUE.into(),
             Criteria::Status(StateStatus::Unconsumed) => "v.status = 0".into(),
             Criteria::Status(StateStatus::Consumed) => "v.status = 1".into(),
-            Criteria::StateTypes(types) => self.any_of(
-                "v.state_type",
-                types.iter().map(|name| name.as_str().into()).collect(),
-            ),
-            Criteria::Notaries(names) => self.any_of(
-                "v.notary",
-                names.iter().map(|name| name.as_str().into()).collect(),
-            ),
+            Criteria::StateTypes(types) => self.any_of("v.state_type", types.iter().cloned()),
+            Criteria::Notaries(names) => self.any_of("v.notary", names.iter()),
             Criteria::Refs(refs) => {
                 let conditions = refs.iter().map(|state| {
                     let (tx, index) = (self.bind(state.tx.as_bytes()), self.bind(state.index));
@@ -125,16 +117,12 @@ impl Filter {
             Criteria::SoftLocked(SoftLockFilter::Unlocked) => "l.flow_id IS NULL".into(),
             Criteria::SoftLocked(SoftLockFilter::Locked) => "l.flow_id IS NOT NULL".into(),
             Criteria::SoftLocked(SoftLockFilter::LockedBy(holder)) => {
-                format!(
-                    "(l.flow_id IS NOT NULL AND l.flow_id = {})",
-                    self.bind(holder.as_bytes())
-                )
+                let holder = self.bind(holder.as_bytes());
+                format!("(l.flow_id IS NOT NULL AND l.flow_id = {holder})")
             }
             Criteria::SoftLocked(SoftLockFilter::UnlockedOr(holder)) => {
-                format!(
-                    "(l.flow_id IS NULL OR l.flow_id = {})",
-                    self.bind(holder.as_bytes())
-                )
+                let holder = self.bind(holder.as_bytes());
+                format!("(l.flow_id IS NULL OR l.flow_id = {holder})")
             }
             Criteria::Participants(keys) => {
                 let conditions = keys.iter().map(|key| {
@@ -177,18 +165,15 @@ impl Filter {
         let (index, declared) = schemas.column(schema, name)?;
         let column = self.column(schemas, schema, name)?;
         if *value == ColumnValue::Null {
-            let null = if op == Cmp::NotEqual {
-                "IS NOT NULL"
-            } else {
-                "IS NULL"
+            let null = match op {
+                Cmp::NotEqual => "IS NOT NULL",
+                _ => "IS NULL",
             };
             return Ok(format!("(s{index}.tx_id IS NOT NULL AND {column} {null})"));
         }
         if value.kind() != Some(declared.kind) {
-            return Err(QueryError::Comparison {
-                column: name.to_owned(),
-                op,
-            });
+            let column = name.to_owned();
+            return Err(QueryError::Comparison { column, op });
         }
         let value = self.bind(to_sql_value(value.clone(), declared));
         let comparison = match op {
@@ -210,12 +195,14 @@ impl Filter {
     fn tables(&self, schemas: &Schemas, states: &str) -> String {
         // A soft lock on a consumed state is ignored. It is deleted when its flow finishes.
         let mut from = format!(
-            "{states} v LEFT JOIN vault_locks l ON l.tx_id = v.tx_id AND l.idx = v.idx AND v.status = 0"
+            "{states} v LEFT JOIN vault_locks l ON l.tx_id = v.tx_id AND l.idx = v.idx
+                 AND v.status = 0"
         );
         for index in &self.joins {
             let table = schemas.mapped[*index].table.name;
             from.push_str(&format!(
-                " LEFT JOIN \"{table}\" s{index} ON s{index}.tx_id = v.tx_id AND s{index}.idx = v.idx"
+                " LEFT JOIN \"{table}\" s{index} ON s{index}.tx_id = v.tx_id
+                     AND s{index}.idx = v.idx"
             ));
         }
         from
@@ -230,10 +217,8 @@ impl Filter {
         rest: &str,
     ) -> (String, Vec<Value>) {
         let from = self.tables(schemas, "vault_states");
-        let sql = format!(
-            "SELECT {columns} FROM {from} WHERE {} {rest}",
-            self.condition
-        );
+        let condition = &self.condition;
+        let sql = format!("SELECT {columns} FROM {from} WHERE {condition} {rest}");
         (sql, self.values.clone())
     }
 
@@ -257,7 +242,8 @@ impl Filter {
         let (position, index) = (self.bind(after.0), self.bind(after.1));
         let states = format!(
             "(SELECT * FROM vault_states WHERE status = 0 AND state_type = {state_type}
-              AND (produced_seq, idx) > ({position}, {index}) ORDER BY produced_seq, idx LIMIT {limit})"
+              AND (produced_seq, idx) > ({position}, {index})
+              ORDER BY produced_seq, idx LIMIT {limit})"
         );
         let sql = format!(
             "SELECT v.tx_id, v.idx, CASE WHEN {matches} THEN v.state END, v.produced_seq, l.flow_id,

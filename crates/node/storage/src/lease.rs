@@ -23,7 +23,7 @@ use crate::Store;
 use crate::database::{APPLICATION_NAME, ConnectionPurpose};
 use crate::error::{Error, ErrorClass, ErrorContext, classify};
 use crate::options::Engine;
-use crate::sql::{Connection, Row, int, values};
+use crate::sql::{Connection, Row, Value, int, values};
 
 /// How long a takeover waits for the previous holder's transaction before it terminates that
 /// session or process. A healthy transaction takes milliseconds.
@@ -174,11 +174,8 @@ pub struct Lease {
 impl Lease {
     /// Returns the time since the holder's last heartbeat.
     pub fn age(&self) -> Duration {
-        let micros = self
-            .database_now
-            .as_micros()
-            .saturating_sub(self.renewed_at.as_micros());
-        Duration::from_micros(micros.try_into().unwrap_or(0))
+        let (now, renewed) = (self.database_now.as_micros(), self.renewed_at.as_micros());
+        Duration::from_micros(now.saturating_sub(renewed).try_into().unwrap_or(0))
     }
 }
 
@@ -232,7 +229,8 @@ pub struct Candidate {
     resource: Arc<str>,
     holder: Holder,
     policy: Policy,
-    observed: Option<(u64, i64, Instant)>,
+    /// The generation and renewal count of the last heartbeat, and when it was first observed.
+    observed: Option<((u64, i64), Instant)>,
 }
 
 impl Candidate {
@@ -268,9 +266,13 @@ impl Candidate {
         }
         match self.take_over(&lease).await? {
             Some(fence) => {
+                let previous = match lease.released {
+                    true => "none".into(),
+                    false => lease.holder.instance(),
+                };
                 info!(
                     resource = %self.resource, generation = fence.generation,
-                    "acquired the lease; previous holder: {}", if lease.released { "none".into() } else { lease.holder.instance() }
+                    "acquired the lease; previous holder: {previous}"
                 );
                 Ok(AcquireOutcome::Acquired(fence))
             }
@@ -300,18 +302,9 @@ impl Candidate {
 
     /// Returns the time until the lease expires, or zero if it may be taken now.
     fn expires_in(&mut self, lease: &Lease) -> Duration {
-        let first_seen = match self.observed {
-            Some((generation, renewals, at))
-                if (generation, renewals) == (lease.generation, lease.renewals) =>
-            {
-                at
-            }
-            _ => {
-                let now = Instant::now();
-                self.observed = Some((lease.generation, lease.renewals, now));
-                now
-            }
-        };
+        let heartbeat = (lease.generation, lease.renewals);
+        self.observed.take_if(|(seen, _)| *seen != heartbeat);
+        let (_, first_seen) = *self.observed.get_or_insert((heartbeat, Instant::now()));
         let Policy::Exclusive { wait_interval, .. } = self.policy else {
             return Duration::ZERO;
         };
@@ -326,7 +319,7 @@ impl Candidate {
         wait_interval.saturating_sub(heartbeat_age)
     }
 
-    fn row_values(&self, generation: i64) -> Vec<crate::sql::Value> {
+    fn row_values(&self, generation: i64) -> Vec<Value> {
         values![
             &*self.resource,
             generation,
@@ -351,15 +344,11 @@ impl Candidate {
 
     /// Creates the first lease on the resource. Returns `None` if the lease already exists.
     async fn create(&self) -> Result<Option<Fence>, Error> {
-        let mut connection = self
-            .store
-            .database()
-            .connect(ConnectionPurpose::Candidate)
-            .await?;
-        self.begin_takeover(&mut connection, None).await?;
+        let mut connection = self.begin_takeover(None).await?;
         let generation = next_generation(&mut connection, &self.resource, 0).await?;
-        let sql = "INSERT INTO leases (resource, generation, machine, base_directory, process_id, process_started, host,
-                       acquired_at, renewed_at, renewals, released, last_batch)
+        let sql = "INSERT INTO leases (resource, generation, machine, base_directory, process_id,
+                       process_started, host, acquired_at, renewed_at, renewals, released,
+                       last_batch)
                    VALUES ($1, $2, $3, $4, $5, $6, $7, {now}, {now}, 0, 0, 0)
                    ON CONFLICT (resource) DO NOTHING";
         let inserted = connection
@@ -372,36 +361,26 @@ impl Candidate {
     /// Takes over the lease from the observed holder. Returns `None` if the lease has been renewed
     /// or taken over since it was observed.
     async fn take_over(&self, observed: &Lease) -> Result<Option<Fence>, Error> {
-        let mut connection = self
-            .store
-            .database()
-            .connect(ConnectionPurpose::Candidate)
-            .await?;
-        self.begin_takeover(&mut connection, Some(observed)).await?;
-        let generation =
-            next_generation(&mut connection, &self.resource, int(observed.generation)?).await?;
-        let sql = "UPDATE leases SET generation = $2, machine = $3, base_directory = $4, process_id = $5,
-                       process_started = $6, host = $7, acquired_at = {now}, renewed_at = {now}, renewals = 0, released = 0
+        let mut connection = self.begin_takeover(Some(observed)).await?;
+        let previous = int(observed.generation)?;
+        let generation = next_generation(&mut connection, &self.resource, previous).await?;
+        let sql = "UPDATE leases SET generation = $2, machine = $3, base_directory = $4,
+                       process_id = $5, process_started = $6, host = $7, acquired_at = {now},
+                       renewed_at = {now}, renewals = 0, released = 0
                    WHERE resource = $1 AND generation = $8 AND (renewals = $9 OR $10 = 1)
                    RETURNING last_batch";
         let mut parameters = self.row_values(generation);
         let force = self.policy == Policy::Always;
-        parameters.extend(values![int(observed.generation)?, observed.renewals, force]);
-        let updated = match connection.engine() {
-            Engine::Sqlite => connection.fetch_one(TAKEOVER, sql, parameters).await,
-            Engine::Postgres => {
-                self.run_takeover_statement(&mut connection, sql, parameters)
-                    .await
-            }
-        };
-        let updated = updated?;
+        parameters.extend(values![previous, observed.renewals, force]);
+        let updated = self.run_takeover_statement(&mut connection, sql, parameters);
+        let updated = updated.await?;
         if let Some(row) = &updated {
             // Keep the previous holder's last batch number, so that it can determine whether its
             // last commit succeeded.
             let last_batch = row.int(0)?;
             let sql =
                 "UPDATE lease_history SET last_batch = $3 WHERE resource = $1 AND generation = $2";
-            let parameters = values![&*self.resource, int(observed.generation)?, last_batch];
+            let parameters = values![&*self.resource, previous, last_batch];
             connection.execute(TAKEOVER, sql, parameters).await?;
         }
         self.commit_acquisition(connection, updated.is_some().into(), generation)
@@ -418,27 +397,22 @@ impl Candidate {
             connection.discard().await;
             return Ok(None);
         }
-        let sql = "INSERT INTO lease_history (resource, generation, machine, base_directory, process_id,
-                       process_started, host, acquired_at) VALUES ($1, $2, $3, $4, $5, $6, $7, {now})";
-        connection
-            .execute(
-                "writing the lease history",
-                sql,
-                self.row_values(generation),
-            )
-            .await?;
+        let sql = "INSERT INTO lease_history (resource, generation, machine, base_directory,
+                       process_id, process_started, host, acquired_at)
+                   VALUES ($1, $2, $3, $4, $5, $6, $7, {now})";
+        let (operation, parameters) = ("writing the lease history", self.row_values(generation));
+        connection.execute(operation, sql, parameters).await?;
         connection.commit().await.context("committing the lease")?;
         connection.close().await;
         self.fence(generation).map(Some)
     }
 
-    /// Starts the takeover transaction. SQLite allows only one writer, so a stalled holder that
-    /// keeps the write lock is killed after the grace period.
-    async fn begin_takeover(
-        &self,
-        connection: &mut Connection,
-        observed: Option<&Lease>,
-    ) -> Result<(), Error> {
+    /// Opens a connection and starts the takeover transaction. SQLite allows only one writer, so a
+    /// stalled holder that keeps the write lock is killed after the grace period.
+    async fn begin_takeover(&self, observed: Option<&Lease>) -> Result<Connection, Error> {
+        let operation = "starting the lease takeover transaction";
+        let database = self.store.database();
+        let mut connection = database.connect(ConnectionPurpose::Candidate).await?;
         let started = Instant::now();
         let mut killed = false;
         loop {
@@ -447,7 +421,7 @@ impl Candidate {
                     if connection.engine() == Engine::Sqlite
                         && classify(&error) == ErrorClass::Temporary
                         && started.elapsed() <= TAKEOVER_TIMEOUT => {}
-                result => return result.context("starting the lease takeover transaction"),
+                result => return result.context(operation).map(|()| connection),
             }
             if let Some(lease) = observed
                 && !killed
@@ -470,9 +444,8 @@ impl Candidate {
         };
         let process = &holder.process;
         if process.id == std::process::id() {
-            return Err(blocked(
-                "this process has locked the database in another transaction".into(),
-            ));
+            let reason = "this process has locked the database in another transaction";
+            return Err(blocked(reason.into()));
         }
         match process.is_alive() {
             Some(true) => {}
@@ -516,54 +489,49 @@ impl Candidate {
         pidfd_send_signal(handle, Signal::KILL).or_else(on_signal_error)
     }
 
-    /// Runs the takeover statement on PostgreSQL, and terminates the sessions that block it.
+    /// Runs the takeover statement. On PostgreSQL, terminates the sessions that block it.
     async fn run_takeover_statement(
         &self,
         connection: &mut Connection,
         sql: &'static str,
-        parameters: Vec<crate::sql::Value>,
+        parameters: Vec<Value>,
     ) -> Result<Option<Row>, Error> {
-        let backend_pid = connection
-            .fetch_one(
-                TAKEOVER,
-                "SELECT CAST(pg_backend_pid() AS BIGINT)",
-                values![],
-            )
-            .await?;
-        let backend_pid = backend_pid
-            .ok_or(sqlx::Error::RowNotFound)
-            .context(TAKEOVER)?
-            .int(0)?;
+        if connection.engine() == Engine::Sqlite {
+            return connection.fetch_one(TAKEOVER, sql, parameters).await;
+        }
+        let own_pid = "SELECT CAST(pg_backend_pid() AS BIGINT)";
+        let row = connection.fetch_one(TAKEOVER, own_pid, values![]).await?;
+        let row = row.ok_or(sqlx::Error::RowNotFound).context(TAKEOVER)?;
+        let backend_pid = row.int(0)?;
         let statement = connection.fetch_one(TAKEOVER, sql, parameters);
         tokio::pin!(statement);
-        if let Ok(result) = tokio::time::timeout(TAKEOVER_GRACE, &mut statement).await {
-            return result;
-        }
         loop {
-            if let Err(error) = self.terminate_blocking_sessions(backend_pid).await {
-                warn!(resource = %self.resource, "cannot terminate the session that has locked the lease: {error}");
-            }
             if let Ok(result) = tokio::time::timeout(TAKEOVER_GRACE, &mut statement).await {
                 return result;
+            }
+            if let Err(error) = self.terminate_blocking_sessions(backend_pid).await {
+                warn!(
+                    resource = %self.resource,
+                    "cannot terminate the session that has locked the lease: {error}"
+                );
             }
         }
     }
 
     async fn terminate_blocking_sessions(&self, backend_pid: i64) -> Result<(), Error> {
         let mut control = self.store.database().control().await?;
-        let sql = "SELECT CAST(pid AS BIGINT), CAST(pg_terminate_backend(pid) AS TEXT) FROM pg_stat_activity
+        let sql = "SELECT CAST(pid AS BIGINT), CAST(pg_terminate_backend(pid) AS TEXT)
+                   FROM pg_stat_activity
                    WHERE pid = ANY (pg_blocking_pids(CAST($1 AS INTEGER)))
                      AND datname = current_database() AND application_name = $2";
-        let terminated = control
-            .fetch(
-                "terminating the previous lease holder's session",
-                sql,
-                values![backend_pid, APPLICATION_NAME],
-            )
-            .await?;
-        for row in terminated {
+        let operation = "terminating the previous lease holder's session";
+        let parameters = values![backend_pid, APPLICATION_NAME];
+        for row in control.fetch(operation, sql, parameters).await? {
             let session = row.int(0)?;
-            warn!(resource = %self.resource, session, "terminated a session of the previous holder that kept the lease locked");
+            warn!(
+                resource = %self.resource, session,
+                "terminated a session of the previous holder that kept the lease locked"
+            );
         }
         Ok(())
     }
@@ -584,13 +552,8 @@ async fn next_generation(
     observed: i64,
 ) -> Result<i64, Error> {
     let sql = "SELECT COALESCE(MAX(generation), 0) FROM lease_history WHERE resource = $1";
-    let row = connection
-        .fetch_one("reading the lease history", sql, values![resource])
-        .await?;
-    let last = match row {
-        Some(row) => row.int(0)?,
-        None => 0,
-    };
+    let row = connection.fetch_one("reading the lease history", sql, values![resource]);
+    let last = row.await?.map_or(Ok(0), |row| row.int(0))?;
     last.max(observed)
         .checked_add(1)
         .ok_or_else(|| corrupt(resource, "its generation cannot be incremented"))
@@ -600,7 +563,8 @@ async fn next_generation(
 pub async fn current(store: &Store, resource: &str) -> Result<Option<Lease>, Error> {
     let operation = "reading the lease";
     let sql = "SELECT generation, machine, base_directory, process_id, process_started, host,
-                   acquired_at, renewed_at, renewals, released, {now} FROM leases WHERE resource = $1";
+                   acquired_at, renewed_at, renewals, released, {now} FROM leases
+                   WHERE resource = $1";
     let mut control = store.database().control().await?;
     let Some(row) = control.fetch_one(operation, sql, values![resource]).await? else {
         return Ok(None);
@@ -609,7 +573,7 @@ pub async fn current(store: &Store, resource: &str) -> Result<Option<Lease>, Err
         Ok(Lease {
             resource: resource.to_owned(),
             generation: row.count(0)?,
-            holder: holder(&row, 1)?,
+            holder: holder(&row)?,
             acquired_at: row.timestamp(6)?,
             renewed_at: row.timestamp(7)?,
             renewals: row.int(8)?,
@@ -621,14 +585,15 @@ pub async fn current(store: &Store, resource: &str) -> Result<Option<Lease>, Err
     Ok(Some(lease))
 }
 
-fn holder(row: &Row, from: usize) -> Result<Holder, Error> {
+/// Decodes the holder from columns 1 to 5.
+fn holder(row: &Row) -> Result<Holder, Error> {
     Ok(Holder {
-        machine: row.text(from)?,
-        base_directory: row.text(from + 1)?,
+        machine: row.text(1)?,
+        base_directory: row.text(2)?,
         process: ProcessIdentity {
-            id: row.int(from + 2)?.try_into().unwrap_or(0),
-            started: row.int(from + 3)?.try_into().unwrap_or(0),
-            host: row.text(from + 4)?,
+            id: row.int(3)?.try_into().unwrap_or(0),
+            started: row.int(4)?.try_into().unwrap_or(0),
+            host: row.text(5)?,
         },
     })
 }
@@ -640,18 +605,15 @@ pub async fn history(store: &Store, resource: &str, limit: u32) -> Result<Vec<Le
         "SELECT generation, machine, base_directory, process_id, process_started, host, acquired_at
                FROM lease_history WHERE resource = $1 ORDER BY generation DESC LIMIT $2";
     let mut control = store.database().control().await?;
-    let rows = control
-        .fetch(operation, sql, values![resource, limit])
-        .await?;
-    rows.iter()
-        .map(|row| {
-            Ok(LeaseTerm {
-                generation: row.count(0)?,
-                holder: holder(row, 1)?,
-                acquired_at: row.timestamp(6)?,
-            })
+    let term = |row: &Row| {
+        Ok(LeaseTerm {
+            generation: row.count(0)?,
+            holder: holder(row)?,
+            acquired_at: row.timestamp(6)?,
         })
-        .collect()
+    };
+    let rows = control.fetch(operation, sql, values![resource, limit]);
+    rows.await?.iter().map(term).collect()
 }
 
 /// Renews the lease with a heartbeat and returns the database's time.
@@ -664,15 +626,9 @@ pub async fn renew(store: &Store, fence: &Fence) -> Result<Timestamp, Error> {
     let sql = "UPDATE leases SET renewed_at = {now}, renewals = renewals + 1
                WHERE resource = $1 AND generation = $2 AND released = 0 RETURNING renewed_at";
     let mut control = store.database().control().await?;
-    let row = control
-        .fetch_one(
-            operation,
-            sql,
-            values![fence.resource(), int(fence.generation)?],
-        )
-        .await?;
-    match row {
-        Some(row) => Ok(row.timestamp(0)?),
+    let parameters = values![fence.resource(), int(fence.generation)?];
+    match control.fetch_one(operation, sql, parameters).await? {
+        Some(row) => row.timestamp(0),
         None => Err(fenced_error(&mut control, fence).await),
     }
 }
@@ -681,18 +637,14 @@ pub async fn renew(store: &Store, fence: &Fence) -> Result<Timestamp, Error> {
 /// can be written under `fence` afterwards. Does nothing if another instance has already taken over
 /// the lease.
 pub async fn release(store: &Store, fence: &Fence) -> Result<(), Error> {
-    let sql = "UPDATE leases SET released = 1, renewals = renewals + 1 WHERE resource = $1 AND generation = $2";
+    let sql = "UPDATE leases SET released = 1, renewals = renewals + 1
+               WHERE resource = $1 AND generation = $2";
     let mut control = store.database().control().await?;
-    let parameters = values![fence.resource(), int(fence.generation)?];
-    let released = control
-        .execute("releasing the lease", sql, parameters)
-        .await?;
-    if released > 0 {
-        info!(
-            resource = fence.resource(),
-            generation = fence.generation,
-            "released the lease"
-        );
+    let (resource, generation) = (fence.resource(), fence.generation);
+    let parameters = values![resource, int(generation)?];
+    let released = control.execute("releasing the lease", sql, parameters);
+    if released.await? > 0 {
+        info!(resource, generation, "released the lease");
     }
     Ok(())
 }

@@ -115,4 +115,16 @@ impl Store {
         let mut reader = self.database.reader().await?;
         reader.fetch(operation, sql, parameters).await
     }
+
+    /// Runs one query on a reader connection and decodes each of its rows.
+    pub(crate) async fn fetch_all<T>(
+        &self,
+        operation: &'static str,
+        sql: &'static str,
+        parameters: Vec<Value>,
+        decode: fn(&Row) -> Result<T, Error>,
+    ) -> Result<Vec<T>, Error> {
+        let rows = self.fetch_rows(operation, sql, parameters).await?;
+        rows.iter().map(decode).collect()
+    }
 }

@@ -46,7 +46,6 @@ const CORE_VERSIONS: [(&str, &str); 4] = [
     ),
 ];
 
-/// Returns the concatenated SQL of all core migrations.
 #[cfg(test)]
 pub(crate) fn core_sql() -> String {
     CORE_VERSIONS.map(|(_, sql)| sql).concat()
@@ -58,6 +57,9 @@ const ACTIVE_HEARTBEAT_MICROS: i64 = 600_000_000;
 /// The first half of the PostgreSQL advisory lock key for migrations. The second half is the hash
 /// of the schema name.
 const LOCK_KEY: i64 = 0x5155_4f52;
+
+const BACKFILL_COMMENT: &str =
+    "-- applied_at stays negative until the table has been backfilled from the vault.\n";
 
 const MIGRATIONS_TABLE: &str = "CREATE TABLE IF NOT EXISTS quorate_migrations (
     component {text} NOT NULL,
@@ -141,16 +143,13 @@ impl KnownMigration {
             backfill_schema,
         } = self;
         let (comment, sign) = match backfill_schema {
-            Some(_) => (
-                "-- applied_at stays negative until the table has been backfilled from the \
-                 vault.\n",
-                "-",
-            ),
+            Some(_) => (BACKFILL_COMMENT, "-"),
             None => ("", ""),
         };
         engine.expand(&format!(
             "-- {component} {version}: {description}\n{}\n{comment}\
-             INSERT INTO quorate_migrations (component, version, checksum, description, applied_at)\n    \
+             INSERT INTO quorate_migrations \
+             (component, version, checksum, description, applied_at)\n    \
              VALUES ('{component}', {version}, '{checksum}', '{description}', {sign}{{now}});\n\n",
             sql.trim_end()
         ))
@@ -215,12 +214,11 @@ pub fn application_sql(
     applications: Vec<MappedSchema>,
 ) -> Result<String, Error> {
     let applications = Schemas::new(engine, applications)?;
-    let known = applications
-        .mapped
-        .iter()
-        .enumerate()
-        .flat_map(|(index, mapped)| application_migrations(engine, &mapped.schema, index));
-    let changes: String = known.map(|known| known.script(engine)).collect();
+    let mut changes = String::new();
+    for (index, mapped) in applications.mapped.iter().enumerate() {
+        let migrations = application_migrations(engine, &mapped.schema, index);
+        changes.extend(migrations.iter().map(|known| known.script(engine)));
+    }
     Ok(wrap_in_transaction(engine, schema, &changes))
 }
 
@@ -230,14 +228,11 @@ fn wrap_in_transaction(engine: Engine, schema: Option<&str>, changes: &str) -> S
     if changes.is_empty() {
         return String::new();
     }
-    let mut preamble = String::new();
-    if let Some(schema) = schema {
-        preamble.push_str(&format!(
-            "CREATE SCHEMA IF NOT EXISTS \"{schema}\";\nSET search_path = \"{schema}\";\n"
-        ));
-    }
-    preamble.push_str(&engine.expand(MIGRATIONS_TABLE));
-    format!("BEGIN;\n{preamble}\n\n{changes}COMMIT;\n")
+    let select_schema = schema.map_or(String::new(), |schema| {
+        format!("CREATE SCHEMA IF NOT EXISTS \"{schema}\";\nSET search_path = \"{schema}\";\n")
+    });
+    let create_table = engine.expand(MIGRATIONS_TABLE);
+    format!("BEGIN;\n{select_schema}{create_table}\n\n{changes}COMMIT;\n")
 }
 
 /// Returns the description and the SQL of a schema change. The description is checksummed, so its
@@ -250,11 +245,8 @@ fn change_sql(schema: &MappedSchema, change: &SchemaChange) -> (String, String) 
             ColumnKind::BigInt => "bigint",
             ColumnKind::Bytes => "bytes",
         };
-        format!(
-            "{} {kind}{}",
-            column.name,
-            if column.nullable { " nullable" } else { "" }
-        )
+        let nullable = if column.nullable { " nullable" } else { "" };
+        format!("{} {kind}{nullable}", column.name)
     };
     let sql = |column: &Column| {
         let kind = match column.kind {
@@ -262,23 +254,19 @@ fn change_sql(schema: &MappedSchema, change: &SchemaChange) -> (String, String) 
             ColumnKind::BigInt => "BIGINT",
             ColumnKind::Bytes => "{bytes}",
         };
-        format!(
-            "\"{}\" {kind}{}",
-            column.name,
-            if column.nullable { "" } else { " NOT NULL" }
-        )
+        let constraint = if column.nullable { "" } else { " NOT NULL" };
+        format!("\"{}\" {kind}{constraint}", column.name)
     };
     match change {
-        SchemaChange::AddTable { columns } => (
-            format!(
-                "table {table} ({})",
-                columns.iter().map(describe).collect::<Vec<_>>().join(", ")
-            ),
-            format!(
-                "CREATE TABLE \"{table}\" (tx_id {{bytes}} NOT NULL, idx BIGINT NOT NULL, {}, PRIMARY KEY (tx_id, idx));",
-                columns.iter().map(sql).collect::<Vec<_>>().join(", ")
-            ),
-        ),
+        SchemaChange::AddTable { columns } => {
+            let described = columns.iter().map(describe).collect::<Vec<_>>().join(", ");
+            let declared = columns.iter().map(sql).collect::<Vec<_>>().join(", ");
+            let sql = format!(
+                "CREATE TABLE \"{table}\" (tx_id {{bytes}} NOT NULL, idx BIGINT NOT NULL, \
+                 {declared}, PRIMARY KEY (tx_id, idx));"
+            );
+            (format!("table {table} ({described})"), sql)
+        }
         SchemaChange::AddColumn(column) => (
             format!("column {table}.{}", describe(column)),
             format!("ALTER TABLE \"{table}\" ADD COLUMN {};", sql(column)),
@@ -297,35 +285,32 @@ async fn read_applied(connection: &mut Connection) -> Result<Vec<AppliedMigratio
     let operation = "reading the applied migrations";
     let exists = match connection.engine() {
         Engine::Postgres => {
-            "SELECT CAST(to_regclass('quorate_migrations') AS TEXT) WHERE to_regclass('quorate_migrations') IS NOT NULL"
+            "SELECT CAST(to_regclass('quorate_migrations') AS TEXT)
+             WHERE to_regclass('quorate_migrations') IS NOT NULL"
         }
         Engine::Sqlite => {
             "SELECT name FROM sqlite_master WHERE type = 'table' AND name = 'quorate_migrations'"
         }
     };
-    if connection
-        .fetch_one(operation, exists, values![])
-        .await?
-        .is_none()
-    {
+    let table = connection.fetch_one(operation, exists, values![]).await?;
+    if table.is_none() {
         return Ok(Vec::new());
     }
     let sql = "SELECT component, version, checksum, description, applied_at FROM quorate_migrations
                ORDER BY component, version";
-    let rows = connection.fetch(operation, sql, values![]).await?;
-    rows.iter()
-        .map(|row| {
-            let applied_at = row.int(4)?;
-            Ok(AppliedMigration {
-                component: row.text(0)?,
-                version: row.count(1)?,
-                checksum: row.text(2)?,
-                description: row.text(3)?,
-                applied_at: Timestamp::from_micros(applied_at.saturating_abs()),
-                needs_backfill: applied_at < 0,
-            })
-        })
-        .collect()
+    let mut applied = Vec::new();
+    for row in connection.fetch(operation, sql, values![]).await? {
+        let applied_at = row.int(4)?;
+        applied.push(AppliedMigration {
+            component: row.text(0)?,
+            version: row.count(1)?,
+            checksum: row.text(2)?,
+            description: row.text(3)?,
+            applied_at: Timestamp::from_micros(applied_at.saturating_abs()),
+            needs_backfill: applied_at < 0,
+        });
+    }
+    Ok(applied)
 }
 
 /// Returns the state of every migration that this binary contains or the database records. Core
@@ -335,48 +320,32 @@ pub async fn status(store: &Store) -> Result<Vec<Migration>, Error> {
     Ok(compare(&known(store), applied))
 }
 
-fn compare(known: &[KnownMigration], applied: Vec<AppliedMigration>) -> Vec<Migration> {
-    let mut all: Vec<Migration> = known
-        .iter()
-        .map(|known_migration| {
-            let existing = applied.iter().find(|f| {
-                (&f.component, f.version) == (&known_migration.component, known_migration.version)
-            });
-            let state = match existing {
-                None => MigrationState::Pending,
-                Some(existing) if existing.checksum != known_migration.checksum => {
-                    MigrationState::Changed
-                }
-                Some(existing) if existing.needs_backfill => {
-                    MigrationState::BackfillPending(existing.applied_at)
-                }
-                Some(existing) => MigrationState::Applied(existing.applied_at),
-            };
-            let (component, description) = (
-                known_migration.component.clone(),
-                known_migration.description.clone(),
-            );
-            Migration {
-                component,
-                version: known_migration.version,
-                description,
-                state,
-            }
-        })
-        .collect();
-    for existing in applied {
-        if !all
-            .iter()
-            .any(|m| (&m.component, m.version) == (&existing.component, existing.version))
-        {
-            all.push(Migration {
-                component: existing.component,
-                version: existing.version,
-                description: existing.description,
-                state: MigrationState::Unknown(existing.applied_at),
-            });
-        }
+/// Returns the state of each `known` migration, in the same order, followed by the unknown ones.
+fn compare(known: &[KnownMigration], mut applied: Vec<AppliedMigration>) -> Vec<Migration> {
+    let mut all = Vec::new();
+    for migration in known {
+        let index = applied.iter().position(|applied| {
+            applied.component == migration.component && applied.version == migration.version
+        });
+        let state = match index.map(|index| applied.remove(index)) {
+            None => MigrationState::Pending,
+            Some(row) if row.checksum != migration.checksum => MigrationState::Changed,
+            Some(row) if row.needs_backfill => MigrationState::BackfillPending(row.applied_at),
+            Some(row) => MigrationState::Applied(row.applied_at),
+        };
+        all.push(Migration {
+            component: migration.component.clone(),
+            version: migration.version,
+            description: migration.description.clone(),
+            state,
+        });
     }
+    all.extend(applied.into_iter().map(|unknown| Migration {
+        component: unknown.component,
+        version: unknown.version,
+        description: unknown.description,
+        state: MigrationState::Unknown(unknown.applied_at),
+    }));
     all
 }
 
@@ -424,28 +393,22 @@ pub async fn check_backfilled(store: &Store) -> Result<(), Error> {
 async fn check(store: &Store, is_missing: fn(MigrationState) -> bool) -> Result<(), Error> {
     let migrations = status(store).await?;
     check_history(&migrations)?;
-    let pending = migrations
-        .iter()
-        .filter(|migration| is_missing(migration.state));
-    let pending: Vec<String> = pending
-        .map(|migration| {
-            let suffix = match migration.state {
-                MigrationState::BackfillPending(_) => " (its table needs a backfill)",
-                _ => "",
-            };
-            format!("{} {}{suffix}", migration.component, migration.version)
-        })
-        .collect();
-    if pending.is_empty() {
-        Ok(())
-    } else {
-        let command_args = store.command_args().to_owned();
-        Err(SchemaError::NotCurrent {
-            pending,
-            command_args,
-        }
-        .into())
+    let mut pending = Vec::new();
+    for migration in migrations.iter().filter(|m| is_missing(m.state)) {
+        let suffix = match migration.state {
+            MigrationState::BackfillPending(_) => " (its table needs a backfill)",
+            _ => "",
+        };
+        let (component, version) = (&migration.component, migration.version);
+        pending.push(format!("{component} {version}{suffix}"));
     }
+    if pending.is_empty() {
+        return Ok(());
+    }
+    Err(Error::Schema(SchemaError::NotCurrent {
+        pending,
+        command_args: store.command_args().to_owned(),
+    }))
 }
 
 /// Returns the SQL that [`execute`] would run, for an operator to review or run manually. Returns
@@ -466,29 +429,23 @@ fn pending<'a>(known: &'a [KnownMigration], migrations: &[Migration]) -> Vec<&'a
     select(known, migrations, |state| state == MigrationState::Pending)
 }
 
-/// Returns the known migrations whose state in the database satisfies `predicate`.
+/// Returns the known migrations whose state satisfies `predicate`. `migrations` must be the result
+/// of [`compare`] for `known`.
 fn select<'a>(
     known: &'a [KnownMigration],
     migrations: &[Migration],
     predicate: fn(MigrationState) -> bool,
 ) -> Vec<&'a KnownMigration> {
-    let selected = |known_migration: &&KnownMigration| {
-        migrations.iter().any(|m| {
-            predicate(m.state)
-                && (&m.component, m.version)
-                    == (&known_migration.component, known_migration.version)
-        })
-    };
-    known.iter().filter(selected).collect()
+    let pairs = known.iter().zip(migrations);
+    let selected = pairs.filter(|(_, migration)| predicate(migration.state));
+    selected.map(|(known, _)| known).collect()
 }
 
 /// Returns the indexes of the application schemas whose tables need a backfill after the given
 /// migrations.
 fn schemas_to_backfill(versions: &[&KnownMigration]) -> Vec<usize> {
-    let mut schemas: Vec<usize> = versions
-        .iter()
-        .filter_map(|known| known.backfill_schema)
-        .collect();
+    let schemas = versions.iter().filter_map(|known| known.backfill_schema);
+    let mut schemas: Vec<usize> = schemas.collect();
     // The migrations of one schema are adjacent.
     schemas.dedup();
     schemas
@@ -557,12 +514,10 @@ fn map_privilege_error(store: &Store, error: Error) -> Error {
     if let Error::Database { source, .. } = &error
         && source.code().as_deref() == Some("42501")
     {
-        let (reason, command_args) = (source.to_string(), store.command_args().to_owned());
-        return SchemaError::NotAllowed {
-            reason,
-            command_args,
-        }
-        .into();
+        return Error::Schema(SchemaError::NotAllowed {
+            reason: source.to_string(),
+            command_args: store.command_args().to_owned(),
+        });
     }
     error
 }
@@ -574,20 +529,16 @@ async fn migrate(store: &Store, connection: &mut Connection) -> Result<Vec<Migra
     if let Some(schema) = store.database().options().postgres_schema() {
         let operation = "creating the schema";
         let sql = "SELECT nspname::TEXT FROM pg_namespace WHERE nspname = $1";
-        let existing = connection
-            .fetch_one(operation, sql, values![schema])
-            .await?;
+        let existing = connection.fetch_one(operation, sql, values![schema]);
         // `CREATE SCHEMA IF NOT EXISTS` requires the privilege to create schemas even if the schema
         // exists.
-        if existing.is_none() {
+        if existing.await?.is_none() {
             let sql = format!("CREATE SCHEMA \"{schema}\"");
             connection.script(&sql).await.context(operation)?;
         }
     }
-    connection
-        .script(MIGRATIONS_TABLE)
-        .await
-        .context(operation)?;
+    let created = connection.script(MIGRATIONS_TABLE).await;
+    created.context(operation)?;
     let known = known(store);
     let mut migrations = compare(&known, read_applied(connection).await?);
     check_history(&migrations)?;
@@ -601,16 +552,13 @@ async fn migrate(store: &Store, connection: &mut Connection) -> Result<Vec<Migra
     }
     let active = has_active_instance(connection).await?;
     if !active {
-        for schema in
-            schemas_to_backfill(&select(&known, &migrations, MigrationState::is_incomplete))
-        {
+        let incomplete = select(&known, &migrations, MigrationState::is_incomplete);
+        for schema in schemas_to_backfill(&incomplete) {
             backfill::backfill_table(store.schemas(), connection, schema).await?;
         }
     }
-    connection
-        .commit()
-        .await
-        .context("committing the migration")?;
+    let committed = connection.commit().await;
+    committed.context("committing the migration")?;
     migrations.retain(|migration| match migration.state {
         MigrationState::BackfillPending(_) => !active,
         state => state == MigrationState::Pending,
@@ -622,24 +570,18 @@ async fn migrate(store: &Store, connection: &mut Connection) -> Result<Vec<Migra
 /// active.
 async fn has_active_instance(connection: &mut Connection) -> Result<bool, Error> {
     let sql = "SELECT resource FROM leases WHERE released = 0 AND renewed_at > {now} - $1 LIMIT 1";
-    let active = connection
-        .fetch_one(
-            "checking for active instances",
-            sql,
-            values![ACTIVE_HEARTBEAT_MICROS],
-        )
-        .await;
-    Ok(active?.is_some())
+    let operation = "checking for active instances";
+    let active = connection.fetch_one(operation, sql, values![ACTIVE_HEARTBEAT_MICROS]);
+    Ok(active.await?.is_some())
 }
 
 /// Starts the migration transaction and takes the lock that prevents concurrent migrations.
 async fn lock(store: &Store, connection: &mut Connection) -> Result<(), Error> {
     let operation = "locking the database for the migration";
     let locked = |holder| {
-        let command_args = store.command_args().to_owned();
-        Error::from(SchemaError::Locked {
+        Error::Schema(SchemaError::Locked {
             holder,
-            command_args,
+            command_args: store.command_args().to_owned(),
         })
     };
     match connection.begin().await {
@@ -655,19 +597,16 @@ async fn lock(store: &Store, connection: &mut Connection) -> Result<(), Error> {
         return Ok(());
     }
     let sql = "SELECT CAST(pg_try_advisory_xact_lock(CAST($1 AS INTEGER), hashtext($2)) AS TEXT)";
-    let row = connection
+    if let Some(row) = connection
         .fetch_one(operation, sql, lock_key(store))
-        .await?;
-    if let Some(row) = row
+        .await?
         && row.text(0)? == "true"
     {
         return Ok(());
     }
-    let holders = connection
-        .fetch(operation, LOCK_HOLDERS, lock_key(store))
-        .await?;
+    let holders = connection.fetch(operation, LOCK_HOLDERS, lock_key(store));
     let mut names = Vec::new();
-    for row in holders {
+    for row in holders.await? {
         names.push(format!("session {} since {}", row.int(0)?, row.text(1)?));
     }
     Err(locked(names.join(", ")))
@@ -675,9 +614,12 @@ async fn lock(store: &Store, connection: &mut Connection) -> Result<(), Error> {
 
 /// Selects the PID and transaction start time of the sessions that hold the migration lock.
 /// PostgreSQL hides the start time of other users' sessions.
-const LOCK_HOLDERS: &str = "SELECT CAST(a.pid AS BIGINT), COALESCE(CAST(a.xact_start AS TEXT), 'a time that this user may not see') FROM pg_locks l JOIN pg_stat_activity a ON a.pid = l.pid
+const LOCK_HOLDERS: &str = "SELECT CAST(a.pid AS BIGINT),
+        COALESCE(CAST(a.xact_start AS TEXT), 'a time that this user may not see')
+    FROM pg_locks l JOIN pg_stat_activity a ON a.pid = l.pid
     WHERE l.locktype = 'advisory' AND l.granted AND l.objsubid = 2 AND l.classid = CAST($1 AS OID)
-      AND CAST(CAST(l.objid AS BIGINT) AS BIT(32)) = CAST(hashtext($2) AS BIT(32)) AND a.datname = current_database()";
+      AND CAST(CAST(l.objid AS BIGINT) AS BIT(32)) = CAST(hashtext($2) AS BIT(32))
+          AND a.datname = current_database()";
 
 fn lock_key(store: &Store) -> Vec<Value> {
     let schema = store.database().options().postgres_schema();

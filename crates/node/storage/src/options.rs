@@ -7,15 +7,10 @@ use std::time::Duration;
 
 use quorate_runtime::Secret;
 
-/// Default number of connections in the reader pool.
 const DEFAULT_READERS: u32 = 4;
-/// Default timeout for opening a connection or acquiring one from a pool.
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Default timeout for one SQL statement.
 const DEFAULT_STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Default time after which PostgreSQL terminates a session that is idle inside a transaction.
 const DEFAULT_IDLE_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// The default TCP port of PostgreSQL.
 const DEFAULT_POSTGRES_PORT: u16 = 5432;
 
 /// A supported database engine.
@@ -83,7 +78,8 @@ pub enum DatabaseUrl {
 pub enum UrlError {
     /// The URL specifies an unsupported database engine.
     #[error(
-        "the database engine '{engine}' is not supported: use PostgreSQL (jdbc:postgresql://HOST/DATABASE) or SQLite (jdbc:sqlite:FILE)"
+        "the database engine '{engine}' is not supported: use PostgreSQL \
+         (jdbc:postgresql://HOST/DATABASE) or SQLite (jdbc:sqlite:FILE)"
     )]
     Engine {
         /// The engine name given in the URL.
@@ -149,9 +145,8 @@ fn parse_sqlite(rest: &str) -> Result<DatabaseUrl, UrlError> {
             "a SQLite URL takes no parameters; remove everything from '?' onwards",
         ));
     }
-    Ok(DatabaseUrl::Sqlite {
-        path: PathBuf::from(percent_decode(path)?),
-    })
+    let path = percent_decode(path)?.into();
+    Ok(DatabaseUrl::Sqlite { path })
 }
 
 fn parse_postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
@@ -181,10 +176,8 @@ fn parse_postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
         password = secret.map(percent_decode).transpose()?.map(Secret::new);
     }
     // An IPv6 address is enclosed in brackets and contains colons itself.
-    let (host, port) = match server
-        .strip_prefix('[')
-        .and_then(|rest| rest.split_once(']'))
-    {
+    let bracketed = server.strip_prefix('[');
+    let (host, port) = match bracketed.and_then(|rest| rest.split_once(']')) {
         Some((host, port)) => (host, port.strip_prefix(':')),
         None => match server.rsplit_once(':') {
             Some((host, port)) => (host, Some(port)),
@@ -203,10 +196,7 @@ fn parse_postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
         ));
     }
     let (mut schema, mut tls, mut root, mut ignored) = (None, None, None, Vec::new());
-    for parameter in parameters
-        .split('&')
-        .filter(|parameter| !parameter.is_empty())
-    {
+    for parameter in parameters.split('&').filter(|text| !text.is_empty()) {
         let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
         let value = percent_decode(value)?;
         match name {
@@ -243,7 +233,6 @@ fn parse_postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
     })
 }
 
-/// Decodes percent-encoded UTF-8 text.
 fn percent_decode(text: &str) -> Result<String, UrlError> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
@@ -253,14 +242,11 @@ fn percent_decode(text: &str) -> Result<String, UrlError> {
             continue;
         }
         let digit = |byte: Option<u8>| byte.and_then(|b| (b as char).to_digit(16));
-        match (digit(rest.next()), digit(rest.next())) {
-            (Some(high), Some(low)) => bytes.push((high * 16 + low) as u8),
-            _ => {
-                return Err(malformed(
-                    "a '%' is not followed by two hexadecimal digits (write %25 for '%')",
-                ));
-            }
-        }
+        let (Some(high), Some(low)) = (digit(rest.next()), digit(rest.next())) else {
+            let reason = "a '%' is not followed by two hexadecimal digits (write %25 for '%')";
+            return Err(malformed(reason));
+        };
+        bytes.push((high * 16 + low) as u8);
     }
     String::from_utf8(bytes).map_err(|_| malformed("its percent-encoded characters are not UTF-8"))
 }
@@ -372,47 +358,31 @@ mod tests {
 
     #[test]
     fn native_and_jdbc_urls_are_parsed() {
-        let jdbc: DatabaseUrl =
-            "jdbc:postgresql://db.example:5433/node?currentSchema=party_b&sslmode=require&x=1"
-                .parse()
-                .unwrap();
-        let DatabaseUrl::Postgres {
-            host,
-            port,
-            database,
-            schema,
-            tls,
-            ignored,
-            ..
-        } = jdbc.clone()
-        else {
-            panic!("{jdbc:?}")
+        let jdbc =
+            "jdbc:postgresql://db.example:5433/node?currentSchema=party_b&sslmode=require&x=1";
+        let expected = DatabaseUrl::Postgres {
+            host: "db.example".into(),
+            port: 5433,
+            database: "node".into(),
+            user: None,
+            password: None,
+            schema: Some("party_b".into()),
+            tls: Some(Tls::Require),
+            ignored: vec!["x".into()],
         };
-        assert_eq!(
-            (host.as_str(), port, database.as_str()),
-            ("db.example", 5433, "node")
-        );
-        assert_eq!(
-            (schema.as_deref(), tls),
-            (Some("party_b"), Some(Tls::Require))
-        );
-        assert_eq!(ignored, ["x"]);
+        assert_eq!(jdbc.parse(), Ok(expected));
         let plain: DatabaseUrl = "postgres://me:p%40ss@[::1]/x".parse().unwrap();
-        let DatabaseUrl::Postgres {
-            host,
-            port,
-            user,
-            password,
-            ..
-        } = &plain
-        else {
-            panic!("{plain:?}")
+        let expected = DatabaseUrl::Postgres {
+            host: "::1".into(),
+            port: 5432,
+            database: "x".into(),
+            user: Some("me".into()),
+            password: Some(Secret::new(String::from("p@ss"))),
+            schema: None,
+            tls: None,
+            ignored: Vec::new(),
         };
-        assert_eq!(
-            (host.as_str(), *port, user.as_deref()),
-            ("::1", 5432, Some("me"))
-        );
-        assert_eq!(password.as_ref().map(Secret::expose), Some("p@ss"));
+        assert_eq!(plain, expected);
         assert!(!format!("{plain:?} {plain}").contains("p@ss"));
         for url in [
             "sqlite:/a/b.db",
@@ -420,13 +390,8 @@ mod tests {
             "sqlite:///a/b.db",
             "jdbc:sqlite:file:/a/b.db",
         ] {
-            assert_eq!(
-                url.parse(),
-                Ok(DatabaseUrl::Sqlite {
-                    path: "/a/b.db".into()
-                }),
-                "{url}"
-            );
+            let path = "/a/b.db".into();
+            assert_eq!(url.parse(), Ok(DatabaseUrl::Sqlite { path }), "{url}");
         }
     }
 

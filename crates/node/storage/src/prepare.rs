@@ -116,23 +116,17 @@ impl PreparedUnit {
             paused: unit.paused,
             ..Self::default()
         };
+        let (mut outgoing, mut recordings) = (Vec::new(), Vec::new());
         for step in unit.steps {
             prepared.consumed.extend(step.consumed);
-            prepared
-                .outgoing
-                .extend(step.outgoing.iter().map(Outgoing::new));
-            let attachments = step.attachments.iter();
-            prepared
-                .attachments
-                .extend(attachments.map(|attachment| NewAttachment {
+            outgoing.extend(step.outgoing);
+            recordings.extend(step.recordings);
+            for attachment in step.attachments {
+                prepared.attachments.push(NewAttachment {
                     id: attachment.id(),
                     bytes: attachment.content().into(),
                     uploader: format!("flow {}", step.flow),
-                }));
-            for recording in step.recordings {
-                prepared
-                    .recordings
-                    .push(PreparedRecording::new(recording, relevance, schemas));
+                });
             }
             prepared.steps.push(PreparedStep {
                 flow: step.flow,
@@ -144,19 +138,15 @@ impl PreparedUnit {
                 outcome: step.outcome,
             });
         }
-        let replaced = unit.replaced.iter();
-        prepared.replaced = replaced
-            .map(|(number, envelope)| (*number, Outgoing::new(envelope)))
-            .collect();
-        prepared.consumed.extend(unit.consumed);
-        prepared
-            .outgoing
-            .extend(unit.outgoing.iter().map(Outgoing::new));
-        for recording in unit.recordings {
-            prepared
-                .recordings
-                .push(PreparedRecording::new(recording, relevance, schemas));
+        for (number, envelope) in &unit.replaced {
+            prepared.replaced.push((*number, Outgoing::new(envelope)));
         }
+        prepared.consumed.extend(unit.consumed);
+        outgoing.extend(unit.outgoing);
+        prepared.outgoing = outgoing.iter().map(Outgoing::new).collect();
+        recordings.extend(unit.recordings);
+        let prepare = |recording| PreparedRecording::new(recording, relevance, schemas);
+        prepared.recordings = recordings.into_iter().map(prepare).collect();
         prepared.size = prepared.estimate_size();
         prepared
     }
@@ -184,11 +174,8 @@ impl PreparedUnit {
 
 impl PreparedRecording {
     fn new(recording: Recording, relevance: &Relevance, schemas: &Schemas) -> Self {
-        let Recording {
-            transaction,
-            states,
-            finality,
-        } = recording;
+        let (states, finality) = (recording.states, recording.finality);
+        let transaction = recording.transaction;
         let wire = transaction.wire();
         let mut outputs = Vec::new();
         let mut mapping_error = None;
@@ -200,12 +187,8 @@ impl PreparedRecording {
                 }
                 let (rows, error) = schemas.rows(&state.state);
                 mapping_error = mapping_error.or(error);
-                let participants = state
-                    .state
-                    .participants
-                    .iter()
-                    .flat_map(|key| *key.hash().as_bytes())
-                    .collect();
+                let keys = state.state.participants.iter();
+                let participants = keys.flat_map(|key| *key.hash().as_bytes()).collect();
                 let bytes = state.state.encode();
                 outputs.push(PreparedOutput {
                     state,
@@ -257,13 +240,7 @@ pub(crate) struct PreparedLock {
 
 impl PreparedLock {
     pub(crate) fn new(request: LockRequest, schemas: &Schemas) -> Result<Self, QueryError> {
-        let LockRequest {
-            flow,
-            seq,
-            criteria,
-            target,
-            max_states,
-        } = request;
+        let (criteria, target) = (request.criteria, request.target);
         let mut types = types(&criteria).unwrap_or_default().to_vec();
         let by_reference_only =
             matches!(target, LockTarget::References(_)) && criteria == Criteria::unconsumed();
@@ -282,13 +259,13 @@ impl PreparedLock {
             }
         }
         Ok(Self {
-            flow,
-            seq,
+            flow: request.flow,
+            seq: request.seq,
             filter,
             amount,
             target,
             by_reference_only,
-            max_states: max_states as usize,
+            max_states: request.max_states as usize,
             types,
         })
     }

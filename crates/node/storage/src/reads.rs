@@ -9,25 +9,29 @@ use quorate_flow::{
 };
 use quorate_identity::{SecureHash, X500Name};
 use quorate_ledger::{
-    AttachmentId, SignedTransaction, StateAndRef, StateRef, Timestamp, TransactionState, TxId,
+    AttachmentId, SignedTransaction, StateRef, Timestamp, TransactionState, TxId,
 };
 
 use crate::Store;
 use crate::apply::unpack;
+use crate::columns::id_rows;
 use crate::database::retry_if_disconnected;
 use crate::error::{Error, ErrorContext};
-use crate::sql::{Row, batch, int, values};
+use crate::sql::{Connection, Row, Value, batch, int, values};
 use crate::unit::Epoch;
 
 /// Maximum number of rows in one page of results.
 pub const MAX_ROWS: u32 = 10_000;
 
 batch!(READ_TRANSACTIONS, 0, [tx: Bytes],
-    "SELECT t.tx_id, t.status, t.recorded_at, t.bytes FROM {rows} JOIN transactions t ON t.tx_id = d.tx");
+    "SELECT t.tx_id, t.status, t.recorded_at, t.bytes
+     FROM {rows} JOIN transactions t ON t.tx_id = d.tx");
 batch!(READ_JOURNALS, 0, [flow: Bytes],
     "SELECT j.flow_id, j.seq, j.entries FROM {rows} JOIN journal j ON j.flow_id = d.flow");
 batch!(WEIGH_JOURNALS, 0, [flow: Bytes],
-    "SELECT d.flow, COALESCE((SELECT SUM(LENGTH(j.entries)) FROM journal j WHERE j.flow_id = d.flow), 0) FROM {rows}");
+    "SELECT d.flow,
+            COALESCE((SELECT SUM(LENGTH(j.entries)) FROM journal j WHERE j.flow_id = d.flow), 0)
+     FROM {rows}");
 batch!(READ_ATTACHMENTS, 0, [id: Bytes],
     "SELECT a.id FROM {rows} JOIN attachments a ON a.id = d.id");
 
@@ -87,7 +91,7 @@ pub struct InboxMessage {
 }
 
 /// A page of the messages queued for one peer.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OutboxPage {
     /// The queue epoch to which the sequence numbers belong, or `None` if no message was ever
     /// queued for the peer.
@@ -181,15 +185,11 @@ impl Store {
     ) -> Result<BTreeMap<TxId, StoredTransaction>, Error> {
         let operation = "reading transactions";
         let rows = retry_if_disconnected(|| async {
-            let keys = ids.iter().flat_map(|tx| values![tx.as_bytes()]).collect();
-            self.database()
-                .reader()
-                .await?
-                .fetch_batch(operation, &READ_TRANSACTIONS, &[], keys)
-                .await
-        })
-        .await?;
-        stored_transactions(&rows)
+            let mut reader = self.database().reader().await?;
+            let rows = reader.fetch_batch(operation, &READ_TRANSACTIONS, &[], id_rows(ids));
+            rows.await
+        });
+        stored_transactions(&rows.await?)
     }
 
     /// Returns up to `limit` in-flight transactions recorded before `before`, oldest first,
@@ -202,22 +202,19 @@ impl Store {
     ) -> Result<Vec<InFlightTransaction>, Error> {
         let operation = "reading in-flight transactions";
         let sql = "SELECT recorded_at, tx_id FROM transactions
-             WHERE status = 0 AND recorded_at < $1 AND (recorded_at > $2 OR recorded_at = $2 AND tx_id > $3)
+             WHERE status = 0 AND recorded_at < $1
+               AND (recorded_at > $2 OR recorded_at = $2 AND tx_id > $3)
              ORDER BY recorded_at, tx_id LIMIT $4";
         let (since, last) = match &after {
             Some(InFlightTransaction { since, tx }) => (since.as_micros(), tx.as_bytes().to_vec()),
             None => (i64::MIN, Vec::new()),
         };
         let parameters = values![before.as_micros(), since, last, page_limit(limit)];
-        let rows = self.fetch_rows(operation, sql, parameters).await?;
-        rows.iter()
-            .map(|row| {
-                Ok(InFlightTransaction {
-                    since: row.timestamp(0)?,
-                    tx: row.tx_id(1)?,
-                })
-            })
-            .collect()
+        let decode = |row: &Row| {
+            let (since, tx) = (row.timestamp(0)?, row.tx_id(1)?);
+            Ok(InFlightTransaction { since, tx })
+        };
+        self.fetch_all(operation, sql, parameters, decode).await
     }
 
     /// Resolves state references to the outputs of stored final transactions, including states that
@@ -231,14 +228,9 @@ impl Store {
         ids.dedup();
         let transactions = self.transactions(&ids).await?;
         let output = |state: &StateRef| {
-            let stored = transactions
-                .get(&state.tx)
-                .filter(|stored| stored.is_final)?;
-            let StateAndRef {
-                state: output,
-                reference,
-            } = stored.transaction.wire().output(state.index)?;
-            Some((reference, output))
+            let stored = transactions.get(&state.tx).filter(|tx| tx.is_final)?;
+            let output = stored.transaction.wire().output(state.index)?;
+            Some((output.reference, output.state))
         };
         Ok(refs.iter().filter_map(output).collect())
     }
@@ -253,74 +245,64 @@ impl Store {
         let operation = "reading flows";
         let after = after.map_or(Vec::new(), |flow| flow.as_bytes().to_vec());
         let limit = page_limit(limit.max(1));
-        self.database()
-            .snapshot(async move |connection| {
-                let sql = format!(
-                    "SELECT {FLOW_COLUMNS}, checkpoint FROM flows
-                     WHERE finished_at IS NULL AND flow_id > $1 ORDER BY flow_id LIMIT $2"
-                );
-                let rows = connection
-                    .fetch_dynamic(operation, sql, values![after, limit])
-                    .await?;
-                let ids = rows.iter().map(|row| row.flow_id(0));
-                let mut ids = ids.collect::<Result<Vec<_>, _>>()?;
-                let keys = |ids: &[FlowId]| ids.iter().map(|id| id.as_bytes().into()).collect();
-                let mut sizes = BTreeMap::new();
-                let found = connection.fetch_batch(operation, &WEIGH_JOURNALS, &[], keys(&ids));
-                for row in found.await? {
-                    sizes.insert(row.flow_id(0)?, row.count(1)?);
-                }
-                let page_len = count_within_page(
-                    ids.iter()
-                        .map(|id| sizes.get(id).copied().unwrap_or_default()),
-                );
-                let has_more = page_len < ids.len() || ids.len() as i64 == limit;
-                ids.truncate(page_len);
-                let mut result = UnfinishedFlows {
-                    flows: Vec::new(),
-                    next: ids.last().copied().filter(|_| has_more),
-                };
-                let mut journals: BTreeMap<FlowId, Vec<Row>> = BTreeMap::new();
-                let found = connection.fetch_batch(operation, &READ_JOURNALS, &[], keys(&ids));
-                for row in found.await? {
-                    journals.entry(row.flow_id(0)?).or_default().push(row);
-                }
-                for (row, id) in rows.iter().zip(ids) {
-                    let journal = journals.remove(&id).unwrap_or_default();
-                    result.flows.push(checkpoint(id, row, &journal));
-                }
-                Ok(result)
-            })
-            .await
+        let page = self.database().snapshot(async move |connection| {
+            let sql = format!(
+                "SELECT {FLOW_COLUMNS}, checkpoint FROM flows
+                 WHERE finished_at IS NULL AND flow_id > $1 ORDER BY flow_id LIMIT $2"
+            );
+            let rows = connection.fetch_dynamic(operation, sql, values![after, limit]);
+            let rows = rows.await?;
+            let ids = rows.iter().map(|row| row.flow_id(0));
+            let mut ids = ids.collect::<Result<Vec<_>, _>>()?;
+            let mut sizes = BTreeMap::new();
+            let found = connection.fetch_batch(operation, &WEIGH_JOURNALS, &[], id_rows(&ids));
+            for row in found.await? {
+                sizes.insert(row.flow_id(0)?, row.count(1)?);
+            }
+            let page_len = count_within_page(ids.iter().map(|id| *sizes.get(id).unwrap_or(&0)));
+            let has_more = page_len < ids.len() || ids.len() as i64 == limit;
+            ids.truncate(page_len);
+            let next = ids.last().copied().filter(|_| has_more);
+            let mut journals: BTreeMap<FlowId, Vec<Row>> = BTreeMap::new();
+            let found = connection.fetch_batch(operation, &READ_JOURNALS, &[], id_rows(&ids));
+            for row in found.await? {
+                journals.entry(row.flow_id(0)?).or_default().push(row);
+            }
+            let mut flows = Vec::new();
+            for (row, id) in rows.iter().zip(ids) {
+                let journal = journals.remove(&id).unwrap_or_default();
+                flows.push(checkpoint(id, row, &journal));
+            }
+            Ok(UnfinishedFlows { flows, next })
+        });
+        page.await
     }
 
     /// Returns the checkpoint and journal of a flow, or `None` if the flow is unknown or has
     /// finished.
     pub async fn checkpoint(&self, flow: FlowId) -> Result<Option<Checkpoint>, Error> {
         let operation = "reading a flow";
-        self.database()
-            .snapshot(async move |connection| {
-                let sql = format!(
-                    "SELECT {FLOW_COLUMNS}, checkpoint FROM flows WHERE finished_at IS NULL AND flow_id = $1"
-                );
-                let rows = connection
-                    .fetch_dynamic(operation, sql, values![flow.as_bytes()]).await?;
-                let Some(row) = rows.first() else {
-                    return Ok(None);
-                };
-                let journal = connection
-                    .fetch_batch(operation, &READ_JOURNALS, &[], values![flow.as_bytes()]).await?;
-                Ok(Some(checkpoint(flow, row, &journal)))
-            })
-            .await
+        let found = self.database().snapshot(async move |connection| {
+            let sql = format!(
+                "SELECT {FLOW_COLUMNS}, checkpoint FROM flows
+                 WHERE finished_at IS NULL AND flow_id = $1"
+            );
+            let rows = connection.fetch_dynamic(operation, sql, values![&flow]);
+            let Some(row) = rows.await?.pop() else {
+                return Ok(None);
+            };
+            let journal = connection.fetch_batch(operation, &READ_JOURNALS, &[], values![&flow]);
+            let journal = journal.await?;
+            Ok(Some(checkpoint(flow, &row, &journal)))
+        });
+        found.await
     }
 
     /// Returns the stored record of a flow. A finished flow is kept only if it was started with a
     /// client id.
     pub async fn flow(&self, flow: FlowId) -> Result<Option<FlowRecord>, Error> {
-        self.flows_where("flow_id = $1", values![flow.as_bytes()])
-            .await
-            .map(|mut flows| flows.pop())
+        let flows = self.flows_where("flow_id = $1", values![&flow]);
+        Ok(flows.await?.pop())
     }
 
     /// Returns the flow that was started with the given client id.
@@ -328,9 +310,8 @@ impl Store {
         &self,
         client_id: &ClientId,
     ) -> Result<Option<FlowRecord>, Error> {
-        self.flows_where("client_id = $1", values![client_id.as_str()])
-            .await
-            .map(|mut flows| flows.pop())
+        let flows = self.flows_where("client_id = $1", values![client_id.as_str()]);
+        Ok(flows.await?.pop())
     }
 
     /// Returns finished flows that have a client id, ordered by client id and starting after
@@ -353,18 +334,15 @@ impl Store {
     async fn flows_where(
         &self,
         condition: &'static str,
-        parameters: Vec<crate::sql::Value>,
+        parameters: Vec<Value>,
     ) -> Result<Vec<FlowRecord>, Error> {
         let sql = format!("SELECT {FLOW_COLUMNS} FROM flows WHERE {condition}");
         let rows = retry_if_disconnected(|| async {
-            self.database()
-                .reader()
-                .await?
-                .fetch_dynamic("reading flows", sql.clone(), parameters.clone())
-                .await
-        })
-        .await?;
-        rows.iter().map(flow_record).collect()
+            let mut reader = self.database().reader().await?;
+            let rows = reader.fetch_dynamic("reading flows", sql.clone(), parameters.clone());
+            rows.await
+        });
+        rows.await?.iter().map(flow_record).collect()
     }
 
     /// Returns a page of unconsumed inbox messages, ordered by peer and sequence number and
@@ -380,41 +358,29 @@ impl Store {
             None => ("", 0),
         };
         let mut reader = self.database().reader().await?;
-        let sql = "SELECT peer, sequence, CAST(LENGTH(envelope) AS BIGINT) FROM inbox WHERE (peer, sequence) > ($1, $2)
-                   ORDER BY peer, sequence LIMIT $3";
-        let size_rows = reader
-            .fetch(operation, sql, values![peer, sequence, page_limit(limit)])
-            .await?;
+        let sql = "SELECT peer, sequence, CAST(LENGTH(envelope) AS BIGINT) FROM inbox
+                   WHERE (peer, sequence) > ($1, $2) ORDER BY peer, sequence LIMIT $3";
+        let parameters = values![peer, sequence, page_limit(limit)];
+        let size_rows = reader.fetch(operation, sql, parameters).await?;
         let sizes = size_rows.iter().map(|row| row.count(2));
         let sizes = sizes.collect::<Result<Vec<_>, _>>()?;
-        let Some(last) = count_within_page(sizes)
-            .checked_sub(1)
-            .and_then(|last| size_rows.get(last))
-        else {
+        let Some(last) = size_rows[..count_within_page(sizes)].last() else {
             return Ok(Vec::new());
         };
         let (last_peer, last_sequence) = (last.text(0)?, last.int(1)?);
         let sql = "SELECT peer, sequence, envelope FROM inbox
-                   WHERE (peer, sequence) > ($1, $2) AND (peer, sequence) <= ($3, $4) ORDER BY peer, sequence";
-        let rows = reader
-            .fetch(
-                operation,
-                sql,
-                values![peer, sequence, last_peer, last_sequence],
-            )
-            .await?;
-        rows.iter()
-            .map(|row| {
-                let id = InboxId {
-                    peer: name(row, 0)?,
-                    sequence: row.count(1)?,
-                };
-                Ok(InboxMessage {
-                    id,
-                    envelope: row.bytes(2)?.into(),
-                })
-            })
-            .collect()
+                   WHERE (peer, sequence) > ($1, $2) AND (peer, sequence) <= ($3, $4)
+                   ORDER BY peer, sequence";
+        let parameters = values![peer, sequence, last_peer, last_sequence];
+        let mut messages = Vec::new();
+        for row in reader.fetch(operation, sql, parameters).await? {
+            let (peer, sequence) = (name(&row, 0)?, row.count(1)?);
+            messages.push(InboxMessage {
+                id: InboxId { peer, sequence },
+                envelope: row.bytes(2)?.into(),
+            });
+        }
+        Ok(messages)
     }
 
     /// Returns the encoded envelope of an inbox message, or `None` if the message is unknown or
@@ -436,40 +402,9 @@ impl Store {
         after: u64,
         limit: u32,
     ) -> Result<OutboxPage, Error> {
-        let operation = "reading an outbox";
         let after = i64::try_from(after).unwrap_or(i64::MAX);
         retry_if_disconnected(|| async {
-            let mut reader = self.database().reader().await?;
-            let sql = "SELECT COALESCE(
-                           (SELECT o.epoch FROM outbox o WHERE o.peer = p.peer ORDER BY o.sequence LIMIT 1), p.epoch)
-                       FROM outbox_peers p WHERE p.peer = $1";
-            let Some(row) = reader.fetch_one(operation, sql, values![peer.as_str()]).await? else {
-                return Ok(OutboxPage { epoch: None, messages: Vec::new(), truncated: false });
-            };
-            let epoch = row.epoch(0)?;
-            let sql = "SELECT o.sequence, CAST(LENGTH(o.envelope) AS BIGINT), COALESCE(o.epoch, p.epoch)
-                       FROM outbox o JOIN outbox_peers p ON p.peer = o.peer
-                       WHERE o.peer = $1 AND o.sequence > $2 ORDER BY o.sequence LIMIT $3";
-            let parameters = values![peer.as_str(), after, page_limit(limit)];
-            let size_rows = reader.fetch(operation, sql, parameters).await?;
-            let mut sizes = Vec::with_capacity(size_rows.len());
-            for row in &size_rows {
-                if row.bytes(2)? != epoch {
-                    break;
-                }
-                sizes.push(row.count(1)?);
-            }
-            let page_len = count_within_page(sizes);
-            // Select by sequence range instead of by count, because the first messages may have
-            // been deleted since their sizes were read.
-            let last = page_len.checked_sub(1).and_then(|last| size_rows.get(last));
-            let last = last.map_or(Ok(after), |row| row.int(0))?;
-            let sql = "SELECT sequence, envelope FROM outbox
-                       WHERE peer = $1 AND sequence > $2 AND sequence <= $3 ORDER BY sequence";
-            let rows = reader.fetch(operation, sql, values![peer.as_str(), after, last]).await?;
-            let messages = rows.iter().map(|row| Ok((row.count(0)?, row.bytes(1)?.into())));
-            let messages = messages.collect::<Result<_, Error>>()?;
-            Ok(OutboxPage { epoch: Some(epoch), messages, truncated: page_len < size_rows.len() })
+            read_outbox(&mut self.database().reader().await?, peer, after, limit).await
         })
         .await
     }
@@ -477,31 +412,30 @@ impl Store {
     /// Returns an outbox summary for every peer for which a message was ever queued.
     pub async fn outbox_peers(&self) -> Result<Vec<OutboxPeer>, Error> {
         let operation = "reading the outboxes";
-        let sql = "SELECT p.peer, p.epoch, p.last_sequence, (SELECT COUNT(*) FROM outbox o WHERE o.peer = p.peer),
-                          (SELECT o.enqueued_at FROM outbox o WHERE o.peer = p.peer ORDER BY o.sequence LIMIT 1)
-                   FROM outbox_peers p ORDER BY p.peer LIMIT $1";
-        let rows = self.fetch_rows(operation, sql, values![MAX_ROWS]).await?;
-        rows.iter()
-            .map(|row| {
-                Ok(OutboxPeer {
-                    peer: name(row, 0)?,
-                    epoch: row.epoch(1)?,
-                    last_sequence: row.count(2)?,
-                    waiting: row.count(3)?,
-                    oldest_at: row.opt_timestamp(4)?,
-                })
+        let sql = "SELECT p.peer, p.epoch, p.last_sequence,
+                (SELECT COUNT(*) FROM outbox o WHERE o.peer = p.peer),
+                (SELECT o.enqueued_at FROM outbox o WHERE o.peer = p.peer
+                 ORDER BY o.sequence LIMIT 1)
+            FROM outbox_peers p ORDER BY p.peer LIMIT $1";
+        let decode = |row: &Row| {
+            Ok(OutboxPeer {
+                peer: name(row, 0)?,
+                epoch: row.epoch(1)?,
+                last_sequence: row.count(2)?,
+                waiting: row.count(3)?,
+                oldest_at: row.opt_timestamp(4)?,
             })
-            .collect()
+        };
+        let parameters = values![MAX_ROWS];
+        self.fetch_all(operation, sql, parameters, decode).await
     }
 
     /// Returns the attachment with the given id, if it is stored.
     pub async fn attachment(&self, id: &AttachmentId) -> Result<Option<StoredAttachment>, Error> {
         let operation = "reading an attachment";
         let sql = "SELECT bytes, uploader, stored_at FROM attachments WHERE id = $1";
-        let rows = self
-            .fetch_rows(operation, sql, values![id.as_bytes()])
-            .await?;
-        let Some(row) = rows.first() else {
+        let rows = self.fetch_rows(operation, sql, values![id.as_bytes()]);
+        let Some(row) = rows.await?.pop() else {
             return Ok(None);
         };
         Ok(Some(StoredAttachment {
@@ -526,18 +460,15 @@ impl Store {
             filter.uploader.clone(),
             MAX_ROWS,
         ];
-        let rows = self.fetch_rows(operation, sql, parameters).await?;
-        rows.iter()
-            .map(|row| {
-                let id = row.array(0, "attachment id")?;
-                Ok(AttachmentRecord {
-                    id: AttachmentId::new(SecureHash::from_bytes(id)),
-                    size: row.count(1)?,
-                    uploader: row.text(2)?,
-                    stored_at: row.timestamp(3)?,
-                })
+        let decode = |row: &Row| {
+            Ok(AttachmentRecord {
+                id: attachment_id(row)?,
+                size: row.count(1)?,
+                uploader: row.text(2)?,
+                stored_at: row.timestamp(3)?,
             })
-            .collect()
+        };
+        self.fetch_all(operation, sql, parameters, decode).await
     }
 
     /// Returns the attachment ids in `ids` that are not stored.
@@ -548,22 +479,13 @@ impl Store {
         let operation = "checking for missing attachments";
         let mut reader = self.database().reader().await?;
         let keys = ids.iter().flat_map(|id| values![id.as_bytes()]).collect();
-        let rows = reader
-            .fetch_batch(operation, &READ_ATTACHMENTS, &[], keys)
-            .await?;
-        let found = rows
-            .iter()
-            .map(|row| row.bytes(0))
-            .collect::<Result<Vec<_>, _>>()?;
-        Ok(ids
-            .iter()
-            .filter(|id| {
-                !found
-                    .iter()
-                    .any(|stored_id| stored_id[..] == id.as_bytes()[..])
-            })
-            .copied()
-            .collect())
+        let rows = reader.fetch_batch(operation, &READ_ATTACHMENTS, &[], keys);
+        let mut missing = ids.to_vec();
+        for row in rows.await? {
+            let stored = attachment_id(&row)?;
+            missing.retain(|id| *id != stored);
+        }
+        Ok(missing)
     }
 
     /// Returns the value of the named setting, if it is set.
@@ -579,26 +501,68 @@ impl Store {
     pub async fn settings(&self, prefix: &str) -> Result<Vec<String>, Error> {
         let operation = "reading settings";
         let sql = "SELECT value FROM settings WHERE name LIKE $1 ORDER BY name LIMIT $2";
-        let names = format!("{prefix}%");
-        let rows = self
-            .fetch_rows(operation, sql, values![names, MAX_ROWS])
-            .await?;
-        let values = rows.iter().map(|row| row.text(0));
-        values.collect()
+        let parameters = values![format!("{prefix}%"), MAX_ROWS];
+        let value = |row: &Row| row.text(0);
+        self.fetch_all(operation, sql, parameters, value).await
     }
 
     /// Checks that the database responds, by reading one row.
     pub async fn ping(&self) -> Result<(), Error> {
         let mut control = self.database().control().await?;
-        control
-            .fetch_one(
-                "running a health check query",
-                "SELECT value FROM counters WHERE name = 'vault'",
-                values![],
-            )
-            .await?;
-        Ok(())
+        let operation = "running a health check query";
+        let sql = "SELECT value FROM counters WHERE name = 'vault'";
+        control.fetch_one(operation, sql, values![]).await.map(drop)
     }
+}
+
+async fn read_outbox(
+    reader: &mut Connection,
+    peer: &X500Name,
+    after: i64,
+    limit: u32,
+) -> Result<OutboxPage, Error> {
+    let operation = "reading an outbox";
+    let sql = "SELECT COALESCE(
+        (SELECT o.epoch FROM outbox o WHERE o.peer = p.peer ORDER BY o.sequence LIMIT 1), p.epoch)
+        FROM outbox_peers p WHERE p.peer = $1";
+    let Some(row) = reader.fetch_one(operation, sql, values![peer]).await? else {
+        return Ok(OutboxPage::default());
+    };
+    let epoch = row.epoch(0)?;
+    let sql = "SELECT o.sequence, CAST(LENGTH(o.envelope) AS BIGINT), COALESCE(o.epoch, p.epoch)
+               FROM outbox o JOIN outbox_peers p ON p.peer = o.peer
+               WHERE o.peer = $1 AND o.sequence > $2 ORDER BY o.sequence LIMIT $3";
+    let parameters = values![peer, after, page_limit(limit)];
+    let size_rows = reader.fetch(operation, sql, parameters).await?;
+    let mut sizes = Vec::with_capacity(size_rows.len());
+    for row in &size_rows {
+        if row.bytes(2)? != epoch {
+            break;
+        }
+        sizes.push(row.count(1)?);
+    }
+    let page_len = count_within_page(sizes);
+    // Select by sequence range instead of by count, because the first messages may have been
+    // deleted since their sizes were read.
+    let last = size_rows[..page_len].last();
+    let last = last.map_or(Ok(after), |row| row.int(0))?;
+    let sql = "SELECT sequence, envelope FROM outbox
+               WHERE peer = $1 AND sequence > $2 AND sequence <= $3 ORDER BY sequence";
+    let parameters = values![peer, after, last];
+    let mut messages = Vec::new();
+    for row in reader.fetch(operation, sql, parameters).await? {
+        messages.push((row.count(0)?, row.bytes(1)?.into()));
+    }
+    Ok(OutboxPage {
+        epoch: Some(epoch),
+        messages,
+        truncated: page_len < size_rows.len(),
+    })
+}
+
+fn attachment_id(row: &Row) -> Result<AttachmentId, Error> {
+    let hash = row.array(0, "attachment id")?;
+    Ok(AttachmentId::new(SecureHash::from_bytes(hash)))
 }
 
 fn stored_transactions(rows: &[Row]) -> Result<BTreeMap<TxId, StoredTransaction>, Error> {
@@ -610,11 +574,9 @@ fn stored_transactions(rows: &[Row]) -> Result<BTreeMap<TxId, StoredTransaction>
             .map_err(|error| corrupt(error.to_string()))?;
         // Detect corrupt storage: the decoded transaction must have the id under which it is
         // stored.
-        if transaction.id() != tx {
-            return Err(corrupt(format!(
-                "its content has the transaction id {}",
-                transaction.id()
-            )));
+        let id = transaction.id();
+        if id != tx {
+            return Err(corrupt(format!("its content has the transaction id {id}")));
         }
         let stored = StoredTransaction {
             transaction,
@@ -629,16 +591,12 @@ fn stored_transactions(rows: &[Row]) -> Result<BTreeMap<TxId, StoredTransaction>
 /// Returns how many leading items of the given sizes fit into one page.
 fn count_within_page(sizes: impl IntoIterator<Item = u64>) -> usize {
     let mut sum = 0_u64;
-    let before = |size| {
-        let before = sum;
-        sum = sum.saturating_add(size);
-        before
+    let fits = |size: &u64| {
+        let has_room = sum < MAX_PAGE_BYTES;
+        sum = sum.saturating_add(*size);
+        has_room
     };
-    sizes
-        .into_iter()
-        .map(before)
-        .take_while(|before| *before < MAX_PAGE_BYTES)
-        .count()
+    sizes.into_iter().take_while(fits).count()
 }
 
 /// Builds the checkpoint of an unfinished flow from its row and journal rows. Unreadable parts are
@@ -660,12 +618,7 @@ fn checkpoint(flow: FlowId, row: &Row, journal: &[Row]) -> Checkpoint {
     let record = flow_record(row)
         .map_err(|error| damage = Some(quorate_runtime::tasks::error_chain(&error)));
     let (start, status, progress) = match record {
-        Ok(FlowRecord {
-            start,
-            status,
-            progress,
-            ..
-        }) => (start, status, progress),
+        Ok(record) => (record.start, record.status, record.progress),
         Err(()) => {
             let text = |column| row.text(column).unwrap_or_default();
             let start = FlowStart {
@@ -705,14 +658,10 @@ fn flow_record(row: &Row) -> Result<FlowRecord, Error> {
     let status = FlowStatus::from_name(&status)
         .ok_or_else(|| corrupt(format!("its status is '{status}'")))?;
     let client_id = row.opt_text(3)?.map(ClientId::new).transpose();
-    let outcome = row.opt_text(7)?;
+    let text = row.opt_text(7)?.unwrap_or_default();
     let outcome = match status {
-        FlowStatus::Completed => Some(FlowOutcome::Completed {
-            result: outcome.unwrap_or_default(),
-        }),
-        FlowStatus::Failed => Some(FlowOutcome::Failed {
-            error: outcome.unwrap_or_default(),
-        }),
+        FlowStatus::Completed => Some(FlowOutcome::Completed { result: text }),
+        FlowStatus::Failed => Some(FlowOutcome::Failed { error: text }),
         FlowStatus::Killed => Some(FlowOutcome::Killed),
         FlowStatus::Runnable
         | FlowStatus::Suspended

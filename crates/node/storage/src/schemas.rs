@@ -69,20 +69,13 @@ impl Schemas {
                 .describe()
                 .map_err(|error| invalid(error.to_string()))?;
             if CORE_TABLES.contains(&schema.table) {
-                return Err(invalid(format!(
-                    "the table name {} is reserved for the node",
-                    schema.table
-                ))
-                .into());
+                let reason = format!("the table name {} is reserved for the node", schema.table);
+                return Err(invalid(reason).into());
             }
-            if tables
-                .iter()
-                .any(|other| other.schema.name == schema.name || other.schema.table == schema.table)
-            {
-                return Err(invalid(
-                    "another application has a schema or table with the same name".into(),
-                )
-                .into());
+            let mut others = tables.iter().map(|other| &other.schema);
+            if others.any(|other| other.name == schema.name || other.table == schema.table) {
+                let reason = "another application has a schema or table with the same name";
+                return Err(invalid(reason.into()).into());
             }
             tables.push(MappedTable {
                 insert: insert_statement(&table),
@@ -115,18 +108,10 @@ impl Schemas {
 
     /// Returns the state types that the named application schema maps.
     pub(crate) fn state_types(&self, schema: &str) -> Vec<String> {
-        let mapped = self
-            .mapped
-            .iter()
-            .find(|mapped| mapped.schema.name == schema);
-        mapped.map_or(Vec::new(), |mapped| {
-            mapped
-                .schema
-                .state_types
-                .iter()
-                .map(|name| (*name).to_owned())
-                .collect()
-        })
+        let mut schemas = self.mapped.iter().map(|mapped| &mapped.schema);
+        let found = schemas.find(|other| other.name == schema);
+        let types = found.into_iter().flat_map(|found| &found.state_types);
+        types.map(|name| (*name).to_owned()).collect()
     }
 
     /// Maps a state to its row in each application table that covers it. Also returns an error if a
@@ -211,36 +196,19 @@ pub(crate) fn to_sql_value(value: ColumnValue, column: &Column) -> Value {
 
 fn insert_statement(table: &TableDescription) -> BatchStatement {
     // The input rows use generated column names, which cannot collide with the table's columns.
-    let mut columns = vec![
-        ("tx".to_owned(), Kind::Bytes),
-        ("number".to_owned(), Kind::Int),
-    ];
-    columns.extend(
-        table
-            .columns
-            .iter()
-            .enumerate()
-            .map(|(i, column)| (format!("c{i}"), kind(column.kind))),
-    );
-    let source_columns: Vec<String> = columns
-        .iter()
-        .map(|(name, _)| format!("d.{name}"))
-        .collect();
-    let names: Vec<String> = table
-        .columns
-        .iter()
-        .map(|column| format!(", \"{}\"", column.name))
-        .collect();
+    let inputs: Vec<String> = (0..table.columns.len()).map(|i| format!("c{i}")).collect();
+    let mut columns = vec![("tx", Kind::Bytes), ("number", Kind::Int)];
+    let (mut targets, mut sources) = (String::new(), String::new());
+    for (input, column) in inputs.iter().zip(&table.columns) {
+        columns.push((input.as_str(), kind(column.kind)));
+        targets.push_str(&format!(", \"{}\"", column.name));
+        sources.push_str(&format!(", d.{input}"));
+    }
     let sql = format!(
-        "INSERT INTO \"{}\" (tx_id, idx{}) SELECT {} FROM {{rows}} WHERE true ON CONFLICT (tx_id, idx) DO NOTHING",
+        "INSERT INTO \"{}\" (tx_id, idx{targets}) SELECT d.tx, d.number{sources} FROM {{rows}}
+         WHERE true ON CONFLICT (tx_id, idx) DO NOTHING",
         table.name,
-        names.concat(),
-        source_columns.join(", "),
     );
-    let columns: Vec<(&str, Kind)> = columns
-        .iter()
-        .map(|(name, kind)| (name.as_str(), *kind))
-        .collect();
     BatchStatement::new(&sql, 0, &columns)
 }
 
@@ -248,7 +216,8 @@ fn remove_statement(table: &TableDescription) -> BatchStatement {
     let name = table.name;
     let sql = format!(
         "DELETE FROM \"{name}\" WHERE (tx_id, idx) IN
-            (SELECT a.tx_id, a.idx FROM {{rows}} JOIN \"{name}\" a ON a.tx_id = d.tx AND a.idx = d.number)"
+            (SELECT a.tx_id, a.idx FROM {{rows}}
+             JOIN \"{name}\" a ON a.tx_id = d.tx AND a.idx = d.number)"
     );
     BatchStatement::new(&sql, 0, &[("tx", Kind::Bytes), ("number", Kind::Int)])
 }

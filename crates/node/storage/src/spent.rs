@@ -6,7 +6,9 @@ use quorate_ledger::{StateRef, Timestamp, TxId};
 use crate::Store;
 use crate::error::Error;
 use crate::reads::MAX_ROWS;
-use crate::sql::{Row, Value, values};
+use crate::sql::{Row, values};
+
+const OPERATION: &str = "reading spent states";
 
 /// A state that the notary has recorded as spent.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,7 +38,8 @@ impl Store {
             Some(state) => (state.tx.as_bytes().to_vec(), i64::from(state.index)),
             None => (Vec::new(), -1),
         };
-        self.fetch_spent_states(sql, values![tx, index, limit.min(MAX_ROWS)])
+        let parameters = values![tx, index, limit.min(MAX_ROWS)];
+        self.fetch_all(OPERATION, sql, parameters, spent_state)
             .await
     }
 
@@ -47,33 +50,19 @@ impl Store {
             "SELECT n.tx_id, n.idx, n.consumed_by, t.requester, t.committed_at FROM notary_states n
                    LEFT JOIN notary_transactions t ON t.tx_id = n.consumed_by
                    WHERE n.tx_id = $1 AND n.idx = $2";
-        let found = self
-            .fetch_spent_states(sql, values![state.tx.as_bytes(), state.index])
-            .await?;
-        Ok(found.into_iter().next())
-    }
-
-    async fn fetch_spent_states(
-        &self,
-        sql: &'static str,
-        parameters: Vec<Value>,
-    ) -> Result<Vec<SpentState>, Error> {
-        let rows = self
-            .fetch_rows("reading spent states", sql, parameters)
-            .await?;
-        rows.iter().map(spent_state).collect()
+        let parameters = values![&state.tx, state.index];
+        let found = self.fetch_all(OPERATION, sql, parameters, spent_state);
+        Ok(found.await?.pop())
     }
 }
 
 fn spent_state(row: &Row) -> Result<SpentState, Error> {
-    let requester = row.opt_text(3)?;
-    let committed_at = row.opt_int(4)?;
-    let request = match (requester, committed_at) {
+    let request = match (row.opt_text(3)?, row.opt_timestamp(4)?) {
         (Some(requester), Some(at)) => {
             let name = requester
                 .parse::<X500Name>()
                 .map_err(|error| Error::corrupt(format!("requester '{requester}'"), error))?;
-            Some((name, Timestamp::from_micros(at)))
+            Some((name, at))
         }
         _ => None,
     };

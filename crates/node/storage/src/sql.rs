@@ -48,41 +48,29 @@ pub(crate) const STATEMENT_CACHE: usize = 512;
 impl Engine {
     /// Expands the engine-specific placeholders in a SQL text.
     pub(crate) fn expand(self, sql: &str) -> String {
-        let replacements = match self {
-            Self::Postgres => [
-                (
-                    "{now}",
-                    "CAST(extract(epoch FROM clock_timestamp()) * 1000000 AS BIGINT)",
-                ),
-                (
-                    "{random16}",
-                    "decode(replace(CAST(gen_random_uuid() AS TEXT), '-', ''), 'hex')",
-                ),
-                ("{bytes}", "BYTEA"),
-                // Sort by code point like SQLite, regardless of the database's locale.
-                ("{text}", "TEXT COLLATE \"C\""),
-                (" {clustered}", ""),
-                // The maximum that PostgreSQL allows. A row that fits on a page is neither split
-                // nor compressed.
-                (" {fleeting}", " WITH (toast_tuple_target = 8160)"),
-            ],
-            Self::Sqlite => [
-                (
-                    "{now}",
-                    "CAST(unixepoch('now', 'subsec') * 1000000 AS INTEGER)",
-                ),
-                ("{random16}", "randomblob(16)"),
-                ("{bytes}", "BLOB"),
-                ("{text}", "TEXT"),
-                (" {clustered}", " WITHOUT ROWID"),
-                (" {fleeting}", ""),
-            ],
-        };
-        replacements
-            .iter()
-            .fold(sql.to_owned(), |sql, (placeholder, replacement)| {
-                sql.replace(placeholder, replacement)
-            })
+        let now = (
+            "CAST(extract(epoch FROM clock_timestamp()) * 1000000 AS BIGINT)",
+            "CAST(unixepoch('now', 'subsec') * 1000000 AS INTEGER)",
+        );
+        let random = "decode(replace(CAST(gen_random_uuid() AS TEXT), '-', ''), 'hex')";
+        let mut sql = sql.to_owned();
+        for (placeholder, (postgres, sqlite)) in [
+            ("{now}", now),
+            ("{random16}", (random, "randomblob(16)")),
+            ("{bytes}", ("BYTEA", "BLOB")),
+            // Sort by code point like SQLite, regardless of the database's locale.
+            ("{text}", ("TEXT COLLATE \"C\"", "TEXT")),
+            (" {clustered}", ("", " WITHOUT ROWID")),
+            // The maximum that PostgreSQL allows. A row that fits on a page is neither split nor
+            // compressed.
+            (" {fleeting}", (" WITH (toast_tuple_target = 8160)", "")),
+        ] {
+            sql = match self {
+                Self::Postgres => sql.replace(placeholder, postgres),
+                Self::Sqlite => sql.replace(placeholder, sqlite),
+            };
+        }
+        sql
     }
 }
 
@@ -184,14 +172,11 @@ pub(crate) struct BatchStatement {
 
 impl BatchStatement {
     pub(crate) fn new(sql: &str, scalars: usize, columns: &[(&str, Kind)]) -> Self {
-        let columns = columns
-            .iter()
-            .map(|(name, kind)| ((*name).to_owned(), *kind))
-            .collect();
+        let owned = |(name, kind): &(&str, Kind)| ((*name).to_owned(), *kind);
         Self {
             sql: sql.into(),
             scalars,
-            columns,
+            columns: columns.iter().map(owned).collect(),
         }
     }
 
@@ -215,26 +200,16 @@ impl BatchStatement {
     /// Returns the SQL for SQLite with `count` input rows.
     fn sqlite_sql(&self, count: usize) -> String {
         let width = self.columns.len();
-        let mut rows = String::from("(SELECT ");
-        for (i, (name, _)) in self.columns.iter().enumerate() {
-            let comma = if i == 0 { "" } else { ", " };
-            rows.push_str(&format!("{comma}column{} AS {name}", i + 1));
-        }
-        rows.push_str(" FROM (VALUES ");
-        for row in 0..count {
-            rows.push_str(if row == 0 { "(" } else { ", (" });
-            for column in 0..width {
-                let comma = if column == 0 { "" } else { ", " };
-                rows.push_str(&format!(
-                    "{comma}${}",
-                    self.scalars + row * width + column + 1
-                ));
-            }
-            rows.push(')');
-        }
+        let columns = self.columns.iter().zip(1..);
+        let columns = comma_separated(columns.map(|((name, _), i)| format!("column{i} AS {name}")));
+        let tuples = comma_separated((0..count).map(|row| {
+            let first = self.scalars + row * width + 1;
+            let parameters = (first..first + width).map(|number| format!("${number}"));
+            format!("({})", comma_separated(parameters))
+        }));
         // The `LIMIT` gives SQLite's planner the number of input rows. Without it, the planner
         // starts with a full scan of the other table.
-        rows.push_str(&format!(") LIMIT {count}) AS d"));
+        let rows = format!("(SELECT {columns} FROM (VALUES {tuples}) LIMIT {count}) AS d");
         Engine::Sqlite.expand(&self.sql.replace("{rows}", &rows))
     }
 
@@ -261,21 +236,19 @@ impl BatchStatement {
         // The cache size is limited to the number of core and application statements, times the
         // number of chunk sizes.
         static TEXTS: LazyLock<Mutex<Texts>> = LazyLock::new(Mutex::default);
-        let key = (
-            engine,
-            self.sql.clone(),
-            if engine == Engine::Postgres { 0 } else { count },
-        );
+        let count = if engine == Engine::Postgres { 0 } else { count };
+        let key = (engine, self.sql.clone(), count);
         let mut texts = TEXTS.lock().unwrap_or_else(PoisonError::into_inner);
-        let text = texts.entry(key).or_insert_with(|| {
-            match engine {
-                Engine::Postgres => self.postgres_sql(),
-                Engine::Sqlite => self.sqlite_sql(count),
-            }
-            .into()
+        let text = texts.entry(key).or_insert_with(|| match engine {
+            Engine::Postgres => self.postgres_sql().into(),
+            Engine::Sqlite => self.sqlite_sql(count).into(),
         });
         AssertSqlSafe(text.clone()).into_sql_str()
     }
+}
+
+fn comma_separated(items: impl Iterator<Item = String>) -> String {
+    items.collect::<Vec<_>>().join(", ")
 }
 
 /// A batch statement together with its parameters and input rows.
@@ -328,9 +301,11 @@ fn shift_parameters(sql: &str, offset: usize) -> String {
 /// Declares a static [`BatchStatement`]: `batch!(NAME, scalars, [column: Kind, …], "sql")`.
 macro_rules! batch {
     ($name:ident, $scalars:expr, [$($column:ident : $kind:ident),* $(,)?], $sql:expr) => {
-        static $name: std::sync::LazyLock<$crate::sql::BatchStatement> = std::sync::LazyLock::new(|| {
-            $crate::sql::BatchStatement::new($sql, $scalars, &[$((stringify!($column), $crate::sql::Kind::$kind)),*])
-        });
+        static $name: std::sync::LazyLock<$crate::sql::BatchStatement> =
+            std::sync::LazyLock::new(|| {
+                let columns = [$((stringify!($column), $crate::sql::Kind::$kind)),*];
+                $crate::sql::BatchStatement::new($sql, $scalars, &columns)
+            });
     };
 }
 pub(crate) use batch;
@@ -387,6 +362,20 @@ impl<D: sqlx::Database> ConnectionHandle<D> {
             Self::Pooled(pooled) => pooled.detach(),
         }
     }
+
+    fn check_broken<T>(&mut self, result: SqlResult<T>) -> SqlResult<T> {
+        if let (Self::Pooled(pooled), Err(error)) = (self, &result) {
+            pooled.is_broken |= classify(error) == ErrorClass::Connection || is_read_only(error);
+        }
+        result
+    }
+
+    /// Closes the connection gracefully, without returning it to a pool.
+    async fn close(self) {
+        if let Some(connection) = self.detach() {
+            let _ = connection.close().await;
+        }
+    }
 }
 
 impl<D: sqlx::Database> Drop for Pooled<D> {
@@ -403,18 +392,6 @@ impl<D: sqlx::Database> Drop for Pooled<D> {
             let returning = connection.return_to_pool();
             runtime.spawn(tokio::time::timeout(POOL_RETURN_TIMEOUT, returning));
         }
-    }
-}
-
-impl<D: sqlx::Database> ConnectionHandle<D> {
-    fn check_broken<T>(&mut self, result: SqlResult<T>) -> SqlResult<T> {
-        if let Self::Pooled(pooled) = self {
-            let breaks_connection = |error: &sqlx::Error| {
-                classify(error) == ErrorClass::Connection || is_read_only(error)
-            };
-            pooled.is_broken |= result.as_ref().is_err_and(breaks_connection);
-        }
-        result
     }
 }
 
@@ -445,12 +422,11 @@ async fn with_response_timeout<T>(
     response_timeout: Option<Duration>,
     response: impl Future<Output = SqlResult<T>>,
 ) -> SqlResult<T> {
-    match response_timeout {
-        None => response.await,
-        Some(response_timeout) => tokio::time::timeout(response_timeout, response)
-            .await
-            .map_err(|_| response_timeout_error())?,
-    }
+    let Some(response_timeout) = response_timeout else {
+        return response.await;
+    };
+    let response = tokio::time::timeout(response_timeout, response).await;
+    response.map_err(|_| response_timeout_error())?
 }
 
 /// Returns the error for a server that did not respond within the response timeout.
@@ -458,15 +434,14 @@ pub(crate) fn response_timeout_error() -> sqlx::Error {
     std::io::Error::new(ErrorKind::TimedOut, "the server does not respond").into()
 }
 
+const ATTACHED: &str = "a connection is detached only when its handle is consumed";
+
 impl<D: sqlx::Database> Deref for ConnectionHandle<D> {
     type Target = D::Connection;
     fn deref(&self) -> &D::Connection {
         match self {
             Self::Owned(connection) => connection,
-            Self::Pooled(pooled) => match &pooled.connection {
-                Some(connection) => connection,
-                None => unreachable!("a connection is detached only when its handle is consumed"),
-            },
+            Self::Pooled(pooled) => pooled.connection.as_deref().expect(ATTACHED),
         }
     }
 }
@@ -475,10 +450,7 @@ impl<D: sqlx::Database> DerefMut for ConnectionHandle<D> {
     fn deref_mut(&mut self) -> &mut D::Connection {
         match self {
             Self::Owned(connection) => connection,
-            Self::Pooled(pooled) => match &mut pooled.connection {
-                Some(connection) => connection,
-                None => unreachable!("a connection is detached only when its handle is consumed"),
-            },
+            Self::Pooled(pooled) => pooled.connection.as_deref_mut().expect(ATTACHED),
         }
     }
 }
@@ -642,25 +614,16 @@ impl Connection {
         }
         let (sql, count) = (combined_sql(&writes), writes.len());
         let mut arguments = PgArguments::default();
-        for Write {
-            statement,
-            scalars,
-            rows,
-        } in writes
-        {
-            let mut chunks = Chunks::new(Engine::Postgres, &statement, &scalars, rows);
-            let row_count = chunks.rows.len() / statement.columns.len();
-            chunks
+        for write in writes {
+            let (statement, rows) = (&write.statement, write.rows);
+            let row_count = rows.len() / statement.columns.len();
+            Chunks::new(Engine::Postgres, statement, &write.scalars, rows)
                 .add_arrays(row_count, &mut arguments)
                 .context(operation)?;
         }
-        let changed = self
-            .fetch_with(operation, sql, Parameters::Postgres(arguments))
-            .await?;
-        let changed = changed
-            .first()
-            .ok_or(sqlx::Error::RowNotFound)
-            .context(operation)?;
+        let rows = self.fetch_with(operation, sql, Parameters::Postgres(arguments));
+        let changed = rows.await?.pop().ok_or(sqlx::Error::RowNotFound);
+        let changed = changed.context(operation)?;
         (0..count).map(|column| changed.count(column)).collect()
     }
 
@@ -694,10 +657,8 @@ impl Connection {
         match self {
             Self::Postgres(handle) => {
                 let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY".into_sql_str();
-                handle
-                    .execute(begin, PgArguments::default())
-                    .await
-                    .map(drop)
+                let begun = handle.execute(begin, PgArguments::default());
+                begun.await.map(drop)
             }
             Self::Sqlite(handle) => (&mut **handle).execute("BEGIN DEFERRED").await.map(drop),
         }
@@ -711,8 +672,9 @@ impl Connection {
         operation: &'static str,
     ) -> Result<(), Error> {
         if self.engine() == Engine::Postgres {
-            let sql = "SELECT set_config('plan_cache_mode', 'auto', true), set_config('enable_seqscan', 'on', true),
-                              set_config('enable_hashjoin', 'on', true), set_config('enable_mergejoin', 'on', true)";
+            let sql = "SELECT set_config('plan_cache_mode', 'auto', true),
+                set_config('enable_seqscan', 'on', true), set_config('enable_hashjoin', 'on', true),
+                set_config('enable_mergejoin', 'on', true)";
             self.fetch(operation, sql, Vec::new()).await?;
         }
         Ok(())
@@ -750,16 +712,8 @@ impl Connection {
     /// Closes the connection gracefully.
     pub(crate) async fn close(self) {
         match self {
-            Self::Postgres(handle) => {
-                if let Some(connection) = handle.detach() {
-                    let _ = connection.close().await;
-                }
-            }
-            Self::Sqlite(handle) => {
-                if let Some(connection) = handle.detach() {
-                    let _ = connection.close().await;
-                }
-            }
+            Self::Postgres(handle) => handle.close().await,
+            Self::Sqlite(handle) => handle.close().await,
         }
     }
 }
@@ -823,18 +777,13 @@ impl<'a> Chunks<'a> {
         scalars: &'a [Value],
         rows: Vec<Value>,
     ) -> Self {
+        let (sql, partial_row) = (&batch.sql, rows.len() % batch.columns.len());
         assert_eq!(
             scalars.len(),
             batch.scalars,
-            "wrong number of scalar parameters for {}",
-            batch.sql
+            "wrong number of scalar parameters for {sql}"
         );
-        assert_eq!(
-            rows.len() % batch.columns.len(),
-            0,
-            "incomplete input row for {}",
-            batch.sql
-        );
+        assert_eq!(partial_row, 0, "incomplete input row for {sql}");
         Self {
             engine,
             batch,
@@ -888,10 +837,8 @@ impl<'a> Chunks<'a> {
                     (Array::Text(array), Some(Value::Text(value))) => array.push(value),
                     (Array::Bytes(array), Some(Value::Bytes(value))) => array.push(value),
                     _ => {
-                        let text = format!(
-                            "a value does not match its column's type in {}",
-                            self.batch.sql
-                        );
+                        let sql = &self.batch.sql;
+                        let text = format!("a value does not match its column's type in {sql}");
                         return Err(sqlx::Error::Encode(text.into()));
                     }
                 }
@@ -977,10 +924,8 @@ fn sqlite_json(row: &SqliteRow) -> SqlResult<String> {
             }
             _ => row.try_get::<String, _>(index)?.into(),
         };
-        fields.push(format!(
-            "{}:{value}",
-            serde_json::Value::from(column.name())
-        ));
+        let name = serde_json::Value::from(column.name());
+        fields.push(format!("{name}:{value}"));
     }
     Ok(format!("{{{}}}", fields.join(",")))
 }

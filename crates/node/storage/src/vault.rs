@@ -49,30 +49,24 @@ impl Store {
         let order = order(&mut filter, self.schemas(), query)?;
         let (count, values) = filter.select(self.schemas(), "COUNT(*)", "");
         let page = query.page;
-        let (limit, offset) = (
-            i64::from(page.size),
-            i64::from(page.size) * i64::from(page.number - 1),
-        );
-        let (limit, offset) = (filter.bind(limit), filter.bind(offset));
+        let offset = i64::from(page.size) * i64::from(page.number - 1);
+        let (limit, offset) = (filter.bind(page.size), filter.bind(offset));
         let rest = format!("ORDER BY {order} LIMIT {limit} OFFSET {offset}");
         let (select, select_values) = filter.select(self.schemas(), STATE_COLUMNS, &rest);
-        self.database()
-            .snapshot(async move |connection| {
-                connection.enable_custom_plans(operation).await?;
-                let total = connection.fetch_dynamic(operation, count, values).await?;
-                let total = total.first().map_or(Ok(0), |row| row.count(0))?;
-                let rows = connection
-                    .fetch_dynamic(operation, select, select_values)
-                    .await?;
-                let states = rows.iter().map(vault_state).collect::<Result<_, _>>()?;
-                Ok(Page {
-                    states,
-                    total,
-                    number: page.number,
-                    size: page.size,
-                })
+        let found = self.database().snapshot(async move |connection| {
+            connection.enable_custom_plans(operation).await?;
+            let total = connection.fetch_dynamic(operation, count, values).await?;
+            let total = total.first().map_or(Ok(0), |row| row.count(0))?;
+            let rows = connection.fetch_dynamic(operation, select, select_values);
+            let rows = rows.await?;
+            Ok(Page {
+                states: rows.iter().map(vault_state).collect::<Result<_, _>>()?,
+                total,
+                number: page.number,
+                size: page.size,
             })
-            .await
+        });
+        found.await
     }
 
     /// Returns up to `limit` (at most [`MAX_UPDATES`]) vault updates after `cursor`, oldest first.
@@ -95,10 +89,8 @@ impl Store {
                         SELECT seq FROM (SELECT DISTINCT consumed_seq AS seq FROM vault_states
                             WHERE consumed_seq > $1 ORDER BY consumed_seq LIMIT $2) c) both_kinds
                     ORDER BY seq LIMIT $2";
-                let positions = connection
-                    .fetch(operation, sql, values![after, limit])
-                    .await?;
-                let Some(last) = positions.last() else {
+                let positions = connection.fetch(operation, sql, values![after, limit]);
+                let Some(last) = positions.await?.pop() else {
                     return Ok(Vec::new());
                 };
                 let last = last.int(0)?;
@@ -111,10 +103,8 @@ impl Store {
                     ORDER BY consumed_seq, tx_id, idx";
                 let mut updates: BTreeMap<u64, VaultUpdate> = BTreeMap::new();
                 for (sql, is_new) in [(produced, true), (consumed, false)] {
-                    for row in connection
-                        .fetch(operation, sql, values![after, last])
-                        .await?
-                    {
+                    let rows = connection.fetch(operation, sql, values![after, last]);
+                    for row in rows.await? {
                         let seq = row.count(0)?;
                         let update = VaultUpdate {
                             cursor: Cursor(seq),
@@ -147,10 +137,9 @@ impl Store {
 }
 
 fn vault_state(row: &Row) -> Result<VaultState, Error> {
-    let status = if row.int(3)? == 0 {
-        StateStatus::Unconsumed
-    } else {
-        StateStatus::Consumed
+    let status = match row.int(3)? {
+        0 => StateStatus::Unconsumed,
+        _ => StateStatus::Consumed,
     };
     let holder = |row: &Row, column| row.array(column, "soft lock holder");
     Ok(VaultState {

@@ -77,6 +77,12 @@ impl Job {
     }
 }
 
+fn fail_all(jobs: impl IntoIterator<Item = Job>, error: &CommitError) {
+    for job in jobs {
+        job.fail(error.clone());
+    }
+}
+
 /// A handle for committing units of work under one fence. It is cheap to clone, and works only
 /// while its [`WriterService`] is running.
 #[derive(Clone)]
@@ -271,15 +277,17 @@ enum AttemptError {
     Rejected(BatchError),
     /// The database was unavailable, and nothing was written.
     NotCommitted(Error),
-    /// The commit failed with an unknown outcome. `results` are valid if the commit turns out to
-    /// have succeeded.
-    InDoubt {
-        batch: i64,
-        results: Box<BatchResults>,
-        error: Error,
-    },
+    /// The commit failed with an unknown outcome.
+    InDoubt(Box<InDoubtCommit>),
     /// The lease has been lost.
     Fenced(Error),
+}
+
+struct InDoubtCommit {
+    batch: i64,
+    /// Valid only if the commit turns out to have succeeded.
+    results: BatchResults,
+    error: Error,
 }
 
 impl Store {
@@ -381,58 +389,41 @@ impl WriterService {
                 continue;
             }
             match self.persist(&group).await {
-                Ok((committed, locked)) => send_results(group, committed, locked),
+                Ok(results) => send_results(group, results),
                 Err(AttemptError::Rejected(BatchError::Unit(index, rejection))) => {
-                    let unit = group
-                        .iter()
-                        .enumerate()
-                        .filter(|(_, job)| matches!(job, Job::Unit(..)))
-                        .nth(index);
-                    if let Some(position) = unit.map(|(position, _)| position) {
+                    let is_unit = |position: &usize| matches!(group[*position], Job::Unit(..));
+                    if let Some(position) = (0..group.len()).filter(is_unit).nth(index) {
                         debug!("a unit of work was rejected: {rejection}");
-                        group
-                            .remove(position)
-                            .fail(CommitError::Rejected(Arc::new(rejection)));
+                        let job = group.remove(position);
+                        job.fail(CommitError::Rejected(Arc::new(rejection)));
                     }
                     groups.push(group);
                 }
-                Err(AttemptError::Rejected(BatchError::UnidentifiedUnit(rejection)))
-                    if group.len() == 1 =>
-                {
-                    debug!("a unit of work was rejected: {rejection}");
-                    let rejection = Arc::new(rejection);
-                    for job in group {
-                        job.fail(CommitError::Rejected(rejection.clone()));
+                Err(AttemptError::Rejected(BatchError::UnidentifiedUnit(rejection))) => {
+                    if group.len() == 1 {
+                        debug!("a unit of work was rejected: {rejection}");
+                        fail_all(group, &CommitError::Rejected(Arc::new(rejection)));
+                    } else {
+                        let rest = group.split_off(group.len() / 2);
+                        groups.extend([rest, group]);
                     }
-                }
-                Err(AttemptError::Rejected(BatchError::UnidentifiedUnit(_))) => {
-                    let rest = group.split_off(group.len() / 2);
-                    groups.push(rest);
-                    groups.push(group);
                 }
                 Err(
                     AttemptError::Rejected(BatchError::Database(error))
                     | AttemptError::NotCommitted(error),
                 ) => {
-                    let error = Arc::new(error);
-                    for job in group.into_iter().chain(groups.drain(..).flatten()) {
-                        job.fail(CommitError::Transient(error.clone()));
-                    }
+                    group.extend(groups.drain(..).flatten());
+                    fail_all(group, &CommitError::Transient(Arc::new(error)));
                 }
-                Err(AttemptError::InDoubt { error, .. }) => {
-                    let error = Arc::new(error);
-                    for job in group {
-                        job.fail(CommitError::Unknown(error.clone()));
-                    }
-                    for job in groups.drain(..).flatten() {
-                        job.fail(CommitError::Transient(error.clone()));
-                    }
+                Err(AttemptError::InDoubt(commit)) => {
+                    let error = Arc::new(commit.error);
+                    fail_all(group, &CommitError::Unknown(error.clone()));
+                    fail_all(groups.drain(..).flatten(), &CommitError::Transient(error));
                 }
                 Err(AttemptError::Fenced(error)) => {
                     let error = Arc::new(error);
-                    for job in group.into_iter().chain(groups.drain(..).flatten()) {
-                        job.fail(CommitError::Fenced(error.clone()));
-                    }
+                    group.extend(groups.drain(..).flatten());
+                    fail_all(group, &CommitError::Fenced(error.clone()));
                     return Err(error);
                 }
             }
@@ -449,11 +440,7 @@ impl WriterService {
         loop {
             let attempt_start = Instant::now();
             let outcome = match self.attempt(group).await {
-                Err(AttemptError::InDoubt {
-                    batch,
-                    results,
-                    error,
-                }) => self.resolve_in_doubt(batch, results, error, started).await,
+                Err(AttemptError::InDoubt(commit)) => self.resolve_in_doubt(commit, started).await,
                 outcome => outcome,
             };
             match outcome {
@@ -478,9 +465,8 @@ impl WriterService {
                     }
                     if let (Some(metrics), Ok(_)) = (&self.metrics, &outcome) {
                         metrics.units.observe(group.len() as f64);
-                        metrics
-                            .seconds
-                            .observe(attempt_start.elapsed().as_secs_f64());
+                        let elapsed = attempt_start.elapsed();
+                        metrics.seconds.observe(elapsed.as_secs_f64());
                     }
                     return outcome;
                 }
@@ -494,10 +480,7 @@ impl WriterService {
         let reason = error_chain(error);
         let now = Instant::now();
         self.outage.send_modify(|outage| {
-            if outage
-                .as_ref()
-                .is_none_or(|previous| previous.reason != reason)
-            {
+            if outage.as_ref().is_none_or(|last| last.reason != reason) {
                 warn!("the database could not commit; retrying: {reason}");
             }
             *outage = Some(Outage {
@@ -529,27 +512,21 @@ impl WriterService {
         self.connect().await.map_err(AttemptError::NotCommitted)?;
         // Move the session into this future, so that dropping the future also drops the connection
         // and its open transaction.
-        let Some(mut session) = self.session.take() else {
-            unreachable!("the session was opened above")
-        };
+        let mut session = self.session.take().expect("the session was opened above");
         let started = Instant::now();
         let in_transaction = std::mem::take(&mut session.in_transaction);
         let connection = &mut session.connection;
         let work = async {
             if !in_transaction {
                 let operation = "starting a database transaction";
-                let begin_result = connection.begin().await;
-                begin_result
-                    .context(operation)
-                    .map_err(AttemptError::NotCommitted)?;
+                let begun = connection.begin().await.context(operation);
+                begun.map_err(AttemptError::NotCommitted)?;
             }
             let (batch, now) = check_fence(connection, &self.fence).await?;
             let schemas = self.store.schemas();
             let mut context = Batch::new(&mut *connection, schemas, &self.fence, now);
-            let results = apply::apply(&mut context, &units, &locks)
-                .await
-                .map_err(AttemptError::Rejected)?;
-            Ok((batch, results))
+            let results = apply::apply(&mut context, &units, &locks).await;
+            Ok((batch, results.map_err(AttemptError::Rejected)?))
         };
         let written = with_timeout(response_timeout, "writing a batch", work).await;
         let written = written.map_err(AttemptError::NotCommitted).flatten();
@@ -601,26 +578,22 @@ impl WriterService {
         if rejected {
             return Err(AttemptError::Rejected(error.into()));
         }
-        Err(AttemptError::InDoubt {
+        Err(AttemptError::InDoubt(Box::new(InDoubtCommit {
             batch,
-            results: Box::new(results),
+            results,
             error,
-        })
+        })))
     }
 
     /// Determines whether an interrupted commit succeeded, reconnecting until the retry timeout
     /// expires.
     async fn resolve_in_doubt(
         &mut self,
-        batch: i64,
-        results: Box<BatchResults>,
-        error: Error,
+        commit: Box<InDoubtCommit>,
         started: Instant,
     ) -> Result<BatchResults, AttemptError> {
-        warn!(
-            "the connection broke during a commit: {}",
-            error_chain(&error)
-        );
+        let (batch, reason) = (commit.batch, error_chain(&commit.error));
+        warn!("the connection broke during a commit: {reason}");
         let retry_timeout = self.store.database().options().group_commit.retry_timeout;
         let mut retries = 0;
         loop {
@@ -630,28 +603,18 @@ impl WriterService {
             match result.flatten() {
                 Ok(Some(true)) => {
                     info!("the interrupted commit had succeeded");
-                    return Ok(*results);
+                    return Ok(commit.results);
                 }
-                Ok(Some(false)) if error.class() == ErrorClass::Operation => {
-                    return Err(AttemptError::Rejected(error.into()));
+                Ok(Some(false)) if commit.error.class() == ErrorClass::Operation => {
+                    return Err(AttemptError::Rejected(commit.error.into()));
                 }
-                Ok(Some(false)) => return Err(AttemptError::NotCommitted(error)),
-                Ok(None) => {
-                    return Err(AttemptError::InDoubt {
-                        batch,
-                        results,
-                        error,
-                    });
-                }
+                Ok(Some(false)) => return Err(AttemptError::NotCommitted(commit.error)),
+                Ok(None) => return Err(AttemptError::InDoubt(commit)),
                 Err(_) if started.elapsed() < retry_timeout => {}
                 Err(_) => {
                     // The current connection may be the one that is unresponsive.
                     self.discard_session().await;
-                    return Err(AttemptError::InDoubt {
-                        batch,
-                        results,
-                        error,
-                    });
+                    return Err(AttemptError::InDoubt(commit));
                 }
             }
             self.discard_session().await;
@@ -665,27 +628,22 @@ impl WriterService {
     async fn was_committed(&mut self, batch: i64) -> Result<Option<bool>, Error> {
         let operation = "checking the outcome of an interrupted commit";
         self.connect().await?;
-        let Some(session) = &mut self.session else {
+        let Some(Session { connection, .. }) = &mut self.session else {
             return Ok(None);
         };
-        let (resource, generation) = (self.fence.resource(), int(self.fence.generation())?);
+        let key = values![self.fence.resource(), int(self.fence.generation())?];
         // This update changes nothing, but it waits for the row lock until the interrupted
         // transaction has committed or rolled back.
-        let sql = "UPDATE leases SET last_batch = last_batch WHERE resource = $1 AND generation = $2 RETURNING last_batch";
-        if let Some(row) = session
-            .connection
-            .fetch_one(operation, sql, values![resource, generation])
-            .await?
-        {
+        let sql =
+            "UPDATE leases SET last_batch = last_batch WHERE resource = $1 AND generation = $2
+                   RETURNING last_batch";
+        if let Some(row) = connection.fetch_one(operation, sql, key.clone()).await? {
             return Ok(Some(row.int(0)? >= batch));
         }
         // Another instance has taken over the lease, and has recorded this writer's last batch
         // number in the lease history.
         let sql = "SELECT last_batch FROM lease_history WHERE resource = $1 AND generation = $2";
-        let row = session
-            .connection
-            .fetch_one(operation, sql, values![resource, generation])
-            .await?;
+        let row = connection.fetch_one(operation, sql, key).await?;
         let last = row.map_or(Ok(None), |row| row.opt_int(0))?;
         Ok(last.map(|last| last >= batch))
     }
@@ -702,33 +660,25 @@ impl WriterService {
     }
 
     async fn open_session(&mut self, operation: &'static str) -> Result<(), Error> {
-        let mut connection = self
-            .store
-            .database()
-            .connect(ConnectionPurpose::Write)
-            .await?;
+        let database = self.store.database();
+        let mut connection = database.connect(ConnectionPurpose::Write).await?;
         let mut backend = None;
         if connection.engine() == Engine::Postgres {
-            if let Some(abandoned_backend) = &self.abandoned_backend {
+            if let Some(Backend { pid, started }) = &self.abandoned_backend {
                 // The previous session may still be inside its transaction and hold the lock on the
                 // lease row.
                 let sql = "SELECT CAST(pg_terminate_backend(pid) AS TEXT) FROM pg_stat_activity
-                           WHERE pid = CAST($1 AS INTEGER) AND CAST(backend_start AS TEXT) = $2 AND application_name = $3";
-                let parameters = values![
-                    abandoned_backend.pid,
-                    abandoned_backend.started.as_str(),
-                    APPLICATION_NAME
-                ];
+                           WHERE pid = CAST($1 AS INTEGER) AND CAST(backend_start AS TEXT) = $2
+                               AND application_name = $3";
+                let parameters = values![*pid, started.as_str(), APPLICATION_NAME];
                 connection.fetch(operation, sql, parameters).await?;
             }
             let sql =
                 "SELECT CAST(pid AS BIGINT), CAST(backend_start AS TEXT) FROM pg_stat_activity
                        WHERE pid = pg_backend_pid()";
             if let Some(row) = connection.fetch_one(operation, sql, values![]).await? {
-                backend = Some(Backend {
-                    pid: row.int(0)?,
-                    started: row.text(1)?,
-                });
+                let (pid, started) = (row.int(0)?, row.text(1)?);
+                backend = Some(Backend { pid, started });
             }
             // A successful commit must be on disk, regardless of the server's default.
             let sql = "SELECT set_config('synchronous_commit', 'on', false)
@@ -778,39 +728,29 @@ async fn check_fence(
     fence: &Fence,
 ) -> Result<(i64, Timestamp), AttemptError> {
     let operation = "checking the fence";
-    let sql = "UPDATE leases SET last_batch = last_batch + 1, renewed_at = {now}, renewals = renewals + 1
-               WHERE resource = $1 AND generation = $2 AND released = 0 RETURNING last_batch, renewed_at";
+    let sql = "UPDATE leases SET last_batch = last_batch + 1, renewed_at = {now},
+                   renewals = renewals + 1
+               WHERE resource = $1 AND generation = $2 AND released = 0
+               RETURNING last_batch, renewed_at";
     let generation = int(fence.generation()).map_err(AttemptError::Fenced)?;
-    let row = connection
-        .fetch_one(operation, sql, values![fence.resource(), generation])
-        .await;
-    let Some(row) = row.map_err(AttemptError::NotCommitted)? else {
-        return Err(AttemptError::Fenced(
-            lease::fenced_error(connection, fence).await,
-        ));
+    let row = connection.fetch_one(operation, sql, values![fence.resource(), generation]);
+    let Some(row) = row.await.map_err(AttemptError::NotCommitted)? else {
+        let error = lease::fenced_error(connection, fence).await;
+        return Err(AttemptError::Fenced(error));
     };
     let read = || Ok((row.int(0)?, row.timestamp(1)?));
     read().map_err(AttemptError::NotCommitted)
 }
 
-fn send_results(
-    jobs: Vec<Job>,
-    committed: Vec<Committed>,
-    locked: Vec<Result<Vec<StateAndRef>, LockError>>,
-) {
+fn send_results(jobs: Vec<Job>, (committed, locked): BatchResults) {
     let (mut committed, mut locked) = (committed.into_iter(), locked.into_iter());
     for job in jobs {
         // A send fails only if the caller has stopped waiting.
         match job {
             Job::Unit(_, reply) => drop(reply.send(committed.next().ok_or(CommitError::Closed))),
             Job::Lock(_, reply) => {
-                drop(
-                    reply.send(
-                        locked
-                            .next()
-                            .unwrap_or(Err(LockError::Commit(CommitError::Closed))),
-                    ),
-                );
+                let result = locked.next().unwrap_or(Err(CommitError::Closed.into()));
+                drop(reply.send(result));
             }
         }
     }

@@ -3,6 +3,7 @@
 use quorate_ledger::NotaryError;
 use quorate_notary::Options;
 use quorate_storage::Engine;
+use quorate_storage::Engine::{Postgres, Sqlite};
 use rstest::rstest;
 
 use crate::support::*;
@@ -12,17 +13,14 @@ use crate::support::*;
 async fn block_first_batch(service: &TestNotary) {
     service.gate.close();
     let seen = service.gate.batches().len();
-    service
-        .submit_tx(&spend(&[]).with_references(&["first"]).build())
-        .await;
+    let first = spend(&[]).with_references(&["first"]).build();
+    service.submit_tx(&first).await;
     service.gate.wait_for_batches(seen + 1).await;
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn batch_shares_one_signature(#[case] engine: Engine) {
+async fn batch_shares_one_signature(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let service = TestNotary::open(&db, Options::default()).await;
     block_first_batch(&service).await;
@@ -43,14 +41,9 @@ async fn batch_shares_one_signature(#[case] engine: Engine) {
     assert_eq!(service.gate.batches()[1..], [(6, 2 + 1 + 2 + 2 + 1 + 2)]);
 
     // The earlier request wins a conflict, even within a batch.
-    assert_eq!(
-        conflict(responses[2].clone()),
-        [(state("x"), first.id(), false)]
-    );
-    assert_eq!(
-        conflict(responses[3].clone()),
-        [(state("2"), second.id(), true)]
-    );
+    let conflicts = |index: usize| conflict(responses[index].clone());
+    assert_eq!(conflicts(2), [(state("x"), first.id(), false)]);
+    assert_eq!(conflicts(3), [(state("2"), second.id(), true)]);
     let signed = [(0, &first), (1, &second), (4, &third), (5, &first)];
     let signatures = signed.map(|(index, wire)| {
         assert_signs(responses[index].clone(), wire);
@@ -58,26 +51,18 @@ async fn batch_shares_one_signature(#[case] engine: Engine) {
     });
     let bytes = signatures[0].signature.as_bytes();
     for signature in &signatures {
-        assert_eq!(
-            signature.signature.as_bytes(),
-            bytes,
-            "the batch shares one signature"
-        );
+        assert_eq!(signature.signature.as_bytes(), bytes);
         assert!(signature.proof.is_some());
         assert!(signature.verify(&rival.id()).is_err());
     }
-    assert!(
-        signatures[0].verify(&second.id()).is_err(),
-        "each has its own proof"
-    );
+    // Each transaction has its own proof.
+    assert!(signatures[0].verify(&second.id()).is_err());
     service.close().await;
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn decision_response_and_inbox_commit_atomically(#[case] engine: Engine) {
+async fn decision_response_and_inbox_commit_atomically(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let service = TestNotary::open(&db, Options::default()).await;
     let from = party("PartyA").name;
@@ -106,7 +91,7 @@ async fn decision_response_and_inbox_commit_atomically(#[case] engine: Engine) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn batches_respect_limits() {
-    let db = database(Engine::Sqlite).await;
+    let db = database(Sqlite).await;
     let options = Options {
         batch_size: 3,
         batch_input_states: 4,
@@ -140,7 +125,7 @@ async fn batches_respect_limits() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn batch_is_retried_during_outage() {
-    let db = database(Engine::Sqlite).await;
+    let db = database(Sqlite).await;
     let service = TestNotary::open(&db, Options::default()).await;
     service.gate.fail_next(2);
     let wire = spend(&["1"]).build();
@@ -152,7 +137,7 @@ async fn batch_is_retried_during_outage() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejected_request_does_not_fail_its_batch() {
-    let db = database(Engine::Sqlite).await;
+    let db = database(Sqlite).await;
     let service = TestNotary::open(&db, Options::default()).await;
     block_first_batch(&service).await;
     let wires: Vec<_> = (0..4).map(|n| spend(&[&n.to_string()]).build()).collect();

@@ -99,16 +99,12 @@ fn transaction(
     references: &BTreeSet<u8>,
     window: Option<(i64, i64)>,
 ) -> WireTransaction {
-    let names = |numbers: &BTreeSet<u8>| {
-        numbers
-            .iter()
-            .map(|n| format!("state {n}"))
-            .collect::<Vec<_>>()
+    let states = |numbers: &BTreeSet<u8>| -> Vec<StateRef> {
+        let states = numbers.iter().map(|n| state(&format!("state {n}")));
+        states.collect()
     };
-    fn borrowed(names: &[String]) -> Vec<&str> {
-        names.iter().map(String::as_str).collect()
-    }
-    let mut draft = spend(&borrowed(&names(inputs))).with_references(&borrowed(&names(references)));
+    let mut draft = spend(&[]);
+    (draft.inputs, draft.references) = (states(inputs), states(references));
     draft.window = window.map(|(from, until)| {
         TimeWindow::between(at(NOON + from * 1_000_000), at(NOON + until * 1_000_000)).unwrap()
     });
@@ -156,11 +152,8 @@ async fn run(engine: Engine, events: Vec<Event>) -> Result<(), TestCaseError> {
                 continue;
             }
         };
-        expected.push((
-            service.submit_tx(&wire).await,
-            wire.id(),
-            model.decide(&wire),
-        ));
+        let session = service.submit_tx(&wire).await;
+        expected.push((session, wire.id(), model.decide(&wire)));
     }
     service.gate.open();
     if let Some((last, ..)) = expected.last() {

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use quorate_ledger::{
-    NotarisationMessage, NotarisationPayload, NotarisationResponse, NotaryError, SignedTransaction,
-};
+use quorate_ledger::{NotarisationResponse, NotaryError};
 use quorate_notary::Options;
 use quorate_storage::Engine;
+use quorate_storage::Engine::{Postgres, Sqlite};
 use rstest::rstest;
 
 use crate::support::*;
@@ -21,10 +20,8 @@ fn retry_delay(response: &NotarisationResponse) -> Option<Duration> {
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn full_queue_returns_retry_delay(#[case] engine: Engine) {
+async fn full_queue_returns_retry_delay(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let options = Options {
         queue_size: 2,
@@ -44,17 +41,10 @@ async fn full_queue_returns_retry_delay(#[case] engine: Engine) {
     }
     assert_eq!(service.metric("quorate_notary_request_queue_size"), 2.0);
     assert_eq!(service.metric("quorate_notary_overloads_total"), 17.0);
-    let full = NotarisationPayload::Full {
-        tx: SignedTransaction::unsigned(wires[19].clone()),
-        dependencies: Vec::new(),
-    };
-    let full = NotarisationMessage::new(full, &key("PartyA"));
     let by_flow = service
         .handle
-        .notarise(party("PartyA"), full)
-        .await
-        .unwrap();
-    assert!(retry_delay(&by_flow).is_some());
+        .notarise(party("PartyA"), full_request(&wires[19]));
+    assert!(retry_delay(&by_flow.await.unwrap()).is_some());
 
     service.gate.open();
     let mut declined = Vec::new();
@@ -81,7 +71,7 @@ async fn full_queue_returns_retry_delay(#[case] engine: Engine) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn long_eta_is_rejected_as_overload() {
-    let db = database(Engine::Sqlite).await;
+    let db = database(Sqlite).await;
     let options = Options {
         batch_size: 2,
         eta_threshold: Duration::ZERO,
@@ -95,11 +85,8 @@ async fn long_eta_is_rejected_as_overload() {
     let mut sessions = vec![service.submit_tx(&spend(&["1"]).build()).await];
     service.gate.wait_for_batches(2).await;
     for number in 2..6 {
-        sessions.push(
-            service
-                .submit_tx(&spend(&[&number.to_string()]).build())
-                .await,
-        );
+        let wire = spend(&[&number.to_string()]).build();
+        sessions.push(service.submit_tx(&wire).await);
     }
     service.gate.open();
     let mut responses = Vec::new();
@@ -113,19 +100,14 @@ async fn long_eta_is_rejected_as_overload() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_notary_leaves_requests_in_inbox() {
-    let db = database(Engine::Sqlite).await;
+    let db = database(Sqlite).await;
     let service = TestNotary::open(&db, Options::default()).await;
     let wire = spend(&["1"]).build();
-    let stored = service
-        .receive(
-            &party("PartyA").name,
-            Some(request(&wire, "PartyA").encode()),
-        )
-        .await;
+    let (from, message) = (party("PartyA").name, request(&wire, "PartyA"));
+    let stored = service.receive(&from, Some(message.encode())).await;
     let handle = service.handle.clone();
     service.close().await;
     handle.submit(stored.inbox, stored.envelope).await;
-    let message = request(&wire, "PartyA");
     assert_eq!(handle.notarise(party("PartyA"), message).await, None);
     drop(handle);
     let service = TestNotary::open(&db, Options::default()).await;
@@ -135,7 +117,7 @@ async fn stopped_notary_leaves_requests_in_inbox() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn metric_names_are_stable() {
-    let db = database(Engine::Sqlite).await;
+    let db = database(Sqlite).await;
     let service = TestNotary::open(&db, Options::default()).await;
     let wire = spend(&["1"]).build();
     assert_signs(service.notarise(&wire).await, &wire);
@@ -154,9 +136,7 @@ async fn metric_names_are_stable() {
     ] {
         service.metric(&format!("quorate_notary_{name}"));
     }
-    assert_eq!(
-        service.metric("quorate_notary_processed_batch_size_sum"),
-        1.0
-    );
+    let requests = service.metric("quorate_notary_processed_batch_size_sum");
+    assert_eq!(requests, 1.0);
     service.close().await;
 }

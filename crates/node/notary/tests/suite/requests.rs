@@ -1,21 +1,31 @@
 //! Responses to individual notarisation requests.
 
-use quorate_identity::X500Name;
+use quorate_ledger::NotaryError::{General, RequestSignatureInvalid, TransactionInvalid};
 use quorate_ledger::{
     ComponentGroup, FilteredTransaction, NotarisationMessage, NotarisationPayload, NotaryError,
-    SignedTransaction, TimeWindow,
+    TimeWindow,
 };
 use quorate_notary::Options;
 use quorate_storage::Engine;
+use quorate_storage::Engine::{Postgres, Sqlite};
 use rstest::rstest;
 
 use crate::support::*;
 
+/// Asserts that `error` is of the given `kind`, and that its reason contains `expected`.
+#[track_caller]
+fn assert_reason(error: &NotaryError, kind: fn(String) -> NotaryError, expected: &str) {
+    let (General(reason) | RequestSignatureInvalid(reason) | TransactionInvalid(reason)) = error
+    else {
+        panic!("{error}")
+    };
+    assert_eq!(*error, kind(reason.clone()));
+    assert!(reason.contains(expected), "{error}");
+}
+
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn first_spender_wins_and_is_named_in_conflicts(#[case] engine: Engine) {
+async fn first_spender_wins_and_is_named_in_conflicts(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let service = TestNotary::open(&db, Options::default()).await;
     let first = spend(&["1", "2"]).with_references(&["r"]).build();
@@ -36,18 +46,14 @@ async fn first_spender_wins_and_is_named_in_conflicts(#[case] engine: Engine) {
 
     assert_eq!(service.metric("quorate_notary_commits_total"), 3.0);
     assert_eq!(service.metric("quorate_notary_conflicts_total"), 2.0);
-    assert_eq!(
-        service.metric("quorate_notary_input_states_total"),
-        3.0 + 2.0 + 1.0 + 1.0 + 3.0
-    );
+    let states = service.metric("quorate_notary_input_states_total");
+    assert_eq!(states, 3.0 + 2.0 + 1.0 + 1.0 + 3.0);
     service.close().await;
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn notarisation_is_idempotent(#[case] engine: Engine) {
+async fn notarisation_is_idempotent(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let service = TestNotary::open(&db, Options::default()).await;
     let window = TimeWindow::until_time(at(NOON + 1_000_000));
@@ -62,19 +68,15 @@ async fn notarisation_is_idempotent(#[case] engine: Engine) {
     service.close().await;
     let service = TestNotary::open(&db, Options::default()).await;
     service.time.set_wall_micros(NOON + 3_600_000_000);
-    let from = party("PartyB").name;
-    let message = request(&first, "PartyB").encode();
-    let session = service.send(&from, Some(message)).await;
-    assert_signs(service.wait_for_response_to(&from, session).await, &first);
-    let message = request(&thief, "PartyB").encode();
-    let session = service.send(&from, Some(message)).await;
-    assert_eq!(service.wait_for_response_to(&from, session).await, rejected);
+    let repeat = |wire| service.exchange("PartyB", Some(request(wire, "PartyB").encode()));
+    assert_signs(repeat(&first).await, &first);
+    assert_eq!(repeat(&thief).await, rejected);
     service.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn time_window_is_enforced() {
-    let db = database(Engine::Sqlite).await;
+    let db = database(Sqlite).await;
     let service = TestNotary::open(&db, Options::default()).await;
     let hour = 3_600_000_000;
     let over = TimeWindow::between(at(NOON - hour), at(NOON)).unwrap();
@@ -85,10 +87,7 @@ async fn time_window_is_enforced() {
         now: at(NOON),
     };
     assert_eq!(error, expected);
-    assert!(
-        !error.is_transient(),
-        "an expired time window is a permanent error"
-    );
+    assert!(!error.is_transient(), "an expired window is permanent");
 
     let ahead = TimeWindow::from_time(at(NOON + hour));
     let wire = spend(&["1"]).within(ahead).build();
@@ -103,12 +102,10 @@ async fn time_window_is_enforced() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_request_is_rejected_and_consumes_nothing() {
-    let db = database(Engine::Sqlite).await;
+    let db = database(Sqlite).await;
     let service = TestNotary::open(&db, Options::default()).await;
-    let party_a = party("PartyA").name;
-    let submit = async |from: &X500Name, bytes: Option<Vec<u8>>| {
-        let session = service.send(from, bytes).await;
-        rejection(service.wait_for_response_to(from, session).await)
+    let submit = async |message: NotarisationMessage| {
+        rejection(service.exchange("PartyA", Some(message.encode())).await)
     };
     let wire = spend(&["1"]).with_references(&["2"]).build();
     let good = request(&wire, "PartyA");
@@ -116,7 +113,7 @@ async fn invalid_request_is_rejected_and_consumes_nothing() {
     // Another notary's transaction.
     let mut foreign = spend(&["1"]);
     foreign.notary = party("OtherNotary");
-    let error = submit(&party_a, Some(request(&foreign.build(), "PartyA").encode())).await;
+    let error = submit(request(&foreign.build(), "PartyA")).await;
     let expected = NotaryError::WrongNotary {
         wanted: Some(party("OtherNotary")),
         asked: notary(),
@@ -124,19 +121,13 @@ async fn invalid_request_is_rejected_and_consumes_nothing() {
     assert_eq!(error, expected);
 
     // A request that the sender did not sign: it was stolen, or the key has changed.
-    let error = submit(&party_a, Some(request(&wire, "PartyB").encode())).await;
-    assert!(
-        matches!(&error, NotaryError::RequestSignatureInvalid(reason) if reason.contains("PartyA")),
-        "{error}"
-    );
+    let error = submit(request(&wire, "PartyB")).await;
+    assert_reason(&error, RequestSignatureInvalid, "PartyA");
     // A signature over a different request.
     let mut other = request(&spend(&["1"]).build(), "PartyA");
     other.payload = good.payload.clone();
-    let error = submit(&party_a, Some(other.encode())).await;
-    assert!(
-        matches!(error, NotaryError::RequestSignatureInvalid(_)),
-        "{error}"
-    );
+    let error = submit(other).await;
+    assert!(matches!(error, RequestSignatureInvalid(_)), "{error}");
 
     // A tear-off that hides a component that the notary must see.
     for hidden in [
@@ -147,41 +138,25 @@ async fn invalid_request_is_rejected_and_consumes_nothing() {
         let filtered = FilteredTransaction::build(&wire, |c| c.group() != hidden).unwrap();
         let message =
             NotarisationMessage::new(NotarisationPayload::Filtered(filtered), &key("PartyA"));
-        let error = submit(&party_a, Some(message.encode())).await;
-        assert!(
-            matches!(&error, NotaryError::TransactionInvalid(reason) if reason.contains("visible")),
-            "{hidden:?}: {error}"
-        );
+        assert_reason(&submit(message).await, TransactionInvalid, "visible");
     }
 
     // A transaction that needs no notarisation: a signature could be mistaken for the consent of
     // the notary's node.
     let issue = request(&spend(&[]).build(), "PartyA");
-    let error = submit(&party_a, Some(issue.encode())).await;
-    assert!(
-        matches!(&error, NotaryError::TransactionInvalid(reason) if reason.contains("needs no notary")),
-        "{error}"
-    );
+    assert_reason(&submit(issue).await, TransactionInvalid, "needs no notary");
 
     // An invalid payload, and a missing payload.
-    let error = submit(&party_a, Some(b"nonsense".to_vec())).await;
-    assert!(
-        matches!(error, NotaryError::TransactionInvalid(_)),
-        "{error}"
-    );
-    let error = submit(&party_a, None).await;
-    assert!(
-        matches!(&error, NotaryError::General(reason) if reason.contains("empty")),
-        "{error}"
-    );
+    let error = rejection(service.exchange("PartyA", Some(b"nonsense".to_vec())).await);
+    assert!(matches!(error, TransactionInvalid(_)), "{error}");
+    let error = rejection(service.exchange("PartyA", None).await);
+    assert_reason(&error, General, "empty");
 
     // A requester whose key the notary does not know.
-    let unknown_party = party("Outsider").name;
-    let error = submit(&unknown_party, Some(request(&wire, "Outsider").encode())).await;
-    assert!(
-        matches!(&error, NotaryError::General(reason) if reason.contains("Outsider") && reason.contains("node info")),
-        "{error}"
-    );
+    let message = request(&wire, "Outsider").encode();
+    let error = rejection(service.exchange("Outsider", Some(message)).await);
+    assert_reason(&error, General, "Outsider");
+    assert_reason(&error, General, "node info");
 
     assert_eq!(service.metric("quorate_notary_refusals_total"), 10.0);
     assert_signs(service.notarise(&wire).await, &wire);
@@ -191,7 +166,7 @@ async fn invalid_request_is_rejected_and_consumes_nothing() {
 /// A request that is modified in transit is never signed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_with_one_byte_changed_is_never_signed() {
-    let db = database(Engine::Sqlite).await;
+    let db = database(Sqlite).await;
     let service = TestNotary::open(&db, Options::default()).await;
     let window = TimeWindow::until_time(at(NOON + 1_000_000));
     let wire = spend(&["1", "2"])
@@ -214,8 +189,8 @@ async fn a_request_with_one_byte_changed_is_never_signed() {
         assert!(
             matches!(
                 error,
-                NotaryError::TransactionInvalid(_)
-                    | NotaryError::RequestSignatureInvalid(_)
+                TransactionInvalid(_)
+                    | RequestSignatureInvalid(_)
                     | NotaryError::WrongNotary { .. }
             ),
             "byte {position}: {error}"
@@ -227,7 +202,7 @@ async fn a_request_with_one_byte_changed_is_never_signed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_validating_notary_signs_only_what_a_flow_has_verified() {
-    let db = database(Engine::Sqlite).await;
+    let db = database(Sqlite).await;
     let options = Options {
         validating: true,
         ..Options::default()
@@ -235,43 +210,25 @@ async fn a_validating_notary_signs_only_what_a_flow_has_verified() {
     let service = TestNotary::open(&db, options).await;
     let wire = spend(&["1"]).build();
     let tear_off = request(&wire, "PartyA");
-    let full = NotarisationPayload::Full {
-        tx: SignedTransaction::unsigned(wire.clone()),
-        dependencies: Vec::new(),
-    };
-    let full = NotarisationMessage::new(full, &key("PartyA"));
+    let full = full_request(&wire);
 
     // Requests that arrive as plain messages are not verified, so even a full transaction is
     // rejected.
-    let from = party("PartyA").name;
     for message in [&tear_off, &full] {
-        let session = service.send(&from, Some(message.encode())).await;
-        let error = rejection(service.wait_for_response(session).await);
-        assert!(
-            matches!(&error, NotaryError::TransactionInvalid(reason) if reason.contains("validating")),
-            "{error}"
-        );
+        let error = rejection(service.exchange("PartyA", Some(message.encode())).await);
+        assert_reason(&error, TransactionInvalid, "validating");
     }
     let by_flow = async |message: &NotarisationMessage| {
-        let decided = service
-            .handle
-            .notarise(party("PartyA"), message.clone())
-            .await;
-        decided.expect("the notary is running")
+        let decided = service.handle.notarise(party("PartyA"), message.clone());
+        decided.await.expect("the notary is running")
     };
     let error = rejection(by_flow(&tear_off).await);
-    assert!(
-        matches!(&error, NotaryError::TransactionInvalid(_)),
-        "{error}"
-    );
+    assert!(matches!(error, TransactionInvalid(_)), "{error}");
     assert_signs(by_flow(&full).await, &wire);
     assert_signs(by_flow(&full).await, &wire);
     // A flow cannot submit a request on behalf of another party.
     let stolen = service.handle.notarise(party("PartyB"), full.clone()).await;
     let error = rejection(stolen.unwrap());
-    assert!(
-        matches!(error, NotaryError::RequestSignatureInvalid(_)),
-        "{error}"
-    );
+    assert!(matches!(error, RequestSignatureInvalid(_)), "{error}");
     service.close().await;
 }

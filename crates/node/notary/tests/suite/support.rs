@@ -10,8 +10,8 @@ use quorate_flow::{Envelope, InboxId, Owner, SessionId, SessionMessage};
 use quorate_identity::{KeyPair, Party, SecureHash, SignatureScheme, X500Name};
 use quorate_ledger::{
     Command, ContractRef, NotarisationMessage, NotarisationPayload, NotarisationResponse,
-    NotaryError, StateRef, TimeWindow, Timestamp, TransactionBuilder, TransactionSignature,
-    TransactionState, TxId, WireTransaction,
+    NotaryError, SignedTransaction, StateRef, TimeWindow, Timestamp, TransactionBuilder,
+    TransactionSignature, TransactionState, TxId, WireTransaction,
 };
 use quorate_notary::{
     Batch, Identity, LocalDatabaseProvider, NotaryHandle, NotaryMetrics, Options, Service,
@@ -44,11 +44,9 @@ pub(crate) async fn database(engine: Engine) -> TestDatabase {
     static COUNTER: AtomicU64 = AtomicU64::new(0);
     quorate_testkit::logs::init();
     let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("node.db");
     let (url, server) = match engine {
-        Engine::Sqlite => (
-            format!("sqlite:{}/node.db", directory.path().display()),
-            None,
-        ),
+        Engine::Sqlite => (format!("sqlite:{}", file.display()), None),
         Engine::Postgres => {
             let number = COUNTER.fetch_add(1, Ordering::Relaxed);
             let name = format!("notary_{}_{number}", std::process::id());
@@ -85,11 +83,9 @@ impl TestDatabase {
 /// Returns the key for a name. The key stays the same for the lifetime of the process.
 pub(crate) fn key(name: &'static str) -> KeyPair {
     static KEYS: LazyLock<Mutex<BTreeMap<&'static str, KeyPair>>> = LazyLock::new(Mutex::default);
-    KEYS.lock()
-        .unwrap()
-        .entry(name)
-        .or_insert_with(|| KeyPair::generate(SignatureScheme::Ed25519))
-        .clone()
+    let mut keys = KEYS.lock().unwrap();
+    let generate = || KeyPair::generate(SignatureScheme::Ed25519);
+    keys.entry(name).or_insert_with(generate).clone()
 }
 
 pub(crate) fn party(organisation: &'static str) -> Party {
@@ -109,7 +105,6 @@ pub(crate) fn state(name: &str) -> StateRef {
 }
 
 /// The inputs, references, time window and notary of a test transaction.
-#[derive(Clone)]
 pub(crate) struct TxSpec {
     pub(crate) inputs: Vec<StateRef>,
     pub(crate) references: Vec<StateRef>,
@@ -174,6 +169,15 @@ pub(crate) fn request(wire: &WireTransaction, by: &'static str) -> NotarisationM
     NotarisationMessage::new(payload, &key(by))
 }
 
+/// Returns PartyA's request with the whole transaction instead of a tear-off.
+pub(crate) fn full_request(wire: &WireTransaction) -> NotarisationMessage {
+    let payload = NotarisationPayload::Full {
+        tx: SignedTransaction::unsigned(wire.clone()),
+        dependencies: Vec::new(),
+    };
+    NotarisationMessage::new(payload, &key("PartyA"))
+}
+
 pub(crate) fn at(micros: i64) -> Timestamp {
     Timestamp::from_micros(micros)
 }
@@ -218,10 +222,8 @@ impl Gate {
     pub(crate) async fn wait_for_batches(&self, count: usize) {
         let mut seen = self.seen.subscribe();
         let enough = seen.wait_for(|seen| seen.len() >= count);
-        tokio::time::timeout(TIMEOUT, enough)
-            .await
-            .expect("the batches arrive in time")
-            .unwrap();
+        let enough = tokio::time::timeout(TIMEOUT, enough).await;
+        enough.expect("the batches arrive in time").unwrap();
     }
 }
 
@@ -248,11 +250,8 @@ impl UniquenessProvider for Gate {
                     transient: true,
                 });
             }
-            let poisoned = {
-                let poison = self.poison.lock().unwrap();
-                batch.entries.iter().any(|entry| poison.contains(&entry.tx))
-            };
-            if poisoned {
+            let poison = self.poison.lock().unwrap().clone();
+            if batch.entries.iter().any(|entry| poison.contains(&entry.tx)) {
                 return Err(UniquenessError {
                     source: CommitError::Rejected(Arc::new(RejectionError::Database(corrupt()))),
                     transient: false,
@@ -315,23 +314,17 @@ impl TestNotary {
             NotaryMetrics::new(&metrics),
         );
         let tasks = Tasks::with_shutdown("notary", Shutdown::new());
+        let session = |envelope: &[u8]| Envelope::decode(envelope).unwrap().session;
         let mut responded = BTreeSet::new();
         for queue in store.outbox_peers().await.unwrap() {
             let page = store.outbox(&queue.peer, 0, 100_000).await.unwrap();
-            let envelopes = page
-                .messages
-                .iter()
-                .map(|(_, bytes)| Envelope::decode(bytes));
-            responded.extend(envelopes.map(|envelope| envelope.unwrap().session));
+            responded.extend(page.messages.iter().map(|(_, bytes)| session(bytes)));
         }
         let sent = watch::Sender::new(responded);
         let sink = {
             let sent = sent.clone();
             Arc::new(move |queued: Vec<Queued>| {
-                let envelopes = queued
-                    .iter()
-                    .map(|queued| Envelope::decode(&queued.envelope));
-                let sessions = envelopes.map(|envelope| envelope.unwrap().session);
+                let sessions = queued.iter().map(|queued| session(&queued.envelope));
                 sent.send_modify(|sent| sent.extend(sessions));
             })
         };
@@ -352,19 +345,10 @@ impl TestNotary {
 
     /// Shuts the notary down. Batches that are blocked at the gate are dropped.
     pub(crate) async fn close(self) {
-        let Self {
-            store,
-            writer,
-            writer_task,
-            handle,
-            gate,
-            tasks,
-            ..
-        } = self;
-        drop(tasks.stop(Duration::from_millis(10)).await);
-        drop((handle, gate, writer));
-        writer_task.await.unwrap();
-        store.close().await;
+        drop(self.tasks.stop(Duration::from_millis(10)).await);
+        drop((self.handle, self.gate, self.writer));
+        self.writer_task.await.unwrap();
+        self.store.close().await;
     }
 
     /// Stores a request in the inbox, as the node's message router does.
@@ -408,10 +392,20 @@ impl TestNotary {
         let StoredRequest { inbox, envelope } = self.receive(from, first).await;
         let session = envelope.session;
         let submitted = self.handle.submit(inbox, envelope);
-        tokio::time::timeout(TIMEOUT, submitted)
-            .await
-            .expect("submitting a request never blocks");
+        let submitted = tokio::time::timeout(TIMEOUT, submitted).await;
+        submitted.expect("submitting a request never blocks");
         session
+    }
+
+    /// Submits a request from the organisation `from`, and waits for the response.
+    pub(crate) async fn exchange(
+        &self,
+        from: &'static str,
+        request: Option<Vec<u8>>,
+    ) -> NotarisationResponse {
+        let from = party(from).name;
+        let session = self.send(&from, request).await;
+        self.wait_for_response_to(&from, session).await
     }
 
     /// Submits PartyA's request for a transaction.
@@ -439,16 +433,14 @@ impl TestNotary {
                 panic!("not a response: {:?}", envelope.body);
             };
             let response = NotarisationResponse::decode(&payload).unwrap();
-            assert!(
-                responses.insert(envelope.session, response).is_none(),
-                "a session has two responses"
-            );
+            let previous = responses.insert(envelope.session, response);
+            assert!(previous.is_none(), "a session has two responses");
         }
         responses
     }
 
     /// Waits until the response to a request is queued for sending, and returns it.
-    pub(crate) async fn wait_for_response_to(
+    async fn wait_for_response_to(
         &self,
         from: &X500Name,
         session: SessionId,

@@ -8,6 +8,7 @@ use futures::future::join_all;
 use quorate_identity::SecureHash;
 use quorate_ledger::{StateRef, TxId};
 use quorate_notary::{Batch, SharedDatabaseProvider, UniquenessProvider};
+use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::{Engine, NotaryEntry, NotaryResult, Relevance, Writer};
 use quorate_testkit::tier;
 use rstest::rstest;
@@ -57,18 +58,20 @@ fn entry(tx: TxId, inputs: Vec<StateRef>, references: Vec<StateRef>) -> NotaryEn
 }
 
 fn tx(worker: usize, round: u64, kind: &str) -> TxId {
-    TxId::new(SecureHash::sha256(
-        format!("{worker} {round} {kind}").as_bytes(),
-    ))
+    let name = format!("{worker} {round} {kind}");
+    TxId::new(SecureHash::sha256(name.as_bytes()))
 }
 
-async fn decide(worker: &SharedDatabaseProvider, entries: Vec<NotaryEntry>) -> Vec<NotaryResult> {
-    let batch = Batch {
+fn batch(entries: Vec<NotaryEntry>) -> Batch {
+    Batch {
         entries,
         consumed: Vec::new(),
         respond: Arc::new(|_| Ok(Vec::new())),
-    };
-    worker.commit(batch).await.unwrap().0
+    }
+}
+
+async fn decide(worker: &SharedDatabaseProvider, entries: Vec<NotaryEntry>) -> Vec<NotaryResult> {
+    worker.commit(batch(entries)).await.unwrap().0
 }
 
 /// Returns the only committed transaction, and checks that every conflict names it.
@@ -89,40 +92,29 @@ fn winner(results: &[(TxId, NotaryResult)]) -> TxId {
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn concurrent_workers_spend_state_once(#[case] engine: Engine) {
+async fn concurrent_workers_spend_state_once(#[values(Sqlite, Postgres)] engine: Engine) {
     let log = database(engine).await;
     let (workers, _kept) = workers(engine, &log).await;
     let mut winners: BTreeMap<u64, TxId> = BTreeMap::new();
     for round in 0..rounds() {
         let contested = state(&format!("contested {round}"));
-        let requests = workers
-            .iter()
-            .enumerate()
-            .map(|(number, worker)| async move {
-                // Each worker's batch has different states, with the contested state at a different
-                // position.
-                let mine = |kind: &str| {
-                    entry(
-                        tx(number, round, kind),
-                        vec![state(&format!("{number} {round} {kind}"))],
-                        Vec::new(),
-                    )
-                };
-                let mut entries = vec![mine("first"), mine("second")];
-                let contender = tx(number, round, "contender");
-                entries.insert(number % 3, entry(contender, vec![contested], Vec::new()));
-                let mut results = decide(worker, entries).await;
-                let result = results.remove(number % 3);
-                assert!(
-                    results
-                        .iter()
-                        .all(|result| *result == NotaryResult::Committed)
-                );
-                (contender, result)
-            });
+        let contend = |(number, worker): (usize, _)| async move {
+            // Each worker's batch has different states, with the contested state at a different
+            // position.
+            let mine = |kind: &str| {
+                let input = state(&format!("{number} {round} {kind}"));
+                entry(tx(number, round, kind), vec![input], Vec::new())
+            };
+            let mut entries = vec![mine("first"), mine("second")];
+            let contender = tx(number, round, "contender");
+            entries.insert(number % 3, entry(contender, vec![contested], Vec::new()));
+            let mut results = decide(worker, entries).await;
+            let result = results.remove(number % 3);
+            assert_eq!(results, [NotaryResult::Committed, NotaryResult::Committed]);
+            (contender, result)
+        };
+        let requests = workers.iter().enumerate().map(contend);
         winners.insert(round, winner(&join_all(requests).await));
     }
     // A repeated request gets the same decision.
@@ -130,12 +122,9 @@ async fn concurrent_workers_spend_state_once(#[case] engine: Engine) {
         let contested = state(&format!("contested {round}"));
         for (number, worker) in workers.iter().enumerate() {
             let again = tx(number, *round, "contender");
-            let [result] =
-                &decide(worker, vec![entry(again, vec![contested], Vec::new())]).await[..]
-            else {
-                panic!("expected one result for one request");
-            };
-            assert_eq!(*result == NotaryResult::Committed, again == *won);
+            let results = decide(worker, vec![entry(again, vec![contested], Vec::new())]).await;
+            assert_eq!(results.len(), 1);
+            assert_eq!(results[0] == NotaryResult::Committed, again == *won);
         }
     }
 }
@@ -143,30 +132,18 @@ async fn concurrent_workers_spend_state_once(#[case] engine: Engine) {
 /// If each of two transactions references the state that the other spends, no serial order allows
 /// both.
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn concurrent_workers_prevent_write_skew(#[case] engine: Engine) {
+async fn concurrent_workers_prevent_write_skew(#[values(Sqlite, Postgres)] engine: Engine) {
     let log = database(engine).await;
     let (workers, _kept) = workers(engine, &log).await;
     for round in 0..rounds() {
-        let pair = [
-            state(&format!("left {round}")),
-            state(&format!("right {round}")),
-        ];
-        let requests = workers
-            .iter()
-            .take(2)
-            .enumerate()
-            .map(|(number, worker)| async move {
-                let contender = tx(number, round, "reader");
-                let spends = vec![pair[number]];
-                let reads = vec![pair[1 - number]];
-                let result = decide(worker, vec![entry(contender, spends, reads)])
-                    .await
-                    .remove(0);
-                (contender, result)
-            });
+        let pair = ["left", "right"].map(|side| state(&format!("{side} {round}")));
+        let contend = |(number, worker): (usize, _)| async move {
+            let contender = tx(number, round, "reader");
+            let request = entry(contender, vec![pair[number]], vec![pair[1 - number]]);
+            (contender, decide(worker, vec![request]).await.remove(0))
+        };
+        let requests = workers.iter().take(2).enumerate().map(contend);
         winner(&join_all(requests).await);
     }
 }
@@ -174,28 +151,16 @@ async fn concurrent_workers_prevent_write_skew(#[case] engine: Engine) {
 /// A new instance of a worker takes over the worker's lease, after which the old instance can no
 /// longer commit.
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn second_instance_fences_first(#[case] engine: Engine) {
+async fn second_instance_fences_first(#[values(Sqlite, Postgres)] engine: Engine) {
     let (log, own) = (database(engine).await, database(engine).await);
     let own = writer(&own, "node").await;
     let first = SharedDatabaseProvider::new(writer(&log, "worker").await, own.clone());
     let entries = |name: &str| vec![entry(tx(0, 0, name), vec![state(name)], Vec::new())];
-    assert_eq!(
-        decide(&first, entries("a")).await,
-        [NotaryResult::Committed]
-    );
+    let committed = [NotaryResult::Committed];
+    assert_eq!(decide(&first, entries("a")).await, committed);
     let second = SharedDatabaseProvider::new(writer(&log, "worker").await, own);
-    let batch = Batch {
-        entries: entries("b"),
-        consumed: Vec::new(),
-        respond: Arc::new(|_| Ok(Vec::new())),
-    };
-    let error = first.commit(batch).await.unwrap_err();
+    let error = first.commit(batch(entries("b"))).await.unwrap_err();
     assert!(!error.transient && !error.is_rejection(), "{error:?}");
-    assert_eq!(
-        decide(&second, entries("b")).await,
-        [NotaryResult::Committed]
-    );
+    assert_eq!(decide(&second, entries("b")).await, committed);
 }

@@ -14,7 +14,8 @@ batch!(DELETE_RPC_AUDIT, 0, [recorded_at: Int, id: Bytes],
          JOIN rpc_audit a ON a.recorded_at = d.recorded_at AND a.invocation_id = d.id)");
 batch!(DATE_EPOCHS, 1, [peer: Text, epoch: Bytes],
     "UPDATE inbound_marks SET begun_at = $1 WHERE begun_at IS NULL AND (peer, epoch) IN
-        (SELECT m.peer, m.epoch FROM {rows} JOIN inbound_marks m ON m.peer = d.peer AND m.epoch = d.epoch)");
+        (SELECT m.peer, m.epoch FROM {rows}
+         JOIN inbound_marks m ON m.peer = d.peer AND m.epoch = d.epoch)");
 batch!(DELETE_EPOCHS, 1, [peer: Text, epoch: Bytes],
     // An epoch is deleted only if a later epoch starts where it ends. This proves that the old
     // epoch has received nothing since, and that the row with the peer's highest inbox sequence
@@ -22,7 +23,8 @@ batch!(DELETE_EPOCHS, 1, [peer: Text, epoch: Bytes],
     "DELETE FROM inbound_marks WHERE (peer, epoch) IN
         (SELECT m.peer, m.epoch FROM {rows}
          JOIN inbound_marks m ON m.peer = d.peer AND m.epoch = d.epoch
-         JOIN inbound_marks n ON n.peer = m.peer AND n.base >= m.base + m.sequence AND n.begun_at < $1)");
+         JOIN inbound_marks n ON n.peer = m.peer AND n.base >= m.base + m.sequence
+             AND n.begun_at < $1)");
 
 pub(super) async fn apply(
     batch: &mut Batch<'_>,
@@ -36,8 +38,8 @@ pub(super) async fn apply(
             None => continue,
             Some(Outdated::RpcAudit(outdated)) => {
                 let operation = "deleting expired RPC audit records";
-                let rows = outdated
-                    .iter()
+                let rows = outdated.iter();
+                let rows = rows
                     .flat_map(|(at, id)| values![at.as_micros(), id])
                     .collect();
                 batch.write(operation, &DELETE_RPC_AUDIT, &[], rows).await?
@@ -48,12 +50,11 @@ pub(super) async fn apply(
                 undated,
             }) => {
                 let operation = "deleting superseded epochs of peers' queues";
+                let (now, rows) = ([batch.now()], epoch_rows(undated));
+                batch.write(operation, &DATE_EPOCHS, &now, rows).await?;
+                let (before, rows) = ([before.as_micros().into()], epoch_rows(superseded));
                 batch
-                    .write(operation, &DATE_EPOCHS, &[batch.now()], epoch_rows(undated))
-                    .await?;
-                let before = before.as_micros().into();
-                batch
-                    .write(operation, &DELETE_EPOCHS, &[before], epoch_rows(superseded))
+                    .write(operation, &DELETE_EPOCHS, &before, rows)
                     .await?
             }
             Some(Outdated::Mapped(page)) => page.write(batch.schemas, batch.connection).await?,

@@ -6,39 +6,43 @@ use std::sync::Arc;
 use quorate_flow::{ClientId, FlowId, FlowOutcome, FlowStart, FlowStatus};
 
 use super::{Batch, BatchError, WriteHandle};
+use crate::columns::id_rows;
 use crate::error::Error;
 use crate::prepare::PreparedUnit;
 use crate::sql::{Value, batch, int, values};
 use crate::unit::{Committed, RejectionError};
 
 batch!(INSERT_FLOWS, 2, [
-        flow: Bytes, class: Text, arguments: Text, client: Text, origin: Text, status: Text, checkpoint: Bytes,
-        progress: Text, outcome: Text, started: Int, finished: Int,
+        flow: Bytes, class: Text, arguments: Text, client: Text, origin: Text, status: Text,
+        checkpoint: Bytes, progress: Text, outcome: Text, started: Int, finished: Int,
     ],
-    "INSERT INTO flows (flow_id, class, arguments, client_id, origin, status, checkpoint, progress, outcome,
-                        started_at, finished_at, owner, generation)
-     SELECT d.flow, d.class, d.arguments, d.client, d.origin, d.status, d.checkpoint, d.progress, d.outcome,
-            d.started, d.finished, $1, $2 FROM {rows} WHERE true");
+    "INSERT INTO flows (flow_id, class, arguments, client_id, origin, status, checkpoint, progress,
+         outcome, started_at, finished_at, owner, generation)
+     SELECT d.flow, d.class, d.arguments, d.client, d.origin, d.status, d.checkpoint, d.progress,
+         d.outcome, d.started, d.finished, $1, $2 FROM {rows} WHERE true");
 batch!(UPDATE_FLOWS, 2, [flow: Bytes, state: Text, header: Bytes, step: Text],
-    "UPDATE flows SET status = d.state, checkpoint = d.header, progress = COALESCE(d.step, progress),
-                      owner = $1, generation = $2
+    "UPDATE flows SET status = d.state, checkpoint = d.header,
+         progress = COALESCE(d.step, progress), owner = $1, generation = $2
      FROM {rows} WHERE flow_id = d.flow AND COALESCE(finished_at, 0) = 0");
 batch!(FORGET_FLOWS, 0, [flow: Bytes],
     // The condition is not `client_id IS NULL`, because SQLite would then use the client id index
     // and read every flow that has no client id.
-    "DELETE FROM flows WHERE COALESCE(client_id, '') = '' AND flow_id IN (SELECT d.flow FROM {rows})");
+    "DELETE FROM flows
+     WHERE COALESCE(client_id, '') = '' AND flow_id IN (SELECT d.flow FROM {rows})");
 batch!(FINISH_FLOWS, 3, [flow: Bytes, state: Text, result: Text, step: Text],
-    "UPDATE flows SET status = d.state, outcome = d.result, progress = COALESCE(d.step, progress), finished_at = $1,
-                      owner = $2, generation = $3
+    "UPDATE flows SET status = d.state, outcome = d.result, progress = COALESCE(d.step, progress),
+         finished_at = $1, owner = $2, generation = $3
      FROM {rows} WHERE flow_id = d.flow AND COALESCE(finished_at, 0) = 0");
 batch!(INSERT_JOURNAL, 0, [flow: Bytes, number: Int, content: Bytes],
-    "INSERT INTO journal (flow_id, seq, entries) SELECT d.flow, d.number, d.content FROM {rows} WHERE true");
+    "INSERT INTO journal (flow_id, seq, entries)
+     SELECT d.flow, d.number, d.content FROM {rows} WHERE true");
 batch!(DELETE_JOURNAL, 0, [flow: Bytes],
     "DELETE FROM journal WHERE flow_id IN (SELECT d.flow FROM {rows})");
 batch!(DELETE_LOCKS, 0, [flow: Bytes],
     "DELETE FROM vault_locks WHERE flow_id IN (SELECT d.flow FROM {rows})");
 batch!(FORGET_RESULTS, 0, [flow: Bytes],
-    "DELETE FROM flows WHERE finished_at IS NOT NULL AND flow_id IN (SELECT d.flow FROM {rows}) RETURNING flow_id");
+    "DELETE FROM flows WHERE finished_at IS NOT NULL AND flow_id IN (SELECT d.flow FROM {rows})
+     RETURNING flow_id");
 
 /// The combined effect of all steps of one flow within a batch.
 struct FlowChange<'a> {
@@ -91,10 +95,8 @@ pub(super) async fn apply(
                 outcome: None,
             });
             if change.outcome.is_some() {
-                return Err(BatchError::Unit(
-                    index,
-                    RejectionError::NoSuchFlow(step.flow),
-                ));
+                let rejection = RejectionError::NoSuchFlow(step.flow);
+                return Err(BatchError::Unit(index, rejection));
             }
             change.start = change.start.or(step.start.as_ref());
             change.status = step.status;
@@ -105,17 +107,11 @@ pub(super) async fn apply(
     }
     let steps = write_flows(batch, &changes).await?;
     write_journals(batch, units, &changes);
-    let ended = changes
-        .iter()
-        .filter(|(_, change)| change.needs_cleanup())
-        .map(|(flow, _)| flow);
-    let mut released: BTreeSet<&FlowId> = units.iter().flat_map(|unit| &unit.unlocked).collect();
-    released.extend(ended);
-    let rows = released
-        .into_iter()
-        .flat_map(|flow| values![flow.as_bytes()])
-        .collect();
-    batch.defer_write(&DELETE_LOCKS, &[], rows);
+    let ended = changes.iter().filter(|(_, change)| change.needs_cleanup());
+    let mut flows: BTreeSet<&FlowId> = ended.map(|(flow, _)| flow).collect();
+    batch.defer_write(&DELETE_JOURNAL, &[], id_rows(flows.iter().copied()));
+    flows.extend(units.iter().flat_map(|unit| &unit.unlocked));
+    batch.defer_write(&DELETE_LOCKS, &[], id_rows(flows));
     Ok(steps)
 }
 
@@ -169,27 +165,18 @@ async fn write_flows(
         match (change.start, change.outcome) {
             // The flow starts and finishes in this batch and has no client id, so its result can
             // never be requested.
-            (
-                Some(FlowStart {
-                    client_id: None, ..
-                }),
-                Some(_),
-            ) => {}
+            (Some(start), Some(_)) if start.client_id.is_none() => {}
             (Some(start), outcome) => {
                 let origin = serde_json::to_string(&start.origin)
                     .map_err(|error| Error::corrupt(format!("origin of flow {flow}"), error))?;
                 inserted.extend(values![
-                    flow.as_bytes(),
+                    flow,
                     start.class.as_str(),
                     start.arguments.as_str(),
                     start.client_id.as_ref().map(|id| id.as_str().to_owned()),
                     origin,
                     change.status(),
-                    if outcome.is_some() {
-                        &[]
-                    } else {
-                        change.checkpoint
-                    },
+                    outcome.map_or(change.checkpoint, |_| &[]),
                     progress,
                     change.outcome(),
                     start.started_at.as_micros(),
@@ -198,32 +185,19 @@ async fn write_flows(
             }
             (None, None) => {
                 update_count += 1;
-                updated.extend(values![
-                    flow.as_bytes(),
-                    change.status(),
-                    change.checkpoint,
-                    progress
-                ]);
+                updated.extend(values![flow, change.status(), change.checkpoint, progress]);
             }
             (None, Some(_)) => {
                 finish_count += 1;
-                ended.extend(values![flow.as_bytes()]);
-                finished.extend(values![
-                    flow.as_bytes(),
-                    change.status(),
-                    change.outcome(),
-                    progress
-                ]);
+                ended.extend(values![flow]);
+                finished.extend(values![flow, change.status(), change.outcome(), progress]);
             }
         }
     }
-    let scalars = [
-        batch.fence.instance().into(),
-        int(batch.fence.generation())?.into(),
-    ];
+    let fence = batch.fence;
+    let scalars = [fence.instance().into(), int(fence.generation())?.into()];
     batch
-        .connection
-        .execute_batch("starting flows", &INSERT_FLOWS, &scalars, inserted)
+        .write("starting flows", &INSERT_FLOWS, &scalars, inserted)
         .await
         .map_err(|error| classify_insert_error(error, changes))?;
     let mut existing = changes.iter().filter(|(_, change)| change.start.is_none());
@@ -262,17 +236,9 @@ fn write_journals(
     units: &[Arc<PreparedUnit>],
     changes: &BTreeMap<FlowId, FlowChange<'_>>,
 ) {
-    let is_finishing = |flow: &FlowId| {
-        changes
-            .get(flow)
-            .is_some_and(|change| change.outcome.is_some())
-    };
     let mut rows = Vec::new();
-    for step in units
-        .iter()
-        .flat_map(|unit| &unit.steps)
-        .filter(|step| !is_finishing(&step.flow))
-    {
+    let steps = units.iter().flat_map(|unit| &unit.steps);
+    for step in steps.filter(|step| changes[&step.flow].outcome.is_none()) {
         // Each step writes one row, keyed by its first entry number. The primary key therefore
         // rejects a step that is already stored.
         let runs = step
@@ -283,11 +249,6 @@ fn write_journals(
         }
     }
     batch.defer_write(&INSERT_JOURNAL, &[], rows);
-    let ended = changes.iter().filter(|(_, change)| change.needs_cleanup());
-    let rows = ended
-        .flat_map(|(flow, _)| values![flow.as_bytes()])
-        .collect();
-    batch.defer_write(&DELETE_JOURNAL, &[], rows);
 }
 
 /// Encodes journal entries as one column value, each prefixed by its length.
@@ -324,10 +285,7 @@ pub(super) async fn delete_results(
 ) -> Result<(), BatchError> {
     let operation = "deleting flow results";
     let flows: BTreeSet<&FlowId> = units.iter().flat_map(|unit| &unit.forgotten).collect();
-    let rows = flows
-        .into_iter()
-        .flat_map(|flow| values![flow.as_bytes()])
-        .collect();
+    let rows = id_rows(flows);
     let mut removed = BTreeSet::new();
     for row in batch.read(operation, &FORGET_RESULTS, &[], rows).await? {
         removed.insert(row.flow_id(0)?);

@@ -12,7 +12,7 @@ use quorate_flow::{FlowId, LockTarget};
 use quorate_ledger::{StateAndRef, StateRef};
 
 use super::{Batch, BatchError};
-use crate::columns::decode_state;
+use crate::columns::{decode_state, id_rows};
 use crate::error::Error;
 use crate::prepare::PreparedLock;
 use crate::sql::{Row, batch, int, values};
@@ -31,7 +31,8 @@ const PAGE_SIZE_RANGE: std::ops::RangeInclusive<usize> = 32..=1_024;
 const PAGE_PER_REQUEST: usize = 4;
 
 batch!(READ_FLOWS, 0, [flow: Bytes],
-    "SELECT f.flow_id FROM {rows} JOIN flows f ON f.flow_id = d.flow WHERE COALESCE(f.finished_at, 0) = 0");
+    "SELECT f.flow_id FROM {rows} JOIN flows f ON f.flow_id = d.flow
+     WHERE COALESCE(f.finished_at, 0) = 0");
 batch!(READ_LOCKS, 0, [flow: Bytes, number: Int],
     "SELECT l.flow_id, l.seq, v.produced_seq, v.tx_id, v.idx, v.state FROM {rows}
      JOIN vault_locks l ON l.flow_id = d.flow AND l.seq = d.number
@@ -117,12 +118,7 @@ pub(super) async fn apply(
                             continue;
                         }
                         let StateRef { tx, index } = candidate.reference;
-                        rows.extend(values![
-                            tx.as_bytes(),
-                            index,
-                            request.flow.as_bytes(),
-                            request.seq
-                        ]);
+                        rows.extend(values![&tx, index, &request.flow, request.seq]);
                     }
                     result
                 }
@@ -130,23 +126,22 @@ pub(super) async fn apply(
             results[index] = Some(result);
         }
     }
+    let operation = "writing soft locks";
     batch
-        .write("writing soft locks", &WRITE_LOCKS, &[batch.now()], rows)
+        .write(operation, &WRITE_LOCKS, &[batch.now()], rows)
         .await?;
-    results
-        .into_iter()
-        .map(|result| {
-            let candidates = match result {
-                Some(Ok(candidates)) => candidates,
-                Some(Err(error)) => return Ok(Err(error)),
-                None => Vec::new(),
-            };
-            let states = candidates
+    let decode = |locked: &LockableState| decode_state(locked.reference, &locked.state);
+    let mut decoded = Vec::new();
+    for result in results {
+        decoded.push(match result.unwrap_or(Ok(Vec::new())) {
+            Ok(locked) => Ok(locked
                 .iter()
-                .map(|candidate| decode_state(candidate.reference, &candidate.state));
-            Ok(Ok(states.collect::<Result<_, Error>>()?))
-        })
-        .collect()
+                .map(decode)
+                .collect::<Result<Vec<_>, Error>>()?),
+            Err(error) => Err(error),
+        });
+    }
+    Ok(decoded)
 }
 
 fn is_by_reference(request: &PreparedLock) -> bool {
@@ -159,10 +154,7 @@ async fn unfinished_flows(
 ) -> Result<BTreeSet<FlowId>, BatchError> {
     let operation = "reading the flows that request soft locks";
     let flows: BTreeSet<FlowId> = requests.iter().map(|request| request.flow).collect();
-    let rows = flows
-        .iter()
-        .flat_map(|flow| values![flow.as_bytes()])
-        .collect();
+    let rows = id_rows(&flows);
     let mut unfinished = BTreeSet::new();
     for row in batch.read(operation, &READ_FLOWS, &[], rows).await? {
         unfinished.insert(row.flow_id(0)?);
@@ -182,10 +174,8 @@ async fn existing_locks(
     let keys: BTreeSet<_> = requests
         .map(|request| (request.flow, request.seq))
         .collect();
-    let rows = keys
-        .iter()
-        .flat_map(|(flow, seq)| values![flow.as_bytes(), *seq])
-        .collect();
+    let rows = keys.iter().flat_map(|(flow, seq)| values![flow, *seq]);
+    let rows = rows.collect();
     let mut found: BTreeMap<(FlowId, u32), Vec<LockableState>> = BTreeMap::new();
     for row in batch.read(operation, &READ_LOCKS, &[], rows).await? {
         let flow = row.flow_id(0)?;
@@ -267,12 +257,11 @@ impl<'a> StatePool<'a> {
             &template.types
         };
         let types = types_to_walk.iter().rev().map(String::as_str).collect();
-        let (candidates, seen) = (Vec::new(), BTreeSet::new());
         Self {
             template,
             page_size,
-            candidates,
-            seen,
+            candidates: Vec::new(),
+            seen: BTreeSet::new(),
             walked: 0,
             types,
             after: (0, -1),
@@ -297,7 +286,6 @@ impl<'a> StatePool<'a> {
         pool
     }
 
-    /// Reads the next page of candidate states.
     async fn read_page(&mut self, batch: &mut Batch<'_>) -> Result<(), BatchError> {
         match self.types.last() {
             Some(state_type) if self.walked < MAX_WALKED => self.walk(batch, state_type).await,
@@ -309,15 +297,10 @@ impl<'a> StatePool<'a> {
         let operation = "scanning for states to lock";
         let amount = self.template.amount.as_deref().unwrap_or("1");
         let limit = int(self.page_size as u64)?;
-        let (sql, values) =
-            self.template
-                .filter
-                .clone()
-                .walk(batch.schemas, state_type, self.after, limit, amount);
-        let rows = batch
-            .connection
-            .fetch_dynamic(operation, sql, values)
-            .await?;
+        let filter = self.template.filter.clone();
+        let (sql, values) = filter.walk(batch.schemas, state_type, self.after, limit, amount);
+        let rows = batch.connection.fetch_dynamic(operation, sql, values);
+        let rows = rows.await?;
         for row in &rows {
             self.after = (row.int(3)?, row.int(1)?);
             if row.int(6)? == 1 {
@@ -348,17 +331,16 @@ impl<'a> StatePool<'a> {
             "l.flow_id IS NULL".to_owned()
         };
         let rest = format!(
-            "AND v.status = 0 AND {unlocked} AND (v.produced_seq, v.idx) > ({after_seq}, {after_index})
+            "AND v.status = 0 AND {unlocked}
+                 AND (v.produced_seq, v.idx) > ({after_seq}, {after_index})
              ORDER BY v.produced_seq, v.idx LIMIT {limit}"
         );
         let amount = self.template.amount.as_deref().unwrap_or("1");
         let columns =
             format!("v.tx_id, v.idx, v.state, v.produced_seq, l.flow_id, CAST({amount} AS BIGINT)");
         let (sql, values) = filter.select(batch.schemas, &columns, &rest);
-        let rows = batch
-            .connection
-            .fetch_dynamic(operation, sql, values)
-            .await?;
+        let rows = batch.connection.fetch_dynamic(operation, sql, values);
+        let rows = rows.await?;
         for row in &rows {
             self.after = (row.int(3)?, row.int(1)?);
             self.add_row(row)?;

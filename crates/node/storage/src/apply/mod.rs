@@ -23,11 +23,11 @@ use std::sync::Arc;
 use quorate_flow::FlowStatus;
 use quorate_ledger::{StateAndRef, Timestamp};
 
-use crate::error::Error;
+use crate::error::{Error, ErrorClass};
 use crate::lease::Fence;
 use crate::prepare::{Outgoing, PreparedLock, PreparedUnit};
 use crate::schemas::Schemas;
-use crate::sql::{Connection, Row, Value, Write, batch, int, values};
+use crate::sql::{BatchStatement, Connection, Row, Value, Write, batch, int, values};
 use crate::unit::{Committed, LockError, RejectionError};
 
 /// The reason why a batch of units of work was not written.
@@ -44,9 +44,7 @@ pub(crate) enum BatchError {
 impl From<Error> for BatchError {
     fn from(error: Error) -> Self {
         match error.class() {
-            crate::error::ErrorClass::Operation => {
-                Self::UnidentifiedUnit(RejectionError::Database(error))
-            }
+            ErrorClass::Operation => Self::UnidentifiedUnit(RejectionError::Database(error)),
             _ => Self::Database(error),
         }
     }
@@ -94,7 +92,7 @@ impl<'a> Batch<'a> {
     async fn write(
         &mut self,
         operation: &'static str,
-        statement: &crate::sql::BatchStatement,
+        statement: &BatchStatement,
         scalars: &[Value],
         rows: Vec<Value>,
     ) -> Result<u64, Error> {
@@ -108,7 +106,7 @@ impl<'a> Batch<'a> {
     /// rows before the flush.
     fn defer_write(
         &mut self,
-        statement: &crate::sql::BatchStatement,
+        statement: &BatchStatement,
         scalars: &[Value],
         rows: Vec<Value>,
     ) -> WriteHandle {
@@ -123,7 +121,6 @@ impl<'a> Batch<'a> {
         WriteHandle(Some(self.affected_rows.len() + self.deferred.len() - 1))
     }
 
-    /// Runs all deferred writes.
     async fn flush_deferred(&mut self) -> Result<(), Error> {
         let writes = std::mem::take(&mut self.deferred);
         if !writes.is_empty() {
@@ -143,7 +140,7 @@ impl<'a> Batch<'a> {
     async fn read(
         &mut self,
         operation: &'static str,
-        statement: &crate::sql::BatchStatement,
+        statement: &BatchStatement,
         scalars: &[Value],
         rows: Vec<Value>,
     ) -> Result<Vec<Row>, Error> {
@@ -157,9 +154,12 @@ batch!(STORE_ATTACHMENTS, 1, [id: Bytes, content: Bytes, uploader: Text],
     "INSERT INTO attachments (id, bytes, uploader, stored_at)
      SELECT d.id, d.content, d.uploader, $1 FROM {rows} WHERE true ON CONFLICT (id) DO NOTHING");
 
-batch!(RECORD_RPC, 1, [id: Bytes, username: Text, interface: Text, action: Text, parameters: Text, allowed: Int],
-    "INSERT INTO rpc_audit (recorded_at, invocation_id, username, interface, action, parameters, allowed)
-     SELECT $1, d.id, d.username, d.interface, d.action, d.parameters, d.allowed FROM {rows} WHERE true");
+batch!(RECORD_RPC, 1,
+    [id: Bytes, username: Text, interface: Text, action: Text, parameters: Text, allowed: Int],
+    "INSERT INTO rpc_audit
+         (recorded_at, invocation_id, username, interface, action, parameters, allowed)
+     SELECT $1, d.id, d.username, d.interface, d.action, d.parameters, d.allowed
+     FROM {rows} WHERE true");
 
 /// The results of a batch's units of work and of its soft lock requests, each in input order.
 pub(crate) type BatchResults = (Vec<Committed>, Vec<Result<Vec<StateAndRef>, LockError>>);
@@ -205,7 +205,8 @@ async fn record_restore(
     }
     for (sql, parameters) in [
         (
-            "UPDATE outbox SET epoch = (SELECT p.epoch FROM outbox_peers p WHERE p.peer = outbox.peer)
+            "UPDATE outbox
+             SET epoch = (SELECT p.epoch FROM outbox_peers p WHERE p.peer = outbox.peer)
              WHERE epoch IS NULL",
             values![],
         ),
@@ -224,33 +225,25 @@ async fn record_restore(
             values![batch.fence.resource(), int(batch.fence.generation())?],
         ),
     ] {
-        batch
-            .connection
-            .execute("recording the restore from a backup", sql, parameters).await?;
+        let operation = "recording the restore from a backup";
+        batch.connection.execute(operation, sql, parameters).await?;
     }
     Ok(())
 }
 
-/// Pauses all unfinished flows if a unit requests it.
 async fn pause_flows(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Result<(), BatchError> {
     if units.iter().any(|unit| unit.paused) {
         let sql = "UPDATE flows SET status = $1 WHERE finished_at IS NULL";
-        batch
-            .connection
-            .execute("pausing all flows", sql, values![FlowStatus::Paused.name()])
-            .await?;
+        let (operation, status) = ("pausing all flows", values![FlowStatus::Paused.name()]);
+        batch.connection.execute(operation, sql, status).await?;
     }
     Ok(())
 }
 
 fn write_attachments(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
     let mut rows = Vec::new();
-    for attachment in units.iter().flat_map(|unit| &unit.attachments) {
-        rows.extend(values![
-            attachment.id.as_bytes(),
-            &*attachment.bytes,
-            attachment.uploader.as_str()
-        ]);
+    for new in units.iter().flat_map(|unit| &unit.attachments) {
+        rows.extend(values![new.id.as_bytes(), &*new.bytes, &*new.uploader]);
     }
     batch.defer_write(&STORE_ATTACHMENTS, &[batch.now()], rows);
 }
@@ -287,10 +280,8 @@ async fn write_settings(
                 values![name.as_str()],
             ),
         };
-        batch
-            .connection
-            .execute("writing a setting", sql, parameters)
-            .await?;
+        let operation = "writing a setting";
+        batch.connection.execute(operation, sql, parameters).await?;
     }
     Ok(())
 }
@@ -298,25 +289,30 @@ async fn write_settings(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Options;
     use crate::database::{ConnectionPurpose, Database};
+    use crate::migrate::core_sql;
     use quorate_testkit::postgres::Postgres;
     use sqlx::ConnectOptions;
 
-    fn statements() -> Vec<&'static crate::sql::BatchStatement> {
-        let mut statements = vec![&*STORE_ATTACHMENTS, &*RECORD_RPC];
-        for module_statements in [
-            cleanup::statements,
-            flows::statements,
-            locks::statements,
-            notary::statements,
-            queues::statements,
-            recordings::statements,
-            crate::reads::statements,
-        ] {
-            statements.extend(module_statements());
-        }
-        statements
+    fn statements() -> Vec<&'static BatchStatement> {
+        [
+            vec![&*STORE_ATTACHMENTS, &*RECORD_RPC],
+            cleanup::statements(),
+            flows::statements(),
+            locks::statements(),
+            notary::statements(),
+            queues::statements(),
+            recordings::statements(),
+            crate::reads::statements(),
+        ]
+        .concat()
+    }
+
+    /// Runs an `EXPLAIN` statement and returns the text in `column` of each row.
+    async fn plan(connection: &mut Connection, explain: String, column: usize) -> Vec<String> {
+        let rows = connection.fetch_dynamic("planning", explain, values![]);
+        let rows = rows.await.unwrap();
+        rows.iter().map(|row| row.text(column).unwrap()).collect()
     }
 
     /// The duration of a database transaction must not depend on table sizes. SQLite plans from row
@@ -325,29 +321,14 @@ mod tests {
     async fn sqlite_plans_avoid_full_scans() {
         let options = sqlx::sqlite::SqliteConnectOptions::new().in_memory(true);
         let mut connection = Connection::from(options.connect().await.unwrap());
-        connection
-            .script(&crate::migrate::core_sql())
-            .await
-            .unwrap();
+        connection.script(&core_sql()).await.unwrap();
         for statement in statements() {
             for rows in [1, 4, 16, 256] {
-                let explain = statement.sqlite_explain(rows);
-                for line in connection
-                    .fetch_dynamic("planning", explain, values![])
-                    .await
-                    .unwrap()
-                {
-                    let line = line.text(3).unwrap();
-                    let allowed_scans = [
-                        "SCAN d",
-                        "SCAN CONSTANT ROW",
-                        "SCAN (subquery",
-                        &format!("SCAN {rows}"),
-                    ];
-                    let is_full_scan = line.starts_with("SCAN")
-                        && !allowed_scans
-                            .iter()
-                            .any(|allowed_scans| line.starts_with(allowed_scans));
+                let input_scan = format!("SCAN {rows}");
+                let allowed = ["SCAN d", "SCAN CONSTANT ROW", "SCAN (subquery", &input_scan];
+                for line in plan(&mut connection, statement.sqlite_explain(rows), 3).await {
+                    let is_allowed = allowed.iter().any(|scan| line.starts_with(scan));
+                    let is_full_scan = line.starts_with("SCAN") && !is_allowed;
                     assert!(
                         !is_full_scan && !line.contains("AUTOMATIC"),
                         "{line} with {rows} rows in {statement:?}"
@@ -363,24 +344,13 @@ mod tests {
     async fn postgres_plans_use_keys_on_empty_tables() {
         let server = Postgres::shared().unwrap();
         let url = server.create_database("plans").unwrap();
-        let database = Database::open(Options::new(url.parse().unwrap()))
-            .await
-            .unwrap();
+        let database = Database::open(url.parse().unwrap()).await.unwrap();
         let mut connection = database.connect(ConnectionPurpose::Write).await.unwrap();
-        connection
-            .script(&crate::migrate::core_sql())
-            .await
-            .unwrap();
+        connection.script(&core_sql()).await.unwrap();
         for (number, statement) in statements().into_iter().enumerate() {
             let [prepare, explain] = statement.postgres_explain(&format!("s{number}"));
             connection.script(&prepare).await.unwrap();
-            let plan: Vec<String> = connection
-                .fetch_dynamic("planning", explain, values![])
-                .await
-                .unwrap()
-                .iter()
-                .map(|line| line.text(0).unwrap().to_owned())
-                .collect();
+            let plan = plan(&mut connection, explain, 0).await;
             for (index, line) in plan.iter().enumerate() {
                 let uses_index_condition = plan
                     .get(index + 1)

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use quorate_ledger::{ConsumingTx, StateRef, TxId};
 
 use super::{Batch, BatchError};
+use crate::columns::id_rows;
 use crate::prepare::{Outgoing, PreparedUnit};
 use crate::sql::{batch, values};
 use crate::unit::{Committed, NotaryEntry, NotaryResult, RejectionError};
@@ -23,9 +24,11 @@ use crate::unit::{Committed, NotaryEntry, NotaryResult, RejectionError};
 batch!(READ_COMMITTED, 0, [tx: Bytes],
     "SELECT n.tx_id FROM {rows} JOIN notary_transactions n ON n.tx_id = d.tx");
 batch!(READ_SPENT, 0, [tx: Bytes, number: Int],
-    "SELECT n.tx_id, n.idx, n.consumed_by FROM {rows} JOIN notary_states n ON n.tx_id = d.tx AND n.idx = d.number");
+    "SELECT n.tx_id, n.idx, n.consumed_by
+     FROM {rows} JOIN notary_states n ON n.tx_id = d.tx AND n.idx = d.number");
 batch!(INSERT_STATES, 0, [tx: Bytes, number: Int, consumer: Bytes],
-    "INSERT INTO notary_states (tx_id, idx, consumed_by) SELECT d.tx, d.number, d.consumer FROM {rows} WHERE true");
+    "INSERT INTO notary_states (tx_id, idx, consumed_by)
+     SELECT d.tx, d.number, d.consumer FROM {rows} WHERE true");
 batch!(INSERT_TRANSACTIONS, 1, [tx: Bytes, requester: Text, evidence: Bytes],
     "INSERT INTO notary_transactions (tx_id, requester, request_signature, committed_at)
      SELECT d.tx, d.requester, d.evidence, $1 FROM {rows} WHERE true");
@@ -43,23 +46,18 @@ pub(super) async fn apply(
 ) -> Result<(), BatchError> {
     let operation = "deciding notarisation requests";
     let requests = || {
-        units
-            .iter()
-            .filter_map(|unit| unit.notary.as_ref())
-            .flat_map(|notary| &notary.entries)
+        let commits = units.iter().filter_map(|unit| unit.notary.as_ref());
+        commits.flat_map(|notary| &notary.entries)
     };
     if units.iter().all(|unit| unit.notary.is_none()) {
         return Ok(());
     }
-    batch
+    let locked = batch
         .connection
-        .execute(operation, ACQUIRE_NOTARY_LOCK, values![])
-        .await?;
+        .execute(operation, ACQUIRE_NOTARY_LOCK, values![]);
+    locked.await?;
     let requested: BTreeSet<TxId> = requests().map(|entry| entry.tx).collect();
-    let rows = requested
-        .iter()
-        .flat_map(|tx| values![tx.as_bytes()])
-        .collect();
+    let rows = id_rows(&requested);
     let mut notarised = BTreeSet::new();
     for row in batch.read(operation, &READ_COMMITTED, &[], rows).await? {
         notarised.insert(row.tx_id(0)?);
@@ -74,35 +72,26 @@ pub(super) async fn apply(
         .collect();
     let mut spent: BTreeMap<StateRef, TxId> = BTreeMap::new();
     for row in batch.read(operation, &READ_SPENT, &[], rows).await? {
-        let state = row.state_ref(0)?;
-        spent.insert(state, row.tx_id(2)?);
+        spent.insert(row.state_ref(0)?, row.tx_id(2)?);
     }
     let (mut states, mut transactions) = (Vec::new(), Vec::new());
     for (index, unit) in units.iter().enumerate() {
         let Some(notary) = &unit.notary else { continue };
-        let results: Vec<NotaryResult> = notary
-            .entries
-            .iter()
-            .map(|entry| {
-                let result = decide(entry, &notarised, &spent);
-                if result == NotaryResult::Committed && notarised.insert(entry.tx) {
-                    for input in &entry.inputs {
-                        // A state that a request lists twice is inserted only once.
-                        if spent.insert(*input, entry.tx).is_none() {
-                            states.extend(values![
-                                input.tx.as_bytes(),
-                                input.index,
-                                entry.tx.as_bytes()
-                            ]);
-                        }
+        let mut results = Vec::new();
+        for entry in &notary.entries {
+            let result = decide(entry, &notarised, &spent);
+            if result == NotaryResult::Committed && notarised.insert(entry.tx) {
+                for input in &entry.inputs {
+                    // A state that a request lists twice is inserted only once.
+                    if spent.insert(*input, entry.tx).is_none() {
+                        states.extend(values![&input.tx, input.index, &entry.tx]);
                     }
-                    let (requester, signature) =
-                        (entry.requester.as_str(), entry.request_signature.as_slice());
-                    transactions.extend(values![entry.tx.as_bytes(), requester, signature]);
                 }
-                result
-            })
-            .collect();
+                let signature = entry.request_signature.as_slice();
+                transactions.extend(values![&entry.tx, &entry.requester, signature]);
+            }
+            results.push(result);
+        }
         responses[index] = (notary.build_responses)(&results)
             .map_err(|reason| BatchError::Unit(index, RejectionError::ResponseFailed(reason)))?
             .iter()
@@ -128,13 +117,8 @@ fn decide(
     let consumed: BTreeMap<StateRef, ConsumingTx> = inputs
         .chain(references)
         .filter_map(|(state, as_reference)| {
-            Some((
-                *state,
-                ConsumingTx {
-                    tx: *spent.get(state)?,
-                    as_reference,
-                },
-            ))
+            let tx = *spent.get(state)?;
+            Some((*state, ConsumingTx { tx, as_reference }))
         })
         .collect();
     if !consumed.is_empty() {

@@ -15,32 +15,38 @@ use crate::unit::{Committed, Epoch, Queued, ReceiveOutcome, RejectionError};
 
 batch!(READ_MARKS, 0, [peer: Text, epoch: Bytes],
     "SELECT d.peer, d.epoch, COALESCE(m.sequence, 0), m.resumes,
-            COALESCE((SELECT MAX(n.base + n.sequence) FROM inbound_marks n WHERE n.peer = d.peer), 0)
+            COALESCE((SELECT MAX(n.base + n.sequence) FROM inbound_marks n
+                      WHERE n.peer = d.peer), 0)
      FROM {rows} LEFT JOIN inbound_marks m ON m.peer = d.peer AND m.epoch = d.epoch");
 batch!(WRITE_MARKS, 1, [peer: Text, epoch: Bytes, sequence: Int, base: Int],
     "INSERT INTO inbound_marks (peer, epoch, sequence, base, begun_at)
      SELECT d.peer, d.epoch, d.sequence, d.base, $1 FROM {rows} WHERE true
-     ON CONFLICT (peer, epoch) DO UPDATE SET sequence = excluded.sequence, base = excluded.base, resumes = NULL");
+     ON CONFLICT (peer, epoch)
+     DO UPDATE SET sequence = excluded.sequence, base = excluded.base, resumes = NULL");
 batch!(INSERT_INBOX, 1, [peer: Text, sequence: Int, envelope: Bytes],
     "INSERT INTO inbox (peer, sequence, envelope, received_at)
      SELECT d.peer, d.sequence, d.envelope, $1 FROM {rows} WHERE true");
 batch!(DELETE_INBOX, 0, [peer: Text, sequence: Int],
     // The extra join with the table makes SQLite find each message by its full primary key.
     "DELETE FROM inbox WHERE (peer, sequence) IN
-        (SELECT i.peer, i.sequence FROM {rows} JOIN inbox i ON i.peer = d.peer AND i.sequence = d.sequence)");
+        (SELECT i.peer, i.sequence FROM {rows}
+         JOIN inbox i ON i.peer = d.peer AND i.sequence = d.sequence)");
 batch!(NUMBER_OUTBOX, 0, [peer: Text, many: Int],
     "INSERT INTO outbox_peers (peer, epoch, last_sequence)
      SELECT d.peer, {random16}, d.many FROM {rows} WHERE true
-     ON CONFLICT (peer) DO UPDATE SET last_sequence = outbox_peers.last_sequence + excluded.last_sequence
+     ON CONFLICT (peer)
+     DO UPDATE SET last_sequence = outbox_peers.last_sequence + excluded.last_sequence
      RETURNING peer, epoch, last_sequence");
 batch!(INSERT_OUTBOX, 1, [peer: Text, sequence: Int, envelope: Bytes],
     "INSERT INTO outbox (peer, sequence, envelope, enqueued_at)
      SELECT d.peer, d.sequence, d.envelope, $1 FROM {rows} WHERE true");
 batch!(REPLACE_OUTBOX, 0, [whom: Text, number: Int, content: Bytes],
-    "UPDATE outbox SET envelope = d.content FROM {rows} WHERE peer = d.whom AND sequence = d.number");
+    "UPDATE outbox SET envelope = d.content FROM {rows}
+     WHERE peer = d.whom AND sequence = d.number");
 batch!(DELETE_OUTBOX, 0, [peer: Text, up_to: Int],
     "DELETE FROM outbox WHERE (peer, sequence) IN
-        (SELECT o.peer, o.sequence FROM {rows} JOIN outbox o ON o.peer = d.peer AND o.sequence <= d.up_to)");
+        (SELECT o.peer, o.sequence FROM {rows}
+         JOIN outbox o ON o.peer = d.peer AND o.sequence <= d.up_to)");
 
 /// The high-water mark of the messages received in one epoch of a peer's queue.
 #[derive(Default)]
@@ -100,15 +106,9 @@ pub(super) async fn receive(
             // received between a backup and its restore.
             let may_skip = mark.last == 0 || mark.allows_gap;
             if !may_skip && message.sequence != mark.last + 1 {
-                let (peer, found) = (message.peer.clone(), message.sequence);
-                return Err(BatchError::Unit(
-                    index,
-                    RejectionError::SequenceGap {
-                        peer,
-                        last: mark.last,
-                        found,
-                    },
-                ));
+                let (peer, last, found) = (message.peer.clone(), mark.last, message.sequence);
+                let gap = RejectionError::SequenceGap { peer, last, found };
+                return Err(BatchError::Unit(index, gap));
             }
             if mark.last == 0 && mark.base > 0 {
                 tracing::warn!(
@@ -133,12 +133,7 @@ pub(super) async fn receive(
     }
     let mut mark_rows = Vec::new();
     for ((peer, epoch), mark) in marks.iter().filter(|(_, mark)| mark.changed) {
-        mark_rows.extend(values![
-            peer.as_str(),
-            *epoch,
-            int(mark.last)?,
-            int(mark.base)?
-        ]);
+        mark_rows.extend(values![*peer, *epoch, int(mark.last)?, int(mark.base)?]);
     }
     let now = [batch.now()];
     batch.defer_write(&WRITE_MARKS, &now, mark_rows);
@@ -174,10 +169,8 @@ pub(super) async fn consume(
     for (index, unit) in units.iter().enumerate() {
         for id in &unit.consumed {
             if !ids.insert(id) {
-                return Err(BatchError::Unit(
-                    index,
-                    RejectionError::AlreadyConsumed { count: 1 },
-                ));
+                let rejection = RejectionError::AlreadyConsumed { count: 1 };
+                return Err(BatchError::Unit(index, rejection));
             }
         }
     }
@@ -186,9 +179,7 @@ pub(super) async fn consume(
         rows.extend(values![id.peer.as_str(), int(id.sequence)?]);
     }
     let mut received = committed.iter().flat_map(|committed| &committed.received);
-    if received
-        .any(|reception| matches!(reception, ReceiveOutcome::Accepted(id) if ids.contains(id)))
-    {
+    if received.any(|outcome| matches!(outcome, ReceiveOutcome::Accepted(id) if ids.contains(id))) {
         batch.flush_deferred().await?;
     }
     Ok(PendingDeletion {
@@ -207,10 +198,8 @@ pub(super) async fn send(
     let messages = || {
         let pairs = units.iter().zip(responses).enumerate();
         pairs.flat_map(|(index, (unit, responses))| {
-            unit.outgoing
-                .iter()
-                .chain(responses)
-                .map(move |outgoing| (index, outgoing))
+            let outgoing = unit.outgoing.iter().chain(responses);
+            outgoing.map(move |message| (index, message))
         })
     };
     let mut counts: BTreeMap<&X500Name, u64> = BTreeMap::new();
@@ -226,18 +215,14 @@ pub(super) async fn send(
     }
     let mut numbers: BTreeMap<String, (Epoch, u64)> = BTreeMap::new();
     for row in batch.read(operation, &NUMBER_OUTBOX, &[], rows).await? {
-        let (peer, last) = (row.text(0)?, row.count(2)?);
-        let epoch = row.epoch(1)?;
-        numbers.insert(peer, (epoch, last));
+        numbers.insert(row.text(0)?, (row.epoch(1)?, row.count(2)?));
     }
     // Derive the first sequence number of this batch from each peer's new last sequence number.
     let mut next: BTreeMap<&X500Name, (Epoch, u64)> = BTreeMap::new();
     for (peer, count) in counts {
         let (epoch, last) = numbers.get(peer.as_str()).copied().ok_or_else(|| {
-            Error::corrupt(
-                format!("outbox of {peer}"),
-                "no sequence numbers were allocated",
-            )
+            let reason = "no sequence numbers were allocated";
+            Error::corrupt(format!("outbox of {peer}"), reason)
         })?;
         next.insert(peer, (epoch, last - count + 1));
     }
@@ -248,17 +233,12 @@ pub(super) async fn send(
         };
         let sequence = *number;
         *number += 1;
-        rows.extend(values![
-            message.peer.as_str(),
-            int(sequence)?,
-            &*message.envelope
-        ]);
-        let (peer, epoch, envelope) = (message.peer.clone(), *epoch, message.envelope.clone());
+        rows.extend(values![&message.peer, int(sequence)?, &*message.envelope]);
         committed[index].outgoing.push(Queued {
-            peer,
+            peer: message.peer.clone(),
             sequence,
-            epoch,
-            envelope,
+            epoch: *epoch,
+            envelope: message.envelope.clone(),
         });
     }
     batch.defer_write(&INSERT_OUTBOX, &[batch.now()], rows);
@@ -271,15 +251,10 @@ pub(super) async fn replace(
 ) -> Result<(), BatchError> {
     let mut rows = Vec::new();
     for (number, message) in units.iter().flat_map(|unit| &unit.replaced) {
-        rows.extend(values![
-            message.peer.as_str(),
-            int(*number)?,
-            &*message.envelope
-        ]);
+        rows.extend(values![&message.peer, int(*number)?, &*message.envelope]);
     }
-    batch
-        .write("replacing messages", &REPLACE_OUTBOX, &[], rows)
-        .await?;
+    let operation = "replacing messages";
+    batch.write(operation, &REPLACE_OUTBOX, &[], rows).await?;
     Ok(())
 }
 
@@ -292,10 +267,7 @@ pub(super) fn settle(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
     let mut rows = Vec::new();
     for (peer, up_to) in highest {
         // `i64::MAX` covers every sequence number that can have been assigned.
-        rows.extend(values![
-            peer.as_str(),
-            i64::try_from(up_to).unwrap_or(i64::MAX)
-        ]);
+        rows.extend(values![peer, i64::try_from(up_to).unwrap_or(i64::MAX)]);
     }
     batch.defer_write(&DELETE_OUTBOX, &[], rows);
 }

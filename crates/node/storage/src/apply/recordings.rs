@@ -15,33 +15,38 @@ use quorate_ledger::vault::{Cursor, VaultUpdate};
 use quorate_ledger::{SignedTransaction, StateAndRef, StateRef, TxId};
 
 use super::{Batch, BatchError};
+use crate::columns::id_rows;
 use crate::error::Error;
 use crate::prepare::{PreparedOutput, PreparedRecording, PreparedUnit};
 use crate::sql::{Value, batch, int, values};
 use crate::unit::{Committed, RejectionError};
 
 batch!(READ_TRANSACTIONS, 0, [tx: Bytes],
-    "SELECT t.tx_id, t.status, t.visibility, t.bytes FROM {rows} JOIN transactions t ON t.tx_id = d.tx");
+    "SELECT t.tx_id, t.status, t.visibility, t.bytes
+     FROM {rows} JOIN transactions t ON t.tx_id = d.tx");
 batch!(WRITE_TRANSACTIONS, 2, [tx: Bytes, content: Bytes, state: Int, sight: Int],
     "INSERT INTO transactions (tx_id, bytes, status, visibility, recorded_at, generation)
      SELECT d.tx, d.content, d.state, d.sight, $1, $2 FROM {rows} WHERE true
      ON CONFLICT (tx_id) DO UPDATE SET bytes = excluded.bytes, status = excluded.status,
-        visibility = excluded.visibility, recorded_at = excluded.recorded_at, generation = excluded.generation");
+        visibility = excluded.visibility, recorded_at = excluded.recorded_at,
+        generation = excluded.generation");
 batch!(READ_CONSUMPTIONS, 0, [tx: Bytes],
     "SELECT c.tx_id, c.idx, c.consumed_by FROM {rows} JOIN vault_consumptions c ON c.tx_id = d.tx");
 batch!(WRITE_CONSUMPTIONS, 0, [tx: Bytes, number: Int, consumer: Bytes],
     "INSERT INTO vault_consumptions (tx_id, idx, consumed_by)
      SELECT d.tx, d.number, d.consumer FROM {rows} WHERE true ON CONFLICT (tx_id, idx) DO NOTHING");
 batch!(CONSUME, 1, [tx: Bytes, number: Int, consumer: Bytes, place: Int],
-    "UPDATE vault_states SET status = 1, consumed_at = $1, consumed_by = d.consumer, consumed_seq = d.place
+    "UPDATE vault_states SET status = 1, consumed_at = $1, consumed_by = d.consumer,
+         consumed_seq = d.place
      FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND status < 1
      RETURNING tx_id, idx, state, consumed_by");
 batch!(INSERT_STATES, 1, [
-        tx: Bytes, number: Int, kind: Text, contract: Text, notary: Text, content: Bytes, people: Bytes, state: Int,
-        place: Int, consumed_place: Int, consumed_time: Int, consumer: Bytes,
+        tx: Bytes, number: Int, kind: Text, contract: Text, notary: Text, content: Bytes,
+        people: Bytes, state: Int, place: Int, consumed_place: Int, consumed_time: Int,
+        consumer: Bytes,
     ],
-    "INSERT INTO vault_states (tx_id, idx, state_type, contract, notary, state, participants, status, produced_seq,
-                               recorded_at, consumed_seq, consumed_at, consumed_by)
+    "INSERT INTO vault_states (tx_id, idx, state_type, contract, notary, state, participants,
+         status, produced_seq, recorded_at, consumed_seq, consumed_at, consumed_by)
      SELECT d.tx, d.number, d.kind, d.contract, d.notary, d.content, d.people, d.state, d.place, $1,
             d.consumed_place, d.consumed_time, d.consumer FROM {rows} WHERE true");
 
@@ -119,49 +124,34 @@ async fn store_transactions<'a>(
     units: &'a [Arc<PreparedUnit>],
 ) -> Result<Vec<VaultEffect<'a>>, BatchError> {
     let operation = "recording transactions";
-    let recordings = || {
-        let units = units.iter().enumerate();
-        units.flat_map(|(index, unit)| {
-            unit.recordings
-                .iter()
-                .map(move |recording| (index, recording))
-        })
-    };
-    let ids: BTreeSet<TxId> = recordings().map(|(_, recording)| recording.tx).collect();
-    let rows = ids.iter().flat_map(|tx| values![tx.as_bytes()]).collect();
+    let mut recordings = Vec::new();
+    for (index, unit) in units.iter().enumerate() {
+        recordings.extend(unit.recordings.iter().map(|recording| (index, recording)));
+    }
+    let ids: BTreeSet<TxId> = recordings.iter().map(|(_, new)| new.tx).collect();
+    let rows = id_rows(&ids);
     let mut stored: BTreeMap<TxId, TransactionRow> = BTreeMap::new();
     for row in batch.read(operation, &READ_TRANSACTIONS, &[], rows).await? {
-        let tx = row.tx_id(0)?;
-        let (status, visibility) = (row.int(1)?, row.int(2)?);
-        stored.insert(
-            tx,
-            TransactionRow {
-                status,
-                visibility,
-                bytes: row.bytes(3)?,
-                changed: false,
-            },
-        );
+        let existing = TransactionRow {
+            status: row.int(1)?,
+            visibility: row.int(2)?,
+            bytes: row.bytes(3)?,
+            changed: false,
+        };
+        stored.insert(row.tx_id(0)?, existing);
     }
     let mut effects = Vec::new();
-    for (unit, recording) in recordings() {
-        effects.extend(
-            merge(unit, recording, &mut stored)
-                .map_err(|rejection| BatchError::Unit(unit, rejection))?,
-        );
+    for (unit, recording) in recordings {
+        let effect = merge(unit, recording, &mut stored);
+        effects.extend(effect.map_err(|rejection| BatchError::Unit(unit, rejection))?);
     }
     let (mut rows, mut voided) = (Vec::new(), Vec::new());
     for (tx, stored) in stored.into_iter().filter(|(_, stored)| stored.changed) {
         if stored.status == ABSENT {
-            voided.extend(values![tx.as_bytes()]);
-            continue;
+            voided.extend(values![&tx]);
+        } else {
+            rows.extend(values![&tx, stored.bytes, stored.status, stored.visibility]);
         }
-        rows.extend(values![
-            tx.as_bytes(),
-            stored.bytes,
-            stored.status,
-            stored.visibility
-        ]);
     }
     let scalars = [batch.now(), int(batch.fence.generation())?.into()];
     batch.defer_write(&WRITE_TRANSACTIONS, &scalars, rows);
@@ -188,12 +178,10 @@ fn merge<'a>(
     let is_final = recording.finality == Finality::Final;
     // States are recorded only when the transaction is final, so an in-flight recording does not
     // set their visibility.
-    let requested_visibility = if is_final {
-        visibility(recording.states)
-    } else {
-        0
+    let (status, requested_visibility) = match is_final {
+        true => (FINAL, visibility(recording.states)),
+        false => (IN_FLIGHT, 0),
     };
-    let status = if is_final { FINAL } else { IN_FLIGHT };
     let existing = stored
         .entry(recording.tx)
         .or_insert_with(|| TransactionRow {
@@ -222,19 +210,17 @@ fn merge<'a>(
         1 => output.relevant,
         _ => true,
     };
+    let inputs: &[StateRef] = if becomes_final {
+        &recording.inputs
+    } else {
+        &[]
+    };
+    let outputs = recording.outputs.iter();
     Ok(Some(VaultEffect {
         unit,
         tx: recording.tx,
-        inputs: if becomes_final {
-            &recording.inputs
-        } else {
-            &[]
-        },
-        outputs: recording
-            .outputs
-            .iter()
-            .filter(|output| !produced_before(output))
-            .collect(),
+        inputs,
+        outputs: outputs.filter(|output| !produced_before(output)).collect(),
     }))
 }
 
@@ -275,9 +261,10 @@ async fn update_vault(
     let max_late = produced.len();
     let sql = "UPDATE counters SET value = value + $1 WHERE name = 'vault' RETURNING value";
     let position_count = int((effects.len() + max_late) as u64)?;
+    let parameters = values![position_count];
     let row = batch
         .connection
-        .fetch_one(operation, sql, values![position_count])
+        .fetch_one(operation, sql, parameters)
         .await?;
     let corrupt = || Error::corrupt("vault counter", "the row is missing");
     let first = row.ok_or_else(corrupt)?.int(0)? - position_count + 1;
@@ -307,12 +294,7 @@ async fn update_vault(
                 // recorded earlier.
                 consumed_before.insert(*input, effect.tx);
             } else {
-                consume_rows.extend(values![
-                    input.tx.as_bytes(),
-                    input.index,
-                    effect.tx.as_bytes(),
-                    position
-                ]);
+                consume_rows.extend(values![&input.tx, input.index, &effect.tx, position]);
                 unresolved_inputs.insert(*input, effect.tx);
             }
         }
@@ -348,11 +330,7 @@ async fn update_vault(
     }
     let mut rows = Vec::new();
     for (input, consumer) in unresolved_inputs {
-        rows.extend(values![
-            input.tx.as_bytes(),
-            input.index,
-            consumer.as_bytes()
-        ]);
+        rows.extend(values![&input.tx, input.index, &consumer]);
     }
     batch.defer_write(&WRITE_CONSUMPTIONS, &[], rows);
     insert_states(batch, new);
@@ -373,27 +351,24 @@ async fn read_consumptions(
 ) -> Result<BTreeMap<StateRef, TxId>, BatchError> {
     let operation = "updating the vault";
     let producers: BTreeSet<TxId> = produced.iter().map(|state| state.tx).collect();
-    let rows = producers
-        .iter()
-        .flat_map(|tx| values![tx.as_bytes()])
-        .collect();
+    let rows = id_rows(&producers);
     let mut consumed = BTreeMap::new();
     for row in batch.read(operation, &READ_CONSUMPTIONS, &[], rows).await? {
-        let state = row.state_ref(0)?;
-        consumed.insert(state, row.tx_id(2)?);
+        consumed.insert(row.state_ref(0)?, row.tx_id(2)?);
     }
     Ok(consumed)
 }
 
 /// Marks vault states as consumed and returns those that existed and were unconsumed.
 async fn consume(batch: &mut Batch<'_>, rows: Vec<Value>) -> Result<Vec<StateAndRef>, BatchError> {
-    let rows = batch
-        .read("consuming states", &CONSUME, &[batch.now()], rows)
-        .await?;
-    let mut states: Vec<StateAndRef> = rows
-        .iter()
-        .map(|row| row.state(0))
-        .collect::<Result<_, _>>()?;
+    let operation = "consuming states";
+    let mut states = Vec::new();
+    for row in batch
+        .read(operation, &CONSUME, &[batch.now()], rows)
+        .await?
+    {
+        states.push(row.state(0)?);
+    }
     states.sort_by_key(|state| state.reference);
     Ok(states)
 }
@@ -401,15 +376,8 @@ async fn consume(batch: &mut Batch<'_>, rows: Vec<Value>) -> Result<Vec<StateAnd
 fn insert_states(batch: &mut Batch<'_>, new: BTreeMap<StateRef, NewState<'_>>) {
     let mut rows = Vec::new();
     let mut mapped: BTreeMap<usize, Vec<Value>> = BTreeMap::new();
-    for (
-        reference,
-        NewState {
-            output,
-            position,
-            consumed,
-        },
-    ) in new
-    {
+    for (reference, new_state) in new {
+        let (output, consumed) = (new_state.output, new_state.consumed);
         let state = &output.state.state;
         rows.extend(values![
             reference.tx.as_bytes(),
@@ -420,7 +388,7 @@ fn insert_states(batch: &mut Batch<'_>, new: BTreeMap<StateRef, NewState<'_>>) {
             output.bytes.as_slice(),
             output.participants.as_slice(),
             consumed.is_some(),
-            position,
+            new_state.position,
             consumed.map(|(position, _)| position),
             consumed.map(|_| batch.now.as_micros()),
             consumed.map(|(_, tx)| tx.as_bytes().to_vec()),

@@ -1,12 +1,16 @@
 //! Tests that units of work are atomic and isolated from each other.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use quorate_flow::{
-    ClientId, Finality, FlowOutcome, FlowStatus, Origin, StatesToRecord, StepCommit,
+    ClientId, Envelope, Finality, FlowOutcome, FlowStatus, Origin, StatesToRecord, StepCommit,
 };
 use quorate_identity::SecureHash;
 use quorate_ledger::{Attachment, AttachmentId};
+use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::{
-    AttachmentFilter, CommitError, Engine, NewAttachment, RejectionError, UnitOfWork,
+    AttachmentFilter, CommitError, Engine, NewAttachment, RejectionError, Store, UnitOfWork,
 };
 use rstest::rstest;
 
@@ -19,12 +23,9 @@ async fn journal_rows(node: &Node) -> String {
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn flow_is_stored_from_first_step_to_result(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
+async fn flow_is_stored_from_first_step_to_result(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
     let first = StepCommit {
         progress: Some("signing".into()),
         ..start(flow(1), Some("payment-1"))
@@ -43,38 +44,21 @@ async fn flow_is_stored_from_first_step_to_result(#[case] engine: Engine) {
         panic!("{unfinished:?}")
     };
     assert_eq!(checkpoint.start, first.start.clone().unwrap());
-    assert_eq!(
-        (checkpoint.status, checkpoint.header.as_slice()),
-        (FlowStatus::Hospitalised, &b"later"[..])
-    );
+    assert_eq!(checkpoint.status, FlowStatus::Hospitalised);
+    assert_eq!(checkpoint.header, b"later");
     assert_eq!(checkpoint.progress.as_deref(), Some("signing"));
-    let entries = [
-        (0, b"first".to_vec()),
-        (1, b"second".to_vec()),
-        (2, b"third".to_vec()),
-    ];
-    assert_eq!(checkpoint.entries, entries);
-    assert_eq!(
-        journal_rows(&node).await,
-        r#"{"n":2}"#,
-        "expected one row per step"
-    );
+    let entries = ["first", "second", "third"].map(Vec::from);
+    assert_eq!(checkpoint.entries, Vec::from_iter((0..).zip(entries)));
+    assert_eq!(journal_rows(&node).await, r#"{"n":2}"#, "one row per step");
 
     node.commit(UnitOfWork::step(end(flow(1), "42"))).await;
     assert!(node.unfinished().await.is_empty());
     assert_eq!(journal_rows(&node).await, r#"{"n":0}"#);
     let id = ClientId::new("payment-1").unwrap();
     let record = node.store.flow_by_client_id(&id).await.unwrap().unwrap();
-    assert_eq!(
-        record.outcome,
-        Some(FlowOutcome::Completed {
-            result: "42".into()
-        })
-    );
-    assert_eq!(
-        (record.owner.as_str(), record.generation),
-        ("a:/opt/node", 1)
-    );
+    let result = "42".into();
+    assert_eq!(record.outcome, Some(FlowOutcome::Completed { result }));
+    assert_eq!((&*record.owner, record.generation), ("a:/opt/node", 1));
     assert!(record.finished_at.is_some());
     let user = |name: &str| Origin::Rpc { user: name.into() };
     let (user1, user2) = (user("user1"), user("user2"));
@@ -102,17 +86,11 @@ async fn flow_is_stored_from_first_step_to_result(#[case] engine: Engine) {
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn finished_flow_without_client_id_is_deleted(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
+async fn finished_flow_without_client_id_is_deleted(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
     node.start_flow(flow(1)).await;
-    let unit = UnitOfWork {
-        steps: vec![start(flow(2), None), end(flow(2), "1")],
-        ..UnitOfWork::default()
-    };
+    let unit = steps(vec![start(flow(2), None), end(flow(2), "1")]);
     node.commit(unit).await;
     assert_eq!(node.store.flow(flow(2)).await.unwrap(), None);
     let failed = StepCommit {
@@ -132,28 +110,18 @@ async fn finished_flow_without_client_id_is_deleted(#[case] engine: Engine) {
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_id_belongs_to_one_flow(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
-    let start_flow = |number| {
-        node.writer
-            .commit(UnitOfWork::step(start(flow(number), Some("same"))))
-    };
-    let (one, two) = tokio::join!(start_flow(1), start_flow(2));
-    let results = [one, two];
-    assert_eq!(
-        results.iter().filter(|result| result.is_ok()).count(),
-        1,
-        "{results:?}"
+async fn a_client_id_belongs_to_one_flow(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    let start_flow = |number| UnitOfWork::step(start(flow(number), Some("same")));
+    let results = tokio::join!(
+        node.writer.commit(start_flow(1)),
+        node.writer.commit(start_flow(2))
     );
-    let rejected = results
-        .iter()
-        .find_map(|result| result.as_ref().err())
-        .unwrap();
-    let rejection = rejection(rejected.clone());
+    let rejection = match results {
+        (Ok(_), Err(error)) | (Err(error), Ok(_)) => rejection(error),
+        results => panic!("{results:?}"),
+    };
     assert!(
         matches!(&*rejection, RejectionError::ClientIdTaken(id) if id.as_str() == "same"),
         "{rejection}"
@@ -162,33 +130,25 @@ async fn a_client_id_belongs_to_one_flow(#[case] engine: Engine) {
 
 /// When many units share a transaction, only the invalid units are rejected, each as a whole.
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn invalid_unit_does_not_affect_its_batch(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
+async fn invalid_unit_does_not_affect_its_batch(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
     node.start_flow(flow(1_000)).await;
-    let mut waiting = Vec::new();
-    for number in 0..100u64 {
-        let writer = node.writer.clone();
-        waiting.push(tokio::spawn(async move {
-            let mut unit = UnitOfWork::step(start(flow(number), None));
-            unit.outgoing.push(envelope(&them(), number));
-            match number % 10 {
-                // A duplicate journal entry, and a step of an unknown flow.
-                3 => unit.steps.push(StepCommit {
-                    entries: vec![(0, b"again".to_vec())],
-                    ..step(flow(1_000))
-                }),
-                7 => unit.steps.push(step(flow(2_000))),
-                _ => {}
-            }
-            writer.commit(unit).await
-        }));
-    }
-    for (number, result) in waiting.into_iter().enumerate() {
-        let result = result.await.unwrap();
+    let units = (0..100).map(|number| {
+        let mut unit = start_and_send(number);
+        match number % 10 {
+            // A duplicate journal entry, and a step of an unknown flow.
+            3 => unit.steps.push(StepCommit {
+                entries: vec![(0, b"again".to_vec())],
+                ..step(flow(1_000))
+            }),
+            7 => unit.steps.push(step(flow(2_000))),
+            _ => {}
+        }
+        unit
+    });
+    let results = node.commit_concurrently(units.collect()).await;
+    for (number, result) in results.into_iter().enumerate() {
         match number % 10 {
             3 | 7 => assert!(
                 matches!(result, Err(CommitError::Rejected(_))),
@@ -198,37 +158,25 @@ async fn invalid_unit_does_not_affect_its_batch(#[case] engine: Engine) {
         }
     }
     // One row and one message for each good unit, and nothing of the bad ones.
-    let flows = node.store.unfinished_flows(None, 1_000).await.unwrap();
-    assert_eq!(flows.flows.len(), 81);
+    assert_eq!(node.unfinished().await.len(), 81);
     let page = node.store.outbox(&them().name, 0, 1_000).await.unwrap();
     let numbers: Vec<u64> = page.messages.iter().map(|(number, _)| *number).collect();
     assert_eq!(numbers, (1..=80).collect::<Vec<_>>());
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn corrupt_flow_does_not_break_pagination(#[case] engine: Engine) {
+async fn corrupt_flow_does_not_break_pagination(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
-    let steps = (0..7).map(|number| start(flow(number), None)).collect();
-    node.commit(UnitOfWork {
-        steps,
-        ..UnitOfWork::default()
-    })
-    .await;
+    node.commit(starting(0..7)).await;
     // Corrupt one flow's row.
-    let id = "00000000000000000000000000000004";
-    let id = if engine == Engine::Postgres {
-        format!("'\\x{id}'")
-    } else {
-        format!("x'{id}'")
+    let id = match engine {
+        Postgres => "'\\x00000000000000000000000000000004'",
+        Sqlite => "x'00000000000000000000000000000004'",
     };
-    db.run_sql(&format!(
-        "UPDATE flows SET status = 'MOLTEN' WHERE flow_id = {id}"
-    ))
-    .await;
+    let sql = format!("UPDATE flows SET status = 'MOLTEN' WHERE flow_id = {id}");
+    db.run_sql(&sql).await;
     let (mut found, mut broken, mut after) = (Vec::new(), Vec::new(), None);
     loop {
         let page = node.store.unfinished_flows(after, 3).await.unwrap();
@@ -246,7 +194,7 @@ async fn corrupt_flow_does_not_break_pagination(#[case] engine: Engine) {
         panic!("{broken:?}");
     };
     assert_eq!(*which, flow(4));
-    assert!(reason.contains("MOLTEN"), "{reason}");
+    assert_contains(reason, "MOLTEN");
     let sql = "select status, count(*) as flows from flows group by status order by flows;";
     let rows = node.store.ad_hoc_query(sql, 10).await.unwrap();
     let [molten, others] = rows.as_slice() else {
@@ -254,30 +202,24 @@ async fn corrupt_flow_does_not_break_pagination(#[case] engine: Engine) {
     };
     assert_eq!(molten, r#"{"status":"MOLTEN","flows":1}"#);
     assert!(others.ends_with(r#""flows":6}"#), "{others}");
-    let bytes = node
-        .store
-        .ad_hoc_query("select flow_id from flows order by flow_id", 1);
+    let sql = "select flow_id from flows order by flow_id";
     let expected = format!(r#"{{"flow_id":"\\x{}"}}"#, "0".repeat(32));
-    assert_eq!(bytes.await.unwrap(), [expected]);
+    assert_eq!(node.store.ad_hoc_query(sql, 1).await.unwrap(), [expected]);
     for invalid_sql in [
         "delete from flows",
         "select 1; delete from flows",
         "select * from floes",
     ] {
-        assert!(
-            node.store.ad_hoc_query(invalid_sql, 10).await.is_err(),
-            "{invalid_sql}"
-        );
+        let result = node.store.ad_hoc_query(invalid_sql, 10).await;
+        assert!(result.is_err(), "{invalid_sql}");
     }
     let alone = node.store.checkpoint(flow(4)).await.unwrap();
     assert_eq!(alone.unwrap().damage.as_ref(), Some(reason));
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn corrupt_journal_affects_only_its_flow(#[case] engine: Engine) {
+async fn corrupt_journal_affects_only_its_flow(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     node.start_flow(flow(1)).await;
@@ -299,12 +241,9 @@ async fn corrupt_journal_affects_only_its_flow(#[case] engine: Engine) {
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn attachments_and_settings_are_kept(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
+async fn attachments_and_settings_are_kept(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
     let id = AttachmentId::new(SecureHash::sha256(b"bytes"));
     let other = AttachmentId::new(SecureHash::sha256(b"others"));
     let attachment = || NewAttachment {
@@ -314,24 +253,19 @@ async fn attachments_and_settings_are_kept(#[case] engine: Engine) {
     };
     node.commit(UnitOfWork::attachment(attachment())).await;
     node.commit(UnitOfWork::attachment(attachment())).await;
-    assert_eq!(
-        node.store.attachment(&id).await.unwrap().unwrap().bytes,
-        b"bytes"
-    );
-    assert_eq!(
-        node.store.missing_attachments(&[id, other]).await.unwrap(),
-        [other]
-    );
+    let stored = node.store.attachment(&id).await.unwrap();
+    assert_eq!(stored.unwrap().bytes, b"bytes");
+    let missing = node.store.missing_attachments(&[id, other]).await;
+    assert_eq!(missing.unwrap(), [other]);
     let everything = AttachmentFilter::default();
     let all = node.store.attachments(&everything).await.unwrap();
     assert_eq!((all.len(), all[0].id, all[0].size), (1, id, 5));
     let (uploader, stored_at) = (Some(all[0].uploader.clone()), Some(all[0].stored_at));
-    for (filter, found) in [
-        ((uploader, stored_at, None), 1),
-        ((Some("user".into()), None, None), 0),
-        ((None, None, stored_at), 0),
+    for (uploader, from, until, found) in [
+        (uploader, stored_at, None, 1),
+        (Some("user".into()), None, None, 0),
+        (None, None, stored_at, 0),
     ] {
-        let (uploader, from, until) = filter;
         let filter = AttachmentFilter {
             uploader,
             from,
@@ -340,31 +274,23 @@ async fn attachments_and_settings_are_kept(#[case] engine: Engine) {
         let listed = node.store.attachments(&filter).await.unwrap();
         assert_eq!(listed.len(), found, "{filter:?}");
     }
-    assert_eq!(node.store.setting("draining").await.unwrap(), None);
+    let draining = async || node.store.setting("draining").await.unwrap();
+    assert_eq!(draining().await, None);
     node.set("draining", "true").await;
     node.set("draining", "false").await;
-    assert_eq!(
-        node.store.setting("draining").await.unwrap().as_deref(),
-        Some("false")
-    );
-    for (name, value) in [("draught-2", "two"), ("draught-1", "one")] {
-        node.set(name, value).await;
-    }
-    assert_eq!(
-        node.store.settings("draught-").await.unwrap(),
-        ["one", "two"]
-    );
+    assert_eq!(draining().await.as_deref(), Some("false"));
+    node.set("draught-2", "two").await;
+    node.set("draught-1", "one").await;
+    let values = node.store.settings("draught-").await.unwrap();
+    assert_eq!(values, ["one", "two"]);
     node.commit(UnitOfWork::setting("draining", None)).await;
-    assert_eq!(node.store.setting("draining").await.unwrap(), None);
+    assert_eq!(draining().await, None);
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn attachments_commit_atomically_with_step(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
+async fn attachments_commit_atomically_with_step(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
     let attachment = Attachment::new(b"a file".to_vec()).unwrap();
     let transaction = transaction(&[], [coin(1, "USD", &us())]);
     let recorded_by = |number| StepCommit {
@@ -374,20 +300,13 @@ async fn attachments_commit_atomically_with_step(#[case] engine: Engine) {
     };
     let (tx, file) = ([transaction.id()], [attachment.id()]);
     // There is no such flow.
-    let rejected = node.writer.commit(UnitOfWork::step(recorded_by(1))).await;
-    assert!(
-        matches!(rejected, Err(CommitError::Rejected(_))),
-        "{rejected:?}"
-    );
+    rejection(node.commit_error(UnitOfWork::step(recorded_by(1))).await);
     assert!(node.store.transactions(&tx).await.unwrap().is_empty());
     assert_eq!(node.store.missing_attachments(&file).await.unwrap(), file);
     // Two flows received the same transaction from different peers.
     node.start_flow(flow(1)).await;
     node.start_flow(flow(2)).await;
-    let both = UnitOfWork {
-        steps: vec![recorded_by(1), recorded_by(2)],
-        ..UnitOfWork::default()
-    };
+    let both = steps(vec![recorded_by(1), recorded_by(2)]);
     node.commit(both).await;
     assert_eq!(node.store.transactions(&tx).await.unwrap().len(), 1);
     let stored = node.store.attachment(&file[0]).await.unwrap();
@@ -414,13 +333,10 @@ async fn server_crash_loses_and_duplicates_nothing() {
     });
     let server = server.await.unwrap();
     let mut options: quorate_storage::Options = server.url("node").parse().unwrap();
-    options.group_commit.retry_timeout = std::time::Duration::from_secs(30);
-    let store = quorate_storage::Store::connect(options, vec![coins()])
-        .await
-        .unwrap();
+    options.group_commit.retry_timeout = Duration::from_secs(30);
+    let store = Store::connect(options, vec![coins()]).await.unwrap();
     quorate_storage::migrate::execute(&store).await.unwrap();
-    let fence = take_lease(&store, "a").await;
-    let node = with_fence(store, fence);
+    let node = start_writer(store, "a").await;
 
     // The clients count their attempts, and write until the receiver is dropped.
     let (count, mut attempts) = tokio::sync::watch::channel(0);
@@ -431,9 +347,7 @@ async fn server_crash_loses_and_duplicates_nothing() {
             let (mut confirmed, mut unknown) = (Vec::new(), Vec::new());
             for number in (0..1_000u64).take_while(|_| !count.is_closed()) {
                 let number = client * 1_000 + number;
-                let mut unit = UnitOfWork::step(start(flow(number), None));
-                unit.outgoing.push(envelope(&them(), number));
-                match writer.commit(unit).await {
+                match writer.commit(start_and_send(number)).await {
                     Ok(committed) => confirmed.push((number, committed.outgoing[0].sequence)),
                     Err(CommitError::Unknown(_)) => unknown.push(number),
                     Err(error) => panic!("{error:?}"),
@@ -470,46 +384,20 @@ async fn server_crash_loses_and_duplicates_nothing() {
             page = Ok(found);
             break;
         }
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let page = page.unwrap();
-    let sent: std::collections::BTreeMap<u64, u64> = page
-        .messages
-        .iter()
-        .map(|(sequence, bytes)| {
-            (
-                quorate_flow::Envelope::decode(bytes).unwrap().sequence,
-                *sequence,
-            )
-        })
-        .collect();
-    assert_eq!(
-        sent.len(),
-        page.messages.len(),
-        "a message was queued twice"
-    );
-    assert!(
-        page.messages
-            .iter()
-            .map(|(sequence, _)| *sequence)
-            .eq(1..=page.messages.len() as u64),
-        "the sequence numbers have a gap"
-    );
+    let messages = page.unwrap().messages;
+    let mut sent = BTreeMap::new();
+    for ((sequence, bytes), expected) in messages.into_iter().zip(1_u64..) {
+        assert_eq!(sequence, expected, "the sequence numbers have a gap");
+        let previous = sent.insert(Envelope::decode(&bytes).unwrap().sequence, sequence);
+        assert_eq!(previous, None, "a message was queued twice");
+    }
     for (number, sequence) in &confirmed {
-        assert_eq!(
-            sent.get(number),
-            Some(sequence),
-            "acknowledged unit {number} is missing"
-        );
+        let found = sent.get(number);
+        assert_eq!(found, Some(sequence), "confirmed unit {number} is missing");
     }
-    let explained = confirmed.len()
-        + unknown
-            .iter()
-            .filter(|number| sent.contains_key(number))
-            .count();
-    assert_eq!(
-        sent.len(),
-        explained,
-        "something was written that was reported as failed"
-    );
+    unknown.retain(|number| sent.contains_key(number));
+    let explained = confirmed.len() + unknown.len();
+    assert_eq!(sent.len(), explained, "a failed unit was written");
 }

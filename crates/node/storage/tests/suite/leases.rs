@@ -1,17 +1,18 @@
 //! Tests that the lease allows only one writer, even if holders are slow, suspended or killed.
 
 use std::io::{BufRead, BufReader};
+use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_flow::{Checkpoint, FlowId};
+use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Policy};
-use quorate_storage::{
-    Engine, Error, NotaryCommit, Options, Store, UnitOfWork, WriterExit, migrate,
-};
+use quorate_storage::{Engine, Error, Options, Store, UnitOfWork, WriterExit, migrate};
 use quorate_testkit::tier;
 use rstest::rstest;
+use rustix::process::Signal;
 use tokio::time::timeout;
 
 use crate::support::*;
@@ -19,11 +20,13 @@ use crate::support::*;
 /// Limits a takeover that a defect would delay for an hour.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn exclusive(wait_millis: u64) -> Policy {
-    Policy::Exclusive {
+/// Returns a candidate for the exclusive lease, which expires after `wait_millis`.
+fn candidate(store: &Store, holder: Holder, wait_millis: u64) -> Candidate {
+    let policy = Policy::Exclusive {
         update_interval: Duration::from_millis(wait_millis / 3),
         wait_interval: Duration::from_millis(wait_millis),
-    }
+    };
+    Candidate::new(store, "node", holder, policy)
 }
 
 fn ids(flows: &[Checkpoint]) -> Vec<FlowId> {
@@ -39,41 +42,33 @@ fn remote_holder(machine: &str) -> Holder {
 
 /// The error for a corrupt lease row contains an SQL statement that repairs the row.
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn corrupt_lease_error_gives_working_remedy(#[case] engine: Engine) {
+async fn corrupt_lease_error_gives_working_remedy(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
-    let mut first = Candidate::new(&store, "node", remote_holder("a"), exclusive(60_000));
+    let mut first = candidate(&store, remote_holder("a"), 60_000);
     acquired(first.try_acquire().await);
     db.run_sql("UPDATE leases SET generation = -1").await;
-    let mut second = Candidate::new(&store, "node", remote_holder("b"), exclusive(60_000));
+    let mut second = candidate(&store, remote_holder("b"), 60_000);
     let message = second.try_acquire().await.unwrap_err().to_string();
-    let (_, remedy) = message
-        .split_once(" run ")
-        .expect("the error contains a remedy");
-    let (remedy, _) = remedy
-        .split_once(", and")
-        .expect("the remedy is an SQL statement");
+    let (_, remedy) = message.split_once(" run ").expect("a remedy");
+    let (remedy, _) = remedy.split_once(", and").expect("an SQL statement");
     db.run_sql(remedy).await;
     let fence = acquired(second.try_acquire().await);
     assert_eq!(fence.generation(), 2);
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn lease_is_held_until_expired_or_released(#[case] engine: Engine) {
+async fn lease_is_held_until_expired_or_released(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
     assert_eq!(lease::current(&store, "node").await.unwrap(), None);
-    let mut first = Candidate::new(&store, "node", remote_holder("a"), exclusive(60_000));
+    let mut first = candidate(&store, remote_holder("a"), 60_000);
     let fence = acquired(first.try_acquire().await);
     assert_eq!((fence.generation(), fence.instance()), (1, "a:/opt/node"));
 
-    let mut second = Candidate::new(&store, "node", remote_holder("b"), exclusive(60_000));
+    let mut second = candidate(&store, remote_holder("b"), 60_000);
     let AcquireOutcome::Held { lease, expires_in } = second.try_acquire().await.unwrap() else {
         panic!("the lease is held")
     };
@@ -83,10 +78,8 @@ async fn lease_is_held_until_expired_or_released(#[case] engine: Engine) {
     assert_eq!(lease::current(&store, "other").await.unwrap(), None);
 
     lease::release(&store, &fence).await.unwrap();
-    assert!(matches!(
-        lease::renew(&store, &fence).await,
-        Err(Error::Fenced { .. })
-    ));
+    let renewal = lease::renew(&store, &fence).await;
+    assert!(matches!(renewal, Err(Error::Fenced { .. })));
     let fence = acquired(second.try_acquire().await);
     assert_eq!(fence.generation(), 2);
     let terms = lease::history(&store, "node", 10).await.unwrap();
@@ -98,18 +91,13 @@ async fn lease_is_held_until_expired_or_released(#[case] engine: Engine) {
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn takeover_waits_for_lease_expiry(#[case] engine: Engine) {
+async fn takeover_waits_for_lease_expiry(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
-    let fence = acquired(
-        Candidate::new(&store, "node", remote_holder("a"), exclusive(600))
-            .try_acquire()
-            .await,
-    );
-    let mut second = Candidate::new(&store, "node", remote_holder("b"), exclusive(600));
+    let mut first = candidate(&store, remote_holder("a"), 600);
+    let fence = acquired(first.try_acquire().await);
+    let mut second = candidate(&store, remote_holder("b"), 600);
     let mut renewed = Instant::now();
     // A stalled host can let the lease expire between a renewal and the next attempt. So the test
     // checks only that the takeover, whenever it happens, comes a full interval after the last
@@ -130,44 +118,30 @@ async fn takeover_waits_for_lease_expiry(#[case] engine: Engine) {
     assert!(waited > Duration::from_millis(500), "{waited:?}");
     assert_eq!(next.generation(), 2);
     let error = lease::renew(&store, &fence).await.unwrap_err();
-    assert!(
-        error.to_string().contains("generation 2 of b:/opt/node"),
-        "{error}"
-    );
+    assert_contains(&error, "generation 2 of b:/opt/node");
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn dead_local_holder_is_replaced_immediately(#[case] engine: Engine) {
+async fn dead_local_holder_is_replaced_immediately(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
     let mut dead = holder("a");
     let mut child = Command::new("true").spawn().unwrap();
     dead.process.id = child.id();
     child.wait().unwrap();
-    let policy = exclusive(3_600_000);
-    acquired(
-        Candidate::new(&store, "node", dead, policy)
-            .try_acquire()
-            .await,
-    );
-    let mut second = Candidate::new(&store, "node", holder("a"), policy);
+    acquired(candidate(&store, dead, 3_600_000).try_acquire().await);
+    let mut second = candidate(&store, holder("a"), 3_600_000);
     acquired(second.try_acquire().await);
     // The new holder is this process, which is alive.
-    let mut third = Candidate::new(&store, "node", holder("b"), policy);
-    assert!(matches!(
-        third.try_acquire().await.unwrap(),
-        AcquireOutcome::Held { .. }
-    ));
+    let mut third = candidate(&store, holder("b"), 3_600_000);
+    let outcome = third.try_acquire().await.unwrap();
+    assert!(matches!(outcome, AcquireOutcome::Held { .. }));
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn only_one_candidate_acquires_lease(#[case] engine: Engine) {
+async fn only_one_candidate_acquires_lease(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
     for round in 1..=3u64 {
@@ -176,8 +150,7 @@ async fn only_one_candidate_acquires_lease(#[case] engine: Engine) {
             let store = store.clone();
             candidates.push(tokio::spawn(async move {
                 let holder = remote_holder(&format!("machine {number}"));
-                let mut candidate = Candidate::new(&store, "node", holder, exclusive(60_000));
-                match candidate.try_acquire().await {
+                match candidate(&store, holder, 60_000).try_acquire().await {
                     // On a heavily loaded host, another candidate can block the attempt for too
                     // long.
                     Err(Error::TakeoverBlocked { .. }) => None,
@@ -198,63 +171,43 @@ async fn only_one_candidate_acquires_lease(#[case] engine: Engine) {
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn old_generation_is_fenced(#[case] engine: Engine) {
+async fn old_generation_is_fenced(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let old = node(&db).await;
     old.start_flow(flow(1)).await;
     let fence = take_lease(&old.store, "b").await;
-    let error = old
-        .commit_error(UnitOfWork::step(start(flow(2), None)))
-        .await;
+    let error = old.commit_error(starting(2..3)).await;
     assert!(is_fenced(&error), "{error}");
     let WriterExit::Fenced(reason) = old.service.await.unwrap() else {
         panic!("the writer must stop")
     };
-    assert!(
-        reason.to_string().contains("generation 2 of b:/opt/node"),
-        "{reason}"
-    );
-    assert!(
-        old.writer
-            .commit(UnitOfWork::step(start(flow(2), None)))
-            .await
-            .is_err()
-    );
+    assert_contains(&reason, "generation 2 of b:/opt/node");
+    assert!(old.writer.commit(starting(2..3)).await.is_err());
     let new = with_fence(old.store.clone(), fence);
     new.start_flow(flow(3)).await;
     let flows = new.unfinished().await;
     assert_eq!(ids(&flows), [flow(1), flow(3)]);
     let record = new.store.flow(flow(3)).await.unwrap().unwrap();
-    assert_eq!(
-        (record.owner.as_str(), record.generation),
-        ("b:/opt/node", 2)
-    );
+    assert_eq!((&*record.owner, record.generation), ("b:/opt/node", 2));
     // Releasing the lease also fences the writer.
-    lease::release(&new.store, new.writer.fence())
-        .await
-        .unwrap();
-    assert!(is_fenced(
-        &new.commit_error(UnitOfWork::step(step(flow(3)))).await
-    ));
+    let released = lease::release(&new.store, new.writer.fence());
+    released.await.unwrap();
+    let error = new.commit_error(UnitOfWork::step(step(flow(3)))).await;
+    assert!(is_fenced(&error), "{error}");
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn generation_is_not_reused_after_row_deletion(#[case] engine: Engine) {
+async fn generation_is_not_reused_after_row_deletion(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let old = node(&db).await;
     old.start_flow(flow(1)).await;
     db.run_sql("DELETE FROM leases").await;
     let fence = take_lease(&old.store, "b").await;
     assert_eq!(fence.generation(), 2);
-    assert!(is_fenced(
-        &old.commit_error(UnitOfWork::step(step(flow(1)))).await
-    ));
+    let error = old.commit_error(UnitOfWork::step(step(flow(1)))).await;
+    assert!(is_fenced(&error), "{error}");
 }
 
 const CHILD_URL: &str = "TEST_CHILD_URL";
@@ -271,19 +224,13 @@ async fn child_process() {
     options.idle_transaction_timeout = Duration::from_secs(3_600);
     let store = Store::connect(options, vec![coins()]).await.unwrap();
     migrate::check_current(&store).await.unwrap();
-    let fence = acquired(
-        Candidate::new(&store, "node", holder("a"), exclusive(60_000))
-            .try_acquire()
-            .await,
-    );
+    let fence = acquired(candidate(&store, holder("a"), 60_000).try_acquire().await);
     let node = with_fence(store, fence);
     node.start_flow(flow(1)).await;
     if std::env::var(CHILD_MODE).unwrap() == "flood" {
         println!("child: writing");
         for number in 10.. {
-            let mut unit = UnitOfWork::step(start(flow(number), None));
-            unit.outgoing.push(envelope(&them(), number));
-            node.commit(unit).await;
+            node.commit(start_and_send(number)).await;
             println!("child: {number}");
         }
     }
@@ -294,11 +241,8 @@ async fn child_process() {
         // After resuming, nothing in this transaction may become durable.
         Ok(Vec::new())
     };
-    let mut unit = UnitOfWork::step(start(flow(2), None));
-    unit.notary = Some(NotaryCommit {
-        entries: Vec::new(),
-        build_responses: Arc::new(stop),
-    });
+    let mut unit = notarising(Vec::new(), Arc::new(stop));
+    unit.steps.push(start(flow(2), None));
     match node.writer.commit(unit).await {
         Ok(_) => println!("child: committed"),
         Err(error) => println!("child: refused, fenced {}", is_fenced(&error)),
@@ -317,12 +261,8 @@ impl Process {
             (None, url) => url.to_string(),
         };
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args([
-                "leases::child_process",
-                "--exact",
-                "--ignored",
-                "--nocapture",
-            ])
+            .arg("leases::child_process")
+            .args(["--exact", "--ignored", "--nocapture"])
             .env(CHILD_URL, url)
             .env(CHILD_MODE, mode)
             .stdin(Stdio::piped())
@@ -335,12 +275,8 @@ impl Process {
 
     /// Returns the child's next status line.
     fn next_message(&mut self) -> Option<String> {
-        let line = self.lines.find_map(|line| {
-            line.ok()?
-                .split_once("child: ")
-                .map(|(_, message)| message.to_owned())
-        });
-        line.map(|message| message.trim().to_owned())
+        let message = |line: String| Some(line.split_once("child: ")?.1.trim().to_owned());
+        self.lines.find_map(|line| message(line.ok()?))
     }
 
     fn wait_until_stopped(&self) {
@@ -355,7 +291,7 @@ impl Process {
         panic!("the child did not stop");
     }
 
-    fn signal(&self, signal: rustix::process::Signal) {
+    fn signal(&self, signal: Signal) {
         let pid = rustix::process::Pid::from_child(&self.child);
         rustix::process::kill_process(pid, signal).unwrap();
     }
@@ -372,42 +308,31 @@ impl Drop for Process {
 /// A holder suspended inside an open transaction neither delays the takeover nor commits after it
 /// resumes.
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn suspended_holder_does_not_block_takeover(#[case] engine: Engine) {
+async fn suspended_holder_does_not_block_takeover(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
     let mut process = Process::start(&db, "stop");
     assert_eq!(process.next_message().as_deref(), Some("stopping"));
-    process.signal(rustix::process::Signal::STOP);
+    process.signal(Signal::STOP);
     process.wait_until_stopped();
 
     // With this policy, the candidate does not wait for the lease to expire.
     let mut candidate = Candidate::new(&store, "node", holder("b"), Policy::Always);
     let attempt = timeout(TAKEOVER_TIMEOUT, candidate.try_acquire()).await;
-    let AcquireOutcome::Acquired(fence) = attempt.expect("the takeover is not blocked").unwrap()
-    else {
-        panic!("the lease is available")
-    };
+    let fence = acquired(attempt.expect("the takeover is not blocked"));
     assert_eq!(fence.generation(), 2);
     let node = with_fence(store, fence);
     node.start_flow(flow(3)).await;
 
-    if engine == Engine::Postgres {
-        process.signal(rustix::process::Signal::CONT);
+    if engine == Postgres {
+        process.signal(Signal::CONT);
         drop(process.child.stdin.take());
-        assert_eq!(
-            process.next_message().as_deref(),
-            Some("refused, fenced true")
-        );
+        let message = process.next_message();
+        assert_eq!(message.as_deref(), Some("refused, fenced true"));
     } else {
         // SQLite is shared only within one host, so the takeover kills the holder.
-        let status = process.child.wait().unwrap();
-        assert_eq!(
-            std::os::unix::process::ExitStatusExt::signal(&status),
-            Some(9)
-        );
+        assert_eq!(process.child.wait().unwrap().signal(), Some(9));
     }
     let flows = node.unfinished().await;
     assert_eq!(ids(&flows), [flow(1), flow(3)]);
@@ -417,10 +342,8 @@ async fn suspended_holder_does_not_block_takeover(#[case] engine: Engine) {
 /// A process killed while writing leaves only complete units, including all acknowledged ones, and
 /// does not block the takeover.
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_writer_leaves_whole_units(#[case] engine: Engine) {
+async fn a_killed_writer_leaves_whole_units(#[values(Sqlite, Postgres)] engine: Engine) {
     for round in 0..tier::scale(1, 3u64) {
         let db = database(engine).await;
         let store = db.store().await;
@@ -430,15 +353,13 @@ async fn a_killed_writer_leaves_whole_units(#[case] engine: Engine) {
         for _ in 0..20 + 7 * round {
             confirmed = process.next_message().unwrap().parse().unwrap();
         }
-        process.signal(rustix::process::Signal::KILL);
+        process.signal(Signal::KILL);
         while let Some(message) = process.next_message() {
             // The last line may be cut off.
-            confirmed = message
-                .parse()
-                .map_or(confirmed, |number: u64| number.max(confirmed));
+            confirmed = message.parse::<u64>().unwrap_or(0).max(confirmed);
         }
         process.child.wait().unwrap();
-        let mut candidate = Candidate::new(&store, "node", holder("b"), exclusive(3_600_000));
+        let mut candidate = candidate(&store, holder("b"), 3_600_000);
         let fence = timeout(TAKEOVER_TIMEOUT, candidate.acquire()).await;
         let fence = fence.expect("a dead process is known to be dead").unwrap();
         let node = with_fence(store, fence);
@@ -454,22 +375,16 @@ async fn a_killed_writer_leaves_whole_units(#[case] engine: Engine) {
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn every_commit_is_a_heartbeat(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
+async fn every_commit_is_a_heartbeat(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
     let heartbeats = node.writer.heartbeats();
     assert_eq!(*heartbeats.borrow(), None);
     let before = lease::current(&node.store, "node").await.unwrap().unwrap();
     clock_tick(&node.store).await;
     let started = Instant::now();
-    let unit = UnitOfWork::setting("name", Some("value".into()));
-    node.writer.commit(unit).await.unwrap();
-    let heartbeat = heartbeats
-        .borrow()
-        .expect("the commit counts as a heartbeat");
+    node.set("name", "value").await;
+    let heartbeat = heartbeats.borrow().expect("a commit is a heartbeat");
     assert!(started <= heartbeat && heartbeat <= Instant::now());
     let after = lease::current(&node.store, "node").await.unwrap().unwrap();
     assert!(after.renewed_at > before.renewed_at);
@@ -480,7 +395,7 @@ async fn every_commit_is_a_heartbeat(#[case] engine: Engine) {
 #[tokio::test(flavor = "multi_thread")]
 async fn renewal_does_not_wait_for_whole_backlog() {
     const UNITS: usize = 300;
-    let db = database(Engine::Postgres).await;
+    let db = database(Postgres).await;
     let node = node(&db).await;
     db.run_sql(
         "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS
@@ -511,25 +426,18 @@ async fn renewal_does_not_wait_for_whole_backlog() {
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn process_reacquires_own_lease_immediately(#[case] engine: Engine) {
+async fn process_reacquires_own_lease_immediately(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
     let take = async |machine: &str| {
-        let mut candidate = Candidate::new(&store, "node", holder(machine), exclusive(60_000));
-        candidate.try_acquire().await.unwrap()
+        candidate(&store, holder(machine), 60_000)
+            .try_acquire()
+            .await
     };
-    let AcquireOutcome::Acquired(first) = take("a").await else {
-        panic!("the lease is free");
-    };
-    assert!(
-        matches!(take("b").await, AcquireOutcome::Held { .. }),
-        "another instance of this process"
-    );
-    let AcquireOutcome::Acquired(second) = take("a").await else {
-        panic!("a process can reacquire its own lease");
-    };
+    let first = acquired(take("a").await);
+    // Another instance in this process cannot take the lease.
+    assert!(matches!(take("b").await, Ok(AcquireOutcome::Held { .. })));
+    let second = acquired(take("a").await);
     assert!(second.generation() > first.generation());
 }

@@ -5,28 +5,11 @@ use std::collections::BTreeSet;
 use quorate_flow::LockTarget;
 use quorate_ledger::vault::{Criteria, SoftLockFilter, VaultQuery};
 use quorate_ledger::{StateAndRef, StateRef};
+use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::{CommitError, Engine, LockError, LockRequest, RejectionError, UnitOfWork};
 use rstest::rstest;
 
 use crate::support::*;
-
-fn sum(at_least: i64) -> LockTarget {
-    LockTarget::Sum {
-        schema: "coin".into(),
-        column: "quantity".into(),
-        at_least,
-    }
-}
-
-fn request(number: u64, seq: u32, target: LockTarget) -> LockRequest {
-    LockRequest {
-        flow: flow(number),
-        seq,
-        criteria: dollars(),
-        target,
-        max_states: 10,
-    }
-}
 
 fn amounts(states: &[StateAndRef]) -> Vec<i64> {
     states.iter().map(|state| amount(&state.state)).collect()
@@ -45,89 +28,84 @@ fn shortage(error: LockError) -> (i64, i64) {
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn coins_are_locked_until_their_flow_ends(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
+async fn coins_are_locked_until_their_flow_ends(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
     node.issue("USD", &[5, 3, 4]).await;
     node.issue("EUR", &[100]).await;
     for number in 1..=3 {
         node.start_flow(flow(number)).await;
     }
-    let first = node.lock(request(1, 0, sum(6))).await;
+    let first = node.lock(lock_request(1, 0, sum(6))).await;
     assert_eq!(amounts(&first), [5, 3]);
     // A repeated request, as after a crash, gets the same coins. A different request cannot get
     // them.
-    assert_eq!(node.lock(request(1, 0, sum(6))).await, first);
-    let error = node.lock_error(request(2, 0, sum(6))).await;
+    assert_eq!(node.lock(lock_request(1, 0, sum(6))).await, first);
+    let error = node.lock_error(lock_request(2, 0, sum(6))).await;
     assert_eq!(shortage(error), (4, 6));
-    let error = node.lock_error(request(1, 1, sum(6))).await;
+    let error = node.lock_error(lock_request(1, 1, sum(6))).await;
     assert!(
         matches!(error, LockError::Insufficient { available: 4, .. }),
         "{error}"
     );
 
     node.commit(UnitOfWork::step(end(flow(1), "1"))).await;
-    assert_eq!(amounts(&node.lock(request(2, 0, sum(6))).await), [5, 3]);
-    let error = node.lock_error(request(1, 2, sum(1))).await;
+    assert_eq!(
+        amounts(&node.lock(lock_request(2, 0, sum(6))).await),
+        [5, 3]
+    );
+    let error = node.lock_error(lock_request(1, 2, sum(1))).await;
     assert!(matches!(error, LockError::FlowEnded(_)), "{error}");
     node.commit(UnitOfWork {
         unlocked: vec![flow(2)],
         ..UnitOfWork::default()
     })
     .await;
-    assert_eq!(
-        amounts(&node.lock(request(3, 0, LockTarget::Count(3))).await),
-        [5, 3, 4]
-    );
+    let all = node.lock(lock_request(3, 0, LockTarget::Count(3))).await;
+    assert_eq!(amounts(&all), [5, 3, 4]);
     let locked = Criteria::SoftLocked(SoftLockFilter::LockedBy((*flow(3).as_bytes()).into()));
     assert_eq!(node.count(&VaultQuery::new(locked)).await, 3);
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn specific_states_are_locked_atomically(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
+async fn specific_states_are_locked_atomically(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
     let issue = node.issue("USD", &[1, 2, 3]).await;
     node.start_flow(flow(1)).await;
     node.start_flow(flow(2)).await;
     let references = |indexes: &[u32]| {
         LockTarget::References(indexes.iter().map(|i| output(&issue, *i)).collect())
     };
-    let locked = node.lock(request(1, 0, references(&[2, 0]))).await;
+    let locked = node.lock(lock_request(1, 0, references(&[2, 0]))).await;
     assert_eq!(amounts(&locked), [1, 3]);
-    assert_eq!(node.lock(request(1, 0, references(&[2, 0]))).await, locked);
-    let error = node.lock_error(request(2, 0, references(&[1, 2]))).await;
+    assert_eq!(
+        node.lock(lock_request(1, 0, references(&[2, 0]))).await,
+        locked
+    );
+    let error = node
+        .lock_error(lock_request(2, 0, references(&[1, 2])))
+        .await;
     assert_eq!(shortage(error), (1, 2));
     // A flow may lock states that it already holds. No flow can lock a consumed state.
-    assert_eq!(
-        amounts(&node.lock(request(1, 1, references(&[0, 1]))).await),
-        [1, 2]
-    );
+    let locked = node.lock(lock_request(1, 1, references(&[0, 1]))).await;
+    assert_eq!(amounts(&locked), [1, 2]);
     node.record(&transaction(&[output(&issue, 0)], [])).await;
-    let error = node.lock_error(request(1, 2, references(&[0]))).await;
+    let error = node.lock_error(lock_request(1, 2, references(&[0]))).await;
     assert_eq!(shortage(error), (0, 1));
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn selection_falls_back_to_largest_coins(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
+async fn selection_falls_back_to_largest_coins(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
     let mut coins = vec![1; 60];
     coins.extend([50, 2, 40]);
     node.issue("USD", &coins).await;
     node.start_flow(flow(1)).await;
     let few = |at_least| LockRequest {
         max_states: 3,
-        ..request(1, 0, sum(at_least))
+        ..lock_request(1, 0, sum(at_least))
     };
     let error = node.lock_error(few(93)).await;
     assert_eq!(shortage(error), (152, 93));
@@ -137,7 +115,7 @@ async fn selection_falls_back_to_largest_coins(#[case] engine: Engine) {
         column: "currency".into(),
         at_least: 1,
     };
-    let error = node.lock_error(request(1, 1, text)).await;
+    let error = node.lock_error(lock_request(1, 1, text)).await;
     let LockError::Commit(CommitError::Rejected(rejection)) = error else {
         panic!("{error}")
     };
@@ -145,35 +123,26 @@ async fn selection_falls_back_to_largest_coins(#[case] engine: Engine) {
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn no_coin_is_locked_twice(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
+async fn no_coin_is_locked_twice(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
     for _ in 0..10 {
         node.issue("USD", &[1; 30]).await;
     }
-    let steps = (0..200).map(|number| start(flow(number), None)).collect();
-    node.commit(UnitOfWork {
-        steps,
-        ..UnitOfWork::default()
-    })
-    .await;
+    node.commit(starting(0..200)).await;
     let mut waiting = Vec::new();
     for number in 0..200u64 {
         let writer = node.writer.clone();
         waiting.push(tokio::spawn(async move {
             // Some flows send the same request twice concurrently.
-            let again = number % 4 == 0;
             let twin = async {
-                if again {
-                    Some(writer.lock_states(request(number, 0, sum(2))).await)
-                } else {
-                    None
+                match number % 4 {
+                    0 => Some(writer.lock_states(lock_request(number, 0, sum(2))).await),
+                    _ => None,
                 }
             };
-            let (one, two) = tokio::join!(writer.lock_states(request(number, 0, sum(2))), twin);
+            let (one, two) =
+                tokio::join!(writer.lock_states(lock_request(number, 0, sum(2))), twin);
             if let (Ok(one), Some(Ok(two))) = (&one, &two) {
                 assert_eq!(one, two);
             }
@@ -186,12 +155,8 @@ async fn no_coin_is_locked_twice(#[case] engine: Engine) {
             Ok(states) => {
                 served += 1;
                 assert_eq!(states.len(), 2);
-                for state in states {
-                    assert!(
-                        taken.insert(state.reference),
-                        "{} was given twice",
-                        state.reference
-                    );
+                for StateAndRef { reference, .. } in states {
+                    assert!(taken.insert(reference), "{reference} was given twice");
                 }
             }
             Err(LockError::Insufficient { .. }) => {}

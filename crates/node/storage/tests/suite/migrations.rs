@@ -1,7 +1,8 @@
 //! Tests schema migrations, backfills and their errors.
 
-use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, SchemaChange};
+use quorate_ledger::schema::{Column, ColumnKind, ColumnValue, MappedSchema, SchemaChange};
 use quorate_ledger::vault::{Cmp, Criteria, VaultQuery};
+use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::migrate::{self, Backfill, MigrationState};
 use quorate_storage::{Engine, Error, SchemaError, Store, lease};
 use rstest::rstest;
@@ -15,55 +16,41 @@ fn schema_error(error: Error) -> SchemaError {
     }
 }
 
+async fn check_error(store: &Store) -> SchemaError {
+    schema_error(migrate::check_current(store).await.unwrap_err())
+}
+
+fn not_current(pending: &[&str]) -> SchemaError {
+    SchemaError::NotCurrent {
+        pending: pending.iter().map(|name| (*name).to_owned()).collect(),
+        command_args: String::new(),
+    }
+}
+
 async fn assert_all_pending(store: &Store) {
     let status = migrate::status(store).await.unwrap();
     assert!(status.iter().all(|m| m.state == MigrationState::Pending));
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn empty_database_is_migrated_once(#[case] engine: Engine) {
+async fn empty_database_is_migrated_once(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let store = db.empty_store().await;
     let error = migrate::check_current(&store).await.unwrap_err();
-    assert!(
-        error
-            .to_string()
-            .contains("quorate database execute-migration"),
-        "{error}"
-    );
-    let SchemaError::NotCurrent { pending, .. } = schema_error(error) else {
-        panic!()
-    };
-    assert_eq!(
-        pending,
-        [
-            "quorate 1",
-            "quorate 2",
-            "quorate 3",
-            "quorate 4",
-            "app:coin 1",
-            "app:coin 2"
-        ]
-    );
+    assert_contains(&error, "quorate database execute-migration");
+    let core = ["quorate 1", "quorate 2", "quorate 3", "quorate 4"];
+    let pending = [&core[..], &["app:coin 1", "app:coin 2"]].concat();
+    assert_eq!(schema_error(error), not_current(&pending));
     let script = migrate::dry_run(&store).await.unwrap();
-    assert!(
-        script.contains("CREATE TABLE vault_states")
-            && script.contains("\"coin_states_by_currency\""),
-        "{script}"
-    );
+    assert_contains(&script, "CREATE TABLE vault_states");
+    assert_contains(&script, "\"coin_states_by_currency\"");
     assert_all_pending(&store).await;
 
     // Of two concurrent runs, one migrates. The other waits, reports the lock or finds nothing to
     // do.
     let (one, two) = tokio::join!(migrate::execute(&store), migrate::execute(&store));
-    let done: Vec<usize> = [one, two]
-        .into_iter()
-        .flatten()
-        .map(|migrations| migrations.len())
-        .collect();
+    let done: Vec<usize> = [one, two].iter().flatten().map(Vec::len).collect();
     assert!(done == [6] || done == [6, 0] || done == [0, 6], "{done:?}");
     migrate::check_current(&store).await.unwrap();
     assert_eq!(migrate::execute(&store).await.unwrap(), []);
@@ -73,7 +60,7 @@ async fn empty_database_is_migrated_once(#[case] engine: Engine) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn release_lock_terminates_hung_migration() {
-    let db = database(Engine::Postgres).await;
+    let db = database(Postgres).await;
     let store = db.empty_store().await;
     // Hold the migration lock of the default schema.
     let hanging = db.session(
@@ -95,10 +82,8 @@ async fn release_lock_terminates_hung_migration() {
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn dry_run_script_migrates_database(#[case] engine: Engine) {
+async fn dry_run_script_migrates_database(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let store = db.empty_store().await;
     let script = migrate::dry_run(&store).await.unwrap();
@@ -110,14 +95,10 @@ async fn dry_run_script_migrates_database(#[case] engine: Engine) {
 
 /// The script must work even if the session's `search_path` names another schema.
 #[rstest]
-#[case(Engine::Sqlite, true)]
-#[case(Engine::Sqlite, false)]
-#[case(Engine::Postgres, true)]
-#[case(Engine::Postgres, false)]
 #[tokio::test(flavor = "multi_thread")]
 async fn application_script_runs_before_or_after_core_migrations(
-    #[case] engine: Engine,
-    #[case] before: bool,
+    #[values(Sqlite, Postgres)] engine: Engine,
+    #[values(true, false)] before: bool,
 ) {
     let mut db = database(engine).await;
     db.options.schema = Some("party_b".into());
@@ -140,35 +121,31 @@ async fn application_script_runs_before_or_after_core_migrations(
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn incompatible_migration_history_is_rejected(#[case] engine: Engine) {
+async fn incompatible_migration_history_is_rejected(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
     let row = |component: &str, version: u32| {
         format!(
-            "INSERT INTO quorate_migrations VALUES ('{component}', {version}, 'x', 'from elsewhere', 1)"
+            "INSERT INTO quorate_migrations
+             VALUES ('{component}', {version}, 'x', 'from elsewhere', 1)"
         )
     };
     // Migrations of an uninstalled application are ignored.
     db.run_sql(&row("app:gone", 1)).await;
     migrate::check_current(&store).await.unwrap();
     db.run_sql(&row("app:coin", 3)).await;
-    let error = schema_error(migrate::check_current(&store).await.unwrap_err());
-    assert_eq!(
-        error,
-        SchemaError::Newer {
-            component: "app:coin".into(),
-            found: 3,
-            known: 2
-        }
-    );
+    let newer = SchemaError::Newer {
+        component: "app:coin".into(),
+        found: 3,
+        known: 2,
+    };
+    assert_eq!(check_error(&store).await, newer);
     assert!(migrate::execute(&store).await.is_err());
     db.run_sql("DELETE FROM quorate_migrations WHERE component = 'app:coin' AND version = 3")
         .await;
     db.run_sql(&row("quorate", 999)).await;
-    let error = schema_error(migrate::check_current(&store).await.unwrap_err());
+    let error = check_error(&store).await;
     assert!(
         matches!(error, SchemaError::Newer { found: 999, .. }),
         "{error}"
@@ -177,23 +154,18 @@ async fn incompatible_migration_history_is_rejected(#[case] engine: Engine) {
         .await;
     db.run_sql("UPDATE quorate_migrations SET checksum = 'other' WHERE component = 'quorate'")
         .await;
-    let error = schema_error(migrate::check_current(&store).await.unwrap_err());
-    assert_eq!(
-        error,
-        SchemaError::Changed {
-            component: "quorate".into(),
-            version: 1
-        }
-    );
+    let changed = SchemaError::Changed {
+        component: "quorate".into(),
+        version: 1,
+    };
+    assert_eq!(check_error(&store).await, changed);
     assert!(migrate::execute(&store).await.is_err());
 }
 
 /// A failed migration is rolled back.
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn migration_is_atomic(#[case] engine: Engine) {
+async fn migration_is_atomic(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let store = db.empty_store().await;
     // The last table that the migration creates already exists.
@@ -208,20 +180,11 @@ async fn migration_is_atomic(#[case] engine: Engine) {
 /// Returns the coin schema with an added column, and a second schema that maps the same states.
 fn next_release() -> Vec<MappedSchema> {
     let mut grown = coins();
-    grown
-        .versions
-        .push(SchemaChange::AddColumn(Column::nullable(
-            "double",
-            ColumnKind::BigInt,
-        )));
+    let double = Column::nullable("double", ColumnKind::BigInt);
+    grown.versions.push(SchemaChange::AddColumn(double));
     grown.map = |state| {
-        let amount = amount(state);
-        Some(vec![
-            amount.into(),
-            "USD".into(),
-            quorate_ledger::schema::ColumnValue::Null,
-            (2 * amount).into(),
-        ])
+        let (amount, memo) = (amount(state), ColumnValue::Null);
+        Some(vec![amount.into(), "USD".into(), memo, (2 * amount).into()])
     };
     let late = MappedSchema {
         name: "late",
@@ -233,42 +196,25 @@ fn next_release() -> Vec<MappedSchema> {
 
 /// Counts the states found through the next release's new column and new table.
 async fn count_backfilled(store: &Store) -> [u64; 2] {
-    let mut found = [0; 2];
-    let criteria = [
-        Criteria::column("coin", "double", Cmp::Greater, 0i64),
-        Criteria::column("late", "quantity", Cmp::Greater, 0i64),
-    ];
-    for (found, criteria) in found.iter_mut().zip(criteria) {
-        let page = store.vault_query(&VaultQuery::new(criteria)).await.unwrap();
-        *found = page.total;
-    }
-    found
+    let count = async |schema: &'static str, column: &'static str| {
+        let query = VaultQuery::new(Criteria::column(schema, column, Cmp::Greater, 0i64));
+        store.vault_query(&query).await.unwrap().total
+    };
+    let (column, table) = (count("coin", "double"), count("late", "quantity"));
+    [column.await, table.await]
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn new_columns_are_backfilled(#[case] engine: Engine) {
+async fn new_columns_are_backfilled(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
     node.issue("USD", &[5, 6]).await;
-    let transaction = transaction(&[], [coin(7, "USD", &us())]);
-    node.record(&transaction).await;
+    node.issue("USD", &[7]).await;
 
     let store = db.store_with(next_release()).await;
-    let error = schema_error(migrate::check_current(&store).await.unwrap_err());
-    let pending = ["app:coin 3", "app:late 1", "app:late 2"]
-        .map(str::to_owned)
-        .to_vec();
-    let command_args = String::new();
-    assert_eq!(
-        error,
-        SchemaError::NotCurrent {
-            pending,
-            command_args
-        }
-    );
+    let expected = not_current(&["app:coin 3", "app:late 1", "app:late 2"]);
+    assert_eq!(check_error(&store).await, expected);
     assert_eq!(migrate::execute(&store).await.unwrap().len(), 3);
     // The previous release is still active. If the backfill were marked complete now, its new
     // states would be missing.
@@ -283,12 +229,11 @@ async fn new_columns_are_backfilled(#[case] engine: Engine) {
 
 /// The dry-run script does not backfill. The next active instance or the next migration run does.
 #[rstest]
-#[case(Engine::Sqlite, true)]
-#[case(Engine::Sqlite, false)]
-#[case(Engine::Postgres, true)]
-#[case(Engine::Postgres, false)]
 #[tokio::test(flavor = "multi_thread")]
-async fn manual_migration_defers_backfill(#[case] engine: Engine, #[case] serves: bool) {
+async fn manual_migration_defers_backfill(
+    #[values(Sqlite, Postgres)] engine: Engine,
+    #[values(true, false)] serves: bool,
+) {
     let db = database(engine).await;
     let previous = node(&db).await;
     // More states than fit in one backfill batch.
@@ -301,28 +246,22 @@ async fn manual_migration_defers_backfill(#[case] engine: Engine, #[case] serves
     assert_eq!(migrate::dry_run(&store).await.unwrap(), "");
     migrate::check_current(&store).await.unwrap();
     let unfilled = schema_error(migrate::check_backfilled(&store).await.unwrap_err());
-    let pending = ["app:coin 3", "app:late 1"]
-        .map(|change| format!("{change} (its table needs a backfill)"))
-        .to_vec();
-    let command_args = String::new();
-    assert_eq!(
-        unfilled,
-        SchemaError::NotCurrent {
-            pending,
-            command_args
-        }
-    );
+    let expected = not_current(&[
+        "app:coin 3 (its table needs a backfill)",
+        "app:late 1 (its table needs a backfill)",
+    ]);
+    assert_eq!(unfilled, expected);
     assert_eq!(count_backfilled(&store).await, [0, 0]);
 
     // The instance that takes over crashes after the first batch.
-    let next = with_fence(store.clone(), take_lease(&store, "b").await);
+    let next = start_writer(store.clone(), "b").await;
     let mut interrupted = Backfill::new(&store).await.unwrap();
     next.commit(interrupted.next_unit().await.unwrap().unwrap())
         .await;
     assert!(migrate::check_backfilled(&store).await.is_err());
 
     if serves {
-        let next = with_fence(store.clone(), take_lease(&store, "c").await);
+        let next = start_writer(store.clone(), "c").await;
         let mut backfill = Backfill::new(&store).await.unwrap();
         while let Some(unit) = backfill.next_unit().await.unwrap() {
             next.commit(unit).await;
@@ -330,17 +269,9 @@ async fn manual_migration_defers_backfill(#[case] engine: Engine, #[case] serves
     } else {
         lease::release(&store, next.writer.fence()).await.unwrap();
         let done = migrate::execute(&store).await.unwrap();
-        let states: Vec<_> = done.iter().map(|migration| migration.state).collect();
-        assert!(
-            matches!(
-                states[..],
-                [
-                    MigrationState::BackfillPending(_),
-                    MigrationState::BackfillPending(_)
-                ]
-            ),
-            "{done:?}"
-        );
+        let needs_backfill = |state| matches!(state, MigrationState::BackfillPending(_));
+        assert_eq!(done.len(), 2, "{done:?}");
+        assert!(done.iter().all(|m| needs_backfill(m.state)), "{done:?}");
     }
     migrate::check_backfilled(&store).await.unwrap();
     assert_eq!(count_backfilled(&store).await, [601, 601]);
@@ -365,32 +296,24 @@ async fn conflicting_schemas_are_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn custom_schema_works_with_restricted_user() {
-    let mut db = database(Engine::Postgres).await;
-    let role = format!("restricted_{}", db.name);
-    db.run_sql(&format!(
-        "CREATE ROLE {role} LOGIN; GRANT CREATE ON DATABASE {} TO {role}",
-        db.name
-    ))
-    .await;
+    let mut db = database(Postgres).await;
+    let (name, role) = (db.name.clone(), format!("restricted_{}", db.name));
+    let sql = format!("CREATE ROLE {role} LOGIN; GRANT CREATE ON DATABASE {name} TO {role}");
+    db.run_sql(&sql).await;
     db.options.user = Some(role);
     db.options.schema = Some("party_b".into());
     let node = node(&db).await;
     node.issue("USD", &[1, 2]).await;
     assert_eq!(node.count(&VaultQuery::default()).await, 2);
     let server = db.server.clone().unwrap();
-    let name = db.name.clone();
     let sql = "SELECT COUNT(*) FROM party_b.vault_states";
-    let count = tokio::task::spawn_blocking(move || server.psql(&name, sql).unwrap())
-        .await
-        .unwrap();
-    assert_eq!(count, "2");
+    let count = tokio::task::spawn_blocking(move || server.psql(&name, sql).unwrap());
+    assert_eq!(count.await.unwrap(), "2");
 
     // A user without the rights to migrate gets a specific error.
     let role = format!("reader_{}", db.name);
-    db.run_sql(&format!(
-        "CREATE ROLE {role} LOGIN; GRANT USAGE ON SCHEMA party_b TO {role}"
-    ))
-    .await;
+    let sql = format!("CREATE ROLE {role} LOGIN; GRANT USAGE ON SCHEMA party_b TO {role}");
+    db.run_sql(&sql).await;
     db.options.user = Some(role);
     let rejected = migrate::execute(&db.empty_store().await).await.unwrap_err();
     let SchemaError::NotAllowed { reason, .. } = schema_error(rejected) else {

@@ -3,9 +3,11 @@
 
 use std::sync::Arc;
 
+use quorate_flow::Envelope;
 use quorate_identity::SecureHash;
 use quorate_ledger::{ConsumingTx, StateRef, TxId};
-use quorate_storage::{Engine, NotaryCommit, NotaryEntry, NotaryResult, UnitOfWork};
+use quorate_storage::Engine::{Postgres, Sqlite};
+use quorate_storage::{Engine, NotaryEntry, NotaryResult, UnitOfWork};
 use rstest::rstest;
 
 use crate::support::*;
@@ -37,44 +39,26 @@ fn request(entries: Vec<NotaryEntry>) -> UnitOfWork {
             NotaryResult::Conflict(_) => 2,
             NotaryResult::OutsideTimeWindow => 3,
         };
-        let envelopes = results
-            .iter()
-            .map(|result| envelope(&them(), number(result)));
-        Ok(envelopes.collect())
+        let response = |result| envelope(&them(), number(result));
+        Ok(results.iter().map(response).collect())
     };
-    UnitOfWork {
-        notary: Some(NotaryCommit {
-            entries,
-            build_responses: Arc::new(respond),
-        }),
-        ..UnitOfWork::default()
-    }
+    notarising(entries, Arc::new(respond))
 }
 
 fn conflict(with: &str, by: &str, as_reference: bool) -> NotaryResult {
-    NotaryResult::Conflict(
-        [(
-            state(with),
-            ConsumingTx {
-                tx: tx(by),
-                as_reference,
-            },
-        )]
-        .into(),
-    )
+    let tx = tx(by);
+    NotaryResult::Conflict([(state(with), ConsumingTx { tx, as_reference })].into())
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn states_are_spent_once_and_requests_are_idempotent(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
-    let results = node
-        .commit(request(vec![entry("a", &["1", "2"], &["r"])]))
-        .await;
-    assert_eq!(results.notary, [NotaryResult::Committed]);
+async fn states_are_spent_once_and_requests_are_idempotent(
+    #[values(Sqlite, Postgres)] engine: Engine,
+) {
+    let node = new_node(engine).await;
+    let decide = async |entry| node.commit(request(vec![entry])).await.notary;
+    let results = decide(entry("a", &["1", "2"], &["r"])).await;
+    assert_eq!(results, [NotaryResult::Committed]);
     // Entries in a batch apply in order. The inputs of a rejected entry stay unspent.
     let late = NotaryEntry {
         within_time_window: false,
@@ -103,70 +87,42 @@ async fn states_are_spent_once_and_requests_are_idempotent(#[case] engine: Engin
     ];
     assert_eq!(committed.notary, expected);
     // The same commit queues the responses, in order.
-    let responses: Vec<u64> = committed
-        .outgoing
-        .iter()
-        .map(|queued| {
-            quorate_flow::Envelope::decode(&queued.envelope)
-                .unwrap()
-                .sequence
-        })
-        .collect();
+    let responses = committed.outgoing.iter();
+    let responses = responses.map(|queued| Envelope::decode(&queued.envelope).unwrap().sequence);
+    let responses: Vec<u64> = responses.collect();
     assert_eq!(responses, [1, 2, 1, 2, 3, 1, 1, 1]);
     assert_eq!(node.queued_after(0).await, 9);
     // A notarised transaction is confirmed again, even after its reference state is spent and its
     // time window has passed.
-    node.commit(request(vec![entry("g", &["r"], &[])])).await;
+    decide(entry("g", &["r"], &[])).await;
     let again = NotaryEntry {
         within_time_window: false,
         ..entry("a", &["1", "2"], &["r"])
     };
-    assert_eq!(
-        node.commit(request(vec![again])).await.notary,
-        [NotaryResult::Committed]
-    );
-    assert_eq!(
-        node.commit(request(vec![entry("h", &[], &["r"])]))
-            .await
-            .notary,
-        [conflict("r", "g", true)]
-    );
+    assert_eq!(decide(again).await, [NotaryResult::Committed]);
+    let results = decide(entry("h", &[], &["r"])).await;
+    assert_eq!(results, [conflict("r", "g", true)]);
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn only_one_concurrent_spend_succeeds(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
-    let mut waiting = Vec::new();
-    for number in 0..64u32 {
-        let writer = node.writer.clone();
-        waiting.push(tokio::spawn(async move {
-            let inputs = [format!("shared {}", number % 8), format!("own {number}")];
-            let inputs: Vec<&str> = inputs.iter().map(String::as_str).collect();
-            let committed = writer
-                .commit(request(vec![entry(&format!("tx {number}"), &inputs, &[])]))
-                .await
-                .unwrap();
-            committed.notary[0] == NotaryResult::Committed
-        }));
-    }
+async fn only_one_concurrent_spend_succeeds(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    let requests = (0..64u32).map(|number| {
+        let (shared, own) = (format!("shared {}", number % 8), format!("own {number}"));
+        request(vec![entry(&format!("tx {number}"), &[&shared, &own], &[])])
+    });
     let mut winners = 0;
-    for result in waiting {
-        winners += u32::from(result.await.unwrap());
+    for result in node.commit_concurrently(requests.collect()).await {
+        winners += u32::from(result.unwrap().notary[0] == NotaryResult::Committed);
     }
     assert_eq!(winners, 8);
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn spent_states_can_be_listed(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
+async fn spent_states_can_be_listed(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
     let entries = vec![entry("one", &["a", "b"], &["r"]), entry("two", &["c"], &[])];
     node.commit(request(entries)).await;
     let all = node.store.spent_states(None, 100).await.unwrap();
@@ -181,10 +137,9 @@ async fn spent_states_can_be_listed(#[case] engine: Engine) {
         .map(|spent| (spent.state, spent.consumed_by))
         .collect();
     assert_eq!(found, expected, "reference states must not be spent");
-    assert!(
-        all.iter()
-            .all(|spent| spent.request.as_ref().unwrap().0 == them().name)
-    );
+    for spent in &all {
+        assert_eq!(spent.request.as_ref().unwrap().0, them().name);
+    }
     // Paginated reads return the same rows.
     let mut paged = Vec::new();
     let mut after = None;
@@ -193,14 +148,7 @@ async fn spent_states_can_be_listed(#[case] engine: Engine) {
         paged.push(row.clone());
     }
     assert_eq!(paged, all);
-    assert_eq!(
-        node.store
-            .spent_state(&state("b"))
-            .await
-            .unwrap()
-            .as_ref()
-            .map(|s| s.consumed_by),
-        Some(tx("one"))
-    );
+    let spent = node.store.spent_state(&state("b")).await.unwrap();
+    assert_eq!(spent.unwrap().consumed_by, tx("one"));
     assert_eq!(node.store.spent_state(&state("r")).await.unwrap(), None);
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_storage::{CommitError, DatabaseUrl, Engine, Store, UnitOfWork, lease};
+use quorate_storage::{CommitError, DatabaseUrl, Engine, UnitOfWork, lease};
 use quorate_testkit::poll::until;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
@@ -23,12 +23,10 @@ async fn reject_writes(db: &Db) {
 }
 
 async fn accept_writes(db: &Db) {
-    let reset = format!(
-        "ALTER DATABASE {} RESET default_transaction_read_only",
-        db.name
-    );
-    db.run_sql(&format!("BEGIN READ WRITE; {reset}; COMMIT"))
-        .await;
+    let name = &db.name;
+    let reset = format!("ALTER DATABASE {name} RESET default_transaction_read_only");
+    let sql = format!("BEGIN READ WRITE; {reset}; COMMIT");
+    db.run_sql(&sql).await;
 }
 
 /// A read-only server simulates a full disk.
@@ -90,10 +88,8 @@ async fn reads_recover_from_unresponsive_connections() {
         unreachable!("the test uses PostgreSQL")
     };
     let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let server = (
-        host.clone(),
-        std::mem::replace(port, relay.local_addr().unwrap().port()),
-    );
+    let relay_port = relay.local_addr().unwrap().port();
+    let server = (host.clone(), std::mem::replace(port, relay_port));
     *host = "127.0.0.1".to_owned();
     let (generation, _) = watch::channel(0);
     let generations = generation.clone();
@@ -116,9 +112,7 @@ async fn reads_recover_from_unresponsive_connections() {
     });
     db.options.statement_timeout = Duration::from_millis(250);
     db.options.connect_timeout = Duration::from_secs(5);
-    let store = Store::connect(db.options.clone(), vec![coins()])
-        .await
-        .unwrap();
+    let store = db.empty_store().await;
     for round in 1..=2 {
         // Give every reader in the pool a connection.
         let read = || async { store.outbox_peers().await };

@@ -1,28 +1,36 @@
 //! Tests exactly-once delivery through the inbox and outbox.
 
 use quorate_flow::FlowStatus;
-use quorate_storage::{Engine, ReceiveOutcome, RejectionError, UnitOfWork};
+use quorate_storage::Engine::{Postgres, Sqlite};
+use quorate_storage::ReceiveOutcome::Duplicate;
+use quorate_storage::{Engine, InboxMessage, RejectionError, UnitOfWork};
 use rstest::rstest;
 
 use crate::support::*;
 
+fn numbers(page: &[InboxMessage]) -> Vec<u64> {
+    page.iter().map(|message| message.id.sequence).collect()
+}
+
+/// A unit that sends `count` messages.
+fn sending(count: u64) -> UnitOfWork {
+    UnitOfWork {
+        outgoing: (0..count).map(|n| envelope(&them(), n)).collect(),
+        ..UnitOfWork::default()
+    }
+}
+
 /// Inbox pages are limited in bytes, regardless of the requested message count.
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn large_messages_are_read_in_small_pages(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
+async fn large_messages_are_read_in_small_pages(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
     for number in 1..=3 {
         let mut message = received(1, number);
         message.envelope = vec![number as u8; 9_000_000].into();
         node.commit(UnitOfWork::receive(vec![message])).await;
     }
     let first = node.store.inbox(None, 10).await.unwrap();
-    let numbers = |page: &[quorate_storage::InboxMessage]| -> Vec<u64> {
-        page.iter().map(|message| message.id.sequence).collect()
-    };
     assert_eq!(numbers(&first), [1, 2]);
     let rest = node.store.inbox(Some(&inbox(2)), 10).await.unwrap();
     assert_eq!(numbers(&rest), [3]);
@@ -32,29 +40,13 @@ async fn large_messages_are_read_in_small_pages(#[case] engine: Engine) {
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_is_received_once_and_consumed_once(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
-    let receive = |numbers: &[u64]| {
-        UnitOfWork::receive(numbers.iter().map(|number| received(1, *number)).collect())
-    };
-    let accepted = |numbers: &[u64]| {
-        numbers
-            .iter()
-            .map(|n| ReceiveOutcome::Accepted(inbox(*n)))
-            .collect::<Vec<_>>()
-    };
-    assert_eq!(
-        node.commit(receive(&[1, 2])).await.received,
-        accepted(&[1, 2])
-    );
+async fn a_message_is_received_once_and_consumed_once(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    assert_eq!(node.receive(1, &[1, 2]).await, [1, 2].map(accepted));
     // Redeliver both messages, as after a lost acknowledgement, followed by a new one.
-    let mut expected = vec![ReceiveOutcome::Duplicate, ReceiveOutcome::Duplicate];
-    expected.extend(accepted(&[3]));
-    assert_eq!(node.commit(receive(&[1, 2, 3])).await.received, expected);
+    let expected = [Duplicate, Duplicate, accepted(3)];
+    assert_eq!(node.receive(1, &[1, 2, 3]).await, expected);
 
     let consume = |ids: &[u64]| UnitOfWork {
         consumed: ids.iter().map(|n| inbox(*n)).collect(),
@@ -62,17 +54,10 @@ async fn a_message_is_received_once_and_consumed_once(#[case] engine: Engine) {
     };
     node.commit(consume(&[2])).await;
     let left = node.store.inbox(None, 10).await.unwrap();
-    assert_eq!(
-        left.iter()
-            .map(|message| message.id.sequence)
-            .collect::<Vec<_>>(),
-        [1, 3]
-    );
+    assert_eq!(numbers(&left), [1, 3]);
     assert_eq!(&*left[0].envelope, b"1/1");
-    assert_eq!(
-        node.store.inbox(Some(&inbox(1)), 10).await.unwrap().len(),
-        1
-    );
+    let rest = node.store.inbox(Some(&inbox(1)), 10).await.unwrap();
+    assert_eq!(rest.len(), 1);
 
     // Only one committed step can consume a message.
     let mut again = UnitOfWork::step(start(flow(1), None));
@@ -89,112 +74,67 @@ async fn a_message_is_received_once_and_consumed_once(#[case] engine: Engine) {
     );
     assert!(results.0.is_ok() != results.1.is_ok(), "{results:?}");
     // A consumed message that is delivered once more is still a duplicate.
-    assert_eq!(
-        node.commit(receive(&[2])).await.received,
-        [ReceiveOutcome::Duplicate]
-    );
+    assert_eq!(node.receive(1, &[2]).await, [Duplicate]);
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn sequence_gap_is_rejected(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
+async fn sequence_gap_is_rejected(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
     // A peer's queue may predate this database, so its first sequence number is arbitrary.
-    node.commit(UnitOfWork::receive(vec![received(1, 5)])).await;
-    let error = node
-        .commit_error(UnitOfWork::receive(vec![received(1, 6), received(1, 8)]))
-        .await;
-    assert!(matches!(
-        *rejection(error),
-        RejectionError::SequenceGap {
-            last: 6,
-            found: 8,
-            ..
-        }
-    ));
+    node.receive(1, &[5]).await;
+    let gap = rejection(node.commit_error(receiving(1, &[6, 8])).await);
+    let RejectionError::SequenceGap { last, found, .. } = *gap else {
+        panic!("{gap}")
+    };
+    assert_eq!((last, found), (6, 8));
     // No part of the rejected unit was stored.
     assert_eq!(node.store.inbox(None, 10).await.unwrap().len(), 1);
-    let absurd = node
-        .commit_error(UnitOfWork::receive(vec![received(2, u64::MAX)]))
-        .await;
+    let absurd = node.commit_error(receiving(2, &[u64::MAX])).await;
     assert!(matches!(*rejection(absurd), RejectionError::Database(_)));
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn new_epoch_keeps_messages_of_old_epoch(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
-    node.commit(UnitOfWork::receive(
-        (1..=3).map(|n| received(1, n)).collect(),
-    ))
-    .await;
-    let committed = node
-        .commit(UnitOfWork::receive(
-            (1..=2).map(|n| received(2, n)).collect(),
-        ))
-        .await;
+async fn new_epoch_keeps_messages_of_old_epoch(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    node.receive(1, &[1, 2, 3]).await;
+    assert_eq!(node.receive(2, &[1, 2]).await, [4, 5].map(accepted));
+    assert_eq!(node.receive(1, &[3]).await, [Duplicate]);
+    let messages = node.store.inbox(None, 10).await.unwrap();
+    let bodies: Vec<_> = messages.iter().map(|message| &*message.envelope).collect();
     assert_eq!(
-        committed.received,
-        [4, 5].map(|n| ReceiveOutcome::Accepted(inbox(n)))
+        bodies,
+        ["1/1", "1/2", "1/3", "2/1", "2/2"].map(str::as_bytes)
     );
-    assert_eq!(
-        node.commit(UnitOfWork::receive(vec![received(1, 3)]))
-            .await
-            .received,
-        [ReceiveOutcome::Duplicate]
-    );
-    let bodies: Vec<_> = node.store.inbox(None, 10).await.unwrap();
-    let bodies: Vec<_> = bodies
-        .iter()
-        .map(|message| String::from_utf8(message.envelope.to_vec()).unwrap())
-        .collect();
-    assert_eq!(bodies, ["1/1", "1/2", "1/3", "2/1", "2/2"]);
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn concurrent_sends_leave_no_sequence_gaps(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
-    assert_eq!(
-        node.store.outbox(&them().name, 0, 10).await.unwrap().epoch,
-        None
-    );
-    let mut waiting = Vec::new();
-    for number in 0..60u64 {
-        let writer = node.writer.clone();
-        waiting.push(tokio::spawn(async move {
-            let mut unit = UnitOfWork::default();
-            unit.outgoing.push(envelope(&them(), number));
-            unit.outgoing.push(envelope(&notary(), number));
-            unit.outgoing.push(envelope(&them(), number));
-            // Every third unit is rejected and must not use up sequence numbers.
-            if number % 3 == 0 {
-                unit.steps.push(step(flow(9)));
-            }
-            writer.commit(unit).await
-        }));
-    }
-    let mut seen = Vec::new();
-    for result in waiting {
-        if let Ok(committed) = result.await.unwrap() {
-            let numbers: Vec<u64> = committed
-                .outgoing
-                .iter()
-                .filter(|queued| queued.peer == them().name)
-                .map(|q| q.sequence)
-                .collect();
-            assert_eq!(numbers[1], numbers[0] + 1);
-            seen.extend(numbers);
+async fn concurrent_sends_leave_no_sequence_gaps(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    let empty = node.store.outbox(&them().name, 0, 10).await.unwrap();
+    assert_eq!(empty.epoch, None);
+    let units = (0..60).map(|number| {
+        let mut unit = UnitOfWork::default();
+        let recipients = [them(), notary(), them()];
+        unit.outgoing
+            .extend(recipients.map(|to| envelope(&to, number)));
+        // Every third unit is rejected and must not use up sequence numbers.
+        if number % 3 == 0 {
+            unit.steps.push(step(flow(9)));
         }
+        unit
+    });
+    let results = node.commit_concurrently(units.collect()).await;
+    let mut seen = Vec::new();
+    for mut committed in results.into_iter().flatten() {
+        committed
+            .outgoing
+            .retain(|queued| queued.peer == them().name);
+        let numbers: Vec<u64> = committed.outgoing.iter().map(|q| q.sequence).collect();
+        assert_eq!(numbers[1], numbers[0] + 1);
+        seen.extend(numbers);
     }
     seen.sort_unstable();
     assert_eq!(seen, (1..=80).collect::<Vec<u64>>());
@@ -202,10 +142,8 @@ async fn concurrent_sends_leave_no_sequence_gaps(#[case] engine: Engine) {
     node.commit(UnitOfWork::settle(them().name, 30)).await;
     node.commit(UnitOfWork::settle(them().name, 10)).await;
     let page = node.store.outbox(&them().name, 0, 20).await.unwrap();
-    assert_eq!(
-        page.messages.iter().map(|(n, _)| *n).collect::<Vec<_>>(),
-        (31..=50).collect::<Vec<u64>>()
-    );
+    let numbers: Vec<u64> = page.messages.iter().map(|(number, _)| *number).collect();
+    assert_eq!(numbers, (31..=50).collect::<Vec<u64>>());
     assert_eq!(node.queued_after(79).await, 1);
     let peer_queue = async || {
         let peers = node.store.outbox_peers().await.unwrap();
@@ -213,36 +151,23 @@ async fn concurrent_sends_leave_no_sequence_gaps(#[case] engine: Engine) {
         peers.find(|peer| peer.peer == them().name).unwrap()
     };
     let before = peer_queue().await;
-    assert_eq!(
-        (before.last_sequence, before.waiting, Some(before.epoch)),
-        (80, 50, page.epoch)
-    );
+    assert_eq!((before.last_sequence, before.waiting), (80, 50));
+    assert_eq!(Some(before.epoch), page.epoch);
     assert!(before.oldest_at.is_some());
     // Numbering continues after all messages are acknowledged.
     node.commit(UnitOfWork::settle(them().name, u64::MAX)).await;
     let after = peer_queue().await;
     assert_eq!((after.waiting, after.oldest_at), (0, None));
-    let mut unit = UnitOfWork::default();
-    unit.outgoing.push(envelope(&them(), 99));
-    assert_eq!(node.commit(unit).await.outgoing[0].sequence, 81);
+    assert_eq!(node.commit(sending(1)).await.outgoing[0].sequence, 81);
 }
 
 /// After a restore, sequence numbers sent since the backup must not be reused, and the peer's next
 /// message may follow a gap.
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn queues_continue_after_restore(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
-    let send = async |many: u64| {
-        let unit = UnitOfWork {
-            outgoing: (0..many).map(|n| envelope(&them(), n)).collect(),
-            ..UnitOfWork::default()
-        };
-        node.commit(unit).await.outgoing
-    };
+async fn queues_continue_after_restore(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    let send = async |count| node.commit(sending(count)).await.outgoing;
     let page = async |after: u64| {
         let page = node.store.outbox(&them().name, after, 10).await.unwrap();
         let numbers = page.messages.iter().map(|(number, _)| *number);
@@ -251,7 +176,7 @@ async fn queues_continue_after_restore(#[case] engine: Engine) {
     node.start_flow(flow(1)).await;
     let previous = Some(send(3).await[0].epoch);
     node.commit(UnitOfWork::settle(them().name, 1)).await;
-    node.commit(UnitOfWork::receive(vec![received(1, 1)])).await;
+    node.receive(1, &[1]).await;
 
     node.commit(UnitOfWork::restored()).await;
     let flows = node.unfinished().await;
@@ -277,20 +202,10 @@ async fn queues_continue_after_restore(#[case] engine: Engine) {
     // for a continuation of the old one.
     assert_eq!((new[0].sequence, last[0].sequence), (5, 7));
 
-    let receive = async |number| {
-        let unit = UnitOfWork::receive(vec![received(1, number)]);
-        node.writer.commit(unit).await
-    };
-    assert_eq!(
-        receive(1).await.unwrap().received,
-        [ReceiveOutcome::Duplicate],
-        "messages received before the backup are duplicates"
-    );
-    assert_eq!(
-        receive(9).await.unwrap().received,
-        [ReceiveOutcome::Accepted(inbox(9))]
-    );
-    let gap = rejection(receive(11).await.unwrap_err());
+    // Messages received before the backup are duplicates.
+    assert_eq!(node.receive(1, &[1]).await, [Duplicate]);
+    assert_eq!(node.receive(1, &[9]).await, [accepted(9)]);
+    let gap = rejection(node.commit_error(receiving(1, &[11])).await);
     assert!(matches!(*gap, RejectionError::SequenceGap { last: 9, .. }));
 
     // The lease generation jumps ahead, so that generations acquired after the backup are not
@@ -301,17 +216,10 @@ async fn queues_continue_after_restore(#[case] engine: Engine) {
 
 /// Replacing one message leaves the rest of the queue intact.
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn replaced_message_keeps_its_position(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
-    let unit = UnitOfWork {
-        outgoing: (0..3).map(|n| envelope(&them(), n)).collect(),
-        ..UnitOfWork::default()
-    };
-    let queued = node.commit(unit).await.outgoing;
+async fn replaced_message_keeps_its_position(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    let queued = node.commit(sending(3)).await.outgoing;
     let other = envelope(&them(), 9);
     node.commit(UnitOfWork {
         replaced: vec![(2, other.clone())],
@@ -321,8 +229,6 @@ async fn replaced_message_keeps_its_position(#[case] engine: Engine) {
     let page = node.store.outbox(&them().name, 0, 10).await.unwrap();
     let bodies: Vec<_> = page.messages.iter().map(|(_, body)| &**body).collect();
     let other = other.encode();
-    assert_eq!(
-        bodies,
-        [&*queued[0].envelope, &*other, &*queued[2].envelope]
-    );
+    let expected = [&*queued[0].envelope, &*other, &*queued[2].envelope];
+    assert_eq!(bodies, expected);
 }

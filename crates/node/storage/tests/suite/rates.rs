@@ -4,12 +4,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_flow::{Finality, LockTarget, Recording, StatesToRecord};
-use quorate_ledger::StateRef;
-use quorate_storage::{
-    Engine, LockRequest, NotaryCommit, NotaryEntry, NotaryResult, Options, Store, UnitOfWork,
-    migrate,
-};
+use quorate_flow::{Finality, StatesToRecord};
+use quorate_identity::SecureHash;
+use quorate_ledger::{StateRef, TxId};
+use quorate_storage::{Engine, NotaryEntry, NotaryResult, Options, Store, UnitOfWork, migrate};
 use quorate_testkit::postgres::{Postgres, PostgresOptions};
 
 use crate::support::*;
@@ -17,22 +15,28 @@ use crate::support::*;
 const CLIENTS: u64 = 64;
 const DURATION: Duration = Duration::from_secs(4);
 
-async fn measure<F>(label: &str, work: impl Fn(u64) -> F)
+/// Repeats `work` in every client and prints the total rate. `work` receives the number of the
+/// client and that of the round, which starts at 1.
+async fn measure<F>(label: &str, node: &Arc<Node>, work: fn(Arc<Node>, u64, u64) -> F)
 where
-    F: Future<Output = u64> + Send + 'static,
+    F: Future<Output = ()> + Send + 'static,
 {
     let started = Instant::now();
-    let tasks: Vec<_> = (0..CLIENTS)
-        .map(|client| tokio::spawn(work(client)))
-        .collect();
-    let mut done = 0;
-    for task in tasks {
-        done += task.await.unwrap();
+    let mut clients = tokio::task::JoinSet::new();
+    for client in 0..CLIENTS {
+        let node = node.clone();
+        clients.spawn(async move {
+            let mut rounds = 0;
+            while started.elapsed() < DURATION {
+                rounds += 1;
+                work(node.clone(), client, rounds).await;
+            }
+            rounds
+        });
     }
-    println!(
-        "{label}: {:.0}/s",
-        done as f64 / started.elapsed().as_secs_f64()
-    );
+    let done: u64 = clients.join_all().await.into_iter().sum();
+    let rate = done as f64 / started.elapsed().as_secs_f64();
+    println!("{label}: {rate:.0}/s");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -51,135 +55,62 @@ async fn rates(engine: Engine) {
     let directory = tempfile::tempdir_in(".").unwrap();
     let server =
         (engine == Engine::Postgres).then(|| Postgres::start(&PostgresOptions::default()).unwrap());
-    let options: Options = match &server {
-        Some(server) => server.create_database("node").unwrap().parse().unwrap(),
-        None => format!("sqlite:{}/node.db", directory.path().display())
-            .parse()
-            .unwrap(),
+    let url = match &server {
+        Some(server) => server.create_database("node").unwrap(),
+        None => format!("sqlite:{}/node.db", directory.path().display()),
     };
+    let options: Options = url.parse().unwrap();
     let store = Store::connect(options, vec![coins()]).await.unwrap();
     migrate::execute(&store).await.unwrap();
-    let fence = take_lease(&store, "a").await;
-    let node = Arc::new(with_fence(store, fence));
+    let node = Arc::new(start_writer(store, "a").await);
     println!("{engine:?}, {CLIENTS} at once:");
 
-    let n = node.clone();
-    measure(
-        "steps of flows (one journal entry, one message)",
-        move |client| {
-            let node = n.clone();
-            async move {
-                let (started, id, mut done) = (Instant::now(), flow(client), 0);
-                node.start_flow(id).await;
-                while started.elapsed() < DURATION {
-                    done += 1;
-                    let mut unit = UnitOfWork::step(step(id));
-                    unit.steps[0].entries = vec![(done as u32, vec![7; 300])];
-                    unit.steps[0].outgoing = vec![envelope(&them(), done)];
-                    node.commit(unit).await;
-                }
-                done
-            }
-        },
-    )
-    .await;
+    node.commit(starting(0..CLIENTS)).await;
+    let label = "steps of flows (one journal entry, one message)";
+    measure(label, &node, commit_step).await;
+    let label = "transactions recorded (one output that is ours)";
+    measure(label, &node, issue).await;
+    let label = "payments (start, lock, record with change, end)";
+    measure(label, &node, pay).await;
+    measure("notarised transactions (two inputs)", &node, notarise).await;
+}
 
-    let n = node.clone();
-    measure(
-        "transactions recorded (one output that is ours)",
-        move |_| {
-            let node = n.clone();
-            async move {
-                let (started, mut done) = (Instant::now(), 0);
-                while started.elapsed() < DURATION {
-                    done += 1;
-                    node.record(&transaction(&[], [coin(10, "USD", &us())]))
-                        .await;
-                }
-                done
-            }
-        },
-    )
-    .await;
+async fn commit_step(node: Arc<Node>, client: u64, round: u64) {
+    let mut step = step(flow(client));
+    step.entries = vec![(round as u32, vec![7; 300])];
+    step.outgoing = vec![envelope(&them(), round)];
+    node.commit(UnitOfWork::step(step)).await;
+}
 
-    let n = node.clone();
-    measure(
-        "payments (start, lock, record with change, end)",
-        move |client| {
-            let node = n.clone();
-            async move {
-                let (started, mut done) = (Instant::now(), 0);
-                while started.elapsed() < DURATION {
-                    done += 1;
-                    let id = flow(1_000_000 * (client + 1) + done);
-                    node.start_flow(id).await;
-                    let target = LockTarget::Sum {
-                        schema: "coin".into(),
-                        column: "quantity".into(),
-                        at_least: 7,
-                    };
-                    let request = LockRequest {
-                        flow: id,
-                        seq: 0,
-                        criteria: dollars(),
-                        target,
-                        max_states: 10,
-                    };
-                    let coins = node.lock(request).await;
-                    let inputs: Vec<StateRef> = coins.iter().map(|coin| coin.reference).collect();
-                    let change = coins.iter().map(|coin| amount(&coin.state)).sum::<i64>() - 7;
-                    let mut outputs = vec![coin(7, "USD", &them())];
-                    outputs.extend((change > 0).then(|| coin(change, "USD", &us())));
-                    let mut last = end(id, "1");
-                    let transaction = transaction(&inputs, outputs);
-                    let (states, finality) = (StatesToRecord::OnlyRelevant, Finality::Final);
-                    last.recordings = vec![Recording {
-                        transaction,
-                        states,
-                        finality,
-                    }];
-                    node.commit(UnitOfWork::step(last)).await;
-                }
-                done
-            }
-        },
-    )
-    .await;
+async fn issue(node: Arc<Node>, _client: u64, _round: u64) {
+    node.issue("USD", &[10]).await;
+}
 
-    let n = node.clone();
-    measure("notarised transactions (two inputs)", move |client| {
-        let node = n.clone();
-        async move {
-            let (started, mut done) = (Instant::now(), 0);
-            while started.elapsed() < DURATION {
-                done += 1;
-                let id = transaction(&[], [coin(1, "USD", &us())]).id();
-                let before =
-                    quorate_identity::SecureHash::sha256(&(client << 32 | done).to_le_bytes());
-                let before = quorate_ledger::TxId::new(before);
-                let entry = NotaryEntry {
-                    tx: id,
-                    inputs: vec![StateRef::new(before, 0), StateRef::new(before, 1)],
-                    references: Vec::new(),
-                    requester: them().name,
-                    request_signature: vec![0; 64],
-                    within_time_window: true,
-                };
-                let respond = Arc::new(|results: &[NotaryResult]| {
-                    Ok(results.iter().map(|_| envelope(&them(), 1)).collect())
-                });
-                let notary = Some(NotaryCommit {
-                    entries: vec![entry],
-                    build_responses: respond,
-                });
-                node.commit(UnitOfWork {
-                    notary,
-                    ..UnitOfWork::default()
-                })
-                .await;
-            }
-            done
-        }
-    })
-    .await;
+async fn pay(node: Arc<Node>, client: u64, round: u64) {
+    let number = 1_000_000 * (client + 1) + round;
+    node.start_flow(flow(number)).await;
+    let coins = node.lock(lock_request(number, 0, sum(7))).await;
+    let inputs: Vec<StateRef> = coins.iter().map(|coin| coin.reference).collect();
+    let change = coins.iter().map(|coin| amount(&coin.state)).sum::<i64>() - 7;
+    let mut outputs = vec![coin(7, "USD", &them())];
+    outputs.extend((change > 0).then(|| coin(change, "USD", &us())));
+    let mut last = end(flow(number), "1");
+    let payment = transaction(&inputs, outputs);
+    last.recordings = recording(&payment, StatesToRecord::OnlyRelevant, Finality::Final).recordings;
+    node.commit(UnitOfWork::step(last)).await;
+}
+
+async fn notarise(node: Arc<Node>, client: u64, round: u64) {
+    let before = TxId::new(SecureHash::sha256(&(client << 32 | round).to_le_bytes()));
+    let entry = NotaryEntry {
+        tx: transaction(&[], [coin(1, "USD", &us())]).id(),
+        inputs: vec![StateRef::new(before, 0), StateRef::new(before, 1)],
+        references: Vec::new(),
+        requester: them().name,
+        request_signature: vec![0; 64],
+        within_time_window: true,
+    };
+    let respond = |results: &[NotaryResult]| Ok(vec![envelope(&them(), 1); results.len()]);
+    let unit = notarising(vec![entry], Arc::new(respond));
+    node.commit(unit).await;
 }

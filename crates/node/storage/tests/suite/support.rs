@@ -1,15 +1,17 @@
 //! Test databases and a minimal ledger of coins, each with an amount and a currency.
 
+use std::fmt::Display;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_flow::{
     Checkpoint, ClientId, Envelope, Finality, FlowId, FlowOutcome, FlowStart, FlowStatus, InboxId,
-    Origin, Owner, Recording, SessionId, SessionMessage, StatesToRecord, StepCommit,
+    LockTarget, Origin, Owner, Recording, SessionId, SessionMessage, StatesToRecord, StepCommit,
 };
-use quorate_identity::{KeyPair, Party, PublicKey, SecureHash, SignatureScheme, X500Name};
+use quorate_identity::{KeyPair, Party, SecureHash, SignatureScheme, X500Name};
 use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, SchemaChange};
-use quorate_ledger::vault::{Criteria, VaultQuery};
+use quorate_ledger::vault::{Cmp, Criteria, VaultQuery};
 use quorate_ledger::{
     Command, ContractRef, SignedTransaction, StateAndRef, StateRef, Timestamp, TransactionBuilder,
     TransactionState,
@@ -17,7 +19,8 @@ use quorate_ledger::{
 use quorate_storage::lease::{AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{
     CommitError, Committed, DatabaseUrl, Engine, Error, Fence, LockError, LockRequest, MAX_ROWS,
-    Options, Received, RejectionError, Relevance, Store, UnitOfWork, Writer, WriterExit, migrate,
+    NotaryCommit, NotaryEntry, Options, ReceiveOutcome, Received, RejectionError, Relevance,
+    ResponseBuilder, Store, UnitOfWork, Writer, WriterExit, migrate,
 };
 use quorate_testkit::postgres::Postgres;
 use tokio::task::JoinHandle;
@@ -35,24 +38,17 @@ pub(crate) async fn database(engine: Engine) -> Db {
     static COUNTER: AtomicU64 = AtomicU64::new(0);
     quorate_testkit::logs::init();
     let directory = tempfile::tempdir().unwrap();
-    let name = format!(
-        "test_{}_{}",
-        std::process::id(),
-        COUNTER.fetch_add(1, Ordering::Relaxed)
-    );
+    let number = COUNTER.fetch_add(1, Ordering::Relaxed);
+    let name = format!("test_{}_{number}", std::process::id());
+    let file = directory.path().join("node.db");
     let (url, server) = match engine {
-        Engine::Sqlite => (
-            format!("sqlite:{}/node.db", directory.path().display()),
-            None,
-        ),
+        Engine::Sqlite => (format!("sqlite:{}", file.display()), None),
         Engine::Postgres => {
             let name = name.clone();
             let created = tokio::task::spawn_blocking(move || {
                 let server = Postgres::shared().expect("a PostgreSQL server for the tests");
-                (
-                    server.create_database(&name).expect("a database"),
-                    Some(server),
-                )
+                let url = server.create_database(&name).expect("a database");
+                (url, Some(server))
             });
             created.await.unwrap()
         }
@@ -137,21 +133,35 @@ pub(crate) struct Node {
     pub(crate) store: Store,
     pub(crate) writer: Writer,
     pub(crate) service: JoinHandle<WriterExit>,
+    /// The database, if this node owns it.
+    _db: Option<Db>,
 }
 
 pub(crate) async fn node(db: &Db) -> Node {
-    let store = db.store().await;
-    let fence = take_lease(&store, "a").await;
+    start_writer(db.store().await, "a").await
+}
+
+/// Starts a node on a new database of its own.
+pub(crate) async fn new_node(engine: Engine) -> Node {
+    let db = database(engine).await;
+    let mut node = node(&db).await;
+    node._db = Some(db);
+    node
+}
+
+/// Takes the lease for `machine` and starts a writer.
+pub(crate) async fn start_writer(store: Store, machine: &str) -> Node {
+    let fence = take_lease(&store, machine).await;
     with_fence(store, fence)
 }
 
 pub(crate) fn with_fence(store: Store, fence: Fence) -> Node {
     let (writer, service) = store.writer(fence, Relevance::from_keys([us().owning_key]));
-    let service = tokio::spawn(service.run());
     Node {
         store,
         writer,
-        service,
+        service: tokio::spawn(service.run()),
+        _db: None,
     }
 }
 
@@ -162,6 +172,28 @@ impl Node {
 
     pub(crate) async fn commit_error(&self, unit: UnitOfWork) -> CommitError {
         self.writer.commit(unit).await.unwrap_err()
+    }
+
+    /// Commits each unit in a task of its own, and returns the results in the same order.
+    pub(crate) async fn commit_concurrently(
+        &self,
+        units: Vec<UnitOfWork>,
+    ) -> Vec<Result<Committed, CommitError>> {
+        let mut tasks = Vec::new();
+        for unit in units {
+            let writer = self.writer.clone();
+            tasks.push(tokio::spawn(async move { writer.commit(unit).await }));
+        }
+        let mut results = Vec::new();
+        for task in tasks {
+            results.push(task.await.unwrap());
+        }
+        results
+    }
+
+    /// Receives these messages of the queue with this epoch.
+    pub(crate) async fn receive(&self, epoch: u8, numbers: &[u64]) -> Vec<ReceiveOutcome> {
+        self.commit(receiving(epoch, numbers)).await.received
     }
 
     /// Records a final transaction with its relevant states.
@@ -211,6 +243,42 @@ impl Node {
     }
 }
 
+/// A unit that starts the flows with these numbers.
+pub(crate) fn starting(numbers: Range<u64>) -> UnitOfWork {
+    steps(numbers.map(|number| start(flow(number), None)).collect())
+}
+
+pub(crate) fn steps(steps: Vec<StepCommit>) -> UnitOfWork {
+    UnitOfWork {
+        steps,
+        ..UnitOfWork::default()
+    }
+}
+
+/// A unit that starts a flow and sends one message, both with this number.
+pub(crate) fn start_and_send(number: u64) -> UnitOfWork {
+    let mut unit = UnitOfWork::step(start(flow(number), None));
+    unit.outgoing.push(envelope(&them(), number));
+    unit
+}
+
+pub(crate) fn receiving(epoch: u8, numbers: &[u64]) -> UnitOfWork {
+    UnitOfWork::receive(numbers.iter().map(|n| received(epoch, *n)).collect())
+}
+
+pub(crate) fn notarising(
+    entries: Vec<NotaryEntry>,
+    build_responses: ResponseBuilder,
+) -> UnitOfWork {
+    UnitOfWork {
+        notary: Some(NotaryCommit {
+            entries,
+            build_responses,
+        }),
+        ..UnitOfWork::default()
+    }
+}
+
 pub(crate) fn recording(
     transaction: &SignedTransaction,
     states: StatesToRecord,
@@ -240,11 +308,9 @@ pub(crate) fn key(name: &'static str) -> KeyPair {
     use std::collections::BTreeMap;
     use std::sync::{LazyLock, Mutex};
     static KEYS: LazyLock<Mutex<BTreeMap<&'static str, KeyPair>>> = LazyLock::new(Mutex::default);
-    KEYS.lock()
-        .unwrap()
-        .entry(name)
-        .or_insert_with(|| KeyPair::generate(SignatureScheme::Ed25519))
-        .clone()
+    let mut keys = KEYS.lock().unwrap();
+    let generate = || KeyPair::generate(SignatureScheme::Ed25519);
+    keys.entry(name).or_insert_with(generate).clone()
 }
 
 pub(crate) fn us() -> Party {
@@ -259,7 +325,6 @@ pub(crate) fn notary() -> Party {
     party("Notary")
 }
 
-/// Returns the mapped schema of the coin application.
 pub(crate) fn coins() -> MappedSchema {
     MappedSchema {
         name: "coin",
@@ -302,13 +367,8 @@ pub(crate) fn coin(amount: i64, currency: &str, owner: &Party) -> TransactionSta
 }
 
 pub(crate) fn amount(state: &TransactionState) -> i64 {
-    String::from_utf8(state.data.clone())
-        .unwrap()
-        .split_once(' ')
-        .unwrap()
-        .0
-        .parse()
-        .unwrap()
+    let text = std::str::from_utf8(&state.data).unwrap();
+    text.split_once(' ').unwrap().0.parse().unwrap()
 }
 
 /// Builds an unsigned transaction with a unique id.
@@ -334,13 +394,24 @@ pub(crate) fn output(transaction: &SignedTransaction, index: u32) -> StateRef {
     StateRef::new(transaction.id(), index)
 }
 
-pub(crate) fn dollars() -> Criteria {
-    Criteria::of_type("coin.Coin").and(Criteria::column(
-        "coin",
-        "currency",
-        quorate_ledger::vault::Cmp::Equal,
-        "USD",
-    ))
+pub(crate) fn sum(at_least: i64) -> LockTarget {
+    LockTarget::Sum {
+        schema: "coin".into(),
+        column: "quantity".into(),
+        at_least,
+    }
+}
+
+/// A request of the flow with this number to lock up to ten dollar coins.
+pub(crate) fn lock_request(number: u64, seq: u32, target: LockTarget) -> LockRequest {
+    let dollars = Criteria::column("coin", "currency", Cmp::Equal, "USD");
+    LockRequest {
+        flow: flow(number),
+        seq,
+        criteria: Criteria::of_type("coin.Coin").and(dollars),
+        target,
+        max_states: 10,
+    }
 }
 
 pub(crate) fn flow(number: u64) -> FlowId {
@@ -384,10 +455,9 @@ pub(crate) fn start(flow: FlowId, client_id: Option<&str>) -> StepCommit {
 }
 
 pub(crate) fn end(flow: FlowId, result: &str) -> StepCommit {
+    let result = result.into();
     StepCommit {
-        outcome: Some(FlowOutcome::Completed {
-            result: result.into(),
-        }),
+        outcome: Some(FlowOutcome::Completed { result }),
         ..step(flow)
     }
 }
@@ -415,8 +485,14 @@ pub(crate) fn received(epoch: u8, sequence: u64) -> Received {
     }
 }
 
-pub(crate) fn public_key() -> PublicKey {
-    us().owning_key
+#[track_caller]
+pub(crate) fn assert_contains(text: &dyn Display, expected: &str) {
+    let text = text.to_string();
+    assert!(text.contains(expected), "no {expected:?} in: {text}");
+}
+
+pub(crate) fn accepted(sequence: u64) -> ReceiveOutcome {
+    ReceiveOutcome::Accepted(inbox(sequence))
 }
 
 pub(crate) fn is_fenced(error: &CommitError) -> bool {

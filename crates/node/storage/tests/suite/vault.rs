@@ -1,20 +1,24 @@
 //! Tests recording transactions in any order, the vault's update stream and vault queries.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
+use proptest::collection::vec;
 use proptest::prelude::*;
+use proptest::sample::{select, subsequence};
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
-use quorate_flow::{Finality, LockTarget, Recording, StatesToRecord};
+use quorate_flow::{Finality, LockTarget, StatesToRecord};
 use quorate_ledger::schema::ColumnValue;
 use quorate_ledger::vault::{
-    Cmp, Criteria, Cursor, PageRequest, SoftLockFilter, Sort, SortKey, StateStatus, VaultQuery,
-    VaultState,
+    Cmp, Criteria, Cursor, Page, PageRequest, SoftLockFilter, Sort, SortKey, StateStatus,
+    VaultQuery, VaultState, VaultUpdate,
 };
 use quorate_ledger::{
     SignedTransaction, StateAndRef, StateRef, Timestamp, TransactionState, UniqueId,
     sign_transaction,
 };
+use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::{Engine, Error, LockRequest, UnitOfWork};
 use quorate_testkit::tier;
 use rand::SeedableRng as _;
@@ -23,17 +27,41 @@ use rstest::rstest;
 
 use crate::support::*;
 
+async fn query(node: &Node, query: &VaultQuery) -> Page {
+    let page = node.store.vault_query(query).await;
+    page.unwrap_or_else(|error| panic!("{query:?}: {error:?}"))
+}
+
+fn vault_references(states: &[VaultState]) -> Vec<StateRef> {
+    states.iter().map(|state| state.state.reference).collect()
+}
+
 async fn unconsumed(node: &Node) -> BTreeSet<StateRef> {
-    let page = node
-        .store
-        .vault_query(&VaultQuery::default())
-        .await
-        .unwrap();
+    let page = query(node, &VaultQuery::default()).await;
     assert_eq!(page.total as usize, page.states.len());
-    page.states
-        .iter()
-        .map(|state| state.state.reference)
-        .collect()
+    vault_references(&page.states).into_iter().collect()
+}
+
+async fn all_updates(node: &Node) -> Vec<VaultUpdate> {
+    let updates = node.store.vault_updates_since(Cursor::START, 100);
+    updates.await.unwrap()
+}
+
+/// A unit that records all transactions as final.
+fn recording_all(transactions: &[&SignedTransaction], states: StatesToRecord) -> UnitOfWork {
+    let mut unit = UnitOfWork::default();
+    for transaction in transactions {
+        let single = recording(transaction, states, Finality::Final);
+        unit.recordings.extend(single.recordings);
+    }
+    unit
+}
+
+fn coin_column(column: &str) -> SortKey {
+    SortKey::Column {
+        schema: "coin".into(),
+        column: column.into(),
+    }
 }
 
 fn references(states: &[StateAndRef]) -> Vec<StateRef> {
@@ -43,14 +71,10 @@ fn references(states: &[StateAndRef]) -> Vec<StateRef> {
 /// After a restore from an old backup, the notary may report that a state was consumed by a
 /// transaction that the node lacks.
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn state_is_consumed_by_unknown_transaction(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
-    let issue = transaction(&[], [coin(5, "USD", &us()), coin(7, "USD", &us())]);
-    node.record(&issue).await;
+async fn state_is_consumed_by_unknown_transaction(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    let issue = node.issue("USD", &[5, 7]).await;
     let spend = transaction(&[output(&issue, 0)], [coin(5, "USD", &us())]);
     let consumed = || {
         let states = vec![(output(&issue, 0), spend.id())];
@@ -69,24 +93,20 @@ async fn state_is_consumed_by_unknown_transaction(#[case] engine: Engine) {
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn only_final_transactions_update_vault(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
+async fn only_final_transactions_update_vault(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
     let issue = transaction(&[], [coin(5, "USD", &us()), coin(7, "USD", &them())]);
     node.record(&issue).await;
-    let spend = transaction(
-        &[output(&issue, 0)],
-        [coin(4, "USD", &them()), coin(1, "USD", &us())],
-    );
-    let ours = spend
-        .with_signatures([sign_transaction(&key("PartyA"), &spend.id())])
-        .unwrap();
-    let theirs = spend
-        .with_signatures([sign_transaction(&key("Notary"), &spend.id())])
-        .unwrap();
+    let outputs = [coin(4, "USD", &them()), coin(1, "USD", &us())];
+    let spend = transaction(&[output(&issue, 0)], outputs);
+    let [ours, theirs] = ["PartyA", "Notary"].map(|signer| {
+        let signature = sign_transaction(&key(signer), &spend.id());
+        spend.with_signatures([signature]).unwrap()
+    });
+    let (id, payment) = (spend.id(), output(&spend, 0));
+    let stored = async || node.store.transactions(&[id]).await.unwrap().remove(&id);
+    let resolved = async || node.store.states(&[payment]).await.unwrap();
 
     let in_flight = || recording(&ours, StatesToRecord::OnlyRelevant, Finality::InFlight);
     let void = || recording(&ours, StatesToRecord::None, Finality::Void);
@@ -106,20 +126,11 @@ async fn only_final_transactions_update_vault(#[case] engine: Engine) {
     // A voided transaction is deleted and can be recorded again.
     node.commit(void()).await;
     assert_eq!(waiting().await, []);
-    assert!(
-        node.store
-            .transactions(&[spend.id()])
-            .await
-            .unwrap()
-            .is_empty()
-    );
+    assert!(stored().await.is_none());
     assert_eq!(node.commit(in_flight()).await.vault_updates, []);
     assert_eq!(unconsumed(&node).await, [output(&issue, 0)].into());
-    assert!(!node.store.transactions(&[spend.id()]).await.unwrap()[&spend.id()].is_final);
-    assert_eq!(
-        node.store.states(&[output(&spend, 0)]).await.unwrap(),
-        BTreeMap::new()
-    );
+    assert!(!stored().await.unwrap().is_final);
+    assert_eq!(resolved().await, BTreeMap::new());
 
     let updates = node.record(&theirs).await.vault_updates;
     let [update] = &updates[..] else {
@@ -130,88 +141,48 @@ async fn only_final_transactions_update_vault(#[case] engine: Engine) {
     assert_eq!(references(&update.consumed), [output(&issue, 0)]);
     assert_eq!(unconsumed(&node).await, [output(&spend, 1)].into());
     // Both recordings' signatures are kept.
-    let stored = &node.store.transactions(&[spend.id()]).await.unwrap()[&spend.id()];
-    assert!(stored.is_final);
-    assert_eq!(stored.transaction.signatures().len(), 2);
-    assert_eq!(
-        node.store.states(&[output(&spend, 0)]).await.unwrap().len(),
-        1
-    );
+    let merged = stored().await.unwrap();
+    assert!(merged.is_final);
+    assert_eq!(merged.transaction.signatures().len(), 2);
+    assert_eq!(resolved().await.len(), 1);
 
     // Recording the transaction again, as final or in flight, changes nothing.
     assert_eq!(node.record(&theirs).await.vault_updates, []);
-    node.commit(recording(
-        &ours,
-        StatesToRecord::OnlyRelevant,
-        Finality::InFlight,
-    ))
-    .await;
-    assert!(node.store.transactions(&[spend.id()]).await.unwrap()[&spend.id()].is_final);
+    node.commit(in_flight()).await;
+    assert!(stored().await.unwrap().is_final);
     // Recording with `AllVisible` adds only the missing states.
-    let updates = node
-        .commit(recording(
-            &spend,
-            StatesToRecord::AllVisible,
-            Finality::Final,
-        ))
-        .await
-        .vault_updates;
-    assert_eq!(references(&updates[0].produced), [output(&spend, 0)]);
-    assert_eq!(
-        unconsumed(&node).await,
-        [output(&spend, 0), output(&spend, 1)].into()
-    );
-    assert_eq!(
-        node.store
-            .vault_updates_since(Cursor::START, 100)
-            .await
-            .unwrap()
-            .len(),
-        3
-    );
+    let all_visible = recording(&spend, StatesToRecord::AllVisible, Finality::Final);
+    let updates = node.commit(all_visible).await.vault_updates;
+    assert_eq!(references(&updates[0].produced), [payment]);
+    assert_eq!(unconsumed(&node).await, [payment, output(&spend, 1)].into());
+    assert_eq!(all_updates(&node).await.len(), 3);
     // A final transaction cannot be voided.
     node.commit(void()).await;
-    assert!(node.store.transactions(&[spend.id()]).await.unwrap()[&spend.id()].is_final);
+    assert!(stored().await.unwrap().is_final);
     assert_eq!(waiting().await, []);
 }
 
 /// A state's creator controls the mapped column values, so unstorable values must not prevent
 /// recording.
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn unmappable_state_is_still_stored(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
+async fn unmappable_state_is_still_stored(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
     // The texts are too long for a PostgreSQL index, too long for a column, and invalid because of
     // a NUL.
     let noise: String = (0..10_000u32)
         .map(|n| char::from_u32(0x4e00 + n.wrapping_mul(7_919) % 20_000).unwrap())
         .collect();
-    let currencies = [
-        noise[..4_200].to_owned(),
-        noise.repeat(3),
-        "U\0D".to_owned(),
-        "USD".to_owned(),
-    ];
+    let currencies = [&noise[..4_200], &noise.repeat(3), "U\0D", "USD"];
     let outputs = currencies.iter().map(|currency| coin(5, currency, &us()));
     let issue = transaction(&[], outputs);
     let updates = node.record(&issue).await;
     assert_eq!(updates.vault_updates[0].produced.len(), 4);
     let all: BTreeSet<StateRef> = (0..4).map(|index| output(&issue, index)).collect();
     assert_eq!(unconsumed(&node).await, all);
-    let query = VaultQuery {
-        criteria: Criteria::column("coin", "quantity", Cmp::Equal, 5),
-        ..VaultQuery::default()
-    };
-    let found = node.store.vault_query(&query).await.unwrap();
-    let found: Vec<StateRef> = found
-        .states
-        .iter()
-        .map(|state| state.state.reference)
-        .collect();
-    assert_eq!(found, [output(&issue, 3)]);
+    let mapped = Criteria::column("coin", "quantity", Cmp::Equal, 5);
+    let found = query(&node, &VaultQuery::new(mapped)).await;
+    assert_eq!(vault_references(&found.states), [output(&issue, 3)]);
     // They can be consumed like any other.
     let inputs: Vec<StateRef> = all.into_iter().collect();
     node.record(&transaction(&inputs, [])).await;
@@ -219,48 +190,24 @@ async fn unmappable_state_is_still_stored(#[case] engine: Engine) {
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn backchain_state_recorded_later_is_consumed(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
+async fn backchain_state_recorded_later_is_consumed(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
     let issue = transaction(&[], [coin(5, "USD", &us())]);
     let spend = transaction(&[output(&issue, 0)], [coin(5, "USD", &us())]);
     // Record both transactions as backchain, without states, and then each with its relevant
     // states.
-    let unit = UnitOfWork {
-        recordings: [&issue, &spend]
-            .map(|t| Recording {
-                transaction: t.clone(),
-                states: StatesToRecord::None,
-                finality: Finality::Final,
-            })
-            .to_vec(),
-        ..UnitOfWork::default()
-    };
+    let unit = recording_all(&[&issue, &spend], StatesToRecord::None);
     assert_eq!(node.commit(unit).await.vault_updates, []);
     let updates = node.record(&issue).await.vault_updates;
-    let expected = [(issue.id(), 1, 0), (spend.id(), 0, 1)];
-    let summary = |updates: &[quorate_ledger::vault::VaultUpdate]| {
-        updates
-            .iter()
-            .map(|u| (u.tx, u.produced.len(), u.consumed.len()))
-            .collect::<Vec<_>>()
-    };
-    assert_eq!(summary(&updates), expected);
+    let expected = [(issue.id(), 1, 0), (spend.id(), 0, 1), (spend.id(), 1, 0)];
+    let summary = |u: &VaultUpdate| (u.tx, u.produced.len(), u.consumed.len());
+    assert_eq!(Vec::from_iter(updates.iter().map(summary)), expected[..2]);
     assert_eq!(unconsumed(&node).await, BTreeSet::new());
     node.record(&spend).await;
     assert_eq!(unconsumed(&node).await, [output(&spend, 0)].into());
-    let stream = node
-        .store
-        .vault_updates_since(Cursor::START, 100)
-        .await
-        .unwrap();
-    assert_eq!(
-        summary(&stream),
-        [expected[0], expected[1], (spend.id(), 1, 0)]
-    );
+    let stream = all_updates(&node).await;
+    assert_eq!(Vec::from_iter(stream.iter().map(summary)), expected);
     assert_eq!(stream[..2], updates);
 }
 
@@ -278,11 +225,8 @@ fn random_graph(size: usize, seed: u64) -> Vec<SignedTransaction> {
             }
         }
         let outputs = (0..1 + next(3)).map(|i| {
-            coin(
-                10 + i as i64,
-                "USD",
-                &if next(4) == 0 { them() } else { us() },
-            )
+            let owner = if next(4) == 0 { them() } else { us() };
+            coin(10 + i as i64, "USD", &owner)
         });
         let outputs: Vec<_> = outputs.collect();
         let created = transaction(&inputs, outputs.clone());
@@ -293,20 +237,15 @@ fn random_graph(size: usize, seed: u64) -> Vec<SignedTransaction> {
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn vault_is_independent_of_recording_order(#[case] engine: Engine) {
+async fn vault_is_independent_of_recording_order(#[values(Sqlite, Postgres)] engine: Engine) {
     for seed in tier::seeds(2, 6) {
-        let db = database(engine).await;
-        let node = node(&db).await;
-        let random_graph = random_graph(40, seed);
-        let spent: BTreeSet<StateRef> = random_graph
-            .iter()
-            .flat_map(|t| t.wire().inputs().to_vec())
-            .collect();
-        let ours = |state: &TransactionState| state.participants == [public_key()];
-        let expected: BTreeSet<StateRef> = random_graph
+        let node = new_node(engine).await;
+        let graph = random_graph(40, seed);
+        let inputs = graph.iter().flat_map(|t| t.wire().inputs().to_vec());
+        let spent: BTreeSet<StateRef> = inputs.collect();
+        let ours = |state: &TransactionState| state.participants == [us().owning_key];
+        let expected: BTreeSet<StateRef> = graph
             .iter()
             .flat_map(|t| t.wire().outputs_with_refs())
             .filter(|state| ours(&state.state) && !spent.contains(&state.reference))
@@ -314,30 +253,13 @@ async fn vault_is_independent_of_recording_order(#[case] engine: Engine) {
             .collect();
         // Sorting by id shuffles the transactions. They are recorded concurrently, some of them
         // twice.
-        let mut order: Vec<&SignedTransaction> = random_graph
-            .iter()
-            .chain(random_graph.iter().step_by(5))
-            .collect();
+        let mut order: Vec<_> = graph.iter().chain(graph.iter().step_by(5)).collect();
         order.sort_by_key(|t| t.id());
-        let mut waiting = Vec::new();
-        for chunk in order.chunks(3) {
-            let to_recording = |t: &&SignedTransaction| Recording {
-                transaction: (*t).clone(),
-                states: StatesToRecord::OnlyRelevant,
-                finality: Finality::Final,
-            };
-            let unit = UnitOfWork {
-                recordings: chunk.iter().map(to_recording).collect(),
-                ..UnitOfWork::default()
-            };
-            let writer = node.writer.clone();
-            waiting.push(tokio::spawn(async move {
-                writer.commit(unit).await.unwrap().vault_updates
-            }));
-        }
+        let chunks = order.chunks(3);
+        let units = chunks.map(|chunk| recording_all(chunk, StatesToRecord::OnlyRelevant));
         let mut reported = Vec::new();
-        for result in waiting {
-            reported.extend(result.await.unwrap());
+        for result in node.commit_concurrently(units.collect()).await {
+            reported.extend(result.unwrap().vault_updates);
         }
         assert_eq!(unconsumed(&node).await, expected, "seed {seed}");
 
@@ -357,10 +279,8 @@ async fn vault_is_independent_of_recording_order(#[case] engine: Engine) {
                 assert!(held.insert(state.reference), "seed {seed}: produced twice");
             }
             for state in &update.consumed {
-                assert!(
-                    held.remove(&state.reference),
-                    "seed {seed}: consumed before it was produced"
-                );
+                let was_held = held.remove(&state.reference);
+                assert!(was_held, "seed {seed}: consumed before it was produced");
             }
         }
         assert_eq!(held, expected, "seed {seed}");
@@ -378,61 +298,38 @@ struct Model {
 }
 
 impl Model {
-    fn row(state: &VaultState) -> Option<(i64, String, Option<Vec<u8>>)> {
+    /// Returns `None` if the state has no row in the coin table.
+    fn value(state: &VaultState, column: &str) -> Option<ColumnValue> {
         if state.state.state.state_type != "coin.Coin" {
             return None;
         }
-        let row = (coins().map)(&state.state.state)?;
-        let [
-            ColumnValue::BigInt(quantity),
-            ColumnValue::Text(currency),
-            memo,
-        ] = &row[..]
-        else {
-            return None;
+        let index = match column {
+            "quantity" => 0,
+            "currency" => 1,
+            _ => 2,
         };
-        let memo = if let ColumnValue::Bytes(bytes) = memo {
-            Some(bytes.clone())
-        } else {
-            None
-        };
-        Some((*quantity, currency.clone(), memo))
-    }
-
-    fn value(state: &VaultState, column: &str) -> Option<ColumnValue> {
-        let (quantity, currency, memo) = Self::row(state)?;
-        Some(match column {
-            "quantity" => quantity.into(),
-            "currency" => currency.into(),
-            _ => memo.into(),
-        })
+        Some((coins().map)(&state.state.state)?.swap_remove(index))
     }
 
     fn satisfies(state: &VaultState, criteria: &Criteria) -> bool {
+        let content = &state.state.state;
         match criteria {
             Criteria::All | Criteria::Status(StateStatus::All) => true,
             Criteria::Status(status) => state.status == *status,
-            Criteria::StateTypes(types) => types.contains(&state.state.state.state_type),
+            Criteria::StateTypes(types) => types.contains(&content.state_type),
             Criteria::Refs(refs) => refs.contains(&state.state.reference),
-            Criteria::Notaries(names) => names.contains(&state.state.state.notary.name),
+            Criteria::Notaries(names) => names.contains(&content.notary.name),
             Criteria::RecordedBetween { from, until } => {
                 from.is_none_or(|from| state.recorded_at >= from)
                     && until.is_none_or(|until| state.recorded_at < until)
             }
-            Criteria::SoftLocked(SoftLockFilter::Unlocked) => state.locked_by.is_none(),
-            Criteria::SoftLocked(SoftLockFilter::Locked) => state.locked_by.is_some(),
-            Criteria::SoftLocked(SoftLockFilter::LockedBy(holder)) => {
-                state.locked_by == Some(*holder)
-            }
-            Criteria::SoftLocked(SoftLockFilter::UnlockedOr(holder)) => {
-                state.locked_by.is_none_or(|by| by == *holder)
-            }
-            Criteria::Participants(keys) => state
-                .state
-                .state
-                .participants
-                .iter()
-                .any(|key| keys.contains(key)),
+            Criteria::SoftLocked(filter) => match filter {
+                SoftLockFilter::Unlocked => state.locked_by.is_none(),
+                SoftLockFilter::Locked => state.locked_by.is_some(),
+                SoftLockFilter::LockedBy(flow) => state.locked_by == Some(*flow),
+                SoftLockFilter::UnlockedOr(flow) => state.locked_by.is_none_or(|by| by == *flow),
+            },
+            Criteria::Participants(keys) => content.participants.iter().any(|k| keys.contains(k)),
             Criteria::Column {
                 column, op, value, ..
             } => {
@@ -463,63 +360,49 @@ impl Model {
         }
     }
 
+    fn compare(a: &VaultState, b: &VaultState, sort: &Sort) -> Ordering {
+        let directed = |order: Ordering| match sort.descending {
+            true => order.reverse(),
+            false => order,
+        };
+        let nulls_last = |a: Option<ColumnValue>, b: Option<ColumnValue>| {
+            let present = |v: Option<ColumnValue>| v.filter(|v| *v != ColumnValue::Null);
+            match (present(a), present(b)) {
+                (Some(a), Some(b)) => directed(a.cmp(&b)),
+                (a, b) => b.is_some().cmp(&a.is_some()),
+            }
+        };
+        let consumed_at = |s: &VaultState| Some(ColumnValue::BigInt(s.consumed_at?.as_micros()));
+        match &sort.by {
+            SortKey::Recorded => directed(a.recorded_at.cmp(&b.recorded_at)),
+            SortKey::StateType => directed(a.state.state.state_type.cmp(&b.state.state.state_type)),
+            SortKey::Reference => directed(a.state.reference.cmp(&b.state.reference)),
+            SortKey::ConsumedAt => nulls_last(consumed_at(a), consumed_at(b)),
+            SortKey::Column { column, .. } => {
+                nulls_last(Self::value(a, column), Self::value(b, column))
+            }
+        }
+    }
+
     fn evaluate(&self, query: &VaultQuery) -> (u64, Vec<StateRef>) {
         // The states are in the order of recording, and sorting is stable.
-        let mut found: Vec<&VaultState> = self
-            .states
-            .iter()
-            .filter(|state| Self::satisfies(state, &query.criteria))
-            .collect();
+        let mut found: Vec<&VaultState> = self.states.iter().collect();
+        found.retain(|state| Self::satisfies(state, &query.criteria));
         for sort in query.sort.iter().rev() {
-            let apply_direction = |order: std::cmp::Ordering| {
-                if sort.descending {
-                    order.reverse()
-                } else {
-                    order
-                }
-            };
-            found.sort_by(|a, b| {
-                let last = |a: Option<ColumnValue>, b: Option<ColumnValue>| {
-                    let present = |v: Option<ColumnValue>| v.filter(|v| *v != ColumnValue::Null);
-                    match (present(a), present(b)) {
-                        (Some(a), Some(b)) => apply_direction(a.cmp(&b)),
-                        (a, b) => b.is_some().cmp(&a.is_some()),
-                    }
-                };
-                match &sort.by {
-                    SortKey::Recorded => apply_direction(a.recorded_at.cmp(&b.recorded_at)),
-                    SortKey::StateType => {
-                        apply_direction(a.state.state.state_type.cmp(&b.state.state.state_type))
-                    }
-                    SortKey::Reference => {
-                        apply_direction(a.state.reference.cmp(&b.state.reference))
-                    }
-                    SortKey::ConsumedAt => {
-                        let micros = |s: &VaultState| {
-                            s.consumed_at.map(|at| ColumnValue::BigInt(at.as_micros()))
-                        };
-                        last(micros(a), micros(b))
-                    }
-                    SortKey::Column { column, .. } => {
-                        last(Self::value(a, column), Self::value(b, column))
-                    }
-                }
-            });
+            found.sort_by(|a, b| Self::compare(a, b, sort));
         }
         let skip = (query.page.size * (query.page.number - 1)) as usize;
         let page = found.iter().skip(skip).take(query.page.size as usize);
-        (
-            found.len() as u64,
-            page.map(|state| state.state.reference).collect(),
-        )
+        let page = page.map(|state| state.state.reference).collect();
+        (found.len() as u64, page)
     }
 }
 
 fn criteria(states: Vec<VaultState>) -> impl Strategy<Value = Criteria> {
-    let refs: Vec<StateRef> = states.iter().map(|state| state.state.reference).collect();
     let times: Vec<_> = states.iter().map(|state| state.recorded_at).collect();
+    let time = prop::option::of(select(times));
     let holder = UniqueId::from_bytes(*flow(1).as_bytes());
-    let op = prop::sample::select(vec![
+    let op = select(vec![
         Cmp::Equal,
         Cmp::NotEqual,
         Cmp::Less,
@@ -527,31 +410,27 @@ fn criteria(states: Vec<VaultState>) -> impl Strategy<Value = Criteria> {
         Cmp::Greater,
         Cmp::GreaterOrEqual,
     ]);
-    let column = |column: &'static str, op: Cmp, value: ColumnValue| {
-        Criteria::column("coin", column, op, value)
-    };
+    fn column(name: &'static str, op: Cmp, value: ColumnValue) -> Criteria {
+        Criteria::column("coin", name, op, value)
+    }
+    let statuses = vec![
+        StateStatus::Unconsumed,
+        StateStatus::Consumed,
+        StateStatus::All,
+    ];
+    let types = vec!["coin.Coin".to_owned(), "coin.Note".into(), "x".into()];
+    let keys = vec![us().owning_key, them().owning_key, notary().owning_key];
+    let currency = select(vec!["EUR", "USD", "US", "é", "'; DROP TABLE flows --"]);
+    let prefix = select(vec!["U", "US", "", "é", "%"]);
+    let equality = select(vec![Cmp::Equal, Cmp::NotEqual]);
     let leaf = prop_oneof![
         Just(Criteria::All),
-        prop::sample::select(vec![
-            StateStatus::Unconsumed,
-            StateStatus::Consumed,
-            StateStatus::All
-        ])
-        .prop_map(Criteria::Status),
-        prop::sample::subsequence(
-            vec!["coin.Coin".to_owned(), "coin.Note".into(), "x".into()],
-            0..3
-        )
-        .prop_map(Criteria::StateTypes),
-        prop::sample::subsequence(refs, 0..20).prop_map(Criteria::Refs),
-        prop::sample::subsequence(vec![notary().name, us().name], 0..2)
-            .prop_map(Criteria::Notaries),
-        (
-            prop::option::of(prop::sample::select(times.clone())),
-            prop::option::of(prop::sample::select(times))
-        )
-            .prop_map(|(from, until)| Criteria::RecordedBetween { from, until }),
-        prop::sample::select(vec![
+        select(statuses).prop_map(Criteria::Status),
+        subsequence(types, 0..3).prop_map(Criteria::StateTypes),
+        subsequence(vault_references(&states), 0..20).prop_map(Criteria::Refs),
+        subsequence(vec![notary().name, us().name], 0..2).prop_map(Criteria::Notaries),
+        (time.clone(), time).prop_map(|(from, until)| Criteria::RecordedBetween { from, until }),
+        select(vec![
             SoftLockFilter::Unlocked,
             SoftLockFilter::Locked,
             SoftLockFilter::LockedBy(holder),
@@ -559,75 +438,45 @@ fn criteria(states: Vec<VaultState>) -> impl Strategy<Value = Criteria> {
             SoftLockFilter::LockedBy(UniqueId::from_bytes([9; 16])),
         ])
         .prop_map(Criteria::SoftLocked),
-        prop::sample::subsequence(
-            vec![us().owning_key, them().owning_key, notary().owning_key],
-            0..3
-        )
-        .prop_map(Criteria::Participants),
-        (op.clone(), 0i64..30).prop_map(move |(op, value)| column("quantity", op, value.into())),
-        (
-            op.clone(),
-            prop::sample::select(vec!["EUR", "USD", "US", "é", "'; DROP TABLE flows --"])
-        )
-            .prop_map(move |(op, value)| column("currency", op, value.into())),
-        prop::sample::select(vec!["U", "US", "", "é", "%"]).prop_map(move |value| column(
-            "currency",
-            Cmp::StartsWith,
-            value.into()
-        )),
-        (op, prop::collection::vec(0u8..30, 0..2)).prop_map(move |(op, value)| column(
-            "memo",
-            op,
-            value.into()
-        )),
-        prop::sample::select(vec![Cmp::Equal, Cmp::NotEqual]).prop_map(move |op| column(
-            "memo",
-            op,
-            ColumnValue::Null
-        )),
+        subsequence(keys, 0..3).prop_map(Criteria::Participants),
+        (op.clone(), 0i64..30).prop_map(|(op, value)| column("quantity", op, value.into())),
+        (op.clone(), currency).prop_map(|(op, value)| column("currency", op, value.into())),
+        prefix.prop_map(|value| column("currency", Cmp::StartsWith, value.into())),
+        (op, vec(0u8..30, 0..2)).prop_map(|(op, value)| column("memo", op, value.into())),
+        equality.prop_map(|op| column("memo", op, ColumnValue::Null)),
     ];
     leaf.prop_recursive(3, 12, 3, |inner| {
         prop_oneof![
-            prop::collection::vec(inner.clone(), 0..3).prop_map(Criteria::And),
-            prop::collection::vec(inner.clone(), 0..3).prop_map(Criteria::Or),
+            vec(inner.clone(), 0..3).prop_map(Criteria::And),
+            vec(inner.clone(), 0..3).prop_map(Criteria::Or),
             inner.prop_map(|part| Criteria::Not(Box::new(part))),
         ]
     })
 }
 
 fn queries(states: Vec<VaultState>) -> impl Strategy<Value = VaultQuery> {
-    let column = |column: &str| SortKey::Column {
-        schema: "coin".into(),
-        column: column.into(),
-    };
     let keys = vec![
         SortKey::Recorded,
         SortKey::ConsumedAt,
         SortKey::StateType,
         SortKey::Reference,
-        column("quantity"),
-        column("currency"),
-        column("memo"),
+        coin_column("quantity"),
+        coin_column("currency"),
+        coin_column("memo"),
     ];
-    let sort = (prop::sample::select(keys), any::<bool>())
-        .prop_map(|(by, descending)| Sort { by, descending });
+    let sort = (select(keys), any::<bool>()).prop_map(|(by, descending)| Sort { by, descending });
     let page = (1u32..4, 1u32..40).prop_map(|(number, size)| PageRequest { number, size });
-    (criteria(states), prop::collection::vec(sort, 0..3), page).prop_map(
-        |(criteria, sort, page)| VaultQuery {
-            criteria,
-            sort,
-            page,
-        },
-    )
+    (criteria(states), vec(sort, 0..3), page).prop_map(|(criteria, sort, page)| VaultQuery {
+        criteria,
+        sort,
+        page,
+    })
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn queries_match_reference_model(#[case] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
+async fn queries_match_reference_model(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
     let mut created = Vec::new();
     for number in 0..12i64 {
         let currency = ["USD", "EUR", "é🪙"][number as usize % 3];
@@ -652,11 +501,8 @@ async fn queries_match_reference_model(#[case] engine: Engine) {
     for number in [1, 2] {
         node.start_flow(flow(number)).await;
         let request = LockRequest {
-            flow: flow(number),
-            seq: 0,
             criteria: Criteria::of_type("coin.Coin"),
-            target: LockTarget::Count(4),
-            max_states: 10,
+            ..lock_request(number, 0, LockTarget::Count(4))
         };
         node.lock(request).await;
     }
@@ -667,88 +513,47 @@ async fn queries_match_reference_model(#[case] engine: Engine) {
         },
         ..VaultQuery::new(Criteria::All)
     };
-    let states = node.store.vault_query(&everything).await.unwrap().states;
-    assert_eq!(states.len(), 36);
-    assert_eq!(
-        states
-            .iter()
-            .filter(|state| state.locked_by.is_some())
-            .count(),
-        8
-    );
-    assert_eq!(
-        states
-            .iter()
-            .filter(|state| state.status == StateStatus::Consumed)
-            .count(),
-        8
-    );
+    let states = query(&node, &everything).await.states;
+    let locked = states.iter().filter(|state| state.locked_by.is_some());
+    let consumed = states.iter().filter(|s| s.status == StateStatus::Consumed);
+    assert_eq!((states.len(), locked.count(), consumed.count()), (36, 8, 8));
 
     let mut runner = TestRunner::default();
     let strategy = queries(states.clone());
     let model = Model { states };
     for _ in 0..tier::scale(150, 250) {
-        let query = strategy.new_tree(&mut runner).unwrap().current();
-        let page = node
-            .store
-            .vault_query(&query)
-            .await
-            .unwrap_or_else(|error| panic!("{query:?}: {error:?}"));
-        let found: Vec<StateRef> = page
-            .states
-            .iter()
-            .map(|state| state.state.reference)
-            .collect();
-        assert_eq!((page.total, found), model.evaluate(&query), "{query:?}");
+        let random = strategy.new_tree(&mut runner).unwrap().current();
+        let page = query(&node, &random).await;
+        let found = vault_references(&page.states);
+        assert_eq!((page.total, found), model.evaluate(&random), "{random:?}");
     }
 }
 
 #[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
-async fn invalid_queries_are_rejected(#[case] engine: Engine) {
+async fn invalid_queries_are_rejected(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
+    let tx = transaction(&[], [coin(1, "USD", &us())]);
+    let too_many = (0..40).map(|index| Criteria::Refs(vec![output(&tx, index); 900]));
     let bad = [
         Criteria::column("coin", "nothing", Cmp::Equal, 1i64),
         Criteria::column("nothing", "quantity", Cmp::Equal, 1i64),
         Criteria::column("coin", "quantity", Cmp::Equal, "text"),
         Criteria::column("coin", "quantity\" OR 1=1 --", Cmp::Equal, 1i64),
-        Criteria::Or(
-            (0..40)
-                .map(|n| {
-                    Criteria::Refs(vec![
-                        StateRef::new(
-                            transaction(&[], [coin(1, "USD", &us())]).id(),
-                            n
-                        );
-                        900
-                    ])
-                })
-                .collect(),
-        ),
+        Criteria::Or(too_many.collect()),
     ];
-    for criteria in bad {
-        let error = store
-            .vault_query(&VaultQuery::new(criteria))
-            .await
-            .unwrap_err();
+    let mut unknown_sort_key = VaultQuery::default();
+    unknown_sort_key.sort.push(Sort {
+        by: coin_column("x"),
+        descending: false,
+    });
+    for query in bad
+        .into_iter()
+        .map(VaultQuery::new)
+        .chain([unknown_sort_key])
+    {
+        let error = store.vault_query(&query).await.unwrap_err();
         assert!(matches!(error, Error::Query(_)), "{error:?}");
     }
-    let sort = vec![Sort {
-        by: SortKey::Column {
-            schema: "coin".into(),
-            column: "x".into(),
-        },
-        descending: false,
-    }];
-    let error = store
-        .vault_query(&VaultQuery {
-            sort,
-            ..VaultQuery::default()
-        })
-        .await
-        .unwrap_err();
-    assert!(matches!(error, Error::Query(_)), "{error:?}");
 }
