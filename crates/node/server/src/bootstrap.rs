@@ -119,10 +119,8 @@ pub fn bootstrap(
     check_no_identity_replaced(&plan, &existing, ca.root(), now.into())?;
     // Validate the options with the existing notaries, because new notaries may not have keys yet.
     let previous_notaries = parameters.notaries().to_vec();
-    sign(
-        &parameters.apply_options(options, previous_notaries, now),
-        &ca,
-    )?;
+    let trial = parameters.apply_options(options, previous_notaries, now);
+    sign(&trial, &ca)?;
     if let Some(proposal) = &options.proposal
         && proposal.update_deadline <= now
     {
@@ -141,7 +139,7 @@ pub fn bootstrap(
     };
     for node in &plan.nodes {
         let configuration = install_configuration(node)?;
-        let (keys, keys_change) = generator.keys(node, existing.get(node.name()))?;
+        let (keys, keys_change) = generator.keys(node, existing[node.name()].keys())?;
         let info = publish_node_info(node, &keys, now)?;
         nodes.push(BootstrappedNode {
             name: node.name().clone(),
@@ -155,12 +153,8 @@ pub fn bootstrap(
     }
     let notaries = nodes
         .iter()
-        .filter_map(|node| {
-            Some((
-                node.notary.as_ref()?.identity.name.clone(),
-                node.notary.clone()?,
-            ))
-        })
+        .filter_map(|node| node.notary.clone())
+        .map(|notary| (notary.identity.name.clone(), notary))
         .collect::<BTreeMap<_, _>>()
         .into_values()
         .collect();
@@ -190,33 +184,14 @@ pub fn bootstrap(
     })
 }
 
-/// The contents of a node's certificates directory before this run.
-struct ExistingKeys {
-    contents: DirectoryContents,
-}
-
-impl ExistingKeys {
-    fn root(&self) -> Option<&Certificate> {
-        match &self.contents {
-            DirectoryContents::Empty => None,
-            DirectoryContents::Partial(root) => Some(root),
-            DirectoryContents::Keys(keys) => Some(keys.trust_root()),
-        }
-    }
-
-    fn keys(&self) -> Option<&NodeKeys> {
-        match &self.contents {
-            DirectoryContents::Keys(keys) => Some(keys),
-            DirectoryContents::Empty | DirectoryContents::Partial(_) => None,
-        }
-    }
-}
+/// The contents of each node's certificates directory before this run.
+type ExistingKeys<'a> = BTreeMap<&'a X500Name, DirectoryContents>;
 
 /// Reads and validates the existing keys of every node.
 fn read_existing_keys(
     plan: &NetworkPlan,
     now: UnixTime,
-) -> Result<BTreeMap<&X500Name, ExistingKeys>, BootstrapError> {
+) -> Result<ExistingKeys<'_>, BootstrapError> {
     let mut existing = BTreeMap::new();
     for node in &plan.nodes {
         let found = node.with_certificates_dir(|dir| {
@@ -228,7 +203,7 @@ fn read_existing_keys(
             }
             Ok(found)
         })?;
-        existing.insert(node.name(), ExistingKeys { contents: found });
+        existing.insert(node.name(), found);
     }
     Ok(existing)
 }
@@ -236,14 +211,13 @@ fn read_existing_keys(
 /// Returns the existing notary service identities, by service name.
 fn services(
     plan: &NetworkPlan,
-    existing: &BTreeMap<&X500Name, ExistingKeys>,
+    existing: &ExistingKeys<'_>,
 ) -> Result<BTreeMap<X500Name, Identity>, BootstrapError> {
     let mut services: BTreeMap<X500Name, (Identity, &X500Name)> = BTreeMap::new();
     for node in &plan.nodes {
         let name = node.name();
-        let held_identity = existing
-            .get(name)
-            .and_then(ExistingKeys::keys)
+        let held_identity = existing[name]
+            .keys()
             .and_then(NodeKeys::notary_service)
             .filter(|held_identity| Some(held_identity.name()) == node.service_name());
         let Some(held_identity) = held_identity else {
@@ -273,12 +247,12 @@ fn services(
 /// the states of the old identity could never be spent.
 fn check_no_identity_lost(
     plan: &NetworkPlan,
-    existing: &BTreeMap<&X500Name, ExistingKeys>,
+    existing: &ExistingKeys<'_>,
     services: &BTreeMap<X500Name, Identity>,
     parameters: &ExistingParameters,
 ) -> Result<(), BootstrapError> {
     for node in &plan.nodes {
-        let keys = existing.get(node.name()).and_then(ExistingKeys::keys);
+        let keys = existing[node.name()].keys();
         // An HSM still holds the keys when the files are gone, so the identity is recovered from
         // it.
         let in_hsm = node.configuration.crypto_services.identity.is_some();
@@ -321,12 +295,12 @@ fn check_no_identity_lost(
 /// another host, and all nodes would trust the newer node info of a new identity.
 fn check_no_identity_replaced(
     plan: &NetworkPlan,
-    existing: &BTreeMap<&X500Name, ExistingKeys>,
+    existing: &ExistingKeys<'_>,
     root: &Certificate,
     now: UnixTime,
 ) -> Result<(), BootstrapError> {
     for node in &plan.nodes {
-        let keys = existing.get(node.name()).and_then(ExistingKeys::keys);
+        let keys = existing[node.name()].keys();
         if keys.is_some() || node.configuration.crypto_services.identity.is_some() {
             continue;
         }
@@ -380,9 +354,9 @@ impl KeyGenerator<'_> {
     fn keys(
         &mut self,
         node: &PlannedNode,
-        existing: Option<&ExistingKeys>,
+        existing: Option<&NodeKeys>,
     ) -> Result<(NodeKeys, KeysChange), BootstrapError> {
-        let (mut keys, mut change) = match existing.and_then(ExistingKeys::keys) {
+        let (mut keys, mut change) = match existing {
             Some(keys) => (keys.clone(), KeysChange::Kept),
             None => {
                 let ca = self.ca.certificate_authority();
@@ -438,7 +412,7 @@ impl PlannedNode {
         };
         Some(NotaryInfo {
             identity,
-            validating: notary.validating,
+            validating: notary.service.validating,
         })
     }
 }

@@ -185,7 +185,7 @@ pub enum ConfigurationError {
     Unreadable(hocon::Error, #[source] Option<std::io::Error>),
     /// The file is valid HOCON but has invalid settings. The error lists every problem.
     #[error(transparent)]
-    Invalid(ConfigError),
+    Invalid(#[from] ConfigError),
 }
 
 impl From<hocon::Error> for ConfigurationError {
@@ -194,12 +194,6 @@ impl From<hocon::Error> for ConfigurationError {
         // appears only once in the error chain.
         let source = error.source.take();
         Self::Unreadable(error, source)
-    }
-}
-
-impl From<ConfigError> for ConfigurationError {
-    fn from(problems: ConfigError) -> Self {
-        Self::Invalid(problems)
     }
 }
 
@@ -241,14 +235,9 @@ impl NodeConfiguration {
         options: &LoadOptions,
     ) -> Result<Self, ConfigurationError> {
         let path = file.map_or_else(|| base_directory.join(FILE_NAME), Path::to_owned);
-        let mut configuration = Self::from_tree(
-            hocon::parse_file(
-                &path,
-                &substitution_variables(&options.environment, base_directory),
-            )?,
-            base_directory,
-            options,
-        )?;
+        let variables = substitution_variables(&options.environment, base_directory);
+        let tree = hocon::parse_file(&path, &variables)?;
+        let mut configuration = Self::from_tree(tree, base_directory, options)?;
         if file.is_some() {
             // Commands suggested in error messages must read the same file, from any working
             // directory.
@@ -274,15 +263,9 @@ impl NodeConfiguration {
         base_directory: &Path,
         options: &LoadOptions,
     ) -> Result<Self, ConfigurationError> {
-        Self::from_tree(
-            hocon::parse_str(
-                text,
-                source,
-                &substitution_variables(&options.environment, base_directory),
-            )?,
-            base_directory,
-            options,
-        )
+        let variables = substitution_variables(&options.environment, base_directory);
+        let tree = hocon::parse_str(text, source, &variables)?;
+        Self::from_tree(tree, base_directory, options)
     }
 
     /// Returns all problems in a node's configuration, or an empty list if it is valid.
@@ -323,13 +306,8 @@ impl NodeConfiguration {
             &report,
         );
         let mut obfuscated_keys = BTreeSet::new();
-        deobfuscate(
-            &mut tree,
-            "",
-            options.obfuscation.as_deref(),
-            &report,
-            &mut obfuscated_keys,
-        );
+        let key = options.obfuscation.as_deref();
+        deobfuscate(&mut tree, "", key, &report, &mut obfuscated_keys);
         let root = Section::root(&tree, &report);
         let decoded = decode(&root, &report, base, options);
         root.finish();
@@ -479,18 +457,9 @@ fn decode(
         ],
     );
 
-    let key_store_password = password(
-        root,
-        "keyStorePassword",
-        dev_mode,
-        DEVELOPMENT_KEY_STORE_PASSWORD,
-    );
-    let trust_store_password = password(
-        root,
-        "trustStorePassword",
-        dev_mode,
-        DEVELOPMENT_TRUST_STORE_PASSWORD,
-    );
+    let password = |key, development| password(root, key, dev_mode, development);
+    let key_store_password = password("keyStorePassword", DEVELOPMENT_KEY_STORE_PASSWORD);
+    let trust_store_password = password("trustStorePassword", DEVELOPMENT_TRUST_STORE_PASSWORD);
     let certificates = root.text_or("certificatesDirectory", "certificates");
 
     let database = database::decode(root, base, dev_mode);

@@ -11,7 +11,6 @@ use quorate_runtime::Metrics;
 use quorate_runtime::metrics::DURATION_BUCKETS;
 
 /// The metrics of flow execution.
-#[derive(Clone)]
 pub(crate) struct FlowMetrics {
     pub(crate) started: IntCounter,
     pub(crate) hospitalised: IntCounter,
@@ -29,7 +28,6 @@ pub(crate) struct FlowMetrics {
 }
 
 impl FlowMetrics {
-    /// Registers the flow metrics.
     pub(crate) fn new(metrics: &Metrics) -> Self {
         Self {
             started: metrics.counter("quorate_flows_started_total", "Flows started by clients."),
@@ -127,13 +125,11 @@ impl FlowMetrics {
 }
 
 /// The metrics of transactions that have been in flight for too long.
-#[derive(Clone)]
 pub(crate) struct InFlightMetrics {
     pub(crate) overdue: IntGauge,
 }
 
 impl InFlightMetrics {
-    /// Registers the in-flight transaction metrics.
     pub(crate) fn new(metrics: &Metrics) -> Self {
         Self {
             overdue: metrics.gauge(
@@ -146,14 +142,12 @@ impl InFlightMetrics {
 }
 
 /// The results of notary health checks.
-#[derive(Clone)]
 pub(crate) struct NotaryCheckMetrics {
     healthy: IntGaugeVec,
     millis: IntGaugeVec,
 }
 
 impl NotaryCheckMetrics {
-    /// Registers the notary health check metrics.
     pub(crate) fn new(metrics: &Metrics) -> Self {
         const TARGET: &[&str] = &["notary", "node"];
         Self {
@@ -186,7 +180,6 @@ impl NotaryCheckMetrics {
 }
 
 /// The metrics of P2P messages and queues.
-#[derive(Clone)]
 pub(crate) struct RouterMetrics {
     pub(crate) received: IntCounter,
     pub(crate) receive: Histogram,
@@ -200,7 +193,6 @@ pub(crate) struct RouterMetrics {
 }
 
 impl RouterMetrics {
-    /// Registers the P2P metrics.
     pub(crate) fn new(metrics: &Metrics) -> Self {
         const PEER: &[&str] = &["peer"];
         Self {
@@ -302,7 +294,6 @@ impl Drop for InboundGuard {
 }
 
 /// The metrics of maintenance windows and tasks.
-#[derive(Clone)]
 pub(crate) struct MaintenanceMetrics {
     pub(crate) windows: IntCounter,
     pub(crate) overruns: IntCounter,
@@ -314,7 +305,6 @@ pub(crate) struct MaintenanceMetrics {
 }
 
 impl MaintenanceMetrics {
-    /// Registers the maintenance metrics.
     pub(crate) fn new(metrics: &Metrics) -> Self {
         const TASK: &[&str] = &["task"];
         Self {
@@ -363,7 +353,6 @@ impl MaintenanceMetrics {
 }
 
 /// The metrics of the instance's role and lease.
-#[derive(Clone)]
 pub(crate) struct RoleMetrics {
     active: IntGauge,
     generation: IntGauge,
@@ -371,7 +360,6 @@ pub(crate) struct RoleMetrics {
 }
 
 impl RoleMetrics {
-    /// Registers the role metrics.
     pub(crate) fn new(metrics: &Metrics) -> Self {
         Self {
             active: metrics.gauge(

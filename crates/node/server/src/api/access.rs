@@ -322,14 +322,10 @@ impl Users {
     /// Returns the operations that permissions name but this node does not have, for a warning at
     /// startup.
     pub fn unknown_operations(&self) -> BTreeSet<String> {
-        let named = self
-            .users
-            .values()
-            .flat_map(|entry| &entry.permissions.invoke.exact);
-        named
-            .filter(|name| name.parse::<Method>().is_err())
-            .cloned()
-            .collect()
+        let entries = self.users.values();
+        let named = entries.flat_map(|entry| &entry.permissions.invoke.exact);
+        let unknown = named.filter(|name| name.parse::<Method>().is_err());
+        unknown.cloned().collect()
     }
 
     fn verify_password(&self, user: &str, password: &str) -> Option<(Arc<str>, Arc<Permissions>)> {
@@ -347,7 +343,7 @@ impl Users {
 /// The state of one client connection: its peer address and the user who has logged in on it.
 #[derive(Clone)]
 pub(super) struct Connection {
-    peer: std::net::SocketAddr,
+    pub(super) peer: std::net::SocketAddr,
     verified: Arc<Mutex<Option<(SecureHash, Caller)>>>,
 }
 
@@ -358,11 +354,6 @@ impl Connection {
             peer,
             verified: Arc::default(),
         }
-    }
-
-    /// Returns the client's address.
-    pub(super) fn peer(&self) -> std::net::SocketAddr {
-        self.peer
     }
 
     /// Returns whether a user has logged in on this connection.
@@ -380,7 +371,6 @@ pub(super) struct Authenticator {
 }
 
 impl Authenticator {
-    /// Creates an authenticator for these users.
     pub(super) fn new(users: Users) -> Self {
         Self {
             users,
@@ -436,27 +426,21 @@ impl Authenticator {
             )
             .with_remedy(format!("try again in {seconds} s, or from another address")));
         }
-        match self.users.verify_password(&user, &password) {
-            Some((user, permissions)) => {
-                logins.record_success(&user, address);
-                let caller = Caller {
-                    user,
-                    origin: connection.peer.to_string(),
-                    interface,
-                    trace: None,
-                    permissions,
-                };
-                *verified = Some((header_hash, caller.clone()));
-                Ok(caller)
-            }
-            None => {
-                logins.record_failure(&user, address, now);
-                Err(RpcError::new(
-                    ErrorCode::Unauthenticated,
-                    "the user name or the password is wrong",
-                ))
-            }
-        }
+        let Some((user, permissions)) = self.users.verify_password(&user, &password) else {
+            logins.record_failure(&user, address, now);
+            let message = "the user name or the password is wrong";
+            return Err(RpcError::new(ErrorCode::Unauthenticated, message));
+        };
+        logins.record_success(&user, address);
+        let caller = Caller {
+            user,
+            origin: connection.peer.to_string(),
+            interface,
+            trace: None,
+            permissions,
+        };
+        *verified = Some((header_hash, caller.clone()));
+        Ok(caller)
     }
 
     /// Returns the configured user named in an `authorization` header, without checking the
@@ -480,10 +464,7 @@ fn parse_basic_auth(header: &[u8]) -> Option<(String, zeroize::Zeroizing<String>
     }
     let decoded = zeroize::Zeroizing::new(STANDARD.decode(encoded.trim()).ok()?);
     let (user, password) = std::str::from_utf8(&decoded).ok()?.split_once(':')?;
-    Some((
-        user.to_owned(),
-        zeroize::Zeroizing::new(password.to_owned()),
-    ))
+    Some((user.to_owned(), password.to_owned().into()))
 }
 
 /// A token bucket for failed logins. It allows `burst` failures at once, and one more after each
@@ -580,7 +561,10 @@ fn subnet(address: IpAddr) -> IpAddr {
 
 #[cfg(test)]
 mod tests {
+    use quorate_rpc::RpcResult;
+
     use super::*;
+    use crate::api::GRPC_INTERFACE;
 
     fn user(name: &str, permissions: &[&str]) -> RpcUser {
         RpcUser {
@@ -594,55 +578,35 @@ mod tests {
         format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))).into_bytes()
     }
 
-    trait AuthenticateGrpc {
-        fn authenticate_grpc(
-            &self,
-            connection: &Connection,
-            authorization: Option<&[u8]>,
-            now: Instant,
-        ) -> Result<Caller, RpcError>;
-    }
-
-    impl AuthenticateGrpc for Authenticator {
-        fn authenticate_grpc(
-            &self,
-            connection: &Connection,
-            authorization: Option<&[u8]>,
-            now: Instant,
-        ) -> Result<Caller, RpcError> {
-            self.authenticate(connection, authorization, crate::api::GRPC_INTERFACE, now)
-        }
+    fn authenticator_for(users: &[&str]) -> Authenticator {
+        Authenticator::new(Users::new(users.iter().map(|name| user(name, &["ALL"]))).unwrap())
     }
 
     fn connection_from(address: &str) -> Connection {
         Connection::new(address.parse().unwrap())
     }
 
+    fn authenticate(authenticator: &Authenticator, header: Option<&[u8]>) -> RpcResult<Caller> {
+        let connection = connection_from("10.0.0.1:1");
+        authenticator.authenticate(&connection, header, GRPC_INTERFACE, Instant::now())
+    }
+
+    fn parse_permission(permission: &str) -> Permissions {
+        let mut permissions = Permissions::default();
+        assert!(permissions.add(permission), "{permission}");
+        permissions
+    }
+
     #[test]
     fn permissions_cover_methods_flows_or_all() {
-        let users = Users::new([
-            user("ops", &["ALL"]),
-            user(
-                "app",
-                &[
-                    "InvokeRpc.vaultQueryBy",
-                    "StartFlow.cash.Payment",
-                    "StartFlow.iou.*",
-                ],
-            ),
-        ])
-        .unwrap();
+        let granted = [
+            "InvokeRpc.vaultQueryBy",
+            "StartFlow.cash.Payment",
+            "StartFlow.iou.*",
+        ];
+        let users = Users::new([user("ops", &["ALL"]), user("app", &granted)]).unwrap();
         let authenticator = Authenticator::new(users);
-        let caller_for = |name| {
-            let header = header(name, "pa:ss");
-            authenticator
-                .authenticate_grpc(
-                    &connection_from("10.0.0.1:1"),
-                    Some(&header),
-                    Instant::now(),
-                )
-                .unwrap()
-        };
+        let caller_for = |name| authenticate(&authenticator, Some(&header(name, "pa:ss"))).unwrap();
         let ops = caller_for("ops");
         assert!(Method::all().all(|method| ops.require(method).is_ok()));
         ops.require_start("any.Flow").unwrap();
@@ -666,11 +630,6 @@ mod tests {
     #[test]
     fn interface_permissions_match_corda() {
         use Method as M;
-        let parse_permission = |permission: &str| {
-            let mut permissions = Permissions::default();
-            assert!(permissions.add(permission), "{permission}");
-            permissions
-        };
         let all = parse_permission("InvokeRpc:net.corda.core.messaging.CordaRPCOps#ALL");
         assert!(all.may_invoke(M::Terminate) && all.may_invoke(M::VaultQuery));
         assert!(all.may_start("any.Flow"));
@@ -716,8 +675,7 @@ mod tests {
     fn wildcards_exclude_admin_operations() {
         use Method as M;
         let allowed = |permission: &str| {
-            let mut permissions = Permissions::default();
-            assert!(permissions.add(permission), "{permission}");
+            let permissions = parse_permission(permission);
             [
                 M::RemoveClientId,
                 M::RemoveClientIdAsAdmin,
@@ -760,14 +718,14 @@ mod tests {
         now: Instant,
     ) -> Result<(), ErrorCode> {
         let connection = connection_from(&format!("{address}:1"));
-        let caller =
-            authenticator.authenticate_grpc(&connection, Some(&header(user, password)), now);
+        let header = header(user, password);
+        let caller = authenticator.authenticate(&connection, Some(&header), GRPC_INTERFACE, now);
         caller.map(drop).map_err(|error| error.code)
     }
 
     #[test]
     fn failed_logins_throttle_only_their_address() {
-        let authenticator = Authenticator::new(Users::new([user("ops", &["ALL"])]).unwrap());
+        let authenticator = authenticator_for(&["ops"]);
         let now = Instant::now();
         let guess = |now| login(&authenticator, "10.0.0.2", "ops", "guess", now);
         for _ in 0..NEW_ADDRESS_LIMIT.burst {
@@ -787,16 +745,14 @@ mod tests {
 
     #[test]
     fn known_address_tolerates_more_failures() {
-        let users = [user("ops", &["ALL"]), user("app", &["ALL"])];
-        let authenticator = Authenticator::new(Users::new(users).unwrap());
+        let authenticator = authenticator_for(&["ops", "app"]);
         let now = Instant::now();
         // All logins come from one address, such as that of a load balancer.
         let login = |user, password, now| login(&authenticator, "10.0.0.1", user, password, now);
         let logged_in = connection_from("10.0.0.1:2");
         let correct = header("ops", "pa:ss");
-        authenticator
-            .authenticate_grpc(&logged_in, Some(&correct), now)
-            .unwrap();
+        let call = || authenticator.authenticate(&logged_in, Some(&correct), GRPC_INTERFACE, now);
+        call().unwrap();
         for _ in 0..KNOWN_ADDRESS_LIMIT.burst {
             login("ops", "pa:ss", now).unwrap();
             let rejected = login("ops", "guess", now);
@@ -808,15 +764,12 @@ mod tests {
         login("ops", "pa:ss", now + KNOWN_ADDRESS_LIMIT.refill).unwrap();
         // The limit affects neither other users nor connections that have already logged in.
         login("app", "pa:ss", now).unwrap();
-        authenticator
-            .authenticate_grpc(&logged_in, Some(&correct), now)
-            .unwrap();
+        call().unwrap();
     }
 
     #[test]
     fn address_is_throttled_across_user_names() {
-        let users = [user("ops", &["ALL"]), user("app", &["ALL"])];
-        let authenticator = Authenticator::new(Users::new(users).unwrap());
+        let authenticator = authenticator_for(&["ops", "app"]);
         let now = Instant::now();
         login(&authenticator, "[2001:db8::1]", "ops", "pa:ss", now).unwrap();
         for n in 0..PER_ADDRESS_LIMIT.burst {
@@ -831,7 +784,7 @@ mod tests {
 
     #[test]
     fn login_state_is_limited() {
-        let authenticator = Authenticator::new(Users::new([user("ops", &["ALL"])]).unwrap());
+        let authenticator = authenticator_for(&["ops"]);
         let now = Instant::now();
         for n in 0..2 * MAX_FAILURE_ENTRIES {
             let address = format!("10.{}.{}.1", n / 256, n % 256);
@@ -850,7 +803,7 @@ mod tests {
 
     #[test]
     fn malformed_headers_are_rejected() {
-        let authenticator = Authenticator::new(Users::new([user("ops", &["ALL"])]).unwrap());
+        let authenticator = authenticator_for(&["ops"]);
         let long = format!("Basic {}", "A".repeat(100_000));
         for header in [
             &b""[..],
@@ -862,16 +815,10 @@ mod tests {
             b"\xff\xfe",
             long.as_bytes(),
         ] {
-            let rejected = authenticator.authenticate_grpc(
-                &connection_from("10.0.0.1:1"),
-                Some(header),
-                Instant::now(),
-            );
+            let rejected = authenticate(&authenticator, Some(header));
             assert_eq!(rejected.unwrap_err().code, ErrorCode::Unauthenticated);
         }
-        let rejected = authenticator
-            .authenticate_grpc(&connection_from("10.0.0.1:1"), None, Instant::now())
-            .unwrap_err();
+        let rejected = authenticate(&authenticator, None).unwrap_err();
         assert!(rejected.remedy.is_some());
     }
 }

@@ -72,8 +72,8 @@ pub struct RpcDispatcher {
     authenticator: Authenticator,
     call_permits: Arc<Semaphore>,
     wait_permits: Arc<Semaphore>,
-    legal_name: X500Name,
-    release: String,
+    pub(super) legal_name: X500Name,
+    pub(super) release: String,
     traces: Traces,
     entropy: Entropy,
     clock: Clock,
@@ -99,14 +99,6 @@ impl RpcDispatcher {
             entropy: options.entropy,
             clock: options.clock,
         }
-    }
-
-    pub(super) fn legal_name(&self) -> &X500Name {
-        &self.legal_name
-    }
-
-    pub(super) fn release(&self) -> &str {
-        &self.release
     }
 
     pub(super) fn ready(&self) -> RpcResult<()> {
@@ -145,7 +137,7 @@ impl RpcDispatcher {
             tracing::warn!(
                 target: AUDIT_TARGET,
                 user = user.as_deref().unwrap_or("(unknown)"),
-                origin = %connection.peer(),
+                origin = %connection.peer,
                 method = ?method_path,
                 outcome = %error.code,
                 "RPC login failed"
@@ -356,25 +348,17 @@ impl RpcDispatcher {
         let (mut trace_id, mut span) = ([0; 16], [0; 8]);
         trace_id.copy_from_slice(&random[..16]);
         span.copy_from_slice(&random[16..24]);
-        let trace_id = parent.map_or(trace_id, |parent| parent.trace);
-        FlowTrace {
-            own: TraceContext {
-                trace: trace_id,
-                span,
-            },
-            parent,
-        }
+        let trace = parent.map_or(trace_id, |parent| parent.trace);
+        let own = TraceContext { trace, span };
+        FlowTrace { own, parent }
     }
 
     /// Checks that the instance is serving, and takes one of `permits`.
     fn admit(&self, permits: &Arc<Semaphore>) -> RpcResult<OwnedSemaphorePermit> {
         self.ready()?;
         permits.clone().try_acquire_owned().map_err(|_| {
-            RpcError::new(
-                ErrorCode::Overloaded,
-                "the node has reached its limit of concurrent calls",
-            )
-            .with_remedy("try again in a moment")
+            let message = "the node has reached its limit of concurrent calls";
+            RpcError::new(ErrorCode::Overloaded, message).with_remedy("try again in a moment")
         })
     }
 }
@@ -408,18 +392,12 @@ async fn with_timeout<T>(
     limit: Duration,
     work: impl Future<Output = RpcResult<T>>,
 ) -> RpcResult<T> {
-    match tokio::time::timeout(limit, work).await {
-        Ok(outcome) => outcome,
-        Err(_) => Err(RpcError::new(
-            ErrorCode::TimedOut,
-            format!(
-                "the node did not complete the call within {} s",
-                limit.as_secs()
-            ),
-        )
+    tokio::time::timeout(limit, work).await.unwrap_or_else(|_| {
+        let seconds = limit.as_secs();
+        let message = format!("the node did not complete the call within {seconds} s");
         // The call may have taken effect, so the caller must decide whether to retry.
-        .with_retryable(false)),
-    }
+        Err(RpcError::new(ErrorCode::TimedOut, message).with_retryable(false))
+    })
 }
 
 /// Returns the error that closes a stream or long poll when this instance stops.

@@ -74,12 +74,8 @@ pub(super) async fn vault(
             cursor => Ok(cursor.unwrap_or(latest)),
         }
     };
-    let opened = dispatcher.open_stream(
-        &caller,
-        Method::VaultTrack,
-        request.audit_parameters(),
-        start,
-    );
+    let parameters = request.audit_parameters();
+    let opened = dispatcher.open_stream(&caller, Method::VaultTrack, parameters, start);
     let (start, permit) = opened.await?;
     request.cursor = Some(start);
     let batches = repeat_poll(server, caller, permit, request, |request, batch| {
@@ -102,17 +98,12 @@ pub(super) async fn flows(
         cursor,
         wait_millis: WaitMillis::MAX,
     };
-    Ok(repeat_poll(
-        server,
-        caller,
-        permit,
-        request,
-        |request, updates| {
-            request.cursor = updates.cursor;
-            // Send even an empty snapshot, so that the client learns that no flows remain.
-            updates.all || !updates.flows.is_empty()
-        },
-    ))
+    let feed = repeat_poll(server, caller, permit, request, |request, updates| {
+        request.cursor = updates.cursor;
+        // Send even an empty snapshot, so that the client learns that no flows remain.
+        updates.all || !updates.flows.is_empty()
+    });
+    Ok(feed)
 }
 
 /// Opens a feed that yields the network map whenever it changes. It starts with the current map,
@@ -127,13 +118,10 @@ pub(super) async fn network_map(
         hash: known,
         wait_millis: WaitMillis::MAX,
     };
-    Ok(repeat_poll(
-        server,
-        caller,
-        permit,
-        request,
-        |request, map| request.hash.replace(map.hash) != Some(map.hash),
-    ))
+    let feed = repeat_poll(server, caller, permit, request, |request, map| {
+        request.hash.replace(map.hash) != Some(map.hash)
+    });
+    Ok(feed)
 }
 
 async fn open(

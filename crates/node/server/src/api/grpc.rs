@@ -236,8 +236,8 @@ async fn hello(
     }
     Ok(proto::HelloReply {
         api_version: API_VERSION,
-        release: server.dispatcher.release().to_owned(),
-        legal_name: server.dispatcher.legal_name().to_string(),
+        release: server.dispatcher.release.clone(),
+        legal_name: server.dispatcher.legal_name.to_string(),
     })
 }
 

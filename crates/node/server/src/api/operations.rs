@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_flow::{FlowId, FlowStatus, FlowView};
+use quorate_flow::{FlowId, FlowStart, FlowStartError, FlowStatus, FlowView};
 use quorate_identity::SecureHash;
 use quorate_ledger::vault::Cursor;
 use quorate_ledger::{Attachment, AttachmentId};
@@ -16,7 +16,7 @@ use quorate_runtime::Shutdown;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{CommitError, NewAttachment, UnitOfWork, Writer};
 use tokio::sync::{oneshot, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::queries::{
     DRAINING_SETTING, Queries, client_id, flow_id, flow_not_found, status_from_record,
@@ -25,9 +25,7 @@ use super::queries::{
 use super::rpc_audit::RpcAudit;
 use super::{AuditedCall, Caller, NodeOperations};
 use crate::flows::change_log::FlowChange;
-use crate::flows::driver::{
-    DriverHandle, OperatorAction, StartError, client_flow_start, is_owner, rpc_origin,
-};
+use crate::flows::driver::{DriverHandle, OperatorAction, StartError, is_owner, rpc_origin};
 use crate::flows::host::FlowHost;
 use crate::network::agreement::ParametersAcceptor;
 use crate::network::router::MessageRouter;
@@ -167,10 +165,8 @@ impl ActiveOperations {
                 return Ok(status);
             }
             let flow = flow_id(&status.flow_id)?;
-            if tokio::time::timeout_at(deadline, changes.wait_for_possible_finish(flow, seen))
-                .await
-                .is_err()
-            {
+            let finished = changes.wait_for_possible_finish(flow, seen);
+            if timeout_at(deadline, finished).await.is_err() {
                 return self.find_flow(user, &key).await;
             }
         }
@@ -296,6 +292,25 @@ fn stopping_error() -> RpcError {
     RpcError::new(ErrorCode::NotReady, "this instance is stopping")
 }
 
+fn start_error(error: StartError) -> RpcError {
+    let code = match &error {
+        StartError::Rejected(rejection) => match rejection {
+            FlowStartError::UnknownFlow { .. } => ErrorCode::NotFound,
+            FlowStartError::InvalidArguments { .. } => ErrorCode::InvalidArgument,
+            FlowStartError::Busy { .. } => ErrorCode::Overloaded,
+            FlowStartError::Draining => {
+                let error = RpcError::new(ErrorCode::Draining, error.to_string());
+                return error.with_remedy(DRAINING_REMEDY);
+            }
+        },
+        StartError::ClientIdTaken { .. } => ErrorCode::Conflict,
+        StartError::ClientIdOfOtherUser => ErrorCode::PermissionDenied,
+        StartError::Store(_) => ErrorCode::Overloaded,
+        StartError::Stopping => ErrorCode::NotReady,
+    };
+    RpcError::new(code, error.to_string())
+}
+
 fn commit_error(error: CommitError) -> RpcError {
     let code = match error {
         CommitError::Rejected(_) => ErrorCode::Conflict,
@@ -330,42 +345,15 @@ impl Operations<Caller> for ActiveOperations {
         caller: &Caller,
         request: api::StartFlow,
     ) -> RpcResult<api::FlowHandle> {
-        let id = request.client_id.as_ref().map(client_id).transpose()?;
-        let start = client_flow_start(
-            &caller.user,
-            request.flow,
-            request.arguments.to_string(),
-            id,
-            self.queries.now(),
-        );
-        let started = self
-            .flows
-            .start_with_parent(start, caller.trace.map(|trace| trace.own))
-            .await
-            .map_err(|error| match &error {
-                StartError::Rejected(rejection) => {
-                    use quorate_flow::FlowStartError as R;
-                    let code = match rejection {
-                        R::UnknownFlow { .. } => ErrorCode::NotFound,
-                        R::InvalidArguments { .. } => ErrorCode::InvalidArgument,
-                        R::Draining => ErrorCode::Draining,
-                        R::Busy { .. } => ErrorCode::Overloaded,
-                    };
-                    let rpc_error = RpcError::new(code, error.to_string());
-                    match rejection {
-                        R::Draining => rpc_error.with_remedy(DRAINING_REMEDY),
-                        _ => rpc_error,
-                    }
-                }
-                StartError::ClientIdTaken { .. } => {
-                    RpcError::new(ErrorCode::Conflict, error.to_string())
-                }
-                StartError::ClientIdOfOtherUser => {
-                    RpcError::new(ErrorCode::PermissionDenied, error.to_string())
-                }
-                StartError::Store(_) => RpcError::new(ErrorCode::Overloaded, error.to_string()),
-                StartError::Stopping => RpcError::new(ErrorCode::NotReady, error.to_string()),
-            })?;
+        let start = FlowStart {
+            class: request.flow,
+            arguments: request.arguments.to_string(),
+            client_id: request.client_id.as_ref().map(client_id).transpose()?,
+            origin: rpc_origin(&caller.user),
+            started_at: self.queries.now(),
+        };
+        let parent = caller.trace.map(|trace| trace.own);
+        let started = self.flows.start(start, parent).await.map_err(start_error)?;
         Ok(api::FlowHandle {
             flow_id: api::FlowId::from_bytes(*started.flow.as_bytes()),
             client_id: request.client_id,
@@ -430,7 +418,7 @@ impl Operations<Caller> for ActiveOperations {
                     flows: self.changed_flows(changed).await,
                 });
             }
-            let _ = tokio::time::timeout_at(deadline, changes.wait_for_change(cursor)).await;
+            let _ = timeout_at(deadline, changes.wait_for_change(cursor)).await;
         }
     }
 
@@ -491,9 +479,7 @@ impl Operations<Caller> for ActiveOperations {
             }
             // A lag error also means that there are new updates to read.
             if Instant::now() >= deadline
-                || tokio::time::timeout_at(deadline, live_updates.recv())
-                    .await
-                    .is_err()
+                || timeout_at(deadline, live_updates.recv()).await.is_err()
             {
                 return Ok(api::VaultUpdates {
                     cursor: after,
@@ -528,10 +514,8 @@ impl Operations<Caller> for ActiveOperations {
         let mut diagnostics = self.queries.stored_diagnostics(api::Role::Active).await?;
         diagnostics.stops_when_drained = *self.flows.stop_when_drained().borrow();
         for view in self.flows.views().await {
-            let count = diagnostics
-                .flows_by_state
-                .entry(to_api_flow_state(view.status));
-            *count.or_insert(0) += 1;
+            let state = to_api_flow_state(view.status);
+            *diagnostics.flows_by_state.entry(state).or_default() += 1;
         }
         for queue in &mut diagnostics.queues {
             if let Some(link) = self.router.peer_status(&queue.peer) {
@@ -548,11 +532,8 @@ impl Operations<Caller> for ActiveOperations {
             // Hold the lock, so that the database and the flow driver apply concurrent calls in the
             // same order.
             let draining = this.draining.lock().await;
-            this.commit(UnitOfWork::setting(
-                DRAINING_SETTING,
-                Some(enabled.to_string()),
-            ))
-            .await?;
+            let unit = UnitOfWork::setting(DRAINING_SETTING, Some(enabled.to_string()));
+            this.commit(unit).await?;
             this.flows.set_draining(enabled).await;
             draining.send_replace(enabled);
             tracing::info!(enabled, "set the flow draining mode");

@@ -4,12 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_flow::{ClientId, FlowId, FlowOutcome, FlowStatus};
+use quorate_flow::{ClientId, FlowId, FlowOutcome, FlowStatus, describe_entry};
 use quorate_identity::{Party, SecureHash, X500Name};
 use quorate_ledger::vault::{Cursor, VaultQuery, VaultUpdate};
-use quorate_ledger::{
-    AttachmentId, PLATFORM_VERSION, StateAndRef, Timestamp, TransactionState, TxId,
-};
+use quorate_ledger::{AttachmentId, PLATFORM_VERSION, StateAndRef, Timestamp, TxId};
 use quorate_rpc::methods::Operations;
 use quorate_rpc::{ErrorCode, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::Clock;
@@ -61,12 +59,8 @@ impl Queries {
         Timestamp::from_micros(self.clock.now_micros())
     }
 
-    fn read_state(&self, state: &TransactionState) -> Option<serde_json::Value> {
-        self.applications.read_state(state)
-    }
-
     fn to_api_state(&self, state: StateAndRef) -> api::State {
-        let content = self.read_state(&state.state);
+        let content = self.applications.read_state(&state.state);
         api::State::new(state, content)
     }
 
@@ -78,7 +72,7 @@ impl Queries {
         id: &ClientId,
     ) -> RpcResult<Option<FlowId>> {
         let found = self.store.flow_by_client_id(id).await;
-        let found = found.map_err(|e| store_error(&e))?;
+        let found = found.map_err(store_error)?;
         let requester = user.map(rpc_origin);
         let found = found.filter(|record| is_owner(requester.as_ref(), &record.start.origin));
         Ok(found.map(|record| record.flow))
@@ -86,7 +80,7 @@ impl Queries {
 
     /// Returns the status of a flow as stored in the database.
     pub(crate) async fn stored_flow(&self, flow: FlowId) -> RpcResult<Option<api::FlowStatus>> {
-        let record = self.store.flow(flow).await.map_err(|e| store_error(&e))?;
+        let record = self.store.flow(flow).await.map_err(store_error)?;
         Ok(record.map(status_from_record))
     }
 
@@ -111,14 +105,10 @@ impl Queries {
     ) -> RpcResult<Option<api::VaultUpdates>> {
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
         let updates = self.store.vault_updates_since(after, limit).await;
-        let updates = updates.map_err(|e| store_error(&e))?;
-        Ok(updates
-            .last()
-            .map(|last| last.cursor)
-            .map(|cursor| api::VaultUpdates {
-                cursor,
-                updates: updates.into_iter().map(|u| self.to_api_update(u)).collect(),
-            }))
+        let updates = updates.map_err(store_error)?;
+        let cursor = updates.last().map(|last| last.cursor);
+        let updates = updates.into_iter().map(|u| self.to_api_update(u)).collect();
+        Ok(cursor.map(|cursor| api::VaultUpdates { cursor, updates }))
     }
 
     /// Lists the finished flows of `user`, or of all users.
@@ -135,7 +125,7 @@ impl Queries {
                 .store
                 .finished_flows_with_client_ids(origin.as_ref(), last.as_ref(), FINISHED_PAGE_SIZE)
                 .await
-                .map_err(|e| store_error(&e))?;
+                .map_err(store_error)?;
             let complete = (page.len() as u32) < FINISHED_PAGE_SIZE;
             records.extend(page);
             if complete || records.len() >= MAX_FINISHED_FLOWS {
@@ -143,26 +133,24 @@ impl Queries {
             }
             last = records.last().and_then(|r| r.start.client_id.clone());
         }
-        Ok(records
-            .into_iter()
-            .filter_map(|record| {
-                let id = record.start.client_id.as_ref()?;
-                Some(api::FinishedFlow {
-                    client_id: api::ClientId::new(id.as_str()).ok()?,
-                    flow_id: api::FlowId::from_bytes(*record.flow.as_bytes()),
-                    class: record.start.class,
-                    succeeded: record.status == FlowStatus::Completed,
-                    finished_at: record.finished_at,
-                })
+        let finished = records.into_iter().filter_map(|record| {
+            let id = record.start.client_id.as_ref()?;
+            Some(api::FinishedFlow {
+                client_id: api::ClientId::new(id.as_str()).ok()?,
+                flow_id: api::FlowId::from_bytes(*record.flow.as_bytes()),
+                class: record.start.class,
+                succeeded: record.status == FlowStatus::Completed,
+                finished_at: record.finished_at,
             })
-            .collect())
+        });
+        Ok(finished.collect())
     }
 
     /// Returns `cursor`, or else the cursor of the latest vault update.
     pub(crate) async fn cursor_or_latest(&self, cursor: Option<Cursor>) -> RpcResult<Cursor> {
         match cursor {
             Some(cursor) => Ok(cursor),
-            None => self.store.vault_cursor().await.map_err(|e| store_error(&e)),
+            None => self.store.vault_cursor().await.map_err(store_error),
         }
     }
 
@@ -185,19 +173,13 @@ impl Queries {
                  {PARAMETERS_UPDATE_FILE} in its base directory"
             ),
         };
-        Err(RpcError::new(
-            ErrorCode::NotFound,
-            format!("cannot accept the network parameters {hash}: {reason}"),
-        ))
+        let message = format!("cannot accept the network parameters {hash}: {reason}");
+        Err(RpcError::not_found(message))
     }
 
     async fn is_draining(&self) -> RpcResult<bool> {
-        let value = self
-            .store
-            .setting(DRAINING_SETTING)
-            .await
-            .map_err(|e| store_error(&e))?;
-        Ok(value.as_deref() == Some("true"))
+        let value = self.store.setting(DRAINING_SETTING).await;
+        Ok(value.map_err(store_error)?.as_deref() == Some("true"))
     }
 
     /// Returns the diagnostics that can be read from the database. These do not include the status
@@ -205,12 +187,8 @@ impl Queries {
     pub(crate) async fn stored_diagnostics(&self, role: api::Role) -> RpcResult<api::Diagnostics> {
         let id = &self.instance_info;
         let lease = quorate_storage::lease::current(&self.store, &id.resource);
-        let lease = lease.await.map_err(|e| store_error(&e))?;
-        let queues = self
-            .store
-            .outbox_peers()
-            .await
-            .map_err(|e| store_error(&e))?;
+        let lease = lease.await.map_err(store_error)?;
+        let queues = self.store.outbox_peers().await.map_err(store_error)?;
         let queues = queues.into_iter().map(|queue| api::PeerQueue {
             queued: queue.waiting,
             connected: false,
@@ -265,99 +243,77 @@ impl Operations<Caller> for Queries {
     }
 
     async fn dump_checkpoints(&self, _: &Caller) -> RpcResult<Vec<api::Checkpoint>> {
-        let stored = self
-            .store
-            .unfinished_flows(None, MAX_DUMPED_CHECKPOINTS)
-            .await;
-        Ok(stored
-            .map_err(|e| store_error(&e))?
-            .flows
-            .into_iter()
-            .map(|checkpoint| {
-                let header: serde_json::Value =
-                    serde_json::from_slice(&checkpoint.header).unwrap_or_default();
-                let journal: Vec<BTreeMap<&str, String>> = checkpoint
-                    .entries
-                    .iter()
-                    .map(|(_, bytes)| quorate_flow::describe_entry(bytes))
-                    .collect();
-                api::Checkpoint {
-                    flow_id: api::FlowId::from_bytes(*checkpoint.flow.as_bytes()),
-                    class: checkpoint.start.class,
-                    content: serde_json::json!({
-                        "status": checkpoint.status.name(),
-                        "arguments": checkpoint.start.arguments,
-                        "progress": checkpoint.progress,
-                        "header": header,
-                        "journal": journal,
-                    }),
-                }
-            })
-            .collect())
+        let stored = self.store.unfinished_flows(None, MAX_DUMPED_CHECKPOINTS);
+        let stored = stored.await.map_err(store_error)?;
+        let checkpoints = stored.flows.into_iter().map(|checkpoint| {
+            let header: serde_json::Value =
+                serde_json::from_slice(&checkpoint.header).unwrap_or_default();
+            let entries = checkpoint.entries.iter();
+            let journal: Vec<_> = entries.map(|(_, bytes)| describe_entry(bytes)).collect();
+            api::Checkpoint {
+                flow_id: api::FlowId::from_bytes(*checkpoint.flow.as_bytes()),
+                class: checkpoint.start.class,
+                content: serde_json::json!({
+                    "status": checkpoint.status.name(),
+                    "arguments": checkpoint.start.arguments,
+                    "progress": checkpoint.progress,
+                    "header": header,
+                    "journal": journal,
+                }),
+            }
+        });
+        Ok(checkpoints.collect())
     }
 
     async fn registered_flows(&self, _: &Caller) -> RpcResult<Vec<api::RegisteredFlow>> {
         let registry = &self.applications.registry;
-        let owners = self.applications.owners.iter();
-        Ok(owners
-            .map(|(name, app)| api::RegisteredFlow {
+        let flows = self.applications.owners.iter().map(|(name, app)| {
+            let parties = registry.legal_names(name).into_iter();
+            api::RegisteredFlow {
                 name: name.clone(),
                 app: app.clone(),
-                parties: registry
-                    .legal_names(name)
-                    .into_iter()
-                    .map(str::to_owned)
-                    .collect(),
-            })
-            .collect())
+                parties: parties.map(str::to_owned).collect(),
+            }
+        });
+        Ok(flows.collect())
     }
 
     async fn vault_query(&self, _: &Caller, query: VaultQuery) -> RpcResult<api::VaultPage> {
         let page = self.store.vault_query(&query).await.map_err(|e| {
             if e.is_transient() {
-                store_error(&e)
+                store_error(e)
             } else {
-                RpcError::new(ErrorCode::InvalidArgument, error_chain(&e))
+                RpcError::invalid(error_chain(&e))
             }
         })?;
+        let states = page.states.into_iter().map(|row| {
+            let content = self.applications.read_state(&row.state.state);
+            api::VaultState::new(row, content)
+        });
         Ok(api::VaultPage {
             total: page.total,
             number: page.number,
             size: page.size,
-            states: page
-                .states
-                .into_iter()
-                .map(|row| {
-                    let content = self.read_state(&row.state.state);
-                    api::VaultState::new(row, content)
-                })
-                .collect(),
+            states: states.collect(),
         })
     }
 
     async fn transaction(&self, _: &Caller, id: TxId) -> RpcResult<api::Transaction> {
-        let mut stored = self
-            .store
-            .transactions(&[id])
-            .await
-            .map_err(|e| store_error(&e))?;
+        let mut stored = self.store.transactions(&[id]).await.map_err(store_error)?;
         let stored = stored.remove(&id).ok_or_else(|| {
-            RpcError::new(
-                ErrorCode::NotFound,
-                format!("transaction {id} is not in this node's database"),
-            )
+            RpcError::not_found(format!("transaction {id} is not in this node's database"))
         })?;
         Ok(api::Transaction::new(
             stored.transaction,
             stored.is_final,
             Some(stored.recorded_at),
-            |state| self.read_state(state),
+            |state| self.applications.read_state(state),
         ))
     }
 
     async fn attachment_exists(&self, _: &Caller, id: AttachmentId) -> RpcResult<bool> {
         let missing = self.store.missing_attachments(&[id]).await;
-        Ok(missing.map_err(|e| store_error(&e))?.is_empty())
+        Ok(missing.map_err(store_error)?.is_empty())
     }
 
     async fn query_attachments(
@@ -371,7 +327,7 @@ impl Operations<Caller> for Queries {
             until: query.until,
         };
         let found = self.store.attachments(&filter).await;
-        let found = found.map_err(|e| store_error(&e))?.into_iter();
+        let found = found.map_err(store_error)?.into_iter();
         let infos = found.map(|record| api::AttachmentInfo {
             id: record.id,
             size: record.size,
@@ -382,16 +338,9 @@ impl Operations<Caller> for Queries {
     }
 
     async fn open_attachment(&self, _: &Caller, id: AttachmentId) -> RpcResult<Vec<u8>> {
-        let stored = self
-            .store
-            .attachment(&id)
-            .await
-            .map_err(|e| store_error(&e))?;
+        let stored = self.store.attachment(&id).await.map_err(store_error)?;
         stored.map(|stored| stored.bytes).ok_or_else(|| {
-            RpcError::new(
-                ErrorCode::NotFound,
-                format!("attachment {id} is not in this node's database"),
-            )
+            RpcError::not_found(format!("attachment {id} is not in this node's database"))
         })
     }
 
@@ -422,29 +371,19 @@ impl Operations<Caller> for Queries {
                 }
             }
         };
-        match tokio::time::timeout(wait.duration(), next_map).await {
-            Ok(map) => Ok(map),
-            Err(_) => Ok(api::NetworkMap::new(to_api_node_infos(
-                &self.network.borrow(),
-            ))),
-        }
+        let changed = tokio::time::timeout(wait.duration(), next_map).await;
+        let current = || api::NetworkMap::new(to_api_node_infos(&self.network.borrow()));
+        Ok(changed.unwrap_or_else(|_| current()))
     }
 
     async fn notary_identities(&self, _: &Caller) -> RpcResult<Vec<Party>> {
         let network = self.network.borrow();
-        Ok(network
-            .notaries()
-            .iter()
-            .map(|notary| notary.identity.clone())
-            .collect())
+        let notaries = network.notaries().iter();
+        Ok(notaries.map(|notary| notary.identity.clone()).collect())
     }
 
     async fn network_parameters(&self, _: &Caller) -> RpcResult<api::NetworkParameters> {
-        let agreement_state = self
-            .agreement
-            .load_state()
-            .await
-            .map_err(|e| store_error(&e))?;
+        let agreement_state = self.agreement.load_state().await.map_err(store_error)?;
         let network = self.network.borrow();
         // Fall back to the accepted proposal, because the proposal file may exist only on another
         // instance.
@@ -527,22 +466,22 @@ pub(crate) fn to_api_flow_state(status: FlowStatus) -> api::FlowState {
 }
 
 pub(crate) fn flow_id(id: &api::FlowId) -> RpcResult<FlowId> {
-    id.as_str().parse().map_err(|e: quorate_flow::IdError| {
-        RpcError::new(ErrorCode::InvalidArgument, e.to_string())
-    })
+    id.as_str()
+        .parse()
+        .map_err(|e: quorate_flow::IdError| RpcError::invalid(e.to_string()))
 }
 
 pub(crate) fn client_id(id: &api::ClientId) -> RpcResult<ClientId> {
-    ClientId::new(id.as_str()).map_err(|e| RpcError::new(ErrorCode::InvalidArgument, e.to_string()))
+    ClientId::new(id.as_str()).map_err(|e| RpcError::invalid(e.to_string()))
 }
 
-fn store_error(error: &quorate_storage::Error) -> RpcError {
+fn store_error(error: quorate_storage::Error) -> RpcError {
     let code = if error.is_transient() {
         ErrorCode::Overloaded
     } else {
         ErrorCode::Internal
     };
-    RpcError::new(code, error_chain(error))
+    RpcError::new(code, error_chain(&error))
 }
 
 fn to_api_node_infos(network: &NetworkSnapshot) -> Vec<api::NodeInfo> {
@@ -550,16 +489,13 @@ fn to_api_node_infos(network: &NetworkSnapshot) -> Vec<api::NodeInfo> {
 }
 
 fn to_api_node_info(info: &quorate_ledger::network::NodeInfo) -> api::NodeInfo {
+    let identities = info.identities.iter().map(|identity| api::Identity {
+        party: identity.party().clone(),
+        certificates: identity.path().to_ders(),
+    });
     api::NodeInfo {
         addresses: info.addresses.iter().map(ToString::to_string).collect(),
-        legal_identities: info
-            .identities
-            .iter()
-            .map(|identity| api::Identity {
-                party: identity.party().clone(),
-                certificates: identity.path().to_ders(),
-            })
-            .collect(),
+        legal_identities: identities.collect(),
         platform_version: info.platform_version,
         serial: info.serial,
     }

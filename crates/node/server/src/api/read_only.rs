@@ -42,10 +42,8 @@ impl ReadOnlyOperations {
         let flow = match &key {
             api::FlowKey::Flow(id) => flow_id(id)?,
             api::FlowKey::Client(id) => {
-                let found = self
-                    .queries
-                    .find_by_client_id(Some(user), &client_id(id)?)
-                    .await?;
+                let id = client_id(id)?;
+                let found = self.queries.find_by_client_id(Some(user), &id).await?;
                 found.ok_or_else(|| flow_not_found(&key))?
             }
         };

@@ -257,13 +257,11 @@ async fn headers(mut response: Response) -> Response {
     let headers = response.headers_mut();
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert(
-        HeaderName::from_static("x-content-type-options"),
+        "x-content-type-options",
         HeaderValue::from_static("nosniff"),
     );
-    headers.insert(
-        HeaderName::from_static("content-security-policy"),
-        HeaderValue::from_static("default-src 'none'; style-src 'unsafe-inline'"),
-    );
+    let policy = HeaderValue::from_static("default-src 'none'; style-src 'unsafe-inline'");
+    headers.insert("content-security-policy", policy);
     response
 }
 
@@ -288,36 +286,31 @@ async fn page(State(web): State<ServerState>) -> (StatusCode, Html<String>) {
         Ok(()) => (StatusCode::OK, "serving".to_owned()),
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, error.message),
     };
-    let name = escape_html(&web.dispatcher.legal_name().to_string());
+    let name = escape_html(&web.dispatcher.legal_name.to_string());
     let state = escape_html(&state);
-    let release = escape_html(web.dispatcher.release());
+    let release = escape_html(&web.dispatcher.release);
     let page = format!(
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>{name}</title>\
-         <style>body{{font:16px/1.5 system-ui,sans-serif;max-width:40em;margin:4em auto;padding:0 1em}}</style>\
+         <style>body{{font:16px/1.5 system-ui,sans-serif;max-width:40em;margin:4em auto;\
+         padding:0 1em}}</style>\
          <h1>{name}</h1><p>Quorate node, release {release}: <b>{state}</b>.</p>\
-         <p>The API is below <code>{}</code>; <a href=\"/openapi.json\">openapi.json</a> describes it.</p></html>",
+         <p>The API is below <code>{}</code>; \
+         <a href=\"/openapi.json\">openapi.json</a> describes it.</p></html>",
         openapi::PREFIX
     );
     (status, Html(page))
 }
 
 fn escape_html(text: &str) -> String {
-    let mut safe = String::with_capacity(text.len());
-    for c in text.chars() {
-        match c {
-            '&' => safe.push_str("&amp;"),
-            '<' => safe.push_str("&lt;"),
-            '>' => safe.push_str("&gt;"),
-            '"' => safe.push_str("&quot;"),
-            '\'' => safe.push_str("&#39;"),
-            c => safe.push(c),
-        }
-    }
-    safe
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
+        .replace('"', "&quot;")
+        .replace('\'', "&#39;")
 }
 
 async fn description(State(web): State<ServerState>) -> Json<serde_json::Value> {
-    Json(openapi::description(web.dispatcher.release()))
+    Json(openapi::description(&web.dispatcher.release))
 }
 
 fn accepts_event_stream(headers: &HeaderMap) -> bool {

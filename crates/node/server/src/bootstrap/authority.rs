@@ -72,13 +72,13 @@ impl NetworkCa {
                 kind: CaKind::Development,
             });
         }
-        match (load(work_dir, &file)?, first) {
-            (Some(ca), None) => Ok(Self::from_file(ca, file)),
-            (Some(ca), Some((_, root))) if ca.root() == root => Ok(Self::from_file(ca, file)),
-            (_, Some((_, root))) => Err(BootstrapError::CaMissing {
-                path: file,
-                root: root.subject().clone(),
-            }),
+        let (ca, unsaved_password) = match (load(work_dir, &file)?, first) {
+            (Some(ca), None) => (ca, None),
+            (Some(ca), Some((_, root))) if ca.root() == root => (ca, None),
+            (_, Some((_, root))) => {
+                let root = root.subject().clone();
+                return Err(BootstrapError::CaMissing { path: file, root });
+            }
             (None, None) => {
                 // Use a unique name, so that error messages can distinguish networks.
                 let id = hex::encode(entropy.bytes::<4>());
@@ -86,25 +86,14 @@ impl NetworkCa {
                     .expect("letters, digits and spaces are valid in an organisation name");
                 let ca = CertificateAuthority::generate(&name, IDENTITY_SCHEME, now)?;
                 let password = Secret::new(hex::encode(entropy.bytes::<32>()));
-                Ok(Self {
-                    ca,
-                    kind: CaKind::Private {
-                        file,
-                        unsaved_password: Some(password),
-                    },
-                })
+                (ca, Some(password))
             }
-        }
-    }
-
-    fn from_file(ca: CertificateAuthority, file: PathBuf) -> Self {
-        Self {
-            ca,
-            kind: CaKind::Private {
-                file,
-                unsaved_password: None,
-            },
-        }
+        };
+        let kind = CaKind::Private {
+            file,
+            unsaved_password,
+        };
+        Ok(Self { ca, kind })
     }
 
     /// Saves a newly generated CA to disk. Must be called before any certificate that the CA issues

@@ -27,7 +27,8 @@ pub enum BootstrapError {
         directory: PathBuf,
     },
     /// The directory contains more node configurations than the bootstrapper supports.
-    #[error("{} contains {count} configurations, but the limit is {MAX_NODES}", .directory.display())]
+    #[error("{} contains {count} configurations, but the limit is {MAX_NODES}",
+        .directory.display())]
     TooManyNodes {
         /// The directory that was searched for configurations.
         directory: PathBuf,
@@ -35,7 +36,8 @@ pub enum BootstrapError {
         count: usize,
     },
     /// Another bootstrapper is running in the same directory.
-    #[error("another bootstrapper is running in {}; wait until it has finished", .directory.display())]
+    #[error("another bootstrapper is running in {}; wait until it has finished",
+        .directory.display())]
     Busy {
         /// The locked network directory.
         directory: PathBuf,
@@ -49,7 +51,8 @@ pub enum BootstrapError {
         source: ConfigurationError,
     },
     /// Two configurations have the same legal name.
-    #[error("{} and {} have the same myLegalName, {name}; every node needs a unique name", .first.display(), .second.display())]
+    #[error("{} and {} have the same myLegalName, {name}; every node needs a unique name",
+        .first.display(), .second.display())]
     DuplicateName {
         /// The duplicate legal name.
         name: X500Name,

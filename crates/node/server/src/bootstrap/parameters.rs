@@ -133,10 +133,8 @@ impl ExistingParameters {
         if let Some(days) = options.event_horizon_days {
             parameters.event_horizon_days = days;
         }
-        if self
-            .newest
-            .as_ref()
-            .is_some_and(|(_, newest)| *newest != parameters || self.diverged)
+        if let Some((_, newest)) = &self.newest
+            && (*newest != parameters || self.diverged)
         {
             let proposed = self.proposed.as_ref().map_or(0, |p| p.parameters.epoch);
             parameters.epoch = parameters.epoch.max(proposed).saturating_add(1);
@@ -337,13 +335,10 @@ pub(super) fn sign(
     parameters: &NetworkParameters,
     ca: &NetworkCa,
 ) -> Result<SignedNetworkParameters, BootstrapError> {
-    let required_version = parameters.minimum_platform_version;
-    if required_version > PLATFORM_VERSION {
-        return Err(BootstrapError::Parameters(Box::new(
-            NetworkError::PlatformVersion {
-                required: required_version,
-            },
-        )));
+    let required = parameters.minimum_platform_version;
+    if required > PLATFORM_VERSION {
+        let error = NetworkError::PlatformVersion { required };
+        return Err(BootstrapError::Parameters(Box::new(error)));
     }
     SignedNetworkParameters::sign(parameters, ca.certificate_authority().network_map())
         .map_err(|error| BootstrapError::Parameters(Box::new(error)))

@@ -206,10 +206,8 @@ impl NetworkPlan {
     fn check_notaries(&self) -> Result<(), BootstrapError> {
         let mut services: BTreeMap<&X500Name, &PlannedNode> = BTreeMap::new();
         let validating = |node: &PlannedNode| {
-            node.configuration
-                .notary
-                .as_ref()
-                .is_some_and(|notary| notary.validating)
+            let notary = node.configuration.notary.as_ref();
+            notary.is_some_and(|notary| notary.service.validating)
         };
         for node in &self.nodes {
             let Some(service) = node.service_name() else {
@@ -267,10 +265,8 @@ fn insert(
             second: node.configuration_path(),
         });
     }
-    if let Some(other) = nodes
-        .values()
-        .find(|other| other.directory == node.directory)
-    {
+    let mut others = nodes.values();
+    if let Some(other) = others.find(|other| other.directory == node.directory) {
         return Err(BootstrapError::DuplicateDirectory {
             directory: node.directory.clone(),
             first: other.name().clone(),
@@ -290,23 +286,17 @@ fn ports(
         .advertised_addresses
         .first()
         .map_or_else(String::new, |address| canonical_host(address.host()));
-    let advertised =
-        configuration
-            .advertised_addresses
-            .iter()
-            .enumerate()
-            .map(|(index, address)| match index {
-                0 => ("p2pAddress", address),
-                _ => ("additionalP2PAddresses", address),
-            });
+    let addresses = configuration.advertised_addresses.iter().enumerate();
+    let advertised = addresses.map(|(index, address)| match index {
+        0 => ("p2pAddress", address),
+        _ => ("additionalP2PAddresses", address),
+    });
+    let operations = configuration.operations_address.as_ref();
     let listening = [
         ("messagingServerAddress", Some(&configuration.p2p_listen)),
         ("rpcSettings.address", Some(&configuration.rpc.address)),
         ("webAddress", configuration.web_address.as_ref()),
-        (
-            "operations.address",
-            configuration.operations_address.as_ref(),
-        ),
+        ("operations.address", operations),
     ];
     let listening = listening
         .into_iter()

@@ -116,11 +116,8 @@ pub(super) fn decode(
     options: &LoadOptions,
     base: &Path,
 ) -> Option<MutualExclusion> {
-    let exclusion = mutual_exclusion(
-        enterprise.section("mutualExclusionConfiguration"),
-        options,
-        base,
-    );
+    let section = enterprise.section("mutualExclusionConfiguration");
+    let exclusion = mutual_exclusion(section, options, base);
 
     for key in [
         "messagingServerConnectionConfiguration",
@@ -172,19 +169,12 @@ fn mutual_exclusion(
     base: &Path,
 ) -> Option<MutualExclusion> {
     let enabled = section.boolean_or("on", false);
-    let range = || Duration::from_millis(10)..=Duration::from_secs(86_400);
-    let update_interval = section.duration_or(
-        "updateInterval",
-        "milliseconds",
-        DEFAULT_UPDATE_INTERVAL,
-        range(),
-    );
-    let wait_interval = section.duration_or(
-        "waitInterval",
-        "milliseconds",
-        DEFAULT_WAIT_INTERVAL,
-        range(),
-    );
+    let interval = |key, default| {
+        let range = Duration::from_millis(10)..=Duration::from_secs(86_400);
+        section.duration_or(key, "milliseconds", default, range)
+    };
+    let update_interval = interval("updateInterval", DEFAULT_UPDATE_INTERVAL);
+    let wait_interval = interval("waitInterval", DEFAULT_WAIT_INTERVAL);
     if wait_interval <= update_interval {
         section.report_problem(
             "waitInterval",
@@ -198,11 +188,9 @@ fn mutual_exclusion(
     }
     let when_held = section.parsed_or("whenHeld", WhenHeld::Wait);
     let when_lost = section.parsed_or("whenLost", WhenLost::Exit);
-    let name = match section
-        .text("machineName")
-        .or_else(|| options.machine_name.clone())
-        .map_or_else(host_name, Ok)
-    {
+    let configured = section.text("machineName");
+    let configured = configured.or_else(|| options.machine_name.clone());
+    let name = match configured.map_or_else(host_name, Ok) {
         Ok(name) => name,
         Err(error) => {
             section.report_problem(

@@ -4,7 +4,7 @@
 //! As in Corda, the connection settings are in a separate file (`cryptoServiceConf`). That file
 //! holds the PIN, so it can be given stricter permissions.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use quorate_flow::SigningRetries;
@@ -168,15 +168,10 @@ fn decode_hsm(
     };
     let mut tree = expand_dotted_keys(tree);
     let mut obfuscated_keys = std::collections::BTreeSet::new();
-    deobfuscate(
-        &mut tree,
-        FILE,
-        options.obfuscation.as_deref(),
-        report,
-        &mut obfuscated_keys,
-    );
+    let key = options.obfuscation.as_deref();
+    deobfuscate(&mut tree, FILE, key, report, &mut obfuscated_keys);
     let conf = section.external_section(FILE, &tree);
-    let library = conf.required::<ConfiguredPath>(
+    let library = conf.required::<String>(
         "library",
         "set it to the path of the HSM vendor's PKCS#11 library",
     );
@@ -204,7 +199,7 @@ fn decode_hsm(
     conf.finish();
     Some(HsmConfiguration {
         options: Options {
-            library: base.join(library?.0),
+            library: base.join(library?),
             token: token?,
             pin: pin?,
             sessions,
@@ -212,21 +207,4 @@ fn decode_hsm(
         },
         scheme,
     })
-}
-
-/// A path exactly as it appears in the configuration.
-struct ConfiguredPath(PathBuf);
-
-impl std::str::FromStr for ConfiguredPath {
-    type Err = std::convert::Infallible;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Ok(Self(text.into()))
-    }
-}
-
-impl std::fmt::Display for ConfiguredPath {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.0.display().fmt(f)
-    }
 }

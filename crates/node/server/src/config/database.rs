@@ -298,7 +298,8 @@ fn engine_name(scheme: &str) -> &str {
 fn unsupported_engine_message(engine: &str) -> String {
     format!(
         "the database engine {engine} is not supported; use PostgreSQL (dataSourceClassName = \
-         \"org.postgresql.ds.PGSimpleDataSource\", dataSource.url = \"jdbc:postgresql://host:5432/database\"), or remove \
+         \"org.postgresql.ds.PGSimpleDataSource\", dataSource.url = \
+         \"jdbc:postgresql://host:5432/database\"), or remove \
          dataSourceProperties to use a SQLite file in the base directory"
     )
 }

@@ -12,36 +12,14 @@ use super::database::DatabaseConfiguration;
 /// The settings of a node's notary service.
 #[derive(Debug, Clone)]
 pub struct NotaryConfiguration {
-    /// Whether the notary receives and verifies whole transactions.
-    pub validating: bool,
+    /// Whether the notary is validating, and its batch and queue limits.
+    pub service: Options,
     /// The notary name that appears in transactions, if it differs from the node's legal name. All
     /// workers of a cluster share this name.
     pub service_legal_name: Option<X500Name>,
-    /// If the estimated wait exceeds this threshold, the notary sends the client an estimate of
-    /// when to retry.
-    pub eta_message_threshold: Duration,
-    /// The maximum number of requests in one batch.
-    pub batch_size: usize,
-    /// The maximum number of input states in one batch.
-    pub batch_input_states: usize,
-    /// The maximum number of queued requests.
-    pub queue_size: usize,
     /// The database in which the notary's workers record spent states. If `None`, the node's own
     /// database is used.
     pub shared_database: Option<DatabaseConfiguration>,
-}
-
-impl NotaryConfiguration {
-    /// Returns the options for starting the notary service.
-    pub fn service_options(&self) -> Options {
-        Options {
-            validating: self.validating,
-            batch_size: self.batch_size,
-            batch_input_states: self.batch_input_states,
-            queue_size: self.queue_size,
-            eta_threshold: self.eta_message_threshold,
-        }
-    }
 }
 
 pub(super) fn decode(
@@ -71,7 +49,7 @@ pub(super) fn decode(
         );
     }
     check_provider(&section);
-    let eta_message_threshold = section.duration_or(
+    let eta_threshold = section.duration_or(
         "etaMessageThresholdSeconds",
         "seconds",
         ETA_THRESHOLD,
@@ -80,9 +58,13 @@ pub(super) fn decode(
 
     let jpa = section.section("jpa");
     let number = |key, default: usize, range| jpa.integer_or(key, default as u64, range) as usize;
-    let batch_size = number("maxBatchSize", BATCH_SIZE, 1..=10_000);
-    let batch_input_states = number("maxBatchInputStates", BATCH_INPUT_STATES, 1..=1_000_000);
-    let queue_size = number("maxQueueSize", QUEUE_SIZE, 1..=1_000_000);
+    let service = Options {
+        validating,
+        batch_size: number("maxBatchSize", BATCH_SIZE, 1..=10_000),
+        batch_input_states: number("maxBatchInputStates", BATCH_INPUT_STATES, 1..=1_000_000),
+        queue_size: number("maxQueueSize", QUEUE_SIZE, 1..=1_000_000),
+        eta_threshold,
+    };
     for key in ["batchTimeoutMs", "generateNativeSQL"] {
         jpa.note_unneeded(
             key,
@@ -111,12 +93,8 @@ pub(super) fn decode(
     jpa.finish();
     section.finish();
     Some(NotaryConfiguration {
-        validating,
+        service,
         service_legal_name,
-        eta_message_threshold,
-        batch_size,
-        batch_input_states,
-        queue_size,
         shared_database,
     })
 }
@@ -147,12 +125,12 @@ fn shared_database(
 /// Rejects unsupported uniqueness providers, whether they are selected by Corda class name or by
 /// section.
 fn check_provider(section: &Section<'_>) {
-    const RAFT: &str = "a Raft notary is not supported yet; remove this key to store spent states in the \
-         node's database, and run the node hot-cold";
-    const BFT: &str = "a BFT-SMaRt notary is not supported; remove this key to store spent states in the \
-         node's database, and run the node hot-cold";
-    const MYSQL: &str = "a MySQL notary is not supported; use notary { validating = … } on a node with \
-         PostgreSQL";
+    const RAFT: &str = "a Raft notary is not supported yet; remove this key to store spent states \
+         in the node's database, and run the node hot-cold";
+    const BFT: &str = "a BFT-SMaRt notary is not supported; remove this key to store spent states \
+         in the node's database, and run the node hot-cold";
+    const MYSQL: &str = "a MySQL notary is not supported; use notary { validating = … } on a node \
+         with PostgreSQL";
     section.reject_if_set("raft", RAFT);
     section.reject_if_set("bftSMaRt", BFT);
     section.reject_if_set("mysql", MYSQL);

@@ -20,7 +20,23 @@ fn parse_config(
     text: &str,
     environment: &[(&str, &str)],
 ) -> Result<NodeConfiguration, ConfigurationError> {
-    NodeConfiguration::parse(text, "node.conf", Path::new(BASE), &options(environment))
+    parse_with(text, &options(environment))
+}
+
+fn parse_with(text: &str, options: &LoadOptions) -> Result<NodeConfiguration, ConfigurationError> {
+    NodeConfiguration::parse(text, "node.conf", Path::new(BASE), options)
+}
+
+#[track_caller]
+fn assert_contains(actual: impl ToString, expected: &str) {
+    let actual = actual.to_string();
+    assert!(actual.contains(expected), "{expected}: {actual}");
+}
+
+#[track_caller]
+fn assert_any_contains(lines: &[String], expected: &str) {
+    let found = lines.iter().any(|line| line.contains(expected));
+    assert!(found, "{expected}: {lines:#?}");
 }
 
 #[track_caller]
@@ -28,8 +44,8 @@ fn parse_valid(text: &str) -> NodeConfiguration {
     parse_config(text, &[]).unwrap_or_else(|error| panic!("{text}\n=> {error}"))
 }
 
-fn to_strings(problems: &[Problem]) -> Vec<String> {
-    problems.iter().map(ToString::to_string).collect()
+fn to_strings(items: &[impl ToString]) -> Vec<String> {
+    items.iter().map(ToString::to_string).collect()
 }
 
 fn problems(text: &str) -> Vec<String> {
@@ -42,7 +58,8 @@ fn problems(text: &str) -> Vec<String> {
 /// Returns a minimal valid configuration followed by `extra`.
 fn minimal_with(extra: &str) -> String {
     format!(
-        "myLegalName = \"O=PartyA, L=London, C=GB\", devMode = true, p2pAddress = \"localhost:10002\"\n\
+        "myLegalName = \"O=PartyA, L=London, C=GB\", devMode = true, \
+         p2pAddress = \"localhost:10002\"\n\
          rpcSettings.address = \"localhost:10003\"\n{extra}"
     )
 }
@@ -145,13 +162,8 @@ fn corda_hot_cold_example_is_accepted() {
     );
     assert_eq!(config.rpc_users[0].username, "corda");
     assert_eq!(config.rpc_users[0].permissions, ["ALL"]);
-    assert_eq!(
-        (
-            config.key_store_password.expose(),
-            config.trust_store_password.expose()
-        ),
-        ("password", "password")
-    );
+    assert_eq!(config.key_store_password.expose(), "password");
+    assert_eq!(config.trust_store_password.expose(), "password");
     assert!(!config.dev_mode && config.database.run_migration);
     assert_eq!(
         config.database.url.to_string(),
@@ -175,13 +187,8 @@ fn corda_hot_cold_example_is_accepted() {
             assert!(!text.contains(secret), "{text}");
         }
     }
-    assert!(
-        config
-            .describe()
-            .contains("rpcUsers[0].password = ********  # node.conf:13:18\n"),
-        "{}",
-        config.describe()
-    );
+    let redacted = "rpcUsers[0].password = ********  # node.conf:13:18\n";
+    assert_contains(config.describe(), redacted);
 }
 
 #[test]
@@ -193,25 +200,16 @@ fn sql_server_is_rejected_by_name() {
     let mut variables = HOT_COLD_VARIABLES.to_vec();
     variables.push(("DB_JDBC_URL", "jdbc:sqlserver://db:1433;databaseName=x"));
     let error = parse_config(&text, &variables).unwrap_err().to_string();
-    assert_eq!(
-        error
-            .matches("Microsoft SQL Server is not supported; use PostgreSQL")
-            .count(),
-        2,
-        "{error}"
-    );
+    let unsupported = "Microsoft SQL Server is not supported; use PostgreSQL";
+    assert_eq!(error.matches(unsupported).count(), 2, "{error}");
     assert!(error.contains("node.conf:21:27: "), "{error}");
 }
 
 #[test]
 fn missing_variable_is_reported_with_position() {
-    let error = parse_config(HOT_COLD_EXAMPLE, &HOT_COLD_VARIABLES[..7])
-        .unwrap_err()
-        .to_string();
-    assert!(
-        error.contains("node.conf:24:") && error.contains("`DB_PASSWORD` is not set"),
-        "{error}"
-    );
+    let error = parse_config(HOT_COLD_EXAMPLE, &HOT_COLD_VARIABLES[..7]).unwrap_err();
+    assert_contains(&error, "node.conf:24:");
+    assert_contains(&error, "`DB_PASSWORD` is not set");
 }
 
 /// The file from a Corda high-availability walk-through, exactly as its build tool generated it.
@@ -271,17 +269,16 @@ fn generated_example_is_accepted() {
     assert_eq!(store.schema.as_deref(), Some("my_schema"));
     assert_eq!(to_strings(&config.findings.warnings), [""; 0]);
     let notes = to_strings(&config.findings.notes);
-    assert!(
-        notes
-            .iter()
-            .any(|note| note.contains("`jarDirs`: is not needed: database drivers are built in")),
-        "{notes:?}"
+    assert_any_contains(
+        &notes,
+        "`jarDirs`: is not needed: database drivers are built in",
     );
 
     // The same settings with quoted keys, as in the walk-through's build file.
     let quoted = minimal_with(
         "dataSourceProperties { dataSourceClassName = \"org.postgresql.ds.PGSimpleDataSource\" }\n\
-         \"dataSourceProperties.dataSource.url\": \"jdbc:postgresql://db:5432/x\"\n\"database.runMigration\": \"false\"",
+         \"dataSourceProperties.dataSource.url\": \
+         \"jdbc:postgresql://db:5432/x\"\n\"database.runMigration\": \"false\"",
     );
     let config = parse_valid(&quoted);
     assert_eq!(config.database.url.to_string(), "postgres://db:5432/x");
@@ -327,12 +324,8 @@ fn interface_permissions_are_accepted() {
 #[test]
 fn minimal_file_uses_defaults() {
     let config = parse_valid(&minimal_with(""));
-    assert_eq!(
-        config.database.url,
-        DatabaseUrl::Sqlite {
-            path: Path::new(BASE).join("persistence.db")
-        }
-    );
+    let path = Path::new(BASE).join("persistence.db");
+    assert_eq!(config.database.url, DatabaseUrl::Sqlite { path });
     assert_eq!(
         config.certificates_directory,
         Path::new(BASE).join("certificates")
@@ -364,12 +357,7 @@ fn all_missing_keys_are_reported() {
         "keyStorePassword",
         "trustStorePassword",
     ] {
-        assert!(
-            missing
-                .iter()
-                .any(|problem| problem.contains(&format!("`{key}`: is missing"))),
-            "{key}: {missing:#?}"
-        );
+        assert_any_contains(&missing, &format!("`{key}`: is missing"));
     }
     assert!(
         missing
@@ -400,40 +388,55 @@ fn unknown_key_suggests_closest_match() {
         on_unknown_keys: OnUnknownKeys::Warn,
         ..options(&[])
     };
-    let config = NodeConfiguration::parse(
-        &minimal_with("p2pAdress = x"),
-        "node.conf",
-        Path::new(BASE),
-        &lenient,
-    )
-    .unwrap();
-    assert!(
-        config.findings.warnings[0]
-            .to_string()
-            .contains("did you mean `p2pAddress`?")
-    );
+    let config = parse_with(&minimal_with("p2pAdress = x"), &lenient).unwrap();
+    assert_contains(&config.findings.warnings[0], "did you mean `p2pAddress`?");
 }
 
 #[test]
 fn invalid_values_are_rejected_with_remedy() {
+    // The problem is reported at the key that the line sets.
+    for (line, expected_text) in [
+        ("myLegalName = \"O=PartyA\"", ""),
+        ("p2pAddress = \"0.0.0.0:10002\"", "real address"),
+        ("p2pAddress = \"localhost\"", "host:port"),
+        ("additionalP2PAddresses = [\"b:1\", \"b:1\"]", "twice"),
+        ("webAddress = \"localhost:10003\"", "`rpcSettings`"),
+        ("rpcSettings.standAloneBroker = true", "not supported"),
+        (
+            "dataSourceProperties.dataSource.url = \"jdbc:h2:file:./x\"",
+            "H2",
+        ),
+        (
+            "dataSourceProperties.dataSource.url = \"jdbc:oracle:thin:@x\"",
+            "Oracle",
+        ),
+        (
+            "dataSourceProperties.dataSourceClassName = oracle.jdbc.pool.OracleDataSource",
+            "Oracle",
+        ),
+        (
+            "database.transactionIsolationLevel = CHAOS",
+            "READ_COMMITTED",
+        ),
+        (
+            "enterpriseConfiguration.mutualExclusionConfiguration.whenHeld = FIGHT",
+            "WAIT, EXIT, MANUAL",
+        ),
+        ("messagingServerExternal = true", "not supported"),
+        ("cryptoServiceName = UTIMACO", "use PKCS11"),
+        ("crlCheckSoftFail = false", "set it to true"),
+        (
+            "enterpriseConfiguration.smmStartMode = Careful",
+            "Normal or Safe",
+        ),
+        ("flowTimeout.backoffBase = 0.5", "from 1 to 100"),
+        ("logging.level = loud", "log level"),
+        ("keyStorePassword = \"\"", "empty"),
+    ] {
+        let (key, _) = line.split_once(" = ").unwrap();
+        assert_rejected(line, key, expected_text);
+    }
     for (extra, key, expected_text) in [
-        ("myLegalName = \"O=PartyA\"", "myLegalName", ""),
-        (
-            "p2pAddress = \"0.0.0.0:10002\"",
-            "p2pAddress",
-            "real address",
-        ),
-        ("p2pAddress = \"localhost\"", "p2pAddress", "host:port"),
-        (
-            "additionalP2PAddresses = [\"b:1\", \"b:1\"]",
-            "additionalP2PAddresses",
-            "twice",
-        ),
-        (
-            "webAddress = \"localhost:10003\"",
-            "webAddress",
-            "`rpcSettings`",
-        ),
         (
             "operations.address = \"0.0.0.0:10002\"",
             "operations",
@@ -448,11 +451,6 @@ fn invalid_values_are_rejected_with_remedy() {
             "rpcSettings.useSsl = true",
             "rpcSettings.ssl",
             "keyStorePath",
-        ),
-        (
-            "rpcSettings.standAloneBroker = true",
-            "rpcSettings.standAloneBroker",
-            "not supported",
         ),
         (
             "rpcUsers = [{ user = u, permissions = [ALL] }]",
@@ -480,24 +478,10 @@ fn invalid_values_are_rejected_with_remedy() {
             "INMEMORY",
         ),
         (
-            "security.authService.dataSource { type = INMEMORY, passwordEncryption = SHIRO_1_CRYPT }",
+            "security.authService.dataSource { type = INMEMORY, \
+             passwordEncryption = SHIRO_1_CRYPT }",
             "security.authService.dataSource.passwordEncryption",
             "NONE",
-        ),
-        (
-            "dataSourceProperties.dataSource.url = \"jdbc:h2:file:./x\"",
-            "dataSourceProperties.dataSource.url",
-            "H2",
-        ),
-        (
-            "dataSourceProperties.dataSource.url = \"jdbc:oracle:thin:@x\"",
-            "dataSourceProperties.dataSource.url",
-            "Oracle",
-        ),
-        (
-            "dataSourceProperties.dataSourceClassName = oracle.jdbc.pool.OracleDataSource",
-            "dataSourceProperties.dataSourceClassName",
-            "Oracle",
         ),
         (
             "dataSourceProperties.dataSource.user = u",
@@ -510,11 +494,6 @@ fn invalid_values_are_rejected_with_remedy() {
             "dataSourceProperties.dataSourceClassName",
             "agree",
         ),
-        (
-            "database.transactionIsolationLevel = CHAOS",
-            "database.transactionIsolationLevel",
-            "READ_COMMITTED",
-        ),
         ("notary {}", "notary.validating", "missing"),
         (
             "notary { validating = false, raft {} }",
@@ -522,7 +501,8 @@ fn invalid_values_are_rejected_with_remedy() {
             "Raft",
         ),
         (
-            "notary { validating = false, jpa.dataSourceProperties.jdbcUrl = \"jdbc:postgresql://db/notary\" }",
+            "notary { validating = false, jpa.dataSourceProperties.jdbcUrl = \
+             \"jdbc:postgresql://db/notary\" }",
             "notary.serviceLegalName",
             "share a database",
         ),
@@ -532,7 +512,8 @@ fn invalid_values_are_rejected_with_remedy() {
             "MySQL",
         ),
         (
-            "notary { validating = false, className = net.corda.notary.experimental.raft.RaftNotaryService }",
+            "notary { validating = false, className = \
+             net.corda.notary.experimental.raft.RaftNotaryService }",
             "notary.className",
             "Raft",
         ),
@@ -542,24 +523,17 @@ fn invalid_values_are_rejected_with_remedy() {
             "own name",
         ),
         (
-            "enterpriseConfiguration.mutualExclusionConfiguration { on = true, waitInterval = 20000 }",
+            "enterpriseConfiguration.mutualExclusionConfiguration { on = true, \
+             waitInterval = 20000 }",
             "enterpriseConfiguration.mutualExclusionConfiguration.waitInterval",
             "greater than updateInterval",
         ),
         (
-            "enterpriseConfiguration.mutualExclusionConfiguration.whenHeld = FIGHT",
-            "enterpriseConfiguration.mutualExclusionConfiguration.whenHeld",
-            "WAIT, EXIT, MANUAL",
-        ),
-        (
-            "enterpriseConfiguration { externalBridge = true, messagingServerSslConfiguration { sslKeystore = a, keyStorePassword = p, trustStorePassword = p } }",
+            "enterpriseConfiguration { externalBridge = true, \
+             messagingServerSslConfiguration { sslKeystore = a, keyStorePassword = p, \
+             trustStorePassword = p } }",
             "enterpriseConfiguration.messagingServerSslConfiguration.trustStoreFile",
             "specify the link's trust store",
-        ),
-        (
-            "messagingServerExternal = true",
-            "messagingServerExternal",
-            "not supported",
         ),
         (
             "cryptoServiceName = PKCS11, cryptoServiceConf = \"hsm.conf\"",
@@ -567,32 +541,10 @@ fn invalid_values_are_rejected_with_remedy() {
             "/PartyB/hsm.conf: the file cannot be read: No such file",
         ),
         (
-            "cryptoServiceName = UTIMACO",
-            "cryptoServiceName",
-            "use PKCS11",
-        ),
-        (
-            "crlCheckSoftFail = false",
-            "crlCheckSoftFail",
-            "set it to true",
-        ),
-        (
             "smmStartMode = Normal, enterpriseConfiguration.smmStartMode = Safe",
             "smmStartMode",
             "keep one",
         ),
-        (
-            "enterpriseConfiguration.smmStartMode = Careful",
-            "enterpriseConfiguration.smmStartMode",
-            "Normal or Safe",
-        ),
-        (
-            "flowTimeout.backoffBase = 0.5",
-            "flowTimeout.backoffBase",
-            "from 1 to 100",
-        ),
-        ("logging.level = loud", "logging.level", "log level"),
-        ("keyStorePassword = \"\"", "keyStorePassword", "empty"),
     ] {
         assert_rejected(extra, key, expected_text);
     }
@@ -601,11 +553,16 @@ fn invalid_values_are_rejected_with_remedy() {
 #[test]
 fn ineffective_keys_produce_warnings() {
     let config = parse_valid(&minimal_with(
-        "compatibilityZoneURL = \"http://10.102.32.106:8080/\", sshd { port = 2222 }, emailAddress = a, verifierType = InMemory\n\
-         crlCheckSoftFail = true, tlsCertCrlDistPoint = \"http://x\", cordappSignerKeyFingerprintBlacklist = []\n\
-         enterpriseConfiguration { externalBridge = false, tuning { flowThreadPoolSize = 4 } }, useTestClock = false\n\
-         dataSourceProperties { dataSource.url = \"jdbc:postgresql://h/d?reWriteBatchedInserts=true\", maximumPoolSize = 9 }\n\
-         flowTimeout { timeout = 10 seconds, maxRestartCount = 3, backoffBase = 2 }, h2Settings { address = \"x:1\" }",
+        "compatibilityZoneURL = \"http://10.102.32.106:8080/\", sshd { port = 2222 }, \
+         emailAddress = a, verifierType = InMemory\n\
+         crlCheckSoftFail = true, tlsCertCrlDistPoint = \"http://x\", \
+         cordappSignerKeyFingerprintBlacklist = []\n\
+         enterpriseConfiguration { externalBridge = false, tuning { flowThreadPoolSize = 4 } }, \
+         useTestClock = false\n\
+         dataSourceProperties { dataSource.url = \
+         \"jdbc:postgresql://h/d?reWriteBatchedInserts=true\", maximumPoolSize = 9 }\n\
+         flowTimeout { timeout = 10 seconds, maxRestartCount = 3, backoffBase = 2 }, \
+         h2Settings { address = \"x:1\" }",
     ));
     let warnings = to_strings(&config.findings.warnings);
     for key in [
@@ -614,20 +571,11 @@ fn ineffective_keys_produce_warnings() {
         "tlsCertCrlDistPoint",
         "dataSourceProperties.dataSource.url",
     ] {
-        assert!(
-            warnings
-                .iter()
-                .any(|warning| warning.contains(&format!("`{key}`: "))),
-            "{key}: {warnings:#?}"
-        );
+        assert_any_contains(&warnings, &format!("`{key}`: "));
     }
     assert_eq!(warnings.len(), 4, "{warnings:#?}");
-    assert_eq!(
-        config.findings.notes.len(),
-        5,
-        "{:#?}",
-        to_strings(&config.findings.notes)
-    );
+    let notes = to_strings(&config.findings.notes);
+    assert_eq!(notes.len(), 5, "{notes:#?}");
     assert_eq!(config.database.readers, Some(9));
     assert_eq!(
         config.flow_timeout,
@@ -647,33 +595,34 @@ fn rare_corda_keys_are_accepted() {
          notary { validating = false, serviceLegalName = \"O=Notary Cluster, L=Zurich, C=CH\"\n\
          jpa { maxDBTransactionRetryCount = 10, database.validateSchema = true\n\
          dataSourceProperties.jdbcUrl = \"jdbc:postgresql://db/notary\" } }\n\
-         enterpriseConfiguration { smmStartMode = safe, healthCheck = true, enableURLConnectionCache = false\n\
-         runSystemFlowsAtStartup = true, systemFlowsStuckSkipThreshold = 1m, previousIdentityKeyAliases = [ former ]\n\
-         maintenanceCustomFlow.flowName = cash.Tidy, metricsConfiguration.reservoirType = TIME_WINDOW\n\
+         enterpriseConfiguration { smmStartMode = safe, healthCheck = true, \
+         enableURLConnectionCache = false\n\
+         runSystemFlowsAtStartup = true, systemFlowsStuckSkipThreshold = 1m, \
+         previousIdentityKeyAliases = [ former ]\n\
+         maintenanceCustomFlow.flowName = cash.Tidy, \
+         metricsConfiguration.reservoirType = TIME_WINDOW\n\
          artemisCryptoServiceConfig.cryptoServiceName = UTIMACO }",
     ));
     assert!(config.pause_all_flows);
     assert!(parse_valid(&minimal_with("smmStartMode = Safe")).pause_all_flows);
-    let keys = |found: &[Problem]| -> Vec<String> {
+    let sorted_keys = |found: &[Problem]| {
         let names = found
             .iter()
-            .filter_map(|finding| finding.key.rsplit('.').next());
-        names.map(str::to_owned).collect()
+            .filter_map(|found| found.key.rsplit('.').next());
+        let mut names: Vec<_> = names.map(str::to_owned).collect();
+        names.sort_unstable();
+        names
     };
-    let mut warned = keys(&config.findings.warnings);
-    warned.sort_unstable();
     assert_eq!(
-        warned,
+        sorted_keys(&config.findings.warnings),
         [
             "maintenanceCustomFlow",
             "previousIdentityKeyAliases",
             "runSystemFlowsAtStartup"
         ]
     );
-    let mut noted = keys(&config.findings.notes);
-    noted.sort_unstable();
     assert_eq!(
-        noted,
+        sorted_keys(&config.findings.notes),
         [
             "artemisCryptoServiceConfig",
             "enableURLConnectionCache",
@@ -697,20 +646,22 @@ fn rare_corda_keys_are_accepted() {
 #[test]
 fn all_settings_are_decoded() {
     let config = parse_valid(&minimal_with(
-        "additionalP2PAddresses = [\"b.example:10002\", \"[::1]:10002\"], messagingServerAddress = \"127.0.0.1:20002\"\n\
-         webAddress = \"localhost:10004\", operations.address = \"localhost:9443\", certificatesDirectory = /etc/keys\n\
-         rpcSettings { useSsl = true, ssl { keyStorePath = certificates/rpc.json, keyStorePassword = p } }\n\
-         notary { validating = true, serviceLegalName = \"O=Notary Cluster, L=Zurich, C=CH\", jpa.maxBatchSize = 7 }\n\
-         enterpriseConfiguration.mutualExclusionConfiguration { on = true, whenHeld = exit, whenLost = STANDBY\n\
+        "additionalP2PAddresses = [\"b.example:10002\", \"[::1]:10002\"], \
+         messagingServerAddress = \"127.0.0.1:20002\"\n\
+         webAddress = \"localhost:10004\", operations.address = \"localhost:9443\", \
+         certificatesDirectory = /etc/keys\n\
+         rpcSettings { useSsl = true, ssl { keyStorePath = certificates/rpc.json, \
+         keyStorePassword = p } }\n\
+         notary { validating = true, serviceLegalName = \"O=Notary Cluster, L=Zurich, C=CH\", \
+         jpa.maxBatchSize = 7 }\n\
+         enterpriseConfiguration.mutualExclusionConfiguration { on = true, whenHeld = exit, \
+         whenLost = STANDBY\n\
          updateInterval = 500, waitInterval = 1500 ms, machineName = m }\n\
-         logging { level = \"messaging=debug:info\", maxFileSize = 10 MiB, keptFiles = 2, json = true }\n\
+         logging { level = \"messaging=debug:info\", maxFileSize = 10 MiB, keptFiles = 2, \
+         json = true }\n\
          dataSourceProperties.dataSource.url = \"jdbc:sqlite:data/node.db\"",
     ));
-    let addresses: Vec<_> = config
-        .advertised_addresses
-        .iter()
-        .map(ToString::to_string)
-        .collect();
+    let addresses = to_strings(&config.advertised_addresses);
     assert_eq!(
         addresses,
         ["localhost:10002", "b.example:10002", "[::1]:10002"]
@@ -724,8 +675,8 @@ fn all_settings_are_decoded() {
         Path::new(BASE).join("certificates/rpc.json")
     );
     let notary = config.notary.unwrap();
-    assert_eq!(notary.service_options().batch_size, 7);
-    assert!(notary.validating && notary.service_legal_name.is_some());
+    assert_eq!(notary.service.batch_size, 7);
+    assert!(notary.service.validating && notary.service_legal_name.is_some());
     assert_eq!(
         config.mutual_exclusion,
         MutualExclusion {
@@ -738,20 +689,10 @@ fn all_settings_are_decoded() {
         }
     );
     assert_eq!(config.logging.spec.to_string(), "messaging=debug:info");
-    assert_eq!(
-        (
-            config.logging.max_file_bytes,
-            config.logging.kept_files,
-            config.logging.json
-        ),
-        (10 << 20, 2, true)
-    );
-    assert_eq!(
-        config.database.url,
-        DatabaseUrl::Sqlite {
-            path: Path::new(BASE).join("data/node.db")
-        }
-    );
+    assert_eq!(config.logging.max_file_bytes, 10 << 20);
+    assert_eq!((config.logging.kept_files, config.logging.json), (2, true));
+    let path = Path::new(BASE).join("data/node.db");
+    assert_eq!(config.database.url, DatabaseUrl::Sqlite { path });
 }
 
 #[test]
@@ -759,7 +700,8 @@ fn base_directory_variable_is_substituted() {
     for (extra, expected) in [
         (
             // The form used in Corda's configuration reference.
-            "jarDirs = [ ${baseDirectory}\"/libs\" ], certificatesDirectory = ${baseDirectory}\"/keys\"",
+            "jarDirs = [ ${baseDirectory}\"/libs\" ], \
+             certificatesDirectory = ${baseDirectory}\"/keys\"",
             "/opt/quorate/PartyB/keys",
         ),
         (
@@ -799,18 +741,15 @@ fn environment_and_flags_override_file() {
         ..options(&variables)
     };
     let text = minimal_with("keyStorePassword = a, trustStorePassword = trustpass");
-    let config = NodeConfiguration::parse(&text, "node.conf", Path::new(BASE), &options).unwrap();
+    let config = parse_with(&text, &options).unwrap();
     assert_eq!(config.rpc.address.to_string(), "0.0.0.0:20003");
     assert!(!config.database.run_migration && !config.dev_mode);
     assert_eq!(config.mutual_exclusion.machine_name, "pod-0");
     assert_eq!(config.advertised_addresses.len(), 2);
     let warnings = to_strings(&config.findings.warnings);
     assert_eq!(warnings.len(), 2, "{warnings:#?}");
-    assert!(
-        warnings
-            .iter()
-            .any(|warning| warning.contains("`trustStorePassword`: is the development password"))
-    );
+    let development = "`trustStorePassword`: is the development password";
+    assert_any_contains(&warnings, development);
     assert!(
         warnings
             .iter()
@@ -831,36 +770,18 @@ fn files_load_from_base_directory() {
     );
     assert!(std::error::Error::source(&error).is_some());
     std::fs::write(directory.path().join("common.conf"), "devMode = true").unwrap();
-    std::fs::write(
-        directory.path().join(FILE_NAME),
-        minimal_with("include \"common\"\nnotary {"),
-    )
-    .unwrap();
-    assert!(load().unwrap_err().to_string().contains("opened with `{`"));
-    std::fs::write(
-        directory.path().join(FILE_NAME),
-        minimal_with("include \"common\"\nbad = 1"),
-    )
-    .unwrap();
-    let found = NodeConfiguration::validate(directory.path(), None, &options(&[])).unwrap();
-    assert_eq!(found.len(), 1);
-    std::fs::write(
-        directory.path().join(FILE_NAME),
-        minimal_with("include \"common\""),
-    )
-    .unwrap();
-    assert_eq!(
-        NodeConfiguration::validate(directory.path(), None, &options(&[])).unwrap(),
-        []
-    );
-    assert!(
-        load()
-            .unwrap()
-            .database
-            .url
-            .to_string()
-            .ends_with("/persistence.db")
-    );
+    let write = |extra: &str| {
+        std::fs::write(directory.path().join(FILE_NAME), minimal_with(extra)).unwrap();
+    };
+    let validate = || NodeConfiguration::validate(directory.path(), None, &options(&[])).unwrap();
+    write("include \"common\"\nnotary {");
+    assert_contains(load().unwrap_err(), "opened with `{`");
+    write("include \"common\"\nbad = 1");
+    assert_eq!(validate().len(), 1);
+    write("include \"common\"");
+    assert_eq!(validate(), []);
+    let url = load().unwrap().database.url.to_string();
+    assert!(url.ends_with("/persistence.db"), "{url}");
 }
 
 #[test]
@@ -888,22 +809,21 @@ fn suggested_commands_use_same_file() {
 proptest! {
     #[test]
     fn corrupted_config_does_not_leak_secrets(
-        at in 0usize..1000, cut in 0usize..30, insert in "[\\PC\n\"{}$=]{0,5}", which in any::<bool>()
+        at in 0usize..1000,
+        cut in 0usize..30,
+        insert in "[\\PC\n\"{}$=]{0,5}",
+        example in prop::sample::select(vec![HOT_COLD_EXAMPLE, GENERATED_EXAMPLE]),
     ) {
-        let text: Vec<char> = if which { HOT_COLD_EXAMPLE } else { GENERATED_EXAMPLE }.chars().collect();
+        let mut text: Vec<char> = example.chars().collect();
         let at = at.min(text.len());
         let end = (at + cut).min(text.len());
-        let damaged: String = text[..at].iter().copied().chain(insert.chars()).chain(text[end..].iter().copied()).collect();
-        match parse_config(&damaged, HOT_COLD_VARIABLES) {
-            Ok(config) => {
-                let text = format!("{config:?}");
-                prop_assert!(!text.contains("db_s3cret"));
-            }
-            Err(error) => {
-                let text = format!("{error} {error:?}");
-                prop_assert!(!text.contains("db_s3cret"), "{}", text);
-            }
-        }
+        text.splice(at..end, insert.chars());
+        let damaged = String::from_iter(text);
+        let shown = match parse_config(&damaged, HOT_COLD_VARIABLES) {
+            Ok(config) => format!("{config:?}"),
+            Err(error) => format!("{error} {error:?}"),
+        };
+        prop_assert!(!shown.contains("db_s3cret"), "{}", shown);
     }
 }
 
@@ -911,7 +831,8 @@ proptest! {
 fn obfuscated_values_are_decrypted_and_redacted() {
     let key = ObfuscationKey::derive("seed", "passphrase");
     let lines = "keyStorePassword = \"<encrypt{a secret}>\"\n\
-                 dataSourceProperties { dataSource { url = \"jdbc:postgresql://db/<encrypt{ledger}>\", user = \"<encrypt{owner}>\" } }\n";
+                 dataSourceProperties { dataSource { url = \
+                 \"jdbc:postgresql://db/<encrypt{ledger}>\", user = \"<encrypt{owner}>\" } }\n";
     assert_rejected(
         "keyStorePassword = \"<encrypt{a secret}>\"",
         "keyStorePassword",
@@ -924,7 +845,7 @@ fn obfuscated_values_are_decrypted_and_redacted() {
             obfuscation: key.map(Arc::new),
             ..options(&[])
         };
-        NodeConfiguration::parse(&text, "node.conf", Path::new(BASE), &options)
+        parse_with(&text, &options)
     };
     let configuration = read_with(Some(key)).unwrap();
     assert_eq!(configuration.key_store_password.expose(), "a secret");
@@ -945,10 +866,7 @@ fn obfuscated_values_are_decrypted_and_redacted() {
             panic!("the configuration was accepted without the correct key");
         };
         assert_eq!(problems.len(), 3, "{problems:?}");
-        assert!(
-            problems[0].to_string().contains(expected_text),
-            "{problems:?}"
-        );
+        assert_contains(&problems[0], expected_text);
     }
 }
 
@@ -961,8 +879,10 @@ fn audit_and_maintenance_settings_are_decoded() {
     // The example from Corda's maintenance mode documentation.
     let config = parse_valid(&minimal_with(
         "enterpriseConfiguration {\n auditService = { eventsToRecord = RPC }\n\
-         maintenanceMode { schedule = \"00 30 14,15 * * 5\", duration = \"10m\", rpcAuditDataRetentionPeriod = \"100d\" }\n\
-         processedMessageCleanup { generalRetentionPeriodInDays = 334, senderRetentionPeriodInDays = 445 } }",
+         maintenanceMode { schedule = \"00 30 14,15 * * 5\", duration = \"10m\", \
+         rpcAuditDataRetentionPeriod = \"100d\" }\n\
+         processedMessageCleanup { generalRetentionPeriodInDays = 334, \
+         senderRetentionPeriodInDays = 445 } }",
     ));
     assert!(config.events_to_record.includes_rpc());
     assert_eq!(to_strings(&config.findings.warnings), [""; 0]);
@@ -983,38 +903,17 @@ fn audit_and_maintenance_settings_are_decoded() {
     assert!(warnings[0].contains("maintenanceMode"), "{warnings:?}");
 
     const MODE: &str = "enterpriseConfiguration.maintenanceMode";
-    let maintenance_config = |schedule: &str, duration: &str, period: &str| {
-        format!(
-            "{MODE} {{ schedule = \"{schedule}\", duration = {duration}, rpcAuditDataRetentionPeriod = {period} }}"
-        )
-    };
-    for (text, key, expected_text) in [
-        (
-            maintenance_config("0 30 14 * *", "10m", "1w"),
-            "schedule",
-            "6",
-        ),
-        (
-            maintenance_config("0 0 0 30 2 *", "10m", "1w"),
-            "schedule",
-            "never matches",
-        ),
-        (
-            maintenance_config("0 0 0 * * *", "10 fortnights", "1w"),
-            "duration",
-            "unit",
-        ),
-        (
-            maintenance_config("0 0 0 * * *", "10ms", "1w"),
-            "duration",
-            "from 1s",
-        ),
-        (
-            maintenance_config("0 0 0 * * *", "1h", "1h"),
-            "rpcAuditDataRetentionPeriod",
-            "100d",
-        ),
+    let (daily, retention) = ("0 0 0 * * *", "rpcAuditDataRetentionPeriod");
+    for (schedule, duration, period, key, expected_text) in [
+        ("0 30 14 * *", "10m", "1w", "schedule", "6"),
+        ("0 0 0 30 2 *", "10m", "1w", "schedule", "never matches"),
+        (daily, "10 fortnights", "1w", "duration", "unit"),
+        (daily, "10ms", "1w", "duration", "from 1s"),
+        (daily, "1h", "1h", retention, "100d"),
     ] {
+        let text = format!(
+            "{MODE} {{ schedule = \"{schedule}\", duration = {duration}, {retention} = {period} }}"
+        );
         assert_rejected(&text, &format!("{MODE}.{key}"), expected_text);
     }
     let missing = problems(&minimal_with(&format!("{MODE} {{}}")));

@@ -214,6 +214,11 @@ mod tests {
 
     use super::*;
 
+    /// Logs that a flow has finished with a result of `bytes` bytes.
+    fn finish(changes: &FlowChangeLog, first: u8, bytes: usize) {
+        changes.push(flow(first), finished_record(flow(first), "x".repeat(bytes)));
+    }
+
     fn flow(first: u8) -> FlowId {
         FlowId::from_bytes([first; 16])
     }
@@ -252,34 +257,16 @@ mod tests {
         changes.push(flow(1), finished_record(flow(1), String::new()));
         assert!(waiting.as_mut().now_or_never().is_some());
         // The waiter also wakes if the flow finished between the check and the wait.
-        assert!(
-            changes
-                .wait_for_possible_finish(flow(1), before)
-                .now_or_never()
-                .is_some()
-        );
-        let now = changes.latest();
-        assert!(
-            changes
-                .wait_for_possible_finish(flow(1), now)
-                .now_or_never()
-                .is_none()
-        );
+        let wait = |after| changes.wait_for_possible_finish(flow(1), after);
+        assert!(wait(before).now_or_never().is_some());
+        assert!(wait(changes.latest()).now_or_never().is_none());
     }
 
     #[test]
     fn lagging_reader_gets_none() {
         let changes = FlowChangeLog::starting_after(100);
-        assert_eq!(
-            changes.since(99),
-            None,
-            "the number is from an earlier process"
-        );
-        assert_eq!(
-            changes.since(101),
-            None,
-            "the number has not been issued yet"
-        );
+        assert_eq!(changes.since(99), None, "from an earlier process");
+        assert_eq!(changes.since(101), None, "not issued yet");
         changes.push(flow(1), None);
         let second = finished_record(flow(2), "done".to_owned());
         changes.push(flow(2), second.clone());
@@ -295,23 +282,15 @@ mod tests {
     #[test]
     fn large_results_are_evicted() {
         let changes = FlowChangeLog::starting_after(100);
-        let large = || {
-            finished_record(
-                flow(1),
-                "x".repeat(MAX_RECORD_BYTES / 2 - size_of::<FlowRecord>()),
-            )
-        };
-        changes.push(flow(1), large());
-        changes.push(flow(1), large());
+        let half = MAX_RECORD_BYTES / 2 - size_of::<FlowRecord>();
+        finish(&changes, 1, half);
+        finish(&changes, 1, half);
         assert!(changes.since(100).is_some());
         changes.push(flow(2), finished_record(flow(2), "done".to_owned()));
         assert!(changes.since(100).is_none());
         assert!(changes.since(101).is_some());
         // A single record may exceed the limit.
-        changes.push(
-            flow(1),
-            finished_record(flow(1), "x".repeat(2 * MAX_RECORD_BYTES)),
-        );
+        finish(&changes, 1, 2 * MAX_RECORD_BYTES);
         assert_eq!(changes.since(103).unwrap().1.len(), 1);
         assert!(changes.since(102).is_none());
         changes.push(flow(2), None);
@@ -326,10 +305,7 @@ mod tests {
             changes.push(flow(1), third());
         }
         // A single record may exceed the batch size.
-        changes.push(
-            flow(2),
-            finished_record(flow(2), "x".repeat(2 * MAX_BATCH_BYTES)),
-        );
+        finish(&changes, 2, 2 * MAX_BATCH_BYTES);
         changes.push(flow(3), None);
         let mut number = 100;
         for expected in [2, 2, 1, 1, 1] {
@@ -358,10 +334,7 @@ mod tests {
         }
         let found = [1, 2, 3].map(|first| changes.recently_finished(flow(first)).is_some());
         assert_eq!(found, [true, false, false]);
-        changes.push(
-            flow(4),
-            finished_record(flow(4), "x".repeat(MAX_RECORD_BYTES)),
-        );
+        finish(&changes, 4, MAX_RECORD_BYTES);
         assert!(
             changes.recently_finished(flow(1)).is_none(),
             "the result of flow 1 was evicted"

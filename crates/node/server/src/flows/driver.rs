@@ -2,9 +2,8 @@
 //! actions.
 //!
 //! Commits go to the database writer, which groups the commits of many flows. Requests from flows
-//! are handled by [`FlowHost`] in separate tasks. Messages are sent through the [`MessageRouter`] once their
-//! commit is durable. The driver makes no decisions about a flow. Those are all made by the
-//! [`Machine`].
+//! are handled by [`FlowHost`] in separate tasks. Messages are sent through the [`MessageRouter`]
+//! once their commit is durable. The [`Machine`], not the driver, makes all decisions about a flow.
 //!
 //! Other components reach the driver through [`DriverHandle`].
 
@@ -34,7 +33,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use self::handle::{CommandChannel, DriverCommand, ReadError};
 pub(crate) use self::handle::{DriverHandle, OperatorAction, command_channel};
-pub(crate) use self::starts::{StartError, client_flow_start, is_owner, rpc_origin};
+pub(crate) use self::starts::{StartError, is_owner, rpc_origin};
 use self::starts::{StartRegistry, StartRequest, StartedFlow};
 use self::transient_failures::RetryLog;
 use crate::flows::host::{FlowCategory, FlowHost};
@@ -189,22 +188,15 @@ impl FlowDriver {
             }
             () = sleep => {}
         }
-        if self
-            .context
-            .machine
-            .next_wakeup()
-            .is_some_and(|at| at <= self.now())
-        {
+        let wakeup = self.context.machine.next_wakeup();
+        if wakeup.is_some_and(|at| at <= self.now()) {
             self.handle_event(Event::Tick);
         }
     }
 
     fn until_next_wakeup(&self) -> impl Future<Output = ()> + Send + 'static {
-        let wait = self
-            .context
-            .machine
-            .next_wakeup()
-            .map(|at| at.since(self.now()));
+        let wakeup = self.context.machine.next_wakeup();
+        let wait = wakeup.map(|at| at.since(self.now()));
         async move {
             match wait {
                 Some(wait) => tokio::time::sleep(wait.min(MAX_SLEEP)).await,
@@ -342,11 +334,8 @@ impl FlowDriver {
             parent,
             reply,
         } = request;
-        if let Err(rejection) = self
-            .context
-            .machine
-            .check_start(&start.class, &start.arguments)
-        {
+        let machine = &self.context.machine;
+        if let Err(rejection) = machine.check_start(&start.class, &start.arguments) {
             let _ = reply.send(Err(rejection.into()));
             return;
         }
@@ -505,7 +494,8 @@ impl FlowDriver {
                     Ok(Some(found)) => break Ok(found),
                     Ok(None) => break Err(ReadError::Missing),
                     Err(error) if error.is_transient() && attempt < MAX_READ_ATTEMPTS => {
-                        tracing::warn!(error = %error_chain(&error), "cannot {task_name}, retrying");
+                        tracing::warn!(error = %error_chain(&error),
+                            "cannot {task_name}, retrying");
                     }
                     Err(error) => break Err(ReadError::Store(error)),
                 }
@@ -520,10 +510,8 @@ impl FlowDriver {
 
     /// Returns the flow's trace span if tracing is on and the flow finishes with this step.
     fn final_span(&self, step: &StepCommit) -> Option<Span> {
-        let outcome = step
-            .outcome
-            .as_ref()
-            .filter(|_| self.context.traces.is_enabled())?;
+        let traced = self.context.traces.is_enabled();
+        let outcome = step.outcome.as_ref().filter(|_| traced)?;
         let FlowTrace { own, parent } = self.context.machine.trace(step.flow)?;
         let view = self.context.machine.view(step.flow)?;
         let (kind, peer) = match &view.origin {
@@ -560,11 +548,8 @@ impl FlowDriver {
     fn commit(&mut self, step: StepCommit) {
         let flow = step.flow;
         if step.status == FlowStatus::Hospitalised {
-            let reason = self
-                .context
-                .machine
-                .view(flow)
-                .and_then(|view| view.hospital_reason);
+            let view = self.context.machine.view(flow);
+            let reason = view.and_then(|view| view.hospital_reason);
             self.context.metrics.hospitalised.inc();
             tracing::warn!(
                 %flow,
@@ -753,10 +738,7 @@ impl FlowDriver {
 
 /// Returns the message of a flow error that was stored as JSON.
 pub(crate) fn failure_message(json: &str) -> String {
-    match serde_json::from_str::<FlowError>(json) {
-        Ok(error) => error.to_string(),
-        Err(_) => json.to_owned(),
-    }
+    serde_json::from_str::<FlowError>(json).map_or_else(|_| json.to_owned(), |e| e.to_string())
 }
 
 /// Commits a unit of work, retrying after transient errors, which guarantee that nothing was

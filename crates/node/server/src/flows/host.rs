@@ -176,26 +176,19 @@ impl FlowHost {
         network: watch::Receiver<Arc<NetworkSnapshot>>,
         notary: Option<Notary>,
     ) -> Self {
+        let permits = || CategoryPermits::new(MAX_CONCURRENT_REQUESTS, MAX_CONCURRENT_EFFECTS);
+        let keys = keys.into_iter();
         Self {
             store,
             writer,
-            keys: keys
-                .into_iter()
-                .map(|key| (key.public().clone(), key))
-                .collect(),
+            keys: keys.map(|key| (key.public().clone(), key)).collect(),
             identity,
             contracts: Arc::clone(&applications.contracts),
             effects: applications.effects.clone(),
             network,
             notary,
-            initiator_permits: CategoryPermits::new(
-                MAX_CONCURRENT_REQUESTS,
-                MAX_CONCURRENT_EFFECTS,
-            ),
-            responder_permits: CategoryPermits::new(
-                MAX_CONCURRENT_REQUESTS,
-                MAX_CONCURRENT_EFFECTS,
-            ),
+            initiator_permits: permits(),
+            responder_permits: permits(),
             system_permits: CategoryPermits::new(MAX_SYSTEM_REQUESTS, MAX_SYSTEM_REQUESTS),
             cache: Mutex::new(TransactionCache::default()),
             updates: broadcast::Sender::new(VAULT_UPDATE_CAPACITY),
@@ -423,12 +416,9 @@ impl FlowHost {
             }
         }
         if !uncached.is_empty() {
-            let stored = self
-                .store
-                .transactions(&uncached)
-                .await
-                .map_err(store_error)?;
+            let stored = self.store.transactions(&uncached).await;
             let stored: Vec<SignedTransaction> = stored
+                .map_err(store_error)?
                 .into_values()
                 .filter(|stored| stored.is_final)
                 .map(|stored| stored.transaction)
@@ -497,13 +487,8 @@ impl FlowHost {
     }
 
     async fn states(&self, refs: &[StateRef]) -> Result<Reply, HostError> {
-        let ids: Vec<TxId> = refs
-            .iter()
-            .map(|reference| reference.tx)
-            .collect::<BTreeSet<_>>()
-            .into_iter()
-            .collect();
-        let found = self.final_transactions(&ids).await?;
+        let ids: BTreeSet<TxId> = refs.iter().map(|reference| reference.tx).collect();
+        let found = self.final_transactions(&Vec::from_iter(ids)).await?;
         let mut states = Vec::with_capacity(refs.len());
         for reference in refs {
             let state = found
@@ -573,14 +558,9 @@ impl FlowHost {
                 &SignaturePolicy::All
             };
             let network = Arc::clone(&self.network.borrow());
-            verify_transaction(
-                item,
-                &resolved,
-                policy,
-                network.parameters(),
-                &self.contracts,
-            )
-            .map_err(|error| error.into_flow_error(item.id()))?;
+            let parameters = network.parameters();
+            verify_transaction(item, &resolved, policy, parameters, &self.contracts)
+                .map_err(|error| error.into_flow_error(item.id()))?;
             known.insert(item.id(), item.clone());
             // Yield, so that a long backchain does not block other tasks on this thread.
             tokio::task::yield_now().await;

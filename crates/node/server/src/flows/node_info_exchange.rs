@@ -53,7 +53,8 @@ pub(crate) async fn load_stored_node_infos(
     }
     for introduced in map.import(infos).await.unwrap_or_default() {
         if let Err(error) = introduced {
-            tracing::warn!(error = %error_chain(&error), "a stored node info that was received from a peer is no longer valid");
+            tracing::warn!(error = %error_chain(&error),
+                "a stored node info that was received from a peer is no longer valid");
         }
     }
     Ok(())

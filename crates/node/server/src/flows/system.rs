@@ -80,7 +80,7 @@ pub(crate) async fn run_flow<F: Flow>(
         origin: Origin::Service,
         started_at: Timestamp::from_micros(clock.now_micros()),
     };
-    let started = flows.start(start).await?;
+    let started = flows.start(start, None).await?;
     match flows.wait_for_outcome(started.flow).await {
         Some(FlowOutcome::Completed { result }) => Ok(serde_json::from_str(&result)?),
         Some(FlowOutcome::Failed { error }) => Err(SystemFlowError::Failed(error)),
@@ -109,18 +109,13 @@ impl SystemFlows {
                 _ = ticker.tick() => {}
             }
             let cutoff = Timestamp::from_micros(self.clock.now_micros()) - OVERDUE_AFTER;
-            let count_overdue = async || match store
-                .transactions_in_flight(cutoff, None, MAX_OVERDUE_COUNT)
-                .await
-            {
-                Ok(found) => found.len(),
-                Err(error) => {
-                    tracing::warn!(
-                        error = error_chain(&error),
-                        "cannot query in-flight transactions"
-                    );
-                    0
-                }
+            let count_overdue = async || {
+                let query = store.transactions_in_flight(cutoff, None, MAX_OVERDUE_COUNT);
+                let found = query.await.inspect_err(|error| {
+                    let error = error_chain(error);
+                    tracing::warn!(error, "cannot query in-flight transactions");
+                });
+                found.map_or(0, |found| found.len())
             };
             let mut count = count_overdue().await;
             if count > 0 {
@@ -160,14 +155,17 @@ impl SystemFlows {
                 Some((target, result)) = running.next(), if !running.is_empty() => {
                     let (notary, node) = &target;
                     let was_healthy = last_results.get(&target).copied();
-                    metrics.record_check(notary.as_str(), node.as_str(), result.as_ref().ok().copied());
+                    let millis = result.as_ref().ok().copied();
+                    metrics.record_check(notary.as_str(), node.as_str(), millis);
                     match &result {
                         Err(error) if was_healthy != Some(false) => {
                             let error = error_chain(error);
-                            tracing::warn!(%notary, %node, error, "a notary worker failed its health check");
+                            tracing::warn!(%notary, %node, error,
+                                "a notary worker failed its health check");
                         }
                         Ok(millis) if was_healthy == Some(false) => {
-                            tracing::info!(%notary, %node, millis, "a notary worker is healthy again");
+                            tracing::info!(%notary, %node, millis,
+                                "a notary worker is healthy again");
                         }
                         _ => {}
                     }
@@ -175,16 +173,7 @@ impl SystemFlows {
                     last_results.insert(target, result.is_ok());
                 }
                 _ = ticker.tick() => {
-                    let targets: Vec<Target> = {
-                        let network = network.borrow();
-                        let notaries = network.notaries().iter().map(|notary| &notary.identity.name);
-                        notaries
-                            .flat_map(|notary| {
-                                let nodes = network.serving_nodes(notary).into_iter();
-                                nodes.map(move |node| (notary.clone(), node))
-                            })
-                            .collect()
-                    };
+                    let targets = notary_workers(&network.borrow());
                     last_results.retain(|target, _| targets.contains(target));
                     for target in targets {
                         // Skip a worker whose previous check has not finished.
@@ -208,6 +197,17 @@ impl SystemFlows {
     }
 }
 
+/// Returns the name of each notary together with the name of each of its workers.
+fn notary_workers(network: &NetworkSnapshot) -> Vec<(X500Name, X500Name)> {
+    let mut workers = Vec::new();
+    for notary in network.notaries() {
+        let name = &notary.identity.name;
+        let nodes = network.serving_nodes(name).into_iter();
+        workers.extend(nodes.map(|node| (name.clone(), node)));
+    }
+    workers
+}
+
 fn log_recovery(recovered: Result<Vec<RecoveryResult>, SystemFlowError>) {
     let recovered = match recovered {
         Ok(recovered) => recovered,
@@ -225,13 +225,16 @@ fn log_recovery(recovered: Result<Vec<RecoveryResult>, SystemFlowError>) {
     {
         match (outcome, error) {
             (FinalityOutcome::Final, _) => {
-                tracing::info!(%transaction, "an in-flight transaction had been notarised and is now final")
+                tracing::info!(%transaction,
+                    "an in-flight transaction had been notarised and is now final")
             }
             (FinalityOutcome::Void, _) => {
-                tracing::info!(%transaction, "discarded an in-flight transaction that can never be notarised")
+                tracing::info!(%transaction,
+                    "discarded an in-flight transaction that can never be notarised")
             }
             (FinalityOutcome::InFlight, Some(error)) => {
-                tracing::warn!(%transaction, error, "cannot query the notary of an in-flight transaction")
+                tracing::warn!(%transaction, error,
+                    "cannot query the notary of an in-flight transaction")
             }
             (FinalityOutcome::InFlight, None) => {
                 tracing::debug!(%transaction, "an in-flight transaction has not been notarised")

@@ -54,6 +54,7 @@ impl KeyAliases {
 }
 
 /// Logged-in connections to the configured HSMs. If no HSM is configured, keys are stored in files.
+#[derive(Default)]
 pub(crate) struct HsmKeyProvider {
     identity: Option<(Hsm, SignatureScheme)>,
     tls: Option<Hsm>,
@@ -64,11 +65,7 @@ impl HsmKeyProvider {
     /// Logs in to the configured HSMs. Blocks the calling thread.
     pub(crate) fn open(services: Option<&CryptoServices>) -> Result<Self, HsmError> {
         let Some(services) = services else {
-            return Ok(Self {
-                identity: None,
-                tls: None,
-                aliases: KeyAliases::default(),
-            });
+            return Ok(Self::default());
         };
         let identity = match &services.identity {
             Some(HsmConfiguration { options, scheme }) => Some((Hsm::open(options)?, *scheme)),

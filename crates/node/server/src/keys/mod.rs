@@ -72,7 +72,8 @@ pub(crate) fn describe_identity(identity: &Identity) -> String {
 pub enum NodeKeysError {
     /// A password is not configured, and the development default does not apply.
     #[error(
-        "{option} is not configured; set it in node.conf (the well-known default applies only with devMode = true)"
+        "{option} is not configured; set it in node.conf (the well-known default applies only \
+         with devMode = true)"
     )]
     PasswordMissing {
         /// The configuration key of the missing password.
@@ -217,7 +218,8 @@ pub enum NodeKeysError {
         source: Box<IssueError>,
     },
     /// The certificates directory cannot be created, locked or written to.
-    #[error("cannot write to the certificates directory {}; check its owner and permissions", .directory.display())]
+    #[error("cannot write to the certificates directory {}; check its owner and permissions",
+        .directory.display())]
     Directory {
         /// The node's certificates directory.
         directory: PathBuf,
@@ -297,17 +299,11 @@ pub fn renew_certificates(
     now: UnixTime,
 ) -> Result<UnixTime, NodeKeysError> {
     let dir = CertificatesDirectory::new(options)?;
-    let directory_error = |source| NodeKeysError::Directory {
-        directory: options.directory.to_owned(),
-        source,
-    };
     let DirectoryContents::Keys(keys) = dir.read()? else {
         return Err(dir.incomplete_error());
     };
     dir.validate_names(&keys)?;
-    let lock = open_lock(options.directory)
-        .and_then(|lock| lock.lock().map(|()| lock))
-        .map_err(directory_error)?;
+    let lock = dir.lock()?;
     let keys = keys
         .with_renewed_certificates(now)
         .map_err(|source| dir.issue_error(source))?;
@@ -316,7 +312,7 @@ pub fn renew_certificates(
         let store = options.directory.join(store);
         let mut backup = store.clone().into_os_string();
         backup.push(BACKUP_SUFFIX);
-        fs::copy(&store, backup).map_err(directory_error)?;
+        fs::copy(&store, backup).map_err(|source| dir.directory_error(source))?;
     }
     dir.save(&keys)?;
     drop(lock);
@@ -390,6 +386,23 @@ pub(crate) enum DirectoryContents {
     Partial(Certificate),
     /// All key store files exist and were loaded.
     Keys(NodeKeys),
+}
+
+impl DirectoryContents {
+    pub(crate) fn root(&self) -> Option<&Certificate> {
+        match self {
+            Self::Empty => None,
+            Self::Partial(root) => Some(root),
+            Self::Keys(keys) => Some(keys.trust_root()),
+        }
+    }
+
+    pub(crate) fn keys(&self) -> Option<&NodeKeys> {
+        match self {
+            Self::Keys(keys) => Some(keys),
+            Self::Empty | Self::Partial(_) => None,
+        }
+    }
 }
 
 impl<'a> CertificatesDirectory<'a> {
@@ -532,24 +545,17 @@ impl<'a> CertificatesDirectory<'a> {
     }
 
     fn is_missing_keys(&self, found: &DirectoryContents) -> bool {
-        match found {
-            DirectoryContents::Keys(keys) => {
-                self.options.notary_service.is_some() && keys.notary_service().is_none()
-            }
-            DirectoryContents::Partial(_) | DirectoryContents::Empty => true,
-        }
+        let Some(keys) = found.keys() else {
+            return true;
+        };
+        self.options.notary_service.is_some() && keys.notary_service().is_none()
     }
 
     /// Generates the missing keys. Keys are only ever generated under the development root.
     fn generate_development_keys(&self, now: UnixTime) -> Result<NodeKeys, NodeKeysError> {
         let options = self.options;
         // Two processes that start in the same directory must get the same keys.
-        let lock = open_lock(options.directory)
-            .and_then(|lock| lock.lock().map(|()| lock))
-            .map_err(|source| NodeKeysError::Directory {
-                directory: self.directory(),
-                source,
-            })?;
+        let lock = self.lock()?;
         let found = self.read()?;
         let complete = !self.is_missing_keys(&found);
         let keys = match found {
@@ -581,7 +587,8 @@ impl<'a> CertificatesDirectory<'a> {
         };
         let keys = match options.notary_service {
             Some(service) => {
-                tracing::warn!(%service, "devMode: generating an INSECURE key for the notary service");
+                tracing::warn!(%service,
+                    "devMode: generating an INSECURE key for the notary service");
                 let identity = self
                     .generate_service_identity(&CertificateAuthority::development(), service, now)
                     .map_err(|source| self.issue_error(source))?;
@@ -629,10 +636,8 @@ impl<'a> CertificatesDirectory<'a> {
             source,
         };
         let purpose = KeyPurpose::NotaryService;
-        match (
-            self.key_provider.is_in_hsm(purpose),
-            service.key().is_remote(),
-        ) {
+        let in_hsm = self.key_provider.is_in_hsm(purpose);
+        match (in_hsm, service.key().is_remote()) {
             (false, false) => Ok(service.clone()),
             (true, true) => {
                 let found = self.key_provider.find_key(purpose, service.key().public());
@@ -656,6 +661,17 @@ impl<'a> CertificatesDirectory<'a> {
             name: self.options.legal_name.clone(),
             source: Box::new(source),
         }
+    }
+
+    fn directory_error(&self, source: io::Error) -> NodeKeysError {
+        let directory = self.directory();
+        NodeKeysError::Directory { directory, source }
+    }
+
+    fn lock(&self) -> Result<File, NodeKeysError> {
+        open_lock(self.options.directory)
+            .and_then(|lock| lock.lock().map(|()| lock))
+            .map_err(|source| self.directory_error(source))
     }
 
     fn directory(&self) -> PathBuf {

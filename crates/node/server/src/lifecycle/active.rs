@@ -87,9 +87,11 @@ pub(crate) struct ActiveNode {
     services: ServiceTasks,
     messaging: Messaging,
     router: Arc<MessageRouter>,
-    flows: DriverHandle,
-    writes: WriteHealth,
-    draining: watch::Receiver<bool>,
+    pub(super) flows: DriverHandle,
+    /// Shows whether the database accepts writes.
+    pub(super) writes: WriteHealth,
+    /// `true` while the node is in draining mode and starts no new flows.
+    pub(super) draining: watch::Receiver<bool>,
     pub(crate) addresses: ListenAddresses,
 }
 
@@ -139,18 +141,12 @@ impl ActiveNode {
         startup.start_maintenance();
         startup.start_system_flows(&flows);
 
-        let audit = prepared
-            .configuration
-            .events_to_record
-            .includes_rpc()
-            .then(|| {
-                Arc::new(RpcAudit::new(
-                    writer.clone(),
-                    prepared.clock.clone(),
-                    prepared.entropy.clone(),
-                    &prepared.metrics,
-                ))
-            });
+        let is_audited = prepared.configuration.events_to_record.includes_rpc();
+        let audit = is_audited.then(|| {
+            let (clock, entropy) = (prepared.clock.clone(), prepared.entropy.clone());
+            let audit = RpcAudit::new(writer.clone(), clock, entropy, &prepared.metrics);
+            Arc::new(audit)
+        });
         let operations = Arc::new(ActiveOperations {
             flows: flows.clone(),
             queries: prepared.queries(),
@@ -174,22 +170,6 @@ impl ActiveNode {
             draining: draining_rx,
             addresses,
         })
-    }
-
-    /// Returns a handle to the flow driver, for health checks.
-    pub(crate) fn flows(&self) -> &DriverHandle {
-        &self.flows
-    }
-
-    /// Returns the status that shows whether the database accepts writes.
-    pub(crate) fn writes(&self) -> &WriteHealth {
-        &self.writes
-    }
-
-    /// Returns a receiver that is `true` while the node is in draining mode and starts no new
-    /// flows.
-    pub(crate) fn draining(&self) -> watch::Receiver<bool> {
-        self.draining.clone()
     }
 
     /// Waits until an essential service fails and returns the failure.

@@ -75,15 +75,10 @@ pub fn write_node_info(
 ) -> Result<PathBuf, NodeError> {
     let now = UnixTime(clock.now_seconds());
     let keys = load_or_create(&configuration.key_options(), now)?;
-    let published = configuration
-        .local_node_info(&keys)
-        .publish(
-            &configuration.base_directory,
-            &[],
-            Timestamp::from_micros(clock.now_micros()),
-        )
-        .map_err(NetworkMapError::from)?;
-    Ok(published.path)
+    let info = configuration.local_node_info(&keys);
+    let now = Timestamp::from_micros(clock.now_micros());
+    let published = info.publish(&configuration.base_directory, &[], now);
+    Ok(published.map_err(NetworkMapError::from)?.path)
 }
 
 impl Node {

@@ -9,7 +9,6 @@
 //! writes of different workers. Workers without a shared database would allow double spends, so
 //! this module rejects that setup.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -139,10 +138,10 @@ fn check_sole_provider(
     own_name: &X500Name,
     network: &NetworkSnapshot,
 ) -> Result<(), NodeError> {
-    let nodes: BTreeSet<X500Name> = network.serving_nodes(notary).into_iter().collect();
+    let nodes = network.serving_nodes(notary).into_iter();
     match nodes
-        .into_iter()
-        .find(|node| node != own_name && node != notary)
+        .filter(|node| node != own_name && node != notary)
+        .min()
     {
         None => Ok(()),
         Some(other) => Err(NodeError::NotaryDatabaseNotShared {

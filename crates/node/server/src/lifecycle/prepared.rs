@@ -74,7 +74,7 @@ impl PreparedNode {
             key: identity.key().clone(),
             owner,
         };
-        Some((identity, configured.service_options()))
+        Some((identity, configured.service.clone()))
     }
 
     pub(crate) fn messaging_options(&self) -> Result<quorate_messaging::Options, NodeError> {
@@ -88,11 +88,8 @@ impl PreparedNode {
         let mut resolved = (listen.host(), listen.port())
             .to_socket_addrs()
             .map_err(address_error)?;
-        let address = resolved.next().ok_or_else(|| {
-            address_error(std::io::Error::other(
-                "the host name resolves to no address",
-            ))
-        })?;
+        let no_address = || std::io::Error::other("the host name resolves to no address");
+        let address = resolved.next().ok_or_else(|| address_error(no_address()))?;
         let mut options =
             quorate_messaging::Options::new(self.instance_info.legal_name.clone(), address);
         options.additional_names = self.keys.served_names();

@@ -18,8 +18,8 @@ use crate::flows::dispatch::is_notarisation;
 const INBOX_PAGE_SIZE: u32 = 1_000;
 
 /// The error sent to peers whose session requests are dropped after a restore.
-const RESTORED_MESSAGE: &str = "the node was restored from a backup and does not know whether it has already responded \
-     to this session";
+const RESTORED_MESSAGE: &str = "the node was restored from a backup and does not know whether it \
+     has already responded to this session";
 
 /// An error that prevents a database from being marked as restored.
 #[derive(Debug, thiserror::Error)]

@@ -2,8 +2,8 @@
 //!
 //! The lease determines the role. A standby accepts no peer or client connections and polls the
 //! lease several times a second. When it may take the lease, it does so and starts the services of
-//! the lease holder ([`ActiveNode`]). The holder renews the lease. If it cannot renew the lease or can
-//! no longer write, it stops serving immediately.
+//! the lease holder ([`ActiveNode`]). The holder renews the lease. If it cannot renew the lease or
+//! can no longer write, it stops serving immediately.
 //!
 //! A holder that has not yet noticed the loss of its lease cannot do harm, because the store checks
 //! the lease generation (the fencing token) on every write.
@@ -214,12 +214,13 @@ impl Node {
         let shutdown = tasks.shutdown().clone();
         let services = ServiceTasks::new();
         let mut lease_lost = pin!(self.renew_until_lost(fence, &services));
+        let start = ActiveNode::start(&self.prepared, fence.clone(), tasks, &services);
         // Renew the lease during startup, which may take longer than the lease lasts.
         let started = tokio::select! {
             biased;
             () = shutdown.requested() => Err(StopReason::Shutdown),
             failure = &mut lease_lost => Err(StopReason::Failed(Arc::new(failure))),
-            started = ActiveNode::start(&self.prepared, fence.clone(), tasks, &services) => Ok(started),
+            started = start => Ok(started),
         };
         let served = matches!(started, Ok(Ok(_)));
         let stop_reason = match started {
@@ -262,11 +263,11 @@ impl Node {
         mut lease_lost: Pin<&mut impl Future<Output = NodeError>>,
         on_active: impl FnOnce(ListenAddresses),
     ) -> StopReason {
-        let mut draining = active.draining();
-        let mut stop_when_drained = active.flows().stop_when_drained().subscribe();
+        let mut draining = active.draining.clone();
+        let mut stop_when_drained = active.flows.stop_when_drained().subscribe();
         // Do this before publishing the active role, which lets operators request a handover.
         self.control
-            .set_serving(active.flows().clone(), active.writes().clone());
+            .set_serving(active.flows.clone(), active.writes.clone());
         self.publish_active(fence, &draining, &stop_when_drained);
         self.register_health_checks(&active);
         let metrics = RoleMetrics::new(&self.prepared.metrics);
@@ -279,9 +280,10 @@ impl Node {
                 () = self.control.wait_for_handover_request() => break StopReason::HandOver,
                 failure = active.wait_for_failure() => break StopReason::Failed(failure),
                 failure = &mut lease_lost => break StopReason::Failed(Arc::new(failure)),
-                Ok(()) = draining.changed() => self.publish_active(fence, &draining, &stop_when_drained),
-                Ok(()) = stop_when_drained.changed() => self.publish_active(fence, &draining, &stop_when_drained),
+                Ok(()) = draining.changed() => {}
+                Ok(()) = stop_when_drained.changed() => {}
             }
+            self.publish_active(fence, &draining, &stop_when_drained);
         };
         if let StopReason::Failed(failure) = &stop_reason {
             let reason = error_chain(failure.as_ref());
@@ -301,14 +303,15 @@ impl Node {
                 reports = active.stop() => reports,
                 failure = &mut lease_lost => {
                     let reason = error_chain(&failure);
-                    tracing::error!(reason, "this instance lost the lease before it could finish the work in \
-                         progress");
+                    tracing::error!(reason,
+                        "this instance lost the lease before it could finish the work in progress");
                     Vec::new()
                 }
             },
         };
         for report in reports.into_iter().filter(|report| !report.is_clean()) {
-            tracing::warn!(%report, "some tasks had not finished when the instance stopped serving");
+            tracing::warn!(%report,
+                "some tasks had not finished when the instance stopped serving");
         }
         stop_reason
     }
@@ -558,11 +561,8 @@ impl Node {
     /// Returns whether the database shows a different lease generation than `fence`. Returns
     /// `false` if the query fails or does not finish by `deadline`.
     async fn is_superseded(&self, fence: &Fence, deadline: Instant) -> bool {
-        let polled = timeout_at(
-            deadline,
-            lease::current(&self.prepared.store, LEASE_RESOURCE),
-        )
-        .await;
+        let current = lease::current(&self.prepared.store, LEASE_RESOURCE);
+        let polled = timeout_at(deadline, current).await;
         matches!(polled, Ok(Ok(Some(lease))) if lease.generation != fence.generation())
     }
 
@@ -628,7 +628,7 @@ impl Node {
     }
 
     fn register_health_checks(&self, active: &ActiveNode) {
-        let (store, writes) = (self.prepared.store.clone(), active.writes().clone());
+        let (store, writes) = (self.prepared.store.clone(), active.writes.clone());
         self.health.register("database", move || {
             let (store, writes) = (store.clone(), writes.clone());
             async move {
@@ -643,7 +643,7 @@ impl Node {
         if let Some(notary_database) = &self.prepared.notary_database {
             self.register_ping(NOTARY_DATABASE, &notary_database.store);
         }
-        let flows = active.flows().clone();
+        let flows = active.flows.clone();
         self.health.register("flows", move || {
             let flows = flows.clone();
             async move {

@@ -129,11 +129,8 @@ impl<'a> Startup<'a> {
 
     /// Creates the flow state machine. Its timers do not fire until the inbox has been replayed.
     pub(super) fn machine(&self, snapshot: &NetworkSnapshot, draining: bool) -> Machine {
-        let PreparedNode {
-            configuration,
-            applications,
-            ..
-        } = self.prepared;
+        let (configuration, applications) =
+            (&self.prepared.configuration, &self.prepared.applications);
         let network_view = snapshot.network_view(
             applications.contract_codes(),
             configuration.flow_timeout.clone(),

@@ -86,9 +86,21 @@ pub enum ScheduleError {
     TooLong,
 }
 
+/// Rewrites a day-of-week range that starts at 0 to start at `SUN`.
+///
+/// `croner` reads a final `SUN` as 7 unless the range also starts with `SUN`, so `0-SUN` would
+/// match every day instead of only Sundays.
+fn name_leading_sunday(part: &str) -> String {
+    match part.trim_start_matches('0').strip_prefix('-') {
+        Some(last) if part.starts_with('0') => format!("SUN-{last}"),
+        _ => part.to_owned(),
+    }
+}
+
 /// Parses six fields. Returns `None` if they are invalid or use one of `croner`'s extensions.
 fn parse(fields: [&str; 6]) -> Option<Cron> {
-    let text = fields.join(" ").replace('?', "*");
+    let weekdays: Vec<_> = fields[5].split(',').map(name_leading_sunday).collect();
+    let text = format!("{} {}", fields[..5].join(" "), weekdays.join(",")).replace('?', "*");
     // By default, `croner` does not count `*/2` as a wildcard in a day field.
     let match_both_day_fields = [fields[3], fields[5]]
         .iter()
@@ -275,98 +287,45 @@ mod tests {
 
     #[test]
     fn next_time_follows_cron_rules() {
+        let check = |text: &str, after: &str, due: &str| {
+            let [after, due] = [after, due].map(|time| at(&format!("{time}Z")));
+            assert_eq!(schedule(text).next_after(after), Some(due), "{text}");
+        };
+        let fridays = "00 30 14,15 * * 5";
+        check(fridays, "2026-11-20T14:30:00", "2026-11-20T15:30:00");
+        check(fridays, "2026-11-20T15:30:00", "2026-11-27T14:30:00");
+        let named = "00 30 14,15 * * FRI";
+        check(named, "2026-11-16T00:00:00", "2026-11-20T14:30:00");
+        // The next time is strictly later than the given time, if only by a fraction of a second.
+        let daily = "0 0 0 * * *";
+        check(daily, "2026-12-31T23:59:59.999999", "2027-01-01T00:00:00");
+        check(daily, "2027-01-01T00:00:00", "2027-01-02T00:00:00");
+        let stepped = "*/20 * * * * *";
+        check(stepped, "2026-01-01T00:00:40", "2026-01-01T00:01:00");
+        let ranges = "5 10-40/15 3 1 jan-mar ?";
+        check(ranges, "2026-01-01T03:40:05", "2026-02-01T03:10:05");
+        let leap_day = "0 0 12 29 2 *";
+        check(leap_day, "2026-01-01T00:00:00", "2028-02-29T12:00:00");
+        check(leap_day, "2096-03-01T00:00:00", "2104-02-29T12:00:00");
+        let year_end = "59 59 23 31 12 *";
+        check(year_end, "1969-12-31T23:59:58", "1969-12-31T23:59:59");
         for (text, after, due) in [
-            // 14:30 and 15:30 on Fridays.
-            (
-                "00 30 14,15 * * 5",
-                "2026-11-20T14:30:00Z",
-                "2026-11-20T15:30:00Z",
-            ),
-            (
-                "00 30 14,15 * * 5",
-                "2026-11-20T15:30:00Z",
-                "2026-11-27T14:30:00Z",
-            ),
-            (
-                "00 30 14,15 * * FRI",
-                "2026-11-16T00:00:00Z",
-                "2026-11-20T14:30:00Z",
-            ),
-            // The next time is strictly later than the given time, even if only by a fraction of a
-            // second.
-            (
-                "0 0 0 * * *",
-                "2026-12-31T23:59:59.999999Z",
-                "2027-01-01T00:00:00Z",
-            ),
-            (
-                "0 0 0 * * *",
-                "2027-01-01T00:00:00Z",
-                "2027-01-02T00:00:00Z",
-            ),
-            (
-                "*/20 * * * * *",
-                "2026-01-01T00:00:40Z",
-                "2026-01-01T00:01:00Z",
-            ),
-            (
-                "5 10-40/15 3 1 jan-mar ?",
-                "2026-01-01T03:40:05Z",
-                "2026-02-01T03:10:05Z",
-            ),
-            (
-                "0 0 12 29 2 *",
-                "2026-01-01T00:00:00Z",
-                "2028-02-29T12:00:00Z",
-            ),
-            (
-                "0 0 12 29 2 *",
-                "2096-03-01T00:00:00Z",
-                "2104-02-29T12:00:00Z",
-            ),
             // Either day field may match, unless one starts with `*`. Then both must match.
-            (
-                "0 0 0 13 * 5",
-                "2026-11-14T00:00:00Z",
-                "2026-11-20T00:00:00Z",
-            ),
-            (
-                "0 0 0 13 * */5",
-                "2026-11-01T00:00:00Z",
-                "2026-11-13T00:00:00Z",
-            ),
-            (
-                "0 0 0 */2 * 5",
-                "2026-11-14T00:00:00Z",
-                "2026-11-27T00:00:00Z",
-            ),
+            ("0 0 0 13 * 5", "2026-11-14", "2026-11-20"),
+            ("0 0 0 13 * */5", "2026-11-01", "2026-11-13"),
+            ("0 0 0 */2 * 5", "2026-11-14", "2026-11-27"),
             // The longest gap: 29 February on a Sunday.
-            (
-                "0 0 0 29 2 */7",
-                "2088-03-01T00:00:00Z",
-                "2128-02-29T00:00:00Z",
-            ),
-            (
-                "0 0 0 * * 7",
-                "2026-11-20T00:00:00Z",
-                "2026-11-22T00:00:00Z",
-            ),
-            (
-                "0 0 0 * * 0",
-                "2026-11-20T00:00:00Z",
-                "2026-11-22T00:00:00Z",
-            ),
-            (
-                "59 59 23 31 12 *",
-                "1969-12-31T23:59:58Z",
-                "1969-12-31T23:59:59Z",
-            ),
+            ("0 0 0 29 2 */7", "2088-03-01", "2128-02-29"),
+            ("0 0 0 * * 7", "2026-11-20", "2026-11-22"),
+            ("0 0 0 * * 0", "2026-11-20", "2026-11-22"),
+            // A range from Sunday to `SUN` is Sunday only, but `0-7` is the whole week.
+            ("0 0 0 * * 0-SUN", "2026-11-20", "2026-11-22"),
+            ("0 0 0 * * 3,00-sun/2", "2026-11-20", "2026-11-22"),
+            ("0 0 0 * * SUN-SUN", "2026-11-20", "2026-11-22"),
+            ("0 0 0 * * 0-7", "2026-11-20", "2026-11-21"),
         ] {
-            assert_eq!(
-                schedule(text).next_after(at(after)),
-                Some(at(due)),
-                "{text}"
-            );
+            let [after, due] = [after, due].map(|date| format!("{date}T00:00:00"));
+            check(text, &after, &due);
         }
         assert_eq!(schedule(" 0  0 0 * * 1 ").to_string(), "0 0 0 * * 1");
         assert_eq!(schedule("0 0 0 * * *").next_after(Timestamp::MAX), None);

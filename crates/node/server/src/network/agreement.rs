@@ -147,16 +147,15 @@ impl AgreementFollower {
             return Ok(AgreementState::default());
         };
         let now = UnixTime(self.clock.now_seconds());
-        Ok(
-            AgreementState::from_json(&stored, &self.trust_root, now).unwrap_or_else(|error| {
-                tracing::error!(
-                    error = error_chain(&error),
-                    "the accepted network parameters are no longer usable; the node keeps \
-                     its current parameters"
-                );
-                AgreementState::default()
-            }),
-        )
+        let state = AgreementState::from_json(&stored, &self.trust_root, now);
+        Ok(state.unwrap_or_else(|error| {
+            tracing::error!(
+                error = error_chain(&error),
+                "the accepted network parameters are no longer usable; the node keeps \
+                 its current parameters"
+            );
+            AgreementState::default()
+        }))
     }
 
     /// Reads the stored state, applies it to the network map and waits for the map to update.
@@ -186,7 +185,8 @@ impl AgreementFollower {
     pub(crate) async fn follow(self, shutdown: Shutdown) {
         while next_tick(&self.clock, FOLLOW_INTERVAL, &shutdown).await {
             if let Err(error) = self.reload().await {
-                tracing::debug!(error = %error_chain(&error), "cannot read the accepted network parameters");
+                tracing::debug!(error = %error_chain(&error),
+                    "cannot read the accepted network parameters");
             }
         }
     }
@@ -215,7 +215,8 @@ impl ParametersAcceptor {
         proposal: Arc<ParametersProposal>,
     ) -> Result<(), CommitError> {
         let mut state = self.state.lock().await;
-        tracing::info!(hash = %proposal.hash(), deadline = %proposal.update.update_deadline, "accepted new network parameters");
+        tracing::info!(hash = %proposal.hash(), deadline = %proposal.update.update_deadline,
+            "accepted new network parameters");
         let next = AgreementState {
             accepted: Some(proposal),
             ..state.clone()
@@ -258,7 +259,8 @@ impl ParametersAcceptor {
                     );
                 }
                 if let Err(error) = self.persist(&mut state, next).await {
-                    tracing::warn!(error = %error_chain(&error), "cannot store the new state of the accepted network parameters");
+                    tracing::warn!(error = %error_chain(&error),
+                        "cannot store the new state of the accepted network parameters");
                 }
             } else if let Some(proposal) = proposed
                 && state.accepted.is_none()

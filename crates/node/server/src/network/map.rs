@@ -82,7 +82,8 @@ pub enum NetworkMapError {
     )]
     Parameters(#[source] NetworkFileError),
     /// The node info directory cannot be created or read.
-    #[error("cannot create or read the directory {}; check its owner and permissions", .path.display())]
+    #[error("cannot create or read the directory {}; check its owner and permissions",
+        .path.display())]
     Directory {
         /// The path of the node info directory.
         path: PathBuf,

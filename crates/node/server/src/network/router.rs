@@ -165,11 +165,8 @@ impl MessageRouter {
     pub(crate) async fn replay_inbox(&self) -> Result<usize, quorate_storage::Error> {
         let (mut count, mut after) = (0, None);
         loop {
-            let page = self
-                .context
-                .store
-                .inbox(after.as_ref(), INBOX_PAGE_SIZE)
-                .await?;
+            let page = self.context.store.inbox(after.as_ref(), INBOX_PAGE_SIZE);
+            let page = page.await?;
             let Some(last) = page.last() else {
                 return Ok(count);
             };
@@ -354,26 +351,25 @@ impl MessageRouter {
         sequence: u64,
         reason: &str,
     ) -> Result<(), QueueError> {
-        let describe_failure =
-            || format!("cannot replace message {sequence} to {peer} with an error");
+        let failure = format!("cannot replace message {sequence} to {peer} with an error");
         let (_, found) = self
             .next_messages(peer, sequence.saturating_sub(1), 1)
             .await
-            .map_err(|error| QueueError::with_source(describe_failure(), error))?;
+            .map_err(|error| QueueError::with_source(failure.clone(), error))?;
         let envelope = match found.first() {
             Some(message) if message.sequence == sequence => Envelope::decode(&message.body)
-                .map_err(|error| QueueError::with_source(describe_failure(), error))?,
-            _ => return Err(QueueError::new(describe_failure())),
+                .map_err(|error| QueueError::with_source(failure.clone(), error))?,
+            _ => return Err(QueueError::new(failure.clone())),
         };
         if matches!(envelope.body, SessionMessage::Error { .. }) {
             return Err(QueueError::new(format!(
-                "{}: it is already an error message",
-                describe_failure()
+                "{failure}: it is already an error message"
             )));
         }
         let session = envelope.session;
         let description = format!("a message from {} is too large: {reason}", envelope.sender);
-        tracing::warn!(%peer, sequence, %session, "{description}; the flows at both ends of the session receive an error");
+        tracing::warn!(%peer, sequence, %session,
+            "{description}; the flows at both ends of the session receive an error");
         let (replacement, local_error) = envelope.undeliverable(&description);
         let unit = UnitOfWork {
             replaced: vec![(sequence, replacement)],
@@ -385,7 +381,7 @@ impl MessageRouter {
         let committed = self
             .commit(unit)
             .await
-            .map_err(|error| QueueError::with_source(describe_failure(), error))?;
+            .map_err(|error| QueueError::with_source(failure.clone(), error))?;
         self.enqueued(committed.outgoing);
         Ok(())
     }
@@ -419,14 +415,11 @@ impl OutboundQueue for MessageRouter {
     ) -> BoxFuture<'_, Result<(Epoch, Vec<Outgoing>), QueueError>> {
         let peer = peer.clone();
         Box::pin(async move {
-            self.next_messages(&peer, after, limit)
-                .await
-                .map_err(|error| {
-                    QueueError::with_source(
-                        format!("cannot read the outbound queue for {peer}"),
-                        error,
-                    )
-                })
+            let messages = self.next_messages(&peer, after, limit).await;
+            messages.map_err(|error| {
+                let message = format!("cannot read the outbound queue for {peer}");
+                QueueError::with_source(message, error)
+            })
         })
     }
 
@@ -435,12 +428,10 @@ impl OutboundQueue for MessageRouter {
         Box::pin(async move {
             let unit = UnitOfWork::settle(peer.clone(), up_to);
             self.context.writer.commit(unit).await.map_err(|error| {
-                QueueError::with_source(
-                    format!(
-                        "cannot remove acknowledged messages from the outbound queue for {peer}"
-                    ),
-                    error,
-                )
+                let message = format!(
+                    "cannot remove acknowledged messages from the outbound queue for {peer}"
+                );
+                QueueError::with_source(message, error)
             })?;
             self.acknowledge(&peer, up_to);
             Ok(())
@@ -493,14 +484,18 @@ impl Inbound for MessageRouter {
                 self.context.spans.finish_spans(receive_spans);
             }
             timer.observe_duration();
-            outcome.map_err(|error| match error {
-                    CommitError::Rejected(_) => DeliveryError::permanent(error_chain(&error)),
-                    // Do not reveal details of a local database failure to the peer.
-                    _ => {
-                        tracing::warn!(peer = %from, error = %error_chain(&error), "cannot store received messages; the peer will resend them");
-                        DeliveryError::temporary("the receiving node is temporarily unable to store the message")
-                    }
-                })
+            outcome.map_err(|error| {
+                let reason = error_chain(&error);
+                if matches!(error, CommitError::Rejected(_)) {
+                    return DeliveryError::permanent(reason);
+                }
+                tracing::warn!(peer = %from, error = %reason,
+                    "cannot store received messages; the peer will resend them");
+                // Do not reveal details of a local database failure to the peer.
+                DeliveryError::temporary(
+                    "the receiving node is temporarily unable to store the message",
+                )
+            })
         })
     }
 }
@@ -619,37 +614,25 @@ mod tests {
         ] {
             assert_eq!(check(from, sender, "PartyA"), Ok(()), "{from} as {sender}");
         }
-        let assert_rejected =
-            |from: &str, sender: &str, recipient: &str, retry: bool, named: &[&str]| {
-                let rejection = check(from, sender, recipient).unwrap_err();
-                assert_eq!(rejection.retry, retry, "{rejection}");
-                for party in named {
-                    let party = name(party);
-                    assert!(
-                        rejection.reason.contains(party.as_str()),
-                        "{party}: {rejection}"
-                    );
-                }
-                rejection.reason
-            };
+        let assert_rejected = |from, sender, recipient, retry: bool, parts: &[&str]| {
+            let rejection = check(from, sender, recipient).unwrap_err();
+            assert_eq!(rejection.retry, retry, "{rejection}");
+            for part in parts {
+                assert!(rejection.reason.contains(part), "{part}: {rejection}");
+            }
+        };
+        let [party_b, party_c, worker] = ["PartyB", "PartyC", "Worker"].map(name);
         // The rejection is temporary, because the node info may still arrive.
-        let non_member = assert_rejected("PartyC", "PartyC", "PartyA", true, &["PartyC"]);
-        assert!(
-            non_member.contains("not in the network map"),
-            "{non_member}"
-        );
+        let parts = [party_c.as_str(), "not in the network map"];
+        assert_rejected("PartyC", "PartyC", "PartyA", true, &parts);
         // PartyB impersonates another node, another node's service, and the receiver.
         for sender in ["Worker", "Notary", "PartyA"] {
-            let impostor = assert_rejected("PartyB", sender, "PartyA", false, &["PartyB", sender]);
-            assert!(
-                impostor.contains("does not serve that identity"),
-                "{impostor}"
-            );
+            let claimed = name(sender);
+            let reason = "does not serve that identity";
+            let parts = [party_b.as_str(), claimed.as_str(), reason];
+            assert_rejected("PartyB", sender, "PartyA", false, &parts);
         }
-        let misaddressed = assert_rejected("PartyB", "PartyB", "Worker", false, &["Worker"]);
-        assert!(
-            misaddressed.contains("which this node does not serve"),
-            "{misaddressed}"
-        );
+        let parts = [worker.as_str(), "which this node does not serve"];
+        assert_rejected("PartyB", "PartyB", "Worker", false, &parts);
     }
 }

@@ -250,12 +250,9 @@ impl Contract for NoteContract {
     }
 
     fn verify(&self, tx: &LedgerTransaction) -> Result<(), ContractViolation> {
-        match tx.attachments() {
-            [_] => Ok(()),
-            other => Err(ContractViolation::new(format!(
-                "{} attachments",
-                other.len()
-            ))),
+        match tx.attachments().len() {
+            1 => Ok(()),
+            count => Err(ContractViolation::new(format!("{count} attachments"))),
         }
     }
 }
@@ -300,20 +297,22 @@ impl Responder for ReceiveNote {
     }
 }
 
+fn failed(error: impl ToString) -> FlowError {
+    FlowError::failed(error.to_string())
+}
+
 async fn sign(ctx: &Context, builder: TransactionBuilder) -> Result<SignedTransaction, FlowError> {
     let builder = match ctx.network_parameters().await? {
         Some(hash) => builder.parameters(hash),
         None => builder,
     };
-    let wire = builder
-        .build(ctx.entropy().await?)
-        .map_err(|e| FlowError::failed(e.to_string()))?;
+    let wire = builder.build(ctx.entropy().await?).map_err(failed)?;
     sign_wire(ctx, wire).await
 }
 
 async fn sign_wire(ctx: &Context, wire: WireTransaction) -> Result<SignedTransaction, FlowError> {
     let signatures = ctx.sign(wire.id(), vec![ctx.me().owning_key]).await?;
-    SignedTransaction::new(wire, signatures).map_err(|e| FlowError::failed(e.to_string()))
+    SignedTransaction::new(wire, signatures).map_err(failed)
 }
 
 /// Spends states even if the vault marks them as consumed.
@@ -419,7 +418,7 @@ impl Flow for Counterfeit {
         let away = change_notary(&ctx, &coin, &ctx.me()).await?;
         let away = away
             .with_signatures(notarise(&ctx, &away).await?)
-            .map_err(|e| FlowError::failed(e.to_string()))?;
+            .map_err(failed)?;
         let coin = away.wire().outputs_with_refs();
         let notary = ctx.party(&self.notary).await?;
         let back = vec![
@@ -463,7 +462,6 @@ async fn change_notary(
     states: &[StateAndRef],
     to: &Party,
 ) -> Result<SignedTransaction, FlowError> {
-    let wire = notary_change::build(states, to, ctx.entropy().await?)
-        .map_err(|e| FlowError::failed(e.to_string()))?;
+    let wire = notary_change::build(states, to, ctx.entropy().await?).map_err(failed)?;
     sign_wire(ctx, wire).await
 }

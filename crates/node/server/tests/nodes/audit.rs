@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use quorate_ledger::vault::VaultQuery;
-use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_rpc::ErrorCode;
 use quorate_rpc::api::{ClientId, FlowKey};
 use quorate_storage::{RpcAuditFilter, RpcAuditRecord, Store};
@@ -13,14 +12,6 @@ use serde_json::json;
 use crate::world::*;
 
 const AUDIT: &str = "enterpriseConfiguration.auditService.eventsToRecord = RPC";
-
-async fn store(world: &TestNetwork, organisation: &str) -> Store {
-    let directory = world.directory(organisation);
-    let options = LoadOptions::default();
-    let configuration = NodeConfiguration::load(&directory, None, &options).unwrap();
-    let store = Store::connect(configuration.database.store_options(), Vec::new());
-    store.await.unwrap()
-}
 
 async fn audit(store: &Store, filter: &RpcAuditFilter) -> Vec<RpcAuditRecord> {
     store.rpc_audit(filter, None, 10_000).await.unwrap()
@@ -55,22 +46,15 @@ async fn calls_are_audited_without_secrets() {
     let (status, _) = http(web, "GET", "/api/v1/flows", Some("admin:guess"), "").await;
     assert_eq!(status, 401);
 
-    let store = store(&world, "PartyA").await;
+    let store = connect_store(&world.directory("PartyA")).await;
     let all = audit(&store, &RpcAuditFilter::default()).await;
-    let lines: Vec<String> = all
-        .iter()
-        .map(|record| {
-            let RpcAuditRecord {
-                username,
-                interface,
-                action,
-                parameters,
-                allowed,
-                ..
-            } = record;
-            format!("{username} {interface} {action}({parameters}) {allowed}")
-        })
-        .collect();
+    let describe = |call: &RpcAuditRecord| {
+        format!(
+            "{} {} {}({}) {}",
+            call.username, call.interface, call.action, call.parameters, call.allowed
+        )
+    };
+    let lines: Vec<String> = all.iter().map(describe).collect();
     let flow = flow.id();
     for expected in [
         "admin quorate.rpc.v1.NodeRpc startFlow(flow: test.Notify, clientId: one) true".to_owned(),
@@ -118,27 +102,12 @@ async fn call_is_rejected_if_audit_fails() {
     world.sql("Refusing", rename_table).await;
     let rejected = flow().await.expect_err("the call must be rejected");
     assert_eq!(rejected.code(), Some(ErrorCode::Internal), "{rejected}");
-    assert!(
-        rejected
-            .to_string()
-            .contains("audit record cannot be written"),
-        "{rejected}"
-    );
-    assert!(
-        world
-            .external("Refusing")
-            .performed
-            .lock()
-            .unwrap()
-            .is_empty()
-    );
+    assert_contains(&rejected, "audit record cannot be written");
+    assert!(world.performed("Refusing").is_empty());
     let restore_table = "ALTER TABLE away RENAME TO rpc_audit";
     world.sql("Refusing", restore_table).await;
     flow().await.unwrap().result(TIMEOUT).await.unwrap();
-    assert_eq!(
-        world.external("Refusing").performed.lock().unwrap().len(),
-        1
-    );
+    assert_eq!(world.performed("Refusing").len(), 1);
     a.stop().await;
 }
 
@@ -152,7 +121,7 @@ async fn maintenance_windows_remove_expired_rows() {
     let world = TestNetwork::new(vec![node_spec("Cleaning").on_postgres().with(maintenance)]).await;
     let a = world.start("Cleaning").await;
     let client = a.client().await;
-    let store = store(&world, "Cleaning").await;
+    let store = connect_store(&world.directory("Cleaning")).await;
     let all = RpcAuditFilter::default();
     for _ in 0..5 {
         client.node_info().await.unwrap();
@@ -174,19 +143,15 @@ async fn maintenance_windows_remove_expired_rows() {
 
     // Make three records 101 days old, and add two long-superseded queue epochs of a peer.
     let day: i64 = 86_400_000_000;
-    world
-        .sql(
-            "Cleaning",
-            &format!(
-                "UPDATE rpc_audit SET recorded_at = recorded_at - 101 * {day} WHERE invocation_id IN
-                     (SELECT invocation_id FROM rpc_audit ORDER BY recorded_at LIMIT 3);
-                 INSERT INTO inbound_marks (peer, epoch, sequence, base, begun_at) VALUES
-                     ('O=X, L=Osaka, C=JP', decode(repeat('0a', 16), 'hex'), 3, 0, 1),
-                     ('O=X, L=Osaka, C=JP', decode(repeat('0b', 16), 'hex'), 4, 3, 2),
-                     ('O=X, L=Osaka, C=JP', decode(repeat('0c', 16), 'hex'), 4, 7, 3)"
-            ),
-        )
-        .await;
+    let age_rows = format!(
+        "UPDATE rpc_audit SET recorded_at = recorded_at - 101 * {day} WHERE invocation_id IN
+             (SELECT invocation_id FROM rpc_audit ORDER BY recorded_at LIMIT 3);
+         INSERT INTO inbound_marks (peer, epoch, sequence, base, begun_at) VALUES
+             ('O=X, L=Osaka, C=JP', decode(repeat('0a', 16), 'hex'), 3, 0, 1),
+             ('O=X, L=Osaka, C=JP', decode(repeat('0b', 16), 'hex'), 4, 3, 2),
+             ('O=X, L=Osaka, C=JP', decode(repeat('0c', 16), 'hex'), 4, 7, 3)"
+    );
+    world.sql("Cleaning", &age_rows).await;
     // Each counter is updated after its commit, and the two tasks may remove their rows in
     // different windows.
     let calls = r#"removed_rows_total{task="rpc-audit"}"#;

@@ -136,8 +136,7 @@ async fn forged_transactions_are_rejected_and_not_stored() {
             "transaction": forged,
         });
         let rejected = run(&client_a, "test.Offer", offer).await;
-        let error = rejected.expect_err(reason).to_string();
-        assert!(error.contains(reason), "not '{reason}': {error}");
+        assert_contains(&rejected.expect_err(reason), reason);
         for sent in [&own, &moved, &forger_notary_issue, &forged] {
             let unknown = client_b.transaction(sent.id()).await.unwrap_err();
             assert_eq!(unknown.code(), Some(ErrorCode::NotFound), "{reason}");
@@ -164,9 +163,8 @@ async fn forged_transactions_are_rejected_and_not_stored() {
     let at = at.unwrap();
     bytes[at..at + signer.len()].copy_from_slice(&notary_key);
     let offer = json!({ "peer": victim.name, "transaction": bytes });
-    let rejected = run(&client_a, "test.Smuggle", offer).await;
-    let error = rejected.unwrap_err().to_string();
-    assert!(error.contains("does not express consent"), "{error}");
+    let error = run_err(&client_a, "test.Smuggle", offer).await;
+    assert_contains(&error, "does not express consent");
     assert!(!client_b.attachment_exists(file).await.unwrap());
     let everything = VaultQuery::new(Criteria::All);
     assert_eq!(client_b.vault_query(everything).await.unwrap().total, 0);
@@ -185,9 +183,9 @@ async fn forged_transactions_are_rejected_and_not_stored() {
     });
     let with_max_signatures = gift.with_signatures(extra_signatures).unwrap();
     let offer = json!({ "peer": victim.name, "history": [], "transaction": with_max_signatures });
-    run(&client_a, "test.Offer", offer).await.unwrap();
+    run_ok(&client_a, "test.Offer", offer).await;
     let gift = json!({ "peer": victim.name, "transaction": gift });
-    run(&client_a, "test.Finish", gift).await.unwrap();
+    run_ok(&client_a, "test.Finish", gift).await;
     until("the gift has arrived", async || {
         balance(&client_b).await == 100
     })
@@ -197,19 +195,15 @@ async fn forged_transactions_are_rejected_and_not_stored() {
     // copies.
     let issued = issue(&client_a, "10").await;
     let coin = json!({ "state": StateRef::new(issued, 0), "notary": name("OtherNotary") });
-    let coins = run(&client_a, "test.Counterfeit", coin).await.unwrap();
+    let coins = run_ok(&client_a, "test.Counterfeit", coin).await;
     let coins: Vec<SignedTransaction> = serde_json::from_value(coins).unwrap();
     assert_eq!(coins.len(), 2);
     for coin in coins {
         let offer = json!({ "peer": victim.name, "history": [], "transaction": coin });
         let spending = json!({ "states": [StateRef::new(coin.id(), 0)] });
         for (flow, arguments) in [("test.Offer", offer), ("test.SpendAgain", spending)] {
-            let rejected = run(&client_a, flow, arguments).await;
-            let error = rejected.expect_err(flow).to_string();
-            assert!(
-                error.contains("is not a notary of the network"),
-                "{flow}: {error}"
-            );
+            let error = run_err(&client_a, flow, arguments).await;
+            assert_contains(&error, "is not a notary of the network");
         }
     }
 
@@ -220,7 +214,5 @@ async fn forged_transactions_are_rejected_and_not_stored() {
         balance(&client_b).await == 500
     })
     .await;
-    for node in [a, b, notary, validating_notary] {
-        node.stop().await;
-    }
+    stop_all([a, b, notary, validating_notary]).await;
 }

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_node::keys::hsm;
 use quorate_rpc::Client;
 use quorate_rpc::api::{FlowKey, FlowState};
@@ -20,7 +19,8 @@ fn hsm_node(organisation: &'static str, conf: &Path) -> NodeSpec {
     let service = format!(r#"cryptoServiceName = PKCS11, cryptoServiceConf = "{conf}""#);
     node_spec(organisation).with(&format!(
         "{service}\nenterpriseConfiguration {{ tlsCryptoServiceConfig {{ {service} }}\n\
-         identityKeyAlias = {lower}-identity, clientCaKeyAlias = {lower}-ca, tlsKeyAlias = {lower}-tls }}"
+         identityKeyAlias = {lower}-identity, clientCaKeyAlias = {lower}-ca, \
+         tlsKeyAlias = {lower}-tls }}"
     ))
 }
 
@@ -54,8 +54,7 @@ async fn pay_through_outage(tokens: Tokens) {
                 "{text}"
             );
         }
-        let configuration =
-            NodeConfiguration::load(&directory, None, &LoadOptions::default()).unwrap();
+        let configuration = load_configuration(&directory);
         assert!(!format!("{configuration:?}{}", configuration.describe()).contains(PIN));
         let keys = hsm::list(&configuration.crypto_services).unwrap();
         assert_eq!(keys.len(), 9);
@@ -73,10 +72,7 @@ async fn pay_through_outage(tokens: Tokens) {
     pay(&client_b, "10", "PartyA").await.unwrap();
 
     tokens.unplug().unwrap();
-    let held = client_a
-        .start_flow("cash.Payment", payment("20", "PartyB"))
-        .await
-        .unwrap();
+    let held = start_flow(&client_a, "cash.Payment", payment("20", "PartyB")).await;
     let key = || FlowKey::Flow(held.id().clone());
     until("the flow is in the hospital", async || {
         state(&client_a, key()).await == FlowState::Hospitalised
@@ -89,10 +85,7 @@ async fn pay_through_outage(tokens: Tokens) {
         "{output}"
     );
     let failed = pay(&client_b, "5", "PartyA").await.unwrap_err();
-    assert!(
-        failed.to_string().contains("is temporarily unavailable"),
-        "{failed}"
-    );
+    assert_contains(&failed, "is temporarily unavailable");
 
     tokens.plug_in().unwrap();
     assert!(client_a.retry_flow(held.id().clone()).await.unwrap());
@@ -102,9 +95,7 @@ async fn pay_through_outage(tokens: Tokens) {
     })
     .await;
     pay(&client_b, "5", "PartyA").await.unwrap();
-    for node in [a, b, notary] {
-        node.stop().await;
-    }
+    stop_all([a, b, notary]).await;
 }
 
 #[test]

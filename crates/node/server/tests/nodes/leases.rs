@@ -3,12 +3,11 @@
 use std::time::{Duration, Instant};
 
 use quorate_node::NodeError;
-use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_node::control::ControlRequest;
 use quorate_rpc::api::FlowState;
 use quorate_runtime::Clock;
 use quorate_storage::lease::{AcquireOutcome, Candidate, Holder, Policy};
-use quorate_storage::{CommitError, Error, Store};
+use quorate_storage::{CommitError, Error};
 use quorate_testkit::poll::{until, within};
 use serde_json::json;
 use tokio::net::TcpStream;
@@ -38,18 +37,12 @@ async fn wait_until_ports_closed(node: &ActiveNode) {
 #[tokio::test(flavor = "multi_thread")]
 async fn fenced_instance_stops() {
     // The instance must detect the takeover long before its next renewal.
-    let world = TestNetwork::new(vec![
-        node_spec("PartyA").with(&lease_config(120_000, 240_000)),
-    ])
-    .await;
+    let exclusion = lease_config(120_000, 240_000);
+    let world = TestNetwork::new(vec![node_spec("PartyA").with(&exclusion)]).await;
     let a = world.start("PartyA").await;
     let client = a.client().await;
     client.current_node_time().await.unwrap();
-    let directory = world.directory("PartyA");
-    let configuration = NodeConfiguration::load(&directory, None, &LoadOptions::default()).unwrap();
-    let store = Store::connect(configuration.database.store_options(), Vec::new())
-        .await
-        .unwrap();
+    let store = connect_store(&world.directory("PartyA")).await;
     // Simulate an operator's forced promotion of another instance.
     let other = Holder::this_process("two", "/opt/node");
     let taken = Candidate::new(&store, "node", other, Policy::Always)
@@ -107,18 +100,12 @@ async fn handover_without_standby_is_reported() {
     // Without mutual exclusion, no standby can exist.
     let rejected = b.control.handle(ControlRequest::HandOver, &clock).await;
     assert_eq!((rejected.ok, rejected.role.as_str()), (false, "active"));
-    assert!(
-        rejected.message.contains("no instance would be active"),
-        "{rejected:?}"
-    );
+    assert_contains(&rejected.message, "no instance would be active");
 
     // With mutual exclusion, a standby might exist.
     for request in [ControlRequest::HandOver, ControlRequest::Check] {
         let response = a.control.handle(request, &clock).await;
-        assert!(
-            response.message.contains("NO INSTANCE IS ACTIVE"),
-            "{response:?}"
-        );
+        assert_contains(&response.message, "NO INSTANCE IS ACTIVE");
         assert_eq!(response.report["handedOver"], true);
     }
     let promote = ControlRequest::Promote { force: false };
@@ -126,11 +113,8 @@ async fn handover_without_standby_is_reported() {
     within(TIMEOUT, "the instance is active again", async || {
         a.control.handle(ControlRequest::Status, &clock).await.role == "active"
     })
-    .await
-    .unwrap();
-    for node in [a, b] {
-        node.stop().await;
-    }
+    .await;
+    stop_all([a, b]).await;
 }
 
 /// When a process becomes active a second time, flows that an operator resumed keep running and the
@@ -190,7 +174,8 @@ async fn standby_that_cannot_acquire_lease_is_unhealthy() {
     let exclusion = lease_config(120_000, 240_000);
     let world = TestNetwork::new(vec![node_spec("Hindered").on_postgres().with(&exclusion)]).await;
     world.start("Hindered").await.stop().await;
-    let fill = "CREATE FUNCTION no_room() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';
+    let fill = "CREATE FUNCTION no_room() RETURNS trigger LANGUAGE plpgsql
+        AS 'BEGIN RAISE disk_full; END';
         CREATE TRIGGER no_room BEFORE UPDATE ON leases FOR EACH ROW EXECUTE FUNCTION no_room()";
     world.sql("Hindered", fill).await;
     let directory = world.directory("Hindered");
@@ -203,7 +188,7 @@ async fn standby_that_cannot_acquire_lease_is_unhealthy() {
     let check = standby.send_control(ControlRequest::Check).await;
     assert!(!check.ok, "{check:?}");
     for expected in ["disk_full", "[errorCode=database]"] {
-        assert!(check.message.contains(expected), "{check:?}");
+        assert_contains(&check.message, expected);
     }
     let get = |path: &'static str| http(standby.operations, "GET", path, None, "");
     let (status, health) = get("/healthz").await;

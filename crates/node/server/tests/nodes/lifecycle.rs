@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use quorate_flow::{Envelope, Owner, SessionId, SessionMessage};
-use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_node::network::map::node_info_file;
 use quorate_rpc::api::{ClientId, FlowKey, FlowState, NetworkMapChange};
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Policy};
@@ -46,7 +45,7 @@ async fn start_and_stop_repeatedly() {
         if round % 5 == 0 {
             let client = a.client().await;
             let text = json!({ "text": round.to_string() });
-            run(&client, "test.Notify", text).await.unwrap();
+            run_ok(&client, "test.Notify", text).await;
         }
         a.stop().await;
         until("all tasks have ended", async || alive_tasks() <= 1).await;
@@ -58,10 +57,7 @@ async fn start_and_stop_repeatedly() {
         }
         assert!(threads() < 64, "round {round}: {} threads", threads());
     }
-    assert_eq!(
-        world.external("PartyA").performed.lock().unwrap().len(),
-        rounds / 5
-    );
+    assert_eq!(world.performed("PartyA").len(), rounds / 5);
 }
 
 /// A failed start reports the cause, releases the lease and closes its resources.
@@ -95,7 +91,7 @@ async fn start_with_unusable_addresses() {
         std::fs::write(&file, format!("{configuration}\n{key} = \"{unusable}\"\n")).unwrap();
         let error = world.try_start("PartyA").await.err();
         let text = quorate_runtime::tasks::error_chain(&error.expect("the address is unusable"));
-        assert!(text.contains(&unusable), "{text}");
+        assert_contains(&text, &unusable);
         drop(occupied);
         until("all tasks have ended", async || alive_tasks() <= 1).await;
         // Connections to the database close a moment later.
@@ -111,9 +107,7 @@ async fn start_with_unusable_addresses() {
     // The lease was released, so this start need not wait for it to expire.
     let a = world.start("PartyA").await;
     let client = a.client().await;
-    run(&client, "test.Notify", json!({ "text": "x" }))
-        .await
-        .unwrap();
+    run_ok(&client, "test.Notify", json!({ "text": "x" })).await;
     a.stop().await;
 }
 
@@ -144,12 +138,7 @@ async fn corrupt_flow_keeps_its_pending_messages() {
     let client = a.client().await;
     let records = client.hospital().await.unwrap();
     assert_eq!((records.len(), &records[0].flow_id), (1, &flow));
-    assert!(
-        records[0]
-            .error
-            .contains("cannot read the flow's checkpoint"),
-        "{records:?}"
-    );
+    assert_contains(&records[0].error, "cannot read the flow's checkpoint");
     until("PartyB has responded", async || {
         let client = b.client().await;
         let contacted = !client.diagnostics().await.unwrap().queues.is_empty();
@@ -173,9 +162,7 @@ async fn corrupt_flow_keeps_its_pending_messages() {
         lines.any(|line| line.starts_with("quorate_notary_check_healthy{") && line.ends_with(" 1"))
     })
     .await;
-    for node in [a, b, notary] {
-        node.stop().await;
-    }
+    stop_all([a, b, notary]).await;
 }
 
 /// Puts a request from PartyA into PartyB's inbox. The responder flow sleeps for ten minutes.
@@ -229,7 +216,7 @@ async fn restored_node_communicates_with_existing_peers() {
     // The backup contains a request that is still queued for the peer.
     a.stop().await;
     let request = json!({ "peer": name("PartyA"), "millis": 1 });
-    let request_flow = client_b.start_flow("test.Ask", request).await.unwrap();
+    let request_flow = start_flow(&client_b, "test.Ask", request).await;
     let request_flow = request_flow.id().clone();
     wait_until_queued(&client_b, "PartyA", 1).await;
     b.stop().await;
@@ -249,9 +236,8 @@ async fn restored_node_communicates_with_existing_peers() {
 
     std::fs::remove_dir_all(&directory).unwrap();
     directory::copy(backup.path(), &directory).unwrap();
-    let configuration = NodeConfiguration::load(&directory, None, &LoadOptions::default()).unwrap();
-    let store = Store::connect(configuration.database.store_options(), Vec::new());
-    let store = store.await.unwrap();
+    let configuration = load_configuration(&directory);
+    let store = connect_store(&directory).await;
     // Simulate a request that was in the inbox at backup time and may have been processed since.
     receive_request(&store).await;
     quorate_node::mark_restored(&configuration, &store)
@@ -271,9 +257,7 @@ async fn restored_node_communicates_with_existing_peers() {
     .await;
     pay(&client_b, "4", "PartyA").await.unwrap();
     assert_eq!(balance(&client_b).await, 1_300);
-    for node in [a, b, notary] {
-        node.stop().await;
-    }
+    stop_all([a, b, notary]).await;
 }
 
 /// A message queued under an earlier, larger size limit does not block the messages behind it.
@@ -301,15 +285,12 @@ async fn oversized_queued_message_fails_only_its_flow() {
         client.flow_result(key, TIMEOUT).await
     };
     assert_eq!(result("small").await.unwrap(), json!(2));
-    let error = result("large").await.unwrap_err().to_string();
-    assert!(error.contains("this node's limit is 200000"), "{error}");
+    let error = result("large").await.unwrap_err();
+    assert_contains(&error, "this node's limit is 200000");
     // New oversized messages are rejected before they are queued.
-    let rejected = run(&client, "test.Ask", request(200_000)).await;
-    let error = rejected.unwrap_err().to_string();
-    assert!(error.contains("send it in parts"), "{error}");
-    for node in [a, b] {
-        node.stop().await;
-    }
+    let error = run_err(&client, "test.Ask", request(200_000)).await;
+    assert_contains(&error, "send it in parts");
+    stop_all([a, b]).await;
 }
 
 fn alive_tasks() -> usize {
@@ -326,12 +307,7 @@ async fn operator_accepts_proposed_parameters() {
     let before = client_a.network_parameters().await.unwrap();
     assert_eq!((before.parameters.epoch, &before.update), (1, &None));
     let nothing = client_a.accept_new_network_parameters(before.hash).await;
-    assert!(
-        nothing
-            .unwrap_err()
-            .to_string()
-            .contains("already in effect")
-    );
+    assert_contains(&nothing.unwrap_err(), "already in effect");
 
     issue(&client_a, "10").await;
     world.propose_parameters(Duration::from_secs(4)).await;
@@ -351,9 +327,8 @@ async fn operator_accepts_proposed_parameters() {
     })
     .await;
     let more = json!({ "amount": "10", "currency": "GBP" });
-    let rejected = run(&client_a, "cash.Issue", more).await;
-    let error = rejected.unwrap_err().to_string();
-    assert!(error.contains("maxTransactionSize"), "{error}");
+    let error = run_err(&client_a, "cash.Issue", more).await;
+    assert_contains(&error, "maxTransactionSize");
     // PartyB has not accepted the proposal.
     assert_eq!(
         client_b.network_parameters().await.unwrap().hash,
@@ -372,9 +347,7 @@ async fn operator_accepts_proposed_parameters() {
         client_a.network_parameters().await.unwrap().hash == update.hash
     })
     .await;
-    for node in [a, b] {
-        node.stop().await;
-    }
+    stop_all([a, b]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -403,11 +376,9 @@ async fn new_party_is_discovered_at_runtime() {
         [next().await, next().await],
         [name("Notary"), name("PartyA")]
     );
-    let error = pay(&client_a, "4", "PartyB").await.unwrap_err().to_string();
-    assert!(
-        error.contains("PartyB") && error.contains("not known"),
-        "{error}"
-    );
+    let error = pay(&client_a, "4", "PartyB").await.unwrap_err();
+    assert_contains(&error, "PartyB");
+    assert_contains(&error, "not known");
     for (from, to) in moved {
         std::fs::rename(from, to).unwrap();
     }
@@ -434,9 +405,7 @@ async fn new_party_is_discovered_at_runtime() {
     })
     .await;
     assert_eq!(client_a.network_map_snapshot().await.unwrap().len(), 3);
-    for node in [a, b, notary] {
-        node.stop().await;
-    }
+    stop_all([a, b, notary]).await;
 }
 
 /// PartyB has no node info file for PartyC. PartyA knows both.
@@ -453,12 +422,12 @@ async fn peer_introduces_unknown_party() {
         .await;
     let (client_a, client_b, client_c) = (a.client().await, b.client().await, c.client().await);
     issue(&client_b, "10").await;
-    let error = pay(&client_b, "4", "PartyC").await.unwrap_err().to_string();
-    assert!(error.contains("not known"), "{error}");
+    let error = pay(&client_b, "4", "PartyC").await.unwrap_err();
+    assert_contains(&error, "not known");
 
     let introduce = async || {
         let arguments = json!({ "peer": name("PartyB"), "party": name("PartyC") });
-        run(&client_a, "test.Introduce", arguments).await.unwrap()
+        run_ok(&client_a, "test.Introduce", arguments).await
     };
     assert_eq!(introduce().await, json!([name("PartyC")]));
     pay(&client_b, "4", "PartyC").await.unwrap();
@@ -483,7 +452,5 @@ async fn peer_introduces_unknown_party() {
     })
     .await;
     assert_eq!(introduce().await, json!([]), "PartyC is blocked");
-    for node in [a, b, c, notary] {
-        node.stop().await;
-    }
+    stop_all([a, b, c, notary]).await;
 }

@@ -31,17 +31,11 @@ async fn flows_and_messages_are_measured_on_both_sides() {
     let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
     let client = a.client().await;
     issue(&client, "2").await;
-    let paying = client
-        .start_flow("cash.Payment", payment("2", "PartyB"))
-        .await
-        .unwrap();
+    let paying = start_flow(&client, "cash.Payment", payment("2", "PartyB")).await;
     let to_b = async |suffix: &str| {
         let peer = name("PartyB");
-        metric_value(
-            &a,
-            &format!("quorate_p2p_outbound_{suffix}{{peer=\"{peer}\"}}"),
-        )
-        .await
+        let metric = format!("quorate_p2p_outbound_{suffix}{{peer=\"{peer}\"}}");
+        metric_value(&a, &metric).await
     };
     until("a message waits for the peer", async || {
         to_b("queue_length").await > Some(0.0)
@@ -80,7 +74,5 @@ async fn flows_and_messages_are_measured_on_both_sides() {
     for name in grafana::queried_metrics(DASHBOARD) {
         assert!(exported.contains(&format!("# TYPE {name} ")), "{name}");
     }
-    for node in [a, b, notary] {
-        node.stop().await;
-    }
+    stop_all([a, b, notary]).await;
 }

@@ -18,14 +18,9 @@ async fn assert_double_spend_is_rejected(world: &TestNetwork) {
     let issued = issue(&client_a, "10").await;
     let paid = pay(&client_a, "4", "PartyB").await.unwrap();
     let again = json!({ "states": [StateRef::new(issued, 0)] });
-    let error = run(&client_a, "test.SpendAgain", again)
-        .await
-        .unwrap_err()
-        .to_string();
-    assert!(
-        error.contains(&paid.to_string()),
-        "the error must name the consuming transaction: {error}"
-    );
+    let error = run_err(&client_a, "test.SpendAgain", again).await;
+    // The error names the consuming transaction.
+    assert_contains(&error, &paid.to_string());
     assert_eq!(balance(&client_a).await, 600);
     // Build a longer backchain.
     for _ in 0..3 {
@@ -40,9 +35,7 @@ async fn assert_double_spend_is_rejected(world: &TestNetwork) {
         .await;
         pay(&client_a, "4", "PartyB").await.unwrap();
     }
-    for node in [a, b, notary] {
-        node.stop().await;
-    }
+    stop_all([a, b, notary]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -86,52 +79,42 @@ async fn states_change_their_notary() {
     let names: BTreeSet<_> = notaries.iter().map(|notary| notary.name.clone()).collect();
     assert_eq!(names, [name("Notary"), name("OtherNotary")].into());
     let issue = json!({ "amount": "10", "currency": "GBP", "notary": name("Notary") });
-    let issued = run(&client_a, "cash.Issue", issue).await.unwrap();
+    let issued = run_ok(&client_a, "cash.Issue", issue).await;
     let state: StateRef = serde_json::from_value(issued["state"].clone()).unwrap();
-    let under_new = json!({ "amount": "3", "currency": "GBP", "recipient": name("PartyB"), "notary": name("OtherNotary") });
-    let error = run(&client_a, "cash.Payment", under_new.clone())
-        .await
-        .unwrap_err()
-        .to_string();
-    assert!(error.contains("not enough"), "{error}");
+    let mut under_new = payment("3", "PartyB");
+    under_new["notary"] = json!(name("OtherNotary"));
+    let error = run_err(&client_a, "cash.Payment", under_new.clone()).await;
+    assert_contains(&error, "not enough");
 
     let change = json!({ "states": [state], "notary": name("OtherNotary") });
-    run(&client_a, "quorate.ChangeNotary", change.clone())
-        .await
-        .unwrap();
-    run(&client_a, "cash.Payment", under_new).await.unwrap();
+    run_ok(&client_a, "quorate.ChangeNotary", change.clone()).await;
+    run_ok(&client_a, "cash.Payment", under_new).await;
     until("the money has arrived", async || {
         balance(&client_b).await == 300
     })
     .await;
     assert_eq!(balance(&client_a).await, 700);
     // The original state is consumed, both in the vault and at the old notary.
-    let error = run(&client_a, "quorate.ChangeNotary", change)
-        .await
-        .unwrap_err()
-        .to_string();
-    assert!(error.contains("insufficient balance"), "{error}");
+    let error = run_err(&client_a, "quorate.ChangeNotary", change).await;
+    assert_contains(&error, "insufficient balance");
     let again = json!({ "states": [state] });
-    let error = run(&client_a, "test.SpendAgain", again)
-        .await
-        .unwrap_err()
-        .to_string();
-    assert!(error.contains("already consumed"), "{error}");
+    let error = run_err(&client_a, "test.SpendAgain", again).await;
+    assert_contains(&error, "already consumed");
     // The old notary must not sign as a party, because that signature would also count as a
     // notarisation.
     let coax = json!({ "state": state, "notary": name("OtherNotary") });
-    let signed = run(&client_a, "test.Coax", coax).await.unwrap();
+    let signed = run_ok(&client_a, "test.Coax", coax).await;
     assert_eq!(signed, json!(false));
 
     // A state in which the old notary is a participant can also change notary, and the old notary
     // receives the transaction.
-    let debt = json!({ "amount": "5", "currency": "GBP", "lender": name("Notary"), "notary": name("Notary") });
-    let issued = run(&client_a, "cash.IssueIOU", debt).await.unwrap();
+    let debt = json!({
+        "amount": "5", "currency": "GBP", "lender": name("Notary"), "notary": name("Notary"),
+    });
+    let issued = run_ok(&client_a, "cash.IssueIOU", debt).await;
     let issued: TxId = serde_json::from_value(issued["tx"].clone()).unwrap();
     let change = json!({ "states": [StateRef::new(issued, 0)], "notary": name("OtherNotary") });
-    let changed = run(&client_a, "quorate.ChangeNotary", change)
-        .await
-        .unwrap();
+    let changed = run_ok(&client_a, "quorate.ChangeNotary", change).await;
     let changed: TxId = serde_json::from_value(changed).unwrap();
     let client_old = old.client().await;
     until("the lender has the transaction", async || {
@@ -141,9 +124,7 @@ async fn states_change_their_notary() {
 
     // A notary can run a health check against itself.
     let check = json!({ "notary": name("Notary") });
-    let checked = run(&client_old, "quorate.CheckNotary", check)
-        .await
-        .unwrap();
+    let checked = run_ok(&client_old, "quorate.CheckNotary", check).await;
     assert!(checked["milliseconds"].is_u64(), "{checked}");
 
     // A node that starts after a notary was removed still trusts that notary's earlier signatures.
@@ -154,15 +135,14 @@ async fn states_change_their_notary() {
     let parameters = client_c.network_parameters().await.unwrap().parameters;
     let known = (parameters.notaries.len(), parameters.former_notaries.len());
     assert_eq!(known, (1, 1));
-    let late = json!({ "amount": "1", "currency": "GBP", "recipient": name("PartyC"), "notary": name("OtherNotary") });
-    run(&client_a, "cash.Payment", late).await.unwrap();
+    let mut late = payment("1", "PartyC");
+    late["notary"] = json!(name("OtherNotary"));
+    run_ok(&client_a, "cash.Payment", late).await;
     until("the money has arrived", async || {
         balance(&client_c).await == 100
     })
     .await;
-    for node in [a, b, c, new] {
-        node.stop().await;
-    }
+    stop_all([a, b, c, new]).await;
 }
 
 /// A notary with a tiny queue rejects requests as overloaded, but no payment fails.
@@ -196,9 +176,7 @@ async fn clients_retry_overloaded_notary() {
         .find_map(|line| line.strip_prefix("quorate_notary_overloads_total "));
     let overloads: u64 = overloads.expect("the metric is there").parse().unwrap();
     assert!(overloads > 0, "the test must overload the notary");
-    for node in [a, b, notary] {
-        node.stop().await;
-    }
+    stop_all([a, b, notary]).await;
 }
 
 /// A database created before the notary service existed records the service's identity from then
@@ -226,7 +204,7 @@ async fn existing_node_becomes_notary_service() {
         std::fs::write(&file, configuration).unwrap();
         match world.try_start("PartyA").await.err() {
             Some(NodeError::IdentityMismatch { database, .. }) => {
-                assert!(database.contains("O=Service"), "{database}");
+                assert_contains(&database, "O=Service");
             }
             other => panic!("{other:?}"),
         }

@@ -22,11 +22,10 @@ async fn wait_for_state(client: &Client, flow: &FlowId, expected: FlowState) {
     until(&description, async || state(client, flow).await == expected).await;
 }
 
-fn code(result: Result<impl Sized, ClientError>) -> ErrorCode {
+#[track_caller]
+fn assert_code(result: Result<impl Sized, ClientError>, expected: ErrorCode) {
     let error = result.err().expect("the call must be rejected");
-    error
-        .code()
-        .unwrap_or_else(|| panic!("expected a rejection by the node: {error}"))
+    assert_eq!(error.code(), Some(expected), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -47,16 +46,13 @@ async fn client_id_identifies_one_flow_until_removed() {
     assert_eq!(fresh.count(), 1);
     let result = started[0].result(TIMEOUT).await.unwrap();
     assert_eq!(result["received"], "x");
-    assert_eq!(world.external("PartyA").performed.lock().unwrap().len(), 1);
+    assert_eq!(world.performed("PartyA").len(), 1);
     // The id cannot be reused with another flow class or other arguments.
     let other = client.start_flow_with_client_id(id.clone(), "test.Nap", json!({ "millis": 1 }));
-    assert_eq!(code(other.await), ErrorCode::Conflict);
-    let start_with_other_arguments =
+    assert_code(other.await, ErrorCode::Conflict);
+    let start_other =
         || client.start_flow_with_client_id(id.clone(), "test.Notify", json!({ "text": "y" }));
-    assert_eq!(
-        code(start_with_other_arguments().await),
-        ErrorCode::Conflict
-    );
+    assert_code(start_other().await, ErrorCode::Conflict);
 
     // The result survives a restart.
     a.stop().await;
@@ -64,10 +60,7 @@ async fn client_id_identifies_one_flow_until_removed() {
     let again = start().await.unwrap();
     assert_eq!((again.id(), again.handle().reattached), (&flow, true));
     assert_eq!(again.result(TIMEOUT).await.unwrap(), result);
-    assert_eq!(
-        code(start_with_other_arguments().await),
-        ErrorCode::Conflict
-    );
+    assert_code(start_other().await, ErrorCode::Conflict);
     let finished = client.finished_flows_with_client_ids().await.unwrap();
     assert_eq!(finished.len(), 1);
     assert!(finished[0].succeeded && finished[0].client_id == id);
@@ -75,7 +68,7 @@ async fn client_id_identifies_one_flow_until_removed() {
     assert!(client.remove_client_id(id.clone()).await.unwrap());
     assert!(!client.remove_client_id(id.clone()).await.unwrap());
     let gone = client.reattach_flow_with_client_id(id.clone()).await;
-    assert_eq!(code(gone), ErrorCode::NotFound);
+    assert_code(gone, ErrorCode::NotFound);
     let new_flow = start().await.unwrap();
     assert!(*new_flow.id() != flow && !new_flow.handle().reattached);
     new_flow.result(TIMEOUT).await.unwrap();
@@ -83,10 +76,8 @@ async fn client_id_identifies_one_flow_until_removed() {
     let id = ClientId::new("two").unwrap();
     let nap = client.start_flow_with_client_id(id.clone(), "test.Nap", json!({ "millis": 60_000 }));
     let nap = nap.await.unwrap();
-    assert_eq!(
-        code(client.remove_client_id(id.clone()).await),
-        ErrorCode::Conflict
-    );
+    let removed = client.remove_client_id(id.clone()).await;
+    assert_code(removed, ErrorCode::Conflict);
     assert!(client.kill_flow(nap.id().clone()).await.unwrap());
     assert!(nap.result(TIMEOUT).await.is_err());
     assert!(client.remove_client_id(id).await.unwrap());
@@ -111,9 +102,9 @@ async fn client_id_is_private_to_its_user() {
             assert!(own.kill_flow(started.id().clone()).await.unwrap());
             assert!(started.result(TIMEOUT).await.is_err());
         }
-        assert_eq!(code(start(&other).await), ErrorCode::PermissionDenied);
+        assert_code(start(&other).await, ErrorCode::PermissionDenied);
         let unknown = other.reattach_flow_with_client_id(id.clone()).await;
-        assert_eq!(code(unknown), ErrorCode::NotFound);
+        assert_code(unknown, ErrorCode::NotFound);
         assert!(!other.remove_client_id(id.clone()).await.unwrap());
         let finished = other.finished_flows_with_client_ids().await.unwrap();
         assert_eq!(finished, []);
@@ -126,7 +117,7 @@ async fn client_id_is_private_to_its_user() {
     assert!(other.remove_client_id_as_admin(id.clone()).await.unwrap());
     // Once removed, the id is available to any user.
     assert!(!start(&other).await.unwrap().handle().reattached);
-    assert_eq!(code(start(&own).await), ErrorCode::PermissionDenied);
+    assert_code(start(&own).await, ErrorCode::PermissionDenied);
     a.stop().await;
 }
 
@@ -137,20 +128,11 @@ async fn flows_are_listed_paused_retried_and_killed() {
     let client = a.client().await;
 
     // A sleeping flow is paused, stays paused across a restart, and is then resumed.
-    let nap = client
-        .start_flow("test.Nap", json!({ "millis": 300 }))
-        .await
-        .unwrap();
-    let long = client
-        .start_flow("test.Nap", json!({ "millis": 600_000 }))
-        .await
-        .unwrap();
+    let nap = start_flow(&client, "test.Nap", json!({ "millis": 300 })).await;
+    let long = start_flow(&client, "test.Nap", json!({ "millis": 600_000 })).await;
     let listed = client.flows().await.unwrap();
-    assert!(
-        listed
-            .iter()
-            .any(|flow| flow.flow_id == *long.id() && flow.class == "test.Nap")
-    );
+    let listed = listed.iter().find(|flow| flow.flow_id == *long.id());
+    assert_eq!(listed.unwrap().class, "test.Nap");
     until("the flow reports its progress", async || {
         let status = long.status().await.unwrap();
         status.progress.as_deref() == Some("Sleeping.") && status.waiting_for.is_some()
@@ -170,15 +152,12 @@ async fn flows_are_listed_paused_retried_and_killed() {
     );
 
     // A hospitalised flow fails again when retried, and completes once the cause is fixed.
-    let hospitalised = client.start_flow("test.Examine", json!({})).await.unwrap();
+    let control = async |action| client.control_flows(action).await.unwrap();
+    let hospitalised = start_flow(&client, "test.Examine", json!({})).await;
     wait_for_state(&client, hospitalised.id(), FlowState::Hospitalised).await;
     let records = client.hospital().await.unwrap();
     assert_eq!(records.len(), 1);
-    assert!(
-        records[0].error.contains("is unhealthy"),
-        "{}",
-        records[0].error
-    );
+    assert_contains(&records[0].error, "is unhealthy");
     assert!(client.retry_flow(hospitalised.id().clone()).await.unwrap());
     // Wait for a new hospital record, because the flow state may still be from before the retry.
     until("the retried flow is back in the hospital", async || {
@@ -187,42 +166,21 @@ async fn flows_are_listed_paused_retried_and_killed() {
     })
     .await;
     wait_for_state(&client, hospitalised.id(), FlowState::Hospitalised).await;
-    assert_eq!(
-        client
-            .control_flows(FlowControl::PauseAllHospitalized)
-            .await
-            .unwrap(),
-        1
-    );
+    assert_eq!(control(FlowControl::PauseAllHospitalized).await, 1);
     wait_for_state(&client, hospitalised.id(), FlowState::Paused).await;
     world
         .external("PartyA")
         .healthy
         .store(true, Ordering::SeqCst);
-    assert_eq!(
-        client
-            .control_flows(FlowControl::RetryAllPausedHospitalized)
-            .await
-            .unwrap(),
-        1
-    );
-    assert_eq!(
-        hospitalised.result(TIMEOUT).await.unwrap(),
-        json!("healthy")
-    );
-    assert!(
-        client
-            .dump_checkpoints()
-            .await
-            .unwrap()
-            .iter()
-            .any(|c| c.flow_id == *long.id())
-    );
+    assert_eq!(control(FlowControl::RetryAllPausedHospitalized).await, 1);
+    assert_eq!(hospitalised.result(TIMEOUT).await.unwrap(), "healthy");
+    let checkpoints = client.dump_checkpoints().await.unwrap();
+    assert!(checkpoints.iter().any(|it| it.flow_id == *long.id()));
 
     // Kill a flow, then its counterparty's flow.
     let client_b = b.client().await;
     let ask = json!({ "peer": name("PartyB"), "millis": 600_000 });
-    let request_flow = client.start_flow("test.Ask", ask).await.unwrap();
+    let request_flow = start_flow(&client, "test.Ask", ask).await;
     until("the peer's flow runs", async || {
         client_b.flows().await.unwrap().len() == 1
     })
@@ -232,14 +190,7 @@ async fn flows_are_listed_paused_retried_and_killed() {
         assert!(client.kill_flow(flow.clone()).await.unwrap());
         wait_for_state(&client, flow, FlowState::Killed).await;
     }
-    assert!(
-        request_flow
-            .result(TIMEOUT)
-            .await
-            .unwrap_err()
-            .to_string()
-            .contains("kill")
-    );
+    assert_contains(&request_flow.result(TIMEOUT).await.unwrap_err(), "kill");
     assert!(
         !client.kill_flow(request_flow.id().clone()).await.unwrap(),
         "the flow has already finished"
@@ -254,30 +205,21 @@ async fn flows_are_listed_paused_retried_and_killed() {
 
     // Invalid start requests.
     let start = |flow: &'static str, arguments| client.start_flow(flow, arguments);
-    assert_eq!(
-        code(start("test.Nothing", json!({})).await),
-        ErrorCode::NotFound
-    );
-    let error = start("test.Nap", json!({ "millis": "soon" }))
-        .await
-        .err()
-        .unwrap();
+    assert_code(start("test.Nothing", json!({})).await, ErrorCode::NotFound);
+    let mistyped = start("test.Nap", json!({ "millis": "soon" }));
+    let error = mistyped.await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::InvalidArgument));
     let error = error.to_string();
     assert!(error.contains("soon") && !error.contains("line"), "{error}");
-    assert_eq!(
-        code(start("test.Notify", json!({ "text": "x", "tone": 1 })).await),
-        ErrorCode::InvalidArgument
-    );
+    let unknown_field = start("test.Notify", json!({ "text": "x", "tone": 1 }));
+    assert_code(unknown_field.await, ErrorCode::InvalidArgument);
     let unknown = FlowId::from_bytes([7; 16]);
     assert!(!client.kill_flow(unknown.clone()).await.unwrap());
     let status = client.flow_status(FlowKey::Flow(unknown), Duration::ZERO);
     let error = status.await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::NotFound));
-    assert!(error.to_string().contains("it has finished"), "{error}");
-    for node in [a, b] {
-        node.stop().await;
-    }
+    assert_contains(&error, "it has finished");
+    stop_all([a, b]).await;
 }
 
 /// In safe start mode, existing flows stay paused until an operator resumes them, even if their
@@ -289,7 +231,7 @@ async fn safe_start_pauses_existing_flows() {
     let a = world.start("PartyA").await;
     let client = a.client().await;
     let request = json!({ "peer": name("PartyB"), "millis": 1 });
-    let request_flow = client.start_flow("test.Ask", request).await.unwrap();
+    let request_flow = start_flow(&client, "test.Ask", request).await;
     wait_until_queued(&client, "PartyB", 1).await;
     a.stop().await;
 
@@ -306,17 +248,13 @@ async fn safe_start_pauses_existing_flows() {
     })
     .await;
     // New flows run normally.
-    run(&client, "test.Nap", json!({ "millis": 1 }))
-        .await
-        .unwrap();
+    run_ok(&client, "test.Nap", json!({ "millis": 1 })).await;
     assert_eq!(state(&client, request_flow.id()).await, FlowState::Paused);
 
     let continued = client.control_flows(FlowControl::RetryAllPaused).await;
     assert_eq!(continued.unwrap(), 1);
     assert_eq!(request_flow.result(TIMEOUT).await.unwrap(), json!(2));
-    for node in [a, b] {
-        node.stop().await;
-    }
+    stop_all([a, b]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -327,7 +265,7 @@ async fn flow_watcher_sees_every_completion() {
     let mut watcher = client.watch_flows().await.unwrap();
     // Neither a responder flow nor a flow whose client id is removed leaves a database record.
     let ask = json!({ "peer": name("PartyB"), "millis": 1 });
-    run(&a.client().await, "test.Ask", ask).await.unwrap();
+    run_ok(&a.client().await, "test.Ask", ask).await;
     let id = ClientId::new("one").unwrap();
     let nap = client.start_flow_with_client_id(id, "test.Nap", json!({ "millis": 1 }));
     let nap = nap.await.unwrap();
@@ -342,9 +280,7 @@ async fn flow_watcher_sees_every_completion() {
             missing.remove(flow.class.as_str());
         }
     }
-    for node in [a, b] {
-        node.stop().await;
-    }
+    stop_all([a, b]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -359,7 +295,7 @@ async fn diagnostics_report_oldest_queued_message() {
             .find(|queue| queue.peer == name("PartyB"))
     };
     let ask = json!({ "peer": name("PartyB"), "millis": 1 });
-    let request_flow = client.start_flow("test.Ask", ask).await.unwrap();
+    let request_flow = start_flow(&client, "test.Ask", ask).await;
     until("the request is queued", async || queue().await.is_some()).await;
     let waiting = queue().await.unwrap();
     assert!(waiting.queued > 0, "{waiting:?}");
@@ -372,9 +308,7 @@ async fn diagnostics_report_oldest_queued_message() {
         queue.queued == 0 && queue.oldest_at.is_none()
     })
     .await;
-    for node in [a, b] {
-        node.stop().await;
-    }
+    stop_all([a, b]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -383,21 +317,17 @@ async fn draining_node_rejects_starts_and_defers_responders() {
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
     let (client_a, client_b) = (a.client().await, b.client().await);
     // Running flows continue.
-    let running = client_b
-        .start_flow("test.Ask", json!({ "peer": name("PartyA"), "millis": 200 }))
-        .await
-        .unwrap();
+    let ask = json!({ "peer": name("PartyA"), "millis": 200 });
+    let running = start_flow(&client_b, "test.Ask", ask).await;
     client_b.set_flows_draining_mode(true).await.unwrap();
     let nap = client_b.start_flow("test.Nap", json!({ "millis": 1 }));
     let rejected = nap.await.err().unwrap();
     assert_eq!(rejected.code(), Some(ErrorCode::Draining));
     let remedy = "setFlowsDrainingModeEnabled enabled: false";
-    assert!(rejected.to_string().contains(remedy), "{rejected}");
+    assert_contains(&rejected, remedy);
     assert_eq!(running.result(TIMEOUT).await.unwrap(), json!(201));
-    let waiting = client_a
-        .start_flow("test.Ask", json!({ "peer": name("PartyB"), "millis": 1 }))
-        .await
-        .unwrap();
+    let ask = json!({ "peer": name("PartyB"), "millis": 1 });
+    let waiting = start_flow(&client_a, "test.Ask", ask).await;
     // Draining mode survives a restart.
     b.stop().await;
     let b = world.start("PartyB").await;
@@ -409,14 +339,8 @@ async fn draining_node_rejects_starts_and_defers_responders() {
         status == 200 && report.contains("\"draining\":true"),
         "{status} {report}"
     );
-    assert_eq!(
-        code(
-            client_b
-                .start_flow("test.Nap", json!({ "millis": 1 }))
-                .await
-        ),
-        ErrorCode::Draining
-    );
+    let nap = client_b.start_flow("test.Nap", json!({ "millis": 1 }));
+    assert_code(nap.await, ErrorCode::Draining);
     until("the peer's message is here", async || {
         let (_, text) = http(b.operations, "GET", "/metrics", None, "").await;
         text.contains("quorate_flows_held_messages 1")
@@ -430,9 +354,7 @@ async fn draining_node_rejects_starts_and_defers_responders() {
     })
     .await;
     assert_eq!(waiting.result(TIMEOUT).await.unwrap(), json!(2));
-    for node in [a, b] {
-        node.stop().await;
-    }
+    stop_all([a, b]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -446,10 +368,8 @@ async fn graceful_shutdown_drains_flows() {
     let request_flow = client.start_flow_with_client_id(id, "test.Ask", request.clone());
     let request_flow = request_flow.await.unwrap();
     client.graceful_shutdown(true).await.unwrap();
-    assert_eq!(
-        code(client.start_flow("test.Nap", json!({ "millis": 1 })).await),
-        ErrorCode::Draining
-    );
+    let nap = client.start_flow("test.Nap", json!({ "millis": 1 }));
+    assert_code(nap.await, ErrorCode::Draining);
     let b = world.start("PartyB").await;
     a.stopped().await;
     b.stop().await;
@@ -463,12 +383,10 @@ async fn graceful_shutdown_drains_flows() {
         !client.is_flows_draining_mode().await.unwrap(),
         "draining must be off after the restart"
     );
-    run(&client, "test.Nap", json!({ "millis": 1 }))
-        .await
-        .unwrap();
+    run_ok(&client, "test.Nap", json!({ "millis": 1 })).await;
     // A pending shutdown is reported, and disabling draining cancels it.
     let nap = json!({ "millis": 600_000 });
-    let nap = client.start_flow("test.Nap", nap).await.unwrap();
+    let nap = start_flow(&client, "test.Nap", nap).await;
     client.graceful_shutdown(true).await.unwrap();
     let will_stop = async || {
         let (_, report) = http(a.operations, "GET", "/readyz", None, "").await;
@@ -488,11 +406,9 @@ async fn graceful_shutdown_drains_flows() {
     })
     .await;
     assert!(client.kill_flow(nap.id().clone()).await.unwrap());
-    run(&client, "test.Nap", json!({ "millis": 200 }))
-        .await
-        .unwrap();
+    run_ok(&client, "test.Nap", json!({ "millis": 200 })).await;
     // Without draining, flows resume at the next start.
-    let request_flow = client.start_flow("test.Ask", request).await.unwrap();
+    let request_flow = start_flow(&client, "test.Ask", request).await;
     let nap = client.start_flow("test.Nap", json!({ "millis": 500 }));
     let nap = nap.await.unwrap();
     client.graceful_shutdown(false).await.unwrap();
@@ -501,9 +417,7 @@ async fn graceful_shutdown_drains_flows() {
     let a = world.start("PartyA").await;
     assert_eq!(request_flow.result(TIMEOUT).await.unwrap(), json!(2));
     assert_eq!(nap.result(TIMEOUT).await.unwrap(), json!(500));
-    for node in [a, b] {
-        node.stop().await;
-    }
+    stop_all([a, b]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -514,31 +428,19 @@ async fn permissions_are_enforced() {
     issue(&admin, "5").await;
     let payer = a.client_as("payer", "pay").await.unwrap();
     pay(&payer, "5", "PartyB").await.unwrap();
-    let issue = payer
-        .start_flow("cash.Issue", json!({ "amount": "1", "currency": "GBP" }))
-        .await;
-    let error = issue.err().unwrap();
+    let issue = payer.start_flow("cash.Issue", json!({ "amount": "1", "currency": "GBP" }));
+    let error = issue.await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::PermissionDenied));
-    assert!(
-        error.to_string().contains("StartFlow.cash.Issue"),
-        "{error}"
-    );
-    assert_eq!(code(payer.flows().await), ErrorCode::PermissionDenied);
-    assert_eq!(
-        code(payer.set_flows_draining_mode(true).await),
-        ErrorCode::PermissionDenied
-    );
-    assert_eq!(
-        code(payer.graceful_shutdown(false).await),
-        ErrorCode::PermissionDenied
-    );
+    assert_contains(&error, "StartFlow.cash.Issue");
+    let denied = ErrorCode::PermissionDenied;
+    assert_code(payer.flows().await, denied);
+    assert_code(payer.set_flows_draining_mode(true).await, denied);
+    assert_code(payer.graceful_shutdown(false).await, denied);
     let wrong = a.client_as("payer", "secret").await;
-    assert_eq!(code(wrong), ErrorCode::Unauthenticated);
+    assert_code(wrong, ErrorCode::Unauthenticated);
     let unknown = a.client_as("nobody", "pay").await;
-    assert_eq!(code(unknown), ErrorCode::Unauthenticated);
-    for node in [a, b, notary] {
-        node.stop().await;
-    }
+    assert_code(unknown, ErrorCode::Unauthenticated);
+    stop_all([a, b, notary]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -547,31 +449,19 @@ async fn effects_and_attachments() {
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
     let (client_a, client_b) = (a.client().await, b.client().await);
     // The side effect runs once and carries an idempotency key.
-    let output = run(&client_a, "test.Notify", json!({ "text": "hello" }))
-        .await
-        .unwrap();
-    let performed = world.external("PartyA").performed.lock().unwrap().clone();
+    let output = run_ok(&client_a, "test.Notify", json!({ "text": "hello" })).await;
+    let performed = world.performed("PartyA");
     assert_eq!(performed, [output["identity"].as_str().unwrap()]);
-    assert!(
-        world
-            .external("PartyB")
-            .performed
-            .lock()
-            .unwrap()
-            .is_empty()
-    );
+    assert!(world.performed("PartyB").is_empty());
 
     // An attachment is sent with the transaction that refers to it.
     let bytes: Vec<u8> = (0..300_000u32).flat_map(|n| n.to_le_bytes()).collect();
     let id = client_a.upload_attachment(&bytes).await.unwrap();
     assert_eq!(client_a.upload_attachment(&bytes).await.unwrap(), id);
     assert!(!client_b.attachment_exists(id).await.unwrap());
-    assert_eq!(
-        code(client_b.open_attachment(id).await),
-        ErrorCode::NotFound
-    );
+    assert_code(client_b.open_attachment(id).await, ErrorCode::NotFound);
     let share = json!({ "attachment": id, "peer": name("PartyB") });
-    let tx = run(&client_a, "test.Share", share).await.unwrap();
+    let tx = run_ok(&client_a, "test.Share", share).await;
     let tx = tx.as_str().unwrap().parse().unwrap();
     until("the peer has the transaction", async || {
         client_b.transaction(tx).await.is_ok_and(|t| t.is_final)
@@ -588,12 +478,7 @@ async fn effects_and_attachments() {
     // An unknown attachment.
     let nothing = quorate_ledger::AttachmentId::of(b"nothing");
     let share = json!({ "attachment": nothing, "peer": name("PartyB") });
-    let error = run(&client_a, "test.Share", share)
-        .await
-        .unwrap_err()
-        .to_string();
-    assert!(error.contains("attachment"), "{error}");
-    for node in [a, b, notary] {
-        node.stop().await;
-    }
+    let error = run_err(&client_a, "test.Share", share).await;
+    assert_contains(&error, "attachment");
+    stop_all([a, b, notary]).await;
 }

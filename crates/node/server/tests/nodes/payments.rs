@@ -4,13 +4,18 @@ use std::time::Duration;
 
 use quorate_ledger::TxId;
 use quorate_ledger::vault::{Criteria, StateStatus, VaultQuery};
-use quorate_rpc::api::{ClientId, FlowKey};
-use quorate_rpc::{ErrorCode, TrackFrom};
+use quorate_rpc::api::{ClientId, FlowKey, VaultUpdate};
+use quorate_rpc::{ErrorCode, TrackFrom, VaultTracker};
 use quorate_testkit::poll::until;
 use quorate_testkit::tier;
 use serde_json::json;
 
 use crate::world::*;
+
+async fn next(tracker: &mut VaultTracker) -> VaultUpdate {
+    let update = tokio::time::timeout(TIMEOUT, tracker.next()).await;
+    update.unwrap().unwrap()
+}
 
 async fn pay_and_check_vaults(world: TestNetwork) {
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
@@ -21,10 +26,7 @@ async fn pay_and_check_vaults(world: TestNetwork) {
     let paid = pay(&client_a, "30.50", "PartyB").await.unwrap();
     assert_eq!(balance(&client_a).await, 6950);
     // The recipient records the transaction shortly after the payer's flow finishes.
-    let update = tokio::time::timeout(TIMEOUT, track.next())
-        .await
-        .unwrap()
-        .unwrap();
+    let update = next(&mut track).await;
     assert_eq!(update.tx, paid);
     assert_eq!((update.produced.len(), update.consumed.len()), (1, 0));
     assert_eq!(
@@ -34,10 +36,8 @@ async fn pay_and_check_vaults(world: TestNetwork) {
     assert_eq!(balance(&client_b).await, 3050);
 
     // Both have the same transaction with the notary's signature; the payer sees what it consumed.
-    let (payer_tx, recipient_tx) = (
-        client_a.transaction(paid).await.unwrap(),
-        client_b.transaction(paid).await.unwrap(),
-    );
+    let payer_tx = client_a.transaction(paid).await.unwrap();
+    let recipient_tx = client_b.transaction(paid).await.unwrap();
     assert!(payer_tx.is_final && recipient_tx.is_final);
     assert_eq!(payer_tx.signed, recipient_tx.signed);
     payer_tx.signed.verify_required_signatures().unwrap();
@@ -62,17 +62,12 @@ async fn pay_and_check_vaults(world: TestNetwork) {
     })
     .await;
     assert_eq!(balance(&client_b).await, 0);
-    let error = pay(&client_b, "0.01", "PartyA")
-        .await
-        .unwrap_err()
-        .to_string();
-    assert!(error.contains("not enough"), "{error}");
+    let error = pay(&client_b, "0.01", "PartyA").await.unwrap_err();
+    assert_contains(&error, "not enough");
     let unknown = TxId::from(quorate_identity::SecureHash::sha256(b"nothing"));
     let error = client_a.transaction(unknown).await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::NotFound));
-    for node in [a, b, notary] {
-        node.stop().await;
-    }
+    stop_all([a, b, notary]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -100,12 +95,6 @@ async fn vault_tracking_survives_node_restart() {
     }
     let mut track = client_b.vault_track(TrackFrom::Now).await.unwrap();
     let mut expected = vec![pay(&client_a, "1", "PartyB").await.unwrap()];
-    let next = async |track: &mut quorate_rpc::VaultTracker| {
-        tokio::time::timeout(TIMEOUT, track.next())
-            .await
-            .unwrap()
-            .unwrap()
-    };
     let first = next(&mut track).await;
     assert_eq!(first.tx, expected[0]);
 
@@ -113,12 +102,7 @@ async fn vault_tracking_survives_node_restart() {
     b.stop().await;
     let mut flows = Vec::new();
     for _ in 0..3 {
-        flows.push(
-            client_a
-                .start_flow("cash.Payment", payment("2", "PartyB"))
-                .await
-                .unwrap(),
-        );
+        flows.push(start_flow(&client_a, "cash.Payment", payment("2", "PartyB")).await);
     }
     let b = world.start("PartyB").await;
     for flow in flows {
@@ -145,9 +129,7 @@ async fn vault_tracking_survives_node_restart() {
     assert_eq!(later, expected[1..]);
     let more = tokio::time::timeout(Duration::from_millis(100), again.next()).await;
     assert!(more.is_err(), "no update may be delivered twice");
-    for node in [a, b, notary] {
-        node.stop().await;
-    }
+    stop_all([a, b, notary]).await;
 }
 
 /// Every payment completes exactly once, even when any of the nodes restarts while payments are in
@@ -198,10 +180,8 @@ async fn payments_survive_restarts_of_all_nodes() {
     }
     for number in 0..payments {
         let id = ClientId::new(format!("payment {number}")).unwrap();
-        client_a
-            .flow_result(FlowKey::Client(id), TIMEOUT)
-            .await
-            .unwrap();
+        let result = client_a.flow_result(FlowKey::Client(id), TIMEOUT);
+        result.await.unwrap();
     }
     let all = payments as i64 * 100;
     until("the recipient has it all", async || {
@@ -215,7 +195,5 @@ async fn payments_survive_restarts_of_all_nodes() {
         })
         .await;
     }
-    for node in nodes.into_iter().flatten() {
-        node.stop().await;
-    }
+    stop_all(nodes.into_iter().flatten()).await;
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_node::control::ControlRequest;
 use quorate_rpc::api::{ClientId, FlowControl, FlowKey, Role};
 use quorate_rpc::{Client, ErrorCode, Options, Password};
@@ -17,19 +16,16 @@ use crate::world::*;
 async fn read_only_node_serves_queries_from_shared_database() {
     let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
     let database = world.directory("PartyA").join("persistence.db");
-    let ports: [u16; 3] = std::array::from_fn(|_| free_port());
+    let [p2p, rpc, web] = std::array::from_fn(|_| free_port());
     let directory = world.copy("PartyA", "reports", |text| {
         format!(
             "{text}
-p2pAddress = \"127.0.0.1:{}\"
-rpcSettings {{ address = \"127.0.0.1:{}\" }}
-webAddress = \"127.0.0.1:{}\"
+p2pAddress = \"127.0.0.1:{p2p}\"
+rpcSettings {{ address = \"127.0.0.1:{rpc}\" }}
+webAddress = \"127.0.0.1:{web}\"
 dataSourceProperties {{ dataSource {{ url = \"sqlite:{}\" }} }}
 enterpriseConfiguration {{ readOnlyMode = true }}
 ",
-            ports[0],
-            ports[1],
-            ports[2],
             database.display()
         )
     });
@@ -46,17 +42,14 @@ enterpriseConfiguration {{ readOnlyMode = true }}
         .launch("PartyA", &directory, world.apps("PartyA"))
         .await
         .unwrap();
-    let configuration = NodeConfiguration::load(&directory, None, &LoadOptions::default()).unwrap();
-    let reader = || {
-        let address = configuration.rpc.address.to_string();
-        Client::connect(Options::new([address], "admin", Password::new("secret")))
-    };
     // The node publishes its role after it has opened its ports.
     until("the instance is read-only", async || {
         reports.role().await == "read-only"
     })
     .await;
-    let reader = reader().await.unwrap();
+    let address = load_configuration(&directory).rpc.address.to_string();
+    let options = Options::new([address], "admin", Password::new("secret"));
+    let reader = Client::connect(options).await.unwrap();
     // The watchdog's health check passes.
     assert!(reports.send_control(ControlRequest::Check).await.ok);
     let diagnostics = reader.diagnostics().await.unwrap();
@@ -82,11 +75,11 @@ enterpriseConfiguration {{ readOnlyMode = true }}
         Some(ErrorCode::Unimplemented),
         "{rejection}"
     );
-    assert!(rejection.to_string().contains("read-only"), "{rejection}");
+    assert_contains(&rejection, "read-only");
     assert!(reader.control_flows(FlowControl::PauseAll).await.is_err());
     assert!(reader.upload_attachment(&[1, 2, 3]).await.is_err());
     // The P2P port is closed.
-    let peers = TcpStream::connect(("127.0.0.1", ports[0])).await;
+    let peers = TcpStream::connect(("127.0.0.1", p2p)).await;
     assert!(peers.is_err());
 
     // Queries still work after the active instance stops.

@@ -8,7 +8,6 @@ use quorate_flow::{App, FlowRegistry, SideEffect};
 use quorate_ledger::schema::{Column, ColumnKind, ColumnValue, MappedSchema, SchemaChange};
 use quorate_ledger::vault::{Cmp, Criteria, VaultQuery};
 use quorate_ledger::{Contract, TransactionState};
-use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_node::control::ControlRequest;
 use quorate_rpc::Client;
 use quorate_rpc::api::ClientId;
@@ -88,8 +87,8 @@ async fn count_without_notary(store: &Store) -> u64 {
 /// old release continue.
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_upgrade_with_migration_during_payments() {
-    let exclusion = "enterpriseConfiguration { mutualExclusionConfiguration { on = true, machineName = one, \
-                     updateInterval = 20000, waitInterval = 40000 } }";
+    let exclusion = "enterpriseConfiguration { mutualExclusionConfiguration { on = true, \
+                     machineName = one, updateInterval = 20000, waitInterval = 40000 } }";
     let shared = node_spec("PartyB").on_postgres().with(exclusion);
     let world = TestNetwork::new(vec![
         node_spec("PartyA"),
@@ -117,7 +116,7 @@ async fn rolling_upgrade_with_migration_during_payments() {
     // migrated.
     let cold = world.copy("PartyB", "PartyB-two", |text| {
         let text = text.replace("machineName = one", "machineName = two");
-        assert!(text.contains("runMigration"), "{text}");
+        assert_contains(&text, "runMigration");
         text.replace("runMigration = true", "runMigration = false")
             .replace("runMigration=true", "runMigration=false")
     });
@@ -129,11 +128,11 @@ async fn rolling_upgrade_with_migration_during_payments() {
     let rejected = world.launch("PartyB", &cold, next()).await;
     let rejected = rejected.err().expect("the tables are not current");
     let reason = quorate_runtime::tasks::error_chain(&rejected);
-    assert!(reason.contains("execute-migration"), "{reason}");
+    assert_contains(&reason, "execute-migration");
 
     // The old release keeps running during and after the migration.
     let schemas = next().iter().flat_map(|app| app.schemas()).collect();
-    let configuration = NodeConfiguration::load(&cold, None, &LoadOptions::default()).unwrap();
+    let configuration = load_configuration(&cold);
     let store = Store::connect(configuration.database.store_options(), schemas);
     let store = store.await.unwrap();
     assert_eq!(migrate::execute(&store).await.unwrap().len(), 2);
@@ -155,9 +154,9 @@ async fn rolling_upgrade_with_migration_during_payments() {
         .handle(ControlRequest::HandOver, &Clock::system())
         .await;
     assert!(response.ok, "{}", response.message);
-    let b = (b, standby.wait_until_active().await.unwrap());
+    let second = standby.wait_until_active().await.unwrap();
     paying.await.unwrap();
-    let owner = b.1.client().await;
+    let owner = second.client().await;
     assert_eq!(count_without_notary(&store).await, 0);
     until("the payment has come", async || {
         balance(&owner).await == 6_000
@@ -172,24 +171,22 @@ async fn rolling_upgrade_with_migration_during_payments() {
     wait_for_balance(&owner, 4_500).await;
 
     // The old release cannot restart on the newer schema.
-    b.0.stop().await;
+    b.stop().await;
     let directory = world.directory("PartyB");
     let rejected = world.launch("PartyB", &directory, world.apps("PartyB"));
     let rejected = rejected.await.err().expect("the tables are newer");
     let reason = quorate_runtime::tasks::error_chain(&rejected);
-    assert!(reason.contains("newer"), "{reason}");
+    assert_contains(&reason, "newer");
     let upgraded = world.launch("PartyB", &directory, next()).await.unwrap();
     until("the first instance is on standby", async || {
         upgraded.role().await == "standby"
     })
     .await;
-    b.1.stop().await;
+    second.stop().await;
     let b = upgraded.wait_until_active().await.unwrap();
     pay(&payer, "5.00", "PartyB").await.unwrap();
     let owner = b.client().await;
     wait_for_balance(&owner, 5_000).await;
     store.close().await;
-    for node in [a, b, c, notary] {
-        node.stop().await;
-    }
+    stop_all([a, b, c, notary]).await;
 }

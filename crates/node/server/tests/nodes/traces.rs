@@ -1,6 +1,6 @@
 //! Tests that an OpenTelemetry collector sees a payment as one trace across nodes.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
 use prost::Message;
@@ -123,10 +123,7 @@ async fn handle_export(mut stream: TcpStream, reject: bool, seen: &CollectedSpan
         }
     };
     assert!(head.starts_with("post /v1/traces http/1.1"), "{head}");
-    assert!(
-        head.contains("content-type: application/x-protobuf"),
-        "{head}"
-    );
+    assert_contains(&head, "content-type: application/x-protobuf");
     while bytes.len() < length {
         stream.read_buf(&mut bytes).await.unwrap();
     }
@@ -160,14 +157,12 @@ fn value(attributes: &[KeyValue], key: &str) -> Option<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_payment_is_one_trace_through_all_nodes() {
     let (port, seen) = collector().await;
-    let traced = || {
-        format!(
-            "telemetry {{ openTelemetryEnabled = true, endpoint = \"http://127.0.0.1:{port}\" }}\n"
-        )
-    };
+    let traced = format!(
+        "telemetry {{ openTelemetryEnabled = true, endpoint = \"http://127.0.0.1:{port}\" }}\n"
+    );
     let plans = vec![
-        node_spec("PartyA").with(&traced()),
-        node_spec("PartyB").with(&traced()),
+        node_spec("PartyA").with(&traced),
+        node_spec("PartyB").with(&traced),
         // A node with tracing disabled still propagates the trace context and responds.
         node_spec("Notary").notary(),
     ];
@@ -232,19 +227,13 @@ async fn a_payment_is_one_trace_through_all_nodes() {
     assert!(flow.start <= flow.end && flow.end > 1_600_000_000_000_000_000);
     // The default status is `UNSET`, which OTLP treats like an absent one.
     assert_eq!(flow.status, Some(Status::default()));
-    let ids: BTreeMap<_, _> = spans
-        .iter()
-        .map(|(_, span)| (span.span_id.clone(), ()))
-        .collect();
+    let ids: BTreeSet<_> = spans.iter().map(|(_, span)| &span.span_id).collect();
     assert_eq!(ids.len(), spans.len(), "each span has an id of its own");
-    assert!(
-        !spans
-            .iter()
-            .any(|(node, _)| *node == name("Notary").to_string())
-    );
+    let untraced = name("Notary").to_string();
+    assert!(spans.iter().all(|(node, _)| *node != untraced));
 
     // A failed flow has an error status.
-    let error = pay(&client_a, "1000", "PartyB").await.unwrap_err();
+    pay(&client_a, "1000", "PartyB").await.unwrap_err();
     until("the failure has come", async || {
         let spans = seen.lock().unwrap();
         let failed = spans.iter().filter(|(_, span)| span.name == "cash.Payment");
@@ -253,10 +242,7 @@ async fn a_payment_is_one_trace_through_all_nodes() {
             .any(|status| status.code == 2)
     })
     .await;
-    drop(error);
-    for node in [a, b, notary] {
-        node.stop().await;
-    }
+    stop_all([a, b, notary]).await;
 }
 
 /// Starts a flow over HTTP within the trace given by `traceparent`.
@@ -265,7 +251,8 @@ async fn start_over_http(node: &ActiveNode, traceparent: &str, body: &str) -> (u
     let web = node.addresses.web.unwrap();
     let credentials = base64::engine::general_purpose::STANDARD.encode("admin:secret");
     let request = format!(
-        "POST /api/v1/flows HTTP/1.1\r\nhost: {web}\r\nconnection: close\r\ntraceparent: {traceparent}\r\n\
+        "POST /api/v1/flows HTTP/1.1\r\nhost: {web}\r\nconnection: close\r\n\
+         traceparent: {traceparent}\r\n\
          content-type: application/json\r\nauthorization: Basic {credentials}\r\n\
          content-length: {}\r\n\r\n{body}",
         body.len()
@@ -274,8 +261,6 @@ async fn start_over_http(node: &ActiveNode, traceparent: &str, body: &str) -> (u
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).await.unwrap();
-    (
-        response.split(' ').nth(1).unwrap().parse().unwrap(),
-        response,
-    )
+    let status = response.split(' ').nth(1).unwrap().parse().unwrap();
+    (status, response)
 }

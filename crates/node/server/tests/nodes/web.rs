@@ -11,7 +11,7 @@ async fn web_api_and_operations_endpoint_respond() {
     let web = a.addresses.web.unwrap();
     let (status, page) = http(web, "GET", "/", None, "").await;
     assert_eq!(status, 200);
-    assert!(page.contains("PartyA"), "{page}");
+    assert_contains(&page, "PartyA");
     let (status, description) = http(web, "GET", "/openapi.json", None, "").await;
     let description: Value = serde_json::from_str(&description).unwrap();
     assert_eq!(status, 200);
@@ -25,20 +25,16 @@ async fn web_api_and_operations_endpoint_respond() {
         };
         let path = format!("/api/v1{path}");
         let (status, body) = http(web, method, &path, Some("admin:secret"), &body).await;
-        (
-            status,
-            serde_json::from_str::<Value>(&body).unwrap_or_default(),
-        )
+        let body: Value = serde_json::from_str(&body).unwrap_or_default();
+        (status, body)
     };
-    let start = json!({ "flow": "cash.Issue", "arguments": { "amount": "7.25", "currency": "GBP" }, "clientId": "web" });
+    let arguments = json!({ "amount": "7.25", "currency": "GBP" });
+    let start = json!({ "flow": "cash.Issue", "arguments": arguments, "clientId": "web" });
     let (status, handle) = api("POST", "/flows", start).await;
     assert_eq!(status, 200, "{handle}");
     let (status, flow) = api("GET", "/client-ids/web?waitMillis=20000", Value::Null).await;
-    assert_eq!(
-        (status, &flow["state"]),
-        (200, &json!("completed")),
-        "{flow}"
-    );
+    assert_eq!(status, 200, "{flow}");
+    assert_eq!(flow["state"], json!("completed"), "{flow}");
     assert_eq!(flow["flowId"], handle["flowId"]);
     let (_, finished) = api("GET", "/client-ids", Value::Null).await;
     assert_eq!(finished[0]["clientId"], json!("web"), "{finished}");
@@ -51,27 +47,22 @@ async fn web_api_and_operations_endpoint_respond() {
     let (status, transaction) = api("GET", &path, Value::Null).await;
     assert_eq!((status, &transaction["final"]), (200, &json!(true)));
     let (status, error) = api("POST", "/flows", json!({ "flow": "no.Such" })).await;
-    assert_eq!(
-        (status, &error["error"]["code"]),
-        (404, &json!("NOT_FOUND"))
-    );
+    assert_eq!(status, 404);
+    assert_eq!(error["error"]["code"], json!("NOT_FOUND"));
     let (status, _) = http(web, "GET", "/api/v1/flows", None, "").await;
     assert_eq!(status, 401);
 
     let get = |path: &'static str| http(a.operations, "GET", path, None, "");
     let (status, ready) = get("/readyz").await;
     let ready: Value = serde_json::from_str(&ready).unwrap();
-    assert_eq!(
-        (status, &ready["status"]),
-        (200, &json!("active")),
-        "{ready}"
-    );
+    assert_eq!(status, 200, "{ready}");
+    assert_eq!(ready["status"], json!("active"), "{ready}");
     assert!(ready["generation"].is_u64() && ready["node"].as_str().unwrap().contains("PartyA"));
     let (status, health) = get("/healthz").await;
     assert_eq!(status, 200, "{health}");
     let (_, detail) = get("/healthz/detailed").await;
     for component in ["database", "flows"] {
-        assert!(detail.contains(component), "{detail}");
+        assert_contains(&detail, component);
     }
     let (status, metrics) = get("/metrics").await;
     assert_eq!(status, 200);
@@ -90,11 +81,6 @@ async fn web_api_and_operations_endpoint_respond() {
         assert!(metrics.contains(metric), "{metric} is not in {metrics}");
     }
     let (_, metrics) = http(notary.operations, "GET", "/metrics", None, "").await;
-    assert!(
-        metrics.contains("quorate_notary_request_queue_size 0"),
-        "{metrics}"
-    );
-    for node in [a, notary] {
-        node.stop().await;
-    }
+    assert_contains(&metrics, "quorate_notary_request_queue_size 0");
+    stop_all([a, notary]).await;
 }

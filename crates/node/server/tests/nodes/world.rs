@@ -17,10 +17,11 @@ use quorate_node::bootstrap::{BootstrapOptions, ProposalOptions, bootstrap};
 use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_node::control::{ControlRequest, ControlResponse, NodeControl};
 use quorate_node::{LifecycleEvent, ListenAddresses, Node, NodeError, NodeOptions};
-use quorate_rpc::{Client, ClientError, Options, Password};
+use quorate_rpc::{Client, ClientError, Options, Password, RunningFlow};
 use quorate_runtime::operations::{Health, Operations, Readiness, Version};
 use quorate_runtime::telemetry::LogControl;
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
+use quorate_storage::Store;
 use quorate_testkit::poll::until;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::postgres::{self, Postgres, PostgresError};
@@ -93,21 +94,17 @@ pub(crate) struct TestNetwork {
 }
 
 fn database_name(network_number: u64, organisation: &str) -> String {
-    format!(
-        "world_{network_number}_{}",
-        organisation.to_ascii_lowercase()
-    )
-}
-
-async fn bootstrap_network(options: BootstrapOptions) {
-    let run_bootstrap = move || bootstrap(&options, &Clock::system(), &Entropy::system()).map(drop);
-    tokio::task::spawn_blocking(run_bootstrap)
-        .await
-        .unwrap()
-        .unwrap();
+    format!("world_{network_number}_{organisation}").to_ascii_lowercase()
 }
 
 impl TestNetwork {
+    /// Runs the bootstrapper on the network's directory.
+    async fn bootstrap(&self, mut options: BootstrapOptions) {
+        options.directory = self.dir.path().to_owned();
+        let run = move || bootstrap(&options, &Clock::system(), &Entropy::system()).map(drop);
+        tokio::task::spawn_blocking(run).await.unwrap().unwrap();
+    }
+
     /// Runs `sql` directly on a node's PostgreSQL database.
     pub(crate) async fn sql(&self, organisation: &str, sql: &str) {
         self.spawn_sql(organisation, sql).await.unwrap().unwrap();
@@ -139,13 +136,13 @@ impl TestNetwork {
         for spec in specs {
             let organisation = spec.organisation;
             external.insert(organisation, Arc::new(ExternalSystem::default()));
-            let ports: [u16; 3] = std::array::from_fn(|_| free_port());
+            let [p2p, rpc, web] = std::array::from_fn(|_| free_port());
             let mut text = format!(
                 r#"myLegalName = "{}"
 devMode = true
-p2pAddress = "127.0.0.1:{}"
-rpcSettings {{ address = "127.0.0.1:{}" }}
-webAddress = "127.0.0.1:{}"
+p2pAddress = "127.0.0.1:{p2p}"
+rpcSettings {{ address = "127.0.0.1:{rpc}" }}
+webAddress = "127.0.0.1:{web}"
 rpcUsers = [
   {{ user = "admin", password = "secret", permissions = [ "ALL" ] }}
   {{ user = "colleague", password = "secret", permissions = [ "ALL" ] }}
@@ -154,9 +151,6 @@ rpcUsers = [
 database {{ runMigration = true }}
 "#,
                 name(organisation),
-                ports[0],
-                ports[1],
-                ports[2],
             );
             if let Some(server) = postgres.as_ref().filter(|_| spec.postgres) {
                 let database = database_name(number, organisation);
@@ -179,28 +173,21 @@ database {{ runMigration = true }}
             let file = dir.path().join(format!("{organisation}_node.conf"));
             std::fs::write(file, text).unwrap();
         }
-        let options = BootstrapOptions {
-            directory: dir.path().to_owned(),
-            ..BootstrapOptions::default()
-        };
-        bootstrap_network(options).await;
-        Self {
+        let network = Self {
             dir,
             external,
             postgres,
             number,
-        }
+        };
+        network.bootstrap(BootstrapOptions::default()).await;
+        network
     }
 
     /// Removes a node from the network. Removing a notary updates the network parameters
     /// immediately.
     pub(crate) async fn remove_node(&self, organisation: &str) {
         std::fs::remove_dir_all(self.directory(organisation)).unwrap();
-        let options = BootstrapOptions {
-            directory: self.dir.path().to_owned(),
-            ..BootstrapOptions::default()
-        };
-        bootstrap_network(options).await;
+        self.bootstrap(BootstrapOptions::default()).await;
     }
 
     /// Proposes network parameters with a very small `maxTransactionSize` to all nodes.
@@ -208,7 +195,6 @@ database {{ runMigration = true }}
         let now = Clock::system().now_micros();
         let time_left = i64::try_from(time_left.as_micros()).unwrap();
         let options = BootstrapOptions {
-            directory: self.dir.path().to_owned(),
             max_transaction_size: Some(100),
             proposal: Some(ProposalOptions {
                 description: "Brevity".to_owned(),
@@ -216,17 +202,16 @@ database {{ runMigration = true }}
             }),
             ..BootstrapOptions::default()
         };
-        bootstrap_network(options).await;
+        self.bootstrap(options).await;
     }
 
     /// Sets the network's maximum message size, effective at each node's next start.
     pub(crate) async fn limit_messages(&self, bytes: u64) {
         let options = BootstrapOptions {
-            directory: self.dir.path().to_owned(),
             max_message_size: Some(bytes),
             ..BootstrapOptions::default()
         };
-        bootstrap_network(options).await;
+        self.bootstrap(options).await;
     }
 
     pub(crate) fn directory(&self, organisation: &str) -> PathBuf {
@@ -235,6 +220,12 @@ database {{ runMigration = true }}
 
     pub(crate) fn external(&self, organisation: &str) -> &Arc<ExternalSystem> {
         &self.external[organisation]
+    }
+
+    /// Returns the idempotency keys of the side effects that a node has performed.
+    pub(crate) fn performed(&self, organisation: &str) -> Vec<String> {
+        let performed = &self.external(organisation).performed;
+        performed.lock().unwrap().clone()
     }
 
     /// Starts a node and waits until it is active.
@@ -297,10 +288,8 @@ database {{ runMigration = true }}
             clock: Clock::system(),
         };
         let operations = endpoint.start(&tasks, "127.0.0.1:0").await.unwrap();
-        let configuration =
-            NodeConfiguration::load(directory, None, &LoadOptions::default()).unwrap();
         let node = Node::prepare(NodeOptions {
-            configuration,
+            configuration: load_configuration(directory),
             apps,
             release: "1.2.3".to_owned(),
             revision: "abc".to_owned(),
@@ -349,6 +338,11 @@ database {{ runMigration = true }}
     }
 }
 
+async fn stop_tasks(tasks: &Tasks, organisation: &str) {
+    let report = tasks.stop(Duration::from_secs(5)).await;
+    assert!(report.is_clean(), "{organisation}: {report}");
+}
+
 /// A started instance that is active or waiting for the lease.
 pub(crate) struct StartedNode {
     organisation: &'static str,
@@ -367,8 +361,7 @@ impl StartedNode {
         let Ok(addresses) = wait_until_active.unwrap_or_else(|_| panic!("{organisation} hangs"))
         else {
             let result = self.run.await.unwrap();
-            let report = self.tasks.stop(Duration::from_secs(5)).await;
-            assert!(report.is_clean(), "{organisation}: {report}");
+            stop_tasks(&self.tasks, organisation).await;
             return Err(result.expect_err("the node exited without a shutdown request"));
         };
         Ok(ActiveNode {
@@ -388,8 +381,7 @@ impl StartedNode {
             .expect("the instance exits in time")
             .unwrap()
             .unwrap();
-        let report = self.tasks.stop(Duration::from_secs(5)).await;
-        assert!(report.is_clean(), "{}: {report}", self.organisation);
+        stop_tasks(&self.tasks, self.organisation).await;
     }
 
     /// Sends a local control request to the instance and returns the response.
@@ -425,8 +417,7 @@ impl ActiveNode {
         let result = tokio::time::timeout(TIMEOUT, self.run).await;
         let result = result.unwrap_or_else(|_| panic!("{organisation} did not stop in time"));
         result.unwrap().unwrap();
-        let report = self.tasks.stop(Duration::from_secs(5)).await;
-        assert!(report.is_clean(), "{organisation}: {report}");
+        stop_tasks(&self.tasks, organisation).await;
         self.tasks.shutdown().failure()
     }
 
@@ -439,11 +430,8 @@ impl ActiveNode {
         user: &str,
         password: &str,
     ) -> Result<Client, ClientError> {
-        let mut options = Options::new(
-            [self.addresses.rpc.to_string()],
-            user,
-            Password::new(password),
-        );
+        let address = self.addresses.rpc.to_string();
+        let mut options = Options::new([address], user, Password::new(password));
         options.backoff_max = Duration::from_millis(100);
         // A heavily loaded host must not break the connection.
         options.keep_alive_timeout = TIMEOUT;
@@ -469,21 +457,50 @@ pub(crate) async fn run(
     flow: &str,
     arguments: Value,
 ) -> Result<Value, ClientError> {
-    client
-        .start_flow(flow, arguments)
-        .await?
-        .result(TIMEOUT)
-        .await
+    let running = client.start_flow(flow, arguments).await?;
+    running.result(TIMEOUT).await
+}
+
+/// Runs a flow that must succeed and returns its result.
+pub(crate) async fn run_ok(client: &Client, flow: &str, arguments: Value) -> Value {
+    run(client, flow, arguments).await.expect(flow)
+}
+
+/// Runs a flow that must fail and returns its error.
+pub(crate) async fn run_err(client: &Client, flow: &str, arguments: Value) -> ClientError {
+    run(client, flow, arguments).await.expect_err(flow)
+}
+
+pub(crate) async fn start_flow(client: &Client, flow: &str, arguments: Value) -> RunningFlow {
+    client.start_flow(flow, arguments).await.expect(flow)
+}
+
+#[track_caller]
+pub(crate) fn assert_contains(text: &impl std::fmt::Display, part: &str) {
+    let text = text.to_string();
+    assert!(text.contains(part), "'{part}' is not in: {text}");
+}
+
+pub(crate) async fn stop_all(nodes: impl IntoIterator<Item = ActiveNode>) {
+    for node in nodes {
+        node.stop().await;
+    }
+}
+
+pub(crate) fn load_configuration(directory: &Path) -> NodeConfiguration {
+    NodeConfiguration::load(directory, None, &LoadOptions::default()).unwrap()
+}
+
+/// Connects to the database of the node in `directory`.
+pub(crate) async fn connect_store(directory: &Path) -> Store {
+    let options = load_configuration(directory).database.store_options();
+    Store::connect(options, Vec::new()).await.unwrap()
 }
 
 pub(crate) async fn issue(client: &Client, amount: &str) -> TxId {
-    let issued = run(
-        client,
-        "cash.Issue",
-        json!({ "amount": amount, "currency": "GBP" }),
-    )
-    .await;
-    issued.unwrap()["tx"].as_str().unwrap().parse().unwrap()
+    let arguments = json!({ "amount": amount, "currency": "GBP" });
+    let issued = run_ok(client, "cash.Issue", arguments).await;
+    issued["tx"].as_str().unwrap().parse().unwrap()
 }
 
 pub(crate) fn payment(amount: &str, recipient: &str) -> Value {

@@ -2,23 +2,29 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quorate_ledger::vault::Cursor;
 use quorate_rpc::api::{FlowId, FlowKey, FlowState, NetworkMapChange};
-use quorate_rpc::{Client, ClientError, ErrorCode, Event, Events, FlowWatcher, TrackFrom};
+use quorate_rpc::{
+    Client, ClientError, ErrorCode, Event, Events, FlowWatcher, TrackFrom, VaultTracker,
+};
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::client_id;
 use super::fake::{FakeDatabase, Instance, TIMEOUT, entry, options};
+use super::{assert_contains, client_id, connect};
 
 async fn event(events: &mut Events) -> Event {
     timeout(TIMEOUT, events.next()).await.unwrap().unwrap()
+}
+
+async fn expect_disconnect(events: &mut Events) {
+    let lost = event(events).await;
+    assert!(matches!(lost, Event::Disconnected { .. }), "{lost:?}");
 }
 
 #[tokio::test]
@@ -26,14 +32,10 @@ async fn flow_result_survives_failover() {
     let shared = FakeDatabase::new();
     let (first, second) = (Instance::start(&shared), Instance::start(&shared));
     second.node.serving.store(false, Ordering::SeqCst);
-    let client = Client::connect(options(&[first.rpc, second.rpc], "ops"))
-        .await
-        .unwrap();
+    let client = connect(&[first.rpc, second.rpc], "ops").await;
     let mut events = client.events();
-    let flow = client
-        .start_flow_with_client_id(client_id("pay-1"), "test.Hold", json!({}))
-        .await
-        .unwrap();
+    let start = || client.start_flow_with_client_id(client_id("pay-1"), "test.Hold", json!({}));
+    let flow = start().await.unwrap();
 
     let waiting = tokio::spawn({
         let flow = flow.clone();
@@ -53,21 +55,19 @@ async fn flow_result_survives_failover() {
         if address == second.rpc.to_string())
     );
     assert_eq!(waiting.await.unwrap().unwrap(), json!({ "tx": "A" }));
-    let again = client
-        .start_flow_with_client_id(client_id("pay-1"), "test.Hold", json!({}))
-        .await
-        .unwrap();
-    assert!(again.handle().reattached);
+    assert!(start().await.unwrap().handle().reattached);
     assert_eq!(shared.started.load(Ordering::SeqCst), 1);
 
     // Back to the first, on the same port.
     second.kill();
-    assert!(matches!(
-        event(&mut events).await,
-        Event::Disconnected { .. }
-    ));
+    expect_disconnect(&mut events).await;
     let _first = Instance::start_at(&shared, &first_address.to_string(), None);
     client.node_info().await.unwrap();
+}
+
+async fn next_cursor(tracker: &mut VaultTracker) -> Cursor {
+    let update = timeout(TIMEOUT, tracker.next()).await;
+    update.unwrap().unwrap().cursor
 }
 
 #[tokio::test]
@@ -75,17 +75,13 @@ async fn vault_tracking_is_exactly_once_across_restarts() {
     let shared = FakeDatabase::new();
     let mut instances = vec![Instance::start(&shared), Instance::start(&shared)];
     let addresses: Vec<SocketAddr> = instances.iter().map(|instance| instance.rpc).collect();
-    let client = Client::connect(options(&addresses, "viewer"))
-        .await
-        .unwrap();
+    let client = connect(&addresses, "viewer").await;
     shared.record();
     shared.record();
     let mut from_now = client.vault_track(TrackFrom::Now).await.unwrap();
     assert_eq!(from_now.cursor(), Some(Cursor(2)));
-    let mut tracker = client
-        .vault_track(TrackFrom::Cursor(Cursor::START))
-        .await
-        .unwrap();
+    let track_from = |cursor| client.vault_track(TrackFrom::Cursor(cursor));
+    let mut tracker = track_from(Cursor::START).await.unwrap();
 
     let mut seen = Vec::new();
     let mut recorded = 2;
@@ -105,39 +101,18 @@ async fn vault_tracking_is_exactly_once_across_restarts() {
         let address = replaced.kill().to_string();
         instances.insert(turn, Instance::start_at(&shared, &address, None));
         for _ in 0..100 {
-            seen.push(
-                timeout(TIMEOUT, tracker.next())
-                    .await
-                    .unwrap()
-                    .unwrap()
-                    .cursor
-                    .0,
-            );
+            seen.push(next_cursor(&mut tracker).await.0);
         }
     }
     while seen.len() < recorded {
-        seen.push(
-            timeout(TIMEOUT, tracker.next())
-                .await
-                .unwrap()
-                .unwrap()
-                .cursor
-                .0,
-        );
+        seen.push(next_cursor(&mut tracker).await.0);
     }
     assert_eq!(seen, (1..=recorded as u64).collect::<Vec<_>>());
-    let first = timeout(TIMEOUT, from_now.next()).await.unwrap().unwrap();
-    assert_eq!(first.cursor, Cursor(3));
+    assert_eq!(next_cursor(&mut from_now).await, Cursor(3));
     // A restarted application resumes from its saved cursor.
-    let mut resumed = client
-        .vault_track(TrackFrom::Cursor(Cursor(500)))
-        .await
-        .unwrap();
+    let mut resumed = track_from(Cursor(500)).await.unwrap();
     assert_eq!(resumed.next().await.unwrap().cursor, Cursor(501));
-    let beyond = client
-        .vault_track(TrackFrom::Cursor(Cursor(10_000)))
-        .await
-        .unwrap_err();
+    let beyond = track_from(Cursor(10_000)).await.unwrap_err();
     assert_eq!(beyond.code(), Some(ErrorCode::InvalidArgument));
 }
 
@@ -146,25 +121,27 @@ async fn next(watcher: &mut FlowWatcher) -> (FlowId, FlowState) {
     (flow.flow_id, flow.state)
 }
 
+/// Starts a flow and checks that the watcher reports it as running.
+async fn start_watched(client: &Client, watcher: &mut FlowWatcher) -> FlowId {
+    let flow = client.start_flow("test.Hold", json!({})).await.unwrap();
+    let id = flow.id().clone();
+    assert_eq!(next(watcher).await, (id.clone(), FlowState::Running));
+    id
+}
+
 #[tokio::test]
 async fn watcher_reports_flows_finished_during_failover() {
     let shared = FakeDatabase::new();
     let (first, second) = (Instance::start(&shared), Instance::start(&shared));
-    let client = Client::connect(options(&[first.rpc, second.rpc], "ops"))
-        .await
-        .unwrap();
+    let client = connect(&[first.rpc, second.rpc], "ops").await;
     let mut events = client.events();
     let mut watcher = client.watch_flows().await.unwrap();
     let mut flows = Vec::new();
     for _ in 0..3 {
-        let flow = client.start_flow("test.Hold", json!({})).await.unwrap();
-        let id = flow.id().clone();
-        assert_eq!(next(&mut watcher).await, (id.clone(), FlowState::Running));
-        flows.push(id);
+        flows.push(start_watched(&client, &mut watcher).await);
     }
     first.kill();
-    let lost = event(&mut events).await;
-    assert!(matches!(lost, Event::Disconnected { .. }), "{lost:?}");
+    expect_disconnect(&mut events).await;
     shared.finish(&flows[0], Ok(json!(null)));
     shared.finish(&flows[1], Ok(json!(null)));
     shared.remove_flow(&flows[1]);
@@ -189,21 +166,15 @@ async fn watcher_queries_finished_flows_concurrently() {
     let shared = FakeDatabase::new();
     let (first, second) = (Instance::start(&shared), Instance::start(&shared));
     second.node.serving.store(false, Ordering::SeqCst);
-    let client = Client::connect(options(&[first.rpc, second.rpc], "ops"))
-        .await
-        .unwrap();
+    let client = connect(&[first.rpc, second.rpc], "ops").await;
     let mut events = client.events();
     let mut watcher = client.watch_flows().await.unwrap();
     let mut flows = BTreeSet::new();
     for _ in 0..FLOWS {
-        let flow = client.start_flow("test.Hold", json!({})).await.unwrap();
-        let id = flow.id().clone();
-        assert_eq!(next(&mut watcher).await, (id.clone(), FlowState::Running));
-        flows.insert(id);
+        flows.insert(start_watched(&client, &mut watcher).await);
     }
     first.kill();
-    let lost = event(&mut events).await;
-    assert!(matches!(lost, Event::Disconnected { .. }), "{lost:?}");
+    expect_disconnect(&mut events).await;
     for flow in &flows {
         shared.finish(flow, Ok(json!(null)));
     }
@@ -222,17 +193,12 @@ async fn watcher_survives_oversized_results() {
     let shared = FakeDatabase::new();
     let (first, second) = (Instance::start(&shared), Instance::start(&shared));
     second.node.serving.store(false, Ordering::SeqCst);
-    let client = Client::connect(options(&[first.rpc, second.rpc], "ops"))
-        .await
-        .unwrap();
+    let client = connect(&[first.rpc, second.rpc], "ops").await;
     let mut events = client.events();
     let mut watcher = client.watch_flows().await.unwrap();
     let mut flows = Vec::new();
     for _ in 0..5 {
-        let flow = client.start_flow("test.Hold", json!({})).await.unwrap();
-        let id = flow.id().clone();
-        assert_eq!(next(&mut watcher).await, (id.clone(), FlowState::Running));
-        flows.push(id);
+        flows.push(start_watched(&client, &mut watcher).await);
     }
     let large = "x".repeat(quorate_rpc::MAX_MESSAGE_BYTES);
     shared.finish(&flows[0], Ok(json!(large)));
@@ -244,8 +210,7 @@ async fn watcher_survives_oversized_results() {
 
     // Repeat with flows that finish while the watcher is disconnected.
     first.kill();
-    let lost = event(&mut events).await;
-    assert!(matches!(lost, Event::Disconnected { .. }), "{lost:?}");
+    expect_disconnect(&mut events).await;
     shared.finish(&flows[2], Ok(json!(large)));
     shared.finish(&flows[3], Err(large));
     let fitting = json!("x".repeat(quorate_rpc::MAX_MESSAGE_BYTES / 2));
@@ -276,12 +241,9 @@ async fn watcher_misses_nothing_after_reconnect() {
     let client = client_with_short_keep_alive(&[front, instance.rpc]).await;
     let mut events = client.events();
     let mut watcher = client.watch_flows().await.unwrap();
-    let flow = client.start_flow("test.Hold", json!({})).await.unwrap();
-    let id = flow.id().clone();
-    assert_eq!(next(&mut watcher).await, (id.clone(), FlowState::Running));
+    let id = start_watched(&client, &mut watcher).await;
     silence.send(true).unwrap();
-    let lost = event(&mut events).await;
-    assert!(matches!(lost, Event::Disconnected { .. }), "{lost:?}");
+    expect_disconnect(&mut events).await;
     // The flow now exists only in the instance's change log.
     shared.finish(&id, Ok(json!(null)));
     shared.remove_flow(&id);
@@ -293,9 +255,7 @@ async fn network_map_watcher_reports_diff_after_failover() {
     let shared = FakeDatabase::new();
     let (first, second) = (Instance::start(&shared), Instance::start(&shared));
     shared.set_other_nodes(vec![entry("PartyB", 1), entry("PartyC", 1)]);
-    let client = Client::connect(options(&[first.rpc, second.rpc], "ops"))
-        .await
-        .unwrap();
+    let client = connect(&[first.rpc, second.rpc], "ops").await;
     let mut watcher = client.watch_network_map().await.unwrap();
     for node in [entry("PartyA", 42), entry("PartyB", 1), entry("PartyC", 1)] {
         let change = timeout(TIMEOUT, watcher.next()).await.unwrap().unwrap();
@@ -335,10 +295,9 @@ async fn blackhole_proxy(target: SocketAddr) -> (SocketAddr, watch::Sender<bool>
     let (silence, silent) = watch::channel(false);
     tokio::spawn(async move {
         loop {
-            let (near, _) = listener.accept().await.unwrap();
+            let (mut near, _) = listener.accept().await.unwrap();
             let mut silent = silent.clone();
             tokio::spawn(async move {
-                let mut near = near;
                 if !*silent.borrow() {
                     let mut far = TcpStream::connect(target).await.unwrap();
                     tokio::select! {
@@ -383,9 +342,7 @@ async fn client_fails_over_from_unresponsive_server() {
 async fn non_idempotent_call_is_not_retried() {
     let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
-    let client = Client::connect(options(&[instance.rpc], "ops"))
-        .await
-        .unwrap();
+    let client = connect(&[instance.rpc], "ops").await;
     let stuck = tokio::spawn({
         let client = client.clone();
         async move { client.start_flow("test.Stuck", json!({})).await }
@@ -399,30 +356,21 @@ async fn non_idempotent_call_is_not_retried() {
         matches!(outcome, ClientError::OutcomeUnknown { .. }),
         "{outcome}"
     );
-    assert!(outcome.to_string().contains("client id"), "{outcome}");
+    assert_contains(&outcome, "client id");
 
     let mut short_timeout = options(&[address], "ops");
     short_timeout.call_timeout = Duration::from_millis(300);
-    let unreachable = Client::new(short_timeout)
-        .unwrap()
-        .node_info()
-        .await
-        .unwrap_err();
+    let client = Client::new(short_timeout).unwrap();
+    let unreachable = client.node_info().await.unwrap_err();
     assert!(unreachable.is_retryable());
-    assert!(
-        unreachable.to_string().contains(&address.to_string()),
-        "{unreachable}"
-    );
+    assert_contains(&unreachable, &address.to_string());
 }
 
 #[tokio::test]
 async fn client_leaves_inactive_instance() {
     let shared = FakeDatabase::new();
     let (first, second) = (Instance::start(&shared), Instance::start(&shared));
-    let client = Client::connect(options(&[first.rpc, second.rpc], "ops"))
-        .await
-        .unwrap();
-    let first = Arc::new(first);
+    let client = connect(&[first.rpc, second.rpc], "ops").await;
     first.node.serving.store(false, Ordering::SeqCst);
     client.node_info().await.unwrap();
     assert_eq!(client.connected_to().unwrap().0, second.rpc.to_string());

@@ -112,6 +112,7 @@ impl Tables {
 }
 
 /// The state shared by all instances of the fake node.
+#[derive(Default)]
 pub(crate) struct FakeDatabase {
     tables: Mutex<Tables>,
     changed: watch::Sender<u64>,
@@ -125,14 +126,7 @@ pub(crate) struct FakeDatabase {
 
 impl FakeDatabase {
     pub(crate) fn new() -> Arc<Self> {
-        Arc::new(Self {
-            tables: Mutex::default(),
-            changed: watch::channel(0).0,
-            started: AtomicUsize::new(0),
-            shutdown_requests: AtomicUsize::new(0),
-            status_queries: watch::channel(0).0,
-            min_status_queries: AtomicUsize::new(0),
-        })
+        Arc::default()
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut Tables) -> T) -> T {
@@ -156,8 +150,7 @@ impl FakeDatabase {
                     flow.error = Some(error);
                 }
             }
-            let flow = flow.clone();
-            tables.changes.push(flow);
+            tables.changes.push(flow.clone());
         });
     }
 
@@ -438,17 +431,15 @@ impl Operations<Caller> for FakeNode {
     }
 
     async fn kill_flow(&self, _: &Caller, flow: FlowId) -> RpcResult<bool> {
-        Ok(self
-            .shared
-            .change(|tables| match tables.flows.get_mut(&flow) {
-                Some(flow) if !flow.state.is_finished() => {
-                    flow.state = FlowState::Killed;
-                    let flow = flow.clone();
-                    tables.changes.push(flow);
-                    true
-                }
-                _ => false,
-            }))
+        let kill = |tables: &mut Tables| match tables.flows.get_mut(&flow) {
+            Some(flow) if !flow.state.is_finished() => {
+                flow.state = FlowState::Killed;
+                tables.changes.push(flow.clone());
+                true
+            }
+            _ => false,
+        };
+        Ok(self.shared.change(kill))
     }
 
     async fn pause_flow(&self, _: &Caller, _: FlowId) -> RpcResult<bool> {
@@ -551,13 +542,10 @@ impl Operations<Caller> for FakeNode {
         let found = self.shared.wait(wait.duration(), |tables| {
             let updates_since = tables.updates.get(after.0 as usize..).unwrap_or_default();
             let batch: Vec<_> = updates_since.iter().take(limit).cloned().collect();
-            batch
-                .last()
-                .map(|last| last.cursor)
-                .map(|cursor| VaultUpdates {
-                    cursor,
-                    updates: batch,
-                })
+            Some(VaultUpdates {
+                cursor: batch.last()?.cursor,
+                updates: batch,
+            })
         });
         let nothing = VaultUpdates {
             cursor: after,
@@ -592,7 +580,7 @@ impl Operations<Caller> for FakeNode {
         let stored_at = Timestamp::from_micros(1_000_000);
         let is_match = query.uploader.is_none_or(|it| it == "user ops")
             && query.from.is_none_or(|from| from <= stored_at)
-            && query.until.is_none_or(|wait_until| stored_at < wait_until);
+            && query.until.is_none_or(|until| stored_at < until);
         let tables = self.shared.tables.lock().unwrap();
         let found = tables.attachments.iter().filter(|_| is_match);
         let infos = found.map(|(id, bytes)| AttachmentInfo {

@@ -9,6 +9,7 @@ mod openapi;
 mod web;
 
 use std::future::poll_fn;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -32,6 +33,16 @@ fn client_id(text: &str) -> ClientId {
     ClientId::new(text).unwrap()
 }
 
+async fn connect(addresses: &[SocketAddr], user: &str) -> Client {
+    Client::connect(options(addresses, user)).await.unwrap()
+}
+
+#[track_caller]
+fn assert_contains(text: &impl std::fmt::Display, part: &str) {
+    let text = text.to_string();
+    assert!(text.contains(part), "'{part}' is not in: {text}");
+}
+
 fn has_failed_to_connect(client: &Client) -> bool {
     client
         .connect_error()
@@ -40,10 +51,9 @@ fn has_failed_to_connect(client: &Client) -> bool {
 
 #[tokio::test]
 async fn every_operation_round_trips() {
-    let instance = Instance::start(&FakeDatabase::new());
-    let client = Client::connect(options(&[instance.rpc], "ops"))
-        .await
-        .unwrap();
+    let shared = FakeDatabase::new();
+    let instance = Instance::start(&shared);
+    let client = connect(&[instance.rpc], "ops").await;
     assert_eq!(client.connected_to().unwrap().1, party("PartyA").name);
 
     let info = client.node_info().await.unwrap();
@@ -58,19 +68,12 @@ async fn every_operation_round_trips() {
     accepting.await.unwrap();
     let parameters = client.network_parameters().await.unwrap();
     assert!(parameters.update.unwrap().accepted);
-    let name = party("PartyA").name;
-    assert_eq!(
-        client.party_from_name(name).await.unwrap(),
-        Some(party("PartyA"))
-    );
-    assert_eq!(
-        client.party_from_name(party("Other").name).await.unwrap(),
-        None
-    );
-    assert_eq!(
-        client.current_node_time().await.unwrap().as_micros(),
-        1_234_567
-    );
+    let found = client.party_from_name(party("PartyA").name).await;
+    assert_eq!(found.unwrap(), Some(party("PartyA")));
+    let found = client.party_from_name(party("Other").name).await;
+    assert_eq!(found.unwrap(), None);
+    let time = client.current_node_time().await.unwrap();
+    assert_eq!(time.as_micros(), 1_234_567);
     let diagnostics = client.diagnostics().await.unwrap();
     assert_eq!(diagnostics.role, Role::Active);
     assert_eq!(diagnostics.flows_by_state[&FlowState::Hospitalised], 1);
@@ -80,25 +83,18 @@ async fn every_operation_round_trips() {
     assert_eq!(client.hospital().await.unwrap()[0].attempts, 2);
     let checkpoints = client.dump_checkpoints().await.unwrap();
     assert_eq!(checkpoints[0].content, json!({ "journal": [1, 2] }));
-    assert_eq!(
-        client.registered_flows().await.unwrap()[0].name,
-        "test.Hold"
-    );
-    let paused = client
-        .control_flows(FlowControl::RetryAllPaused)
-        .await
-        .unwrap();
-    assert_eq!(paused, FlowControl::RetryAllPaused as u64);
+    let registered = client.registered_flows().await.unwrap();
+    assert_eq!(registered[0].name, "test.Hold");
+    let paused = client.control_flows(FlowControl::RetryAllPaused).await;
+    assert_eq!(paused.unwrap(), FlowControl::RetryAllPaused as u64);
 
     let page = client.vault_query(VaultQuery::default()).await.unwrap();
     assert_eq!(page.states[0].state.content, Some(json!({ "n": 1 })));
     assert_eq!(page.states[0].locked_by, Some(FlowId::from_bytes([3; 16])));
 
     let transaction = fake::transaction();
-    assert_eq!(
-        client.transaction(transaction.id).await.unwrap(),
-        transaction
-    );
+    let fetched = client.transaction(transaction.id).await.unwrap();
+    assert_eq!(fetched, transaction);
 
     client.set_flows_draining_mode(true).await.unwrap();
     assert!(client.is_flows_draining_mode().await.unwrap());
@@ -117,31 +113,20 @@ async fn every_operation_round_trips() {
         (1, id, 1_000_000)
     );
     query.from = Some(found[0].stored_at);
-    assert_eq!(
-        client.query_attachments(query.clone()).await.unwrap(),
-        found
-    );
+    let since = client.query_attachments(query.clone()).await.unwrap();
+    assert_eq!(since, found);
     query.until = query.from;
     assert!(client.query_attachments(query).await.unwrap().is_empty());
 
     client.graceful_shutdown(true).await.unwrap();
-    assert_eq!(
-        instance
-            .node
-            .shared
-            .shutdown_requests
-            .load(Ordering::SeqCst),
-        1
-    );
+    assert_eq!(shared.shutdown_requests.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test]
 async fn client_id_deduplicates_starts_and_keeps_outcome() {
     let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
-    let client = Client::connect(options(&[instance.rpc], "ops"))
-        .await
-        .unwrap();
+    let client = connect(&[instance.rpc], "ops").await;
     let start =
         || client.start_flow_with_client_id(client_id("pay-1"), "test.Hold", json!({ "a": 1 }));
     let first = start().await.unwrap();
@@ -180,15 +165,15 @@ async fn client_id_deduplicates_starts_and_keeps_outcome() {
             ..
         }
     ));
-    assert!(failed.to_string().contains("no coins"), "{failed}");
+    assert_contains(&failed, "no coins");
 }
 
 #[tokio::test]
 async fn client_id_is_visible_to_owner_and_admin() {
     let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
-    let connect = |user: &str| Client::connect(options(&[instance.rpc], user));
-    let (ops, app) = (connect("ops").await.unwrap(), connect("app").await.unwrap());
+    let ops = connect(&[instance.rpc], "ops").await;
+    let app = connect(&[instance.rpc], "app").await;
     let id = || client_id("pay-1");
     let start = async |client: &Client| {
         let started = client.start_flow_with_client_id(id(), "test.Hold", json!({}));
@@ -209,7 +194,7 @@ async fn client_id_is_visible_to_owner_and_admin() {
     // Permission to start a flow allows removing only the user's own client ids.
     let lacks = |error: ClientError, permission: &str| {
         assert_eq!(error.code(), Some(ErrorCode::PermissionDenied));
-        assert!(error.to_string().contains(permission), "{error}");
+        assert_contains(&error, permission);
     };
     let removed = app.remove_client_id_as_admin(id()).await;
     lacks(removed.unwrap_err(), "InvokeRpc.removeClientIdAsAdmin");
@@ -226,9 +211,7 @@ async fn client_id_is_visible_to_owner_and_admin() {
 async fn finished_flows_are_fetched_across_pages() {
     let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
-    let client = Client::connect(options(&[instance.rpc], "ops"))
-        .await
-        .unwrap();
+    let client = connect(&[instance.rpc], "ops").await;
     let ids = ["pay-1", "pay-2", "pay-3"].map(client_id);
     for id in &ids {
         let start = client.start_flow_with_client_id(id.clone(), "test.Hold", json!({}));
@@ -243,12 +226,9 @@ async fn finished_flows_are_fetched_across_pages() {
 async fn denied_call_names_missing_permission() {
     let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
-    let connect = |user: &str| Client::connect(options(&[instance.rpc], user));
-    let (ops, app, nobody) = (
-        connect("ops").await.unwrap(),
-        connect("app").await.unwrap(),
-        connect("nobody").await.unwrap(),
-    );
+    let ops = connect(&[instance.rpc], "ops").await;
+    let app = connect(&[instance.rpc], "app").await;
+    let nobody = connect(&[instance.rpc], "nobody").await;
     let denial_message = |error: ClientError| match error {
         ClientError::Rejected { error, .. } => {
             assert_eq!(error.code, ErrorCode::PermissionDenied, "{error}");
@@ -257,14 +237,14 @@ async fn denied_call_names_missing_permission() {
         other => panic!("{other}"),
     };
     let missing = denial_message(nobody.node_info().await.unwrap_err());
-    assert!(missing.contains("InvokeRpc.nodeInfo"), "{missing}");
+    assert_contains(&missing, "InvokeRpc.nodeInfo");
     let missing = denial_message(app.start_flow("test.Other", json!({})).await.unwrap_err());
-    assert!(missing.contains("StartFlow.test.Other"), "{missing}");
+    assert_contains(&missing, "StartFlow.test.Other");
     let missing = denial_message(app.graceful_shutdown(false).await.unwrap_err());
-    assert!(missing.contains("InvokeRpc.terminate"), "{missing}");
+    assert_contains(&missing, "InvokeRpc.terminate");
     assert_eq!(shared.shutdown_requests.load(Ordering::SeqCst), 0);
     let missing = denial_message(app.upload_attachment(b"x").await.unwrap_err());
-    assert!(missing.contains("InvokeRpc.uploadAttachment"), "{missing}");
+    assert_contains(&missing, "InvokeRpc.uploadAttachment");
     let tracking = app.vault_track(quorate_rpc::TrackFrom::Now).await;
     assert!(denial_message(tracking.unwrap_err()).contains("InvokeRpc.vaultTrack"));
 
@@ -275,16 +255,14 @@ async fn denied_call_names_missing_permission() {
     assert_eq!(own.result(TIMEOUT).await.unwrap(), 1);
     let key = |flow: &quorate_rpc::RunningFlow| FlowKey::Flow(flow.id().clone());
     let missing = denial_message(app.flow_status(key(&other), TIMEOUT).await.unwrap_err());
-    assert!(missing.contains("InvokeRpc.flowStatus"), "{missing}");
+    assert_contains(&missing, "InvokeRpc.flowStatus");
     denial_message(nobody.flow_result(key(&own), TIMEOUT).await.unwrap_err());
 }
 
 #[tokio::test]
 async fn wrong_password_is_fatal_and_throttled() {
     let instance = Instance::start(&FakeDatabase::new());
-    let logged_in = Client::connect(options(&[instance.rpc], "ops"))
-        .await
-        .unwrap();
+    let logged_in = connect(&[instance.rpc], "ops").await;
     for attempt in 0..5 {
         let mut wrong = options(&[instance.rpc], "app");
         wrong.password = Password::from("guess");
@@ -298,10 +276,7 @@ async fn wrong_password_is_fatal_and_throttled() {
         let error = client.connected().await.unwrap_err();
         match attempt {
             0..3 => assert_eq!(error.code(), Some(ErrorCode::Unauthenticated), "{error}"),
-            _ => assert!(
-                error.to_string().contains("too many failed logins"),
-                "{error}"
-            ),
+            _ => assert_contains(&error, "too many failed logins"),
         }
         assert!(!format!("{error:?}").contains("guess"));
     }
@@ -330,6 +305,13 @@ fn authenticated<T>(message: T) -> tonic::Request<T> {
     request
 }
 
+#[track_caller]
+fn assert_invalid<T>(response: Result<T, tonic::Status>, expected: &str) {
+    let status = response.err().expect("the request must be rejected");
+    assert_eq!(status.code(), tonic::Code::InvalidArgument, "{status}");
+    assert_contains(&status.message(), expected);
+}
+
 #[tokio::test]
 async fn invalid_requests_are_rejected_with_field_name() {
     let shared = FakeDatabase::new();
@@ -339,10 +321,6 @@ async fn invalid_requests_are_rejected_with_field_name() {
     let unsigned = stub.node_info(proto::Empty {}).await.unwrap_err();
     assert_eq!(unsigned.code(), tonic::Code::Unauthenticated);
 
-    let rejected = |status: tonic::Status, expected: &str| {
-        assert_eq!(status.code(), tonic::Code::InvalidArgument, "{status}");
-        assert!(status.message().contains(expected), "{status}");
-    };
     let start = |flow: &str, arguments: &str, client_id: Option<&str>| {
         authenticated(proto::StartFlowRequest {
             client_id: client_id.map(Into::into),
@@ -350,7 +328,7 @@ async fn invalid_requests_are_rejected_with_field_name() {
             arguments_json: arguments.into(),
         })
     };
-    let long = "x".repeat(129);
+    let (long, deep) = ("x".repeat(129), "[".repeat(100_000));
     for (flow, arguments, id, expected) in [
         ("test.Hold", "{\"a\":", None, "arguments_json: EOF"),
         ("test.Hold", "[1]", None, "not an array"),
@@ -359,81 +337,43 @@ async fn invalid_requests_are_rejected_with_field_name() {
         ("a\nb", "{}", None, "flow class"),
         ("test.Hold", "{}", Some(""), "client_id"),
         ("test.Hold", "{}", Some(long.as_str()), "client_id"),
+        ("test.Hold", deep.as_str(), None, "recursion"),
     ] {
-        let status = stub
-            .start_flow(start(flow, arguments, id))
-            .await
-            .unwrap_err();
-        rejected(status, expected);
+        let response = stub.start_flow(start(flow, arguments, id)).await;
+        assert_invalid(response, expected);
     }
-    let deep = "[".repeat(100_000);
-    rejected(
-        stub.start_flow(start("test.Hold", &deep, None))
-            .await
-            .unwrap_err(),
-        "recursion",
-    );
-    let unknown = stub
-        .start_flow(start("cash.Nothing", "", None))
-        .await
-        .unwrap_err();
-    assert_eq!(unknown.code(), tonic::Code::NotFound);
+    let unknown = stub.start_flow(start("cash.Nothing", "", None)).await;
+    assert_eq!(unknown.unwrap_err().code(), tonic::Code::NotFound);
 
     let flow = |id: &str| authenticated(proto::FlowIdRequest { flow_id: id.into() });
-    rejected(stub.kill_flow(flow("x")).await.unwrap_err(), "flow_id: 'x'");
+    assert_invalid(stub.kill_flow(flow("x")).await, "flow_id: 'x'");
     let no_key = proto::FlowStatusRequest::default();
-    rejected(
-        stub.flow_status(authenticated(no_key)).await.unwrap_err(),
-        "key",
-    );
+    assert_invalid(stub.flow_status(authenticated(no_key)).await, "key");
     let control = proto::ControlFlowsRequest { action: 99 };
-    rejected(
-        stub.control_flows(authenticated(control))
-            .await
-            .unwrap_err(),
-        "action",
-    );
+    assert_invalid(stub.control_flows(authenticated(control)).await, "action");
     let query = |json: &str| {
         authenticated(proto::VaultQueryRequest {
             query_json: json.into(),
         })
     };
-    rejected(
-        stub.vault_query(query("{\"criterai\":1}"))
-            .await
-            .unwrap_err(),
-        "criterai",
-    );
-    rejected(
-        stub.vault_query(query("{\"page\":{\"number\":0}}"))
-            .await
-            .unwrap_err(),
-        "start at 1",
-    );
+    let response = stub.vault_query(query("{\"criterai\":1}")).await;
+    assert_invalid(response, "criterai");
+    let response = stub.vault_query(query("{\"page\":{\"number\":0}}")).await;
+    assert_invalid(response, "start at 1");
     let name = proto::PartyFromNameRequest {
         name: "PartyA".into(),
     };
-    rejected(
-        stub.party_from_name(authenticated(name)).await.unwrap_err(),
-        "name",
-    );
+    assert_invalid(stub.party_from_name(authenticated(name)).await, "name");
     let tx = proto::TransactionRequest { tx: "12".into() };
-    rejected(stub.transaction(authenticated(tx)).await.unwrap_err(), "tx");
+    assert_invalid(stub.transaction(authenticated(tx)).await, "tx");
     let track = proto::VaultTrackRequest {
         cursor: 5,
         from_now: false,
     };
-    rejected(
-        stub.vault_track(authenticated(track)).await.unwrap_err(),
-        "cursor 5",
-    );
+    assert_invalid(stub.vault_track(authenticated(track)).await, "cursor 5");
     let nothing = tokio_stream::iter([proto::AttachmentChunk { data: vec![] }]);
-    rejected(
-        stub.upload_attachment(authenticated(nothing))
-            .await
-            .unwrap_err(),
-        "empty",
-    );
+    let response = stub.upload_attachment(authenticated(nothing)).await;
+    assert_invalid(response, "empty");
 
     // Send bytes that are not valid HTTP/2, and open a connection that sends nothing.
     for bytes in [
@@ -517,20 +457,15 @@ async fn message_size_is_limited_in_both_directions() {
         .unwrap_err();
     assert_eq!(status.code(), tonic::Code::OutOfRange, "{status}");
 
-    let client = Client::connect(options(&[instance.rpc], "ops"))
-        .await
-        .unwrap();
-    let page_query = |size| {
-        let page = PageRequest { number: 1, size };
-        VaultQuery {
-            page,
-            ..VaultQuery::default()
-        }
+    let client = connect(&[instance.rpc], "ops").await;
+    let page_query = |size| VaultQuery {
+        page: PageRequest { number: 1, size },
+        ..VaultQuery::default()
     };
     client.vault_query(page_query(800)).await.unwrap();
     let error = client.vault_query(page_query(900)).await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::TooLarge), "{error}");
-    assert!(error.to_string().contains("smaller page"), "{error}");
+    assert_contains(&error, "smaller page");
     let too_large = vec![0; quorate_rpc::api::MAX_ATTACHMENT_BYTES + 1];
     let error = client.upload_attachment(&too_large).await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::TooLarge), "{error}");
@@ -539,9 +474,7 @@ async fn message_size_is_limited_in_both_directions() {
 #[tokio::test]
 async fn flow_lists_may_exceed_message_limit() {
     let instance = Instance::start(&FakeDatabase::new());
-    let client = Client::connect(options(&[instance.rpc], "ops"))
-        .await
-        .unwrap();
+    let client = connect(&[instance.rpc], "ops").await;
     // The fake node reports the arguments as the flow's progress.
     let arguments = json!({ "a": "x".repeat(quorate_rpc::MAX_MESSAGE_BYTES / 3) });
     let mut started = Vec::new();
@@ -553,16 +486,10 @@ async fn flow_lists_may_exceed_message_limit() {
     let listed: Vec<_> = listed.into_iter().map(|flow| flow.flow_id).collect();
     assert_eq!(listed, started);
     let hospitalised = client.hospital().await.unwrap();
-    let hospitalised: Vec<_> = hospitalised
-        .into_iter()
-        .map(|record| record.flow_id)
-        .collect();
+    let hospitalised: Vec<_> = hospitalised.into_iter().map(|it| it.flow_id).collect();
     assert_eq!(hospitalised[1..], started);
     let dumped = client.dump_checkpoints().await.unwrap();
-    let dumped: Vec<_> = dumped
-        .into_iter()
-        .map(|checkpoint| checkpoint.flow_id)
-        .collect();
+    let dumped: Vec<_> = dumped.into_iter().map(|it| it.flow_id).collect();
     assert_eq!(dumped[1..], started);
 
     let mut watcher = client.watch_flows().await.unwrap();

@@ -1,11 +1,14 @@
 //! Tests the web server with raw HTTP requests.
 
 use quorate_testkit::poll::until;
+use std::sync::atomic::Ordering;
+
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use super::assert_contains;
 use super::fake::{FakeDatabase, Instance, TIMEOUT, entry};
 
 /// `ops:secret`, `app:secret`.
@@ -28,16 +31,11 @@ async fn open(instance: &Instance, head: &str, body: &[u8]) -> TcpStream {
 async fn exchange(instance: &Instance, head: &str, body: &[u8]) -> (u16, String, Vec<u8>) {
     let mut stream = open(instance, head, body).await;
     let mut response = Vec::new();
-    timeout(TIMEOUT, stream.read_to_end(&mut response))
-        .await
-        .unwrap()
-        .unwrap();
-    let end = response
-        .windows(4)
-        .position(|four| four == b"\r\n\r\n")
-        .unwrap()
-        + 4;
-    let head = String::from_utf8(response[..end].to_vec())
+    let read = timeout(TIMEOUT, stream.read_to_end(&mut response)).await;
+    read.unwrap().unwrap();
+    let blank_line = response.windows(4).position(|four| four == b"\r\n\r\n");
+    let end = blank_line.unwrap() + 4;
+    let head = std::str::from_utf8(&response[..end])
         .unwrap()
         .to_lowercase();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
@@ -77,6 +75,11 @@ pub(crate) async fn request_json(
     (status, value)
 }
 
+/// Sends a request without a body.
+async fn call(instance: &Instance, line: &str, headers: &str) -> (u16, Value) {
+    request_json(instance, line, headers, "").await
+}
+
 #[tokio::test]
 async fn status_page_reports_role() {
     let instance = Instance::start(&FakeDatabase::new());
@@ -84,25 +87,18 @@ async fn status_page_reports_role() {
     let page = String::from_utf8(body).unwrap();
     assert_eq!(status, 200);
     assert!(head.contains("text/html"));
-    assert!(
-        page.contains("O=PartyA, L=Osaka, C=JP") && page.contains("serving"),
-        "{page}"
-    );
-    instance
-        .node
-        .serving
-        .store(false, std::sync::atomic::Ordering::SeqCst);
+    assert_contains(&page, "O=PartyA, L=Osaka, C=JP");
+    assert_contains(&page, "serving");
+    instance.node.serving.store(false, Ordering::SeqCst);
     let (status, _, body) = exchange(&instance, "GET / HTTP/1.1\r\n", b"").await;
     assert_eq!(status, 503);
     assert!(String::from_utf8(body).unwrap().contains("standby"));
     // Diagnostics remain available on a standby.
-    let (status, diagnostics) = request_json(&instance, "GET /api/v1/diagnostics", OPS, "").await;
+    let (status, diagnostics) = call(&instance, "GET /api/v1/diagnostics", OPS).await;
     assert_eq!((status, &diagnostics["role"]), (200, &json!("standby")));
-    let (status, rejection) = request_json(&instance, "GET /api/v1/node", OPS, "").await;
-    assert_eq!(
-        (status, &rejection["error"]["code"]),
-        (503, &json!("NOT_READY"))
-    );
+    let (status, rejection) = call(&instance, "GET /api/v1/node", OPS).await;
+    assert_eq!(status, 503);
+    assert_eq!(rejection["error"]["code"], json!("NOT_READY"));
 }
 
 #[tokio::test]
@@ -111,115 +107,70 @@ async fn json_api_enforces_rpc_permissions() {
     let instance = Instance::start(&shared);
     let (status, head, body) = exchange(&instance, "GET /api/v1/node HTTP/1.1\r\n", b"").await;
     assert_eq!(status, 401);
-    assert!(head.contains("www-authenticate: basic"), "{head}");
+    assert_contains(&head, "www-authenticate: basic");
     assert!(String::from_utf8(body).unwrap().contains("UNAUTHENTICATED"));
-    let (status, info) = request_json(&instance, "GET /api/v1/node", APP, "").await;
+    let (status, info) = call(&instance, "GET /api/v1/node", APP).await;
     assert_eq!((status, &info["serial"]), (200, &json!(42)));
-    let (status, rejection) = request_json(&instance, "GET /api/v1/flows", APP, "").await;
-    assert_eq!(
-        (status, &rejection["error"]["code"]),
-        (403, &json!("PERMISSION_DENIED"))
-    );
-    assert!(
-        rejection["error"]["message"]
-            .as_str()
-            .unwrap()
-            .contains("InvokeRpc.stateMachinesSnapshot")
-    );
+    let (status, rejection) = call(&instance, "GET /api/v1/flows", APP).await;
+    assert_eq!(status, 403);
+    assert_eq!(rejection["error"]["code"], json!("PERMISSION_DENIED"));
+    let message = rejection["error"]["message"].as_str().unwrap();
+    assert_contains(&message, "InvokeRpc.stateMachinesSnapshot");
 
     let headers = format!("{APP}{JSON}");
     let start =
         json!({ "clientId": "pay-1", "flow": "test.Hold", "arguments": { "a": 1 } }).to_string();
     let (status, handle) = request_json(&instance, "POST /api/v1/flows", &headers, &start).await;
-    assert_eq!(
-        (status, &handle["reattached"]),
-        (200, &json!(false)),
-        "{handle}"
-    );
+    assert_eq!(status, 200, "{handle}");
+    assert_eq!(handle["reattached"], json!(false), "{handle}");
     let flow = handle["flowId"].as_str().unwrap();
     shared.finish(&flow.parse().unwrap(), Ok(json!([1, 2])));
-    let (_, flow_by_id) = request_json(
-        &instance,
-        &format!("GET /api/v1/flows/{flow}?waitMillis=5000"),
-        APP,
-        "",
-    )
-    .await;
+    let line = format!("GET /api/v1/flows/{flow}?waitMillis=5000");
+    let (_, flow_by_id) = call(&instance, &line, APP).await;
     assert_eq!(flow_by_id["result"], json!([1, 2]), "{flow_by_id}");
-    let (_, by_client) = request_json(&instance, "GET /api/v1/client-ids/pay-1", APP, "").await;
+    let (_, by_client) = call(&instance, "GET /api/v1/client-ids/pay-1", APP).await;
     assert_eq!(by_client, flow_by_id);
     // Only the owner and the admin endpoints can access the client id.
     let path = "/api/v1/client-ids/pay-1";
-    assert_eq!(
-        request_json(&instance, &format!("GET {path}"), OPS, "")
-            .await
-            .0,
-        404
-    );
+    assert_eq!(call(&instance, &format!("GET {path}"), OPS).await.0, 404);
     let delete = format!("DELETE {path}");
-    assert_eq!(
-        request_json(&instance, &delete, OPS, "").await.1,
-        json!(false)
-    );
+    assert_eq!(call(&instance, &delete, OPS).await.1, json!(false));
     let all = "GET /api/v1/admin/client-ids";
-    assert_eq!(request_json(&instance, all, APP, "").await.0, 403);
-    let (_, finished) = request_json(&instance, all, OPS, "").await;
+    assert_eq!(call(&instance, all, APP).await.0, 403);
+    let (_, finished) = call(&instance, all, OPS).await;
     assert_eq!(finished[0]["clientId"], json!("pay-1"), "{finished}");
     let as_admin = "DELETE /api/v1/admin/client-ids/pay-1";
-    assert_eq!(request_json(&instance, as_admin, APP, "").await.0, 403);
-    assert_eq!(
-        request_json(&instance, &delete, APP, "").await.1,
-        json!(true)
-    );
-    assert_eq!(
-        request_json(&instance, as_admin, OPS, "").await.1,
-        json!(false)
-    );
+    assert_eq!(call(&instance, as_admin, APP).await.0, 403);
+    assert_eq!(call(&instance, &delete, APP).await.1, json!(true));
+    assert_eq!(call(&instance, as_admin, OPS).await.1, json!(false));
 
     let headers = format!("{OPS}{JSON}");
     let query = r#"{"criteria":{"stateTypes":["test.Thing.State"]},"page":{"size":1}}"#;
     let (status, page) = request_json(&instance, "POST /api/v1/vault/query", &headers, query).await;
-    assert_eq!(
-        (status, &page["states"][0]["content"]["n"]),
-        (200, &json!(1)),
-        "{page}"
-    );
-    let (status, _) = request_json(
-        &instance,
-        "PUT /api/v1/draining",
-        &headers,
-        r#"{"enabled":true}"#,
-    )
-    .await;
+    assert_eq!(status, 200, "{page}");
+    assert_eq!(page["states"][0]["content"]["n"], json!(1), "{page}");
+    let enable = r#"{"enabled":true}"#;
+    let (status, _) = request_json(&instance, "PUT /api/v1/draining", &headers, enable).await;
     assert_eq!(status, 204);
-    let (_, draining) = request_json(&instance, "GET /api/v1/draining", OPS, "").await;
+    let (_, draining) = call(&instance, "GET /api/v1/draining", OPS).await;
     assert_eq!(draining, json!(true));
-    let (_, party) = request_json(
-        &instance,
-        "GET /api/v1/parties?name=O=PartyA,%20L=Osaka,C=JP",
-        OPS,
-        "",
-    )
-    .await;
+    let line = "GET /api/v1/parties?name=O=PartyA,%20L=Osaka,C=JP";
+    let (_, party) = call(&instance, line, OPS).await;
     assert_eq!(party["name"], json!("O=PartyA, L=Osaka, C=JP"));
 
     let head = format!("POST /api/v1/attachments HTTP/1.1\r\n{OPS}");
     let (status, _, body) = exchange(&instance, &head, b"some bytes").await;
-    let id = serde_json::from_slice::<Value>(&body).unwrap()["id"]
-        .as_str()
-        .unwrap()
-        .to_owned();
+    let uploaded: Value = serde_json::from_slice(&body).unwrap();
+    let id = uploaded["id"].as_str().unwrap();
     assert_eq!(status, 201);
     let head = format!("GET /api/v1/attachments/{id} HTTP/1.1\r\n{OPS}");
     assert_eq!(exchange(&instance, &head, b"").await.2, b"some bytes");
     let line = "GET /api/v1/attachments?uploader=user%20ops&from=1970-01-01T00:00:01Z";
-    let (_, found) = request_json(&instance, line, OPS, "").await;
-    assert_eq!(
-        (&found[0]["id"], &found[0]["size"]),
-        (&json!(id), &json!(10))
-    );
+    let (_, found) = call(&instance, line, OPS).await;
+    assert_eq!(found[0]["id"], json!(id));
+    assert_eq!(found[0]["size"], json!(10));
     let line = format!("{line}&until=1970-01-01T00:00:01Z");
-    assert_eq!(request_json(&instance, &line, OPS, "").await.1, json!([]));
+    assert_eq!(call(&instance, &line, OPS).await.1, json!([]));
 }
 
 #[tokio::test]
@@ -269,12 +220,8 @@ async fn invalid_requests_get_helpful_errors() {
         assert!(value.to_string().contains(expected), "{line}: {value}");
     }
     let large = "x".repeat(12 * 1024 * 1024);
-    let mut stream = open(
-        &instance,
-        &format!("POST /api/v1/flows HTTP/1.1\r\n{json_ops}"),
-        large.as_bytes(),
-    )
-    .await;
+    let head = format!("POST /api/v1/flows HTTP/1.1\r\n{json_ops}");
+    let mut stream = open(&instance, &head, large.as_bytes()).await;
     let mut start = [0; 12];
     if stream.read_exact(&mut start).await.is_ok() {
         assert_eq!(&start[9..], b"413");
@@ -297,20 +244,11 @@ async fn vault_updates_support_polling_and_sse() {
         shared.record();
     }
     let line = "GET /api/v1/vault/updates?cursor=2&limit=2";
-    let (_, batch) = request_json(&instance, line, OPS, "").await;
-    assert_eq!(
-        (&batch["cursor"], &batch["updates"][0]["cursor"]),
-        (&json!(4), &json!(3))
-    );
-    let waiting = async {
-        request_json(
-            &instance,
-            "GET /api/v1/vault/updates?cursor=5&waitMillis=10000",
-            OPS,
-            "",
-        )
-        .await
-    };
+    let (_, batch) = call(&instance, line, OPS).await;
+    assert_eq!(batch["cursor"], json!(4));
+    assert_eq!(batch["updates"][0]["cursor"], json!(3));
+    let line = "GET /api/v1/vault/updates?cursor=5&waitMillis=10000";
+    let waiting = call(&instance, line, OPS);
     let recording = async {
         until("the request waits", async || shared.has_waiter()).await;
         shared.record();
@@ -319,17 +257,14 @@ async fn vault_updates_support_polling_and_sse() {
     assert_eq!(batch["updates"][0]["cursor"], json!(6));
 
     let head = format!(
-        "GET /api/v1/vault/updates HTTP/1.1\r\n{OPS}Accept: text/event-stream\r\nLast-Event-ID: 4\r\n"
+        "GET /api/v1/vault/updates HTTP/1.1\r\n{OPS}Accept: text/event-stream\r\n\
+         Last-Event-ID: 4\r\n"
     );
     let mut lines = BufReader::new(open(&instance, &head, b"").await).lines();
     let mut ids = Vec::new();
     while ids.len() < 3 {
-        let line = timeout(TIMEOUT, lines.next_line())
-            .await
-            .unwrap()
-            .unwrap()
-            .unwrap();
-        if let Some(id) = line.strip_prefix("id: ") {
+        let line = timeout(TIMEOUT, lines.next_line()).await.unwrap();
+        if let Some(id) = line.unwrap().unwrap().strip_prefix("id: ") {
             ids.push(id.to_owned());
             if ids.len() == 2 {
                 shared.record();
@@ -349,23 +284,17 @@ async fn flow_updates_reset_on_foreign_cursor() {
     let start = r#"{"flow":"test.Hold"}"#;
     let (_, handle) = request_json(&instance, "POST /api/v1/flows", &headers, start).await;
     let path = "GET /api/v1/flow-updates";
-    let (_, first) = request_json(&instance, path, OPS, "").await;
-    assert_eq!(
-        (&first["all"], &first["flows"][0]["flowId"]),
-        (&json!(true), &handle["flowId"]),
-        "{first}"
-    );
+    let (_, first) = call(&instance, path, OPS).await;
+    assert_eq!(first["all"], json!(true), "{first}");
+    assert_eq!(first["flows"][0]["flowId"], handle["flowId"], "{first}");
     let id = handle["flowId"].as_str().unwrap().parse().unwrap();
     shared.finish(&id, Ok(json!(null)));
     shared.remove_flow(&id);
     let line = format!("{path}?cursor={}", first["cursor"]);
-    let (_, second) = request_json(&instance, &line, OPS, "").await;
-    assert_eq!(
-        (&second["all"], &second["flows"][0]["state"]),
-        (&json!(false), &json!("completed")),
-        "{second}"
-    );
-    let (_, other) = request_json(&instance, &format!("{path}?cursor=7"), OPS, "").await;
+    let (_, second) = call(&instance, &line, OPS).await;
+    assert_eq!(second["all"], json!(false), "{second}");
+    assert_eq!(second["flows"][0]["state"], json!("completed"), "{second}");
+    let (_, other) = call(&instance, &format!("{path}?cursor=7"), OPS).await;
     assert_eq!((&other["all"], &other["flows"]), (&json!(true), &json!([])));
 }
 
@@ -374,14 +303,14 @@ async fn network_map_updates_return_changed_map() {
     let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
     let path = "GET /api/v1/network-map-updates";
-    let (_, previous) = request_json(&instance, path, OPS, "").await;
+    let (_, previous) = call(&instance, path, OPS).await;
     assert_eq!(previous["nodes"].as_array().unwrap().len(), 1, "{previous}");
     let hash = previous["hash"].as_str().unwrap();
     let line = format!("{path}?hash={hash}");
-    assert_eq!(request_json(&instance, &line, OPS, "").await.1, previous);
+    assert_eq!(call(&instance, &line, OPS).await.1, previous);
 
     let line = format!("{line}&waitMillis=20000");
-    let ((_, map), ()) = tokio::join!(request_json(&instance, &line, OPS, ""), async {
+    let ((_, map), ()) = tokio::join!(call(&instance, &line, OPS), async {
         shared.set_other_nodes(vec![entry("PartyB", 1)]);
     });
     assert_eq!(map["nodes"][1]["serial"], json!(1), "{map}");

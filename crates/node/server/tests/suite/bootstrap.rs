@@ -1,13 +1,14 @@
 //! Tests the network bootstrapper: generated files, repeated runs and rejected configurations.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_identity::{CertificateAuthority, NodeKeys, SecureHash, UnixTime, X500Name};
 use quorate_ledger::Timestamp;
 use quorate_ledger::network::SignedNetworkParameters;
+use quorate_node::bootstrap::KeysChange::{Created, Kept, ServiceAdded};
 use quorate_node::bootstrap::{
     BootstrapError, BootstrapOptions, BootstrapReport, ConfigurationChange, KeysChange,
     ParametersChange, ProposalOptions, bootstrap,
@@ -17,11 +18,9 @@ use quorate_node::keys::load_or_create;
 use quorate_node::network::map::{NetworkMap, VerifiedParameters, node_info_file};
 use quorate_runtime::{Clock, Entropy, ManualClock};
 
-const SECONDS: i64 = 1_800_000_000;
+use crate::{assert_contains, name};
 
-fn name(organisation: &str) -> X500Name {
-    X500Name::new(organisation, "London", "GB").unwrap()
-}
+const SECONDS: i64 = 1_800_000_000;
 
 /// A temporary directory in which a network is bootstrapped.
 struct NetworkDir {
@@ -56,17 +55,18 @@ impl NetworkDir {
         std::fs::write(path, text).unwrap();
     }
 
-    fn add_three_nodes(&self) {
-        self.put(
-            "PartyA_node.conf",
-            &configuration("PartyA", 10000, DEVELOPMENT),
-        );
-        self.put(
-            "PartyB_node.conf",
-            &configuration("PartyB", 10010, DEVELOPMENT),
-        );
+    fn add_node(&self, organisation: &str, port: u16, more: &str) {
+        let text = configuration(organisation, port, more);
+        self.put(&format!("{organisation}_node.conf"), &text);
+    }
+
+    fn with_three_nodes() -> Self {
+        let fixture = Self::new();
+        fixture.add_node("PartyA", 10000, DEVELOPMENT);
+        fixture.add_node("PartyB", 10010, DEVELOPMENT);
         let notary = format!("{DEVELOPMENT}notary {{ validating = false }}\n");
-        self.put("Notary_node.conf", &configuration("Notary", 10020, &notary));
+        fixture.add_node("Notary", 10020, &notary);
+        fixture
     }
 
     /// Advances the clock by a minute and runs the bootstrapper.
@@ -76,17 +76,14 @@ impl NetworkDir {
     }
 
     fn expect_rejection(&self) -> String {
-        let before = self.files();
-        let error = self.run().map(|_| ()).unwrap_err();
-        let mut after = self.files();
-        after.retain(|path, _| !path.starts_with(self.path(".bootstrapper")));
-        assert_eq!(
-            after.keys().collect::<Vec<_>>(),
-            before
-                .keys()
-                .filter(|path| !path.starts_with(self.path(".bootstrapper")))
-                .collect::<Vec<_>>()
-        );
+        let paths = || {
+            let mut paths: Vec<_> = self.files().into_keys().collect();
+            paths.retain(|path| !path.starts_with(self.path(".bootstrapper")));
+            paths
+        };
+        let before = paths();
+        let error = self.run().map(drop).unwrap_err();
+        assert_eq!(paths(), before);
         quorate_runtime::tasks::error_chain(&error)
     }
 
@@ -173,20 +170,25 @@ fn assert_keys(report: &BootstrapReport, expected: &[KeysChange]) {
     assert_eq!(keys, expected, "{report}");
 }
 
+#[track_caller]
+fn assert_warning(report: &BootstrapReport, part: &str) {
+    let mut warnings = report.warnings.iter();
+    assert!(warnings.any(|warning| warning.contains(part)), "{report}");
+}
+
 /// The database that the workers of a notary share.
 const SHARED_DATABASE: &str =
     "jpa.dataSourceProperties.dataSource.url = \"jdbc:postgresql://127.0.0.1/notary\"";
 
 #[test]
 fn three_configurations_become_a_network() {
-    let fixture = NetworkDir::new();
-    fixture.add_three_nodes();
+    let fixture = NetworkDir::with_three_nodes();
     let report = fixture.run().unwrap();
     assert!(report.development);
-    assert_keys(&report, &[KeysChange::Created; 3]);
+    assert_keys(&report, &[Created; 3]);
     assert_eq!(report.parameters_change, ParametersChange::Created);
     assert_eq!(report.parameters.epoch, 1);
-    assert!(report.to_string().contains("INSECURE"), "{report}");
+    assert_contains(&report, "INSECURE");
     assert!(!fixture.path("PartyA_node.conf").exists());
     for node in ["PartyA", "PartyB", "Notary"] {
         assert!(fixture.path(node).join("node.conf").is_file());
@@ -204,7 +206,7 @@ fn three_configurations_become_a_network() {
     // A second run changes no files.
     let before = fixture.files();
     let report = fixture.run().unwrap();
-    assert_keys(&report, &[KeysChange::Kept; 3]);
+    assert_keys(&report, &[Kept; 3]);
     assert_eq!(report.parameters_change, ParametersChange::Unchanged);
     assert_eq!(fixture.files(), before);
 }
@@ -233,8 +235,7 @@ fn directories_are_named_after_the_files() {
 
 #[test]
 fn adding_node_keeps_existing_identities() {
-    let fixture = NetworkDir::new();
-    fixture.add_three_nodes();
+    let fixture = NetworkDir::with_three_nodes();
     let first = fixture.run().unwrap();
     let identity = |report: &BootstrapReport, organisation| {
         let node = report
@@ -246,41 +247,19 @@ fn adding_node_keeps_existing_identities() {
             .unwrap()
             .party()
     };
-    fixture.put(
-        "PartyC_node.conf",
-        &configuration("PartyC", 10030, DEVELOPMENT),
-    );
+    fixture.add_node("PartyC", 10030, DEVELOPMENT);
     let second = fixture.run().unwrap();
-    assert_keys(
-        &second,
-        &[
-            KeysChange::Kept,
-            KeysChange::Kept,
-            KeysChange::Kept,
-            KeysChange::Created,
-        ],
-    );
+    assert_keys(&second, &[Kept, Kept, Kept, Created]);
     assert_eq!(identity(&second, "PartyA"), identity(&first, "PartyA"));
     assert_eq!(second.parameters_change, ParametersChange::Unchanged);
-    assert_eq!(
-        fixture.parties("PartyA"),
-        ["Notary", "PartyA", "PartyB", "PartyC"]
-    );
-    assert_eq!(
-        fixture.parties("PartyC"),
-        ["Notary", "PartyA", "PartyB", "PartyC"]
-    );
+    let all = ["Notary", "PartyA", "PartyB", "PartyC"];
+    assert_eq!(fixture.parties("PartyA"), all);
+    assert_eq!(fixture.parties("PartyC"), all);
 
     // Add a second notary and change a party's address.
     let notary = format!("{DEVELOPMENT}notary {{ validating = true }}\n");
-    fixture.put(
-        "Notary2_node.conf",
-        &configuration("Notary2", 10040, &notary),
-    );
-    fixture.put(
-        "PartyA_node.conf",
-        &configuration("PartyA", 10050, DEVELOPMENT),
-    );
+    fixture.add_node("Notary2", 10040, &notary);
+    fixture.add_node("PartyA", 10050, DEVELOPMENT);
     let third = fixture.run().unwrap();
     assert_eq!(
         third.parameters_change,
@@ -289,11 +268,8 @@ fn adding_node_keeps_existing_identities() {
     assert_eq!(third.parameters.epoch, 2);
     assert!(third.parameters.modified_time > first.parameters.modified_time);
     assert_eq!(third.parameters.notaries.len(), 2);
-    let party_a = third
-        .nodes
-        .iter()
-        .find(|node| node.name == name("PartyA"))
-        .unwrap();
+    let party_a = third.nodes.iter().find(|node| node.name == name("PartyA"));
+    let party_a = party_a.unwrap();
     assert_eq!(party_a.configuration, ConfigurationChange::Replaced);
     assert!(party_a.node_info_changed);
     assert_eq!(identity(&third, "PartyA"), identity(&first, "PartyA"));
@@ -307,25 +283,14 @@ fn adding_node_keeps_existing_identities() {
     assert_eq!(fixture.run().unwrap().parameters.epoch, 3);
     fixture.options.max_transaction_size = None;
     let report = fixture.run().unwrap();
-    assert_eq!(
-        (
-            report.parameters.epoch,
-            report.parameters.max_transaction_size
-        ),
-        (3, 100_000)
-    );
+    assert_eq!(report.parameters.epoch, 3);
+    assert_eq!(report.parameters.max_transaction_size, 100_000);
 
     // Removing a notary produces a warning.
     std::fs::remove_dir_all(fixture.path("Notary2")).unwrap();
     let report = fixture.run().unwrap();
     assert_eq!(report.parameters.epoch, 4);
-    assert!(
-        report
-            .warnings
-            .iter()
-            .any(|warning| warning.contains("O=Notary2")),
-        "{report}"
-    );
+    assert_warning(&report, "O=Notary2");
     // The removed notary is listed as a former notary until it returns or is distrusted.
     let left = &third.parameters.notaries[1].identity;
     assert_eq!(left.name, name("Notary2"));
@@ -338,10 +303,7 @@ fn adding_node_keeps_existing_identities() {
     assert!(listed, "{report}");
     // Simulate a stolen notary key: the replacement notary has the same name.
     fixture.remove_node_infos("Notary2");
-    fixture.put(
-        "Notary2_node.conf",
-        &configuration("Notary2", 10040, &notary),
-    );
+    fixture.add_node("Notary2", 10040, &notary);
     assert_eq!(fixture.run().unwrap().parameters.epoch, 5);
     fixture.options.distrusted_notaries = vec![name("Notary"), name("Notary2")];
     let report = fixture.run().unwrap();
@@ -358,8 +320,7 @@ fn adding_node_keeps_existing_identities() {
 
 #[test]
 fn proposed_parameters_apply_only_where_accepted() {
-    let mut fixture = NetworkDir::new();
-    fixture.add_three_nodes();
+    let mut fixture = NetworkDir::with_three_nodes();
     let first = fixture.run().unwrap();
     let (epoch, hash) = fixture.propose(100_000, 86_400);
     assert_eq!(epoch, 2);
@@ -392,8 +353,7 @@ fn proposed_parameters_apply_only_where_accepted() {
 
 #[test]
 fn proposal_lasts_until_deadline_or_next_change() {
-    let mut fixture = NetworkDir::new();
-    fixture.add_three_nodes();
+    let mut fixture = NetworkDir::with_three_nodes();
     fixture.run().unwrap();
     let first = fixture.propose(100_000, 86_400);
     // Repeating a proposal does not create a new one that nodes would have to accept again.
@@ -401,10 +361,7 @@ fn proposal_lasts_until_deadline_or_next_change() {
     // A node that joins later also receives the proposal.
     fixture.options.proposal = None;
     fixture.options.max_transaction_size = None;
-    fixture.put(
-        "PartyC_node.conf",
-        &configuration("PartyC", 10030, DEVELOPMENT),
-    );
+    fixture.add_node("PartyC", 10030, DEVELOPMENT);
     let report = fixture.run().unwrap();
     assert_eq!(report.parameters.epoch, 1);
     let withdrawn = |report: &BootstrapReport, epoch: &str| {
@@ -422,11 +379,8 @@ fn proposal_lasts_until_deadline_or_next_change() {
     fixture.options.max_transaction_size = None;
     fixture.options.event_horizon_days = Some(31);
     let report = fixture.run().unwrap();
-    let (epoch, size) = (
-        report.parameters.epoch,
-        report.parameters.max_transaction_size,
-    );
-    assert_eq!((epoch, size > 200_000), (4, true));
+    assert_eq!(report.parameters.epoch, 4);
+    assert!(report.parameters.max_transaction_size > 200_000);
     assert!(withdrawn(&report, "epoch 3"), "{report}");
 
     // After the deadline, the proposed parameters take effect and are the base for later changes.
@@ -440,11 +394,8 @@ fn proposal_lasts_until_deadline_or_next_change() {
         report.parameters_change,
         ParametersChange::Updated { from_epoch: 5 }
     );
-    let (epoch, size) = (
-        report.parameters.epoch,
-        report.parameters.max_transaction_size,
-    );
-    assert_eq!((epoch, size), (6, 300_000));
+    assert_eq!(report.parameters.epoch, 6);
+    assert_eq!(report.parameters.max_transaction_size, 300_000);
 }
 
 #[test]
@@ -452,26 +403,15 @@ fn production_network_has_own_ca() {
     let fixture = NetworkDir::new();
     let service = "O=Notary Service, L=London, C=GB";
     let notary = format!(
-        "{PRODUCTION}notary {{ validating = false, serviceLegalName = \"{service}\", {SHARED_DATABASE} }}\n"
+        "{PRODUCTION}notary {{ validating = false, serviceLegalName = \"{service}\", \
+         {SHARED_DATABASE} }}\n"
     );
-    fixture.put(
-        "PartyA_node.conf",
-        &configuration("PartyA", 10000, PRODUCTION),
-    );
-    fixture.put(
-        "Worker1_node.conf",
-        &configuration("Worker1", 10010, &notary),
-    );
+    fixture.add_node("PartyA", 10000, PRODUCTION);
+    fixture.add_node("Worker1", 10010, &notary);
     let first = fixture.run().unwrap();
     assert!(!first.development);
     assert!(!CertificateAuthority::is_development_root(&first.root));
-    assert!(
-        first
-            .warnings
-            .iter()
-            .any(|warning| warning.contains("authority.json")),
-        "{first}"
-    );
+    assert_warning(&first, "authority.json");
     #[cfg(unix)]
     for file in ["authority.json", "authority.password"] {
         use std::os::unix::fs::PermissionsExt;
@@ -480,10 +420,7 @@ fn production_network_has_own_ca() {
     }
 
     // A second notary worker gets the same service key. The network parameters do not change.
-    fixture.put(
-        "Worker2_node.conf",
-        &configuration("Worker2", 10020, &notary),
-    );
+    fixture.add_node("Worker2", 10020, &notary);
     let second = fixture.run().unwrap();
     assert_eq!(second.root, first.root);
     assert_eq!(second.parameters_change, ParametersChange::Unchanged);
@@ -502,35 +439,22 @@ fn production_network_has_own_ca() {
     assert!(worker.own().parties().any(|own| own == *notary_of_both));
 
     // An existing node becomes a notary worker and keeps its identity.
-    fixture.put("PartyA_node.conf", &configuration("PartyA", 10000, &notary));
+    fixture.add_node("PartyA", 10000, &notary);
     let third = fixture.run().unwrap();
-    assert_keys(
-        &third,
-        &[KeysChange::ServiceAdded, KeysChange::Kept, KeysChange::Kept],
-    );
-    assert_eq!(
-        fixture
-            .start("Worker1")
-            .snapshot()
-            .serving_nodes(&service)
-            .len(),
-        3
-    );
+    assert_keys(&third, &[ServiceAdded, Kept, Kept]);
+    let network = fixture.start("Worker1").snapshot();
+    assert_eq!(network.serving_nodes(&service).len(), 3);
 
     // Nodes cannot be added without the CA.
     std::fs::rename(fixture.path(".bootstrapper"), fixture.path(".away")).unwrap();
-    fixture.put(
-        "PartyB_node.conf",
-        &configuration("PartyB", 10030, PRODUCTION),
-    );
+    fixture.add_node("PartyB", 10030, PRODUCTION);
     let error = fixture.expect_rejection();
-    assert!(error.contains("restore the CA's directory"), "{error}");
+    assert_contains(&error, "restore the CA's directory");
 }
 
 #[test]
 fn interrupted_bootstrap_is_completed() {
-    let fixture = NetworkDir::new();
-    fixture.add_three_nodes();
+    let fixture = NetworkDir::with_three_nodes();
     fixture.run().unwrap();
     // Simulate an interruption: PartyA's keys are incomplete, and PartyB has only its
     // configuration.
@@ -543,10 +467,7 @@ fn interrupted_bootstrap_is_completed() {
     fixture.remove_node_infos("PartyA");
     fixture.remove_node_infos("PartyB");
     let report = fixture.run().unwrap();
-    assert_keys(
-        &report,
-        &[KeysChange::Kept, KeysChange::Created, KeysChange::Created],
-    );
+    assert_keys(&report, &[Kept, Created, Created]);
     assert_eq!(report.parameters_change, ParametersChange::Unchanged);
     for node in ["PartyA", "PartyB", "Notary"] {
         assert_eq!(fixture.parties(node), ["Notary", "PartyA", "PartyB"]);
@@ -555,8 +476,7 @@ fn interrupted_bootstrap_is_completed() {
 
 #[test]
 fn used_identity_is_not_replaced() {
-    let fixture = NetworkDir::new();
-    fixture.add_three_nodes();
+    let fixture = NetworkDir::with_three_nodes();
     fixture.run().unwrap();
     let notary = fixture.path("Notary/certificates");
     let away = fixture.path("Notary/away");
@@ -564,10 +484,8 @@ fn used_identity_is_not_replaced() {
 
     // A notary's key is never replaced, because its states cannot be spent without that key.
     let error = fixture.expect_rejection();
-    assert!(
-        error.contains("O=Notary,") && error.contains("restore the certificates directory"),
-        "{error}"
-    );
+    assert_contains(&error, "O=Notary,");
+    assert_contains(&error, "restore the certificates directory");
     std::fs::create_dir(&notary).unwrap();
     for file in ["nodekeystore.json", "sslkeystore.json", "truststore.json"] {
         std::fs::copy(away.join(file), notary.join(file)).unwrap();
@@ -578,10 +496,8 @@ fn used_identity_is_not_replaced() {
     std::fs::remove_dir_all(fixture.path("PartyA/certificates")).unwrap();
     fixture.put("PartyA/persistence.db", "what a node writes");
     let error = fixture.expect_rejection();
-    assert!(
-        error.contains("O=PartyA,") && error.contains("PartyA/persistence.db"),
-        "{error}"
-    );
+    assert_contains(&error, "O=PartyA,");
+    assert_contains(&error, "PartyA/persistence.db");
     std::fs::remove_file(fixture.path("PartyA/persistence.db")).unwrap();
 
     // If the database is elsewhere, the node infos held by other nodes show that the identity was
@@ -589,32 +505,20 @@ fn used_identity_is_not_replaced() {
     let file = node_info_file(&name("PartyA"));
     std::fs::remove_file(fixture.path("PartyA").join(&file)).unwrap();
     let error = fixture.expect_rejection();
-    assert!(
-        error.contains("O=PartyA,") && error.contains(&file),
-        "{error}"
-    );
+    assert_contains(&error, "O=PartyA,");
+    assert_contains(&error, &file);
     fixture.remove_node_infos("PartyA");
-    assert_keys(
-        &fixture.run().unwrap(),
-        &[KeysChange::Kept, KeysChange::Created, KeysChange::Kept],
-    );
+    assert_keys(&fixture.run().unwrap(), &[Kept, Created, Kept]);
 }
 
 #[test]
 fn corrupt_or_divergent_parameters_are_repaired() {
-    let fixture = NetworkDir::new();
-    fixture.add_three_nodes();
+    let fixture = NetworkDir::with_three_nodes();
     let first = fixture.run().unwrap();
     let file = fixture.path("PartyA/network-parameters");
     std::fs::write(&file, b"damaged").unwrap();
     let report = fixture.run().unwrap();
-    assert!(
-        report
-            .warnings
-            .iter()
-            .any(|warning| warning.contains("PartyA")),
-        "{report}"
-    );
+    assert_warning(&report, "PartyA");
     assert_eq!(report.parameters_hash, first.parameters_hash);
     assert_eq!(report.parameters_change, ParametersChange::Unchanged);
 
@@ -645,6 +549,9 @@ fn invalid_network_is_rejected_before_writing() {
             assert!(error.contains(word), "{word}: {error}");
         }
     };
+    let assert_pair_rejected = |x: String, y: String, words: &[&str]| {
+        assert_rejected(&[("x_node.conf", x), ("y_node.conf", y)], words);
+    };
     let party = |port, more: &str| configuration("PartyA", port, &format!("{DEVELOPMENT}{more}"));
     let other = |port, more: &str| configuration("PartyB", port, &format!("{DEVELOPMENT}{more}"));
 
@@ -652,18 +559,14 @@ fn invalid_network_is_rejected_before_writing() {
         &[("readme.txt", String::new())],
         &["one *_node.conf file for each node"],
     );
-    assert_rejected(
-        &[
-            ("x_node.conf", party(10000, "")),
-            ("y_node.conf", party(10010, "")),
-        ],
+    assert_pair_rejected(
+        party(10000, ""),
+        party(10010, ""),
         &["x_node.conf", "y_node.conf", "same myLegalName"],
     );
-    assert_rejected(
-        &[
-            ("x_node.conf", party(10000, "")),
-            ("y_node.conf", "devMode = true\np2pAddress = [".into()),
-        ],
+    assert_pair_rejected(
+        party(10000, ""),
+        "devMode = true\np2pAddress = [".into(),
         &["y_node.conf", ":2:"],
     );
     assert_rejected(
@@ -677,11 +580,9 @@ fn invalid_network_is_rejected_before_writing() {
         ],
         &["O=PartyA", "O=PartyB", "give that file another name"],
     );
-    assert_rejected(
-        &[
-            ("x_node.conf", party(10000, "")),
-            ("y_node.conf", other(10001, "")),
-        ],
+    assert_pair_rejected(
+        party(10000, ""),
+        other(10001, ""),
         &[
             "PartyA",
             "PartyB",
@@ -690,55 +591,41 @@ fn invalid_network_is_rejected_before_writing() {
             "localhost:10001",
         ],
     );
-    assert_rejected(
-        &[
-            (
-                "x_node.conf",
-                party(10000, "webAddress = \"0.0.0.0:20000\"\n"),
-            ),
-            (
-                "y_node.conf",
-                other(10010, "webAddress = \"127.0.0.1:20000\"\n"),
-            ),
-        ],
+    assert_pair_rejected(
+        party(10000, "webAddress = \"0.0.0.0:20000\"\n"),
+        other(10010, "webAddress = \"127.0.0.1:20000\"\n"),
         &["webAddress", "20000"],
     );
     let member = |validating| {
         format!(
-            "notary {{ validating = {validating}, serviceLegalName = \"O=Service, L=London, C=GB\", {SHARED_DATABASE} }}\n"
+            "notary {{ validating = {validating}, \
+             serviceLegalName = \"O=Service, L=London, C=GB\", {SHARED_DATABASE} }}\n"
         )
     };
-    assert_rejected(
-        &[
-            ("x_node.conf", party(10000, &member(true))),
-            ("y_node.conf", other(10010, &member(false))),
-        ],
+    assert_pair_rejected(
+        party(10000, &member(true)),
+        other(10010, &member(false)),
         &["only one of them is validating"],
     );
     let unshared =
         "notary { validating = false, serviceLegalName = \"O=Service, L=London, C=GB\" }\n";
-    assert_rejected(
-        &[
-            ("x_node.conf", party(10000, unshared)),
-            ("y_node.conf", other(10010, unshared)),
-        ],
+    assert_pair_rejected(
+        party(10000, unshared),
+        other(10010, unshared),
         &["do not share a database", "notary.jpa.dataSourceProperties"],
     );
     let name_clash =
         "notary { validating = false, serviceLegalName = \"O=PartyA, L=London, C=GB\" }\n";
-    assert_rejected(
-        &[
-            ("x_node.conf", party(10000, "")),
-            ("y_node.conf", other(10010, name_clash)),
-        ],
+    assert_pair_rejected(
+        party(10000, ""),
+        other(10010, name_clash),
         &["named like the node"],
     );
 }
 
 #[test]
 fn invalid_options_and_foreign_keys_are_rejected() {
-    let mut fixture = NetworkDir::new();
-    fixture.add_three_nodes();
+    let mut fixture = NetworkDir::with_three_nodes();
     fixture.options.max_message_size = Some(1 << 40);
     assert!(fixture.expect_rejection().contains("maxMessageSize"));
     fixture.options.max_message_size = None;
@@ -754,23 +641,15 @@ fn invalid_options_and_foreign_keys_are_rejected() {
     fixture.run().unwrap();
 
     // A production node cannot join a development network.
-    fixture.put(
-        "PartyR_node.conf",
-        &configuration("PartyR", 10090, PRODUCTION),
-    );
+    fixture.add_node("PartyR", 10090, PRODUCTION);
     let error = fixture.expect_rejection();
-    assert!(
-        error.contains("PartyR") && error.contains("devMode = false"),
-        "{error}"
-    );
+    assert_contains(&error, "PartyR");
+    assert_contains(&error, "devMode = false");
     std::fs::remove_file(fixture.path("PartyR_node.conf")).unwrap();
 
     // Keys of another network.
     let other = NetworkDir::new();
-    other.put(
-        "PartyC_node.conf",
-        &configuration("PartyC", 10030, PRODUCTION),
-    );
+    other.add_node("PartyC", 10030, PRODUCTION);
     other.run().unwrap();
     let copy = |file: &str| {
         let target = fixture.path(file);
@@ -782,7 +661,7 @@ fn invalid_options_and_foreign_keys_are_rejected() {
         copy(&format!("PartyC/certificates/{file}"));
     }
     let error = fixture.expect_rejection();
-    assert!(error.contains("different networks"), "{error}");
+    assert_contains(&error, "different networks");
     std::fs::remove_dir_all(fixture.path("PartyC")).unwrap();
 
     // Keys with a different password, then keys for a different name.
@@ -793,15 +672,13 @@ fn invalid_options_and_foreign_keys_are_rejected() {
     );
     fixture.put("PartyA/node.conf", &conf);
     let error = fixture.expect_rejection();
-    assert!(
-        error.contains("PartyA") && error.contains("wrong password for the key store"),
-        "{error}"
-    );
+    assert_contains(&error, "PartyA");
+    assert_contains(&error, "wrong password for the key store");
     fixture.put(
         "PartyA/node.conf",
         &configuration("PartyZ", 10000, DEVELOPMENT),
     );
     let error = fixture.expect_rejection();
-    assert!(error.contains("configured \"PartyZ\""), "{error}");
-    assert!(Path::new(&fixture.path("PartyA/certificates")).is_dir());
+    assert_contains(&error, "configured \"PartyZ\"");
+    assert!(fixture.path("PartyA/certificates").is_dir());
 }

@@ -19,16 +19,15 @@ use quorate_ledger::network::{
 use quorate_node::network::map::{
     LocalNodeInfo, NetworkMap, NetworkMapError, NetworkSnapshot, node_info_file,
 };
+use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Clock, ManualClock, Tasks};
 use quorate_testkit::log_capture::LogCapture;
 use rcgen::{CertificateParams, CustomExtension, DistinguishedName, DnType, KeyUsagePurpose};
 
+use crate::{assert_contains, name};
+
 const SECONDS: i64 = 1_800_000_000;
 const NOW: UnixTime = UnixTime(SECONDS);
-
-fn name(organisation: &str) -> X500Name {
-    X500Name::new(organisation, "London", "GB").unwrap()
-}
 
 fn generate_ca(organisation: &str) -> CertificateAuthority {
     CertificateAuthority::generate(&name(organisation), SignatureScheme::Ed25519, NOW).unwrap()
@@ -79,6 +78,10 @@ impl Fixture {
             provides_notary_service: true,
         };
         NetworkMap::load(self.path(), &own, self.clock.clone())
+    }
+
+    fn load_error(&self) -> String {
+        error_chain(&self.load().map(drop).unwrap_err())
     }
 
     fn parameters(&self, notaries: Vec<NotaryInfo>) -> NetworkParameters {
@@ -191,13 +194,10 @@ impl Node {
     }
 
     fn signed(&self, serial: u64) -> SignedNodeInfo {
+        let identities = self.identities.iter().map(PartyAndCertificate::from);
         let info = NodeInfo {
             addresses: self.addresses.clone(),
-            identities: self
-                .identities
-                .iter()
-                .map(PartyAndCertificate::from)
-                .collect(),
+            identities: identities.collect(),
             platform_version: self.platform_version,
             serial,
         };
@@ -211,10 +211,6 @@ fn names(snapshot: &NetworkSnapshot) -> Vec<String> {
         .nodes()
         .map(|info| info.identities[0].name().organisation().to_owned())
         .collect()
-}
-
-fn error_text(error: &NetworkMapError) -> String {
-    quorate_runtime::tasks::error_chain(error)
 }
 
 /// Runs `work` and returns its result and the number of warnings that it logged.
@@ -252,11 +248,8 @@ fn parties_services_and_addresses_are_learnt_from_files() {
     );
     assert_eq!(network.party(&name("Nobody")), None);
     let ports = |name: &X500Name| -> Vec<u16> {
-        network
-            .addresses(name)
-            .iter()
-            .map(|address| address.port)
-            .collect()
+        let addresses = network.addresses(name);
+        addresses.iter().map(|address| address.port).collect()
     };
     assert_eq!(ports(&party_b.name), [10012]);
     assert_eq!(ports(&name("Nobody")), [0_u16; 0]);
@@ -298,11 +291,8 @@ fn own_node_info_is_written_only_when_changed() {
     assert!(first.written);
     assert_eq!(first.path, file);
     let bytes = std::fs::read(&file).unwrap();
-    let info = SignedNodeInfo::decode(&bytes)
-        .unwrap()
-        .verify(fixture.ca.root(), NOW)
-        .unwrap();
-    assert_eq!(info, first.info);
+    let signed = SignedNodeInfo::decode(&bytes).unwrap();
+    assert_eq!(signed.verify(fixture.ca.root(), NOW).unwrap(), first.info);
 
     fixture.manual_clock.advance(Duration::from_secs(60));
     let again = fixture.load().unwrap().own().clone();
@@ -334,21 +324,14 @@ fn own_node_info_is_written_only_when_changed() {
     assert!(fixture.load().unwrap().own().written);
 
     // A notary service identity also signs the node info.
-    fixture.keys = fixture
-        .keys
-        .clone()
-        .with_notary_service(fixture.service("Notary Service"));
+    let service = fixture.service("Notary Service");
+    fixture.keys = fixture.keys.clone().with_notary_service(service);
     let notary = fixture.load().unwrap();
     assert_eq!(notary.own().info.identities.len(), 2);
     let network = notary.snapshot();
     assert!(network.can_act_for(&name("PartyA"), &name("Notary Service")));
-    assert_eq!(
-        network
-            .network_view(BTreeMap::new(), FlowTimeout::default())
-            .services
-            .len(),
-        1
-    );
+    let view = network.network_view(BTreeMap::new(), FlowTimeout::default());
+    assert_eq!(view.services.len(), 1);
 }
 
 #[test]
@@ -372,11 +355,8 @@ fn invalid_files_are_reported_once_and_ignored() {
     let huge = std::fs::File::create(fixture.node_info_dir().join("nodeInfo-huge")).unwrap();
     huge.set_len(1 << 32).unwrap();
     std::fs::create_dir(fixture.node_info_dir().join("nodeInfo-directory")).unwrap();
-    std::os::unix::fs::symlink(
-        "/nowhere",
-        fixture.node_info_dir().join("nodeInfo-dangling"),
-    )
-    .unwrap();
+    let dangling = fixture.node_info_dir().join("nodeInfo-dangling");
+    std::os::unix::fs::symlink("/nowhere", dangling).unwrap();
     // A TLS key cannot sign a node info.
     let tls = NodeKeys::generate(&fixture.ca, &name("PartyE"), SignatureScheme::Ed25519, NOW);
     let impostor = Node {
@@ -398,8 +378,7 @@ fn invalid_files_are_reported_once_and_ignored() {
 
     // The files are validated again periodically, but the warnings are not repeated.
     fixture.manual_clock.advance(Duration::from_secs(3_600));
-    let (changed, warnings) = count_warnings(|| map.poll());
-    assert_eq!((changed, warnings), (false, 0));
+    assert_eq!(count_warnings(|| map.poll()), (false, 0));
 
     // An invalid file that replaces a valid one is reported only at the second poll, because it may
     // still be being copied.
@@ -424,12 +403,7 @@ fn certificate_validity_is_enforced() {
     fixture
         .manual_clock
         .set_wall_micros(NOW.plus_days(-100).0 * 1_000_000);
-    let error = fixture.load().map(drop).unwrap_err();
-    assert!(
-        error_text(&error).contains("is not valid before"),
-        "{}",
-        error_text(&error)
-    );
+    assert_contains(&fixture.load_error(), "is not valid before");
 
     fixture.manual_clock.set_wall_micros(SECONDS * 1_000_000);
     let mut map = fixture.load().unwrap();
@@ -468,12 +442,8 @@ fn highest_serial_wins_and_keys_do_not_roll_back() {
     assert_eq!(party(&map), None);
 
     fixture.put("nodeInfo-2", &new.signed(6).encode());
-    let (changed, warnings) = count_warnings(|| map.poll());
-    assert_eq!(
-        (changed, warnings),
-        (true, 1),
-        "a key change must be logged"
-    );
+    // A key change is logged.
+    assert_eq!(count_warnings(|| map.poll()), (true, 1));
     assert_eq!(party(&map), Some(new.party()));
 
     // For the same key, the highest serial wins regardless of file names.
@@ -502,7 +472,7 @@ fn introduction_applies_only_without_file() {
     let mut map = fixture.load().unwrap();
     let introduce = |map: &mut NetworkMap, node: &Node, serial: u64| {
         let introduced = map.import(&[node.signed(serial)]).remove(0);
-        introduced.map_err(|error| quorate_runtime::tasks::error_chain(&error))
+        introduced.map_err(|error| error_chain(&error))
     };
 
     let mut unknown = fixture.node("PartyC", 10022);
@@ -538,12 +508,9 @@ fn introduction_applies_only_without_file() {
     // A node from another network.
     let foreign = Node::new(&generate_ca("Other Network"), "PartyD", 10062);
     let rejected = introduce(&mut map, &foreign, 1).unwrap_err();
-    assert!(
-        rejected.contains("PartyD")
-            && rejected.contains("the certificate path of")
-            && rejected.contains("is not valid"),
-        "{rejected}"
-    );
+    assert_contains(&rejected, "PartyD");
+    assert_contains(&rejected, "the certificate path of");
+    assert_contains(&rejected, "is not valid");
 
     // An empty file blocks the node for as long as the file exists.
     let empty = fixture.put(&node_info_file(&unknown.name), b"");
@@ -644,11 +611,9 @@ fn network_parameters_are_verified_and_only_newer_ones_replace_them() {
             Some(bytes) => replace(&path, bytes),
             None => std::fs::remove_file(&path).unwrap(),
         }
-        let error = error_text(&fixture.load().map(drop).unwrap_err());
-        assert!(
-            error.contains("network-parameters") && error.contains(expected),
-            "{error}"
-        );
+        let error = fixture.load_error();
+        assert_contains(&error, "network-parameters");
+        assert_contains(&error, expected);
     };
     rejected(None, "is missing");
     rejected(Some(b"garbage"), "contains no signed network parameters");
@@ -683,8 +648,7 @@ fn network_parameters_are_verified_and_only_newer_ones_replace_them() {
             ..parameters.clone()
         };
         fixture.put_parameters(&other);
-        let (changed, warnings) = count_warnings(|| map.poll());
-        assert_eq!((changed, warnings), (false, 1));
+        assert_eq!(count_warnings(|| map.poll()), (false, 1));
     }
     fixture.put_parameter_bytes(&tampered);
     let (_, warnings) = count_warnings(|| (0..5).any(|_| map.poll()));
@@ -744,13 +708,8 @@ async fn files_are_picked_up_while_the_node_runs() {
         .unwrap()
         .unwrap();
 
-    fixture.put_node(
-        &Node {
-            addresses: vec![address(10099)],
-            ..node
-        },
-        2,
-    );
+    let addresses = vec![address(10099)];
+    fixture.put_node(&Node { addresses, ..node }, 2);
     let moved = |network: &Arc<NetworkSnapshot>| {
         network
             .addresses(&name("PartyB"))

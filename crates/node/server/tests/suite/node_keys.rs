@@ -6,11 +6,9 @@ use quorate_identity::{CertificateAuthority, NodeKeys, SignatureScheme, UnixTime
 use quorate_node::keys::{KeyOptions, expiring_certificates, load_or_create, renew_certificates};
 use quorate_runtime::Secret;
 
-const NOW: UnixTime = UnixTime(1_800_000_000);
+use crate::{assert_contains, name};
 
-fn name(organisation: &str) -> X500Name {
-    X500Name::new(organisation, "London", "GB").unwrap()
-}
+const NOW: UnixTime = UnixTime(1_800_000_000);
 
 fn development_options<'a>(directory: &'a Path, legal_name: &'a X500Name) -> KeyOptions<'a> {
     KeyOptions {
@@ -31,7 +29,7 @@ fn load_error(options: &KeyOptions<'_>, now: UnixTime) -> String {
 
 /// Saves production keys in `directory`, with the passwords `one` and `two`.
 fn production_keys(directory: &Path, name: &X500Name) -> (CertificateAuthority, NodeKeys) {
-    let network = X500Name::new("Some Network", "London", "GB").unwrap();
+    let network = crate::name("Some Network");
     let ca = CertificateAuthority::generate(&network, SignatureScheme::Ed25519, NOW).unwrap();
     let keys = NodeKeys::generate(&ca, name, SignatureScheme::Ed25519, NOW).unwrap();
     keys.save(directory, "one", "two").unwrap();
@@ -93,11 +91,11 @@ fn development_keys_are_generated_once() {
         ..options
     };
     let error = load_error(&options, NOW);
-    assert!(
-        error.contains("O: configured \"Another Service\", in the certificate \"Notary Service\""),
-        "{error}"
+    assert_contains(
+        &error,
+        "O: configured \"Another Service\", in the certificate \"Notary Service\"",
     );
-    assert!(error.contains("must not be lost"), "{error}");
+    assert_contains(&error, "must not be lost");
 }
 
 #[test]
@@ -105,11 +103,8 @@ fn processes_that_start_together_get_the_same_keys() {
     let directory = tempfile::tempdir().unwrap();
     let party = name("PartyA");
     let parties: Vec<_> = std::thread::scope(|scope| {
-        let start = || {
-            load_or_create(&development_options(directory.path(), &party), NOW)
-                .unwrap()
-                .party()
-        };
+        let options = || development_options(directory.path(), &party);
+        let start = move || load_or_create(&options(), NOW).unwrap().party();
         let threads: Vec<_> = (0..4).map(|_| scope.spawn(start)).collect();
         threads
             .into_iter()
@@ -132,7 +127,7 @@ fn only_incomplete_development_keys_are_regenerated() {
 
     std::fs::remove_file(directory.path().join("sslkeystore.json")).unwrap();
     let error = load_error(&development_options(directory.path(), &party), NOW);
-    assert!(error.contains("sslkeystore.json is missing"), "{error}");
+    assert_contains(&error, "sslkeystore.json is missing");
 
     let real = tempfile::tempdir().unwrap();
     production_keys(real.path(), &party);
@@ -144,7 +139,7 @@ fn only_incomplete_development_keys_are_regenerated() {
     };
     let before = std::fs::read(real.path().join("truststore.json")).unwrap();
     let error = load_error(&options, NOW);
-    assert!(error.contains("nodekeystore.json is missing"), "{error}");
+    assert_contains(&error, "nodekeystore.json is missing");
     assert_eq!(
         std::fs::read(real.path().join("truststore.json")).unwrap(),
         before
@@ -163,7 +158,7 @@ fn production_mode_requires_existing_keys() {
         "quorate network bootstrap",
         "devMode = true",
     ] {
-        assert!(error.contains(word), "{error}");
+        assert_contains(&error, word);
     }
     assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
 
@@ -176,17 +171,14 @@ fn production_mode_requires_existing_keys() {
         ..options
     };
     let error = load_error(&notary, NOW);
-    assert!(error.contains("holds no key of that service"), "{error}");
+    assert_contains(&error, "holds no key of that service");
 
     let without = KeyOptions {
         key_store_password: None,
         ..options
     };
     let error = load_error(&without, NOW);
-    assert!(
-        error.contains("keyStorePassword is not configured"),
-        "{error}"
-    );
+    assert_contains(&error, "keyStorePassword is not configured");
 }
 
 #[test]
@@ -196,7 +188,7 @@ fn production_mode_rejects_development_keys() {
     load_or_create(&development_options(directory.path(), &party), NOW).unwrap();
     let passwords = Passwords::new("cordacadevpass", "trustpass");
     let error = load_error(&passwords.production_options(directory.path(), &party), NOW);
-    assert!(error.contains("INSECURE development root"), "{error}");
+    assert_contains(&error, "INSECURE development root");
 }
 
 #[test]
@@ -208,38 +200,29 @@ fn mismatched_keys_are_rejected_with_details() {
 
     let typo = X500Name::new("PartyA", "Londn", "GB").unwrap();
     let error = load_error(&passwords.production_options(directory.path(), &typo), NOW);
-    assert!(
-        error.contains("L: configured \"Londn\", in the certificate \"London\""),
-        "{error}"
+    assert_contains(
+        &error,
+        "L: configured \"Londn\", in the certificate \"London\"",
     );
-    assert!(error.contains("correct myLegalName"), "{error}");
+    assert_contains(&error, "correct myLegalName");
 
     for (wrong, file) in [
         (Passwords::new("three", "two"), "sslkeystore.json"),
         (Passwords::new("one", "three"), "truststore.json"),
     ] {
         let error = load_error(&wrong.production_options(directory.path(), &party), NOW);
-        assert!(
-            error.contains("wrong password for the key store") && error.contains(file),
-            "{error}"
-        );
+        assert_contains(&error, "wrong password for the key store");
+        assert_contains(&error, file);
         assert!(!error.contains("three"), "{error}");
     }
 
     let expiry = keys.expires_at();
-    let error = load_error(
-        &passwords.production_options(directory.path(), &party),
-        expiry.plus_seconds(1),
-    );
-    assert!(
-        error.contains("expired at") && error.contains("new certificates"),
-        "{error}"
-    );
-    let error = load_error(
-        &passwords.production_options(directory.path(), &party),
-        NOW.plus_days(-30),
-    );
-    assert!(error.contains("check this host's clock"), "{error}");
+    let options = passwords.production_options(directory.path(), &party);
+    let error = load_error(&options, expiry.plus_seconds(1));
+    assert_contains(&error, "expired at");
+    assert_contains(&error, "new certificates");
+    let error = load_error(&options, NOW.plus_days(-30));
+    assert_contains(&error, "check this host's clock");
 
     assert_eq!(expiring_certificates(&keys, NOW), []);
     let soon = expiring_certificates(&keys, expiry.plus_days(-10));
@@ -254,8 +237,8 @@ fn mismatched_keys_are_rejected_with_details() {
         directory.path().join("truststore.json"),
     )
     .unwrap();
-    let error = load_error(&passwords.production_options(directory.path(), &party), NOW);
-    assert!(error.contains("must come from the same network"));
+    let error = load_error(&options, NOW);
+    assert_contains(&error, "must come from the same network");
 }
 
 #[test]
@@ -267,7 +250,7 @@ fn expired_certificates_can_be_renewed() {
     let options = passwords.production_options(directory.path(), &party);
     let late = keys.expires_at().plus_days(1);
     let error = load_error(&options, late);
-    assert!(error.contains("quorate node renew-certificates"), "{error}");
+    assert_contains(&error, "quorate node renew-certificates");
     assert!(renew_certificates(&options, late).unwrap() > late);
     let renewed = load_or_create(&options, late).unwrap();
     assert_eq!(renewed.party(), keys.party());

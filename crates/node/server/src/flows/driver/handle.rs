@@ -107,12 +107,8 @@ impl DriverHandle {
     }
 
     /// Starts a flow and waits until the start is durable.
-    pub(crate) async fn start(&self, start: FlowStart) -> Result<StartedFlow, StartError> {
-        self.start_with_parent(start, None).await
-    }
-
-    /// Starts a flow like [`Self::start`], with `parent` as the parent of its trace span.
-    pub(crate) async fn start_with_parent(
+    /// `parent` becomes the parent of its trace span.
+    pub(crate) async fn start(
         &self,
         start: FlowStart,
         parent: Option<TraceContext>,

@@ -11,7 +11,6 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use quorate_flow::{ClientId, FlowId, FlowStart, FlowStartError, Origin, TraceContext};
-use quorate_ledger::Timestamp;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{FlowRecord, Store};
 use tokio::sync::oneshot;
@@ -251,23 +250,6 @@ fn match_existing(
 /// administrator, who owns all client ids.
 pub(crate) fn is_owner(requester: Option<&Origin>, origin: &Origin) -> bool {
     requester.is_none_or(|requester| requester == origin)
-}
-
-/// Builds the start parameters of a flow that an RPC user requests.
-pub(crate) fn client_flow_start(
-    user: &str,
-    class: String,
-    arguments: String,
-    client_id: Option<ClientId>,
-    now: Timestamp,
-) -> FlowStart {
-    FlowStart {
-        class,
-        arguments,
-        client_id,
-        origin: rpc_origin(user),
-        started_at: now,
-    }
 }
 
 /// Returns the origin of flows started by an RPC user.

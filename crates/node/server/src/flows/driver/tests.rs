@@ -28,6 +28,8 @@ use crate::api::operations::hospital_record;
 use crate::flows::applications::Applications;
 use crate::flows::dispatch::InboxDispatcher;
 use crate::network::map::{LocalNodeInfo, NetworkMap};
+use crate::network::router::RouterContext;
+use crate::network::router::spans::MessageSpans;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const NOW: UnixTime = UnixTime(1_800_000_000);
@@ -182,13 +184,12 @@ impl TestNode {
         tasks.spawn("writer", async move {
             assert!(matches!(service.run().await, WriterExit::Closed));
         });
+        let view = network
+            .borrow()
+            .network_view(BTreeMap::new(), FlowTimeout::default());
         let machine = Machine::new(
             Arc::clone(&applications.registry),
-            Arc::new(
-                network
-                    .borrow()
-                    .network_view(BTreeMap::new(), FlowTimeout::default()),
-            ),
+            Arc::new(view),
             owner,
             Limits::default(),
             RetryPolicy::default(),
@@ -196,7 +197,7 @@ impl TestNode {
         let (flows, intake) = command_channel(&clock, &tasks);
         let metrics = Metrics::new();
         let router = MessageRouter::new(
-            crate::network::router::RouterContext {
+            RouterContext {
                 store: store.clone(),
                 writer: writer.clone(),
                 consumer: Box::new(InboxDispatcher {
@@ -206,10 +207,7 @@ impl TestNode {
                 network: network.clone(),
                 own_names: BTreeSet::from([me.clone()]),
                 metrics: crate::metrics::RouterMetrics::new(&metrics),
-                spans: crate::network::router::spans::MessageSpans::new(
-                    Traces::disabled(),
-                    clock.clone(),
-                ),
+                spans: MessageSpans::new(Traces::disabled(), clock.clone()),
             },
             &tasks,
         );
@@ -252,16 +250,14 @@ impl TestNode {
         arguments: &str,
         id: &str,
     ) -> Result<StartedFlow, StartError> {
-        let id = ClientId::new(id).unwrap();
-        let now = Timestamp::from_seconds(NOW.0);
-        let start = client_flow_start(
-            "test-user",
-            class.to_owned(),
-            arguments.to_owned(),
-            Some(id),
-            now,
-        );
-        tokio::time::timeout(TIMEOUT, self.flows.start(start))
+        let start = FlowStart {
+            class: class.to_owned(),
+            arguments: arguments.to_owned(),
+            client_id: Some(ClientId::new(id).unwrap()),
+            origin: rpc_origin("test-user"),
+            started_at: Timestamp::from_seconds(NOW.0),
+        };
+        tokio::time::timeout(TIMEOUT, self.flows.start(start, None))
             .await
             .expect("the start request gets a response before the timeout")
     }
@@ -269,6 +265,19 @@ impl TestNode {
     async fn perform(&self, effect: &str, id: &str) -> StartedFlow {
         let arguments = serde_json::json!({ "effect": effect }).to_string();
         self.start(Perform::NAME, &arguments, id).await.unwrap()
+    }
+
+    async fn record_nothing(&self, id: &str) -> StartedFlow {
+        let started = self.start(Recorder::NAME, NO_TRANSACTIONS, id);
+        started.await.unwrap()
+    }
+
+    async fn final_status(&self, flow: FlowId) -> FlowStatus {
+        let finished = async || {
+            let record = self.store.flow(flow).await.unwrap()?;
+            record.outcome.map(|_| record.status)
+        };
+        until("the flow finishes", finished).await
     }
 
     /// Returns a message from the node to itself that belongs to no session.
@@ -347,17 +356,9 @@ async fn rejected_start_frees_client_id() {
         panic!("{changes:?}");
     };
     assert_eq!(final_record.status, FlowStatus::Failed);
-    let again = node
-        .start(Recorder::NAME, NO_TRANSACTIONS, "order 1")
-        .await
-        .unwrap();
+    let again = node.record_nothing("order 1").await;
     assert!(!again.reattached, "the client id was free");
-    let finished = until("the flow finishes", async || {
-        let record = node.store.flow(again.flow).await.unwrap();
-        record.filter(|record| record.outcome.is_some())
-    })
-    .await;
-    assert_eq!(finished.status, FlowStatus::Completed);
+    assert_eq!(node.final_status(again.flow).await, FlowStatus::Completed);
     // Now the client id is taken. An equivalent request reattaches, regardless of its JSON
     // formatting.
     let same = format!(" {NO_TRANSACTIONS} ");
@@ -394,22 +395,15 @@ async fn panicking_request_hospitalises_flow() {
     let reason = hospitalised.hospital_reason.unwrap();
     assert!(reason.contains("panicked: bang"), "{reason}");
     // The flow can be retried, so the panic did not leave the request pending forever.
-    assert!(
-        node.flows
-            .apply_action(started.flow, OperatorAction::Retry)
-            .await
-    );
+    let apply = |action| node.flows.apply_action(started.flow, action);
+    assert!(apply(OperatorAction::Retry).await);
     until("the flow is hospitalised again", async || {
         let view = node.flows.view(started.flow).await?;
         (view.status == FlowStatus::Hospitalised && view.admissions > hospitalised.admissions)
             .then_some(())
     })
     .await;
-    assert!(
-        node.flows
-            .apply_action(started.flow, OperatorAction::Kill)
-            .await
-    );
+    assert!(apply(OperatorAction::Kill).await);
     until("the flow is removed", async || {
         node.flows.view(started.flow).await.is_none().then_some(())
     })
@@ -463,14 +457,7 @@ async fn operator_action_cancels_hanging_request() {
     until("the flow waits for the effect", is_waiting).await;
     assert!(node.flows.apply_action(flow, OperatorAction::Pause).await);
     assert!(node.flows.apply_action(flow, OperatorAction::Retry).await);
-    let finished = async || {
-        let record = node.store.flow(flow).await.unwrap();
-        record.filter(|record| record.outcome.is_some())
-    };
-    assert_eq!(
-        until("the flow finishes", finished).await.status,
-        FlowStatus::Completed
-    );
+    assert_eq!(node.final_status(flow).await, FlowStatus::Completed);
 }
 
 #[tokio::test]
@@ -485,9 +472,7 @@ async fn already_processed_message_is_harmless() {
     node.flows.deliver(inbox, envelope).await;
     // The discard has completed by the time a later commit completes.
     for id in ["order 1", "order 2"] {
-        node.start(Recorder::NAME, NO_TRANSACTIONS, id)
-            .await
-            .unwrap();
+        node.record_nothing(id).await;
     }
     assert!(!node.tasks.shutdown().is_requested());
 }
@@ -502,9 +487,7 @@ async fn loopback_messages_wait_for_router_to_open() {
     node.router.enqueued(committed.outgoing);
     // Run other work, to give the router time to deliver the message.
     for order in 0..10 {
-        node.start(Recorder::NAME, NO_TRANSACTIONS, &order.to_string())
-            .await
-            .unwrap();
+        node.record_nothing(&order.to_string()).await;
     }
     let waiting = node.store.outbox(&node.me.name, 0, 10).await.unwrap();
     assert_eq!(
@@ -558,14 +541,8 @@ async fn parameter_mismatch_is_logged_only_for_known_signers() {
     let (node, driver) = TestNode::with_idle_driver().await;
     let log_capture = LogCapture::start(|metadata| *metadata.level() == tracing::Level::WARN);
     let host = &driver.context.host;
-    let send_request = |request| {
-        host.handle_request(
-            FlowId::from_bytes([1; 16]),
-            FlowCategory::Responder,
-            0,
-            request,
-        )
-    };
+    let flow = FlowId::from_bytes([1; 16]);
+    let send_request = |request| host.handle_request(flow, FlowCategory::Responder, 0, request);
     let [unsigned, genuine] = [1, 2].map(|salt| transaction(&node.me, salt));
     let id = genuine.id();
     let by = vec![node.me.owning_key.clone()];

@@ -123,17 +123,9 @@ impl NodeInfoDirectory {
             }
         };
         let mut changed = false;
-        let removed: Vec<_> = self
-            .files
-            .keys()
-            .filter(|name| !names.contains(*name))
-            .cloned()
-            .collect();
-        for name in removed {
+        for (name, entry) in self.files.extract_if(.., |name, _| !names.contains(name)) {
             changed = true;
-            if let Some(FileStatus::Valid(verified)) =
-                self.files.remove(&name).map(|entry| entry.status)
-            {
+            if let FileStatus::Valid(verified) = entry.status {
                 tracing::info!(file = %self.path.join(&name).display(), node = %verified.name(),
                     "a node info was removed");
             }
@@ -146,9 +138,7 @@ impl NodeInfoDirectory {
 
     fn poll_file(&mut self, name: String, now: PollTime, defer_reports: bool) -> bool {
         let path = self.path.join(&name);
-        let fingerprint = fs::metadata(&path)
-            .ok()
-            .map(|m| FileFingerprint::from_metadata(&m));
+        let fingerprint = FileFingerprint::of(&path);
         let previous = self.files.get(&name);
         let unchanged = previous.filter(|entry| entry.fingerprint == fingerprint);
         let reported = match unchanged.map(|entry| &entry.status) {
@@ -164,19 +154,13 @@ impl NodeInfoDirectory {
             }
             Some(FileStatus::Invalid { .. }) | None => false,
         };
-        let was_valid = matches!(
-            previous,
-            Some(FileEntry {
-                status: FileStatus::Valid(_),
-                ..
-            })
-        );
+        let was_valid = previous.is_some_and(|entry| matches!(entry.status, FileStatus::Valid(_)));
         let is_new = previous.is_none();
         let is_second_poll = unchanged.is_some();
         let (status, changed) = match read_node_info(&path, &self.trust_root, now.wall) {
             Ok((signed, info)) => {
-                tracing::info!(file = %path.display(), node = %info.identities[0].name(), serial = info.serial,
-                    "read a node info");
+                tracing::info!(file = %path.display(), node = %info.identities[0].name(),
+                    serial = info.serial, "read a node info");
                 let verified = VerifiedNodeInfo { info, signed };
                 (FileStatus::Valid(Arc::new(verified)), true)
             }
@@ -204,10 +188,12 @@ impl NodeInfoDirectory {
         if problem != self.problem {
             match &problem {
                 Some(problem) => {
-                    tracing::warn!(dir = %self.path.display(), "cannot fully read the node info directory: {problem}");
+                    tracing::warn!(dir = %self.path.display(),
+                        "cannot fully read the node info directory: {problem}");
                 }
                 None => {
-                    tracing::info!(dir = %self.path.display(), "the node info directory is readable again");
+                    tracing::info!(dir = %self.path.display(),
+                        "the node info directory is readable again");
                 }
             }
             self.problem = problem;

@@ -1,6 +1,6 @@
 //! The files of the network map: names, size-limited reads, atomic writes and change detection.
 
-use std::fs::{self, File, Metadata};
+use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -67,7 +67,8 @@ pub enum NetworkFileError {
         size: u64,
     },
     /// The file's content cannot be decoded.
-    #[error("the file {} contains no {expected}; copy it again from the node that created it", .path.display())]
+    #[error("the file {} contains no {expected}; copy it again from the node that created it",
+        .path.display())]
     Malformed {
         /// The path of the malformed file.
         path: PathBuf,
@@ -209,9 +210,7 @@ impl WatchedFile {
     }
 
     fn fingerprint(&self) -> Option<FileFingerprint> {
-        fs::metadata(&self.path)
-            .ok()
-            .map(|m| FileFingerprint::from_metadata(&m))
+        FileFingerprint::of(&self.path)
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -266,10 +265,11 @@ pub(crate) struct FileFingerprint {
 }
 
 impl FileFingerprint {
-    pub(crate) fn from_metadata(metadata: &Metadata) -> Self {
+    pub(crate) fn of(path: &Path) -> Option<Self> {
         #[cfg(unix)]
         use std::os::unix::fs::MetadataExt;
-        Self {
+        let metadata = fs::metadata(path).ok()?;
+        Some(Self {
             size: metadata.len(),
             modified: metadata.modified().ok(),
             #[cfg(unix)]
@@ -279,7 +279,7 @@ impl FileFingerprint {
                 metadata.ctime(),
                 metadata.ctime_nsec(),
             ),
-        }
+        })
     }
 }
 

@@ -40,7 +40,8 @@ pub enum LocalNodeInfoError {
         source: NetworkError,
     },
     /// The node info file cannot be written.
-    #[error("cannot write the node info {}; check the owner and permissions of its directory", .path.display())]
+    #[error("cannot write the node info {}; check the owner and permissions of its directory",
+        .path.display())]
     Write {
         /// The path of the node info file.
         path: PathBuf,
@@ -60,6 +61,13 @@ pub struct PublishedNodeInfo {
     pub path: PathBuf,
     /// Whether the file was just written, rather than already being up to date.
     pub written: bool,
+}
+
+fn write(path: &Path, signed: &SignedNodeInfo) -> Result<(), LocalNodeInfoError> {
+    write_public(path, &signed.encode()).map_err(|source| LocalNodeInfoError::Write {
+        path: path.to_owned(),
+        source,
+    })
 }
 
 impl LocalNodeInfo<'_> {
@@ -120,12 +128,7 @@ impl LocalNodeInfo<'_> {
         {
             let written = *file != path;
             if written {
-                write_public(&path, &signed.encode()).map_err(|source| {
-                    LocalNodeInfoError::Write {
-                        path: path.clone(),
-                        source,
-                    }
-                })?;
+                write(&path, &signed)?;
             }
             return Ok(PublishedNodeInfo {
                 info,
@@ -143,10 +146,7 @@ impl LocalNodeInfo<'_> {
                 name: name.clone(),
                 source,
             })?;
-        write_public(&path, &signed.encode()).map_err(|source| LocalNodeInfoError::Write {
-            path: path.clone(),
-            source,
-        })?;
+        write(&path, &signed)?;
         Ok(PublishedNodeInfo {
             info,
             signed,

@@ -187,7 +187,8 @@ impl ParametersWatcher {
             FileChange::Unchanged => return false,
             FileChange::Removed => return self.known.proposed.take().is_some(),
             FileChange::Rejected(error) => {
-                tracing::warn!(error = %error_chain(&error), "ignoring an invalid network parameters proposal");
+                tracing::warn!(error = %error_chain(&error),
+                    "ignoring an invalid network parameters proposal");
                 return false;
             }
             FileChange::Updated(proposal) => proposal,
@@ -200,8 +201,8 @@ impl ParametersWatcher {
             description = proposal.update.description,
             epoch = proposal.parameters.epoch,
             deadline = %proposal.update.update_deadline,
-            "new network parameters are proposed; `run networkParameters` in the shell shows them, and \
-             `run acceptNewNetworkParameters parametersHash: {}` accepts them",
+            "new network parameters are proposed; `run networkParameters` in the shell shows them, \
+             and `run acceptNewNetworkParameters parametersHash: {}` accepts them",
             proposal.hash()
         );
         self.known.proposed = Some(Arc::new(proposal));
@@ -218,7 +219,8 @@ impl ParametersWatcher {
             return false;
         }
         if self.file.is_invalid() {
-            tracing::warn!(file = %self.file.path().display(), "not overwriting the invalid network parameters file, because it may be \
+            tracing::warn!(file = %self.file.path().display(),
+                "not overwriting the invalid network parameters file, because it may be \
                  newer than the accepted parameters");
         } else if let Err(error) = write_public(self.file.path(), &agreed.signed.encode()) {
             tracing::warn!(file = %self.file.path().display(), error = %error_chain(&error),
@@ -239,9 +241,9 @@ impl ParametersWatcher {
              effect after a restart");
         self.known.current = Arc::new(parameters);
         self.known.hash = hash;
-        let stale = |proposal: &Arc<ParametersProposal>| !self.is_newer(&proposal.parameters);
-        if self.known.proposed.as_ref().is_some_and(stale) {
-            self.known.proposed = None;
-        }
+        let epoch = self.known.current.epoch;
+        self.known
+            .proposed
+            .take_if(|proposal| proposal.parameters.epoch <= epoch);
     }
 }

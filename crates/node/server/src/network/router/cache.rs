@@ -233,16 +233,9 @@ mod tests {
         assert_eq!(after(&contiguous, 3, 10), Some(vec![4, 5, 6]));
         assert_eq!(after(&contiguous, 3, 2), Some(vec![4, 5]));
         assert_eq!(after(&contiguous, 6, 10), Some(vec![]));
-        assert_eq!(
-            after(&contiguous, 7, 10),
-            None,
-            "message 7 has not been reported"
-        );
-        assert_eq!(
-            after(&contiguous, 2, 10),
-            None,
-            "message 3 may be in the database"
-        );
+        // Message 7 has not been reported, and message 3 may be in the database.
+        assert_eq!(after(&contiguous, 7, 10), None);
+        assert_eq!(after(&contiguous, 2, 10), None);
         // A short batch means that the queue is empty after it, so message 5 would never be
         // fetched.
         let gap = tail(&[4, 6]);
@@ -256,11 +249,7 @@ mod tests {
         let limit = MAX_TAIL_MESSAGES as u64;
         let mut full = tail(&(1..=limit + 3).collect::<Vec<_>>());
         assert_eq!(full.messages.len(), MAX_TAIL_MESSAGES);
-        assert_eq!(
-            after(&full, 0, 10),
-            None,
-            "the oldest messages are only in the database"
-        );
+        assert_eq!(after(&full, 0, 10), None, "only in the database");
         assert_eq!(after(&full, 3, 2), Some(vec![4, 5]));
         full.acknowledge(limit + 2);
         assert_eq!(after(&full, limit + 2, 10), Some(vec![limit + 3]));
@@ -269,16 +258,9 @@ mod tests {
         let mut cleared = tail(&[4, 6]);
         cleared.clear();
         cleared.push(EPOCH, 5, Arc::from([0; 8].as_slice()));
-        assert_eq!(
-            after(&cleared, 4, 10),
-            None,
-            "message 6 is only in the database"
-        );
-        assert_eq!(
-            after(&cleared, 5, 10),
-            None,
-            "message 6 is only in the database"
-        );
+        // Message 6 is only in the database.
+        assert_eq!(after(&cleared, 4, 10), None);
+        assert_eq!(after(&cleared, 5, 10), None);
         // A new epoch discards the messages of the previous one.
         full.push([8; 16], 1, Arc::from([0; 8].as_slice()));
         assert_eq!(full.messages.len(), 1);

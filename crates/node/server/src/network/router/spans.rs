@@ -5,7 +5,7 @@
 //! a trace context get spans, and only while tracing is enabled.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use quorate_flow::{Envelope, SessionMessage, TraceContext};
 use quorate_identity::X500Name;
@@ -16,13 +16,12 @@ use quorate_storage::Queued;
 /// The maximum number of open send spans. Further messages get no span.
 const MAX_OPEN_SPANS: usize = 10_000;
 
-/// Records trace spans for sent and received messages. Cheap to clone.
-#[derive(Clone)]
+/// Records trace spans for sent and received messages.
 pub(crate) struct MessageSpans {
     traces: Traces,
     clock: Clock,
     /// The open send spans, by recipient and sequence number.
-    open_spans: Arc<Mutex<BTreeMap<(X500Name, u64), Span>>>,
+    open_spans: Mutex<BTreeMap<(X500Name, u64), Span>>,
 }
 
 impl MessageSpans {
@@ -31,8 +30,14 @@ impl MessageSpans {
         Self {
             traces,
             clock,
-            open_spans: Arc::default(),
+            open_spans: Mutex::default(),
         }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<(X500Name, u64), Span>> {
+        self.open_spans
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Starts the send spans of messages that have been durably queued.
@@ -48,10 +53,7 @@ impl MessageSpans {
                 continue;
             };
             let span = self.span(&envelope, trace, SpanKind::Producer);
-            let mut open_spans = self
-                .open_spans
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut open_spans = self.lock();
             if open_spans.len() < MAX_OPEN_SPANS {
                 open_spans.insert((message.peer.clone(), message.sequence), span);
             }
@@ -64,17 +66,12 @@ impl MessageSpans {
         if !self.traces.is_enabled() {
             return;
         }
-        let finished: Vec<Span> = {
-            let mut open_spans = self
-                .open_spans
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
-            let keys = open_spans.range((peer.clone(), 0)..=(peer.clone(), up_to));
-            let keys: Vec<_> = keys.map(|(key, _)| key.clone()).collect();
-            keys.iter()
-                .filter_map(|key| open_spans.remove(key))
-                .collect()
-        };
+        let range = (peer.clone(), 0)..=(peer.clone(), up_to);
+        let finished = self
+            .lock()
+            .extract_if(range, |_, _| true)
+            .map(|(_, span)| span)
+            .collect();
         self.finish_spans(finished);
     }
 
