@@ -173,13 +173,7 @@ mod tests {
             bad.validate().unwrap_err().to_string(),
             "messaging option `window` must be between 1 and 256"
         );
-        assert!(
-            Options {
-                retry_max: Duration::from_millis(1),
-                ..good
-            }
-            .validate()
-            .is_err()
-        );
+        let retry_max = Duration::from_millis(1);
+        assert!(Options { retry_max, ..good }.validate().is_err());
     }
 }

@@ -72,11 +72,8 @@ impl Peers {
     /// Returns the peers for which messages are queued but no connection is open.
     pub(crate) fn unreachable(&self) -> Vec<Arc<Peer>> {
         let peers = lock(&self.peers);
-        peers
-            .values()
-            .filter(|peer| peer.is_unreachable())
-            .cloned()
-            .collect()
+        let unreachable = peers.values().filter(|peer| peer.is_unreachable());
+        unreachable.cloned().collect()
     }
 
     /// Logs a connection event and broadcasts it to any subscribers.

@@ -95,10 +95,8 @@ impl Messaging {
     pub fn start(self, tasks: &Tasks) -> Handle {
         let Self { context, listener } = self;
         let tasks = tasks.child("messaging");
-        tasks.spawn_essential(
-            "listener",
-            inbound::listen(context.clone(), listener, tasks.clone()),
-        );
+        let listening = inbound::listen(context.clone(), listener, tasks.clone());
+        tasks.spawn_essential("listener", listening);
         Handle { context, tasks }
     }
 }
@@ -118,11 +116,8 @@ impl Handle {
         let peer = self.context.peers.get_or_insert(peer);
         peer.wake.notify_one();
         if !peer.sender_started.swap(true, Ordering::AcqRel) {
-            let sender = PeerSender::new(
-                self.context.clone(),
-                peer.clone(),
-                self.tasks.shutdown().clone(),
-            );
+            let shutdown = self.tasks.shutdown().clone();
+            let sender = PeerSender::new(self.context.clone(), peer.clone(), shutdown);
             self.tasks
                 .spawn(format!("sender to {}", peer.name), sender.run());
         }
@@ -134,13 +129,8 @@ impl Handle {
     pub fn set_addresses(&self, peer: &X500Name, mut addresses: Vec<HostAndPort>) {
         addresses.truncate(MAX_ADDRESSES_PER_PEER);
         let peer = self.context.peers.get_or_insert(peer);
-        let changed = {
-            let mut state = peer.state();
-            let changed = state.addresses != addresses;
-            state.addresses = addresses;
-            changed
-        };
-        if changed {
+        let previous = std::mem::replace(&mut peer.state().addresses, addresses.clone());
+        if previous != addresses {
             peer.addresses_changed.notify_one();
         }
     }

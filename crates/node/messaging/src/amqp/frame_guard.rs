@@ -213,11 +213,10 @@ impl FrameGuard {
             return Err(ProtocolError("an unexpected or oversized SASL frame"));
         }
         let (_, fields) = Performative::read(body)?;
-        if fields.end == body.len() {
-            Ok(())
-        } else {
-            Err(ProtocolError("trailing bytes after a performative"))
+        if fields.end != body.len() {
+            return Err(ProtocolError("trailing bytes after a performative"));
         }
+        Ok(())
     }
 
     fn check_amqp(&mut self, body: &mut [u8]) -> GuardResult<()> {
@@ -240,11 +239,8 @@ impl FrameGuard {
             }
             ATTACH if self.link.is_some() => Err(ProtocolError("a second link")),
             ATTACH => {
-                self.link = Some(
-                    fields
-                        .uint(body, 1)?
-                        .ok_or(ProtocolError("a link without a handle"))?,
-                );
+                let handle = fields.uint(body, 1)?;
+                self.link = Some(handle.ok_or(ProtocolError("a link without a handle"))?);
                 Ok(())
             }
             // The AMQP library would buffer flow frames for an unknown link until that link is
@@ -408,11 +404,8 @@ impl Performative {
             Some(0x45) => (0, start + 1, start + 1),
             Some(0xc0) => {
                 let size = usize::from(read_u8(body, start + 1)?);
-                (
-                    u32::from(read_u8(body, start + 2)?),
-                    start + 3,
-                    start + 2 + size,
-                )
+                let count = u32::from(read_u8(body, start + 2)?);
+                (count, start + 3, start + 2 + size)
             }
             Some(0xd0) => {
                 let size = read_u32(body, start + 1)? as usize;
@@ -420,13 +413,14 @@ impl Performative {
             }
             _ => return Err(ProtocolError("a performative that is not a list")),
         };
-        if end > body.len() || offset > end || count as usize > MAX_FIELDS {
+        let count = count as usize;
+        if end > body.len() || offset > end || count > MAX_FIELDS {
             return Err(ProtocolError(
                 "a performative that is longer than its frame",
             ));
         }
         let mut fields = [(0, 0); MAX_FIELDS];
-        for field in fields.iter_mut().take(count as usize) {
+        for field in fields.iter_mut().take(count) {
             let next = skip_value(&body[..end], offset, 0)?;
             *field = (offset, next);
             offset = next;
@@ -434,14 +428,7 @@ impl Performative {
         if offset != end {
             return Err(ProtocolError("a list that is longer than its fields"));
         }
-        Ok((
-            code,
-            Self {
-                fields,
-                count: count as usize,
-                end,
-            },
-        ))
+        Ok((code, Self { fields, count, end }))
     }
 
     fn range(&self, index: usize) -> Option<(usize, usize)> {
@@ -469,10 +456,9 @@ impl Performative {
     /// Returns the field at `index` if it is an unsigned byte, such as the code of a SASL outcome.
     pub(crate) fn ubyte(&self, body: &[u8], index: usize) -> Option<u8> {
         let (start, end) = self.range(index)?;
-        if end == start + 2 && body[start] == 0x50 {
-            body.get(start + 1).copied()
-        } else {
-            None
+        match body.get(start..end)? {
+            [0x50, value] => Some(*value),
+            _ => None,
         }
     }
 
@@ -496,11 +482,8 @@ fn read_u8(bytes: &[u8], offset: usize) -> GuardResult<u8> {
 }
 
 fn read_u32(bytes: &[u8], offset: usize) -> GuardResult<u32> {
-    let chunk = bytes
-        .get(offset..)
-        .and_then(|rest| rest.first_chunk::<4>())
-        .ok_or(TRUNCATED)?;
-    Ok(u32::from_be_bytes(*chunk))
+    let chunk = bytes.get(offset..).and_then(|rest| rest.first_chunk::<4>());
+    Ok(u32::from_be_bytes(*chunk.ok_or(TRUNCATED)?))
 }
 
 /// Reads a numeric descriptor, and returns its code and the offset of the described value. Symbolic
@@ -532,11 +515,7 @@ fn skip_value(bytes: &[u8], offset: usize, depth: usize) -> GuardResult<usize> {
         0xe | 0xf => return skip_array(bytes, offset, code),
         _ => skip_primitive(bytes, offset, code)?,
     };
-    if end > bytes.len() {
-        Err(TRUNCATED)
-    } else {
-        Ok(end)
-    }
+    (end <= bytes.len()).then_some(end).ok_or(TRUNCATED)
 }
 
 /// Returns the end offset of a fixed-width or variable-width value with the format code `code`.
@@ -559,17 +538,13 @@ fn skip_primitive(bytes: &[u8], offset: usize, code: u8) -> GuardResult<usize> {
 /// and end.
 fn extent(bytes: &[u8], offset: usize, wide: bool) -> GuardResult<(u32, usize, usize)> {
     let (count, start, end) = if wide {
-        (
-            read_u32(bytes, offset + 4)?,
-            offset + 8,
-            offset + 4 + read_u32(bytes, offset)? as usize,
-        )
+        let count = read_u32(bytes, offset + 4)?;
+        let size = read_u32(bytes, offset)? as usize;
+        (count, offset + 8, offset + 4 + size)
     } else {
-        (
-            u32::from(read_u8(bytes, offset + 1)?),
-            offset + 2,
-            offset + 1 + usize::from(read_u8(bytes, offset)?),
-        )
+        let count = u32::from(read_u8(bytes, offset + 1)?);
+        let size = usize::from(read_u8(bytes, offset)?);
+        (count, offset + 2, offset + 1 + size)
     };
     if end > bytes.len() || start > end {
         return Err(TRUNCATED);
@@ -590,11 +565,10 @@ fn skip_compound(bytes: &[u8], offset: usize, code: u8, depth: usize) -> GuardRe
     for _ in 0..count {
         offset = skip_value(&bytes[..end], offset, depth + 1)?;
     }
-    if offset == end {
-        Ok(end)
-    } else {
-        Err(ProtocolError("a list that is longer than its fields"))
+    if offset != end {
+        return Err(ProtocolError("a list that is longer than its fields"));
     }
+    Ok(end)
 }
 
 /// Validates an array and returns its end offset. Messaging uses arrays only for symbols, so arrays
@@ -611,11 +585,10 @@ fn skip_array(bytes: &[u8], offset: usize, code: u8) -> GuardResult<usize> {
             return Err(TRUNCATED);
         }
     }
-    if offset == end {
-        Ok(end)
-    } else {
-        Err(ProtocolError("an array that is longer than its elements"))
+    if offset != end {
+        return Err(ProtocolError("an array that is longer than its elements"));
     }
+    Ok(end)
 }
 
 #[cfg(test)]
@@ -632,12 +605,8 @@ mod tests {
     }
 
     fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
-        let mut frame = ((body.len() + FRAME_HEADER_BYTES) as u32)
-            .to_be_bytes()
-            .to_vec();
-        frame.extend_from_slice(&[2, kind, 0, 0]);
-        frame.extend_from_slice(body);
-        frame
+        let size = (body.len() + FRAME_HEADER_BYTES) as u32;
+        [&size.to_be_bytes()[..], &[2, kind, 0, 0], body].concat()
     }
 
     /// Encodes a performative from already encoded fields.
@@ -666,17 +635,9 @@ mod tests {
 
     fn transfer(more: bool, payload: &[u8]) -> Vec<u8> {
         let more: &[u8] = if more { b"\x41" } else { b"\x42" };
-        let mut body = performative(
-            TRANSFER,
-            &[
-                DELIVERY[0],
-                DELIVERY[1],
-                DELIVERY[2],
-                b"\x43",
-                b"\x42",
-                more,
-            ],
-        );
+        let rest: [&[u8]; 3] = [b"\x43", b"\x42", more];
+        let fields = [DELIVERY, rest].concat();
+        let mut body = performative(TRANSFER, &fields);
         body.extend_from_slice(payload);
         frame(FRAME_TYPE_AMQP, &body)
     }
@@ -691,11 +652,12 @@ mod tests {
             .map(|checked| bytes.len() - checked)
     }
 
-    fn rejection(side: Side, more: &[Vec<u8>]) -> &'static str {
-        match after_attach(side, more) {
-            Err(ProtocolError(reason)) => reason,
-            Ok(remaining) => panic!("the frames were accepted, with {remaining} bytes left"),
-        }
+    #[track_caller]
+    fn assert_rejected(frames: &[Vec<u8>], reason: &'static str) {
+        assert_eq!(
+            after_attach(Side::Receiver, frames),
+            Err(ProtocolError(reason))
+        );
     }
 
     #[test]
@@ -727,112 +689,77 @@ mod tests {
     #[test]
     fn hostile_frames_are_rejected() {
         let data = b"\x00\x53\x75\xa0\x05hello".as_slice();
-        let receiver = |more: &[Vec<u8>]| rejection(Side::Receiver, more);
         // Deep nesting, once through described values and once through lists.
         let described = [&b"\x00\x53\x00".repeat(5000)[..], b"\x40"].concat();
         let mut lists = b"\x45".to_vec();
         for _ in 0..100 {
-            let mut list = vec![0xd0];
-            list.extend_from_slice(&(lists.len() as u32 + 4).to_be_bytes());
-            list.extend_from_slice(&1u32.to_be_bytes());
-            list.extend_from_slice(&lists);
-            lists = list;
+            let size = (lists.len() as u32 + 4).to_be_bytes();
+            lists = [b"\xd0".as_slice(), &size, &1u32.to_be_bytes(), &lists].concat();
         }
         for deep in [&described, &lists] {
-            assert_eq!(
-                receiver(&[amqp(DETACH, &[b"\x43", b"\x41", deep])]),
-                "a value nested too deeply"
-            );
+            let frames = [amqp(DETACH, &[b"\x43", b"\x41", deep])];
+            assert_rejected(&frames, "a value nested too deeply");
             let payload = [b"\x00\x53\x72".as_slice(), deep].concat();
-            assert_eq!(
-                receiver(&[transfer(false, &payload)]),
-                "a value nested too deeply"
-            );
+            assert_rejected(&[transfer(false, &payload)], "a value nested too deeply");
         }
         for last in [b"\x70\xff\xff\xff\xff", b"\x70\x00\x00\x04\x01"] {
             let many = amqp(DISPOSITION, &[b"\x41", b"\x43", last]);
-            assert_eq!(receiver(&[many]), "a disposition for too many messages");
+            assert_rejected(&[many], "a disposition for too many messages");
         }
-        assert_eq!(receiver(&[amqp(BEGIN, &[])]), "a second session");
-        assert_eq!(receiver(&[attach()]), "a second link");
-        assert_eq!(receiver(&[open()]), "a second open frame");
+        assert_rejected(&[amqp(BEGIN, &[])], "a second session");
+        assert_rejected(&[attach()], "a second link");
+        assert_rejected(&[open()], "a second open frame");
         let flow = amqp(FLOW, &[b"\x40", b"\x43", b"\x43", b"\x43", b"\x52\x07"]);
-        assert_eq!(receiver(&[flow]), "a flow for an unknown link");
+        assert_rejected(&[flow], "a flow for an unknown link");
         let flow = amqp(FLOW, &[b"\x40", b"\x43", b"\x43", b"\x43", b"\x43"]);
-        assert_eq!(
-            receiver(&[amqp(DETACH, &[b"\x43"]), flow]),
-            "a flow for an unknown link"
-        );
-        assert_eq!(
-            receiver(&vec![transfer(false, data); CREDIT as usize + 1]),
-            "more messages than the link credit allows"
-        );
-        assert_eq!(
-            rejection(Side::Sender, &[transfer(false, data)]),
-            "a message against the direction of the link"
-        );
-        assert_eq!(
-            receiver(&[transfer(true, data), transfer(false, b"x")]),
-            "a message longer than its declared body"
-        );
-        assert_eq!(
-            receiver(&[transfer(false, &data[..7])]),
-            "a message shorter than its declared body"
-        );
-        assert_eq!(
-            receiver(&[transfer(false, &[data, data].concat())]),
-            "trailing bytes after a message body"
-        );
-        assert_eq!(
-            receiver(&[transfer(false, b"\x00\x53\x77\x40")]),
-            "a message body that is not binary data"
-        );
+        let frames = [amqp(DETACH, &[b"\x43"]), flow];
+        assert_rejected(&frames, "a flow for an unknown link");
+        let frames = vec![transfer(false, data); CREDIT as usize + 1];
+        assert_rejected(&frames, "more messages than the link credit allows");
+        let backwards = ProtocolError("a message against the direction of the link");
+        let result = after_attach(Side::Sender, &[transfer(false, data)]);
+        assert_eq!(result, Err(backwards));
+        let frames = [transfer(true, data), transfer(false, b"x")];
+        assert_rejected(&frames, "a message longer than its declared body");
+        let frames = [transfer(false, &data[..7])];
+        assert_rejected(&frames, "a message shorter than its declared body");
+        let frames = [transfer(false, &[data, data].concat())];
+        assert_rejected(&frames, "trailing bytes after a message body");
+        let frames = [transfer(false, b"\x00\x53\x77\x40")];
+        assert_rejected(&frames, "a message body that is not binary data");
         let aborted: [&[u8]; 7] = [
             b"\x43", b"\x42", b"\x42", b"\x40", b"\x40", b"\x42", b"\x41",
         ];
-        assert_eq!(
-            receiver(&[
-                transfer(true, &data[..7]),
-                amqp(TRANSFER, &[&DELIVERY[..], &aborted].concat())
-            ]),
-            "an aborted message"
-        );
+        let frames = [
+            transfer(true, &data[..7]),
+            amqp(TRANSFER, &[&DELIVERY[..], &aborted].concat()),
+        ];
+        assert_rejected(&frames, "an aborted message");
         let tag = [b"\xb0\x00\x00\x01\x00".as_slice(), &[b't'; 256]].concat();
-        assert_eq!(
-            receiver(&[amqp(TRANSFER, &[DELIVERY[0], DELIVERY[1], &tag])]),
-            "an oversized transfer performative"
-        );
+        let frames = [amqp(TRANSFER, &[DELIVERY[0], DELIVERY[1], &tag])];
+        assert_rejected(&frames, "an oversized transfer performative");
         let mut fragments = vec![transfer(true, b"\x00\x53\x75\xb0\x00\x01\x00\x00x")];
         fragments.extend(vec![transfer(true, b"x"); MAX_SMALL_PARTS as usize]);
-        assert_eq!(receiver(&fragments), "a message split into too many frames");
+        assert_rejected(&fragments, "a message split into too many frames");
         let huge = transfer(true, b"\x00\x53\x75\xb0\xff\xff\xff\xffx");
-        assert_eq!(receiver(&[huge]), "a message larger than the link permits");
-        let elements = amqp(
-            DETACH,
-            &[
-                b"\x43",
-                b"\x41",
-                b"\xf0\x00\x00\x00\x05\xff\xff\xff\xff\x40",
-            ],
-        );
-        assert_eq!(receiver(&[elements]), "more elements than bytes");
-        assert_eq!(receiver(&[amqp(0x19, &[])]), "an unknown performative");
-        assert_eq!(
-            receiver(&[b"\x7f\xff\xff\xff\x02\x00\x00\x00".to_vec()]),
-            "a frame with an invalid size"
-        );
-        assert_eq!(
-            receiver(&[b"\x00\x00\x00\x07\x02\x00\x00\x00".to_vec()]),
-            "a frame with an invalid size"
-        );
-        assert_eq!(
-            receiver(&[AMQP_HEADER.to_vec()]),
-            "an unexpected protocol header"
-        );
+        assert_rejected(&[huge], "a message larger than the link permits");
+        let array = b"\xf0\x00\x00\x00\x05\xff\xff\xff\xff\x40";
+        let elements = amqp(DETACH, &[b"\x43", b"\x41", array]);
+        assert_rejected(&[elements], "more elements than bytes");
+        assert_rejected(&[amqp(0x19, &[])], "an unknown performative");
+        let frames = [b"\x7f\xff\xff\xff\x02\x00\x00\x00".to_vec()];
+        assert_rejected(&frames, "a frame with an invalid size");
+        let frames = [b"\x00\x00\x00\x07\x02\x00\x00\x00".to_vec()];
+        assert_rejected(&frames, "a frame with an invalid size");
+        assert_rejected(&[AMQP_HEADER.to_vec()], "an unexpected protocol header");
     }
 
     #[test]
     fn sender_halves_announced_idle_timeout() {
+        let open_with = |idle_timeout: &[u8]| {
+            let fields: [&[u8]; 5] = [b"\xa1\x01x", b"\x40", b"\x40", b"\x40", idle_timeout];
+            [AMQP_HEADER, &amqp(OPEN, &fields)].concat()
+        };
         for (announced, halved) in [
             (
                 b"\x70\x00\x00\x27\x10".as_slice(),
@@ -840,25 +767,14 @@ mod tests {
             ),
             (b"\x52\xfa", b"\x52\x7d"),
         ] {
-            let bytes = [
-                AMQP_HEADER.to_vec(),
-                amqp(OPEN, &[b"\xa1\x01x", b"\x40", b"\x40", b"\x40", announced]),
-            ]
-            .concat();
+            let bytes = open_with(announced);
             let (mut sender, mut receiver) = (bytes.clone(), bytes.clone());
             assert_eq!(guard(Side::Sender).check(&mut sender), Ok(bytes.len()));
             assert!(sender.ends_with(halved));
             assert_eq!(guard(Side::Receiver).check(&mut receiver), Ok(bytes.len()));
             assert_eq!(receiver, bytes);
         }
-        let mut too_frequent = [
-            AMQP_HEADER.to_vec(),
-            amqp(
-                OPEN,
-                &[b"\xa1\x01x", b"\x40", b"\x40", b"\x40", b"\x52\x01"],
-            ),
-        ]
-        .concat();
+        let mut too_frequent = open_with(b"\x52\x01");
         assert!(guard(Side::Receiver).check(&mut too_frequent).is_err());
     }
 

@@ -184,11 +184,8 @@ mod tests {
             }
         }
         let mut message = pack(&sender, &recipient, [0; 16], &outgoing).message;
-        message
-            .application_properties
-            .as_mut()
-            .unwrap()
-            .insert("version".into(), SimpleValue::Uint(2));
+        let properties = message.application_properties.as_mut().unwrap();
+        properties.insert("version".into(), SimpleValue::Uint(2));
         assert_eq!(unpack(message), Err(MalformedMessageError::Version(2)));
     }
 }

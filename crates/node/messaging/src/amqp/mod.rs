@@ -11,6 +11,7 @@ pub(crate) mod stream;
 
 use std::time::Duration;
 
+use fe2o3_amqp::connection::Error as ConnectionError;
 use fe2o3_amqp::types::definitions;
 use quorate_runtime::tasks::error_chain;
 use tokio::time::{Interval, MissedTickBehavior, interval};
@@ -33,13 +34,11 @@ pub(crate) fn idle_check(idle_timeout: Duration) -> Interval {
 }
 
 /// Returns a readable description of why an AMQP connection was closed.
-pub(crate) fn describe_close(error: &fe2o3_amqp::connection::Error) -> String {
+pub(crate) fn describe_close(error: &ConnectionError) -> String {
     match error {
-        fe2o3_amqp::connection::Error::RemoteClosedWithError(error) => describe_amqp_error(error),
-        fe2o3_amqp::connection::Error::RemoteClosed => {
-            "the peer has closed the connection".to_owned()
-        }
-        fe2o3_amqp::connection::Error::IllegalState => "the connection broke".to_owned(),
+        ConnectionError::RemoteClosedWithError(error) => describe_amqp_error(error),
+        ConnectionError::RemoteClosed => "the peer has closed the connection".to_owned(),
+        ConnectionError::IllegalState => "the connection broke".to_owned(),
         other => error_chain(other),
     }
 }

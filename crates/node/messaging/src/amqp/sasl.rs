@@ -45,10 +45,8 @@ pub(crate) async fn authenticate(stream: &mut GuardedStream) -> Result<(), SaslE
         return Err(SaslError::NotSasl);
     }
     let mechanisms = sasl_frame(stream).await?;
-    if !mechanisms
-        .windows(EXTERNAL.len())
-        .any(|window| window == EXTERNAL.as_bytes())
-    {
+    let mut windows = mechanisms.windows(EXTERNAL.len());
+    if !windows.any(|window| window == EXTERNAL.as_bytes()) {
         return Err(SaslError::NoExternal);
     }
     stream.write_all(SASL_INIT).await?;

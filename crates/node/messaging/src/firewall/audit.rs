@@ -175,7 +175,7 @@ impl AuditLog {
         fields.insert("identity".into(), identity.to_string().into());
         let connection = AuditedConnection {
             audit: self,
-            direction: direction,
+            direction,
             fields: fields.clone(),
             started: self.clock.monotonic(),
         };
@@ -218,26 +218,17 @@ impl AuditLog {
 impl AuditedConnection<'_> {
     /// Records that the connection has closed, with its traffic volume and the reason.
     pub(super) fn record_disconnect(mut self, summary: &RelaySummary) {
-        let RelaySummary {
-            received,
-            sent,
-            reason,
-        } = summary;
+        let (received, sent, reason) = (summary.received, summary.sent, &summary.reason);
         let audit = self.audit;
-        audit.received.fetch_add(*received, Ordering::Relaxed);
-        audit.sent.fetch_add(*sent, Ordering::Relaxed);
+        audit.received.fetch_add(received, Ordering::Relaxed);
+        audit.sent.fetch_add(sent, Ordering::Relaxed);
         for (label, count) in [("received", received), ("sent", sent)] {
-            audit
-                .metrics
-                .bytes
-                .with_label_values(&[label])
-                .inc_by(*count);
+            let bytes = audit.metrics.bytes.with_label_values(&[label]);
+            bytes.inc_by(count);
         }
-        let peer = self
-            .fields
-            .get("peer")
-            .and_then(Value::as_str)
-            .unwrap_or_default();
+        let mut fields = std::mem::take(&mut self.fields);
+        let peer = fields.get("peer").and_then(Value::as_str);
+        let peer = peer.unwrap_or_default();
         tracing::info!(
             direction = label(self.direction),
             peer,
@@ -245,17 +236,14 @@ impl AuditedConnection<'_> {
             sent,
             "disconnected: {reason}"
         );
-        self.fields.insert("event".into(), "disconnected".into());
-        self.fields
-            .insert("time".into(), audit.clock.rfc3339().into());
-        self.fields.insert("received".into(), (*received).into());
-        self.fields.insert("sent".into(), (*sent).into());
-        self.fields.insert(
-            "lasted_millis".into(),
-            millis(audit.clock.monotonic().saturating_sub(self.started)),
-        );
-        self.fields.insert("reason".into(), reason.as_str().into());
-        audit.write_record(std::mem::take(&mut self.fields));
+        let duration = audit.clock.monotonic().saturating_sub(self.started);
+        fields.insert("event".into(), "disconnected".into());
+        fields.insert("time".into(), audit.clock.rfc3339().into());
+        fields.insert("received".into(), received.into());
+        fields.insert("sent".into(), sent.into());
+        fields.insert("lasted_millis".into(), millis(duration));
+        fields.insert("reason".into(), reason.as_str().into());
+        audit.write_record(fields);
     }
 }
 

@@ -382,10 +382,8 @@ impl Signer for FloatLink {
         }
         let node = self.bridge.node_for_key(key);
         Box::pin(async move {
-            match node {
-                Some((_, control, _)) => Control::sign(&control, key, message).await,
-                None => Err(SignError::NoNode),
-            }
+            let (_, control, _) = node.ok_or(SignError::NoNode)?;
+            Control::sign(&control, key, message).await
         })
     }
 }

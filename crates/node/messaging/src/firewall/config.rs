@@ -388,15 +388,14 @@ impl<'a> Defaults<'a> {
             Some(path) => base.join(path),
             None => certificates.join(name),
         };
+        let password = |key: &str, development: &str| {
+            root.secret(key).unwrap_or_else(|| Secret::new(development))
+        };
         let link = LinkFiles {
             key_store: file("sslKeystore", SSL_KEY_STORE),
             trust_store: file("trustStoreFile", TRUST_STORE),
-            key_store_password: password(root, "keyStorePassword", DEVELOPMENT_KEY_STORE_PASSWORD),
-            trust_store_password: password(
-                root,
-                "trustStorePassword",
-                DEVELOPMENT_TRUST_STORE_PASSWORD,
-            ),
+            key_store_password: password("keyStorePassword", DEVELOPMENT_KEY_STORE_PASSWORD),
+            trust_store_password: password("trustStorePassword", DEVELOPMENT_TRUST_STORE_PASSWORD),
             has_own_keys: false,
         };
         Self { base, link }
@@ -475,10 +474,6 @@ impl LinkFiles {
     }
 }
 
-fn password(root: &Section<'_>, key: &str, development: &str) -> Secret {
-    root.secret(key).unwrap_or_else(|| Secret::new(development))
-}
-
 fn inbound(section: Section<'_>) -> Option<InboundConfig> {
     let listening_address = section.required::<HostAndPort>(
         "listeningAddress",
@@ -503,14 +498,10 @@ fn outbound(section: Section<'_>, defaults: &Defaults<'_>) -> Option<OutboundCon
         "artemisBrokerAddress",
         "specify the node's messagingServerAddress as reachable from this host",
     );
-    let others = section.parsed_list::<HostAndPort>("alternateArtemisBrokerAddresses");
+    let others_key = "alternateArtemisBrokerAddresses";
+    let others = section.parsed_list::<HostAndPort>(others_key);
     let nodes: Vec<_> = first.iter().cloned().chain(others).collect();
-    check_address_list(
-        &section,
-        "alternateArtemisBrokerAddresses",
-        &nodes,
-        MAX_NODES,
-    );
+    check_address_list(&section, others_key, &nodes, MAX_NODES);
     let link = defaults.link(&section, "artemisSSLConfiguration");
     let proxy = proxy(section.section("proxyConfig"));
     section.finish();
@@ -545,31 +536,23 @@ fn proxy(section: Section<'_>) -> Option<Proxy> {
             "is not supported by SOCKS4; use SOCKS5 or remove it",
         );
     }
-    let has_password = password
-        .as_ref()
-        .is_some_and(|password| !password.expose().is_empty());
+    let (user_text, password_text) = (user.as_deref(), password.as_ref().map(Secret::expose));
+    let has_password = password_text.is_some_and(|password| !password.is_empty());
     if version == Some(ProxyVersion::Socks5) && user.is_some() && !has_password {
         // RFC 1929 does not allow an empty password.
         section.report_problem("userName", "requires a password for a SOCKS5 proxy");
     }
-    let too_long = |text: &str| text.len() > MAX_CREDENTIAL_BYTES || text.contains('\0');
-    if user
-        .as_deref()
-        .is_some_and(|user| too_long(user) || user.is_empty())
-    {
+    let is_invalid = |text: &str| text.len() > MAX_CREDENTIAL_BYTES || text.contains('\0');
+    if user_text.is_some_and(|user| is_invalid(user) || user.is_empty()) {
         section.report_problem(
             "userName",
             format!("must have between 1 and {MAX_CREDENTIAL_BYTES} bytes and no NUL character"),
         );
     }
-    if version == Some(ProxyVersion::Http) && user.as_deref().is_some_and(|user| user.contains(':'))
-    {
+    if version == Some(ProxyVersion::Http) && user_text.is_some_and(|user| user.contains(':')) {
         section.report_problem("userName", "must not contain a colon for an HTTP proxy");
     }
-    if password
-        .as_ref()
-        .is_some_and(|password| too_long(password.expose()))
-    {
+    if password_text.is_some_and(is_invalid) {
         section.report_problem(
             "password",
             format!("must have at most {MAX_CREDENTIAL_BYTES} bytes and no NUL character"),

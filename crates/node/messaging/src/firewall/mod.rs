@@ -153,18 +153,11 @@ impl Firewall {
         configuration: &Configuration,
         context: FirewallContext,
     ) -> Result<Self, FirewallError> {
-        let FirewallContext {
-            clock,
-            entropy,
-            metrics,
-            audit_log,
-        } = context;
+        let clock = context.clock;
         let silenced = configuration.silenced_ips.clone();
-        let audit = Arc::new(AuditLog::new(clock.clone(), audit_log, silenced, &metrics));
-        let certificate_clock: CertificateClock = {
-            let clock = clock.clone();
-            Arc::new(move || UnixTime(clock.now_seconds()))
-        };
+        let audit = AuditLog::new(clock.clone(), context.audit_log, silenced, &context.metrics);
+        let audit = Arc::new(audit);
+        let certificate_clock: CertificateClock = Arc::new(move || UnixTime(clock.now_seconds()));
         let float = match &configuration.inbound {
             Some(inbound) => Some(Arc::new(Float {
                 listen: socket_address(
@@ -261,7 +254,7 @@ impl Firewall {
         };
         Ok(Self {
             mode: configuration.mode,
-            entropy,
+            entropy: context.entropy,
             reconnect_backoff: configuration.reconnect_backoff,
             statistics_interval: configuration.statistics_interval,
             audit,
@@ -273,63 +266,48 @@ impl Firewall {
 
     /// Starts the firewall, spawning its tasks in `tasks`.
     pub fn start(self, tasks: &Tasks) -> FirewallHandle {
-        let Self {
-            mode,
-            entropy,
-            reconnect_backoff,
-            statistics_interval,
-            audit,
-            float,
-            bridge,
-            bridge_acceptor,
-        } = self;
+        let acceptor = self.bridge_acceptor;
         let handle = FirewallHandle {
-            mode,
-            float: float.clone(),
-            bridge: bridge.as_ref().map(|links| links.bridge.clone()),
-            tunnel: bridge_acceptor
+            mode: self.mode,
+            float: self.float.clone(),
+            bridge: self.bridge.as_ref().map(|links| links.bridge.clone()),
+            tunnel: acceptor
                 .as_ref()
                 .map(|acceptor| acceptor.port.listener.address()),
         };
-        if let Some(float) = float.clone() {
-            tasks.spawn_essential("float", float.run(tasks.clone()));
-        }
-        if let (Some(bridge_acceptor), Some(float)) = (bridge_acceptor, float.clone()) {
-            tasks.spawn_essential(
-                "bridges",
-                bridge_acceptor.run(float.hub.clone(), tasks.clone()),
-            );
+        if let Some(float) = &self.float {
+            tasks.spawn_essential("float", float.clone().run(tasks.clone()));
+            if let Some(acceptor) = acceptor {
+                tasks.spawn_essential("bridges", acceptor.run(float.hub.clone(), tasks.clone()));
+            }
         }
         let reconnector = Reconnector {
-            entropy,
-            backoff: reconnect_backoff,
+            entropy: self.entropy,
+            backoff: self.reconnect_backoff,
             tasks: tasks.clone(),
         };
-        if let Some(BridgeLinks {
-            bridge,
-            nodes,
-            mut floats,
-        }) = bridge
-        {
-            for (index, endpoint) in nodes.into_iter().enumerate() {
+        if let Some(links) = self.bridge {
+            for (index, endpoint) in links.nodes.into_iter().enumerate() {
                 let name = format!("link to node {endpoint}");
                 let link = NodeLink {
-                    bridge: bridge.clone(),
+                    bridge: links.bridge.clone(),
                     index,
                     endpoint: endpoint.clone(),
                 };
                 tasks.spawn_essential(name, reconnector.clone().run(endpoint, link));
             }
-            floats.extend(float.map(|float| in_process_endpoint(float.hub.clone(), tasks.clone())));
-            for endpoint in floats {
+            let local_hub = self.float.map(|float| float.hub.clone());
+            let local_float = local_hub.map(|hub| in_process_endpoint(hub, tasks.clone()));
+            for endpoint in links.floats.into_iter().chain(local_float) {
                 let name = format!("link to float {endpoint}");
                 let link = FloatLink {
-                    bridge: bridge.clone(),
+                    bridge: links.bridge.clone(),
                 };
                 tasks.spawn_essential(name, reconnector.clone().run(endpoint, link));
             }
         }
         let shutdown = tasks.shutdown().clone();
+        let (audit, statistics_interval) = (self.audit, self.statistics_interval);
         tasks.spawn("statistics", async move {
             while shutdown.run(sleep(statistics_interval)).await.is_some() {
                 tracing::info!("peer connection statistics: {:?}", audit.statistics());

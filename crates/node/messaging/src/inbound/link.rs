@@ -9,7 +9,7 @@
 //! still appears open, and message order must not depend on which connection is read first.
 
 use std::error::Error;
-use std::fmt;
+
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 
@@ -59,17 +59,24 @@ const CREDIT_STEP: u32 = 128;
 const _: () = assert!(CREDIT as usize >= MAX_WINDOW + MAX_BATCH + CREDIT_STEP as usize);
 
 /// The reason why an inbound connection was closed.
+#[derive(Debug, thiserror::Error)]
 enum CloseReason {
     /// The peer closed the connection, or it broke.
+    #[error("{0}")]
     Lost(String),
+    #[error("this node is stopping")]
     Stopping,
     /// A newer connection from the same peer replaced this one.
+    #[error("a newer connection from the same party replaced this one")]
     Superseded,
+    #[error("nothing was received from the peer within the idle timeout")]
     TimedOut,
     /// The peer violated the protocol. The error is sent to the peer.
+    #[error("{}", describe_amqp_error(.0))]
     ProtocolViolation(definitions::Error),
     /// The peer's messages could not be stored, and their deliveries have been released or
     /// rejected.
+    #[error("messages were rejected: {0}")]
     Rejected(String),
 }
 
@@ -159,11 +166,8 @@ pub(super) async fn serve(
         delivery_lock = delivery_lock => delivery_lock,
     };
     peer.state().inbound_connected = true;
-    context.peers.publish(
-        &name,
-        Direction::Inbound,
-        Change::Connected(HostAndPort::from(from)),
-    );
+    let publish = |change| context.peers.publish(&name, Direction::Inbound, change);
+    publish(Change::Connected(HostAndPort::from(from)));
     let mut session = ReceiverLink {
         context,
         peer: &peer,
@@ -176,9 +180,7 @@ pub(super) async fn serve(
     let close_reason = session.receive(shutdown, &superseded).await;
     let reason = session.close(close_reason).await;
     peer.state().inbound_connected = false;
-    context
-        .peers
-        .publish(&name, Direction::Inbound, Change::Disconnected(reason));
+    publish(Change::Disconnected(reason));
     context.peers.remove_if_unused(&peer);
 }
 
@@ -381,58 +383,33 @@ impl ReceiverLink<'_> {
         if batch.messages.is_empty() {
             return None;
         }
-        let Batch {
-            epoch,
-            messages,
-            deliveries,
-            ..
-        } = std::mem::take(batch);
-        let (count, last) = (
-            messages.len(),
-            messages.last().map_or(0, |message| message.sequence),
-        );
-        let receiver = &mut self.link.receiver;
-        let settled = match self
-            .context
-            .inbound
-            .deliver(self.peer.name.clone(), epoch, messages)
-            .await
-        {
-            Ok(()) => {
-                self.peer
-                    .received
-                    .fetch_add(count as u64, Ordering::Relaxed);
-                let unbatched = self.peer.unbatched_remaining.load(Ordering::Relaxed);
-                let remaining = unbatched.saturating_sub(count as u64);
-                self.peer
-                    .unbatched_remaining
-                    .store(remaining, Ordering::Relaxed);
-                receiver.accept_all(deliveries).await
+        let batch = std::mem::take(batch);
+        let count = batch.messages.len() as u64;
+        let last = batch.messages.last().map_or(0, |message| message.sequence);
+        let (peer, receiver) = (self.peer, &mut self.link.receiver);
+        let inbound = &self.context.inbound;
+        let stored = inbound.deliver(peer.name.clone(), batch.epoch, batch.messages);
+        if let Err(rejection) = stored.await {
+            tracing::warn!(peer = %peer.name, "messages up to {last} were rejected: {rejection}");
+            if !rejection.retry && count > 1 {
+                // One message in the batch is at fault. When the peer resends them, deliver them
+                // one at a time to identify it.
+                peer.unbatched_remaining.store(count, Ordering::Relaxed);
             }
-            Err(rejection) => {
-                let peer = &self.peer.name;
-                tracing::warn!(%peer, "messages up to {last} were rejected: {rejection}");
-                if !rejection.retry && count > 1 {
-                    // One message in the batch is at fault. When the peer resends them, deliver
-                    // them one at a time to identify it.
-                    self.peer
-                        .unbatched_remaining
-                        .store(count as u64, Ordering::Relaxed);
-                }
-                if rejection.retry || count > 1 {
-                    let _ = receiver.release_all(deliveries).await;
-                } else {
-                    let error = definitions::Error::new(
-                        AmqpError::PreconditionFailed,
-                        rejection.reason.clone(),
-                        None,
-                    );
-                    let _ = receiver.reject_all(deliveries, error).await;
-                }
-                return Some(CloseReason::Rejected(rejection.reason));
+            if rejection.retry || count > 1 {
+                let _ = receiver.release_all(batch.deliveries).await;
+            } else {
+                let reason = rejection.reason.clone();
+                let error = definitions::Error::new(AmqpError::PreconditionFailed, reason, None);
+                let _ = receiver.reject_all(batch.deliveries, error).await;
             }
-        };
-        if let Err(error) = settled {
+            return Some(CloseReason::Rejected(rejection.reason));
+        }
+        peer.received.fetch_add(count, Ordering::Relaxed);
+        let unbatched = peer.unbatched_remaining.load(Ordering::Relaxed);
+        let remaining = unbatched.saturating_sub(count);
+        peer.unbatched_remaining.store(remaining, Ordering::Relaxed);
+        if let Err(error) = receiver.accept_all(batch.deliveries).await {
             return Some(CloseReason::Lost(error_chain(&error)));
         }
         self.accepted_since_credit += count as u32;
@@ -457,11 +434,10 @@ impl ReceiverLink<'_> {
             }
             RecvError::LinkStateError(_) => {
                 match timeout(CLOSE_TIMEOUT, self.link.connection.on_close()).await {
-                    Ok(Err(closed)) => CloseReason::Lost(
-                        self.monitor
-                            .failure()
-                            .unwrap_or_else(|| describe_close(&closed)),
-                    ),
+                    Ok(Err(closed)) => {
+                        let failure = self.monitor.failure();
+                        CloseReason::Lost(failure.unwrap_or_else(|| describe_close(&closed)))
+                    }
                     _ => CloseReason::Lost("the peer has closed the connection".to_owned()),
                 }
             }
@@ -491,11 +467,10 @@ impl ReceiverLink<'_> {
                 let condition = ConnectionError::ConnectionForced;
                 Some(definitions::Error::new(condition, reason.clone(), None))
             }
-            CloseReason::Rejected(reason) => Some(definitions::Error::new(
-                AmqpError::PreconditionFailed,
-                reason,
-                None,
-            )),
+            CloseReason::Rejected(reason) => {
+                let condition = AmqpError::PreconditionFailed;
+                Some(definitions::Error::new(condition, reason, None))
+            }
             CloseReason::ProtocolViolation(error) => {
                 tracing::warn!(peer = %self.peer.name, "closing the connection: {reason}");
                 Some(error)
@@ -516,22 +491,5 @@ impl ReceiverLink<'_> {
             let _ = timeout(CLOSE_TIMEOUT, connection.on_close()).await;
         }
         reason
-    }
-}
-
-impl fmt::Display for CloseReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Lost(reason) => f.write_str(reason),
-            Self::Stopping => f.write_str("this node is stopping"),
-            Self::Superseded => {
-                f.write_str("a newer connection from the same party replaced this one")
-            }
-            Self::TimedOut => {
-                f.write_str("nothing was received from the peer within the idle timeout")
-            }
-            Self::ProtocolViolation(error) => f.write_str(&describe_amqp_error(error)),
-            Self::Rejected(reason) => write!(f, "messages were rejected: {reason}"),
-        }
     }
 }

@@ -63,12 +63,9 @@ pub(super) async fn dial(
     peer: &X500Name,
     address: &HostAndPort,
 ) -> Result<Link, DialError> {
-    timeout(
-        context.options.connect_timeout,
-        open_link(context, peer, address),
-    )
-    .await
-    .map_err(|_| DialError::Timeout(address.clone()))?
+    let limit = context.options.connect_timeout;
+    let opened = timeout(limit, open_link(context, peer, address)).await;
+    opened.map_err(|_| DialError::Timeout(address.clone()))?
 }
 
 async fn open_link(

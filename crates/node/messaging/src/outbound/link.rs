@@ -5,7 +5,7 @@
 //! returns an event, and the events are handled synchronously.
 
 use std::collections::VecDeque;
-use std::fmt;
+
 use std::future::{Future, pending};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -52,18 +52,23 @@ const TRANSFER_BYTES: u64 = 4096;
 const NO_CREDIT: &str = "timed out waiting for link credit from the peer";
 
 /// The reason why an outbound connection was closed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(super) enum CloseReason {
     /// There was nothing to send for a long time.
+    #[error("the connection was idle")]
     Idle,
     /// The node is shutting down, and no messages are in flight.
+    #[error("this node is stopping")]
     Stopped,
     /// The connection failed, or the peer closed it.
+    #[error("{0}")]
     Lost(String),
     /// Nothing was received from the peer within the idle timeout, so no graceful close is
     /// attempted.
+    #[error("nothing was received from the peer within the idle timeout")]
     TimedOut,
     /// The peer rejected a message, or the message exceeds a size limit.
+    #[error("message {} was {}rejected", .0.sequence, if .0.retry { "temporarily " } else { "" })]
     Rejected(RejectedMessage),
 }
 
@@ -176,36 +181,24 @@ impl<'a> SenderLink<'a> {
     /// messages. Returns a reason if the connection must be closed.
     async fn advance(&mut self) -> Option<CloseReason> {
         // Process all available dispositions in one wake-up.
-        while let Some(disposition) = self
-            .in_flight
-            .front_mut()
-            .and_then(|first| (&mut first.disposition).now_or_never())
+        while let Some(first) = self.in_flight.front_mut()
+            && let Some(disposition) = (&mut first.disposition).now_or_never()
         {
             if let Some(close_reason) = self.handle_disposition(disposition) {
                 return Some(close_reason);
             }
         }
-        if self
-            .queue_retry_at
-            .is_some_and(|until| until <= Instant::now())
-        {
-            self.queue_retry_at = None;
-        }
+        self.queue_retry_at
+            .take_if(|until| *until <= Instant::now());
+        let peer = &self.owner.peer.name;
         let (accepted, reported) = (self.owner.accepted_up_to, self.owner.reported_up_to);
         if self.settling.is_none() && accepted > reported && self.queue_retry_at.is_none() {
-            self.settling = Some((
-                accepted,
-                self.queue.settled(&self.owner.peer.name, accepted),
-            ));
+            self.settling = Some((accepted, self.queue.settled(peer, accepted)));
         }
         let should_fetch =
             self.may_have_more && self.unsent.len() < self.fetch_limit && !self.stopping;
         if self.fetching.is_none() && should_fetch && self.queue_retry_at.is_none() {
-            self.fetching = Some(self.queue.fetch(
-                &self.owner.peer.name,
-                self.fetched_up_to,
-                self.fetch_limit,
-            ));
+            self.fetching = Some(self.queue.fetch(peer, self.fetched_up_to, self.fetch_limit));
         }
         let close_reason = self.send().await;
         self.owner.peer.state().unsettled = self.in_flight.len();
@@ -247,10 +240,8 @@ impl<'a> SenderLink<'a> {
             }
             if self.transfers > MAX_TRANSFERS {
                 let text = "the connection reached its transfer limit and is being reopened";
-                return self
-                    .in_flight
-                    .is_empty()
-                    .then(|| CloseReason::Lost(text.to_owned()));
+                let drained = self.in_flight.is_empty();
+                return drained.then(|| CloseReason::Lost(text.to_owned()));
             }
             match self.transfer_next().await {
                 TransferResult::Sent(disposition) => {
@@ -417,12 +408,8 @@ impl<'a> SenderLink<'a> {
         // A short fetch means that the queue is drained until the next wake-up. A wake-up during
         // the fetch is still pending.
         self.may_have_more = messages.len() >= self.fetch_limit;
-        if self
-            .owner
-            .epoch
-            .replace(epoch)
-            .is_some_and(|previous| previous != epoch)
-        {
+        let previous = self.owner.epoch.replace(epoch);
+        if previous.is_some_and(|previous| previous != epoch) {
             // The sequence numbers of the old epoch are meaningless in the new one.
             self.owner.accepted_up_to = 0;
             self.owner.reported_up_to = 0;
@@ -431,20 +418,15 @@ impl<'a> SenderLink<'a> {
             ));
         }
         for outgoing in messages {
-            let expected = self.fetched_up_to + 1;
+            let (sequence, expected) = (outgoing.sequence, self.fetched_up_to + 1);
             // The first message may have any sequence number. After that, a gap would mean a lost
             // message.
-            if outgoing.sequence < expected
-                || (self.fetched_up_to != 0 && outgoing.sequence != expected)
-            {
-                let text = format!(
-                    "it returned message {} where {expected} was expected",
-                    outgoing.sequence
-                );
+            if sequence < expected || (self.fetched_up_to != 0 && sequence != expected) {
+                let text = format!("it returned message {sequence} where {expected} was expected");
                 self.queue_failed(&QueueError::new(text));
                 break;
             }
-            self.fetched_up_to = outgoing.sequence;
+            self.fetched_up_to = sequence;
             let fetch_count = FETCH_BYTES / outgoing.body.len().max(1);
             self.fetch_limit = fetch_count.clamp(1, FETCH_LIMIT);
             self.unsent.push_back(outgoing);
@@ -560,23 +542,6 @@ impl RejectedMessage {
                 "message {sequence} to {name} was rejected: {reason}. It stays queued and \
                  will be retried, and later messages are blocked until the cause is fixed"
             )
-        }
-    }
-}
-
-impl fmt::Display for CloseReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Idle => f.write_str("the connection was idle"),
-            Self::Stopped => f.write_str("this node is stopping"),
-            Self::TimedOut => {
-                f.write_str("nothing was received from the peer within the idle timeout")
-            }
-            Self::Lost(reason) => f.write_str(reason),
-            Self::Rejected(rejected) if rejected.retry => {
-                write!(f, "message {} was temporarily rejected", rejected.sequence)
-            }
-            Self::Rejected(rejected) => write!(f, "message {} was rejected", rejected.sequence),
         }
     }
 }

@@ -145,20 +145,12 @@ impl PeerSender {
         address: HostAndPort,
     ) -> Option<(Duration, bool)> {
         self.set_state(OutboundState::Connected(address.clone()));
-        self.context.peers.publish(
-            &self.peer.name,
-            Direction::Outbound,
-            Change::Connected(address),
-        );
+        self.publish(Change::Connected(address));
         let (started, accepted_before) = (Instant::now(), self.accepted_up_to);
         let queue = self.context.queue.clone();
         let reason = SenderLink::new(self, &*queue, link).run().await;
         self.peer.state().unsettled = 0;
-        self.context.peers.publish(
-            &self.peer.name,
-            Direction::Outbound,
-            Change::Disconnected(reason.to_string()),
-        );
+        self.publish(Change::Disconnected(reason.to_string()));
         self.report_accepted().await;
         // After a healthy connection, the peer's next address is tried immediately. A connection
         // that closes right after opening keeps the backoff, to avoid a tight loop.
@@ -178,11 +170,7 @@ impl PeerSender {
             CloseReason::Lost(_) | CloseReason::TimedOut => {
                 self.set_last_error(reason.to_string());
                 self.set_state(OutboundState::Waiting);
-                if self.backoff.is_reset() {
-                    None
-                } else {
-                    Some((self.reconnect_delay(), true))
-                }
+                (!self.backoff.is_reset()).then(|| (self.reconnect_delay(), true))
             }
             CloseReason::Rejected(rejected) => {
                 if rejected.too_large && self.replace_oversized(&rejected).await {
@@ -304,18 +292,10 @@ impl PeerSender {
     /// Requests the queue to replace an oversized message, so that later messages can be sent.
     /// Returns whether the replacement succeeded.
     async fn replace_oversized(&self, rejected: &RejectedMessage) -> bool {
-        let replaced = self.context.queue.replace_oversized(
-            &self.peer.name,
-            rejected.sequence,
-            rejected.reason(),
-        );
-        match replaced.await {
-            Ok(()) => true,
-            Err(error) => {
-                self.queue_failed(&error);
-                false
-            }
-        }
+        let (queue, peer) = (&self.context.queue, &self.peer.name);
+        let replaced = queue.replace_oversized(peer, rejected.sequence, rejected.reason());
+        let replaced = replaced.await.inspect_err(|error| self.queue_failed(error));
+        replaced.is_ok()
     }
 
     /// Reports newly accepted messages to the queue. A failed report is retried with the next
@@ -324,23 +304,16 @@ impl PeerSender {
         if self.reported_up_to >= self.accepted_up_to {
             return;
         }
-        match self
-            .context
-            .queue
-            .settled(&self.peer.name, self.accepted_up_to)
-            .await
-        {
+        let queue = &self.context.queue;
+        match queue.settled(&self.peer.name, self.accepted_up_to).await {
             Ok(()) => self.reported_up_to = self.accepted_up_to,
             Err(error) => self.queue_failed(&error),
         }
     }
 
     fn queue_failed(&self, error: &QueueError) {
-        let text = format!(
-            "the outbound queue to {} failed: {}",
-            self.peer.name,
-            error_chain(error)
-        );
+        let (peer, error) = (&self.peer.name, error_chain(error));
+        let text = format!("the outbound queue to {peer} failed: {error}");
         tracing::warn!(peer = %self.peer.name, "{text}");
         self.set_last_error(text);
     }
@@ -360,11 +333,14 @@ impl PeerSender {
     }
 
     fn next_delay(&mut self, grow_immediately: bool) -> Duration {
-        let Context {
-            options, entropy, ..
-        } = &*self.context;
+        let (options, entropy) = (&self.context.options, &self.context.entropy);
         self.backoff
             .next_delay(Instant::now(), options, entropy, grow_immediately)
+    }
+
+    fn publish(&self, change: Change) {
+        let peers = &self.context.peers;
+        peers.publish(&self.peer.name, Direction::Outbound, change);
     }
 
     fn set_state(&self, state: OutboundState) {

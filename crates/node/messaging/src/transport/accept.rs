@@ -74,10 +74,8 @@ pub(crate) async fn await_handshake<T>(
     shutdown: &Shutdown,
 ) -> Option<T> {
     // The handshake's state is large, and each wrapper would hold a copy if it were not boxed.
-    match shutdown
-        .run(slot.run(timeout(limit, Box::pin(handshake))))
-        .await?
-    {
+    let handshake = timeout(limit, Box::pin(handshake));
+    match shutdown.run(slot.run(handshake)).await? {
         Ok(Ok(Ok(client))) => return Some(client),
         Ok(Ok(Err(error))) if error.kind() == io::ErrorKind::InvalidData => {
             tracing::info!(%from, "rejected a connection: {}", error_chain(&error));

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::num::NonZeroU16;
 use std::str::FromStr;
 
 /// A host name or IP address, and a port: `host:10002`, `192.0.2.7:10002`, `[2001:db8::7]:10002`.
@@ -31,23 +32,14 @@ impl FromStr for HostAndPort {
             text: text.chars().take(MAX_HOST_CHARS).collect(),
         };
         let (host, port) = text.rsplit_once(':').ok_or_else(invalid)?;
-        let port: u16 = port
-            .parse()
-            .ok()
-            .filter(|port| *port != 0)
-            .ok_or_else(invalid)?;
+        let port = port.parse::<NonZeroU16>().map_err(|_| invalid())?.get();
         let bracketed = host
             .strip_prefix('[')
             .and_then(|rest| rest.strip_suffix(']'));
+        let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
         let valid = match bracketed {
             Some(inside) => inside.parse::<std::net::Ipv6Addr>().is_ok(),
-            None => {
-                !host.is_empty()
-                    && host.len() <= MAX_HOST_CHARS
-                    && host.bytes().all(|byte| {
-                        byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_')
-                    })
-            }
+            None => (1..=MAX_HOST_CHARS).contains(&host.len()) && host.bytes().all(is_host_byte),
         };
         if !valid {
             return Err(invalid());

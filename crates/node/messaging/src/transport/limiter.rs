@@ -47,17 +47,12 @@ impl ConnectionLimiter {
         let organisation = organisation(peer);
         let mut by_organisation = lock(&self.by_organisation);
         let total: usize = by_organisation.values().sum();
-        let organisation_count = by_organisation
-            .get(&organisation)
-            .copied()
-            .unwrap_or_default();
-        if total >= self.limit
-            || organisation_count
-                >= (self.limit / ORGANISATION_SHARE_DIVISOR).max(MIN_ORGANISATION_CONNECTIONS)
-        {
+        let count = by_organisation.get(&organisation).copied().unwrap_or(0);
+        let share = (self.limit / ORGANISATION_SHARE_DIVISOR).max(MIN_ORGANISATION_CONNECTIONS);
+        if total >= self.limit || count >= share {
             return None;
         }
-        by_organisation.insert(organisation.clone(), organisation_count + 1);
+        by_organisation.insert(organisation.clone(), count + 1);
         Some(ConnectionPermit {
             connections: self,
             organisation,

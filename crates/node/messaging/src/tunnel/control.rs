@@ -142,20 +142,15 @@ impl Control {
             id
         };
         let request = async {
-            let sent = self
-                .frames
-                .send(ControlFrame::Sign { id, key, message })
-                .await;
+            let frame = ControlFrame::Sign { id, key, message };
+            let sent = self.frames.send(frame).await;
             sent.map_err(|_| SignError::LinkDown)?;
             response.await.map_err(|_| SignError::LinkBroke)?
         };
-        match timeout(SIGN_TIMEOUT, request).await {
-            Ok(outcome) => outcome,
-            Err(_) => {
-                lock(&self.pending).responders.remove(&id);
-                Err(SignError::Timeout)
-            }
-        }
+        timeout(SIGN_TIMEOUT, request).await.unwrap_or_else(|_| {
+            lock(&self.pending).responders.remove(&id);
+            Err(SignError::Timeout)
+        })
     }
 
     /// Exchanges control frames on `stream` until the connection fails, and returns the reason.
@@ -217,10 +212,10 @@ impl Control {
                             });
                         }
                         Some(ControlFrame::Signed { id, outcome }) => {
-                            if let Some(dispatch) = lock(&self.pending).responders.remove(&id) {
+                            if let Some(responder) = lock(&self.pending).responders.remove(&id) {
                                 // The caller may have stopped waiting.
                                 let remote = |text: String| SignError::Remote(sanitise(&text));
-                                let _ = dispatch.send(outcome.map_err(remote));
+                                let _ = responder.send(outcome.map_err(remote));
                             }
                         }
                         None => return "the control connection has closed".to_owned(),

@@ -188,20 +188,11 @@ impl Greeting {
     /// Reads and validates the greeting of a tunnel connection, and returns the declared purpose.
     pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> Result<Purpose, FrameError> {
         let bytes = read_bytes(stream).await?;
-        let Some((magic, rest)) = bytes.split_first_chunk::<4>() else {
-            return Err(FrameError::BadMagic);
-        };
-        if *magic != MAGIC {
-            return Err(FrameError::BadMagic);
-        }
+        let rest = bytes.strip_prefix(&MAGIC).ok_or(FrameError::BadMagic)?;
         // Check the version before decoding, because other versions may use a different format.
-        match rest
-            .first_chunk::<2>()
-            .map(|bytes| u16::from_le_bytes(*bytes))
-        {
-            Some(VERSION) => {}
-            Some(other) => return Err(FrameError::Version(other)),
-            None => return Err(FrameError::BadMagic),
+        let version = u16::from_le_bytes(*rest.first_chunk().ok_or(FrameError::BadMagic)?);
+        if version != VERSION {
+            return Err(FrameError::Version(version));
         }
         let greeting: Self = borsh::from_slice(&bytes).map_err(FrameError::Malformed)?;
         Ok(greeting.purpose)
@@ -218,13 +209,13 @@ pub(crate) async fn read_frame<T: BorshDeserialize>(
 }
 
 async fn read_bytes(stream: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>, FrameError> {
-    let length = match stream.read_u32().await {
-        Ok(length) => length,
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-            return Err(FrameError::Closed);
-        }
-        Err(error) => return Err(error.into()),
-    };
+    let length = stream
+        .read_u32()
+        .await
+        .map_err(|error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => FrameError::Closed,
+            _ => FrameError::Io(error),
+        })?;
     if length > MAX_FRAME_BYTES {
         return Err(FrameError::Size(length));
     }

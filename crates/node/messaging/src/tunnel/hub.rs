@@ -36,6 +36,7 @@ pub(crate) struct Hub {
     signer: Option<Box<dyn Signer>>,
 }
 
+#[derive(Default)]
 struct Links {
     by_session: BTreeMap<SessionId, Link>,
     round_robin: usize,
@@ -67,10 +68,7 @@ impl Hub {
     /// with `signer`. A float has neither.
     pub(crate) fn new(own_services: Vec<Service>, signer: Option<Box<dyn Signer>>) -> Arc<Self> {
         Arc::new(Self {
-            links: Mutex::new(Links {
-                by_session: BTreeMap::new(),
-                round_robin: 0,
-            }),
+            links: Mutex::default(),
             ready: Notify::new(),
             services: watch::Sender::default(),
             own_services,
@@ -192,11 +190,9 @@ impl Hub {
         request: &OpenRequest,
     ) -> Result<(BoxStream, Vec<Vec<u8>>), OpenError> {
         loop {
-            let mut stream = match timeout(STEP_TIMEOUT, self.take_spare(key)).await {
-                Ok(Some(stream)) => stream,
-                Ok(None) => return Err(OpenError::NoBridge),
-                Err(_) => return Err(OpenError::NoSpare),
-            };
+            let spare = timeout(STEP_TIMEOUT, self.take_spare(key)).await;
+            let spare = spare.map_err(|_| OpenError::NoSpare)?;
+            let mut stream = spare.ok_or(OpenError::NoBridge)?;
             let exchange = async {
                 write_frame(&mut stream, request).await?;
                 read_frame::<OpenResponse>(&mut stream).await
@@ -225,11 +221,8 @@ impl Hub {
                 let mut links = lock(&self.links);
                 links.round_robin = links.round_robin.wrapping_add(1);
                 let round_robin = links.round_robin;
-                let mut eligible: Vec<&mut Link> = links
-                    .by_session
-                    .values_mut()
-                    .filter(|link| link.serves(key))
-                    .collect();
+                let all = links.by_session.values_mut();
+                let mut eligible: Vec<_> = all.filter(|link| link.serves(key)).collect();
                 if eligible.is_empty() {
                     return None;
                 }
@@ -246,11 +239,8 @@ impl Hub {
     fn control_for(&self, key: SecureHash) -> Option<Arc<Control>> {
         let mut links = lock(&self.links);
         links.round_robin = links.round_robin.wrapping_add(1);
-        let serving: Vec<_> = links
-            .by_session
-            .values()
-            .filter(|link| link.serves(Some(key)))
-            .collect();
+        let all = links.by_session.values();
+        let serving: Vec<_> = all.filter(|link| link.serves(Some(key))).collect();
         // Choose round-robin, because one bridge may be unresponsive.
         let link = serving.get(links.round_robin % serving.len().max(1))?;
         Some(link.control.clone())
@@ -289,10 +279,8 @@ impl Signer for Arc<Hub> {
     fn sign(&self, key: SecureHash, message: Vec<u8>) -> SignFuture {
         let control = self.control_for(key);
         Box::pin(async move {
-            match control {
-                Some(control) => Control::sign(&control, key, message).await,
-                None => Err(SignError::NoBridge),
-            }
+            let control = control.ok_or(SignError::NoBridge)?;
+            Control::sign(&control, key, message).await
         })
     }
 }

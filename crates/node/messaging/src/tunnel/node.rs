@@ -157,12 +157,8 @@ mod tests {
             &handshake[1..],
             &handshake[..129],
         ] {
-            assert!(
-                sign(key, message)
-                    .unwrap_err()
-                    .to_string()
-                    .contains("handshakes")
-            );
+            let error = sign(key, message).unwrap_err().to_string();
+            assert!(error.contains("handshakes"), "{error}");
         }
     }
 }

@@ -190,10 +190,8 @@ impl Reconnector {
         session: SessionId,
         link_closed: &CancellationToken,
     ) {
-        let (idle, total) = (
-            Arc::new(Semaphore::new(SPARE_CONNECTIONS)),
-            Arc::new(Semaphore::new(MAX_STREAMS)),
-        );
+        let idle = Arc::new(Semaphore::new(SPARE_CONNECTIONS));
+        let total = Arc::new(Semaphore::new(MAX_STREAMS));
         loop {
             let (Ok(idle_permit), Ok(stream_permit)) = (
                 idle.clone().acquire_owned().await,

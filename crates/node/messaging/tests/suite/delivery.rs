@@ -1,22 +1,31 @@
 //! Delivery guarantees: messages arrive in order, none is lost, and none is accepted before it is
 //! durable, even if either side crashes.
 
-use crate::support;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::support::{Party, Relay, TIMEOUT, name, no_connect_timeout, retry_rarely};
-use quorate_messaging::{Change, DEFAULT_IDLE_TIMEOUT, DeliveryError, Direction, OutboundState};
+use crate::support::{
+    Party, Relay, TIMEOUT, free_address, localhost, name, no_connect_timeout, retry_rarely,
+};
+use quorate_messaging::{
+    Change, DEFAULT_IDLE_TIMEOUT, DeliveryError, Direction, Options, OutboundState,
+};
 use quorate_testkit::paused::pace_clock;
 use quorate_testkit::poll::{until, within};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout};
 
+/// Starts two parties, of which the first has the address of the second.
+fn pair() -> (Party, Party) {
+    let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
+    a.add_peer(&b);
+    (a, b)
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_arrive_in_order_and_settle_once() {
     const COUNT: usize = 2000;
-    let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
-    a.add_peer(&b);
+    let (a, b) = pair();
     b.add_peer(&a);
     for index in 0..COUNT {
         a.send(&b.name, format!("a{index}").into_bytes());
@@ -38,22 +47,16 @@ async fn messages_arrive_in_order_and_settle_once() {
             "{reports:?}"
         );
         let status = sender.handle.peer_status(&receiver.name).unwrap();
-        assert_eq!(
-            (status.sent, status.accepted, status.accepted_up_to),
-            (COUNT as u64, COUNT as u64, COUNT as u64)
-        );
-        assert_eq!(
-            (status.unsettled, status.received, status.last_error),
-            (0, COUNT as u64, None)
-        );
+        assert_eq!([status.sent, status.accepted], [COUNT as u64; 2]);
+        assert_eq!([status.accepted_up_to, status.received], [COUNT as u64; 2]);
+        assert_eq!((status.unsettled, status.last_error), (0, None));
         assert!(status.inbound_connected);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn message_queued_during_fetch_is_sent() {
-    let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
-    a.add_peer(&b);
+    let (a, b) = pair();
     *a.queue.delay.lock().unwrap() = Duration::from_millis(50);
     for _ in 0..5 {
         let before = a.queue.delayed.load(Ordering::SeqCst);
@@ -69,8 +72,7 @@ async fn message_queued_during_fetch_is_sent() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_and_empty_messages_keep_their_bytes_and_order() {
-    let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
-    a.add_peer(&b);
+    let (a, b) = pair();
     let limit = a.options.max_message_bytes;
     let bodies: Vec<Vec<u8>> = [0, 1, 65_000, 65_536, 66_000, 1 << 20, 3, limit, 7]
         .into_iter()
@@ -91,20 +93,15 @@ async fn large_and_empty_messages_keep_their_bytes_and_order() {
 #[tokio::test(start_paused = true)]
 async fn sender_reconnects_to_restarted_receiver() {
     pace_clock();
-    let (a, mut b) = (
-        Party::start_with("PartyA", |options| {
-            options.retry_min = Duration::from_secs(1)
-        }),
-        Party::start("PartyB"),
-    );
+    let slow = |options: &mut Options| options.retry_min = Duration::from_secs(1);
+    let (a, mut b) = (Party::start_with("PartyA", slow), Party::start("PartyB"));
     a.add_peer(&b);
     let mut events = a.handle.events();
     a.send_many(&b.name, 500);
     until("some messages have arrived", async || b.inbox.count() > 100).await;
     b.kill().await;
     a.send_many(&b.name, 500);
-    a.wait_for_bridge(&b.name, "waiting", |state| state == OutboundState::Waiting)
-        .await;
+    a.wait_for_state(&b.name, OutboundState::Waiting).await;
     b.restart();
     let listening = Instant::now();
     a.wait_for_bridge(&b.name, "connected again", |state| {
@@ -117,10 +114,8 @@ async fn sender_reconnects_to_restarted_receiver() {
     assert_eq!(b.inbox.sequences(), (1..=1000).collect::<Vec<_>>());
     let mut changes = Vec::new();
     while let Ok(event) = events.try_recv() {
-        assert_eq!(
-            (&event.peer, event.direction),
-            (&b.name, Direction::Outbound)
-        );
+        assert_eq!(event.peer, b.name);
+        assert_eq!(event.direction, Direction::Outbound);
         changes.push(matches!(event.change, Change::Connected(_)));
     }
     assert_eq!(changes, [true, false, true]);
@@ -128,8 +123,7 @@ async fn sender_reconnects_to_restarted_receiver() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_sender_resends_unsettled_messages() {
-    let (mut a, b) = (Party::start("PartyA"), Party::start("PartyB"));
-    a.add_peer(&b);
+    let (mut a, b) = pair();
     for round in 1..=5 {
         a.send_many(&b.name, 1000);
         until("some messages have arrived", async || {
@@ -147,8 +141,7 @@ async fn restarted_sender_resends_unsettled_messages() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_settle_only_when_durable() {
-    let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
-    a.add_peer(&b);
+    let (a, b) = pair();
     b.inbox.open_gate(false);
     a.send_many(&b.name, 1000);
     // The window is full, and stays full.
@@ -164,10 +157,8 @@ async fn messages_settle_only_when_durable() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transient_rejection_is_retried_in_order() {
-    let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
-    a.add_peer(&b);
-    a.send_many(&b.name, 300);
-    a.wait_until_settled(&b.name).await;
+    let (a, b) = pair();
+    a.deliver(&b.name, 300).await;
     b.inbox.reject(Some(DeliveryError::temporary(
         "the database is unavailable",
     )));
@@ -186,15 +177,11 @@ async fn transient_rejection_is_retried_in_order() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn permanent_rejection_blocks_the_queue() {
-    let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
-    a.add_peer(&b);
+    let (a, b) = pair();
     b.inbox
         .reject(Some(DeliveryError::permanent("the envelope has version 9")));
     a.send_many(&b.name, 3);
-    a.wait_for_bridge(&b.name, "rejected", |state| {
-        state == OutboundState::Rejected(1)
-    })
-    .await;
+    a.wait_for_state(&b.name, OutboundState::Rejected(1)).await;
     until("the reason is shown", async || {
         let error = a.last_error(&b.name);
         error.contains("message 1 to") && error.contains("the envelope has version 9")
@@ -212,10 +199,7 @@ async fn bad_message_is_isolated_from_its_batch() {
     b.inbox.reject_message(Some(40));
     a.send_many(&b.name, 100);
     a.add_peer(&b);
-    a.wait_for_bridge(&b.name, "rejected", |state| {
-        state == OutboundState::Rejected(40)
-    })
-    .await;
+    a.wait_for_state(&b.name, OutboundState::Rejected(40)).await;
     assert_eq!(b.inbox.sequences(), (1..=39).collect::<Vec<_>>());
     b.inbox.reject_message(None);
     a.wait_until_settled(&b.name).await;
@@ -224,16 +208,13 @@ async fn bad_message_is_isolated_from_its_batch() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sender_rejects_oversized_message() {
-    let small = |options: &mut quorate_messaging::Options| options.max_message_bytes = 1000;
+    let small = |options: &mut Options| options.max_message_bytes = 1000;
     let (a, b) = (Party::start_with("PartyA", small), Party::start("PartyB"));
     a.add_peer(&b);
     for size in [10, 1000, 1001, 10] {
         a.send(&b.name, vec![0; size]);
     }
-    a.wait_for_bridge(&b.name, "rejected", |state| {
-        state == OutboundState::Rejected(3)
-    })
-    .await;
+    a.wait_for_state(&b.name, OutboundState::Rejected(3)).await;
     until("the first two are settled", async || {
         a.queue.remaining(&b.name) == 2
     })
@@ -259,7 +240,7 @@ async fn sender_rejects_oversized_message() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn oversized_message_blocks_only_its_queue() {
-    let small = |options: &mut quorate_messaging::Options| options.max_message_bytes = 1000;
+    let small = |options: &mut Options| options.max_message_bytes = 1000;
     let (a, c) = (Party::start("PartyA"), Party::start("PartyC"));
     let b = Party::start_with("PartyB", small);
     a.add_peer(&b);
@@ -271,10 +252,8 @@ async fn oversized_message_blocks_only_its_queue() {
     // One excess byte still fits in the link's allowance for headers.
     for size in [1001, 100_000] {
         let sequence = a.send(&b.name, vec![0; size]);
-        a.wait_for_bridge(&b.name, "rejected", |state| {
-            state == OutboundState::Rejected(sequence)
-        })
-        .await;
+        a.wait_for_state(&b.name, OutboundState::Rejected(sequence))
+            .await;
         until("the error names the limit", async || {
             a.last_error(&b.name).contains("limit is 1")
         })
@@ -296,9 +275,9 @@ async fn dead_addresses_are_skipped() {
     // A retry delay between two addresses would outlast the test.
     let a = Party::start_with("PartyA", retry_rarely);
     let mut b = Party::start("PartyB");
-    let closed = support::free_address();
+    let closed = free_address();
     // Simulates a load balancer without a backend: it accepts connections and closes them.
-    let empty = TcpListener::bind(support::localhost()).await.unwrap();
+    let empty = TcpListener::bind(localhost()).await.unwrap();
     let closing_address = empty.local_addr().unwrap();
     let balancer = tokio::spawn(async move {
         loop {
@@ -306,14 +285,12 @@ async fn dead_addresses_are_skipped() {
         }
     });
     a.add_peer_at(&b.name, &[closed, closing_address, b.address]);
-    a.send_many(&b.name, 10);
-    a.wait_until_settled(&b.name).await;
+    a.deliver(&b.name, 10).await;
     // The peer restarts at another address, and the bridge is given that address.
     b.kill().await;
     a.send_many(&b.name, 10);
-    a.wait_for_bridge(&b.name, "waiting", |state| state == OutboundState::Waiting)
-        .await;
-    b.address = support::free_address();
+    a.wait_for_state(&b.name, OutboundState::Waiting).await;
+    b.address = free_address();
     b.restart();
     a.add_peer_at(&b.name, &[b.handle.address()]);
     a.wait_until_settled(&b.name).await;
@@ -329,31 +306,25 @@ async fn hanging_address_does_not_delay_others() {
     let b = Party::start("PartyB");
     let mut silent = Vec::new();
     for _ in 0..2 {
-        silent.push(TcpListener::bind(support::localhost()).await.unwrap());
+        silent.push(TcpListener::bind(localhost()).await.unwrap());
     }
     let hanging = silent.iter().map(|tcp| tcp.local_addr().unwrap());
     let addresses: Vec<_> = hanging.chain([b.address]).collect();
     a.add_peer_at(&b.name, &addresses);
-    a.send_many(&b.name, 10);
-    a.wait_until_settled(&b.name).await;
-    a.wait_for_bridge(&b.name, "connected", |state| {
-        state == OutboundState::Connected(b.address.into())
-    })
-    .await;
+    a.deliver(&b.name, 10).await;
+    a.wait_for_state(&b.name, OutboundState::Connected(b.address.into()))
+        .await;
     assert_eq!(b.inbox.count(), 10);
     assert_eq!(*b.inbox.duplicates.lock().unwrap(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn inbound_connection_cancels_backoff() {
-    let (a, mut b) = (
-        Party::start_with("PartyA", retry_rarely),
-        Party::start("PartyB"),
-    );
+    let a = Party::start_with("PartyA", retry_rarely);
+    let mut b = Party::start("PartyB");
     b.kill().await;
     // The peer restarts at its second address.
-    a.enter_backoff(&b.name, &[support::free_address(), b.address])
-        .await;
+    a.enter_backoff(&b.name, &[free_address(), b.address]).await;
     b.restart();
     b.add_peer(&a);
     b.send_many(&a.name, 1);
@@ -363,18 +334,15 @@ async fn inbound_connection_cancels_backoff() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn inbound_connection_cancels_backoff_repeatedly() {
-    let (a, mut b) = (
-        Party::start_with("PartyA", retry_rarely),
-        Party::start("PartyB"),
-    );
-    a.enter_backoff(&b.name, &[support::free_address()]).await;
+    let a = Party::start_with("PartyA", retry_rarely);
+    let mut b = Party::start("PartyB");
+    a.enter_backoff(&b.name, &[free_address()]).await;
     // The sender reconnects, and the peer crashes before it accepts any message.
     b.inbox.open_gate(false);
     a.add_peer(&b);
     until("a message is in flight", async || b.inbox.waiting() == 1).await;
     b.kill().await;
-    a.wait_for_bridge(&b.name, "waiting", |state| state == OutboundState::Waiting)
-        .await;
+    a.wait_for_state(&b.name, OutboundState::Waiting).await;
     b.inbox.open_gate(true);
     b.restart();
     b.add_peer(&a);
@@ -387,12 +355,10 @@ async fn inbound_connection_cancels_backoff_repeatedly() {
 /// over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failover_is_not_delayed_by_hanging_address() {
-    let (a, mut b) = (
-        Party::start_with("PartyA", no_connect_timeout),
-        Party::start("PartyB"),
-    );
+    let a = Party::start_with("PartyA", no_connect_timeout);
+    let mut b = Party::start("PartyB");
     b.kill().await;
-    let silent = TcpListener::bind(support::localhost()).await.unwrap();
+    let silent = TcpListener::bind(localhost()).await.unwrap();
     a.add_peer_at(&b.name, &[silent.local_addr().unwrap(), b.address]);
     a.send_many(&b.name, 10);
     until("the standby has rejected a connection", async || {
@@ -408,15 +374,10 @@ async fn failover_is_not_delayed_by_hanging_address() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_address_replaces_pending_dials() {
-    let (a, b) = (
-        Party::start_with("PartyA", no_connect_timeout),
-        Party::start("PartyB"),
-    );
-    let silent = TcpListener::bind(support::localhost()).await.unwrap();
-    a.add_peer_at(
-        &b.name,
-        &[silent.local_addr().unwrap(), support::free_address()],
-    );
+    let a = Party::start_with("PartyA", no_connect_timeout);
+    let b = Party::start("PartyB");
+    let silent = TcpListener::bind(localhost()).await.unwrap();
+    a.add_peer_at(&b.name, &[silent.local_addr().unwrap(), free_address()]);
     a.send_many(&b.name, 1);
     until("the second address has rejected a connection", async || {
         a.last_error(&b.name).contains("cannot connect")
@@ -432,10 +393,7 @@ async fn new_address_replaces_pending_dials() {
 async fn messages_wait_for_peer_address() {
     let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
     a.send_many(&b.name, 1);
-    a.wait_for_bridge(&b.name, "no address", |state| {
-        state == OutboundState::NoAddress
-    })
-    .await;
+    a.wait_for_state(&b.name, OutboundState::NoAddress).await;
     a.add_peer(&b);
     a.wait_until_settled(&b.name).await;
     assert_eq!(a.handle.status().peers.len(), 1);
@@ -445,14 +403,11 @@ async fn messages_wait_for_peer_address() {
 // paused clock would never advance.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_timeout_fires_during_large_message() {
-    let quick =
-        |options: &mut quorate_messaging::Options| options.idle_timeout = Duration::from_secs(1);
+    let quick = |options: &mut Options| options.idle_timeout = Duration::from_secs(1);
     for size in [10, 8 << 20] {
         // New parties, because an existing connection would bypass the relay.
-        let (a, b) = (
-            Party::start_with("PartyA", quick),
-            Party::start_with("PartyB", quick),
-        );
+        let a = Party::start_with("PartyA", quick);
+        let b = Party::start_with("PartyB", quick);
         let relay = Relay::start(b.address).await;
         a.add_peer_at(&b.name, &[relay.address]);
         a.send(&b.name, vec![1]);
@@ -480,15 +435,11 @@ async fn idle_timeout_fires_during_large_message() {
 #[tokio::test(start_paused = true)]
 async fn heartbeats_keep_idle_connection_open() {
     pace_clock();
-    let quick =
-        |options: &mut quorate_messaging::Options| options.idle_timeout = Duration::from_secs(1);
-    let (a, b) = (
-        Party::start_with("PartyA", quick),
-        Party::start_with("PartyB", quick),
-    );
+    let quick = |options: &mut Options| options.idle_timeout = Duration::from_secs(1);
+    let a = Party::start_with("PartyA", quick);
+    let b = Party::start_with("PartyB", quick);
     a.add_peer(&b);
-    a.send_many(&b.name, 1);
-    a.wait_until_settled(&b.name).await;
+    a.deliver(&b.name, 1).await;
     let mut events = a.handle.events();
     let mut other_events = b.handle.events();
     // Checks that nothing happens during three idle timeouts, so there is no condition to wait for.
@@ -502,17 +453,15 @@ async fn heartbeats_keep_idle_connection_open() {
 #[tokio::test(start_paused = true)]
 async fn idle_bridge_disconnects_and_reconnects() {
     pace_clock();
-    let quick = |options: &mut quorate_messaging::Options| {
+    let quick = |options: &mut Options| {
         options.idle_timeout = Duration::from_secs(1);
         options.idle_close = Duration::from_millis(300);
     };
     let (a, b) = (Party::start_with("PartyA", quick), Party::start("PartyB"));
     a.add_peer(&b);
     for _ in 0..2 {
-        a.send_many(&b.name, 1);
-        a.wait_until_settled(&b.name).await;
-        a.wait_for_bridge(&b.name, "idle", |state| state == OutboundState::Idle)
-            .await;
+        a.deliver(&b.name, 1).await;
+        a.wait_for_state(&b.name, OutboundState::Idle).await;
         until("the receiver has seen the disconnect", async || {
             b.handle.status().inbound_connections == 0
         })
@@ -523,8 +472,7 @@ async fn idle_bridge_disconnects_and_reconnects() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_queue_fetch_is_retried() {
-    let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
-    a.add_peer(&b);
+    let (a, b) = pair();
     *a.queue.failing.lock().unwrap() = true;
     a.send_many(&b.name, 10);
     until("the failure is shown", async || {
@@ -539,25 +487,21 @@ async fn failed_queue_fetch_is_retried() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_epoch_restarts_sequence_numbers() {
-    let (mut a, b) = (Party::start("PartyA"), Party::start("PartyB"));
-    a.add_peer(&b);
-    a.send_many(&b.name, 5);
-    a.wait_until_settled(&b.name).await;
+    let (mut a, b) = pair();
+    a.deliver(&b.name, 5).await;
     // The same party with a recreated database.
     a.queue = std::sync::Arc::default();
     *a.queue.epoch.lock().unwrap() = [8; 16];
     a.kill().await;
     a.restart();
     a.add_peer(&b);
-    a.send_many(&b.name, 3);
-    a.wait_until_settled(&b.name).await;
+    a.deliver(&b.name, 3).await;
     assert_eq!(b.inbox.sequences(), [1, 2, 3, 4, 5, 1, 2, 3]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shutdown_drains_only_in_flight_messages() {
-    let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
-    a.add_peer(&b);
+    let (a, b) = pair();
     b.inbox.open_gate(false);
     a.send_many(&b.name, 1000);
     until("the window is full", async || {
@@ -586,8 +530,7 @@ async fn shutdown_drains_only_in_flight_messages() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shutdown_aborts_after_timeout() {
-    let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
-    a.add_peer(&b);
+    let (a, b) = pair();
     b.inbox.open_gate(false);
     a.send_many(&b.name, 10);
     until("messages are in flight", async || {
@@ -605,46 +548,32 @@ async fn unreachable_peers_do_not_delay_healthy_peer() {
     pace_clock();
     let a = Party::start_with("PartyA", no_connect_timeout);
     let mut b = Party::start("PartyB");
-    let unresponsive = TcpListener::bind(support::localhost()).await.unwrap();
+    let unresponsive = TcpListener::bind(localhost()).await.unwrap();
     for index in 0..50 {
         let gone = name(&format!("Gone{index}"));
-        a.add_peer_at(
-            &gone,
-            &[
-                ([127, 0, 0, 1], 1).into(),
-                unresponsive.local_addr().unwrap(),
-            ],
-        );
+        let closed = ([127, 0, 0, 1], 1).into();
+        a.add_peer_at(&gone, &[closed, unresponsive.local_addr().unwrap()]);
         a.send(&gone, vec![1]);
     }
     a.add_peer(&b);
     let started = Instant::now();
-    a.send_many(&b.name, 100);
-    a.wait_until_settled(&b.name).await;
-    assert!(
-        started.elapsed() < Duration::from_secs(5),
-        "{:?}",
-        started.elapsed()
-    );
+    a.deliver(&b.name, 100).await;
+    let elapsed = started.elapsed();
+    assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
     // The same holds later, when the hanging attempts could have occupied all dial slots.
     b.kill().await;
     b.restart();
     let started = Instant::now();
-    a.send_many(&b.name, 100);
-    a.wait_until_settled(&b.name).await;
-    assert!(
-        started.elapsed() < Duration::from_secs(5),
-        "{:?}",
-        started.elapsed()
-    );
+    a.deliver(&b.name, 100).await;
+    let elapsed = started.elapsed();
+    assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn party_can_send_to_itself() {
     let a = Party::start("PartyA");
     a.add_peer(&a);
-    a.send_many(&a.name, 10);
-    a.wait_until_settled(&a.name).await;
+    a.deliver(&a.name, 10).await;
     assert_eq!(a.inbox.count(), 10);
     assert!(a.handle.shutdown(TIMEOUT).await.is_clean());
 }

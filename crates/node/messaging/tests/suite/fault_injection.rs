@@ -29,7 +29,8 @@ async fn messages_survive_random_faults() {
         let run = AssertUnwindSafe(storm(seed)).catch_unwind().await;
         run.unwrap_or_else(|panic| {
             println!(
-                "to replay: TEST_SEED={seed} ./scripts/test -p quorate-messaging --run-ignored only replay_seed"
+                "to replay: TEST_SEED={seed} ./scripts/test -p quorate-messaging \
+                 --run-ignored only replay_seed"
             );
             resume_unwind(panic)
         })

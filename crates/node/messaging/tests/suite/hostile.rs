@@ -1,12 +1,13 @@
 //! Messaging rejects unauthenticated clients, impostors, and network members that violate the
 //! protocol. A well-behaved peer is served before, during and after each attack.
 
+use std::error::Error;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::support::{NOW, Party, TIMEOUT, keys, localhost, name, retry_rarely};
+use crate::support::{NOW, Party, TIMEOUT, assert_closed, keys, localhost, name, retry_rarely};
 use fe2o3_amqp::Sender;
 use fe2o3_amqp::connection::ConnectionHandle;
 use fe2o3_amqp::sasl_profile::SaslProfile;
@@ -21,12 +22,12 @@ use quorate_identity::{
 use quorate_messaging::{Options, OutboundState};
 use quorate_testkit::paused::pace_clock;
 use quorate_testkit::poll::{until, within};
-use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
+use rustls::{ClientConfig, SignatureScheme};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
@@ -52,14 +53,6 @@ async fn pair_with(change: impl FnOnce(&mut Options)) -> (Party, Party) {
     good.add_peer(&node);
     assert_served(&good, &node).await;
     (good, node)
-}
-
-/// Waits until the peer closes the connection, and discards any data that it sends.
-async fn assert_closed(stream: &mut (impl AsyncReadExt + Unpin)) {
-    let mut rest = Vec::new();
-    let _ = timeout(TIMEOUT, stream.read_to_end(&mut rest))
-        .await
-        .expect("the connection is closed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -131,21 +124,13 @@ async fn plaintext_connection_is_closed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn impostor_at_peer_address_receives_nothing() {
-    let (a, b, c) = (
-        Party::start("PartyA"),
-        Party::start("PartyB"),
-        Party::start("PartyC"),
-    );
+    let [a, b, c] = ["PartyA", "PartyB", "PartyC"].map(Party::start);
     // The address configured for PartyB belongs to PartyC.
     a.add_peer_at(&b.name, &[c.address]);
     a.send(&b.name, b"for B only".to_vec());
-    a.wait_for_bridge(&b.name, "waiting", |state| state == OutboundState::Waiting)
-        .await;
-    assert!(
-        a.last_error(&b.name).contains("handshake"),
-        "{}",
-        a.last_error(&b.name)
-    );
+    a.wait_for_state(&b.name, OutboundState::Waiting).await;
+    let error = a.last_error(&b.name);
+    assert!(error.contains("handshake"), "{error}");
     // An impostor that accepts any server name and presents PartyC's valid certificate.
     let impostor = TcpListener::bind(localhost()).await.unwrap();
     a.add_peer_at(&b.name, &[impostor.local_addr().unwrap()]);
@@ -179,16 +164,11 @@ impl ResolvesServerCert for AnyName {
 }
 
 fn certified(keys: &NodeKeys) -> Arc<CertifiedKey> {
-    let path = keys
-        .tls()
-        .path()
-        .certificates()
-        .iter()
-        .map(|certificate| certificate.der().clone())
-        .collect();
+    let certificates = keys.tls().path().certificates().iter();
+    let path = certificates.map(|certificate| certificate.der().clone());
     let pkcs8 = keys.tls().key().pair().unwrap().to_pkcs8();
     let key = any_supported_type(&PrivatePkcs8KeyDer::from(&pkcs8[..]).into()).unwrap();
-    Arc::new(CertifiedKey::new(path, key))
+    Arc::new(CertifiedKey::new(path.collect(), key))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -200,35 +180,19 @@ async fn foreign_certificate_is_rejected_on_both_sides() {
         NodeKeys::generate(&foreign, subject, KeyScheme::Ed25519, NOW).unwrap()
     };
     // As a client, under the name of a party that the node knows.
-    let config = tls_client_config(
-        &foreign_keys(&good.name),
-        std::slice::from_ref(&node.name),
-        Arc::new(|| NOW),
-    );
-    let tcp = TcpStream::connect(node.address).await.unwrap();
-    assert!(
-        TlsConnector::from(config)
-            .connect(server_name(&node.name), tcp)
-            .await
-            .is_err(),
-        "the foreign client does not trust the node"
-    );
+    let config = client_config(&foreign_keys(&good.name), &node.name);
+    let tls = connect(&node, config).await;
+    assert!(tls.is_err(), "the foreign client does not trust the node");
     // As a server, under the right name.
     let impostor = TcpListener::bind(localhost()).await.unwrap();
-    let acceptor = TlsAcceptor::from(tls_server_config(
-        &foreign_keys(&node.name),
-        Arc::new(|| NOW),
-    ));
+    let config = tls_server_config(&foreign_keys(&node.name), Arc::new(|| NOW));
+    let acceptor = TlsAcceptor::from(config);
     let other = Party::start("Other");
     other.add_peer_at(&node.name, &[impostor.local_addr().unwrap()]);
     other.send(&node.name, b"secret".to_vec());
     let (tcp, _) = timeout(TIMEOUT, impostor.accept()).await.unwrap().unwrap();
-    assert!(
-        timeout(TIMEOUT, acceptor.accept(tcp))
-            .await
-            .unwrap()
-            .is_err()
-    );
+    let handshake = timeout(TIMEOUT, acceptor.accept(tcp)).await.unwrap();
+    assert!(handshake.is_err());
     until("the failure is shown", async || {
         other.last_error(&node.name).contains("TLS handshake")
     })
@@ -239,24 +203,11 @@ async fn foreign_certificate_is_rejected_on_both_sides() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_without_certificate_is_rejected() {
     let (good, node) = pair().await;
-    let mut config = (*tls_client_config(
-        &good.keys,
-        std::slice::from_ref(&node.name),
-        Arc::new(|| NOW),
-    ))
-    .clone();
+    let mut config = (*client_config(&good.keys, &node.name)).clone();
     config.client_auth_cert_resolver = Arc::new(NoCertificate);
-    let tcp = TcpStream::connect(node.address).await.unwrap();
-    if let Ok(mut tls) = TlsConnector::from(Arc::new(config))
-        .connect(server_name(&node.name), tcp)
-        .await
-    {
+    if let Ok(mut tls) = connect(&node, Arc::new(config)).await {
         let _ = tls.write_all(SASL_HEADER).await;
-        let mut received = Vec::new();
-        let _ = timeout(TIMEOUT, tls.read_to_end(&mut received))
-            .await
-            .expect("the connection is closed");
-        assert!(received.is_empty());
+        assert!(assert_closed(&mut tls).await.is_empty());
     }
     assert_served(&good, &node).await;
 }
@@ -274,13 +225,19 @@ impl ResolvesClientCert for NoCertificate {
     }
 }
 
-async fn tls_to(node: &Party, keys: &NodeKeys) -> TlsStream<TcpStream> {
-    let config = tls_client_config(keys, std::slice::from_ref(&node.name), Arc::new(|| NOW));
+fn client_config(keys: &NodeKeys, server: &X500Name) -> Arc<ClientConfig> {
+    tls_client_config(keys, std::slice::from_ref(server), Arc::new(|| NOW))
+}
+
+async fn connect(node: &Party, config: Arc<ClientConfig>) -> std::io::Result<TlsStream<TcpStream>> {
     let tcp = TcpStream::connect(node.address).await.unwrap();
-    TlsConnector::from(config)
-        .connect(server_name(&node.name), tcp)
-        .await
-        .unwrap()
+    let connector = TlsConnector::from(config);
+    connector.connect(server_name(&node.name), tcp).await
+}
+
+async fn tls_to(node: &Party, keys: &NodeKeys) -> TlsStream<TcpStream> {
+    let config = client_config(keys, &node.name);
+    connect(node, config).await.unwrap()
 }
 
 fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
@@ -288,6 +245,11 @@ fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
     frame.extend_from_slice(&[2, kind, 0, 0]);
     frame.extend_from_slice(body);
     frame
+}
+
+/// Returns `prefix` followed by one frame of the given kind.
+fn then_frame(prefix: &[u8], kind: u8, body: &[u8]) -> Vec<u8> {
+    [prefix, &frame(kind, body)].concat()
 }
 
 const SASL_INIT: &[u8] = b"\x00\x53\x41\xc0\x0d\x02\xa3\x08EXTERNAL\xa0\x00";
@@ -329,6 +291,8 @@ async fn protocol_violation_closes_only_that_connection() {
         &fields,
     ]
     .concat();
+    let opened = then_frame(&logged_in, 0, OPEN);
+    let begun = then_frame(&opened, 0, BEGIN);
     let sent: Vec<Vec<u8>> = vec![
         vec![],
         vec![0; 100],
@@ -337,50 +301,27 @@ async fn protocol_violation_closes_only_that_connection() {
         SASL_HEADER.to_vec(),
         b"AMQP\x02\x01\x00\x00AMQP".to_vec(),
         [SASL_HEADER, &[0xff; 1000]].concat(),
-        [
+        then_frame(SASL_HEADER, 1, b"\x00\x53\x41\xc0\x08\x01\xa3\x05PLAIN"),
+        then_frame(
             SASL_HEADER,
-            &frame(1, b"\x00\x53\x41\xc0\x08\x01\xa3\x05PLAIN"),
-        ]
-        .concat(),
-        [
-            SASL_HEADER,
-            &frame(1, b"\x00\x53\x41\xd0\xff\xff\xff\xff\xff\xff\xff\xff"),
-        ]
-        .concat(),
+            1,
+            b"\x00\x53\x41\xd0\xff\xff\xff\xff\xff\xff\xff\xff",
+        ),
         [SASL_HEADER, &frame(1, SASL_INIT), b"nonsense"].concat(),
         [&logged_in[..], &[0xee; 2000]].concat(),
         [&logged_in[..], b"\xff\xff\xff\xff\x02\x00\x00\x00"].concat(),
         [&logged_in[..], b"\x00\x00\x00\x00\x02\x00\x00\x00"].concat(),
-        [&logged_in[..], &frame(0, BEGIN)].concat(),
-        [&logged_in[..], &frame(0, OPEN), &frame(0, OPEN)].concat(),
-        [&logged_in[..], &frame(0, OPEN), &frame(0, &deep)].concat(),
-        [
-            &logged_in[..],
-            &frame(0, OPEN),
-            &frame(0, b"\x00\x53\x14\x45"),
-        ]
-        .concat(),
-        [
-            &logged_in[..],
-            &frame(0, OPEN),
-            &frame(0, BEGIN),
-            &frame(0, BEGIN),
-        ]
-        .concat(),
-        [
-            &logged_in[..],
-            &frame(0, OPEN),
-            &frame(0, BEGIN),
-            &frame(0, b"\x00\x53\x12\xc0\x05\x03\xa1\x00\x43\x42"),
-        ]
-        .concat(),
-        [
-            &logged_in[..],
-            &frame(0, OPEN),
-            &frame(0, BEGIN),
-            &frame(0, b"\x00\x53\x15\xc0\x08\x03\x41\x43\x70\xff\xff\xff\xff"),
-        ]
-        .concat(),
+        then_frame(&logged_in, 0, BEGIN),
+        then_frame(&opened, 0, OPEN),
+        then_frame(&opened, 0, &deep),
+        then_frame(&opened, 0, b"\x00\x53\x14\x45"),
+        then_frame(&begun, 0, BEGIN),
+        then_frame(&begun, 0, b"\x00\x53\x12\xc0\x05\x03\xa1\x00\x43\x42"),
+        then_frame(
+            &begun,
+            0,
+            b"\x00\x53\x15\xc0\x08\x03\x41\x43\x70\xff\xff\xff\xff",
+        ),
     ];
     for bytes in sent {
         let mut tls = tls_to(&node, &evil).await;
@@ -404,20 +345,26 @@ struct RawClient {
     sender: Sender,
 }
 
-async fn raw_client(node: &Party, keys: &NodeKeys, address: &str) -> Result<RawClient, String> {
-    raw_client_at((node.address, node.name.clone()), keys, address).await
+impl RawClient {
+    async fn send(&mut self, properties: Properties, body: &[u8]) -> Outcome {
+        self.sender.send(message(properties, body)).await.unwrap()
+    }
+}
+
+/// Connects to a node and attaches a link to its inbox.
+async fn raw_client(node: &Party, keys: &NodeKeys) -> RawClient {
+    let inbox = inbox_of(&node.name);
+    let client = raw_client_at(node.address, &node.name, keys, &inbox).await;
+    client.unwrap()
 }
 
 async fn raw_client_at(
-    (at, node): (SocketAddr, X500Name),
+    at: SocketAddr,
+    node: &X500Name,
     keys: &NodeKeys,
     address: &str,
-) -> Result<RawClient, String> {
-    let connector = TlsConnector::from(tls_client_config(
-        keys,
-        std::slice::from_ref(&node),
-        Arc::new(|| NOW),
-    ));
+) -> Result<RawClient, Box<dyn Error + Send + Sync>> {
+    let connector = TlsConnector::from(client_config(keys, node));
     let host = node.sni_hash();
     let mut connection = fe2o3_amqp::Connection::builder()
         .container_id("outsider")
@@ -428,11 +375,8 @@ async fn raw_client_at(
         .sasl_profile(SaslProfile::External)
         .tls_connector(connector)
         .open_with_stream(TcpStream::connect(at).await.unwrap())
-        .await
-        .map_err(|error| error.to_string())?;
-    let mut session = fe2o3_amqp::Session::begin(&mut connection)
-        .await
-        .map_err(|error| error.to_string())?;
+        .await?;
+    let mut session = fe2o3_amqp::Session::begin(&mut connection).await?;
     match Sender::attach(&mut session, "link", address).await {
         Ok(sender) => Ok(RawClient {
             connection,
@@ -440,8 +384,8 @@ async fn raw_client_at(
             sender,
         }),
         Err(error) => match timeout(TIMEOUT, connection.on_close()).await {
-            Ok(Err(closed)) => Err(closed.to_string()),
-            _ => Err(error.to_string()),
+            Ok(Err(closed)) => Err(closed.into()),
+            _ => Err(error.into()),
         },
     }
 }
@@ -453,14 +397,12 @@ fn inbox_of(name: &X500Name) -> String {
 type Properties = Vec<(&'static str, SimpleValue)>;
 
 fn properties(sender: &X500Name, recipient: &X500Name, sequence: u64) -> Properties {
+    let epoch = "00112233445566778899aabbccddeeff";
     vec![
         ("version", SimpleValue::Uint(1)),
         ("sender", SimpleValue::String(sender.to_string())),
         ("recipient", SimpleValue::String(recipient.to_string())),
-        (
-            "epoch",
-            SimpleValue::String("00112233445566778899aabbccddeeff".into()),
-        ),
+        ("epoch", SimpleValue::String(epoch.into())),
         ("sequence", SimpleValue::Ulong(sequence)),
     ]
 }
@@ -480,16 +422,14 @@ fn message(properties: Properties, body: &[u8]) -> Message<Data> {
 async fn any_amqp_client_with_a_certificate_can_deliver() {
     let node = Party::start("Receiver");
     let own = name("Outsider");
-    let mut raw_client = raw_client(&node, &keys(&own), &inbox_of(&node.name))
-        .await
-        .unwrap();
+    let mut client = raw_client(&node, &keys(&own)).await;
     for sequence in 1..4 {
-        let sent = message(properties(&own, &node.name, sequence), b"hello");
-        let outcome = raw_client.sender.send(sent).await.unwrap();
+        let sent = properties(&own, &node.name, sequence);
+        let outcome = client.send(sent, b"hello").await;
         assert!(matches!(outcome, Outcome::Accepted(_)), "{outcome:?}");
     }
     assert_eq!(node.inbox.sequences(), [1, 2, 3]);
-    raw_client.connection.close().await.unwrap();
+    client.connection.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -525,53 +465,28 @@ async fn forged_or_malformed_message_closes_connection() {
         (vec![], "`version`"),
     ];
     for (properties, expected) in cases {
-        let mut raw_client = raw_client(&node, &keys, &inbox_of(&node.name))
-            .await
-            .unwrap();
-        match raw_client
-            .sender
-            .send(message(properties, b"x"))
-            .await
-            .unwrap()
-        {
+        let mut client = raw_client(&node, &keys).await;
+        match client.send(properties, b"x").await {
             Outcome::Rejected(rejected) => {
-                let text = rejected
-                    .error
-                    .and_then(|error| error.description)
-                    .unwrap_or_default();
+                let text = rejected.error.unwrap().description.unwrap();
                 assert!(text.contains(expected), "{text}");
             }
             outcome => panic!("{expected}: {outcome:?}"),
         }
-        let closed = timeout(TIMEOUT, raw_client.connection.on_close())
+        let closed = timeout(TIMEOUT, client.connection.on_close())
             .await
             .expect("the connection is closed");
         assert!(closed.is_err_and(|error| error.to_string().contains(expected)));
     }
     // A gap in the sequence numbers of one connection would mean a lost message.
-    let mut raw_client = raw_client(&node, &keys, &inbox_of(&node.name))
-        .await
-        .unwrap();
-    let first = raw_client
-        .sender
-        .send(message(properties(&own, &node.name, 1), b"x"))
-        .await
-        .unwrap();
+    let mut client = raw_client(&node, &keys).await;
+    let first = client.send(properties(&own, &node.name, 1), b"x").await;
     assert!(matches!(first, Outcome::Accepted(_)));
-    let third = raw_client
-        .sender
-        .send(message(properties(&own, &node.name, 3), b"x"))
-        .await
-        .unwrap();
+    let third = client.send(properties(&own, &node.name, 3), b"x").await;
     assert!(matches!(third, Outcome::Rejected(_)));
     assert_served(&good, &node).await;
-    assert_eq!(
-        (
-            node.inbox.count_from(&own),
-            node.inbox.count_from(&good.name)
-        ),
-        (1, 2)
-    );
+    assert_eq!(node.inbox.count_from(&own), 1);
+    assert_eq!(node.inbox.count_from(&good.name), 2);
 }
 
 /// A member can issue any number of certificates for names under its own.
@@ -602,10 +517,10 @@ async fn member_with_many_names_cannot_exhaust_connections() {
     .await
     .unwrap();
     for number in 0..3 {
-        let link = raw_client(&node, &keys_for(number), &inbox_of(&node.name)).await;
+        let mut client = raw_client(&node, &keys_for(number)).await;
         // The node's credit frame may cross the close frame, which the client library treats as an
         // error.
-        let _ = link.unwrap().connection.close().await;
+        let _ = client.connection.close().await;
     }
     until(
         "only peers that have sent a message are tracked",
@@ -617,8 +532,10 @@ async fn member_with_many_names_cannot_exhaust_connections() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn link_to_wrong_inbox_is_rejected() {
     let (good, node) = pair().await;
-    let wrong = raw_client(&node, &keys(&name("Lost")), &inbox_of(&good.name)).await;
-    assert!(wrong.err().unwrap().contains("this node is not the party"));
+    let (keys, inbox) = (keys(&name("Lost")), inbox_of(&good.name));
+    let wrong = raw_client_at(node.address, &node.name, &keys, &inbox).await;
+    let error = wrong.err().unwrap().to_string();
+    assert!(error.contains("this node is not the party"));
     assert_served(&good, &node).await;
 }
 
@@ -642,14 +559,8 @@ async fn newer_connection_replaces_older() {
     let (good, node) = pair().await;
     let own = name("Twice");
     let keys = keys(&own);
-    let mut older = raw_client(&node, &keys, &inbox_of(&node.name))
-        .await
-        .unwrap();
-    let first = older
-        .sender
-        .send(message(properties(&own, &node.name, 1), b"x"))
-        .await
-        .unwrap();
+    let mut older = raw_client(&node, &keys).await;
+    let first = older.send(properties(&own, &node.name, 1), b"x").await;
     assert!(matches!(first, Outcome::Accepted(_)));
     // The newer connection waits while a message from the older one is being made durable.
     node.inbox.open_gate(false);
@@ -662,11 +573,9 @@ async fn newer_connection_replaces_older() {
         node.inbox.waiting() > 0
     })
     .await;
-    let address = inbox_of(&node.name);
     let newer = tokio::spawn({
-        let (keys, address) = (keys.clone(), address.clone());
-        let target: (SocketAddr, X500Name) = (node.address, node.name.clone());
-        async move { raw_client_at(target, &keys, &address).await }
+        let (at, name, keys) = (node.address, node.name.clone(), keys.clone());
+        async move { raw_client_at(at, &name, &keys, &inbox_of(&name)).await }
     });
     until("the newer connection is open", async || {
         node.handle.status().inbound_connections == 3
@@ -682,11 +591,7 @@ async fn newer_connection_replaces_older() {
         .await
         .expect("the older connection is closed");
     assert!(closed.is_err_and(|error| error.to_string().contains("newer connection")));
-    let third = newer
-        .sender
-        .send(message(properties(&own, &node.name, 3), b"x"))
-        .await
-        .unwrap();
+    let third = newer.send(properties(&own, &node.name, 3), b"x").await;
     assert!(matches!(third, Outcome::Accepted(_)));
     assert_served(&good, &node).await;
     assert_eq!(node.inbox.count_from(&own), 3);
@@ -699,10 +604,10 @@ async fn repeated_inbound_connections_do_not_defeat_backoff() {
     let own = name("Restless");
     let keys = keys(&own);
     let connect_once = async || {
-        let link = raw_client(&node, &keys, &inbox_of(&node.name)).await;
+        let mut client = raw_client(&node, &keys).await;
         // The node's credit frame may cross the close frame, which the client library treats as an
         // error.
-        let _ = link.unwrap().connection.close().await;
+        let _ = client.connection.close().await;
     };
     // The same applies to the queue of a service identity that the peer hosts.
     for target in [own.clone(), own.with_common_name("Service").unwrap()] {
@@ -738,38 +643,20 @@ async fn malformed_response_causes_redial_without_loss() {
     a.send_many(&b.name, 10);
     let acceptor = TlsAcceptor::from(tls_server_config(&b.keys, Arc::new(|| NOW)));
     let mechanisms = frame(1, b"\x00\x53\x40\xc0\x0e\x01\xe0\x0b\x01\xa3\x08EXTERNAL");
-    let outcome = |code: u8| {
-        frame(
-            1,
-            &[b"\x00\x53\x44\xc0\x03\x01\x50".as_slice(), &[code]].concat(),
-        )
-    };
+    let outcome = |code: u8| frame(1, &[0x00, 0x53, 0x44, 0xc0, 0x03, 0x01, 0x50, code]);
     let logged_in = [SASL_HEADER, &mechanisms, &outcome(0), AMQP_HEADER].concat();
+    let opened = then_frame(&logged_in, 0, OPEN);
     let responses: Vec<Vec<u8>> = vec![
         vec![],
         b"HTTP/1.1 400 Bad Request\r\n\r\n".to_vec(),
         AMQP_HEADER.to_vec(),
-        [
-            SASL_HEADER,
-            &frame(1, b"\x00\x53\x40\xc0\x08\x01\xa3\x05PLAIN"),
-        ]
-        .concat(),
+        then_frame(SASL_HEADER, 1, b"\x00\x53\x40\xc0\x08\x01\xa3\x05PLAIN"),
         [SASL_HEADER, &mechanisms, &outcome(1)].concat(),
         [SASL_HEADER, &mechanisms, &frame(1, b"\x00\x53\x44\x45")].concat(),
         [&logged_in[..], &[0xee; 100]].concat(),
-        [&logged_in[..], &frame(0, BEGIN)].concat(),
-        [
-            &logged_in[..],
-            &frame(0, OPEN),
-            &frame(0, b"\x00\x53\x14\x45"),
-        ]
-        .concat(),
-        [
-            &logged_in[..],
-            &frame(0, OPEN),
-            &frame(0, b"\x00\x53\x18\x45"),
-        ]
-        .concat(),
+        then_frame(&logged_in, 0, BEGIN),
+        then_frame(&opened, 0, b"\x00\x53\x14\x45"),
+        then_frame(&opened, 0, b"\x00\x53\x18\x45"),
     ];
     for response in responses {
         let (tcp, _) = timeout(TIMEOUT, server.accept())

@@ -37,11 +37,8 @@ fn write_keys(dir: &Path, keys: &NodeKeys) {
     std::fs::write(dir.join("own.pem"), chain).unwrap();
     let root = pem("CERTIFICATE", keys.trust_root().der());
     std::fs::write(dir.join("root.pem"), root).unwrap();
-    std::fs::write(
-        dir.join("own.key"),
-        pem("PRIVATE KEY", &keys.tls().key().pair().unwrap().to_pkcs8()),
-    )
-    .unwrap();
+    let key = pem("PRIVATE KEY", &keys.tls().key().pair().unwrap().to_pkcs8());
+    std::fs::write(dir.join("own.key"), key).unwrap();
 }
 
 fn spawn_peer(dir: &Path, arguments: &[&str]) -> (Child, Lines<BufReader<ChildStdout>>) {
@@ -72,16 +69,11 @@ async fn line(lines: &mut Lines<BufReader<ChildStdout>>) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier: needs Qpid Proton"]
 async fn receives_from_proton() {
-    let (dir, receiver, proton_name) = (
-        TestDir::new().unwrap(),
-        Party::start("Receiver"),
-        name("Proton"),
-    );
+    let dir = TestDir::new().unwrap();
+    let (receiver, proton_name) = (Party::start("Receiver"), name("Proton"));
     write_keys(dir.path(), &keys(&proton_name));
-    let (port, sni) = (
-        receiver.address.port().to_string(),
-        receiver.name.sni_hash(),
-    );
+    let port = receiver.address.port().to_string();
+    let sni = receiver.name.sni_hash();
     let address = format!("internal.peers.{sni}");
     let (sender, recipient) = (proton_name.to_string(), receiver.name.to_string());
     let (_child, mut lines) = spawn_peer(
@@ -105,11 +97,8 @@ async fn receives_from_proton() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier: needs Qpid Proton"]
 async fn sends_to_proton_with_little_credit() {
-    let (dir, sender, proton_name) = (
-        TestDir::new().unwrap(),
-        Party::start("Sender"),
-        name("Proton"),
-    );
+    let dir = TestDir::new().unwrap();
+    let (sender, proton_name) = (Party::start("Sender"), name("Proton"));
     write_keys(dir.path(), &keys(&proton_name));
     let address = free_address();
     let port = address.port().to_string();

@@ -18,9 +18,10 @@ use quorate_messaging::{
 use quorate_runtime::{Entropy, Tasks};
 use quorate_testkit::poll::until;
 use quorate_testkit::ports::free_port;
-use tokio::io::copy_bidirectional;
+use tokio::io::{AsyncReadExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
+use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 /// The longest time that a test waits before it fails.
@@ -63,6 +64,14 @@ pub(crate) fn retry_rarely(options: &mut Options) {
 /// hangs.
 pub(crate) fn no_connect_timeout(options: &mut Options) {
     options.connect_timeout = 100 * TIMEOUT;
+}
+
+/// Waits until the other side closes the connection, and returns the data that it sent.
+pub(crate) async fn assert_closed(stream: &mut (impl AsyncReadExt + Unpin)) -> Vec<u8> {
+    let mut received = Vec::new();
+    let read = timeout(TIMEOUT, stream.read_to_end(&mut received)).await;
+    let _ = read.expect("the connection is closed");
+    received
 }
 
 /// One peer's queue.
@@ -113,30 +122,20 @@ impl Queue {
     }
 
     pub(crate) fn replace(&self, peer: &X500Name, sequence: u64, body: Vec<u8>) {
-        self.outboxes
-            .lock()
-            .unwrap()
-            .get_mut(peer)
-            .unwrap()
-            .messages
-            .insert(sequence, body.into());
+        let mut outboxes = self.outboxes.lock().unwrap();
+        let outbox = outboxes.get_mut(peer).unwrap();
+        outbox.messages.insert(sequence, body.into());
     }
 
     pub(crate) fn remaining(&self, peer: &X500Name) -> usize {
-        self.outboxes
-            .lock()
-            .unwrap()
-            .get(peer)
-            .map_or(0, |outbox| outbox.messages.len())
+        let outboxes = self.outboxes.lock().unwrap();
+        outboxes.get(peer).map_or(0, |outbox| outbox.messages.len())
     }
 
     pub(crate) fn reports(&self, peer: &X500Name) -> Vec<u64> {
-        self.outboxes
-            .lock()
-            .unwrap()
-            .get(peer)
-            .map(|outbox| outbox.reports.clone())
-            .unwrap_or_default()
+        let outboxes = self.outboxes.lock().unwrap();
+        let reports = outboxes.get(peer).map(|outbox| outbox.reports.clone());
+        reports.unwrap_or_default()
     }
 }
 
@@ -219,6 +218,7 @@ pub(crate) struct ReceivedMessage {
 
 /// An in-memory inbox that drops duplicates as a node does. Tests can make it reject or block
 /// deliveries.
+#[derive(Default)]
 pub(crate) struct Inbox {
     /// The accepted messages, without duplicates.
     seen: Mutex<Vec<ReceivedMessage>>,
@@ -227,22 +227,8 @@ pub(crate) struct Inbox {
     rejection: Mutex<Option<DeliveryError>>,
     /// The inbox rejects every batch that contains this sequence number.
     bad_sequence: Mutex<Option<u64>>,
-    gate: watch::Sender<bool>,
+    gate_closed: watch::Sender<bool>,
     waiting: AtomicUsize,
-}
-
-impl Default for Inbox {
-    fn default() -> Self {
-        Self {
-            seen: Mutex::default(),
-            marks: Mutex::default(),
-            duplicates: Mutex::default(),
-            rejection: Mutex::default(),
-            bad_sequence: Mutex::default(),
-            gate: watch::Sender::new(true),
-            waiting: AtomicUsize::new(0),
-        }
-    }
 }
 
 impl Inbox {
@@ -255,21 +241,13 @@ impl Inbox {
     }
 
     pub(crate) fn count_from(&self, peer: &X500Name) -> usize {
-        self.seen
-            .lock()
-            .unwrap()
-            .iter()
-            .filter(|seen| seen.from == *peer)
-            .count()
+        let seen = self.seen.lock().unwrap();
+        seen.iter().filter(|seen| seen.from == *peer).count()
     }
 
     pub(crate) fn sequences(&self) -> Vec<u64> {
-        self.seen
-            .lock()
-            .unwrap()
-            .iter()
-            .map(|seen| seen.sequence)
-            .collect()
+        let seen = self.seen.lock().unwrap();
+        seen.iter().map(|seen| seen.sequence).collect()
     }
 
     pub(crate) fn reject(&self, rejection: Option<DeliveryError>) {
@@ -287,7 +265,7 @@ impl Inbox {
 
     /// Opens or closes the gate. Deliveries block while it is closed.
     pub(crate) fn open_gate(&self, open: bool) {
-        self.gate.send_replace(open);
+        self.gate_closed.send_replace(!open);
     }
 }
 
@@ -300,8 +278,8 @@ impl Inbound for Inbox {
     ) -> BoxFuture<'_, Result<(), DeliveryError>> {
         async move {
             self.waiting.fetch_add(1, Ordering::SeqCst);
-            let mut gate = self.gate.subscribe();
-            gate.wait_for(|open| *open)
+            let mut gate = self.gate_closed.subscribe();
+            gate.wait_for(|closed| !closed)
                 .await
                 .expect("the sender lives as long as the inbox");
             self.waiting.fetch_sub(1, Ordering::SeqCst);
@@ -421,15 +399,12 @@ impl Party {
     }
 
     pub(crate) fn add_peer(&self, other: &Party) {
-        self.handle
-            .set_addresses(&other.name, vec![other.address.into()]);
+        self.add_peer_at(&other.name, &[other.address]);
     }
 
     pub(crate) fn add_peer_at(&self, other: &X500Name, addresses: &[SocketAddr]) {
-        self.handle.set_addresses(
-            other,
-            addresses.iter().copied().map(HostAndPort::from).collect(),
-        );
+        let addresses = addresses.iter().copied().map(HostAndPort::from);
+        self.handle.set_addresses(other, addresses.collect());
     }
 
     /// Queues a message for a peer that is unreachable at `addresses`, and waits until the bridge
@@ -437,13 +412,9 @@ impl Party {
     pub(crate) async fn enter_backoff(&self, other: &X500Name, addresses: &[SocketAddr]) {
         self.send_many(other, 1);
         // Waits for the bridge to start first, because new addresses would cancel its backoff.
-        self.wait_for_bridge(other, "no address", |state| {
-            state == OutboundState::NoAddress
-        })
-        .await;
+        self.wait_for_state(other, OutboundState::NoAddress).await;
         self.add_peer_at(other, addresses);
-        self.wait_for_bridge(other, "waiting", |state| state == OutboundState::Waiting)
-            .await;
+        self.wait_for_state(other, OutboundState::Waiting).await;
     }
 
     pub(crate) fn send(&self, to: &X500Name, body: Vec<u8>) -> u64 {
@@ -466,6 +437,12 @@ impl Party {
             .await;
     }
 
+    /// Sends `count` messages and waits until they are settled.
+    pub(crate) async fn deliver(&self, to: &X500Name, count: usize) {
+        self.send_many(to, count);
+        self.wait_until_settled(to).await;
+    }
+
     pub(crate) fn bridge(&self, to: &X500Name) -> OutboundState {
         self.handle
             .peer_status(to)
@@ -478,6 +455,12 @@ impl Party {
             .peer_status(to)
             .and_then(|status| status.last_error)
             .unwrap_or_default()
+    }
+
+    pub(crate) async fn wait_for_state(&self, to: &X500Name, expected: OutboundState) {
+        let description = format!("expected {expected:?}");
+        self.wait_for_bridge(to, &description, |state| state == expected)
+            .await;
     }
 
     pub(crate) async fn wait_for_bridge(

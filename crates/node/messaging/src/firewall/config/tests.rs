@@ -3,10 +3,9 @@
 
 use super::*;
 
-fn parse(text: &str) -> Result<Configuration, String> {
+fn parse(text: &str) -> Result<Configuration, ConfigurationError> {
     let options = LoadOptions::default();
     Configuration::parse(text, FILE_NAME, Path::new("/base"), &options)
-        .map_err(|error| error.to_string())
 }
 
 /// The example configurations from Corda's firewall documentation, with only the names changed.
@@ -84,22 +83,14 @@ fn corda_examples_are_accepted() {
 
     let bridge = parse(BRIDGE).unwrap();
     let outbound = bridge.outbound.as_ref().unwrap();
-    assert_eq!(
-        (outbound.nodes.len(), outbound.link.has_own_keys),
-        (2, true)
-    );
+    assert_eq!(outbound.nodes.len(), 2);
+    assert!(outbound.link.has_own_keys);
     let proxy = outbound.proxy.as_ref().unwrap();
     assert_eq!(proxy.version, ProxyVersion::Socks5);
-    assert_eq!(
-        bridge.bridge_inner.as_ref().unwrap().float_addresses.len(),
-        2
-    );
-    assert_eq!(
-        bridge.findings.notes.len(),
-        2,
-        "{:?}",
-        bridge.findings.notes
-    );
+    let inner = bridge.bridge_inner.as_ref().unwrap();
+    assert_eq!(inner.float_addresses.len(), 2);
+    let notes = &bridge.findings.notes;
+    assert_eq!(notes.len(), 2, "{notes:?}");
     let description = bridge.describe();
     for secret in ["bridgepass", "artemisStorePass", "\"password\""] {
         assert!(!description.contains(secret), "{description}");
@@ -111,10 +102,8 @@ fn corda_examples_are_accepted() {
         link.key_store,
         Path::new("/base/certificates/sslkeystore.json")
     );
-    assert_eq!(
-        (link.has_own_keys, link.key_store_password.expose()),
-        (false, "cordacadevpass")
-    );
+    assert!(!link.has_own_keys);
+    assert_eq!(link.key_store_password.expose(), "cordacadevpass");
 }
 
 #[test]
@@ -140,10 +129,8 @@ fn all_settings_are_decoded() {
     assert_eq!(float.silenced_ips.len(), 2);
     assert!(float.operations_address.is_some());
     let inbound = float.inbound.unwrap();
-    assert_eq!(
-        (inbound.max_pending_handshakes, inbound.max_connections),
-        (9, 8)
-    );
+    assert_eq!(inbound.max_pending_handshakes, 9);
+    assert_eq!(inbound.max_connections, 8);
 }
 
 #[test]
@@ -222,7 +209,7 @@ fn errors_name_the_key_and_remedy() {
             "less than",
         ),
     ] {
-        let error = parse(&text).unwrap_err();
+        let error = parse(&text).unwrap_err().to_string();
         assert!(
             error.contains(&format!("`{key}`")) && error.contains(expected),
             "{key}: {error}"
@@ -236,21 +223,17 @@ fn errors_name_the_key_and_remedy() {
 
 #[test]
 fn deployment_examples_load_without_warnings() {
-    let environment: Environment = [
-        "OUTER_ADDRESS",
-        "INNER_ADDRESS",
-        "LOAD_BALANCER_ADDRESS",
-        "NODE1",
-        "FLOAT1",
-    ]
-    .map(|name| (name, "10.0.0.1"))
-    .into_iter()
-    .chain([("NODE2", "10.0.0.2"), ("FLOAT2", "10.0.0.2")])
-    .chain([
+    let environment = Environment::from_iter([
+        ("OUTER_ADDRESS", "10.0.0.1"),
+        ("INNER_ADDRESS", "10.0.0.1"),
+        ("LOAD_BALANCER_ADDRESS", "10.0.0.1"),
+        ("NODE1", "10.0.0.1"),
+        ("FLOAT1", "10.0.0.1"),
+        ("NODE2", "10.0.0.2"),
+        ("FLOAT2", "10.0.0.2"),
         ("LINK_PASSWORD", "secret"),
         ("LINK_TRUST_PASSWORD", "secret"),
-    ])
-    .collect();
+    ]);
     let options = LoadOptions {
         environment,
         ..LoadOptions::default()
@@ -259,10 +242,7 @@ fn deployment_examples_load_without_warnings() {
     for name in ["float.conf", "bridge.conf"] {
         let loaded = Configuration::load(&deploy, Some(&deploy.join(name)), &options);
         let loaded = loaded.unwrap_or_else(|error| panic!("{name}: {error}"));
-        assert!(
-            loaded.findings.warnings.is_empty(),
-            "{name}: {:?}",
-            loaded.findings.warnings
-        );
+        let warnings = loaded.findings.warnings;
+        assert!(warnings.is_empty(), "{name}: {warnings:?}");
     }
 }

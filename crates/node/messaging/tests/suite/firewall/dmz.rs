@@ -79,8 +79,8 @@ impl Dmz {
         let (peers, bridges) = (free_address(), free_address());
         let text = format!(
             "firewallMode = FloatOuter\ninboundConfig {{ listeningAddress = \"{peers}\" }}\n\
-             floatOuterConfig {{ floatAddress = \"{bridges}\", expectedCertificateSubject = \"{}\", \
-             tunnelSSLConfiguration {} }}\n{extra_config}\n",
+             floatOuterConfig {{ floatAddress = \"{bridges}\", \
+             expectedCertificateSubject = \"{}\", tunnelSSLConfiguration {} }}\n{extra_config}\n",
             name("Bridge"),
             self.link("float"),
         );
@@ -94,16 +94,7 @@ impl Dmz {
         extra_config: &str,
     ) -> FirewallProcess {
         let nodes: Vec<HostAndPort> = nodes.iter().map(|node| node.address.into()).collect();
-        self.bridge_to(&nodes, floats, extra_config).await
-    }
-
-    pub(crate) async fn bridge_to(
-        &self,
-        nodes: &[HostAndPort],
-        floats: &[&FirewallProcess],
-        extra_config: &str,
-    ) -> FirewallProcess {
-        self.bridge_as("bridge", nodes, floats, extra_config).await
+        self.bridge_as("bridge", &nodes, floats, extra_config).await
     }
 
     /// Starts a bridge with the named key store, which may belong to an unauthorised party.
@@ -128,7 +119,8 @@ impl Dmz {
              alternateArtemisBrokerAddresses = [ {} ], artemisSSLConfiguration {} }}\n\
              bridgeInnerConfig {{ floatAddresses = [ {} ], expectedCertificateSubject = \"{}\", \
              tunnelSSLConfiguration {} }}\n\
-             artemisReconnectionIntervalMin = 100, artemisReconnectionIntervalMax = 400\n{extra_config}\n",
+             artemisReconnectionIntervalMin = 100, artemisReconnectionIntervalMax = 400\n\
+             {extra_config}\n",
             nodes[0],
             others.join(", "),
             self.link("artemis"),
@@ -148,7 +140,8 @@ impl Dmz {
         let path = self.directory.path().join("certificates");
         node.keys.save(&path, PASSWORD, PASSWORD).unwrap();
         let text = format!(
-            "firewallMode = SenderReceiver\nkeyStorePassword = {PASSWORD}, trustStorePassword = {PASSWORD}\n\
+            "firewallMode = SenderReceiver\n\
+             keyStorePassword = {PASSWORD}, trustStorePassword = {PASSWORD}\n\
              inboundConfig {{ listeningAddress = \"{}\" }}\n\
              outboundConfig {{ artemisBrokerAddress = \"{}\" }}\n{extra_config}\n",
             free_address(),

@@ -16,7 +16,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::dmz::{Dmz, FirewallProcess};
-use crate::support::{NOW, Party, Relay, TIMEOUT, keys, name};
+use crate::support::{NOW, Party, Relay, TIMEOUT, assert_closed, keys, name};
 
 struct Fixture {
     dmz: Dmz,
@@ -50,12 +50,15 @@ impl Fixture {
     }
 
     async fn assert_serving(&self) {
-        self.outside
-            .send(&self.inside.name, b"still there?".to_vec());
-        self.inside
-            .send(&self.outside.name, b"still there?".to_vec());
-        self.outside.wait_until_settled(&self.inside.name).await;
-        self.inside.wait_until_settled(&self.outside.name).await;
+        let (inside, outside) = (&self.inside, &self.outside);
+        outside.send(&inside.name, b"still there?".to_vec());
+        inside.send(&outside.name, b"still there?".to_vec());
+        outside.wait_until_settled(&inside.name).await;
+        inside.wait_until_settled(&outside.name).await;
+    }
+
+    async fn wait_for_audit(&self, event: &str, needle: &str) {
+        self.float.wait_for_audit("inbound", event, needle).await;
     }
 
     async fn connect(
@@ -81,14 +84,6 @@ impl Fixture {
     }
 }
 
-/// Waits until the other side closes the connection.
-async fn assert_closed(stream: &mut (impl AsyncReadExt + Unpin)) {
-    let mut rest = Vec::new();
-    let _ = timeout(TIMEOUT, stream.read_to_end(&mut rest))
-        .await
-        .expect("the connection is closed");
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn float_rejects_and_audits_garbage() {
     let fixture = Fixture::start("").await;
@@ -104,17 +99,11 @@ async fn float_rejects_and_audits_garbage() {
         assert_closed(&mut tcp).await;
     }
     for _ in 0..5 {
-        join_all(
-            (0..100)
-                .map(|_| async { drop(TcpStream::connect(fixture.float_address).await.unwrap()) }),
-        )
-        .await;
+        let probe = |_| async { drop(TcpStream::connect(fixture.float_address).await.unwrap()) };
+        join_all((0..100).map(probe)).await;
     }
     fixture.assert_serving().await;
-    fixture
-        .float
-        .wait_for_audit("inbound", "refused", "127.0.0.1")
-        .await;
+    fixture.wait_for_audit("refused", "127.0.0.1").await;
     until("no handshakes are pending", async || {
         fixture.float.handle.status().pending_handshakes == 0
     })
@@ -134,8 +123,7 @@ async fn silent_connections_are_evicted_for_peers() {
     assert!(fixture.float.handle.status().pending_handshakes <= 10);
     let new_peer = Party::start("Newcomer");
     new_peer.add_peer_at(&fixture.inside.name, &[fixture.float_address]);
-    new_peer.send_many(&fixture.inside.name, 3);
-    new_peer.wait_until_settled(&fixture.inside.name).await;
+    new_peer.deliver(&fixture.inside.name, 3).await;
     for tcp in &mut silent {
         assert_closed(tcp).await;
     }
@@ -159,16 +147,10 @@ async fn float_admits_only_members_to_served_nodes() {
     if let Ok(mut tls) = fixture.connect_as(&party, &target).await {
         assert_closed(&mut tls).await;
     }
-    fixture
-        .float
-        .wait_for_audit("inbound", "refused", "leads to")
-        .await;
+    fixture.wait_for_audit("refused", "leads to").await;
     // A member that requests an identity that the float does not serve.
     assert!(fixture.connect(&member, &name("Elsewhere")).await.is_err());
-    fixture
-        .float
-        .wait_for_audit("inbound", "refused", "not served here")
-        .await;
+    fixture.wait_for_audit("refused", "not served here").await;
     // A member with a valid certificate that violates the protocol.
     for bytes in [
         b"\x00\x00\x00\x08\x02\x00\x00\x00".as_slice(),
@@ -180,8 +162,7 @@ async fn float_admits_only_members_to_served_nodes() {
         assert_closed(&mut tls).await;
     }
     fixture
-        .float
-        .wait_for_audit("inbound", "disconnected", "protocol violation by the peer")
+        .wait_for_audit("disconnected", "protocol violation by the peer")
         .await;
     fixture.assert_serving().await;
 }

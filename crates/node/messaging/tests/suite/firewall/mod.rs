@@ -92,13 +92,10 @@ async fn one_bridge_and_one_float_serve_several_nodes_by_name() {
     for node in &nodes {
         outside.wait_until_settled(&node.name).await;
         node.wait_until_settled(&outside.name).await;
-        let from_outside = node.inbox.seen();
-        assert!(
-            from_outside
-                .iter()
-                .any(|message| message.from == outside.name
-                    && message.body == node.name.to_string().into_bytes())
-        );
+        let seen = node.inbox.seen();
+        let mut from_outside = seen.iter().filter(|message| message.from == outside.name);
+        let body = node.name.to_string().into_bytes();
+        assert!(from_outside.any(|message| message.body == body));
         assert_eq!(outside.inbox.count_from(&node.name), 1);
     }
     nodes[0].wait_until_settled(&nodes[1].name).await;
@@ -191,8 +188,7 @@ async fn float_listens_only_while_node_is_reachable() {
     let float_address = float.listening().await;
     assert!(float.handle.readiness().ready && bridge.handle.readiness().ready);
     outside.add_peer_at(&inside.name, &[float_address]);
-    outside.send_many(&inside.name, 5);
-    outside.wait_until_settled(&inside.name).await;
+    outside.deliver(&inside.name, 5).await;
 
     // The float closes its port while the node is down, and reopens it when the node returns.
     inside.kill().await;
@@ -225,11 +221,9 @@ async fn connection_is_reopened_after_ttl() {
     let _bridge = dmz.bridge(&[&inside], &[&float], "").await;
     outside.add_peer_at(&inside.name, &[float.listening().await]);
     let peer = outside.name.to_string();
-    outside.send_many(&inside.name, 1);
-    outside.wait_until_settled(&inside.name).await;
+    outside.deliver(&inside.name, 1).await;
     float.wait_for_audit("inbound", "disconnected", &peer).await;
-    outside.send_many(&inside.name, 1);
-    outside.wait_until_settled(&inside.name).await;
+    outside.deliver(&inside.name, 1).await;
     assert_eq!(inside.inbox.count(), 2);
 }
 
@@ -241,7 +235,7 @@ async fn bridge_finds_active_instance() {
     let standby = support::free_address();
     let float = dmz.float("").await;
     let addresses = [inside.address, standby].map(HostAndPort::from);
-    let _bridge = dmz.bridge_to(&addresses, &[&float], "").await;
+    let _bridge = dmz.bridge_as("bridge", &addresses, &[&float], "").await;
     outside.add_peer_at(&inside.name, &[float.listening().await]);
     inside.add_peer(&outside);
     for serving in [standby, inside.address, standby] {

@@ -82,6 +82,13 @@ async fn socks4(mut tcp: TcpStream) -> ProxiedStreams {
     Some((tcp, outer))
 }
 
+/// Reads a string that is preceded by its length in one byte.
+async fn read_string(tcp: &mut TcpStream) -> Option<String> {
+    let mut text = vec![0; usize::from(tcp.read_u8().await.ok()?)];
+    tcp.read_exact(&mut text).await.ok()?;
+    Some(String::from_utf8(text).unwrap())
+}
+
 async fn socks5(mut tcp: TcpStream) -> ProxiedStreams {
     let mut head = [0; 2];
     tcp.read_exact(&mut head).await.ok()?;
@@ -92,13 +99,8 @@ async fn socks5(mut tcp: TcpStream) -> ProxiedStreams {
         return None;
     }
     tcp.write_all(&[5, 2]).await.ok()?;
-    let mut credentials = Vec::new();
     assert_eq!(tcp.read_u8().await.ok()?, 1);
-    for _ in 0..2 {
-        let mut text = vec![0; usize::from(tcp.read_u8().await.ok()?)];
-        tcp.read_exact(&mut text).await.ok()?;
-        credentials.push(String::from_utf8(text).unwrap());
-    }
+    let credentials = [read_string(&mut tcp).await?, read_string(&mut tcp).await?];
     let authenticated = credentials == ["proxyuser", "secret"];
     tcp.write_all(&[1, u8::from(!authenticated)]).await.ok()?;
     if !authenticated {
@@ -108,33 +110,19 @@ async fn socks5(mut tcp: TcpStream) -> ProxiedStreams {
     tcp.read_exact(&mut request).await.ok()?;
     assert_eq!(request[..3], [5, 1, 0]);
     let host = match request[3] {
-        1 => {
-            let mut address = [0; 4];
-            tcp.read_exact(&mut address).await.ok()?;
-            std::net::Ipv4Addr::from(address).to_string()
-        }
-        3 => {
-            let mut name = vec![0; usize::from(tcp.read_u8().await.ok()?)];
-            tcp.read_exact(&mut name).await.ok()?;
-            String::from_utf8(name).unwrap()
-        }
+        1 => std::net::Ipv4Addr::from(tcp.read_u32().await.ok()?).to_string(),
+        3 => read_string(&mut tcp).await?,
         other => panic!("unexpected address type {other}"),
     };
     let port = tcp.read_u16().await.ok()?;
-    match TcpStream::connect((host.as_str(), port)).await {
-        Ok(outer) => {
-            // Replies with a domain name as the bound address, because its variable length is the
-            // easiest to get wrong.
-            tcp.write_all(b"\x05\x00\x00\x03\x05bound\x00\x01")
-                .await
-                .ok()?;
-            Some((tcp, outer))
-        }
-        Err(_) => {
-            let _ = tcp.write_all(&[5, 5, 0, 1, 0, 0, 0, 0, 0, 0]).await;
-            None
-        }
-    }
+    let Ok(outer) = TcpStream::connect((host.as_str(), port)).await else {
+        let _ = tcp.write_all(&[5, 5, 0, 1, 0, 0, 0, 0, 0, 0]).await;
+        return None;
+    };
+    // The bound address is a domain name, because its variable length is the easiest to get wrong.
+    let response = b"\x05\x00\x00\x03\x05bound\x00\x01";
+    tcp.write_all(response).await.ok()?;
+    Some((tcp, outer))
 }
 
 async fn http(mut tcp: TcpStream) -> ProxiedStreams {
@@ -154,18 +142,13 @@ async fn http(mut tcp: TcpStream) -> ProxiedStreams {
         return None;
     }
     let target = head.strip_prefix("CONNECT ")?.split(' ').next()?.to_owned();
-    match TcpStream::connect(&target).await {
-        Ok(outer) => {
-            tcp.write_all(b"HTTP/1.1 200 Connection established\r\nVia: test\r\n\r\n")
-                .await
-                .ok()?;
-            Some((tcp, outer))
-        }
-        Err(_) => {
-            let _ = tcp.write_all(b"HTTP/1.1 502 Bad Gateway\r\n\r\n").await;
-            None
-        }
-    }
+    let Ok(outer) = TcpStream::connect(&target).await else {
+        let _ = tcp.write_all(b"HTTP/1.1 502 Bad Gateway\r\n\r\n").await;
+        return None;
+    };
+    let response = b"HTTP/1.1 200 Connection established\r\nVia: test\r\n\r\n";
+    tcp.write_all(response).await.ok()?;
+    Some((tcp, outer))
 }
 
 async fn start_behind_proxy(
@@ -177,15 +160,12 @@ async fn start_behind_proxy(
     let inside = Party::start_behind("Inside", None);
     let outside = Party::start("Outside");
     let version = format!("{kind:?}").to_uppercase();
-    let firewall = dmz
-        .sender_receiver(
-            &inside,
-            &format!(
-                "outboundConfig.proxyConfig {{ version = {version}, proxyAddress = \"{}\", {credentials} }}",
-                proxy.address
-            ),
-        )
-        .await;
+    let address = proxy.address;
+    let config = format!(
+        "outboundConfig.proxyConfig {{ version = {version}, proxyAddress = \"{address}\", \
+         {credentials} }}"
+    );
+    let firewall = dmz.sender_receiver(&inside, &config).await;
     (dmz, inside, outside, proxy, firewall)
 }
 
@@ -202,8 +182,7 @@ async fn peers_are_reached_through_each_kind_of_proxy() {
         inside
             .handle
             .set_addresses(&outside.name, vec![by_name.parse().unwrap()]);
-        inside.send_many(&outside.name, 20);
-        inside.wait_until_settled(&outside.name).await;
+        inside.deliver(&outside.name, 20).await;
         assert_eq!(outside.inbox.count(), 20, "{kind:?}");
         assert!(proxy.used.load(Ordering::SeqCst) > 0, "{kind:?}");
         let peer = outside.name.to_string();
@@ -265,8 +244,7 @@ async fn unreachable_peer_blocks_only_its_queue() {
     inside.add_peer(&gone);
     inside.add_peer(&outside);
     inside.send_many(&gone.name, 5);
-    inside.send_many(&outside.name, 5);
-    inside.wait_until_settled(&outside.name).await;
+    inside.deliver(&outside.name, 5).await;
     until("the reason is known", async || {
         inside.last_error(&gone.name).contains("502")
     })
