@@ -104,12 +104,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
 }
 
 fn load_configuration(arguments: &Arguments) -> Result<Configuration> {
-    let base = arguments.base_directory.canonicalize().with_context(|| {
-        format!(
-            "cannot access the base directory {}",
-            arguments.base_directory.display()
-        )
-    })?;
+    let base = crate::canonical_base_directory(&arguments.base_directory)?;
     let options = LoadOptions {
         environment: crate::environment(),
         reserved_variables: RESERVED_VARIABLES.to_vec(),

@@ -26,12 +26,15 @@ mod service;
 mod shell;
 mod watchdog;
 
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser, Subcommand};
 use quorate_devtools::{bench, demo};
 use quorate_flow::App;
+use quorate_runtime::tasks::error_chain;
 
 use node::configuration::load_options;
 use node::{database, explain, network};
@@ -136,16 +139,10 @@ pub fn run(apps: Vec<Arc<dyn App>>) -> ExitCode {
             Command::Bench(arguments) => bench::run(arguments).await,
         }
     });
-    match result {
-        Ok(code) => code,
-        Err(error) => {
-            eprintln!(
-                "quorate: {}",
-                quorate_runtime::tasks::error_chain(error.as_ref())
-            );
-            ExitCode::FAILURE
-        }
-    }
+    result.unwrap_or_else(|error| {
+        eprintln!("quorate: {}", error_chain(error.as_ref()));
+        ExitCode::FAILURE
+    })
 }
 
 /// Writes a command's result to standard output. A broken pipe, as caused by `head`, is ignored.
@@ -157,6 +154,11 @@ pub(crate) fn print(text: &str) -> std::io::Result<()> {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(error),
         _ => Ok(()),
     }
+}
+
+fn canonical_base_directory(path: &Path) -> anyhow::Result<PathBuf> {
+    path.canonicalize()
+        .with_context(|| format!("cannot access the base directory {}", path.display()))
 }
 
 /// Returns the process's environment variables. Variables that are not valid Unicode are skipped,

@@ -93,3 +93,11 @@ pub(crate) fn notify_systemd(states: &[NotifyState<'_>]) {
         tracing::warn!(%error, "cannot notify the service manager");
     }
 }
+
+/// Awaits `future`. Never completes if there is none.
+pub(crate) async fn or_pending<F: Future>(future: Option<F>) -> F::Output {
+    match future {
+        Some(future) => future.await,
+        None => std::future::pending().await,
+    }
+}

@@ -28,7 +28,7 @@ use serde_json::Value;
 
 use self::commands::{CommandError, NextStep, ShellSession, Sink};
 use self::interactive::{Prompt, PromptInput};
-use self::output::OutputFormat;
+use self::output::{OutputFormat, escape_controls};
 
 /// Maximum length of a script line, in bytes.
 const MAX_LINE_BYTES: usize = 1024 * 1024;
@@ -144,6 +144,7 @@ async fn connect(options: Options) -> Result<Client, ClientError> {
             Ok(done) => done?,
             Err(_) => {
                 if let Some(reason) = client.connect_error() {
+                    let reason = escape_controls(&reason);
                     let seconds = call_timeout.as_secs();
                     let _ = writeln!(
                         std::io::stderr().lock(),
@@ -178,12 +179,8 @@ fn client_options(args: &ShellArgs) -> anyhow::Result<Options> {
     options.call_timeout = Duration::from_secs(args.timeout);
     options.connect_timeout = options.connect_timeout.min(options.call_timeout);
     if let Some(path) = &args.tls_trust {
-        let context = || {
-            format!(
-                "cannot load the trusted certificates from {}",
-                path.display()
-            )
-        };
+        let file = path.display();
+        let context = || format!("cannot load the trusted certificates from {file}");
         let trusted = std::fs::read(path).with_context(context)?;
         let clock = Arc::new(|| UnixTime(Clock::system().now_seconds()));
         options.tls = Some(Tls {
@@ -200,17 +197,15 @@ struct Stdout;
 impl Sink for Stdout {
     fn line(&mut self, text: &str) -> Result<(), CommandError> {
         let mut out = std::io::stdout().lock();
-        writeln!(out, "{text}")
+        writeln!(out, "{}", escape_controls(text))
             .and_then(|()| out.flush())
             .map_err(|_| CommandError::OutputClosed)
     }
 
     /// Writes a stream item as one line of JSON regardless of the output format, so that other
     /// programs can process items as they arrive.
-    fn item(&mut self, value: Option<Value>) -> Result<bool, CommandError> {
-        if let Some(value) = value {
-            self.line(&value.to_string())?;
-        }
+    fn item(&mut self, value: Value) -> Result<bool, CommandError> {
+        self.line(&value.to_string())?;
         Ok(true)
     }
 }
@@ -220,7 +215,11 @@ fn print_failure(failure: &CommandError) {
         return;
     }
     // If standard error cannot be written, the exit code still reports the failure.
-    let _ = writeln!(std::io::stderr().lock(), "{failure}");
+    let _ = writeln!(
+        std::io::stderr().lock(),
+        "{}",
+        escape_controls(&failure.to_string())
+    );
 }
 
 /// Runs each line of standard input as a command and returns the exit code. Stops at the first
@@ -312,8 +311,7 @@ async fn interactive(
         };
         match outcome {
             Ok(NextStep::Continue) => {}
-            Ok(NextStep::Exit) => return Ok(()),
-            Err(CommandError::OutputClosed) => return Ok(()),
+            Ok(NextStep::Exit) | Err(CommandError::OutputClosed) => return Ok(()),
             Err(failure) => print_failure(&failure),
         }
         print_connection_events(&mut events, output).await;

@@ -30,7 +30,7 @@ use self::supervisor::{
     Action, ChildExit, Event, MAX_RESTARTS, Outcome, Supervisor, SupervisorLimits,
 };
 use crate::node::{self, health::NodeHealth};
-use crate::service::{LEASE_HELD, MISCONFIGURED};
+use crate::service::{LEASE_HELD, MISCONFIGURED, or_pending};
 
 /// The exit code when the watchdog exceeds its restart limit.
 const GAVE_UP: u8 = 69;
@@ -117,12 +117,11 @@ pub(crate) async fn run(arguments: Arguments, parser: clap::Command) -> Result<E
     };
     let outcome = supervise(limits, &base, &arguments).await?;
     Ok(ExitCode::from(match outcome {
-        Outcome::Done => 0,
+        Outcome::Done | Outcome::Stopped(ChildExit::NotStarted) => 0,
         Outcome::Stopped(ChildExit::Code(code)) => code,
         Outcome::Stopped(ChildExit::Signal(signal)) => {
             u8::try_from(signal).map_or(SIGNAL_EXIT_BASE, |signal| SIGNAL_EXIT_BASE | signal)
         }
-        Outcome::Stopped(ChildExit::NotStarted) => 0,
         Outcome::GaveUp => GAVE_UP,
         Outcome::Misconfigured => MISCONFIGURED,
         Outcome::LeaseHeld => LEASE_HELD,
@@ -164,16 +163,16 @@ async fn supervise(
     loop {
         let wakes_at = supervisor.next_deadline().map(|at| started_at + at);
         let event = tokio::select! {
-            status = wait_for_exit(&mut child) => {
+            status = or_pending(child.as_mut().map(Child::wait)) => {
                 // Discard any health check in progress, because the child has exited.
                 (child, check) = (None, None);
                 Event::Exited(child_exit(status?))
             }
-            health = wait_for_check(&mut check) => {
+            health = or_pending(check.as_mut()) => {
                 check = None;
                 Event::HealthChecked(health)
             }
-            () = sleep_until_deadline(wakes_at) => Event::Timer,
+            () = or_pending(wakes_at.map(|at| sleep_until(at.into()))) => Event::Timer,
             _ = terminate.recv() => Event::Stop,
             _ = interrupt.recv() => Event::Stop,
         };
@@ -219,28 +218,6 @@ fn spawn_child(command: &[String]) -> Result<Child> {
         child.id().unwrap_or_default()
     ));
     Ok(child)
-}
-
-/// Waits for the child to exit. Never completes if there is no child.
-async fn wait_for_exit(child: &mut Option<Child>) -> std::io::Result<ExitStatus> {
-    match child {
-        Some(child) => child.wait().await,
-        None => std::future::pending().await,
-    }
-}
-
-async fn wait_for_check(check: &mut Option<PendingCheck>) -> NodeHealth {
-    match check {
-        Some(check) => check.await,
-        None => std::future::pending().await,
-    }
-}
-
-async fn sleep_until_deadline(at: Option<Instant>) {
-    match at {
-        Some(at) => sleep_until(at.into()).await,
-        None => std::future::pending().await,
-    }
 }
 
 fn child_exit(status: ExitStatus) -> ChildExit {

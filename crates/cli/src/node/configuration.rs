@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::Args;
 use quorate_identity::obfuscation::ObfuscationKey;
 use quorate_node::config::{FILE_NAME, LoadOptions, NodeConfiguration};
@@ -52,12 +52,7 @@ impl NodeLocation {
 
     /// Returns the canonical path of the base directory, which must exist.
     pub(super) fn base_dir(&self) -> Result<PathBuf> {
-        self.base_directory.canonicalize().with_context(|| {
-            format!(
-                "cannot access the base directory {}",
-                self.base_directory.display()
-            )
-        })
+        crate::canonical_base_directory(&self.base_directory)
     }
 
     /// Loads and validates the node's configuration.
@@ -72,11 +67,8 @@ impl NodeLocation {
             obfuscation: self.obfuscation_key().map(Arc::new),
             ..load_options()
         };
-        Ok(NodeConfiguration::load(
-            &base_dir,
-            self.config_file.as_deref(),
-            &options,
-        )?)
+        let file = self.config_file.as_deref();
+        Ok(NodeConfiguration::load(&base_dir, file, &options)?)
     }
 }
 

@@ -408,30 +408,20 @@ async fn print_spent_states(json: bool, store: &Store) -> Result<ExitCode> {
 }
 
 async fn print_spent_state(state: &StateRef, json: bool, store: &Store) -> Result<ExitCode> {
-    match store.spent_state(state).await? {
-        Some(spent) => {
-            show!("{}", format_spent_state(&spent, json));
-            let corrupt = spent.request.is_none();
-            Ok(if corrupt {
-                ExitCode::from(CORRUPT)
-            } else {
-                ExitCode::SUCCESS
-            })
-        }
-        None => {
-            eprintln!("{state} is not recorded as spent in {}.", store.name());
-            Ok(ExitCode::from(NOT_SPENT))
-        }
-    }
+    let Some(spent) = store.spent_state(state).await? else {
+        eprintln!("{state} is not recorded as spent in {}.", store.name());
+        return Ok(ExitCode::from(NOT_SPENT));
+    };
+    show!("{}", format_spent_state(&spent, json));
+    Ok(match spent.request {
+        Some(_) => ExitCode::SUCCESS,
+        None => ExitCode::from(CORRUPT),
+    })
 }
 
 fn format_spent_state(spent: &SpentState, json: bool) -> String {
-    let SpentState {
-        state,
-        consumed_by,
-        request,
-    } = spent;
-    match (json, request) {
+    let (state, consumed_by) = (&spent.state, &spent.consumed_by);
+    match (json, &spent.request) {
         (true, request) => json!({
             "state": state,
             "consumedBy": consumed_by,

@@ -12,7 +12,7 @@ use quorate_runtime::{Clock, Tasks};
 use sd_notify::NotifyState;
 
 use super::health::NodeHealth;
-use crate::service::notify_systemd;
+use crate::service::{notify_systemd, or_pending};
 
 /// How long a node may be starting or stopping before it stops sending watchdog heartbeats.
 const TRANSITION_TIMEOUT: Duration = Duration::from_secs(300);
@@ -33,7 +33,7 @@ pub(super) fn spawn(control: NodeControl, clock: Clock, tasks: &Tasks) {
         loop {
             tokio::select! {
                 () = shutdown.requested() => break,
-                () = wait_for_period(period) => {}
+                () = or_pending(period.map(tokio::time::sleep)) => {}
             }
             let response = tokio::select! {
                 () = shutdown.requested() => break,
@@ -54,13 +54,6 @@ pub(super) fn spawn(control: NodeControl, clock: Clock, tasks: &Tasks) {
         let status = format!("stopping: {reason}");
         notify_systemd(&[NotifyState::Stopping, NotifyState::Status(&status)]);
     });
-}
-
-async fn wait_for_period(period: Option<Duration>) {
-    match period {
-        Some(period) => tokio::time::sleep(period).await,
-        None => std::future::pending().await,
-    }
 }
 
 /// Decides which health check results permit a watchdog heartbeat.
@@ -101,11 +94,8 @@ mod tests {
         let now = Instant::now();
         let later = now + TRANSITION_TIMEOUT;
         assert!(policy.allow(now, NodeHealth::Transitioning).is_ok());
-        assert!(
-            policy
-                .allow(now, NodeHealth::Failed("stuck".to_owned()))
-                .is_err()
-        );
+        let failed = NodeHealth::Failed("stuck".to_owned());
+        assert!(policy.allow(now, failed).is_err());
         assert!(policy.allow(later, NodeHealth::Transitioning).is_err());
         let blocked = NodeHealth::Blocked("the database is unreachable".to_owned());
         assert!(policy.allow(later, blocked).is_ok());

@@ -20,60 +20,56 @@ pub(crate) struct Arguments {
 enum Command {
     /// Create a ready-to-run network from a directory of `*_node.conf` files. Run it again to add
     /// nodes
-    Bootstrap {
-        /// Directory that contains the `*_node.conf` files
-        #[arg(long, default_value = ".")]
-        dir: PathBuf,
-        /// Minimum platform version that a node needs to participate
-        #[arg(long)]
-        minimum_platform_version: Option<u32>,
-        /// Maximum size of a message between nodes, in bytes
-        #[arg(long)]
-        max_message_size: Option<u64>,
-        /// Maximum size of a transaction, in bytes
-        #[arg(long)]
-        max_transaction_size: Option<u64>,
-        /// Days for which nodes keep detecting duplicate messages from a peer that has reset its
-        /// queues, in addition to their own `senderRetentionPeriodInDays`. Inactive nodes are never
-        /// removed from the network map
-        #[arg(long)]
-        event_horizon: Option<u32>,
-        /// Distrust all signatures of this former notary, including past ones, because its key was
-        /// compromised
-        #[arg(long, value_name = "NAME")]
-        distrust_notary: Vec<X500Name>,
-        /// Propose the changed parameters instead of applying them immediately. Nodes can accept
-        /// them until this time, such as 2027-01-31T02:00:00Z, when they take effect
-        #[arg(long, value_name = "TIME")]
-        propose_until: Option<Timestamp>,
-        /// Description of the proposed change, for the operators who must accept it
-        #[arg(long, requires = "propose_until", default_value = "")]
-        description: String,
-    },
+    Bootstrap(BootstrapArguments),
+}
+
+#[derive(Args)]
+struct BootstrapArguments {
+    /// Directory that contains the `*_node.conf` files
+    #[arg(long, default_value = ".")]
+    dir: PathBuf,
+    /// Minimum platform version that a node needs to participate
+    #[arg(long)]
+    minimum_platform_version: Option<u32>,
+    /// Maximum size of a message between nodes, in bytes
+    #[arg(long)]
+    max_message_size: Option<u64>,
+    /// Maximum size of a transaction, in bytes
+    #[arg(long)]
+    max_transaction_size: Option<u64>,
+    /// Days for which nodes keep detecting duplicate messages from a peer that has reset its
+    /// queues, in addition to their own `senderRetentionPeriodInDays`. Inactive nodes are never
+    /// removed from the network map
+    #[arg(long)]
+    event_horizon: Option<u32>,
+    /// Distrust all signatures of this former notary, including past ones, because its key was
+    /// compromised
+    #[arg(long, value_name = "NAME")]
+    distrust_notary: Vec<X500Name>,
+    /// Propose the changed parameters instead of applying them immediately. Nodes can accept
+    /// them until this time, such as 2027-01-31T02:00:00Z, when they take effect
+    #[arg(long, value_name = "TIME")]
+    propose_until: Option<Timestamp>,
+    /// Description of the proposed change, for the operators who must accept it
+    #[arg(long, requires = "propose_until", default_value = "")]
+    description: String,
 }
 
 pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
-    let Command::Bootstrap {
-        dir,
-        minimum_platform_version,
-        max_message_size,
-        max_transaction_size,
-        event_horizon,
-        distrust_notary,
-        propose_until,
-        description,
-    } = arguments.command;
+    let Command::Bootstrap(arguments) = arguments.command;
     let options = BootstrapOptions {
-        directory: dir,
-        minimum_platform_version,
-        max_message_size,
-        max_transaction_size,
-        event_horizon_days: event_horizon,
-        distrusted_notaries: distrust_notary,
-        proposal: propose_until.map(|update_deadline| ProposalOptions {
-            description,
-            update_deadline,
-        }),
+        directory: arguments.dir,
+        minimum_platform_version: arguments.minimum_platform_version,
+        max_message_size: arguments.max_message_size,
+        max_transaction_size: arguments.max_transaction_size,
+        event_horizon_days: arguments.event_horizon,
+        distrusted_notaries: arguments.distrust_notary,
+        proposal: arguments
+            .propose_until
+            .map(|update_deadline| ProposalOptions {
+                description: arguments.description,
+                update_deadline,
+            }),
         load: super::configuration::load_options(),
     };
     let report = bootstrap(&options, &Clock::system(), &Entropy::system())?;

@@ -30,12 +30,8 @@ impl ParseError {
         /// Number of characters shown on each side of the error position.
         const CONTEXT_CHARS: usize = 30;
         let printable = |c: char| if c.is_control() { ' ' } else { c };
-        let before: Vec<char> = text[..at]
-            .chars()
-            .rev()
-            .take(CONTEXT_CHARS)
-            .map(printable)
-            .collect();
+        let before = text[..at].chars().rev().take(CONTEXT_CHARS);
+        let before: Vec<char> = before.map(printable).collect();
         let after = text[at..].chars().take(CONTEXT_CHARS).map(printable);
         let line: String = before.iter().rev().copied().chain(after).collect();
         let excerpt = format!("  {line}\n  {}^", " ".repeat(before.len()));
@@ -58,11 +54,8 @@ impl std::error::Error for ParseError {}
 /// Parses a comma-separated list of `key: value` pairs, or one JSON object.
 pub(crate) fn parse(text: &str) -> Result<Map<String, Value>, ParseError> {
     if text.len() > MAX_BYTES {
-        return Err(ParseError::new(
-            text,
-            0,
-            format!("the arguments are longer than {MAX_BYTES} bytes"),
-        ));
+        let message = format!("the arguments are longer than {MAX_BYTES} bytes");
+        return Err(ParseError::new(text, 0, message));
     }
     let mut parser = Parser { text, at: 0 };
     parser.skip_space();
@@ -118,10 +111,8 @@ impl Parser<'_> {
         depth: usize,
     ) -> Result<Map<String, Value>, ParseError> {
         let mut fields = Map::new();
-        if self.consume_close(open)? {
-            return Ok(fields);
-        }
-        loop {
+        let mut closed = self.consume_close(open)?;
+        while !closed {
             self.skip_space();
             let start = self.at;
             let key = self.key()?;
@@ -135,23 +126,19 @@ impl Parser<'_> {
                 return Err(self.error_at(start, format!("'{key}' is given twice")));
             }
             fields.insert(key, value);
-            if self.consume_separator(open)? {
-                return Ok(fields);
-            }
+            closed = self.consume_separator(open)?;
         }
+        Ok(fields)
     }
 
     fn items(&mut self, open: OpenBracket, depth: usize) -> Result<Vec<Value>, ParseError> {
         let mut items = Vec::new();
-        if self.consume_close(open)? {
-            return Ok(items);
-        }
-        loop {
+        let mut closed = self.consume_close(open)?;
+        while !closed {
             items.push(self.value(open, false, depth)?);
-            if self.consume_separator(open)? {
-                return Ok(items);
-            }
+            closed = self.consume_separator(open)?;
         }
+        Ok(items)
     }
 
     /// Consumes the closing bracket if it comes next. Returns whether the current list or object
@@ -160,7 +147,9 @@ impl Parser<'_> {
         self.skip_space();
         match (open, self.peek()) {
             (None, None) => Ok(true),
-            (Some((start, close)), None) => Err(self.unclosed_error(start, close)),
+            (Some((start, close)), None) => {
+                Err(self.error_at(start, format!("this bracket has no matching '{close}'")))
+            }
             (Some((_, close)), Some(c)) if c == close => {
                 self.at += 1;
                 Ok(true)
@@ -172,25 +161,15 @@ impl Parser<'_> {
     /// Consumes the comma or closing bracket after an item. Returns whether that item was the last
     /// one.
     fn consume_separator(&mut self, open: OpenBracket) -> Result<bool, ParseError> {
-        self.skip_space();
-        match (open, self.peek()) {
-            (None, None) => Ok(true),
-            (Some((_, close)), Some(c)) if c == close => {
-                self.at += 1;
-                Ok(true)
-            }
-            (_, Some(',')) => {
-                self.at += 1;
-                // A trailing comma is allowed.
-                self.consume_close(open)
-            }
-            (Some((start, close)), None) => Err(self.unclosed_error(start, close)),
-            (_, Some(c)) => Err(self.error(format!("expected ',' before '{c}'"))),
+        if self.consume_close(open)? {
+            return Ok(true);
         }
-    }
-
-    fn unclosed_error(&self, start: usize, close: char) -> ParseError {
-        self.error_at(start, format!("this bracket has no matching '{close}'"))
+        if let Some(c) = self.peek().filter(|&c| c != ',') {
+            return Err(self.error(format!("expected ',' before '{c}'")));
+        }
+        self.at += 1;
+        // A trailing comma is allowed.
+        self.consume_close(open)
     }
 
     fn key(&mut self) -> Result<String, ParseError> {
@@ -474,7 +453,9 @@ mod tests {
         }
 
         #[test]
-        fn parser_never_panics_and_offsets_are_valid(text in "[a-z:,'\"{}\\[\\] \\\\0-9ü\n-]{0,40}|.*") {
+        fn parser_never_panics_and_offsets_are_valid(
+            text in "[a-z:,'\"{}\\[\\] \\\\0-9ü\n-]{0,40}|.*",
+        ) {
             if let Err(error) = parse(&text) {
                 prop_assert!(text.is_char_boundary(error.at));
                 prop_assert!(!error.to_string().is_empty());
@@ -482,7 +463,10 @@ mod tests {
         }
 
         #[test]
-        fn plain_words_need_no_quotes(words in prop::collection::vec("[A-Z][a-z]{0,5}(=[A-Z][a-z]{0,5})?", 1..6), n in any::<i32>()) {
+        fn plain_words_need_no_quotes(
+            words in prop::collection::vec("[A-Z][a-z]{0,5}(=[A-Z][a-z]{0,5})?", 1..6),
+            n in any::<i32>(),
+        ) {
             let text = words.join(", ");
             let read = read(&format!("to: {text}, n: {n}"));
             prop_assert_eq!(read, json!({ "to": text, "n": n }));

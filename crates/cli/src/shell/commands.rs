@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 use super::arguments;
 use super::invoke::{invoke, operations};
 use super::names;
-use super::output::OutputFormat;
+use super::output::{OutputFormat, printable};
 
 /// The reason why a shell command failed. Each variant maps to an exit code.
 #[derive(Debug)]
@@ -31,6 +31,10 @@ pub(super) enum CommandError {
 }
 
 impl CommandError {
+    pub(super) fn usage(problem: impl fmt::Display) -> Self {
+        Self::Usage(problem.to_string())
+    }
+
     /// Returns the exit code: 1 for a failed command, 2 for a usage error, 3 for an unreachable
     /// node and 0 for closed output.
     pub(super) fn exit_code(&self) -> u8 {
@@ -76,7 +80,7 @@ pub(super) trait Sink: Send {
     fn line(&mut self, text: &str) -> Result<(), CommandError>;
 
     /// Writes one item of a stream. Returns `false` to stop the stream.
-    fn item(&mut self, value: Option<Value>) -> Result<bool, CommandError>;
+    fn item(&mut self, value: Value) -> Result<bool, CommandError>;
 }
 
 /// A [`Sink`] adapter that removes the certificates from streamed network map entries, for
@@ -88,8 +92,8 @@ impl Sink for WithoutCertificates<'_> {
         self.0.line(text)
     }
 
-    fn item(&mut self, mut value: Option<Value>) -> Result<bool, CommandError> {
-        value.iter_mut().for_each(remove_certificates);
+    fn item(&mut self, mut value: Value) -> Result<bool, CommandError> {
+        remove_certificates(&mut value);
         self.0.item(value)
     }
 }
@@ -298,7 +302,7 @@ fn split_word(text: &str) -> (&str, &str) {
 }
 
 fn parse_fields(text: &str) -> Result<Map<String, Value>, CommandError> {
-    arguments::parse(text).map_err(|error| CommandError::Usage(error.to_string()))
+    arguments::parse(text).map_err(CommandError::usage)
 }
 
 fn single_argument<'a>(text: &'a str, description: &str) -> Result<&'a str, CommandError> {
@@ -385,11 +389,7 @@ impl ShellSession {
                 (other, _) => return Err(unknown_subcommand("output-format", other)),
             },
             other => {
-                let suggestion =
-                    closest_match(other, COMMANDS.iter().map(|(name, ..)| split_word(name).0));
-                let hint = suggestion
-                    .map(|suggestion| format!("; did you mean '{suggestion}'?"))
-                    .unwrap_or_default();
+                let hint = suggestion(other, COMMANDS.iter().map(|(name, ..)| split_word(name).0));
                 return Err(CommandError::Usage(format!(
                     "unknown command '{other}'{hint} ('help' lists the commands)"
                 )));
@@ -429,10 +429,7 @@ impl ShellSession {
                     "'{name}' is not needed in Quorate: {alternative}"
                 ));
             }
-            let suggestion = closest_match(name, operations().map(|(name, ..)| name));
-            let hint = suggestion
-                .map(|suggestion| format!("; did you mean '{suggestion}'?"))
-                .unwrap_or_default();
+            let hint = suggestion(name, operations().map(|(name, ..)| name));
             CommandError::Usage(format!(
                 "unknown operation '{name}'{hint} ('run' lists the operations)"
             ))
@@ -440,11 +437,7 @@ impl ShellSession {
         let mut request_fields = parse_fields(rest)?;
         if method == Method::StartFlow {
             // Each flow declares which of its arguments are parties.
-            if let Some(class) = request_fields
-                .get("flow")
-                .and_then(Value::as_str)
-                .map(str::to_owned)
-            {
+            if let Some(Value::String(class)) = request_fields.get("flow").cloned() {
                 let mut empty = Map::new();
                 let arguments = request_fields
                     .get_mut("arguments")
@@ -490,8 +483,7 @@ impl ShellSession {
             return Ok(());
         };
         let types = page.states.into_iter().map(|row| row.state.state_type);
-        let types: BTreeSet<_> = types.collect();
-        let types: Vec<_> = types.into_iter().collect();
+        let types = Vec::from_iter(BTreeSet::from_iter(types));
         if types.is_empty() {
             return Ok(());
         }
@@ -547,17 +539,13 @@ impl ShellSession {
                     .await
             }
             "status" => {
-                let status = self
-                    .client
-                    .flow_status(parse_flow_key(rest)?, Duration::ZERO)
-                    .await?;
+                let key = parse_flow_key(rest)?;
+                let status = self.client.flow_status(key, Duration::ZERO).await?;
                 self.print_value(&json!(status), sink)
             }
             "result" => {
-                let result = self
-                    .client
-                    .flow_result(parse_flow_key(rest)?, self.flow_timeout)
-                    .await?;
+                let key = parse_flow_key(rest)?;
+                let result = self.client.flow_result(key, self.flow_timeout).await?;
                 self.print_value(&result, sink)
             }
             "kill" => {
@@ -588,9 +576,8 @@ impl ShellSession {
     where
         F: Future<Output = Result<bool, ClientError>>,
     {
-        let id: FlowId = single_argument(rest, "a flow id")?
-            .parse()
-            .map_err(|error: quorate_rpc::api::IdError| CommandError::Usage(error.to_string()))?;
+        let id = single_argument(rest, "a flow id")?;
+        let id: FlowId = id.parse().map_err(CommandError::usage)?;
         if action(id.clone()).await? {
             sink.line(&format!("Flow {id} was {past_tense}"))
         } else {
@@ -609,18 +596,14 @@ impl ShellSession {
             rest = extra;
             match word {
                 "" => {
-                    return Err(CommandError::Usage(
-                        "the flow class is missing ('run registeredFlows' lists the classes)"
-                            .into(),
-                    ));
+                    let why = "the flow class is missing ('run registeredFlows' lists the classes)";
+                    return Err(CommandError::usage(why));
                 }
                 "--no-wait" => wait = false,
                 "--client-id" => {
                     let (id, extra) = split_word(rest);
                     rest = extra;
-                    let id = ClientId::new(id)
-                        .map_err(|error| CommandError::Usage(error.to_string()))?;
-                    client_id = Some(id);
+                    client_id = Some(ClientId::new(id).map_err(CommandError::usage)?);
                 }
                 option if option.starts_with("--") => {
                     return Err(CommandError::Usage(format!(
@@ -774,7 +757,7 @@ impl ShellSession {
             let status = watcher.next().await?;
             if status.flow_id == *flow && status.progress != last_step {
                 if let Some(step) = &status.progress {
-                    sink.line(step)?;
+                    sink.line(&printable(step))?;
                 }
                 last_step = status.progress;
             }
@@ -806,8 +789,7 @@ impl ShellSession {
             }
             "trustInfo" => {
                 expect_no_arguments(rest)?;
-                sink.line(TRUST_INFO)?;
-                Ok(())
+                sink.line(TRUST_INFO)
             }
             "exists" => {
                 let fields = fields(&[("id", single_argument(rest, "a hash")?)]);
@@ -843,7 +825,7 @@ fn parse_flow_key(text: &str) -> Result<FlowKey, CommandError> {
     if let Ok(id) = word.parse::<FlowId>() {
         return Ok(FlowKey::Flow(id));
     }
-    let id = ClientId::new(word).map_err(|error| CommandError::Usage(error.to_string()))?;
+    let id = ClientId::new(word).map_err(CommandError::usage)?;
     Ok(FlowKey::Client(id))
 }
 
@@ -874,16 +856,14 @@ fn help() -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Returns the known word that is most similar to `typed`, if any is similar enough to suggest.
-fn closest_match<'a>(typed: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+/// Returns a hint that names the known word most similar to `typed`, or an empty string if no word
+/// is similar enough.
+fn suggestion<'a>(typed: &str, known: impl Iterator<Item = &'a str>) -> String {
     // Only the start of a long input is compared, to bound the work.
     let typed: String = typed.to_ascii_lowercase().chars().take(64).collect();
-    let scored = known.map(|word| {
-        (
-            strsim::levenshtein(&typed, &word.to_ascii_lowercase()),
-            word,
-        )
-    });
-    let (score, word) = scored.min_by_key(|(score, _)| *score)?;
-    (score <= 2 + typed.len() / 6).then_some(word)
+    let distance = |word: &&str| strsim::levenshtein(&typed, &word.to_ascii_lowercase());
+    match known.min_by_key(distance) {
+        Some(word) if distance(&word) <= 2 + typed.len() / 6 => format!("; did you mean '{word}'?"),
+        _ => String::new(),
+    }
 }

@@ -175,8 +175,11 @@ impl OperationArguments {
 }
 
 fn to_result(value: impl Serialize) -> Result<Option<Value>, CommandError> {
+    to_json(value).map(Some)
+}
+
+fn to_json(value: impl Serialize) -> Result<Value, CommandError> {
     serde_json::to_value(value)
-        .map(Some)
         .map_err(|error| CommandError::Failed(format!("cannot serialise the response: {error}")))
 }
 
@@ -244,7 +247,7 @@ pub(super) async fn invoke(
             let mut watcher = client.watch_flows().await?;
             loop {
                 let flow = watcher.next().await?;
-                if !sink.item(to_result(flow)?)? {
+                if !sink.item(to_json(flow)?)? {
                     return Ok(None);
                 }
             }
@@ -295,7 +298,7 @@ pub(super) async fn invoke(
                         continue;
                     }
                 }
-                if !sink.item(to_result(update)?)? {
+                if !sink.item(to_json(update)?)? {
                     return Ok(None);
                 }
             }
@@ -344,7 +347,7 @@ pub(super) async fn invoke(
             let mut watcher = client.watch_network_map().await?;
             loop {
                 let change = watcher.next().await?;
-                if !sink.item(to_result(change)?)? {
+                if !sink.item(to_json(change)?)? {
                     return Ok(None);
                 }
             }
@@ -442,13 +445,12 @@ fn state_types(args: &mut OperationArguments) -> Result<Option<Vec<String>>, Com
     let single_type: Option<String> = args.optional("contractStateType")?;
     let type_list: Option<Vec<String>> = args.optional("contractStateTypes")?;
     Ok(match (single_type, type_list) {
-        (Some(single_type), Some(type_list)) => Some(
-            type_list
-                .into_iter()
-                .filter(|args| *args == single_type)
-                .collect(),
-        ),
-        (single_type, type_list) => type_list.or(single_type.map(|single_type| vec![single_type])),
+        (Some(single_type), Some(mut type_list)) => {
+            type_list.retain(|listed| *listed == single_type);
+            Some(type_list)
+        }
+        (Some(single_type), None) => Some(vec![single_type]),
+        (None, type_list) => type_list,
     })
 }
 
@@ -505,11 +507,12 @@ mod tests {
         let notary = r#"["O=Notary, L=London, C=GB"]"#;
         let corda_query = format!(
             "criteria: {{status: CONSUMED, contractStateTypes: [a.A, b.B], notary: {notary}}}, \
-             paging: {{pageNumber: 2, pageSize: 5}}, sorting: [{{by: recorded, descending: true}}], \
-             contractStateType: b.B"
+             paging: {{pageNumber: 2, pageSize: 5}}, \
+             sorting: [{{by: recorded, descending: true}}], contractStateType: b.B"
         );
         let native_query = format!(
-            "query: {{criteria: {{and: [{{status: consumed}}, {{stateTypes: [b.B]}}, {{notaries: {notary}}}]}}, \
+            "query: {{criteria: {{and: [{{status: consumed}}, {{stateTypes: [b.B]}}, \
+             {{notaries: {notary}}}]}}, \
              sort: [{{by: recorded, descending: true}}], page: {{number: 2, size: 5}}}}"
         );
         assert_eq!(query(&corda_query).unwrap(), query(&native_query).unwrap());

@@ -42,8 +42,21 @@ impl OutputFormat {
 }
 
 /// Replaces control characters, so that text from other parties cannot control the terminal.
-fn printable(text: &str) -> String {
+pub(super) fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
+}
+
+/// Writes control characters other than line feeds as `\uXXXX`. Valid JSON keeps its meaning.
+pub(super) fn escape_controls(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        if character.is_control() && character != '\n' {
+            escaped.push_str(&format!("\\u{:04x}", u32::from(character)));
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
 }
 
 fn format_yaml(value: &Value) -> String {
@@ -148,8 +161,11 @@ odd:
         let hostile = "a\u{1b}[2J\u{9b}2J\r\u{7}\u{7f}b";
         let object = json!({ hostile: hostile, "long": format!("{hostile}\n").repeat(50) });
         for value in [json!(hostile), json!([object]), object] {
-            for format in [OutputFormat::Yaml, OutputFormat::Text] {
-                let text = format.render(&value);
+            let json = escape_controls(&OutputFormat::Json.render(&value));
+            assert_eq!(serde_json::from_str::<Value>(&json).unwrap(), value);
+            let [yaml, text] =
+                [OutputFormat::Yaml, OutputFormat::Text].map(|format| format.render(&value));
+            for text in [json, yaml, text] {
                 assert!(text.contains("2J"), "{text:?}");
                 assert!(
                     !text.contains(|c: char| c.is_control() && c != '\n'),

@@ -34,8 +34,8 @@ impl Sink for CapturedOutput {
         Ok(())
     }
 
-    fn item(&mut self, value: Option<Value>) -> Result<bool, CommandError> {
-        self.items.extend(value);
+    fn item(&mut self, value: Value) -> Result<bool, CommandError> {
+        self.items.push(value);
         Ok(self.items.len() < self.max_items)
     }
 }
@@ -60,19 +60,52 @@ async fn run_command(session: &mut ShellSession, line: &str) -> Result<Value, Co
     Ok(serde_json::from_str(&text).unwrap_or(Value::String(text)))
 }
 
+async fn run_ok(session: &mut ShellSession, line: &str) -> Value {
+    let result = run_command(session, line).await;
+    result.unwrap_or_else(|error| panic!("{line}: {error}"))
+}
+
+/// Runs a command whose output is not JSON.
+async fn run_text(session: &mut ShellSession, line: &str) -> String {
+    run_ok(session, line).await.as_str().unwrap().to_owned()
+}
+
+async fn assert_fails(session: &mut ShellSession, line: &str, code: u8, expected: &str) {
+    let failure = run_command(session, line).await.unwrap_err();
+    assert_eq!(failure.exit_code(), code, "{line}: {failure}");
+    assert!(failure.to_string().contains(expected), "{line}: {failure}");
+}
+
+/// Runs a command and stops its stream after `max_items` items.
+async fn capture(session: &mut ShellSession, line: &str, max_items: usize) -> CapturedOutput {
+    let mut output = CapturedOutput {
+        max_items,
+        ..CapturedOutput::default()
+    };
+    session.execute(line, &mut output).await.unwrap();
+    output
+}
+
+/// Runs a command, calls `on_line` after each line of output, and returns the lines.
+async fn run_with_callback(
+    session: &mut ShellSession,
+    line: &str,
+    on_line: impl FnMut() + Send,
+) -> Vec<String> {
+    let lines = Vec::new();
+    let mut sink = CallbackSink { lines, on_line };
+    session.execute(line, &mut sink).await.unwrap();
+    sink.lines
+}
+
 #[tokio::test]
 async fn corda_shell_commands_work() {
     let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
     let mut shell = session(&instance, "ops").await;
-    let run_ok =
-        async |shell: &mut ShellSession, line: &str| run_command(shell, line).await.unwrap();
 
-    let handle = run_ok(
-        &mut shell,
-        "flow start --client-id pay-1 --no-wait test.Hold to: O=B, L=X, C=JP, amount: 5",
-    )
-    .await;
+    let line = "flow start --client-id pay-1 --no-wait test.Hold to: O=B, L=X, C=JP, amount: 5";
+    let handle = run_ok(&mut shell, line).await;
     let id = handle["flowId"].as_str().unwrap().to_owned();
     let flows = run_ok(&mut shell, "flow list").await;
     assert_eq!(
@@ -87,90 +120,54 @@ async fn corda_shell_commands_work() {
         let line = format!("run finishedFlowsWithClientIds{suffix}");
         assert_eq!(run_ok(&mut shell, &line).await[0]["clientId"], "pay-1");
     }
-    assert_eq!(
-        run_ok(&mut shell, &format!("flow status {id}")).await["state"],
-        "completed"
-    );
+    let status = run_ok(&mut shell, &format!("flow status {id}")).await;
+    assert_eq!(status["state"], "completed");
     for removed in [true, false] {
         let line = "run removeClientIdAsAdmin clientId: pay-1";
         assert_eq!(run_ok(&mut shell, line).await, removed);
     }
 
     assert_eq!(run_ok(&mut shell, "run nodeInfo").await["serial"], 42);
-    let page = run_ok(
-        &mut shell,
-        "run vaultQuery contractStateType: test.Thing.State, status: ALL, pageSize: 2",
-    )
-    .await;
+    let line = "run vaultQuery contractStateType: test.Thing.State, status: ALL, pageSize: 2";
+    let page = run_ok(&mut shell, line).await;
     assert_eq!(page["size"], 2);
-    let page = run_ok(
-        &mut shell,
-        "run vaultQuery query: {criteria: all, page: {size: 3}}",
-    )
-    .await;
+    let line = "run vaultQuery query: {criteria: all, page: {size: 3}}";
+    let page = run_ok(&mut shell, line).await;
     assert_eq!(page["size"], 3);
     run_ok(&mut shell, "run setFlowsDrainingModeEnabled enabled: true").await;
-    assert_eq!(
-        run_ok(&mut shell, "run isFlowsDrainingModeEnabled").await,
-        true
-    );
+    let draining = run_ok(&mut shell, "run isFlowsDrainingModeEnabled").await;
+    assert_eq!(draining, true);
     assert_eq!(run_ok(&mut shell, "flow retryAllPaused").await, 2);
     assert_eq!(run_ok(&mut shell, "flow hospital").await[0]["attempts"], 2);
-    assert_eq!(
-        run_ok(&mut shell, "checkpoints dump").await[0]["class"],
-        "test.Ill"
-    );
-    let party = run_ok(
-        &mut shell,
-        "run wellKnownPartyFromX500Name name: O=PartyA, L=Osaka, C=JP",
-    )
-    .await;
+    let checkpoints = run_ok(&mut shell, "checkpoints dump").await;
+    assert_eq!(checkpoints[0]["class"], "test.Ill");
+    let line = "run wellKnownPartyFromX500Name name: O=PartyA, L=Osaka, C=JP";
+    let party = run_ok(&mut shell, line).await;
     assert_eq!(party["name"], "O=PartyA, L=Osaka, C=JP");
 
     let dir = tempfile::tempdir().unwrap();
     let (file, copy) = (dir.path().join("a file"), dir.path().join("copy"));
     std::fs::write(&file, b"content").unwrap();
-    let hash = run_ok(
-        &mut shell,
-        &format!("attachments upload {}", file.display()),
-    )
-    .await;
+    let line = format!("attachments upload {}", file.display());
+    let hash = run_ok(&mut shell, &line).await;
     let again = format!("run uploadAttachment jar: {}", file.display());
     assert_eq!(run_ok(&mut shell, &again).await, hash);
     let hash = hash.as_str().unwrap();
-    assert_eq!(
-        run_ok(&mut shell, &format!("attachments exists {hash}")).await,
-        true
-    );
-    let found = run_ok(
-        &mut shell,
-        "run queryAttachments uploader: user ops, from: 1970-01-01T00:00:01Z",
-    )
-    .await;
+    let exists = run_ok(&mut shell, &format!("attachments exists {hash}")).await;
+    assert_eq!(exists, true);
+    let line = "run queryAttachments uploader: user ops, from: 1970-01-01T00:00:01Z";
+    let found = run_ok(&mut shell, line).await;
     assert_eq!((&found[0]["id"], &found[1]), (&json!(hash), &Value::Null));
-    run_ok(
-        &mut shell,
-        &format!("attachments save {hash} {}", copy.display()),
-    )
-    .await;
+    let line = format!("attachments save {hash} {}", copy.display());
+    run_ok(&mut shell, &line).await;
     assert_eq!(std::fs::read(&copy).unwrap(), b"content");
 
     assert_eq!(run_ok(&mut shell, "output-format get").await, "json");
     run_ok(&mut shell, "output-format set YAML").await;
-    assert!(
-        run_ok(&mut shell, "run notaryIdentities")
-            .await
-            .as_str()
-            .unwrap()
-            .starts_with("- name: O=Notary")
-    );
-    assert!(
-        run_ok(&mut shell, "help")
-            .await
-            .as_str()
-            .unwrap()
-            .contains("flow retryAllPausedHospitalized")
-    );
+    let notaries = run_text(&mut shell, "run notaryIdentities").await;
+    assert!(notaries.starts_with("- name: O=Notary"));
+    let help = run_text(&mut shell, "help").await;
+    assert!(help.contains("flow retryAllPausedHospitalized"));
     run_ok(&mut shell, "run gracefulShutdown").await;
     assert_eq!(shared.shutdown_requests.load(Ordering::SeqCst), 1);
     let mut output = CapturedOutput::default();
@@ -209,14 +206,11 @@ async fn party_lookups_match_corda() {
         ),
         ("partiesFromName query: Party, exactMatch: true", json!([])),
     ] {
-        let found = run_command(&mut shell, &format!("run {line}"))
-            .await
-            .unwrap();
+        let found = run_ok(&mut shell, &format!("run {line}")).await;
         assert_eq!(found, expected, "{line}");
     }
-    let result = run_command(&mut shell, "run notaryPartyFromX500Name").await;
-    let text = result.unwrap_err().to_string();
-    assert!(text.contains("'x500Name' is missing"), "{text}");
+    let line = "run notaryPartyFromX500Name";
+    assert_fails(&mut shell, line, 2, "'x500Name' is missing").await;
 }
 
 #[tokio::test]
@@ -239,27 +233,29 @@ async fn node_and_key_lookups_match_corda() {
             Value::Null,
         ),
     ] {
-        let found = run_command(&mut shell, &format!("run {line}"))
-            .await
-            .unwrap();
+        let found = run_ok(&mut shell, &format!("run {line}")).await;
         assert_eq!(found, expected, "{line}");
     }
 }
 
 /// The operations of `CordaRPCOps`, under the names used by Corda's permissions and shell.
 const CORDA_OPERATIONS: &str = "
-    acceptNewNetworkParameters addVaultTransactionNote attachmentExists clearNetworkMapCache currentNodeTime
-    finishedFlowsWithClientIds finishedFlowsWithClientIdsAsAdmin getNetworkParameters getProtocolVersion
-    getVaultTransactionNotes internalFindVerifiedTransaction internalVerifiedTransactionsFeed
-    internalVerifiedTransactionsSnapshot isFlowsDrainingModeEnabled isWaitingForShutdown killFlow networkMapFeed
-    networkMapSnapshot networkParametersFeed nodeDiagnosticInfo nodeInfo nodeInfoFromParty notaryIdentities
-    notaryPartyFromX500Name openAttachment partiesFromName partyFromKey queryAttachments reattachFlowWithClientId
-    refreshNetworkMapCache registeredFlows removeClientId removeClientIdAsAdmin setFlowsDrainingModeEnabled shutdown
-    startFlowDynamic startFlowDynamicWithClientId startTrackedFlowDynamic stateMachineRecordedTransactionMappingFeed
-    stateMachineRecordedTransactionMappingSnapshot stateMachinesFeed stateMachinesSnapshot terminate uploadAttachment
-    uploadAttachmentWithMetadata vaultQuery vaultQueryBy vaultQueryByCriteria vaultQueryByWithPagingSpec
-    vaultQueryByWithSorting vaultTrack vaultTrackBy vaultTrackByCriteria vaultTrackByWithPagingSpec
-    vaultTrackByWithSorting waitUntilNetworkReady wellKnownPartyFromAnonymous wellKnownPartyFromX500Name";
+    acceptNewNetworkParameters addVaultTransactionNote attachmentExists clearNetworkMapCache
+    currentNodeTime finishedFlowsWithClientIds finishedFlowsWithClientIdsAsAdmin
+    getNetworkParameters getProtocolVersion getVaultTransactionNotes
+    internalFindVerifiedTransaction internalVerifiedTransactionsFeed
+    internalVerifiedTransactionsSnapshot isFlowsDrainingModeEnabled isWaitingForShutdown killFlow
+    networkMapFeed networkMapSnapshot networkParametersFeed nodeDiagnosticInfo nodeInfo
+    nodeInfoFromParty notaryIdentities notaryPartyFromX500Name openAttachment partiesFromName
+    partyFromKey queryAttachments reattachFlowWithClientId refreshNetworkMapCache registeredFlows
+    removeClientId removeClientIdAsAdmin setFlowsDrainingModeEnabled shutdown startFlowDynamic
+    startFlowDynamicWithClientId startTrackedFlowDynamic
+    stateMachineRecordedTransactionMappingFeed stateMachineRecordedTransactionMappingSnapshot
+    stateMachinesFeed stateMachinesSnapshot terminate uploadAttachment
+    uploadAttachmentWithMetadata vaultQuery vaultQueryBy vaultQueryByCriteria
+    vaultQueryByWithPagingSpec vaultQueryByWithSorting vaultTrack vaultTrackBy
+    vaultTrackByCriteria vaultTrackByWithPagingSpec vaultTrackByWithSorting waitUntilNetworkReady
+    wellKnownPartyFromAnonymous wellKnownPartyFromX500Name";
 
 #[test]
 fn every_corda_operation_is_supported_or_has_alternative() {
@@ -274,7 +270,7 @@ async fn run_lists_all_documented_operations() {
     const REFERENCE: &str = include_str!("../../../../docs/reference/commands.md");
     let instance = Instance::start(&FakeDatabase::new());
     let mut shell = session(&instance, "ops").await;
-    let list = run_command(&mut shell, "run").await.unwrap();
+    let list = run_ok(&mut shell, "run").await;
     let lines = list.as_str().unwrap().lines();
     let listed: Vec<_> = lines.filter_map(|line| line.split(' ').next()).collect();
     let words = REFERENCE.split("run ").skip(1);
@@ -300,11 +296,7 @@ async fn flow_id_accepts_corda_syntax() {
         (format!("run killFlow id: {id}"), true),
         (format!("run killFlow flowId: {id}"), false),
     ] {
-        assert_eq!(
-            run_command(&mut shell, &line).await.unwrap(),
-            killed,
-            "{line}"
-        );
+        assert_eq!(run_ok(&mut shell, &line).await, killed, "{line}");
     }
 }
 
@@ -331,18 +323,12 @@ async fn interactive_session_resolves_abbreviations() {
             json!({ "to": [B, "O=X, L=Y, C=JP"] }),
         ),
     ]) {
-        run_command(&mut shell, &format!("flow start --no-wait {line}"))
-            .await
-            .unwrap();
+        run_ok(&mut shell, &format!("flow start --no-wait {line}")).await;
         let id = FlowId::from_bytes([n; 16]);
-        let status = run_command(&mut script, &format!("flow status {id}")).await;
-        let status = status.unwrap();
+        let status = run_ok(&mut script, &format!("flow status {id}")).await;
         let received: Value = serde_json::from_str(status["progress"].as_str().unwrap()).unwrap();
-        assert_eq!(
-            (&status["class"], received),
-            (&json!(class), arguments),
-            "{line}"
-        );
+        assert_eq!(status["class"], class, "{line}");
+        assert_eq!(received, arguments, "{line}");
     }
     let started = shared.started.load(Ordering::SeqCst);
     for (line, code, expected) in [
@@ -354,20 +340,14 @@ async fn interactive_session_resolves_abbreviations() {
         ("Hold to: Twin", 2, "\n  O=TWIN, L=Osaka, C=JP\n  O=Twin"),
         ("Hold to: PartyC", 2, "no party 'PartyC'"),
     ] {
-        let failure = run_command(&mut shell, &format!("flow start {line}"))
-            .await
-            .unwrap_err();
-        assert_eq!(failure.exit_code(), code, "{line}: {failure}");
-        assert!(failure.to_string().contains(expected), "{line}: {failure}");
+        assert_fails(&mut shell, &format!("flow start {line}"), code, expected).await;
     }
     assert_eq!(shared.started.load(Ordering::SeqCst), started);
 
     // A user who may only start this flow must type its full name. The denied flow listing is
     // attempted only once.
     let mut app = interactive_session(&instance, "app").await;
-    run_command(&mut app, "flow start --no-wait test.Hold")
-        .await
-        .unwrap();
+    run_ok(&mut app, "flow start --no-wait test.Hold").await;
     run_command(&mut app, "flow start --no-wait Hold")
         .await
         .unwrap_err();
@@ -380,20 +360,12 @@ async fn parties_and_progress_work_without_flow_list_permission() {
     shared.set_other_nodes(vec![fake::entry("Notary", 1)]);
     let instance = Instance::start(&shared);
     let mut shell = interactive_session(&instance, "clerk").await;
-    run_command(&mut shell, "flow start --no-wait test.Hold")
-        .await
-        .unwrap();
+    run_ok(&mut shell, "flow start --no-wait test.Hold").await;
     assert_eq!(shell.denied_methods, [Method::RegisteredFlows]);
     let second = FlowId::from_bytes([1; 16]);
-    let mut sink = CallbackSink {
-        lines: Vec::new(),
-        on_line: || shared.finish(&second, Ok(Value::from("signed"))),
-    };
-    shell
-        .execute("flow checkNotary notary", &mut sink)
-        .await
-        .unwrap();
-    assert_eq!(sink.lines[0], r#"{"notary":"O=Notary, L=Osaka, C=JP"}"#);
+    let finish = || shared.finish(&second, Ok(Value::from("signed")));
+    let lines = run_with_callback(&mut shell, "flow checkNotary notary", finish).await;
+    assert_eq!(lines[0], r#"{"notary":"O=Notary, L=Osaka, C=JP"}"#);
 }
 
 #[tokio::test]
@@ -425,11 +397,8 @@ async fn party_abbreviations_work_in_all_interactive_commands() {
             "states:",
         ),
     ] {
-        let output = run_command(&mut shell, line).await.unwrap();
-        assert!(
-            output.as_str().unwrap().contains(expected),
-            "{line}: {output}"
-        );
+        let output = run_text(&mut shell, line).await;
+        assert!(output.contains(expected), "{line}: {output}");
         let error = run_command(&mut script, line).await.unwrap_err();
         assert_eq!(error.exit_code(), 2, "{line}: {error}");
     }
@@ -437,31 +406,17 @@ async fn party_abbreviations_work_in_all_interactive_commands() {
     let text = unknown.unwrap_err().to_string();
     assert!(text.contains("\n  O=PartyB, L=Osaka, C=JP"), "{text}");
 
-    run_command(
-        &mut shell,
-        "run startFlow flow: Hold, arguments: {to: PartyB}",
-    )
-    .await
-    .unwrap();
-    let flows = run_command(&mut script, "flow list").await.unwrap();
+    let line = "run startFlow flow: Hold, arguments: {to: PartyB}";
+    run_ok(&mut shell, line).await;
+    let flows = run_ok(&mut script, "flow list").await;
     assert_eq!(flows[0]["class"], "test.Hold");
     assert_eq!(flows[0]["progress"], r#"{"to":"O=PartyB, L=Osaka, C=JP"}"#);
 
     let second = FlowId::from_bytes([1; 16]);
-    let mut sink = CallbackSink {
-        lines: Vec::new(),
-        on_line: || shared.finish(&second, Ok(json!({ "milliseconds": 27 }))),
-    };
-    shell
-        .execute("flow checkNotary notary", &mut sink)
-        .await
-        .unwrap();
-    assert_eq!(sink.lines[0], r#"{"notary":"O=Notary, L=Osaka, C=JP"}"#);
-    assert!(
-        sink.lines[1].contains("milliseconds: 27"),
-        "{:?}",
-        sink.lines
-    );
+    let finish = || shared.finish(&second, Ok(json!({ "milliseconds": 27 })));
+    let lines = run_with_callback(&mut shell, "flow checkNotary notary", finish).await;
+    assert_eq!(lines[0], r#"{"notary":"O=Notary, L=Osaka, C=JP"}"#);
+    assert!(lines[1].contains("milliseconds: 27"), "{lines:?}");
 }
 
 #[tokio::test]
@@ -481,11 +436,9 @@ async fn scripts_do_not_resolve_abbreviations() {
             .unwrap_err();
         let text = failure.to_string();
         assert!(text.contains("there is no flow 'Hold'"), "{text}");
-        run_command(&mut shell, "flow start --no-wait test.Hold to: PartyB")
-            .await
-            .unwrap();
+        run_ok(&mut shell, "flow start --no-wait test.Hold to: PartyB").await;
     }
-    let flows = run_command(&mut shell, "flow list").await.unwrap();
+    let flows = run_ok(&mut shell, "flow list").await;
     let flows = flows.as_array().unwrap().iter();
     let received: Vec<_> = flows.map(|flow| &flow["progress"]).collect();
     assert_eq!(received, [r#"{"to":"PartyB"}"#; 3]);
@@ -504,7 +457,7 @@ impl<F: FnMut() + Send> Sink for CallbackSink<F> {
         Ok(())
     }
 
-    fn item(&mut self, _: Option<Value>) -> Result<bool, CommandError> {
+    fn item(&mut self, _: Value) -> Result<bool, CommandError> {
         Ok(false)
     }
 }
@@ -517,26 +470,19 @@ async fn interactive_flow_shows_progress_and_can_be_interrupted() {
 
     // The flow finishes once its progress step has been printed.
     let first = FlowId::from_bytes([0; 16]);
-    let mut sink = CallbackSink {
-        lines: Vec::new(),
-        on_line: || shared.finish(&first, Ok(Value::from("done"))),
-    };
-    shell
-        .execute("flow start test.Hold a: 1", &mut sink)
-        .await
-        .unwrap();
-    assert_eq!(sink.lines.len(), 2, "{:?}", sink.lines);
-    assert_eq!(sink.lines[0], r#"{"a":1}"#);
-    assert!(sink.lines[1].contains("result: done"), "{:?}", sink.lines);
+    let finish = || shared.finish(&first, Ok(Value::from("done")));
+    let lines = run_with_callback(&mut shell, "flow start test.Hold a: 1", finish).await;
+    assert_eq!(lines.len(), 2, "{lines:?}");
+    assert_eq!(lines[0], r#"{"a":1}"#);
+    assert!(lines[1].contains("result: done"), "{lines:?}");
     assert_eq!(shell.interrupted_flow_notice(), None);
 
     let seen = Notify::new();
-    let mut sink = CallbackSink {
-        lines: Vec::new(),
-        on_line: || seen.notify_one(),
-    };
+    let start = run_with_callback(&mut shell, "flow start test.Hold a: 2", || {
+        seen.notify_one()
+    });
     tokio::select! {
-        result = shell.execute("flow start test.Hold a: 2", &mut sink) => panic!("{result:?}"),
+        lines = start => panic!("{lines:?}"),
         () = seen.notified() => {}
     }
     let second = FlowId::from_bytes([1; 16]);
@@ -551,20 +497,30 @@ async fn interactive_flow_shows_progress_and_can_be_interrupted() {
 }
 
 #[tokio::test]
+async fn progress_steps_cannot_control_the_terminal() {
+    let shared = FakeDatabase::new();
+    let instance = Instance::start(&shared);
+    let mut shell = interactive_session(&instance, "ops").await;
+    // The progress step is the arguments as JSON, which does not escape CSI and DEL.
+    let line = r#"flow start test.Hold a: "x\u009b2J\u007fy""#;
+    let finish = || shared.finish(&FlowId::from_bytes([0; 16]), Ok(Value::from("done")));
+    let lines = run_with_callback(&mut shell, line, finish).await;
+    assert_eq!(lines[0], r#"{"a":"x 2J y"}"#);
+}
+
+#[tokio::test]
 async fn empty_vault_query_suggests_state_types() {
     let instance = Instance::start(&FakeDatabase::new());
     let mut shell = session(&instance, "ops").await;
     let line = "run vaultQuery pageSize: 1, contractStateType: test.Thing";
-    let page = run_command(&mut shell, line).await.unwrap();
+    let page = run_ok(&mut shell, line).await;
     assert_eq!((&page["states"], &page["total"]), (&json!([]), &json!(0)));
     shell.format = OutputFormat::Yaml;
     let hint = "\n# No states found. The vault has unconsumed states of types such as \
          test.Thing.State";
-    let page = run_command(&mut shell, line).await.unwrap();
+    let page = run_ok(&mut shell, line).await;
     assert!(page.as_str().unwrap().ends_with(hint), "{page}");
-    let page = run_command(&mut shell, &format!("{line}.State"))
-        .await
-        .unwrap();
+    let page = run_ok(&mut shell, &format!("{line}.State")).await;
     assert!(!page.as_str().unwrap().contains('#'), "{page}");
 }
 
@@ -576,20 +532,14 @@ async fn stream_runs_until_sink_stops_it() {
     for _ in 0..5 {
         shared.record();
     }
-    let mut output = CapturedOutput {
-        max_items: 3,
-        ..CapturedOutput::default()
+    let cursors = |output: CapturedOutput| -> Vec<u64> {
+        let updates = output.items.iter();
+        updates
+            .map(|update| update["cursor"].as_u64().unwrap())
+            .collect()
     };
-    shell
-        .execute("run vaultTrack cursor: 1", &mut output)
-        .await
-        .unwrap();
-    let cursors: Vec<_> = output
-        .items
-        .iter()
-        .map(|update| update["cursor"].as_u64().unwrap())
-        .collect();
-    assert_eq!(cursors, [2, 3, 4]);
+    let output = capture(&mut shell, "run vaultTrack cursor: 1", 3).await;
+    assert_eq!(cursors(output), [2, 3, 4]);
 
     shared.record_with_type("test.Other.State");
     shared.record();
@@ -598,15 +548,8 @@ async fn stream_runs_until_sink_stops_it() {
         "vaultTrack contractStateType: test.Other.State",
         "vaultTrackByCriteria criteria: {contractStateTypes: [test.Other.State]}",
     ] {
-        let mut output = CapturedOutput {
-            max_items: 2,
-            ..CapturedOutput::default()
-        };
-        let line = format!("run {command}");
-        shell.execute(&line, &mut output).await.unwrap();
-        let cursors = output.items.iter().map(|update| update["cursor"].as_u64());
-        let cursors: Vec<u64> = cursors.flatten().collect();
-        assert_eq!(cursors, [6, 8], "{command}");
+        let output = capture(&mut shell, &format!("run {command}"), 2).await;
+        assert_eq!(cursors(output), [6, 8], "{command}");
     }
 }
 
@@ -622,8 +565,8 @@ impl Sink for NetworkMapSink {
         Err(CommandError::Failed(text.to_owned()))
     }
 
-    fn item(&mut self, value: Option<Value>) -> Result<bool, CommandError> {
-        self.changes.extend(value);
+    fn item(&mut self, value: Value) -> Result<bool, CommandError> {
+        self.changes.push(value);
         match self.changes.len() {
             1 => self.shared.set_other_nodes(vec![fake::entry("PartyB", 1)]),
             2 => self.shared.set_other_nodes(vec![fake::entry("PartyB", 2)]),
@@ -671,12 +614,8 @@ async fn node_certificates_appear_only_in_json() {
             "run networkMapSnapshot",
             "run networkMapFeed",
         ] {
-            let mut sink = CapturedOutput {
-                max_items: 1,
-                ..CapturedOutput::default()
-            };
-            shell.execute(line, &mut sink).await.unwrap();
-            let text = format!("{:?} {:?}", sink.lines, sink.items);
+            let output = capture(&mut shell, line, 1).await;
+            let text = format!("{:?} {:?}", output.lines, output.items);
             assert!(text.contains("O=PartyA"), "{line}: {text}");
             assert_eq!(
                 text.contains("certificates"),
@@ -725,30 +664,16 @@ async fn exit_codes_distinguish_error_kinds() {
         ("attachments upload /nowhere/at/all", 1, "/nowhere/at/all"),
         ("output-format set xml", 2, "json, yaml or text"),
     ] {
-        let failure = run_command(&mut shell, line).await.unwrap_err();
-        assert_eq!(failure.exit_code(), code, "{line}: {failure}");
-        assert!(failure.to_string().contains(expected), "{line}: {failure}");
+        assert_fails(&mut shell, line, code, expected).await;
     }
     let mut app = session(&instance, "app").await;
-    let error = run_command(&mut app, "run vaultQuery").await.unwrap_err();
-    assert_eq!(error.exit_code(), 1);
-    assert!(
-        error.to_string().contains("InvokeRpc.vaultQuery"),
-        "{error}"
-    );
+    assert_fails(&mut app, "run vaultQuery", 1, "InvokeRpc.vaultQuery").await;
 
     let client = Client::connect(options(&[instance.rpc], "ops"))
         .await
         .unwrap();
     let mut shell = ShellSession::new(client, OutputFormat::Json, Duration::from_millis(50));
-    let waiting = run_command(&mut shell, "flow start test.Hold")
-        .await
-        .unwrap_err();
-    assert_eq!(waiting.exit_code(), 3);
-    assert!(
-        waiting.to_string().contains("it is still running"),
-        "{waiting}"
-    );
+    assert_fails(&mut shell, "flow start test.Hold", 3, "it is still running").await;
 
     let client = fake::client_with_short_timeout(&instance).await;
     instance.kill();

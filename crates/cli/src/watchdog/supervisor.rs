@@ -356,7 +356,6 @@ impl Supervisor {
 
 fn describe_exit(exit: ChildExit) -> String {
     match exit {
-        ChildExit::Code(0) => "with code 0".to_owned(),
         ChildExit::Code(code) => format!("with code {code}"),
         ChildExit::Signal(signal) => format!("on signal {signal}"),
         ChildExit::NotStarted => "without starting".to_owned(),

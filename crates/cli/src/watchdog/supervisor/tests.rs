@@ -33,8 +33,7 @@ impl Harness {
 
     fn running() -> Self {
         let mut harness = Self::new(limits());
-        assert_eq!(harness.fire_timer(), [Action::Check]);
-        harness.handle(Event::HealthChecked(NodeHealth::Healthy));
+        harness.check(NodeHealth::Healthy);
         harness
     }
 
@@ -51,15 +50,25 @@ impl Harness {
         actions
     }
 
-    fn advance(&mut self, seconds: u64) -> &mut Self {
-        self.now += Duration::from_secs(seconds);
-        self
+    /// Advances the clock to the next health check and reports its result.
+    fn check(&mut self, health: NodeHealth) -> Vec<Action> {
+        assert_eq!(self.fire_timer(), [Action::Check]);
+        self.handle(Event::HealthChecked(health))
     }
 
     fn fail_check(&mut self) -> Vec<Action> {
-        self.handle(Event::HealthChecked(NodeHealth::Failed(
-            "no response".to_owned(),
-        )))
+        self.check(NodeHealth::Failed("no response".to_owned()))
+    }
+
+    #[track_caller]
+    fn assert_restarts_after(&mut self, exit: ChildExit) {
+        assert_eq!(self.handle(Event::Exited(exit)), []);
+        assert_eq!(self.fire_timer(), [Action::Start]);
+    }
+
+    #[track_caller]
+    fn assert_finishes_after(&mut self, exit: ChildExit, outcome: Outcome) {
+        assert_eq!(self.handle(Event::Exited(exit)), [Action::Finish(outcome)]);
     }
 }
 
@@ -68,14 +77,10 @@ fn restarts_use_exponential_backoff() {
     let mut harness = Harness::running();
     for delay in [1, 2, 4, 8, 8] {
         let exited_at = harness.now;
-        assert_eq!(harness.handle(Event::Exited(ChildExit::Signal(9))), []);
-        assert_eq!(harness.fire_timer(), [Action::Start]);
+        harness.assert_restarts_after(ChildExit::Signal(9));
         assert_eq!(harness.now - exited_at, Duration::from_secs(delay));
     }
-    assert_eq!(
-        harness.handle(Event::Exited(ChildExit::Code(1))),
-        [Action::Finish(Outcome::GaveUp)]
-    );
+    harness.assert_finishes_after(ChildExit::Code(1), Outcome::GaveUp);
     assert_eq!(harness.supervisor.next_deadline(), None);
 }
 
@@ -84,10 +89,9 @@ fn restarts_outside_window_are_ignored() {
     let mut harness = Harness::running();
     for _ in 0..100 {
         let exited_at = harness.now;
-        assert_eq!(harness.handle(Event::Exited(ChildExit::Code(1))), []);
-        assert_eq!(harness.fire_timer(), [Action::Start]);
+        harness.assert_restarts_after(ChildExit::Code(1));
         assert_eq!(harness.now - exited_at, Duration::from_secs(1));
-        harness.advance(600);
+        harness.now += Duration::from_secs(600);
     }
 }
 
@@ -98,27 +102,20 @@ fn zero_max_restarts_never_gives_up() {
         ..limits()
     });
     for _ in 0..1000 {
-        assert_eq!(harness.handle(Event::Exited(ChildExit::Code(1))), []);
-        assert_eq!(harness.fire_timer(), [Action::Start]);
+        harness.assert_restarts_after(ChildExit::Code(1));
     }
 }
 
 #[test]
 fn clean_exit_is_not_restarted() {
     let mut harness = Harness::running();
-    assert_eq!(
-        harness.handle(Event::Exited(ChildExit::Code(0))),
-        [Action::Finish(Outcome::Done)]
-    );
+    harness.assert_finishes_after(ChildExit::Code(0), Outcome::Done);
 }
 
 #[test]
 fn lease_held_exit_is_not_restarted() {
     let mut harness = Harness::new(limits());
-    assert_eq!(
-        harness.handle(Event::Exited(ChildExit::Code(LEASE_HELD))),
-        [Action::Finish(Outcome::LeaseHeld)]
-    );
+    harness.assert_finishes_after(ChildExit::Code(LEASE_HELD), Outcome::LeaseHeld);
 }
 
 #[test]
@@ -126,13 +123,9 @@ fn misconfigured_child_has_limited_retries() {
     for exit in [ChildExit::Code(MISCONFIGURED), ChildExit::NotStarted] {
         let mut harness = Harness::new(limits());
         for _ in 1..MAX_MISCONFIGURED_STARTS {
-            assert_eq!(harness.handle(Event::Exited(exit)), []);
-            assert_eq!(harness.fire_timer(), [Action::Start]);
+            harness.assert_restarts_after(exit);
         }
-        assert_eq!(
-            harness.handle(Event::Exited(exit)),
-            [Action::Finish(Outcome::Misconfigured)]
-        );
+        harness.assert_finishes_after(exit, Outcome::Misconfigured);
     }
 }
 
@@ -141,7 +134,6 @@ fn failed_checks_count_only_after_start_timeout() {
     let mut harness = Harness::new(limits());
     let mut failures = 0;
     let final_actions = loop {
-        assert_eq!(harness.fire_timer(), [Action::Check]);
         let actions = harness.fail_check();
         failures += u32::from(harness.now >= Duration::from_secs(100));
         if !actions.is_empty() {
@@ -157,8 +149,7 @@ fn activating_standby_gets_start_timeout() {
     let mut harness = Harness::running();
     let started_at = harness.now;
     let final_actions = loop {
-        assert_eq!(harness.fire_timer(), [Action::Check]);
-        let actions = harness.handle(Event::HealthChecked(NodeHealth::Transitioning));
+        let actions = harness.check(NodeHealth::Transitioning);
         if !actions.is_empty() {
             break actions;
         }
@@ -172,52 +163,37 @@ fn blocked_standby_is_not_restarted() {
     let mut harness = Harness::running();
     let started_at = harness.now;
     while harness.now - started_at < Duration::from_secs(1_000) {
-        assert_eq!(harness.fire_timer(), [Action::Check]);
         let blocked = NodeHealth::Blocked("the database is unreachable".to_owned());
-        assert_eq!(harness.handle(Event::HealthChecked(blocked)), []);
+        assert_eq!(harness.check(blocked), []);
     }
     // When the database is back, the standby gets the full start timeout to take over.
-    assert_eq!(harness.fire_timer(), [Action::Check]);
-    assert_eq!(
-        harness.handle(Event::HealthChecked(NodeHealth::Transitioning)),
-        []
-    );
+    assert_eq!(harness.check(NodeHealth::Transitioning), []);
 }
 
 #[test]
 fn consecutive_failed_checks_cause_restart() {
     let mut harness = Harness::running();
     for _ in 0..10 {
-        assert_eq!(harness.fire_timer(), [Action::Check]);
         assert_eq!(harness.fail_check(), []);
-        assert_eq!(harness.fire_timer(), [Action::Check]);
-        assert_eq!(
-            harness.handle(Event::HealthChecked(NodeHealth::Healthy)),
-            []
-        );
+        assert_eq!(harness.check(NodeHealth::Healthy), []);
     }
-    assert_eq!(harness.fire_timer(), [Action::Check]);
     assert_eq!(harness.fail_check(), []);
-    assert_eq!(harness.fire_timer(), [Action::Check]);
     assert_eq!(harness.fail_check(), [Action::Terminate]);
     // The child ignores SIGTERM, so it is killed after the stop timeout.
     let terminated_at = harness.now;
     assert_eq!(harness.fire_timer(), [Action::Kill]);
     assert_eq!(harness.now - terminated_at, Duration::from_secs(30));
     assert_eq!(harness.supervisor.next_deadline(), None);
-    assert_eq!(harness.handle(Event::Exited(ChildExit::Signal(9))), []);
-    assert_eq!(harness.fire_timer(), [Action::Start]);
+    harness.assert_restarts_after(ChildExit::Signal(9));
 }
 
 #[test]
 fn unhealthy_child_is_restarted_after_clean_exit() {
     let mut harness = Harness::running();
     for _ in 0..2 {
-        harness.fire_timer();
         harness.fail_check();
     }
-    assert_eq!(harness.handle(Event::Exited(ChildExit::Code(0))), []);
-    assert_eq!(harness.fire_timer(), [Action::Start]);
+    harness.assert_restarts_after(ChildExit::Code(0));
 }
 
 #[test]
@@ -226,10 +202,7 @@ fn first_stop_terminates_and_second_kills() {
     assert_eq!(harness.handle(Event::Stop), [Action::Terminate]);
     assert_eq!(harness.handle(Event::Stop), [Action::Kill]);
     let exit = ChildExit::Signal(9);
-    assert_eq!(
-        harness.handle(Event::Exited(exit)),
-        [Action::Finish(Outcome::Stopped(exit))]
-    );
+    harness.assert_finishes_after(exit, Outcome::Stopped(exit));
     let mut waiting = Harness::running();
     waiting.handle(Event::Exited(ChildExit::Signal(9)));
     let clean = Outcome::Stopped(ChildExit::Code(0));
@@ -240,16 +213,12 @@ fn first_stop_terminates_and_second_kills() {
 fn stop_cancels_pending_restart() {
     let mut harness = Harness::running();
     for _ in 0..2 {
-        harness.fire_timer();
         harness.fail_check();
     }
     assert_eq!(harness.handle(Event::Stop), []);
     assert_eq!(harness.fire_timer(), [Action::Kill]);
     let exit = ChildExit::Signal(9);
-    assert_eq!(
-        harness.handle(Event::Exited(exit)),
-        [Action::Finish(Outcome::Stopped(exit))]
-    );
+    harness.assert_finishes_after(exit, Outcome::Stopped(exit));
 }
 
 fn any_event() -> impl Strategy<Value = Event> {
