@@ -396,11 +396,8 @@ mod tests {
             ("\"92233720368547758.07\"", "GBP", i64::MAX),
         ];
         for (json, currency, expected) in valid {
-            assert_eq!(
-                minor(json, currency).unwrap(),
-                expected,
-                "{json} {currency}"
-            );
+            let quantity = minor(json, currency).unwrap();
+            assert_eq!(quantity, expected, "{json} {currency}");
         }
         let invalid = [
             ("0", "GBP", "positive"),
@@ -458,7 +455,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn amount_text_round_trips(quantity in (i64::MIN + 1)..=i64::MAX, code in "GBP|JPY|KWD|CLF|XYZ") {
+        fn amount_text_round_trips(
+            quantity in (i64::MIN + 1)..=i64::MAX,
+            code in "GBP|JPY|KWD|CLF|XYZ",
+        ) {
             let amount = Amount::new(quantity, code.parse().unwrap());
             prop_assert_eq!(amount.to_string().parse(), Ok(amount));
         }

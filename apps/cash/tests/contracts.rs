@@ -104,20 +104,16 @@ impl Tx {
         let error = resolved.unwrap().verify(&contracts()).err()?;
         Some(error.source().unwrap_or(&error).to_string())
     }
-}
 
-/// Verifies each transaction and checks that its error contains the expected text. `""` expects
-/// success.
-fn check(cases: Vec<(&str, Tx, &str)>) {
-    for (name, tx, expected) in cases {
-        match (tx.rejection(), expected) {
-            (None, "") => {}
-            (None, _) => panic!("{name}: accepted"),
-            (Some(reason), "") => panic!("{name}: {reason}"),
-            (Some(reason), expected) => {
-                assert!(reason.contains(expected), "{name}: {reason}");
-            }
-        }
+    #[track_caller]
+    fn assert_accepted(&self) {
+        assert_eq!(self.rejection(), None);
+    }
+
+    #[track_caller]
+    fn assert_rejected(&self, expected: &str) {
+        let reason = self.rejection().expect("the transaction must be rejected");
+        assert!(reason.contains(expected), "{reason}");
     }
 }
 
@@ -152,87 +148,50 @@ fn cash_issue_rules() {
         ..gbp()
     };
     let signed_by_alice = signed_only_by("Alice", cash::issue_command(&gbp()));
-    check(vec![
-        ("to self", gbp_issue().output(&alice(5)), ""),
-        (
-            "several states of it",
-            gbp_issue().output(&alice(5)).output(&bob(7)),
-            "",
-        ),
-        (
-            "two tokens, two commands",
-            gbp_issue()
-                .output(&alice(5))
-                .output(&other_reference.held_by(&party("Bob"), 1))
-                .command(cash::issue_command(&other_reference)),
-            "",
-        ),
-        (
-            "not signed by the issuer",
-            tx().output(&alice(5)).command(signed_by_alice),
-            "the issuer must sign",
-        ),
-        (
-            "with inputs of the token",
-            gbp_issue().input(&alice(5)).output(&alice(9)),
-            "must not consume any",
-        ),
-        (
-            "of zero",
-            gbp_issue().output(&alice(0)),
-            "must have a positive amount",
-        ),
-        (
-            "of a negative amount",
-            gbp_issue().output(&alice(-5)),
-            "must have a positive amount",
-        ),
-        (
-            "a negative state among positive ones",
-            gbp_issue().output(&alice(10)).output(&bob(-5)),
-            "must have a positive amount",
-        ),
-        (
-            "beyond 64 bits",
-            gbp_issue().output(&alice(i64::MAX)).output(&bob(1)),
-            "larger than the ledger can represent",
-        ),
-        (
-            "without any command of cash",
-            tx().output(&alice(5))
-                .command(Command::new("other.Issue", [key("Bank")])),
-            "no command covers",
-        ),
-        (
-            "of a different reference than the command names",
-            tx().output(&alice(5))
-                .command(cash::issue_command(&other_reference)),
-            "no command covers",
-        ),
-        (
-            "with a command for an absent token",
-            gbp_issue()
-                .output(&alice(5))
-                .command(cash::issue_command(&other_reference)),
-            "has no such cash",
-        ),
-        (
-            "with a duplicate command",
-            gbp_issue()
-                .output(&alice(5))
-                .command(cash::issue_command(&gbp())),
-            "a second cash.Issue",
-        ),
-        (
-            "under a bank's name with another key: a token of its own, signed by that key",
-            tx().output(&mallory_as_bank.held_by(&party("Alice"), 5))
-                .command(signed_only_by(
-                    "Bank",
-                    cash::issue_command(&mallory_as_bank),
-                )),
-            "the issuer must sign",
-        ),
-    ]);
+
+    let to_self = gbp_issue().output(&alice(5));
+    to_self.assert_accepted();
+    let several_states = gbp_issue().output(&alice(5)).output(&bob(7));
+    several_states.assert_accepted();
+    let two_tokens = gbp_issue()
+        .output(&alice(5))
+        .output(&other_reference.held_by(&party("Bob"), 1))
+        .command(cash::issue_command(&other_reference));
+    two_tokens.assert_accepted();
+    let not_signed_by_issuer = tx().output(&alice(5)).command(signed_by_alice);
+    not_signed_by_issuer.assert_rejected("the issuer must sign");
+    let with_inputs = gbp_issue().input(&alice(5)).output(&alice(9));
+    with_inputs.assert_rejected("must not consume any");
+    let zero = gbp_issue().output(&alice(0));
+    zero.assert_rejected("must have a positive amount");
+    let negative = gbp_issue().output(&alice(-5));
+    negative.assert_rejected("must have a positive amount");
+    let partly_negative = gbp_issue().output(&alice(10)).output(&bob(-5));
+    partly_negative.assert_rejected("must have a positive amount");
+    let overflowing = gbp_issue().output(&alice(i64::MAX)).output(&bob(1));
+    overflowing.assert_rejected("larger than the ledger can represent");
+    let no_cash_command = tx()
+        .output(&alice(5))
+        .command(Command::new("other.Issue", [key("Bank")]));
+    no_cash_command.assert_rejected("no command covers");
+    let wrong_reference = tx()
+        .output(&alice(5))
+        .command(cash::issue_command(&other_reference));
+    wrong_reference.assert_rejected("no command covers");
+    let absent_token = gbp_issue()
+        .output(&alice(5))
+        .command(cash::issue_command(&other_reference));
+    absent_token.assert_rejected("has no such cash");
+    let duplicate_command = gbp_issue()
+        .output(&alice(5))
+        .command(cash::issue_command(&gbp()));
+    duplicate_command.assert_rejected("a second cash.Issue");
+    // The bank's name with another key is a different token, which that key must sign for.
+    let signed_by_bank = signed_only_by("Bank", cash::issue_command(&mallory_as_bank));
+    let not_signed_by_token_key = tx()
+        .output(&mallory_as_bank.held_by(&party("Alice"), 5))
+        .command(signed_by_bank);
+    not_signed_by_token_key.assert_rejected("the issuer must sign");
 }
 
 #[test]
@@ -240,209 +199,125 @@ fn cash_move_rules() {
     let tx = Tx::default;
     let usd = token("Bank", 1, "USD");
     let other_bank = token("OtherBank", 1, "GBP");
-    check(vec![
-        (
-            "to another, with change",
-            alice_moves_ten().output(&bob(7)).output(&alice(3)),
-            "",
-        ),
-        (
-            "of several owners and issuers",
-            tx().input(&alice(10))
-                .input(&other_bank.held_by(&party("Bob"), 4))
-                .output(&bob(10))
-                .output(&other_bank.held_by(&party("Alice"), 4))
-                .command(move_by(&["Alice", "Bob"])),
-            "",
-        ),
-        (
-            "next to an issue of another token",
-            alice_moves_ten()
-                .output(&bob(10))
-                .output(&usd.held_by(&party("Bob"), 1))
-                .command(cash::issue_command(&usd)),
-            "",
-        ),
-        (
-            "that creates",
-            tx().input(&alice(10))
-                .output(&bob(11))
-                .command(move_by(&["Alice", "Bank"])),
-            "neither create nor destroy",
-        ),
-        (
-            "that destroys",
-            tx().input(&alice(10))
-                .output(&bob(9))
-                .command(move_by(&["Alice", "Bank"])),
-            "neither create nor destroy",
-        ),
-        (
-            "that consumes all and gives nothing",
-            alice_moves_ten(),
-            "neither create nor destroy",
-        ),
-        (
-            "out of nothing",
-            tx().output(&bob(9)).command(move_by(&["Bob"])),
-            "neither create nor destroy",
-        ),
-        (
-            "not signed by the owner",
-            tx().input(&alice(10))
-                .output(&bob(10))
-                .command(move_by(&["Bob"])),
-            "every owner",
-        ),
-        (
-            "signed by one of two owners",
-            tx().input(&alice(10))
-                .input(&bob(1))
-                .output(&bob(11))
-                .command(move_by(&["Bob"])),
-            "every owner",
-        ),
-        (
-            "from one currency into another",
-            alice_moves_ten().output(&usd.held_by(&party("Bob"), 10)),
-            "neither create nor destroy",
-        ),
-        (
-            "from one issuer to another",
-            alice_moves_ten().output(&other_bank.held_by(&party("Bob"), 10)),
-            "neither create nor destroy",
-        ),
-        (
-            "from one reference to another",
-            alice_moves_ten().output(&token("Bank", 2, "GBP").held_by(&party("Bob"), 10)),
-            "neither create nor destroy",
-        ),
-        (
-            "with a negative output that hides a gain",
-            alice_moves_ten().output(&bob(15)).output(&alice(-5)),
-            "must have a positive amount",
-        ),
-        (
-            "with an empty output",
-            alice_moves_ten().output(&bob(10)).output(&alice(0)),
-            "must have a positive amount",
-        ),
-        (
-            "with inputs beyond 64 bits",
-            tx().input(&alice(i64::MAX))
-                .input(&alice(i64::MAX))
-                .input(&alice(2))
-                .output(&bob(i64::MAX))
-                .command(move_by(&["Alice"])),
-            "larger than the ledger can represent",
-        ),
-        (
-            "without a command",
-            tx().input(&alice(10))
-                .output(&bob(10))
-                .command(Command::new("x.Y", [key("Alice")])),
-            "no command covers",
-        ),
-        (
-            "with two commands, each signed by one owner",
-            alice_moves_ten()
-                .input(&bob(1))
-                .output(&bob(11))
-                .command(move_by(&["Bob"])),
-            "a second cash.Move",
-        ),
-        (
-            "of nothing, next to an issue",
-            gbp_issue().output(&alice(5)).command(move_by(&["Alice"])),
-            "must cover at least one cash state",
-        ),
-        (
-            "with data",
-            tx().input(&alice(1))
-                .output(&bob(1))
-                .command(move_by(&["Alice"]).with_data(&1_u8)),
-            "must have no data",
-        ),
-        (
-            "by an unknown command",
-            tx().input(&alice(1))
-                .output(&bob(1))
-                .command(Command::new("cash.Give", [key("Alice")])),
-            "not a command of the cash contract",
-        ),
-    ]);
+
+    let with_change = alice_moves_ten().output(&bob(7)).output(&alice(3));
+    with_change.assert_accepted();
+    let several_owners_and_issuers = tx()
+        .input(&alice(10))
+        .input(&other_bank.held_by(&party("Bob"), 4))
+        .output(&bob(10))
+        .output(&other_bank.held_by(&party("Alice"), 4))
+        .command(move_by(&["Alice", "Bob"]));
+    several_owners_and_issuers.assert_accepted();
+    let next_to_issue = alice_moves_ten()
+        .output(&bob(10))
+        .output(&usd.held_by(&party("Bob"), 1))
+        .command(cash::issue_command(&usd));
+    next_to_issue.assert_accepted();
+    let creating = tx()
+        .input(&alice(10))
+        .output(&bob(11))
+        .command(move_by(&["Alice", "Bank"]));
+    creating.assert_rejected("neither create nor destroy");
+    let destroying = tx()
+        .input(&alice(10))
+        .output(&bob(9))
+        .command(move_by(&["Alice", "Bank"]));
+    destroying.assert_rejected("neither create nor destroy");
+    let no_outputs = alice_moves_ten();
+    no_outputs.assert_rejected("neither create nor destroy");
+    let no_inputs = tx().output(&bob(9)).command(move_by(&["Bob"]));
+    no_inputs.assert_rejected("neither create nor destroy");
+    let not_signed_by_owner = tx()
+        .input(&alice(10))
+        .output(&bob(10))
+        .command(move_by(&["Bob"]));
+    not_signed_by_owner.assert_rejected("every owner");
+    let one_of_two_owners = tx()
+        .input(&alice(10))
+        .input(&bob(1))
+        .output(&bob(11))
+        .command(move_by(&["Bob"]));
+    one_of_two_owners.assert_rejected("every owner");
+    let changing_currency = alice_moves_ten().output(&usd.held_by(&party("Bob"), 10));
+    changing_currency.assert_rejected("neither create nor destroy");
+    let changing_issuer = alice_moves_ten().output(&other_bank.held_by(&party("Bob"), 10));
+    changing_issuer.assert_rejected("neither create nor destroy");
+    let changing_reference =
+        alice_moves_ten().output(&token("Bank", 2, "GBP").held_by(&party("Bob"), 10));
+    changing_reference.assert_rejected("neither create nor destroy");
+    let hidden_gain = alice_moves_ten().output(&bob(15)).output(&alice(-5));
+    hidden_gain.assert_rejected("must have a positive amount");
+    let empty_output = alice_moves_ten().output(&bob(10)).output(&alice(0));
+    empty_output.assert_rejected("must have a positive amount");
+    let overflowing = tx()
+        .input(&alice(i64::MAX))
+        .input(&alice(i64::MAX))
+        .input(&alice(2))
+        .output(&bob(i64::MAX))
+        .command(move_by(&["Alice"]));
+    overflowing.assert_rejected("larger than the ledger can represent");
+    let no_cash_command = tx()
+        .input(&alice(10))
+        .output(&bob(10))
+        .command(Command::new("x.Y", [key("Alice")]));
+    no_cash_command.assert_rejected("no command covers");
+    let two_commands = alice_moves_ten()
+        .input(&bob(1))
+        .output(&bob(11))
+        .command(move_by(&["Bob"]));
+    two_commands.assert_rejected("a second cash.Move");
+    let empty_move = gbp_issue().output(&alice(5)).command(move_by(&["Alice"]));
+    empty_move.assert_rejected("must cover at least one cash state");
+    let with_data = tx()
+        .input(&alice(1))
+        .output(&bob(1))
+        .command(move_by(&["Alice"]).with_data(&1_u8));
+    with_data.assert_rejected("must have no data");
+    let unknown_command = tx()
+        .input(&alice(1))
+        .output(&bob(1))
+        .command(Command::new("cash.Give", [key("Alice")]));
+    unknown_command.assert_rejected("not a command of the cash contract");
 }
 
 #[test]
 fn cash_exit_rules() {
     let tx = Tx::default;
+    let ten_to_four = || tx().input(&alice(10)).output(&alice(4));
     let by_alice = |quantity| cash::exit_command(&gbp(), quantity, [key("Alice")]);
-    check(vec![
-        ("of all", tx().input(&alice(10)).command(by_alice(10)), ""),
-        (
-            "of a part",
-            tx().input(&alice(10))
-                .output(&alice(4))
-                .command(by_alice(6)),
-            "",
-        ),
-        (
-            "of more than leaves",
-            tx().input(&alice(10))
-                .output(&alice(4))
-                .command(by_alice(7)),
-            "must be positive and equal the inputs",
-        ),
-        (
-            "of less than leaves",
-            tx().input(&alice(10))
-                .output(&alice(4))
-                .command(by_alice(5)),
-            "must be positive and equal the inputs",
-        ),
-        (
-            "of zero",
-            tx().input(&alice(10)).output(&bob(10)).command(by_alice(0)),
-            "must be positive and equal the inputs",
-        ),
-        (
-            "of a negative amount",
-            tx().input(&alice(10))
-                .output(&bob(12))
-                .command(by_alice(-2)),
-            "must be positive and equal the inputs",
-        ),
-        (
-            "not signed by the issuer",
-            tx().input(&alice(10))
-                .command(signed_only_by("Alice", by_alice(10))),
-            "the issuer must sign",
-        ),
-        (
-            "not signed by the owner",
-            tx().input(&alice(10))
-                .command(signed_only_by("Bank", by_alice(10))),
-            "every owner",
-        ),
-        (
-            "of what is not there",
-            alice_moves_ten()
-                .output(&bob(10))
-                .command(cash::exit_command(
-                    &token("Bank", 9, "GBP"),
-                    1,
-                    [key("Alice")],
-                )),
-            "has no such cash",
-        ),
-        (
-            "together with an issue of the same",
-            tx().input(&alice(10))
-                .command(by_alice(10))
-                .command(cash::issue_command(&gbp())),
-            "must not be issued and exited",
-        ),
-    ]);
+
+    let all = tx().input(&alice(10)).command(by_alice(10));
+    all.assert_accepted();
+    let part = ten_to_four().command(by_alice(6));
+    part.assert_accepted();
+    let overstated = ten_to_four().command(by_alice(7));
+    overstated.assert_rejected("must be positive and equal the inputs");
+    let understated = ten_to_four().command(by_alice(5));
+    understated.assert_rejected("must be positive and equal the inputs");
+    let zero = tx().input(&alice(10)).output(&bob(10)).command(by_alice(0));
+    zero.assert_rejected("must be positive and equal the inputs");
+    let negative = tx()
+        .input(&alice(10))
+        .output(&bob(12))
+        .command(by_alice(-2));
+    negative.assert_rejected("must be positive and equal the inputs");
+    let not_signed_by_issuer = tx()
+        .input(&alice(10))
+        .command(signed_only_by("Alice", by_alice(10)));
+    not_signed_by_issuer.assert_rejected("the issuer must sign");
+    let not_signed_by_owner = tx()
+        .input(&alice(10))
+        .command(signed_only_by("Bank", by_alice(10)));
+    not_signed_by_owner.assert_rejected("every owner");
+    let exit = cash::exit_command(&token("Bank", 9, "GBP"), 1, [key("Alice")]);
+    let absent_token = alice_moves_ten().output(&bob(10)).command(exit);
+    absent_token.assert_rejected("has no such cash");
+    let next_to_issue = tx()
+        .input(&alice(10))
+        .command(by_alice(10))
+        .command(cash::issue_command(&gbp()));
+    next_to_issue.assert_rejected("must not be issued and exited");
 }
 
 #[test]
@@ -465,8 +340,7 @@ fn malformed_states_are_rejected() {
             outputs: vec![state],
             ..gbp_issue()
         };
-        let reason = tx.rejection().expect(expected);
-        assert!(reason.contains(expected), "{reason}");
+        tx.assert_rejected(expected);
     }
 }
 
@@ -516,58 +390,35 @@ fn iou_issue_rules() {
         paid: Amount::new(0, "USD".parse().unwrap()),
         ..debt(0)
     };
-    check(vec![
-        ("signed by both", iou_issue(&debt(0)), ""),
-        (
-            "signed by the lender only",
-            tx().output(&debt(0))
-                .command(signed_only_by("Lender", iou::issue_command(&debt(0)))),
-            "Borrower, L=London, C=GB must sign",
-        ),
-        (
-            "signed by the borrower only",
-            tx().output(&debt(0))
-                .command(signed_only_by("Borrower", iou::issue_command(&debt(0)))),
-            "Lender, L=London, C=GB must sign",
-        ),
-        (
-            "half paid",
-            iou_issue(&debt(50)),
-            "must have a paid amount of zero",
-        ),
-        ("fully paid", iou_issue(&debt(100)), "less than its total"),
-        (
-            "of zero",
-            iou_issue(&zero_amount),
-            "must have a positive amount",
-        ),
-        ("to oneself", iou_issue(&to_self), "must differ"),
-        (
-            "in two currencies",
-            iou_issue(&other_currency),
-            "in its currency",
-        ),
-        (
-            "without a command",
-            tx().output(&debt(0))
-                .command(Command::new("x.Y", [key("Lender")])),
-            "no command covers",
-        ),
-        (
-            "again, while it exists",
-            tx().input(&debt(0))
-                .output(&debt(0))
-                .command(iou::issue_command(&debt(0))),
-            "does not match its states",
-        ),
-        (
-            "twice at once",
-            tx().output(&debt(0))
-                .output(&debt(0))
-                .command(iou::issue_command(&debt(0))),
-            "appears twice",
-        ),
-    ]);
+
+    iou_issue(&debt(0)).assert_accepted();
+    let lender_only = tx()
+        .output(&debt(0))
+        .command(signed_only_by("Lender", iou::issue_command(&debt(0))));
+    lender_only.assert_rejected("Borrower, L=London, C=GB must sign");
+    let borrower_only = tx()
+        .output(&debt(0))
+        .command(signed_only_by("Borrower", iou::issue_command(&debt(0))));
+    borrower_only.assert_rejected("Lender, L=London, C=GB must sign");
+    iou_issue(&debt(50)).assert_rejected("must have a paid amount of zero");
+    iou_issue(&debt(100)).assert_rejected("less than its total");
+    iou_issue(&zero_amount).assert_rejected("must have a positive amount");
+    iou_issue(&to_self).assert_rejected("must differ");
+    iou_issue(&other_currency).assert_rejected("in its currency");
+    let no_iou_command = tx()
+        .output(&debt(0))
+        .command(Command::new("x.Y", [key("Lender")]));
+    no_iou_command.assert_rejected("no command covers");
+    let existing = tx()
+        .input(&debt(0))
+        .output(&debt(0))
+        .command(iou::issue_command(&debt(0)));
+    existing.assert_rejected("does not match its states");
+    let twice = tx()
+        .output(&debt(0))
+        .output(&debt(0))
+        .command(iou::issue_command(&debt(0)));
+    twice.assert_rejected("appears twice");
 }
 
 #[test]
@@ -583,65 +434,29 @@ fn iou_transfer_rules() {
         ..to_carol.clone()
     };
     let transfer = || iou::transfer_command(&debt(30));
-    check(vec![
-        (
-            "as it stands",
-            tx().input(&debt(30)).output(&to_carol).command(transfer()),
-            "",
-        ),
-        (
-            "not signed by the lender",
-            tx().input(&debt(30))
-                .output(&to_carol)
-                .command(signed_only_by("Carol", transfer())),
-            "Lender, L=London, C=GB must sign",
-        ),
-        (
-            "with another amount",
-            tx().input(&debt(30)).output(&reduced).command(transfer()),
-            "and nothing else",
-        ),
-        (
-            "with another borrower",
-            tx().input(&debt(30))
-                .output(&other_borrower)
-                .command(transfer()),
-            "and nothing else",
-        ),
-        (
-            "to the same lender",
-            tx().input(&debt(30)).output(&debt(30)).command(transfer()),
-            "must change its lender",
-        ),
-        (
-            "to the borrower",
-            tx().input(&debt(30))
-                .output(&debt(30).with_lender(&party("Borrower")))
-                .command(transfer()),
-            "must differ",
-        ),
-        (
-            "to nobody",
-            tx().input(&debt(30)).command(transfer()),
-            "does not match its states",
-        ),
-        (
-            "by two commands",
-            tx().input(&debt(30))
-                .output(&to_carol)
-                .command(transfer())
-                .command(transfer()),
-            "does not match its states",
-        ),
-        (
-            "by an unknown command",
-            tx().input(&debt(30)).output(&to_carol).command(Command {
-                kind: "iou.Sell".to_owned(),
-                ..transfer()
-            }),
-            "not a command of the IOU contract",
-        ),
-    ]);
+    let change_to = |output: &Iou| tx().input(&debt(30)).output(output);
+
+    let unchanged = change_to(&to_carol).command(transfer());
+    unchanged.assert_accepted();
+    let not_signed_by_lender = change_to(&to_carol).command(signed_only_by("Carol", transfer()));
+    not_signed_by_lender.assert_rejected("Lender, L=London, C=GB must sign");
+    let changing_amount = change_to(&reduced).command(transfer());
+    changing_amount.assert_rejected("and nothing else");
+    let changing_borrower = change_to(&other_borrower).command(transfer());
+    changing_borrower.assert_rejected("and nothing else");
+    let to_same_lender = change_to(&debt(30)).command(transfer());
+    to_same_lender.assert_rejected("must change its lender");
+    let to_borrower = change_to(&debt(30).with_lender(&party("Borrower"))).command(transfer());
+    to_borrower.assert_rejected("must differ");
+    let no_output = tx().input(&debt(30)).command(transfer());
+    no_output.assert_rejected("does not match its states");
+    let two_commands = change_to(&to_carol).command(transfer()).command(transfer());
+    two_commands.assert_rejected("does not match its states");
+    let unknown_command = change_to(&to_carol).command(Command {
+        kind: "iou.Sell".to_owned(),
+        ..transfer()
+    });
+    unknown_command.assert_rejected("not a command of the IOU contract");
 }
 
 #[test]
@@ -658,105 +473,69 @@ fn iou_settlement_rules() {
         id: UniqueId::from_bytes([2; 16]),
         ..debt(30)
     };
-    check(vec![
-        (
-            "in part",
-            pay(20).input(&debt(30)).output(&debt(50)).command(settle()),
-            "",
-        ),
-        ("in full", pay(70).input(&debt(30)).command(settle()), ""),
-        (
-            "without cash",
-            tx().input(&debt(30)).command(settle()),
-            "70 minor units of GBP are settled, but the lender gains 0",
-        ),
-        (
-            "with too little cash",
-            pay(69).input(&debt(30)).command(settle()),
-            "the lender gains 69",
-        ),
-        (
-            "with cash of an issuer that was not agreed",
-            tx().input(&own_token.held_by(&party("Borrower"), 70))
-                .output(&own_token.held_by(&party("Lender"), 70))
-                .command(move_by(&["Borrower"]))
-                .input(&debt(30))
-                .command(settle()),
-            "the lender gains 0",
-        ),
-        (
-            "with cash that goes to somebody else",
-            tx().input(&borrowers_cash(70))
-                .output(&bob(70))
-                .command(move_by(&["Borrower"]))
-                .input(&debt(30))
-                .command(settle()),
-            "the lender gains 0",
-        ),
-        (
-            "with the lender's own cash",
-            tx().input(&lenders_cash(70))
-                .output(&lenders_cash(70))
-                .command(move_by(&["Lender"]))
-                .input(&debt(30))
-                .command(settle()),
-            "the lender gains 0",
-        ),
-        (
-            "two with the same cash",
-            pay(70)
-                .input(&debt(30))
-                .input(&second)
-                .command(settle())
-                .command(iou::settle_command(&second)),
-            "140 minor units of GBP are settled",
-        ),
-        (
-            "two with cash for both",
-            pay(140)
-                .input(&debt(30))
-                .input(&second)
-                .command(settle())
-                .command(iou::settle_command(&second)),
-            "",
-        ),
-        (
-            "not signed by the lender",
-            pay(70)
-                .input(&debt(30))
-                .command(signed_only_by("Borrower", settle())),
-            "Lender, L=London, C=GB must sign",
-        ),
-        (
-            "backwards",
-            pay(20).input(&debt(30)).output(&debt(10)).command(settle()),
-            "must increase its paid amount",
-        ),
-        (
-            "in part, and owed to another afterwards",
-            pay(20)
-                .input(&debt(30))
-                .output(&debt(50).with_lender(&party("Carol")))
-                .command(settle()),
-            "change nothing else",
-        ),
-        (
-            "consumed without a command",
-            pay(70).input(&debt(30)),
-            "no command covers",
-        ),
-    ]);
+
+    let in_part = pay(20).input(&debt(30)).output(&debt(50)).command(settle());
+    in_part.assert_accepted();
+    let in_full = pay(70).input(&debt(30)).command(settle());
+    in_full.assert_accepted();
+    let without_cash = tx().input(&debt(30)).command(settle());
+    without_cash.assert_rejected("70 minor units of GBP are settled, but the lender gains 0");
+    let too_little = pay(69).input(&debt(30)).command(settle());
+    too_little.assert_rejected("the lender gains 69");
+    let wrong_issuer = tx()
+        .input(&own_token.held_by(&party("Borrower"), 70))
+        .output(&own_token.held_by(&party("Lender"), 70))
+        .command(move_by(&["Borrower"]))
+        .input(&debt(30))
+        .command(settle());
+    wrong_issuer.assert_rejected("the lender gains 0");
+    let wrong_recipient = tx()
+        .input(&borrowers_cash(70))
+        .output(&bob(70))
+        .command(move_by(&["Borrower"]))
+        .input(&debt(30))
+        .command(settle());
+    wrong_recipient.assert_rejected("the lender gains 0");
+    let with_lenders_cash = tx()
+        .input(&lenders_cash(70))
+        .output(&lenders_cash(70))
+        .command(move_by(&["Lender"]))
+        .input(&debt(30))
+        .command(settle());
+    with_lenders_cash.assert_rejected("the lender gains 0");
+    let two_with_same_cash = pay(70)
+        .input(&debt(30))
+        .input(&second)
+        .command(settle())
+        .command(iou::settle_command(&second));
+    two_with_same_cash.assert_rejected("140 minor units of GBP are settled");
+    let two_with_cash_for_both = pay(140)
+        .input(&debt(30))
+        .input(&second)
+        .command(settle())
+        .command(iou::settle_command(&second));
+    two_with_cash_for_both.assert_accepted();
+    let not_signed_by_lender = pay(70)
+        .input(&debt(30))
+        .command(signed_only_by("Borrower", settle()));
+    not_signed_by_lender.assert_rejected("Lender, L=London, C=GB must sign");
+    let backwards = pay(20).input(&debt(30)).output(&debt(10)).command(settle());
+    backwards.assert_rejected("must increase its paid amount");
+    let changing_lender = pay(20)
+        .input(&debt(30))
+        .output(&debt(50).with_lender(&party("Carol")))
+        .command(settle());
+    changing_lender.assert_rejected("change nothing else");
+    let no_iou_command = pay(70).input(&debt(30));
+    no_iou_command.assert_rejected("no command covers");
 }
 
 const NAMES: [&str; 3] = ["Alice", "Bob", "Bank"];
 
 fn any_token() -> impl Strategy<Value = Token> {
     let currency = prop_oneof![3 => Just("GBP"), 1 => Just("USD")];
-    (
-        prop_oneof![Just("Bank"), Just("OtherBank")],
-        1..=2_u8,
-        currency,
-    )
+    let issuer = prop_oneof![Just("Bank"), Just("OtherBank")];
+    (issuer, 1..=2_u8, currency)
         .prop_map(|(issuer, reference, currency)| token(issuer, reference, currency))
 }
 
@@ -770,7 +549,8 @@ fn any_command() -> impl Strategy<Value = Command> {
     let kind = prop_oneof![
         3 => Just(cash::move_command([])),
         1 => any_token().prop_map(|token| cash::issue_command(&token)),
-        1 => (any_token(), -2..6_i64).prop_map(|(token, quantity)| cash::exit_command(&token, quantity, [])),
+        1 => (any_token(), -2..6_i64)
+            .prop_map(|(token, quantity)| cash::exit_command(&token, quantity, [])),
     ];
     (kind, signers).prop_map(|(command, signers)| Command {
         signers: Command::new("", signers.into_iter().map(key)).signers,

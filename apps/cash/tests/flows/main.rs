@@ -22,10 +22,13 @@ fn cash() -> Vec<Arc<dyn App>> {
     vec![Arc::new(CashApp)]
 }
 
+fn cash_and(app: impl App + 'static) -> Vec<Arc<dyn App>> {
+    vec![Arc::new(CashApp), Arc::new(app)]
+}
+
 /// Returns a network with two notaries, in which Alice, Bob and Carol run the cash application.
 fn net() -> TestNetwork {
-    let names = ["Alice", "Bob", "Carol"];
-    let nodes: Vec<_> = names.iter().map(|name| (*name, cash())).collect();
+    let nodes = ["Alice", "Bob", "Carol"].map(|name| (name, cash()));
     TestNetwork::new(&nodes, &["Notary", "OtherNotary"])
 }
 
@@ -67,6 +70,12 @@ fn ious(node: &Node) -> Vec<Iou> {
 
 fn failure<T: std::fmt::Debug>(result: Result<T, FlowError>) -> String {
     result.expect_err("the flow must fail").to_string()
+}
+
+#[track_caller]
+fn assert_contains(text: &impl std::fmt::Display, part: &str) {
+    let text = text.to_string();
+    assert!(text.contains(part), "'{part}' is not in: {text}");
 }
 
 #[test]
@@ -195,12 +204,12 @@ fn invalid_arguments_are_explained() {
         (payment("92233720368547758.08", "Bob"), "larger than"),
     ] {
         let error = failure(net.run::<Payment>("Alice", arguments));
-        assert!(error.contains(reason), "{error}");
+        assert_contains(&error, reason);
     }
     let mut elsewhere = payment("1", "Bob");
     elsewhere["notary"] = name("Carol").into();
     let error = failure(net.run::<Payment>("Alice", elsewhere));
-    assert!(error.contains("notary 'O=Carol"), "{error}");
+    assert_contains(&error, "notary 'O=Carol");
     assert_eq!(balance(&mut net, "Alice"), "10.00 GBP");
 }
 
@@ -231,10 +240,6 @@ fn notary_rejects_double_spend() {
     assert_eq!(balance(&mut net, "Alice"), "");
 }
 
-fn with_recovery() -> Vec<Arc<dyn App>> {
-    vec![Arc::new(CashApp), Arc::new(StandardApp)]
-}
-
 fn recover(net: &mut TestNetwork, name: &str, force: bool) -> Vec<FinalityOutcome> {
     let results = net.run::<RecoverFinality>(name, json!({ "force": force }));
     results.unwrap().iter().map(|entry| entry.outcome).collect()
@@ -243,7 +248,7 @@ fn recover(net: &mut TestNetwork, name: &str, force: bool) -> Vec<FinalityOutcom
 /// A payment to oneself has no counterparty that could report its outcome.
 #[test]
 fn killed_self_payment_is_recovered() {
-    let mut net = TestNetwork::new(&[("Alice", with_recovery())], &["Notary"]);
+    let mut net = TestNetwork::new(&[("Alice", cash_and(StandardApp))], &["Notary"]);
     issue(&mut net, "Alice", "10");
     let flow = net.start::<Payment>("Alice", payment("10", "Alice"));
     net.settle_until(|net| net.spent() == 1);
@@ -252,17 +257,18 @@ fn killed_self_payment_is_recovered() {
     assert_eq!(net.in_flight("Alice"), 1);
     assert_eq!(recover(&mut net, "Alice", false), [FinalityOutcome::Final]);
     assert_eq!(balance(&mut net, "Alice"), "10.00 GBP");
-    assert_eq!(
-        (net.in_flight("Alice"), net.node("Alice").unconsumed().len()),
-        (0, 1)
-    );
+    assert_eq!(net.in_flight("Alice"), 0);
+    assert_eq!(net.node("Alice").unconsumed().len(), 1);
 }
 
 /// An operator kills a payment flow after the recipient has received the transaction, either before
 /// or after the notary signs it.
 #[test]
 fn killed_payment_is_recovered() {
-    let nodes = [("Alice", with_recovery()), ("Bob", with_recovery())];
+    let nodes = [
+        ("Alice", cash_and(StandardApp)),
+        ("Bob", cash_and(StandardApp)),
+    ];
     for signed in [false, true] {
         let mut net = TestNetwork::new(&nodes, &["Notary"]);
         issue(&mut net, "Alice", "10");
@@ -320,7 +326,7 @@ fn issue_and_pay() {
     assert_eq!(balance(&mut net, "Alice"), "1.00 GBP");
     assert_eq!(balance(&mut net, "Bob"), "25.00 GBP");
     let error = failure(net.run::<IssueAndPay>("Alice", payment("25", "Nobody")));
-    assert!(error.contains("O=Nobody"), "{error}");
+    assert_contains(&error, "O=Nobody");
     assert_eq!(balance(&mut net, "Alice"), "1.00 GBP");
 }
 
@@ -389,48 +395,23 @@ fn swaps_and_settlements_without_agreement_change_nothing() {
     let mut net = net();
     let iou = set_up_iou(&mut net);
     let other = UniqueId::from_bytes([9; 16]);
-    for (organisation, arguments, reason) in [
-        (
-            "Carol",
-            swap(iou, "49.99", "Bob"),
-            "must be at least 50.00 GBP",
-        ),
-        (
-            "Carol",
-            swap(other, "50", "Bob"),
-            "is not in this node's vault",
-        ),
-        (
-            "Carol",
-            swap(iou, "50", "Alice"),
-            "is not in this node's vault",
-        ),
-        ("Carol", swap(iou, "5000", "Bob"), "not enough"),
-        (
-            "Bob",
-            swap(iou, "50", "Bob"),
-            "the counterparty must be another party",
-        ),
-        (
-            "Alice",
-            swap(iou, "50", "Bob"),
-            "the counterparty must be another party",
-        ),
+    let not_in_vault = "is not in this node's vault";
+    let not_another_party = "the counterparty must be another party";
+    for (buyer, iou, price, seller, reason) in [
+        ("Carol", iou, "49.99", "Bob", "must be at least 50.00 GBP"),
+        ("Carol", other, "50", "Bob", not_in_vault),
+        ("Carol", iou, "50", "Alice", not_in_vault),
+        ("Carol", iou, "5000", "Bob", "not enough"),
+        ("Bob", iou, "50", "Bob", not_another_party),
+        ("Alice", iou, "50", "Bob", not_another_party),
     ] {
-        let error = failure(net.run::<Swap>(organisation, arguments));
-        assert!(error.contains(reason), "{error}");
+        let error = failure(net.run::<Swap>(buyer, swap(iou, price, seller)));
+        assert_contains(&error, reason);
     }
-    for (organisation, arguments, reason) in [
-        (
-            "Alice",
-            json!({ "iou": iou, "amount": 51 }),
-            "more than the 50.00 GBP",
-        ),
-        ("Bob", json!({ "iou": iou }), "is not in this node's vault"),
-    ] {
-        let error = failure(net.run::<SettleIou>(organisation, arguments));
-        assert!(error.contains(reason), "{error}");
-    }
+    let error = failure(net.run::<SettleIou>("Alice", json!({ "iou": iou, "amount": 51 })));
+    assert_contains(&error, "more than the 50.00 GBP");
+    let error = failure(net.run::<SettleIou>("Bob", json!({ "iou": iou })));
+    assert_contains(&error, not_in_vault);
     assert_eq!(balance(&mut net, "Alice"), "100.00 GBP");
     assert_eq!(balance(&mut net, "Carol"), "100.00 GBP");
     assert_eq!(ious(net.node("Bob")).len(), 1);
@@ -462,10 +443,7 @@ fn unknown_borrower_is_reported_to_seller() {
     let iou = set_up_iou(&mut net);
     net.remove_node_info("Carol", "Alice");
     let error = failure(net.run::<Swap>("Carol", swap(iou, "50", "Bob")));
-    assert!(
-        error.contains("O=Alice, L=London, C=GB' (no node info"),
-        "{error}"
-    );
+    assert_contains(&error, "O=Alice, L=London, C=GB' (no node info");
     assert_eq!(net.errors_sent, [error]);
 }
 
@@ -554,54 +532,27 @@ proptest! {
 
 #[test]
 fn shell_arguments_are_parsed() {
+    let with = |field: &str, value: Value| {
+        let mut arguments = json!({ "amount": 1, "currency": "GBP", "recipient": name("Bob") });
+        arguments[field] = value;
+        arguments
+    };
+    for amount in [json!(100.50), json!("100.50")] {
+        let payment: Payment = serde_json::from_value(with("amount", amount)).unwrap();
+        let back = serde_json::to_value(&payment).unwrap();
+        let amount = back["amount"].as_str().unwrap();
+        assert_eq!(amount.trim_end_matches('0'), "100.5");
+    }
     for (arguments, reason) in [
-        (
-            json!({ "amount": 100.50, "currency": "GBP", "recipient": name("Bob") }),
-            "",
-        ),
-        (
-            json!({ "amount": "100.50", "currency": "GBP", "recipient": name("Bob") }),
-            "",
-        ),
         (json!({ "amount": 100, "currency": "GBP" }), "recipient"),
-        (
-            json!({ "amount": 100, "currency": "GBP", "recipient": "Bob" }),
-            "O",
-        ),
-        (
-            json!({ "amount": 1, "currency": "GBP", "recipient": name("Bob"), "x": 1 }),
-            "unknown field `x`",
-        ),
-        (
-            json!({ "amount": 0, "currency": "GBP", "recipient": name("Bob") }),
-            "positive",
-        ),
-        (
-            json!({ "amount": -1, "currency": "GBP", "recipient": name("Bob") }),
-            "sign",
-        ),
-        (
-            json!({ "amount": 1, "currency": "pounds", "recipient": name("Bob") }),
-            "three letters",
-        ),
+        (with("recipient", json!("Bob")), "O"),
+        (with("x", json!(1)), "unknown field `x`"),
+        (with("amount", json!(0)), "positive"),
+        (with("amount", json!(-1)), "sign"),
+        (with("currency", json!("pounds")), "three letters"),
     ] {
-        match serde_json::from_value::<Payment>(arguments.clone()) {
-            Ok(payment) => {
-                assert_eq!(reason, "", "{arguments} was accepted");
-                let back = serde_json::to_value(&payment).unwrap();
-                assert_eq!(
-                    back["amount"].as_str().unwrap().trim_end_matches('0'),
-                    "100.5"
-                );
-            }
-            Err(error) => {
-                let error = error.to_string();
-                assert!(
-                    !reason.is_empty() && error.contains(reason),
-                    "{arguments}: {error}"
-                );
-            }
-        }
+        let error = serde_json::from_value::<Payment>(arguments).expect_err(reason);
+        assert_contains(&error, reason);
     }
     assert_eq!(<Payment as Flow>::NAME, "cash.Payment");
 }

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::network::{TestNetwork, party};
-use crate::{balance, cash as honest, ious, issue, name, pay};
+use crate::{assert_contains, balance, cash as honest, cash_and, ious, issue, name, pay};
 
 struct MaliciousApp;
 
@@ -166,7 +166,6 @@ impl Flow for MaliciousPayment {
 fn malicious_payments_are_rejected() {
     for (oddity, reason) in [
         ("none", ""),
-        ("called off", ""),
         ("not to us", "does not pay O=Bob"),
         ("two currencies", "in one currency"),
         ("false issuer", "does not match the key of O=Alice"),
@@ -208,18 +207,16 @@ fn finality_requires_session_with_each_participant() {
     let Err(FlowError::Internal(reason)) = result else {
         panic!("{result:?}");
     };
-    assert!(reason.contains("O=Bob, "), "{reason}");
+    assert_contains(&reason, "O=Bob, ");
     assert!(net.node("Mallory").store.in_flight.is_empty());
 }
 
 fn network_with_mallory() -> TestNetwork {
-    let mut apps = honest();
-    apps.push(Arc::new(MaliciousApp));
     let nodes = [
         ("Alice", honest()),
         ("Bob", honest()),
         ("Carol", honest()),
-        ("Mallory", apps),
+        ("Mallory", cash_and(MaliciousApp)),
     ];
     TestNetwork::new(&nodes, &["Notary"])
 }
@@ -321,6 +318,8 @@ impl Flow for MaliciousSwap {
 fn malicious_swaps_are_not_signed() {
     for (oddity, reason) in [
         ("none", ""),
+        // Mallory notarises the swap and then sends a false abort. Bob must still get the cash.
+        ("called off", ""),
         ("to another", "does not produce IOU"),
         ("too little", "pays 49.99 GBP"),
         ("other cash", "pays 0.00 GBP"),
@@ -350,7 +349,7 @@ fn malicious_swaps_are_not_signed() {
         let result = net.run::<MaliciousSwap>("Mallory", arguments);
         if reason.is_empty() {
             result.unwrap();
-            assert_eq!(balance(&mut net, "Bob"), "57.00 GBP");
+            assert_eq!(balance(&mut net, "Bob"), "57.00 GBP", "{oddity}");
             continue;
         }
         let message = rejection(result);
@@ -449,10 +448,7 @@ fn forged_cash_in_iou_transaction_is_rejected() {
         });
         let arguments = json!({ "victim": name("Bob"), "iou": iou, "coin": coin });
         let rejection = rejection(net.run::<ForgedCashGift>("Mallory", arguments));
-        assert!(
-            rejection.contains("does not match the key of O=Alice"),
-            "{rejection}"
-        );
+        assert_contains(&rejection, "does not match the key of O=Alice");
         assert_eq!(balance(&mut net, "Bob"), "");
         assert_eq!(ious(net.node("Bob")).len(), 1);
     }
@@ -504,7 +500,7 @@ fn fully_signed_transaction_is_final_despite_rejection() {
     let mut net = network_with_mallory();
     let arguments = json!({ "lender": name("Bob"), "bystander": name("Carol") });
     let rejection = rejection(net.run::<MisdirectedIou>("Mallory", arguments));
-    assert!(rejection.contains("also produces a state"), "{rejection}");
+    assert_contains(&rejection, "also produces a state");
     for (organisation, known) in [("Mallory", 1), ("Bob", 1), ("Carol", 0)] {
         assert_eq!(ious(net.node(organisation)).len(), known, "{organisation}");
         assert_eq!(net.in_flight(organisation), 0, "{organisation}");
@@ -560,7 +556,7 @@ fn oversized_backchain_is_rejected() {
     let arguments = json!({ "victim": name("Bob"), "transaction": last });
     let rejection = rejection(net.run::<UncheckedBackchain>("Mallory", arguments));
     let limit = format!("exceeds the transfer limit of {MAX_DEPENDENCIES} transactions");
-    assert!(rejection.contains(&limit), "{rejection}");
+    assert_contains(&rejection, &limit);
     assert!(net.node("Bob").store.transactions.is_empty());
 }
 
@@ -589,14 +585,9 @@ impl Flow for MaliciousNotaryChange {
 
 #[test]
 fn only_participants_can_change_notary() {
-    let with = |app: Arc<dyn App>| {
-        let mut apps = honest();
-        apps.push(app);
-        apps
-    };
     let nodes = [
-        ("Bob", with(Arc::new(StandardApp))),
-        ("Mallory", with(Arc::new(MaliciousApp))),
+        ("Bob", cash_and(StandardApp)),
+        ("Mallory", cash_and(MaliciousApp)),
     ];
     let mut net = TestNetwork::new(&nodes, &["Notary", "OtherNotary"]);
     issue(&mut net, "Mallory", "10");
@@ -604,5 +595,5 @@ fn only_participants_can_change_notary() {
     let state = net.node("Bob").unconsumed()[0].reference;
     let arguments = json!({ "owner": name("Bob"), "state": state });
     let rejection = rejection(net.run::<MaliciousNotaryChange>("Mallory", arguments));
-    assert!(rejection.contains("only a participant"), "{rejection}");
+    assert_contains(&rejection, "only a participant");
 }

@@ -42,7 +42,7 @@ pub(crate) struct VaultEntry {
 }
 
 /// The durable state of a node.
-#[derive(Clone, Default)]
+#[derive(Default)]
 pub(crate) struct Store {
     pub(crate) transactions: BTreeMap<TxId, SignedTransaction>,
     pub(crate) in_flight: BTreeMap<TxId, SignedTransaction>,
@@ -64,6 +64,7 @@ pub(crate) struct Node {
     pub(crate) store: Store,
 }
 
+#[derive(Default)]
 pub(crate) struct TestNetwork {
     nodes: BTreeMap<X500Name, Node>,
     parties: BTreeMap<X500Name, Party>,
@@ -95,18 +96,10 @@ impl TestNetwork {
             .map(|(name, _)| *name)
             .chain(notaries.iter().copied());
         let mut net = Self {
-            nodes: BTreeMap::new(),
             parties: names.map(|name| (party(name).name, party(name))).collect(),
             notaries: notaries.iter().map(|name| party(name)).collect(),
-            spent: BTreeMap::new(),
-            messages: VecDeque::new(),
-            errors_sent: Vec::new(),
-            crashing: false,
             max_message_sizes: [quorate_ledger::MAX_MESSAGE_BYTES; 2],
-            largest_message: 0,
-            restarts: 0,
-            started: 0,
-            seed_counter: 0,
+            ..Self::default()
         };
         for (name, apps) in nodes {
             let mut registry = FlowRegistry::new();
@@ -217,16 +210,13 @@ impl TestNetwork {
         let mut id = [0; 16];
         id[..8].copy_from_slice(&self.started.to_le_bytes());
         let flow = FlowId::from_bytes(id);
-        let seed = self.seed();
-        self.handle(
-            &party(name).name,
-            Event::Start {
-                flow,
-                start,
-                trace: None,
-                seed,
-            },
-        );
+        let event = Event::Start {
+            flow,
+            start,
+            trace: None,
+            seed: self.seed(),
+        };
+        self.handle(&party(name).name, event);
         flow
     }
 
@@ -544,13 +534,9 @@ impl Node {
                 self.verify(&transaction, &dependencies, &signatures)?;
                 Reply::Done
             }
-            HostRequest::MissingTransactions { ids } => {
-                let known = &self.store.transactions;
-                Reply::TxIds(
-                    ids.into_iter()
-                        .filter(|id| !known.contains_key(id))
-                        .collect(),
-                )
+            HostRequest::MissingTransactions { mut ids } => {
+                ids.retain(|id| !self.store.transactions.contains_key(id));
+                Reply::TxIds(ids)
             }
             // The transactions are small, so the size limit is ignored.
             HostRequest::Transactions { ids, .. } => {
@@ -558,13 +544,9 @@ impl Node {
                 Reply::Transactions(known.cloned().collect())
             }
             HostRequest::InFlight { id, .. } => {
-                let known = self.store.in_flight.iter();
-                let requested = known.filter(|(known, _)| id.is_none_or(|id| id == **known));
-                Reply::Transactions(
-                    requested
-                        .map(|(_, transaction)| transaction.clone())
-                        .collect(),
-                )
+                let known = self.store.in_flight.values();
+                let requested = known.filter(|known| id.is_none_or(|id| id == known.id()));
+                Reply::Transactions(requested.cloned().collect())
             }
             HostRequest::MarkConsumed { states } => {
                 for (state, _) in states {
@@ -637,11 +619,9 @@ impl Node {
     ) -> Result<Vec<StateAndRef>, FlowError> {
         let locked: BTreeSet<StateRef> = self.store.locks.values().flatten().copied().collect();
         let found = self.unconsumed().into_iter();
-        let given = self.store.locks.get(&(flow, sequence)).cloned();
-        if let Some(given) = given {
-            return Ok(found
-                .filter(|state| given.contains(&state.reference))
-                .collect());
+        if let Some(given) = self.store.locks.get(&(flow, sequence)) {
+            let given = found.filter(|state| given.contains(&state.reference));
+            return Ok(given.collect());
         }
         let mut taken = Vec::new();
         let (mut sum, mut requested) = (0, 0);
@@ -676,10 +656,9 @@ impl Node {
             }
         }
         if taken.is_empty() || sum < requested {
-            let available = sum;
             return Err(FlowError::Insufficient {
                 wanted: requested,
-                available,
+                available: sum,
             });
         }
         let references = taken.iter().map(|state| state.reference).collect();
@@ -711,9 +690,7 @@ impl Node {
         let table = schema.describe().unwrap();
         let index = table.columns.iter().position(|known| known.name == column);
         let index = index.expect("a known column");
-        schema
-            .row(&table, state)
-            .unwrap()
-            .map(|row| row[index].clone())
+        let row = schema.row(&table, state).unwrap()?;
+        Some(row[index].clone())
     }
 }

@@ -119,14 +119,8 @@ impl Context {
         let reply = self.operation(request).await?;
         let id = expect_reply!(reply, Reply::Session, "a session")?;
         // If the peer is a service, the session is with one of the service's nodes.
-        let chosen = self
-            .state
-            .lock()
-            .sessions()
-            .peer(id)
-            .unwrap_or(peer)
-            .clone();
-        Ok(self.attach_session(id, chosen))
+        let chosen = self.state.lock().sessions().peer(id).cloned();
+        Ok(self.attach_session(id, chosen.unwrap_or_else(|| peer.clone())))
     }
 
     /// Returns the node's current time. The time never decreases within a flow.
@@ -161,9 +155,8 @@ impl Context {
 
     /// Looks up a party in the network map by its legal name.
     pub async fn party(&self, name: &X500Name) -> Result<Party, FlowError> {
-        let reply = self
-            .operation(Request::Party { name: name.clone() })
-            .await?;
+        let name = name.clone();
+        let reply = self.operation(Request::Party { name }).await?;
         expect_reply!(reply, Reply::Party, "a party")
     }
 
@@ -202,10 +195,8 @@ impl Context {
 
     /// Returns the name and code hash of the installed contract called `name`.
     pub async fn contract(&self, name: &str) -> Result<ContractRef, FlowError> {
-        let request = Request::Contract {
-            name: name.to_owned(),
-        };
-        let reply = self.operation(request).await?;
+        let name = name.to_owned();
+        let reply = self.operation(Request::Contract { name }).await?;
         expect_reply!(reply, Reply::Contract, "a contract")
     }
 
@@ -480,11 +471,8 @@ impl Session {
 
     /// Sends raw bytes to the peer. The message leaves the node once the current step is durable.
     pub async fn send_bytes(&self, payload: Vec<u8>) -> Result<(), FlowError> {
-        let request = Request::Send {
-            session: self.id,
-            payload,
-        };
-        self.ctx.perform(request).await
+        let session = self.id;
+        self.ctx.perform(Request::Send { session, payload }).await
     }
 
     pub(crate) fn id(&self) -> SessionId {

@@ -303,11 +303,8 @@ impl FlowState {
                     };
                 }
                 reply.or_else(|| {
-                    let peer = self
-                        .sessions
-                        .peer(*session)
-                        .filter(|_| has_expired)?
-                        .clone();
+                    let peer = self.sessions.peer(*session).filter(|_| has_expired);
+                    let peer = peer?.clone();
                     let milliseconds = timeout.map_or(0, |timeout| timeout.as_millis() as u64);
                     Some(Reply::Failed(FlowError::TimedOut { peer, milliseconds }))
                 })

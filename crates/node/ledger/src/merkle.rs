@@ -268,34 +268,19 @@ mod tests {
         assert_eq!(root(&[]), SecureHash::ALL_ONES);
         assert_eq!(root(&leaf[..1]), leaf[0]);
         assert_eq!(root(&leaf[..2]), leaf[0].concat(&leaf[1]));
-        assert_eq!(
-            root(&leaf),
-            leaf[0]
-                .concat(&leaf[1])
-                .concat(&leaf[2].concat(&SecureHash::ZERO))
-        );
+        let padded = leaf[2].concat(&SecureHash::ZERO);
+        assert_eq!(root(&leaf), leaf[0].concat(&leaf[1]).concat(&padded));
         assert_eq!([1, 2, 3, 4, 5].map(depth_of), [0, 1, 2, 2, 3]);
     }
 
     #[test]
     fn invalid_proofs_are_rejected() {
         let leaf = leaves(3);
-        assert_eq!(
-            MerkleProof::new(&leaf, &[]),
-            Err(ProofError::InvalidPositions)
-        );
-        assert_eq!(
-            MerkleProof::new(&leaf, &[3]),
-            Err(ProofError::InvalidPositions)
-        );
-        assert_eq!(
-            MerkleProof::new(&leaf, &[1, 0]),
-            Err(ProofError::InvalidPositions)
-        );
-        assert_eq!(
-            MerkleProof::new(&leaf, &[1, 1]),
-            Err(ProofError::InvalidPositions)
-        );
+        let invalid: [&[u32]; 4] = [&[], &[3], &[1, 0], &[1, 1]];
+        for positions in invalid {
+            let proof = MerkleProof::new(&leaf, positions);
+            assert_eq!(proof, Err(ProofError::InvalidPositions), "{positions:?}");
+        }
         let deep = MerkleProof {
             depth: 200,
             positions: vec![0],
@@ -323,7 +308,8 @@ mod tests {
             prop_assert_eq!(proof.root(&shown), Ok(root(&leaf)));
             let one = MerkleProof::new(&leaf, &positions[..1]).unwrap();
             prop_assert_eq!(&one, &MerkleProof::for_each_leaf(&leaf)[positions[0] as usize]);
-            prop_assert_eq!(&borsh::from_slice::<MerkleProof>(&borsh::to_vec(&proof).unwrap()).unwrap(), &proof);
+            let mut encoded = borsh::to_vec(&proof).unwrap();
+            prop_assert_eq!(&borsh::from_slice::<MerkleProof>(&encoded).unwrap(), &proof);
 
             // Flipping any bit in the leaves or the proof must change the root.
             let mut other = shown.clone();
@@ -333,10 +319,9 @@ mod tests {
             other[victim] = SecureHash::from_bytes(bytes);
             prop_assert_ne!(proof.root(&other), Ok(root(&leaf)));
 
-            let mut bytes = borsh::to_vec(&proof).unwrap();
-            let victim = at.index(bytes.len());
-            bytes[victim] ^= 1 << bit;
-            if let Ok(forged) = borsh::from_slice::<MerkleProof>(&bytes) {
+            let victim = at.index(encoded.len());
+            encoded[victim] ^= 1 << bit;
+            if let Ok(forged) = borsh::from_slice::<MerkleProof>(&encoded) {
                 prop_assert_ne!(forged.root(&shown), Ok(root(&leaf)));
             }
         }

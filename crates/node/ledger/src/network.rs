@@ -358,21 +358,14 @@ impl SignedNodeInfo {
     /// HSM fails to sign.
     pub fn sign(info: &NodeInfo, keys: &[&SigningKey]) -> Result<Self, NetworkError> {
         info.validate_fields().map_err(NetworkError::NodeInfo)?;
-        let matching = info
-            .identities
-            .iter()
-            .map(PartyAndCertificate::owning_key)
-            .eq(keys.iter().map(|key| key.public()));
-        if !matching {
+        let expected = info.identities.iter().map(PartyAndCertificate::owning_key);
+        if !expected.eq(keys.iter().map(|key| key.public())) {
             return Err(NetworkError::Keys(info.identities[0].name().clone()));
         }
         let raw = info.encode();
         let message = SignaturePurpose::NodeInfo.message(&raw);
-        let signatures = keys
-            .iter()
-            .map(|key| key.sign(&message))
-            .collect::<Result<_, _>>()
-            .map_err(NetworkError::Signing)?;
+        let signatures: Result<_, _> = keys.iter().map(|key| key.sign(&message)).collect();
+        let signatures = signatures.map_err(NetworkError::Signing)?;
         Ok(Self { raw, signatures })
     }
 
@@ -579,11 +572,9 @@ impl NetworkParameters {
             return Err(FieldError::TooManyNotaries(current.len(), "notaries"));
         }
         let mut seen = BTreeSet::new();
-        if let Some(notary) = current
-            .iter()
-            .find(|notary| !seen.insert(&notary.identity.name))
-        {
-            return Err(FieldError::DuplicateNotary(notary.identity.clone()));
+        let mut parties = current.iter().map(|notary| &notary.identity);
+        if let Some(party) = parties.find(|party| !seen.insert(&party.name)) {
+            return Err(FieldError::DuplicateNotary(party.clone()));
         }
         if former.len() > MAX_NOTARIES {
             return Err(FieldError::TooManyNotaries(former.len(), "former notaries"));
@@ -591,25 +582,16 @@ impl NetworkParameters {
         if let Some(party) = former.iter().find(|party| self.is_notary(party)) {
             return Err(FieldError::CurrentAndFormer(party.clone()));
         }
-        for (name, value, min, max) in [
-            (
-                "maxMessageSize",
-                self.max_message_size,
-                MIN_MESSAGE_BYTES,
-                MAX_MESSAGE_BYTES,
-            ),
-            (
-                "maxTransactionSize",
-                self.max_transaction_size,
-                1,
-                MAX_TRANSACTION_BYTES,
-            ),
-        ] {
+        let check_size = |name, value: u64, min: usize, max: usize| {
             if value < min as u64 || value > max as u64 {
                 return Err(FieldError::Size(name, value, min, max));
             }
-        }
-        Ok(())
+            Ok(())
+        };
+        let size = self.max_message_size;
+        check_size("maxMessageSize", size, MIN_MESSAGE_BYTES, MAX_MESSAGE_BYTES)?;
+        let size = self.max_transaction_size;
+        check_size("maxTransactionSize", size, 1, MAX_TRANSACTION_BYTES)
     }
 }
 
@@ -633,10 +615,8 @@ impl SignedNetworkParameters {
             .validate_fields()
             .map_err(NetworkError::Parameters)?;
         let raw = parameters.encode();
-        let signature = signer
-            .key()
-            .sign(&SignaturePurpose::NetworkParameters.message(&raw))
-            .map_err(NetworkError::Signing)?;
+        let message = SignaturePurpose::NetworkParameters.message(&raw);
+        let signature = signer.key().sign(&message).map_err(NetworkError::Signing)?;
         Ok(Self {
             raw,
             signature,
@@ -664,10 +644,9 @@ impl SignedNetworkParameters {
         let message = SignaturePurpose::NetworkParameters.message(&self.raw);
         verify_signature(signer, &message, &self.signature)?;
         let parameters = NetworkParameters::decode(&self.raw)?;
-        if parameters.minimum_platform_version > PLATFORM_VERSION {
-            return Err(NetworkError::PlatformVersion {
-                required: parameters.minimum_platform_version,
-            });
+        let required = parameters.minimum_platform_version;
+        if required > PLATFORM_VERSION {
+            return Err(NetworkError::PlatformVersion { required });
         }
         Ok(parameters)
     }

@@ -27,7 +27,8 @@ impl ReferenceError {
 macro_rules! hash_newtype {
     ($(#[$doc:meta])* $name:ident, $expected:literal) => {
         $(#[$doc])*
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[derive(BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
         #[derive(JsonSchema)]
         #[serde(transparent)]
         pub struct $name(SecureHash);
@@ -272,15 +273,11 @@ mod tests {
         assert_eq!(id.to_string(), "30313233-3435-3637-3839-616263646566");
         assert_eq!(id.to_string().parse(), Ok(id));
         assert_eq!("30313233343536373839616263646566".parse(), Ok(id));
-        assert!(
-            "30313233-3435-3637-3839-61626364656"
-                .parse::<UniqueId>()
-                .is_err()
-        );
-        assert!(
-            "3031-323334353637383961626364656é66-"
-                .parse::<UniqueId>()
-                .is_err()
-        );
+        for invalid in [
+            "30313233-3435-3637-3839-61626364656",
+            "3031-323334353637383961626364656é66-",
+        ] {
+            assert!(invalid.parse::<UniqueId>().is_err(), "{invalid}");
+        }
     }
 }

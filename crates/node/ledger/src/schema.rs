@@ -313,30 +313,25 @@ impl MappedSchema {
         let Some(row) = mapped? else {
             return Ok(None);
         };
-        if row.len() != table.columns.len() {
-            return Err(row_error(format!(
-                "{} values for {} columns",
-                row.len(),
-                table.columns.len()
-            )));
+        let (values, columns) = (row.len(), table.columns.len());
+        if values != columns {
+            return Err(row_error(format!("{values} values for {columns} columns")));
         }
         for (value, column) in row.iter().zip(&table.columns) {
+            let name = column.name;
             match value.kind() {
                 None if !column.nullable => {
-                    return Err(row_error(format!(
-                        "column {} must have a value",
-                        column.name
-                    )));
+                    return Err(row_error(format!("column {name} must have a value")));
                 }
                 Some(kind) if kind != column.kind => {
                     return Err(row_error(format!(
-                        "column {} has type {:?}, but the value has type {kind:?}",
-                        column.name, column.kind
+                        "column {name} has type {:?}, but the value has type {kind:?}",
+                        column.kind
                     )));
                 }
                 _ => value
                     .check()
-                    .map_err(|reason| row_error(format!("column {}: {reason}", column.name)))?,
+                    .map_err(|reason| row_error(format!("column {name}: {reason}")))?,
             }
         }
         Ok(Some(row))
@@ -442,9 +437,8 @@ impl MappedSchema {
             });
         }
         if table.column(column.name).is_some() {
-            return Err(
-                self.version_error(version, &format!("column {} already exists", column.name))
-            );
+            let reason = format!("column {} already exists", column.name);
+            return Err(self.version_error(version, &reason));
         }
         if table.columns.len() == MAX_COLUMNS {
             return Err(self.version_error(version, &format!("more than {MAX_COLUMNS} columns")));
@@ -641,21 +635,11 @@ mod tests {
     #[test]
     fn describe_applies_all_versions() {
         let issuer = Column::nullable("issuer", ColumnKind::Bytes);
-        let table = schema(vec![
-            table(),
-            index("by_currency", &["currency"]),
-            SchemaChange::AddColumn(issuer),
-        ])
-        .describe();
-        let table = table.unwrap();
-        assert_eq!(
-            table
-                .columns
-                .iter()
-                .map(|column| column.name)
-                .collect::<Vec<_>>(),
-            ["quantity", "currency", "issuer"]
-        );
+        let by_currency = index("by_currency", &["currency"]);
+        let versions = vec![table(), by_currency, SchemaChange::AddColumn(issuer)];
+        let table = schema(versions).describe().unwrap();
+        let names: Vec<_> = table.columns.iter().map(|column| column.name).collect();
+        assert_eq!(names, ["quantity", "currency", "issuer"]);
         assert_eq!(
             table.indexes,
             [Index {
@@ -668,53 +652,35 @@ mod tests {
     #[test]
     fn invalid_schemas_are_rejected() {
         let column = |name| SchemaChange::AddColumn(Column::nullable(name, ColumnKind::Text));
-        for (versions, reason) in [
-            (vec![], "first version must add the table"),
-            (vec![column("a")], "first version must add the table"),
-            (vec![table(), table()], "the table already exists"),
-            (
-                vec![table(), column("currency")],
-                "column currency already exists",
-            ),
-            (vec![table(), column("select")], "is not a valid name"),
-            (vec![table(), column("Quantity")], "is not a valid name"),
-            (vec![table(), column("tx_id")], "is reserved by the node"),
-            (
-                vec![
-                    table(),
-                    SchemaChange::AddColumn(Column::required("a", ColumnKind::Text)),
-                ],
-                "must be nullable",
-            ),
-            (
-                vec![table(), index("i", &["nothing"])],
-                "which the table does not have",
-            ),
-            (vec![table(), index("i", &[])], "no columns"),
-            (
-                vec![
-                    table(),
-                    index("i", &["currency"]),
-                    index("i", &["quantity"]),
-                ],
-                "index i already exists",
-            ),
-            (
-                vec![SchemaChange::AddTable { columns: vec![] }],
-                "at least one column",
-            ),
-        ] {
+        let rejects = |versions, reason: &str| {
             let error = schema(versions).describe().unwrap_err().to_string();
             assert!(error.contains(reason), "{error}");
+        };
+        rejects(vec![], "first version must add the table");
+        rejects(vec![column("a")], "first version must add the table");
+        let no_columns = SchemaChange::AddTable { columns: vec![] };
+        rejects(vec![no_columns], "at least one column");
+        let required = SchemaChange::AddColumn(Column::required("a", ColumnKind::Text));
+        for (change, reason) in [
+            (table(), "the table already exists"),
+            (column("currency"), "column currency already exists"),
+            (column("select"), "is not a valid name"),
+            (column("Quantity"), "is not a valid name"),
+            (column("tx_id"), "is reserved by the node"),
+            (required, "must be nullable"),
+            (index("i", &["nothing"]), "which the table does not have"),
+            (index("i", &[]), "no columns"),
+        ] {
+            rejects(vec![table(), change], reason);
         }
+        let (first, second) = (index("i", &["currency"]), index("i", &["quantity"]));
+        rejects(vec![table(), first, second], "index i already exists");
         let misnamed = MappedSchema {
             table: "cashier",
             ..schema(vec![table()])
         };
-        assert!(matches!(
-            misnamed.describe(),
-            Err(SchemaError::TableName { .. })
-        ));
+        let error = misnamed.describe().unwrap_err();
+        assert!(matches!(error, SchemaError::TableName { .. }));
         let node = MappedSchema {
             name: "vault",
             table: "vault_states",
@@ -768,10 +734,8 @@ mod tests {
                 map,
                 ..schema.clone()
             };
-            assert!(matches!(
-                faulty.row(&table, &state(vec![7])),
-                Err(SchemaError::Row { .. })
-            ));
+            let row = faulty.row(&table, &state(vec![7]));
+            assert!(matches!(row, Err(SchemaError::Row { .. })));
         }
     }
 }

@@ -313,10 +313,8 @@ impl WireTransaction {
     /// Returns the output at `index` with its state reference.
     pub fn output(&self, index: u32) -> Option<StateAndRef> {
         let state = self.parts.outputs.get(index as usize)?;
-        Some(StateAndRef::new(
-            state.clone(),
-            StateRef::new(self.id, index),
-        ))
+        let reference = StateRef::new(self.id, index);
+        Some(StateAndRef::new(state.clone(), reference))
     }
 
     /// Returns all outputs with their state references.
@@ -401,11 +399,8 @@ impl Eq for WireTransaction {}
 
 impl fmt::Debug for WireTransaction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kinds: Vec<_> = self
-            .commands()
-            .iter()
-            .map(|command| &command.kind)
-            .collect();
+        let commands = self.commands().iter();
+        let kinds: Vec<_> = commands.map(|command| &command.kind).collect();
         // Omit the salt, because logs have a wider audience than transactions.
         f.debug_struct("WireTransaction")
             .field("id", &self.id)
@@ -422,17 +417,10 @@ impl TransactionParts {
     }
 
     fn required_signers(&self) -> BTreeSet<PublicKey> {
-        let notary = self
-            .notary
-            .iter()
-            .filter(|_| self.needs_notary())
-            .map(|notary| &notary.owning_key);
-        self.commands
-            .iter()
-            .flat_map(|command| &command.signers)
-            .chain(notary)
-            .cloned()
-            .collect()
+        let notary = self.notary.iter().filter(|_| self.needs_notary());
+        let notary = notary.map(|notary| &notary.owning_key);
+        let signers = self.commands.iter().flat_map(|command| &command.signers);
+        signers.chain(notary).cloned().collect()
     }
 
     /// Checks the structural rules, which require no data other than the transaction.
@@ -456,11 +444,8 @@ impl TransactionParts {
             _ if self.is_notary_change() => Ok(self.check_notary_change()?),
             Some(expected) => {
                 self.check_notary_is_not_signer(expected)?;
-                match self
-                    .outputs
-                    .iter()
-                    .position(|output| output.notary != *expected)
-                {
+                let mut outputs = self.outputs.iter();
+                match outputs.position(|output| output.notary != *expected) {
                     Some(index) => Err(BuildError::OutputNotary {
                         index,
                         found: self.outputs[index].notary.clone(),
@@ -526,13 +511,7 @@ impl TransactionParts {
             (ComponentGroup::Attachments, self.attachments.len()),
             (ComponentGroup::References, self.references.len()),
         ] {
-            if count > group.limit() {
-                return Err(BuildError::TooMany {
-                    what: group.component_name(),
-                    count,
-                    max: group.limit(),
-                });
-            }
+            check_count(group.component_name(), count, group.limit())?;
         }
         Ok(())
     }
@@ -543,30 +522,20 @@ impl TransactionParts {
         }
         for Command { kind, signers, .. } in &self.commands {
             check_type_name("command", kind)?;
-            let (count, max) = (signers.len(), MAX_SIGNERS_PER_COMMAND);
-            if count == 0 {
+            if signers.is_empty() {
                 return Err(BuildError::NoSigners { kind: kind.clone() });
             }
-            if count > max {
-                return Err(BuildError::TooMany {
-                    what: "signers of one command",
-                    count,
-                    max,
-                });
-            }
+            check_count(
+                "signers of one command",
+                signers.len(),
+                MAX_SIGNERS_PER_COMMAND,
+            )?;
             if !signers.windows(2).all(|pair| pair[0] < pair[1]) {
                 return Err(BuildError::UnsortedSigners { kind: kind.clone() });
             }
         }
         let count = self.required_signers().len();
-        if count > MAX_SIGNATURES {
-            return Err(BuildError::TooMany {
-                what: "required signers",
-                count,
-                max: MAX_SIGNATURES,
-            });
-        }
-        Ok(())
+        check_count("required signers", count, MAX_SIGNATURES)
     }
 
     /// Returns the canonical encoding of every component, by group.
@@ -631,16 +600,21 @@ impl TransactionParts {
         }
         if signers.len() != parts.commands.len() {
             let (signers, commands) = (signers.len(), parts.commands.len());
-            return Err(DecodeError::invalid(
-                "transaction",
-                format!("there are {commands} commands but {signers} signer lists"),
-            ));
+            let reason = format!("there are {commands} commands but {signers} signer lists");
+            return Err(DecodeError::invalid("transaction", reason));
         }
         for (command, signers) in parts.commands.iter_mut().zip(signers) {
             command.signers = signers;
         }
         Ok(parts)
     }
+}
+
+fn check_count(what: &'static str, count: usize, max: usize) -> Result<(), BuildError> {
+    if count > max {
+        return Err(BuildError::TooMany { what, count, max });
+    }
+    Ok(())
 }
 
 fn distinct<T: Ord + fmt::Display>(items: &[T]) -> Result<BTreeSet<&T>, BuildError> {

@@ -515,7 +515,8 @@ mod tests {
             {"status": "unconsumed"},
             {"stateTypes": ["cash.Cash.State"]},
             {"or": [
-                {"column": {"schema": "cash", "column": "quantity", "op": "greaterOrEqual", "value": {"bigInt": 5}}},
+                {"column": {"schema": "cash", "column": "quantity",
+                            "op": "greaterOrEqual", "value": {"bigInt": 5}}},
                 "all",
             ]},
             {"not": {"softLocked": {"lockedBy": "07070707-0707-0707-0707-070707070707"}}},
@@ -562,19 +563,12 @@ mod tests {
 
     #[test]
     fn invalid_identifiers_and_values_are_rejected() {
+        let is_invalid = |criteria: Criteria| criteria.validate().is_err();
         for name in ["x; DROP TABLE", "Quantity", "", "é", "1a", "a\"b", "select"] {
-            assert!(
-                Criteria::column("cash", name, Cmp::Equal, 1i64)
-                    .validate()
-                    .is_err(),
-                "{name}"
-            );
-            assert!(
-                Criteria::column(name, "quantity", Cmp::Equal, 1i64)
-                    .validate()
-                    .is_err(),
-                "{name}"
-            );
+            for (schema, column) in [("cash", name), (name, "quantity")] {
+                let criteria = Criteria::column(schema, column, Cmp::Equal, 1i64);
+                assert!(is_invalid(criteria), "{name}");
+            }
             let sort = vec![Sort {
                 by: SortKey::Column {
                     schema: "cash".into(),
@@ -582,25 +576,14 @@ mod tests {
                 },
                 descending: true,
             }];
-            assert!(
-                VaultQuery {
-                    sort,
-                    ..Default::default()
-                }
-                .validate()
-                .is_err(),
-                "{name}"
-            );
+            let query = VaultQuery {
+                sort,
+                ..Default::default()
+            };
+            assert!(query.validate().is_err(), "{name}");
         }
-        assert!(
-            Criteria::column("cash", "quantity", Cmp::Less, ColumnValue::Null)
-                .validate()
-                .is_err()
-        );
-        assert!(
-            Criteria::column("cash", "issuer", Cmp::Equal, "a\0b")
-                .validate()
-                .is_err()
-        );
+        let null = Criteria::column("cash", "quantity", Cmp::Less, ColumnValue::Null);
+        let nul_character = Criteria::column("cash", "issuer", Cmp::Equal, "a\0b");
+        assert!(is_invalid(null) && is_invalid(nul_character));
     }
 }

@@ -29,6 +29,8 @@ const MAX_IDS_PER_REQUEST: usize = 200;
 /// the network's message size limit is smaller. The receiver requests the remainder again.
 const MAX_DELIVERY_BYTES: usize = 4 * 1024 * 1024;
 
+const WRONG_TYPE: &str = "received a different type of message";
+
 /// A message of the transaction exchange protocol. The order of the variants is part of the wire
 /// format.
 #[derive(BorshSerialize, BorshDeserialize)]
@@ -89,10 +91,8 @@ pub(super) async fn serve_backchain(
             ExchangeMessage::Accepted => return Ok(()),
             ExchangeMessage::Request(ids) => {
                 if ids.len() > MAX_IDS_PER_REQUEST {
-                    return Err(session.malformed(
-                        "a backchain request",
-                        "the request contains too many transaction ids",
-                    ));
+                    let reason = "the request contains too many transaction ids";
+                    return Err(session.malformed("a backchain request", reason));
                 }
                 if let Some(id) = ids.iter().find(|id| !allowed.contains(id)) {
                     let reason = format!(
@@ -144,12 +144,7 @@ pub(super) async fn serve_backchain(
                 let data = ctx.attachment(id).await?;
                 send_message(session, &ExchangeMessage::DeliverAttachment(data)).await?;
             }
-            _ => {
-                return Err(session.malformed(
-                    "a backchain request",
-                    "received a different type of message",
-                ));
-            }
+            _ => return Err(session.malformed("a backchain request", WRONG_TYPE)),
         }
     }
 }
@@ -164,12 +159,9 @@ pub async fn receive_transaction(
     signatures: SignaturePolicy,
 ) -> Result<ReceivedTransaction, FlowError> {
     let received = receive_and_verify(ctx, session, |_| signatures).await?;
-    ctx.record(
-        received.dependencies.clone(),
-        StatesToRecord::None,
-        Finality::Final,
-    )
-    .await?;
+    let backchain = received.dependencies.clone();
+    ctx.record(backchain, StatesToRecord::None, Finality::Final)
+        .await?;
     accept(session).await?;
     Ok(received)
 }
@@ -182,7 +174,7 @@ pub(super) async fn receive_and_verify(
     signatures: impl FnOnce(&SignedTransaction) -> SignaturePolicy,
 ) -> Result<ReceivedTransaction, FlowError> {
     let ExchangeMessage::Offer(transaction) = receive_message(session).await? else {
-        return Err(session.malformed("a transaction", "received a different type of message"));
+        return Err(session.malformed("a transaction", WRONG_TYPE));
     };
     let dependencies = resolve_backchain(ctx, session, &transaction).await?;
     let policy = signatures(&transaction);
@@ -218,10 +210,7 @@ pub(super) async fn resolve_backchain(
             let requested: Vec<TxId> = missing.iter().copied().take(MAX_IDS_PER_REQUEST).collect();
             send_message(session, &ExchangeMessage::Request(requested.clone())).await?;
             let ExchangeMessage::Deliver(delivery) = receive_message(session).await? else {
-                return Err(session.malformed(
-                    "a backchain response",
-                    "received a different type of message",
-                ));
+                return Err(session.malformed("a backchain response", WRONG_TYPE));
             };
             if delivery.is_empty() {
                 let reason = format!("the peer does not have transaction {}", requested[0]);
@@ -269,15 +258,13 @@ async fn fetch_attachments(
     for id in missing {
         send_message(session, &ExchangeMessage::RequestAttachment(id)).await?;
         let ExchangeMessage::DeliverAttachment(data) = receive_message(session).await? else {
-            return Err(session.malformed("an attachment", "received a different type of message"));
+            return Err(session.malformed("an attachment", WRONG_TYPE));
         };
         let attachment =
             Attachment::new(data).map_err(|error| session.malformed("an attachment", error))?;
         if attachment.id() != id {
-            return Err(session.malformed(
-                "an attachment",
-                "the content does not match the requested hash",
-            ));
+            let reason = "the content does not match the requested hash";
+            return Err(session.malformed("an attachment", reason));
         }
         bytes += attachment.content().len();
         if bytes > MAX_DEPENDENCY_BYTES {
@@ -297,20 +284,13 @@ fn topological_sort(mut fetched: BTreeMap<TxId, SignedTransaction>) -> Vec<Signe
     let mut ordered = Vec::with_capacity(fetched.len());
     let mut stack: Vec<TxId> = fetched.keys().rev().copied().collect();
     while let Some(id) = stack.last().copied() {
-        let unsorted_parents = fetched.get(&id).map(|transaction| {
-            dependencies_of(transaction)
-                .into_iter()
-                .filter(|dependency| fetched.contains_key(dependency))
-                .collect::<Vec<_>>()
-        });
-        match unsorted_parents {
-            Some(unsorted_parents) if !unsorted_parents.is_empty() => {
-                stack.extend(unsorted_parents)
-            }
-            _ => {
-                stack.pop();
-                ordered.extend(fetched.remove(&id));
-            }
+        let mut unsorted_parents = fetched.get(&id).map(dependencies_of).unwrap_or_default();
+        unsorted_parents.retain(|parent| fetched.contains_key(parent));
+        if unsorted_parents.is_empty() {
+            stack.pop();
+            ordered.extend(fetched.remove(&id));
+        } else {
+            stack.extend(unsorted_parents);
         }
     }
     ordered
@@ -318,11 +298,8 @@ fn topological_sort(mut fetched: BTreeMap<TxId, SignedTransaction>) -> Vec<Signe
 
 fn dependencies_of(transaction: &SignedTransaction) -> BTreeSet<TxId> {
     let wire = transaction.wire();
-    wire.inputs()
-        .iter()
-        .chain(wire.references())
-        .map(|reference| reference.tx)
-        .collect()
+    let states = wire.inputs().iter().chain(wire.references());
+    states.map(|reference| reference.tx).collect()
 }
 
 fn attachments_of(transaction: &SignedTransaction) -> BTreeSet<AttachmentId> {
@@ -331,10 +308,8 @@ fn attachments_of(transaction: &SignedTransaction) -> BTreeSet<AttachmentId> {
 
 async fn send_message(session: &Session, message: &ExchangeMessage) -> Result<(), FlowError> {
     let bytes = borsh::to_vec(message).map_err(|e| {
-        FlowError::internal(format!(
-            "cannot serialise a message to {}: {e}",
-            session.counterparty()
-        ))
+        let peer = session.counterparty();
+        FlowError::internal(format!("cannot serialise a message to {peer}: {e}"))
     })?;
     session.send_bytes(bytes).await
 }

@@ -118,10 +118,8 @@ async fn check_participants_have_sessions(
             continue;
         };
         let is_covered = |name: &X500Name| {
-            *name == me.name
-                || sessions
-                    .iter()
-                    .any(|session| session.counterparty() == name)
+            let mut peers = sessions.iter().map(Session::counterparty);
+            *name == me.name || peers.any(|peer| peer == name)
         };
         if !is_covered(&party.name) && !ctx.nodes_of(&party.name).await?.iter().any(is_covered) {
             return Err(FlowError::internal(format!(
@@ -136,12 +134,8 @@ async fn check_participants_have_sessions(
 
 async fn record_final(ctx: &Context, transaction: &SignedTransaction) -> Result<(), FlowError> {
     ctx.progress("Recording the transaction.");
-    ctx.record(
-        vec![transaction.clone()],
-        StatesToRecord::OnlyRelevant,
-        Finality::Final,
-    )
-    .await
+    let (transactions, states) = (vec![transaction.clone()], StatesToRecord::OnlyRelevant);
+    ctx.record(transactions, states, Finality::Final).await
 }
 
 /// Notifies a peer that the transaction is final by sending it the notary's signatures. Send errors
@@ -180,12 +174,9 @@ async fn distribute_final(
 /// Records a transaction as in flight. Unrequired signatures are removed first, because a peer
 /// could otherwise add signatures up to the limit and leave no space for the notary's.
 async fn record_in_flight(ctx: &Context, transaction: &SignedTransaction) -> Result<(), FlowError> {
-    ctx.record(
-        vec![transaction.without_unrequired_signatures()],
-        StatesToRecord::None,
-        Finality::InFlight,
-    )
-    .await
+    let transactions = vec![transaction.without_unrequired_signatures()];
+    ctx.record(transactions, StatesToRecord::None, Finality::InFlight)
+        .await
 }
 
 /// Sends a transaction to all peers and waits until each has accepted it.
@@ -214,12 +205,9 @@ async fn abort(
         // A peer that rejected the transaction has already ended its session.
         let _ = session.send_bytes(ABORT_MESSAGE.to_vec()).await;
     }
-    ctx.record(
-        vec![transaction.clone()],
-        StatesToRecord::None,
-        Finality::Void,
-    )
-    .await
+    let transactions = vec![transaction.clone()];
+    ctx.record(transactions, StatesToRecord::None, Finality::Void)
+        .await
 }
 
 /// The counterpart of [`finalise`]. Receives and verifies a transaction, records it as in flight,
@@ -277,10 +265,8 @@ where
     };
     if bytes == ABORT_MESSAGE {
         // A signer could lose assets if the abort were false, so confirm it with the notary.
-        if transaction
-            .required_signers()
-            .contains(&ctx.me().owning_key)
-        {
+        let me = ctx.me().owning_key;
+        if transaction.required_signers().contains(&me) {
             match resolve_in_flight(ctx, &transaction, states).await {
                 Ok((_, Some(transaction))) => return Ok(transaction),
                 Err(error @ FlowError::NeedsOperator(_)) => return Err(error),

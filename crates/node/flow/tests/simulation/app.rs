@@ -77,10 +77,12 @@ impl Contract for Coins {
     }
 }
 
+fn failed(error: impl std::fmt::Display) -> FlowError {
+    FlowError::failed(error.to_string())
+}
+
 fn coin(state: &StateAndRef) -> Result<Coin, FlowError> {
-    state
-        .read::<Coin>()
-        .map_err(|error| FlowError::failed(error.to_string()))
+    state.read().map_err(failed)
 }
 
 fn total_amount(states: &[StateAndRef]) -> Result<i64, FlowError> {
@@ -122,12 +124,10 @@ async fn build_and_sign(
     let wire = builder
         .add_command(Command::new(kind, signers))
         .build(ctx.entropy().await?)
-        .map_err(|error| FlowError::failed(error.to_string()))?;
+        .map_err(failed)?;
     let unsigned = SignedTransaction::unsigned(wire);
     let signatures = ctx.sign(unsigned.id(), vec![me]).await?;
-    unsigned
-        .with_signatures(signatures)
-        .map_err(|error| FlowError::failed(error.to_string()))
+    unsigned.with_signatures(signatures).map_err(failed)
 }
 
 async fn lock_coins(ctx: &Context, at_least: i64) -> Result<Vec<StateAndRef>, FlowError> {
@@ -168,7 +168,7 @@ impl Flow for Issue {
         // A state can be read as soon as it is recorded.
         let outputs = ctx.states(vec![StateRef::new(id, 0)]).await?;
         if total_amount(&outputs)? != self.amount {
-            return Err(FlowError::failed("the recorded coin has the wrong amount"));
+            return Err(failed("the recorded coin has the wrong amount"));
         }
         Ok(id)
     }
@@ -253,12 +253,9 @@ impl Flow for Swap {
         let producers: BTreeSet<TxId> = theirs.iter().map(|state| state.reference.tx).collect();
         for _ in producers {
             let received = receive_transaction(&ctx, &session, SignaturePolicy::All).await?;
-            ctx.record(
-                vec![received.transaction],
-                StatesToRecord::None,
-                Finality::Final,
-            )
-            .await?;
+            let transactions = vec![received.transaction];
+            ctx.record(transactions, StatesToRecord::None, Finality::Final)
+                .await?;
         }
         let (me, them) = (ctx.me().owning_key, ctx.party(&self.with).await?.owning_key);
         let outputs = vec![(them.clone(), self.give), (me.clone(), self.take)];
@@ -281,7 +278,7 @@ impl Responder for SwapResponder {
         let requested: i64 = session.receive().await?;
         let coins = match lock_coins(&ctx, requested).await {
             // Converts the error, because `Insufficient` is not disclosed to the counterparty.
-            Err(FlowError::Insufficient { .. }) => return Err(FlowError::failed("not enough")),
+            Err(FlowError::Insufficient { .. }) => return Err(failed("not enough")),
             taken => taken?,
         };
         session.send(&coins).await?;
@@ -294,7 +291,7 @@ impl Responder for SwapResponder {
             if coins.iter().all(|coin| inputs.contains(&coin.reference)) {
                 Ok(())
             } else {
-                Err(FlowError::failed("these are not the coins we offered"))
+                Err(failed("these are not the coins we offered"))
             }
         })
         .await?;
@@ -320,7 +317,7 @@ impl Flow for Cheat {
         let id = finalise(&ctx, &first, &[]).await?.id();
         match finalise(&ctx, &second, &[]).await {
             Err(FlowError::Notary { .. }) => Ok(id),
-            Ok(_) => Err(FlowError::failed("the notary missed a double spend")),
+            Ok(_) => Err(failed("the notary missed a double spend")),
             Err(other) => Err(other),
         }
     }
@@ -356,7 +353,7 @@ impl Flow for Chores {
             ctx.sleep(Duration::from_millis(*sleep_ms)).await?;
             let now = ctx.now().await?;
             if now < before + Duration::from_millis(*sleep_ms) {
-                return Err(FlowError::failed("a sleep ended early"));
+                return Err(failed("a sleep ended early"));
             }
             before = now;
             effects.push(run_effect(&ctx).await?);
@@ -365,7 +362,7 @@ impl Flow for Chores {
         for _ in 0..self.clock_reads {
             let now = ctx.now().await?;
             if now < before {
-                return Err(FlowError::failed("time ran backwards"));
+                return Err(failed("time ran backwards"));
             }
             before = now;
         }
@@ -416,12 +413,11 @@ pub(crate) struct Chat {
 
 fn check_response(response: u64, question: u64) -> Result<(), FlowError> {
     if response == question * 2 + 1 {
-        Ok(())
-    } else {
-        Err(FlowError::failed(format!(
-            "{response} is the wrong response to {question}"
-        )))
+        return Ok(());
     }
+    Err(failed(format!(
+        "{response} is the wrong response to {question}"
+    )))
 }
 
 impl Flow for Chat {
@@ -448,7 +444,7 @@ impl Flow for Chat {
         }
         for question in 0..self.questions {
             if self.mode == ChatMode::InitiatorFails(question) {
-                return Err(FlowError::failed("enough"));
+                return Err(failed("enough"));
             }
             session.send(&question).await?;
             let response = match self.mode {
@@ -468,7 +464,7 @@ impl Flow for Chat {
         if self.mode == ChatMode::Close {
             session.close().await?;
             if session.receive_bytes().await.is_ok() {
-                return Err(FlowError::failed("received a message on a closed session"));
+                return Err(failed("received a message on a closed session"));
             }
             ctx.sleep(Duration::from_millis(50)).await?;
         }
@@ -489,7 +485,7 @@ impl Responder for ChatResponder {
                 question => question?,
             };
             if mode == ChatMode::ResponderFails(question) {
-                return Err(FlowError::failed("no more"));
+                return Err(failed("no more"));
             }
             if let ChatMode::WithTimeout(wait) = mode {
                 ctx.sleep(Duration::from_millis(wait / 2 + question * 7))

@@ -1,6 +1,6 @@
 //! Executes the host requests of flows against a simulated node's durable state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use quorate_flow::standard::StandardApp;
@@ -13,7 +13,7 @@ use quorate_ledger::{
     TransactionState, TxId, sign_transaction,
 };
 
-use crate::app::Coins;
+use crate::app::SimulatedApp;
 use crate::store::Store;
 
 /// The parties, keys and contracts of the simulation. All runs share them, because keys are
@@ -40,13 +40,8 @@ pub(crate) fn participants() -> &'static Participants {
         let notary_key = key(9);
         let notary = party("Notary", &notary_key);
         let mut contracts = ContractRegistry::new();
-        contracts
-            .register(Arc::new(Coins))
-            .expect("the contract name is unique");
-        for contract in StandardApp.contracts() {
-            contracts
-                .register(contract)
-                .expect("the contract name is unique");
+        for contract in [SimulatedApp.contracts(), StandardApp.contracts()].concat() {
+            contracts.register(contract).expect("names are unique");
         }
         Participants {
             keys,
@@ -195,11 +190,8 @@ pub(crate) fn notarise(
         .filter_map(|input| Some((*input, *store.spent.get(input)?)))
         .filter(|(_, by)| *by != tx)
         .map(|(input, tx)| {
-            let by = ConsumingTx {
-                tx,
-                as_reference: false,
-            };
-            (input, by)
+            let as_reference = false;
+            (input, ConsumingTx { tx, as_reference })
         })
         .collect();
     if !consumed.is_empty() {
@@ -221,13 +213,13 @@ fn verify(
     let mut verified: BTreeMap<TxId, &SignedTransaction> = BTreeMap::new();
     for item in dependencies.iter().chain([transaction]) {
         let notary = || item.wire().notary().map(|notary| notary.owning_key.clone());
-        let exempt: BTreeSet<PublicKey> = match signatures {
-            _ if item.id() != transaction.id() => BTreeSet::new(),
-            SignaturePolicy::All => BTreeSet::new(),
+        let exempt: Vec<PublicKey> = match signatures {
+            _ if item.id() != transaction.id() => Vec::new(),
+            SignaturePolicy::All => Vec::new(),
             SignaturePolicy::AllButNotary => notary().into_iter().collect(),
             SignaturePolicy::AllBut(keys) => keys.iter().cloned().chain(notary()).collect(),
         };
-        let exempt: Vec<PublicKey> = exempt.into_iter().collect();
+
         let invalid = |reason: String| FlowError::Verification {
             tx: item.id(),
             reason,

@@ -43,7 +43,7 @@ pub(crate) fn check(world: &World, skip_locking: bool) -> RunStats {
         match &ended.outcome {
             FlowOutcome::Completed { result } => {
                 stats.completed += 1;
-                issued += completed(world, request, result);
+                issued += check_result(world, request, result);
             }
             FlowOutcome::Failed { error } => {
                 stats.failed += 1;
@@ -51,7 +51,7 @@ pub(crate) fn check(world: &World, skip_locking: bool) -> RunStats {
                     serde_json::from_str(error).expect("the stored error is valid JSON");
                 stats.conflicts += u64::from(is_conflict(&error));
                 if world.killed == 0 {
-                    failed(request, &error, skip_locking);
+                    check_failure(request, &error, skip_locking);
                 }
             }
             FlowOutcome::Killed => assert!(world.killed > 0),
@@ -66,11 +66,8 @@ pub(crate) fn check(world: &World, skip_locking: bool) -> RunStats {
     }
     if world.killed == 0 {
         check_agreement(world, &notarised);
-        assert_eq!(
-            total_balance(world),
-            issued,
-            "money was created or destroyed"
-        );
+        let balance = total_balance(world);
+        assert_eq!(balance, issued, "money was created or destroyed");
     }
     stats
 }
@@ -86,17 +83,11 @@ fn check_no_leftovers(world: &World) {
         assert_eq!(machine.next_wakeup(), None, "a timer is left on node {i}");
         let store = &node.store;
         assert!(store.flows.is_empty(), "flows are left in store {i}");
-        assert!(
-            store.inbox.is_empty(),
-            "messages are left in the inbox: {:?}",
-            store.inbox
-        );
+        let inbox = &store.inbox;
+        assert!(inbox.is_empty(), "messages are left: {inbox:?}");
         for (peer, outbox) in &store.outbox {
             let left = outbox.waiting.len();
-            assert_eq!(
-                left, 0,
-                "{left} messages from node {i} to {peer} were never delivered"
-            );
+            assert_eq!(left, 0, "node {i} has undelivered messages to {peer}");
         }
         for (reference, row) in &store.vault {
             assert_eq!(row.lock, None, "state {reference} is still locked");
@@ -106,7 +97,7 @@ fn check_no_leftovers(world: &World) {
 
 /// Checks the result of a completed flow against its request. Returns the amount that the flow
 /// issued.
-fn completed(world: &World, request: &Request, result: &str) -> i64 {
+fn check_result(world: &World, request: &Request, result: &str) -> i64 {
     let store = &world.nodes[request.node].store;
     match request.class {
         "sim.Issue" | "sim.Pay" | "sim.Swap" | "sim.Cheat" => {
@@ -155,7 +146,7 @@ fn is_conflict(error: &FlowError) -> bool {
 }
 
 /// Checks that a flow failed with an error that its code anticipates.
-fn failed(request: &Request, error: &FlowError, skip_locking: bool) {
+fn check_failure(request: &Request, error: &FlowError, skip_locking: bool) {
     let expected = match (request.class, error) {
         ("sim.Pay" | "sim.Swap" | "sim.Cheat", FlowError::Insufficient { .. }) => true,
         ("sim.Pay" | "sim.Swap" | "sim.Cheat", error) if is_conflict(error) => skip_locking,
@@ -217,10 +208,8 @@ fn check_agreement(world: &World, notarised: &BTreeSet<TxId>) {
             .wire();
         for output in wire.outputs() {
             let owner = output.read::<Coin>().expect("a coin").owner;
-            let party = participants()
-                .parties
-                .iter()
-                .position(|p| p.owning_key == owner);
+            let mut parties = participants().parties.iter();
+            let party = parties.position(|party| party.owning_key == owner);
             let store = &world.nodes[party.expect("the owner is a simulated node")].store;
             assert!(
                 store.final_transaction(id).is_some(),

@@ -267,7 +267,7 @@ impl World {
     }
 
     /// Retries all paused and hospitalised flows, as an operator would.
-    fn round(&mut self) {
+    fn retry_stopped_flows(&mut self) {
         for node in 0..NODES {
             let views = self.nodes[node].machine.iter().flat_map(Machine::views);
             let stopped: Vec<FlowId> = views
@@ -305,12 +305,8 @@ impl World {
 
     fn trace_line(&self, node: usize, message: impl FnOnce() -> String) {
         if self.trace {
-            println!(
-                "{} {} {}",
-                self.now,
-                self.name(node).organisation(),
-                message()
-            );
+            let organisation = self.name(node).organisation();
+            println!("{} {organisation} {}", self.now, message());
         }
     }
 
@@ -360,7 +356,7 @@ impl World {
                 }
             }
             SimEvent::Restart(node) => self.restart(node),
-            SimEvent::OperatorCommand(node) => self.order(node),
+            SimEvent::OperatorCommand(node) => self.operator_command(node),
             SimEvent::Drain(node, draining) => {
                 self.nodes[node].draining = draining;
                 if let Some(machine) = &mut self.nodes[node].machine {
@@ -369,7 +365,7 @@ impl World {
                 }
             }
             SimEvent::StopFaults => self.faults_stopped = true,
-            SimEvent::RetryRound => self.round(),
+            SimEvent::RetryRound => self.retry_stopped_flows(),
         }
     }
 
@@ -529,17 +525,12 @@ impl World {
     /// Checks that only injected faults send a flow to the hospital.
     fn check_hospital_reason(&self, node: usize, step: &StepCommit) {
         if step.status == FlowStatus::Hospitalised {
-            let view = self.nodes[node]
-                .machine
-                .as_ref()
-                .and_then(|m| m.view(step.flow));
-            let reason = view
-                .and_then(|view| view.hospital_reason)
-                .unwrap_or_default();
+            let (flow, machine) = (step.flow, self.nodes[node].machine.as_ref());
+            let reason = machine.and_then(|machine| machine.view(flow)?.hospital_reason);
+            let reason = reason.unwrap_or_default();
             assert!(
                 reason.contains(INJECTED_FAULT),
-                "flow {} is hospitalised: {reason}",
-                step.flow
+                "flow {flow} is hospitalised: {reason}"
             );
         }
     }
@@ -721,24 +712,19 @@ impl World {
             return;
         };
         self.nodes[from].sent[to] = *last;
-        let Faults {
-            loss,
-            duplicate,
-            scatter,
-            ..
-        } = self.faults;
-        if self.should_inject(duplicate) {
+
+        if self.should_inject(self.faults.duplicate) {
             let wait = self.network_delay();
             self.schedule(wait, SimEvent::Arrive(from, to, batch.clone()));
         }
-        if self.should_inject(scatter) {
+        if self.should_inject(self.faults.scatter) {
             for message in batch {
-                if !self.should_inject(loss) {
+                if !self.should_inject(self.faults.loss) {
                     let wait = self.network_delay();
                     self.schedule(wait, SimEvent::Arrive(from, to, vec![message]));
                 }
             }
-        } else if !self.should_inject(loss) {
+        } else if !self.should_inject(self.faults.loss) {
             self.arrive(from, to, &batch);
         }
         // By the next transmission, settled messages have left the queue. The rest are resent.
@@ -773,15 +759,14 @@ impl World {
     }
 
     /// Pauses, retries or kills a random flow, as an operator would.
-    fn order(&mut self, node: usize) {
+    fn operator_command(&mut self, node: usize) {
         let Some(machine) = &self.nodes[node].machine else {
             return;
         };
         let flows: Vec<FlowId> = machine.views().map(|view| view.flow).collect();
-        if flows.is_empty() {
+        let Some(&flow) = flows.choose(&mut self.rng) else {
             return;
-        }
-        let flow = *flows.choose(&mut self.rng).unwrap();
+        };
         if self.kills && self.rng.random_bool(0.5) {
             self.killed += 1;
             self.feed(node, Event::Kill { flow });

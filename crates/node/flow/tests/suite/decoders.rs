@@ -1,10 +1,9 @@
 //! Fuzz tests: corrupt bytes from the network or the disk are rejected without a panic.
 
-use crate::harness::{Harness, Op, name, only_commit, text};
+use crate::harness::{Harness, Op, name, only_commit, owner, session, text};
 use proptest::prelude::*;
 use quorate_flow::{
-    Action, Checkpoint, Envelope, Event, FlowStatus, Owner, SessionId, SessionMessage,
-    describe_entry,
+    Action, Checkpoint, Envelope, Event, FlowStatus, SessionId, SessionMessage, describe_entry,
 };
 use quorate_testkit::tier;
 
@@ -28,10 +27,8 @@ fn body() -> impl Strategy<Value = SessionMessage> {
 
 fn envelope() -> impl Strategy<Value = Envelope> {
     let session = any::<[u8; 16]>().prop_map(SessionId::from_bytes);
-    let owner = (".{0,20}", any::<u64>()).prop_map(|(instance, generation)| Owner {
-        instance,
-        generation,
-    });
+    let owner =
+        (".{0,20}", any::<u64>()).prop_map(|(instance, generation)| owner(&instance, generation));
     (session, any::<bool>(), any::<u64>(), owner, body()).prop_map(
         |(session, from_initiator, sequence, owner, body)| {
             let ends = (session, from_initiator);
@@ -92,12 +89,9 @@ fn assert_survives(checkpoint: Checkpoint) {
         only_commit(&actions);
     }
     harness.settle(actions);
-    let id = SessionId::opened_by(&name("Me"), flow, 0);
-    let left = harness.run_delivery("You", id, false, 0, text("one"));
-    assert!(
-        left.iter()
-            .all(|action| matches!(action, Action::Discard { .. }))
-    );
+    let left = harness.run_delivery("You", session(flow), false, 0, text("one"));
+    let is_discard = |action| matches!(action, Action::Discard { .. });
+    assert!(left.into_iter().all(is_discard));
     harness.run_event(Event::Kill { flow });
     assert!(harness.machine.is_empty());
 }
@@ -134,12 +128,10 @@ proptest! {
     #[test]
     fn any_envelope_can_be_delivered(envelopes in proptest::collection::vec(envelope(), 1..6)) {
         let mut harness = Harness::new();
-        harness.run_flow(1, &[Op::Open("You".into()), Op::Receive(0), Op::Receive(0)]);
-        for envelope in envelopes {
-            for session in [envelope.session, SessionId::opened_by(&name("Me"), harness.steps[0].flow, 0)] {
-                harness.run_delivery(
-                    "You", session, envelope.from_initiator, envelope.sequence, envelope.body.clone(),
-                );
+        let flow = harness.run_flow(1, &[Op::Open("You".into()), Op::Receive(0), Op::Receive(0)]);
+        for Envelope { session: other, from_initiator, sequence, body, .. } in envelopes {
+            for id in [other, session(flow)] {
+                harness.run_delivery("You", id, from_initiator, sequence, body.clone());
             }
         }
     }
@@ -152,7 +144,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_journals_harm_nobody(which in 0..3_usize, damage in damage(), drop in any::<bool>()) {
+    fn damaged_journals_harm_nobody(which in 0..3_usize, damage in damage(), drop: bool) {
         let mut checkpoint = stored_checkpoint();
         let entry = &mut checkpoint.entries[which].1;
         *entry = corrupt(entry.clone(), &damage.0, damage.1, &damage.2);

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::harness::{Harness, Op, greet_then, name, party, text, transaction};
+use crate::harness::{Harness, Op, greet_then, name, owner, party, session, text, transaction};
 use quorate_flow::{
-    Action, Checkpoint, Envelope, FlowError, FlowId, FlowStart, FlowStatus, Origin, Owner, Reply,
+    Action, Checkpoint, Envelope, FlowError, FlowId, FlowStart, FlowStatus, Origin, Reply,
     SessionId, SessionMessage, describe_entry,
 };
 use quorate_identity::{KeyPair, SecureHash};
@@ -23,10 +23,12 @@ use quorate_ledger::{
 };
 use serde::{Deserialize, Serialize};
 
+fn golden_path(file: &str) -> PathBuf {
+    PathBuf::from_iter([env!("CARGO_MANIFEST_DIR"), "tests/golden", file])
+}
+
 fn golden(file: &str, text: &str) {
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/golden")
-        .join(file);
+    let path = golden_path(file);
     if std::env::var_os("TEST_WRITE_GOLDEN").is_some() {
         std::fs::write(&path, text).expect("golden files can be written");
     }
@@ -53,13 +55,8 @@ fn state() -> StateAndRef {
 fn replies() -> Vec<Reply> {
     let tx = signed().id();
     let peer = name("You");
-    let consumed = BTreeMap::from([(
-        StateRef::new(tx, 3),
-        ConsumingTx {
-            tx,
-            as_reference: true,
-        },
-    )]);
+    let as_reference = true;
+    let consumed = BTreeMap::from([(StateRef::new(tx, 3), ConsumingTx { tx, as_reference })]);
     let conflict = NotaryError::Conflict { tx, consumed };
     let moment = Timestamp::from_micros(1_750_000_000_123_456);
     let page = Page {
@@ -114,6 +111,7 @@ fn replies() -> Vec<Reply> {
         FlowError::TooLarge { bytes: 9, most: 8 },
         FlowError::Internal("no such key".into()),
     ];
+    let signatures = vec![sign_transaction(&key(), &tx)];
     let mut replies = vec![
         Reply::Done,
         Reply::Session(SessionId::from_bytes([5; 16])),
@@ -132,12 +130,9 @@ fn replies() -> Vec<Reply> {
             code: SecureHash::sha256(b"code"),
         }),
         Reply::RequestSignature(NotarisationRequest::for_transaction(signed().wire()).sign(&key())),
-        Reply::NotaryAnswer(NotarisationResponse::Signed(vec![sign_transaction(
-            &key(),
-            &tx,
-        )])),
+        Reply::NotaryAnswer(NotarisationResponse::Signed(signatures.clone())),
         Reply::NotaryAnswer(NotarisationResponse::Refused(conflict)),
-        Reply::Signatures(vec![sign_transaction(&key(), &tx)]),
+        Reply::Signatures(signatures),
         Reply::TxIds(vec![tx]),
         Reply::Transactions(vec![signed()]),
         Reply::States(vec![state()]),
@@ -257,10 +252,7 @@ fn envelope_encoding_is_stable() {
     ];
     let mut text = String::new();
     for (sequence, body) in bodies.into_iter().enumerate() {
-        let owner = Owner {
-            instance: "host:/opt/quorate".into(),
-            generation: 4,
-        };
+        let owner = owner("host:/opt/quorate", 4);
         let ends = (SessionId::from_bytes([5; 16]), sequence % 2 == 0);
         let envelope = Envelope::new(name("Me"), name("You"), ends, sequence as u64, owner, body);
         let bytes = envelope.encode();
@@ -297,8 +289,7 @@ fn wait_and_listen() -> Vec<Op> {
 fn checkpoint_format_is_stable_and_resumes() {
     let mut harness = Harness::new();
     let flow = harness.run_flow(1, &wait_and_listen());
-    let id = SessionId::opened_by(&name("Me"), flow, 0);
-    harness.run_delivery("You", id, false, 0, text("one"));
+    harness.run_delivery("You", session(flow), false, 0, text("one"));
     let row = &harness.stored[&flow];
     let utf8 = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("JSON");
     let stored = StoredFlow {
@@ -312,10 +303,7 @@ fn checkpoint_format_is_stable_and_resumes() {
     golden("checkpoint-v1.json", &file);
 
     // Resumes from the golden file, not from the checkpoint that was just generated.
-    let path = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/tests/golden/checkpoint-v1.json"
-    );
+    let path = golden_path("checkpoint-v1.json");
     let file = std::fs::read_to_string(path).expect("the golden file is there");
     let stored: StoredFlow = serde_json::from_str(&file).expect("a stored flow");
     let entries = stored.entries.into_iter().map(String::into_bytes);
@@ -359,10 +347,7 @@ fn checkpoint_format_is_stable_and_resumes() {
 /// with one use version 2.
 #[test]
 fn trace_context_selects_envelope_version_2() {
-    let owner = Owner {
-        instance: "host:/opt/quorate".to_owned(),
-        generation: 7,
-    };
+    let owner = owner("host:/opt/quorate", 7);
     let ends = (SessionId::from_bytes([9; 16]), true);
     let plain = Envelope::new(name("Me"), name("You"), ends, 0, owner, SessionMessage::End);
     let mut traced = plain.clone();
@@ -371,11 +356,7 @@ fn trace_context_selects_envelope_version_2() {
     let (old, new) = (plain.encode(), traced.encode());
     assert_eq!((old[0], new[0]), (0, 1));
     assert_eq!(new.len(), old.len() + 16 + 8);
-    assert_eq!(
-        new[1..old.len()],
-        old[1..],
-        "what follows the version is the same"
-    );
+    assert_eq!(new[1..old.len()], old[1..], "the other fields are equal");
     assert_eq!(Envelope::decode(&old).unwrap(), plain);
     assert_eq!(Envelope::decode(&new).unwrap(), traced);
     assert!(Envelope::decode(&new[..new.len() - 1]).is_err());

@@ -62,10 +62,7 @@ pub(crate) enum Op {
 }
 
 pub(crate) fn party(organisation: &str) -> Party {
-    Party {
-        name: name(organisation),
-        owning_key: key(organisation).public().clone(),
-    }
+    Party::new(name(organisation), key(organisation).public().clone())
 }
 
 pub(crate) fn key(organisation: &str) -> KeyPair {
@@ -76,6 +73,18 @@ pub(crate) fn key(organisation: &str) -> KeyPair {
 
 pub(crate) fn name(organisation: &str) -> X500Name {
     X500Name::new(organisation, "Osaka", "JP").expect("a name")
+}
+
+pub(crate) fn owner(instance: &str, generation: u64) -> Owner {
+    Owner {
+        instance: instance.to_owned(),
+        generation,
+    }
+}
+
+/// Returns the ID of the first session that `flow` opens.
+pub(crate) fn session(flow: FlowId) -> SessionId {
+    SessionId::opened_by(&name("Me"), flow, 0)
 }
 
 /// Returns a fixed transaction that needs no notary signature.
@@ -112,13 +121,19 @@ pub(crate) fn successor() -> SignedTransaction {
 
 /// Formats the names of the introduced organisations, or the error.
 fn organisations(introduced: Result<BTreeSet<X500Name>, FlowError>) -> String {
-    match introduced {
-        Ok(names) => {
-            let names: Vec<&str> = names.iter().map(X500Name::organisation).collect();
-            names.join(", ")
-        }
-        Err(error) => error.to_string(),
-    }
+    text_or_error(introduced.map(|names| {
+        let names: Vec<&str> = names.iter().map(X500Name::organisation).collect();
+        names.join(", ")
+    }))
+}
+
+fn text_or_error(result: Result<String, FlowError>) -> String {
+    result.unwrap_or_else(|error| error.to_string())
+}
+
+/// Formats the number of items, or the error.
+fn count<T>(result: Result<Vec<T>, FlowError>) -> String {
+    format!("{:?}", result.map(|items| items.len()))
 }
 
 async fn perform(
@@ -127,6 +142,7 @@ async fn perform(
     ops: Vec<Op>,
 ) -> Result<Vec<String>, FlowError> {
     let mut results = Vec::new();
+    let (tx, file) = (transaction().id(), AttachmentId::of(b"file"));
     for op in ops {
         let session = |n: usize| sessions[n].clone();
         let output = match op {
@@ -136,18 +152,9 @@ async fn perform(
             }
             Op::Send(n, text) => format!("{:?}", session(n).send(&text).await),
             Op::SendBytes(n, size) => format!("{:?}", session(n).send_bytes(vec![0; size]).await),
-            Op::Receive(n) => match session(n).receive::<String>().await {
-                Ok(text) => text,
-                Err(error) => error.to_string(),
-            },
+            Op::Receive(n) => text_or_error(session(n).receive().await),
             Op::ReceiveWithin(n, ms) => {
-                match session(n)
-                    .receive_within::<String>(Duration::from_millis(ms))
-                    .await
-                {
-                    Ok(text) => text,
-                    Err(error) => error.to_string(),
-                }
+                text_or_error(session(n).receive_within(Duration::from_millis(ms)).await)
             }
             Op::Close(n) => format!("{:?}", session(n).close().await),
             Op::Sleep(duration) => format!("{:?}", ctx.sleep(duration).await),
@@ -157,19 +164,12 @@ async fn perform(
             Op::Notaries => format!("{}", ctx.notaries().await?.len()),
             Op::Parameters => format!("{:?}", ctx.network_parameters().await),
             Op::Contract(contract) => format!("{:?}", ctx.contract(&contract).await),
-            Op::Sign => {
-                let me = ctx.me().owning_key;
-                let signed = ctx.sign(transaction().id(), vec![me]).await;
-                format!("{:?}", signed.map(|signatures| signatures.len()))
-            }
+            Op::Sign => count(ctx.sign(tx, vec![ctx.me().owning_key]).await),
             Op::Lock => {
                 let locked = ctx.lock_states(Criteria::All, LockTarget::Count(1), 1);
-                format!("{:?}", locked.await.map(|states| states.len()))
+                count(locked.await)
             }
-            Op::Notarise => {
-                let signed = standard::notarise(ctx, &transaction()).await;
-                format!("{:?}", signed.map(|signatures| signatures.len()))
-            }
+            Op::Notarise => count(standard::notarise(ctx, &transaction()).await),
             Op::Offer(n) => {
                 let (session, transaction) = (session(n), successor());
                 let accepted = standard::send_transaction(ctx, &session, &transaction);
@@ -191,34 +191,17 @@ async fn perform(
                 let verdict = ctx.verify(&transaction, SignaturePolicy::AllButNotary);
                 format!("{:?}", verdict.await)
             }
-            Op::Missing => format!(
-                "{:?}",
-                ctx.missing_transactions(vec![transaction().id()]).await
-            ),
-            Op::Transactions => {
-                let found = ctx.transactions(vec![transaction().id()]).await;
-                format!("{:?}", found.map(|transactions| transactions.len()))
-            }
-            Op::States => {
-                let found = ctx.states(vec![StateRef::new(transaction().id(), 0)]).await;
-                format!("{:?}", found.map(|states| states.len()))
-            }
-            Op::MissingAttachments => {
-                let missing = ctx.missing_attachments(vec![AttachmentId::of(b"file")]);
-                format!("{:?}", missing.await.map(|ids| ids.len()))
-            }
-            Op::Attachment => format!("{:?}", ctx.attachment(AttachmentId::of(b"file")).await),
-            Op::StoreAttachment => {
-                format!("{:?}", ctx.store_attachment(b"file".to_vec()).await)
-            }
+            Op::Missing => format!("{:?}", ctx.missing_transactions(vec![tx]).await),
+            Op::Transactions => count(ctx.transactions(vec![tx]).await),
+            Op::States => count(ctx.states(vec![StateRef::new(tx, 0)]).await),
+            Op::MissingAttachments => count(ctx.missing_attachments(vec![file]).await),
+            Op::Attachment => format!("{:?}", ctx.attachment(file).await),
+            Op::StoreAttachment => format!("{:?}", ctx.store_attachment(b"file".to_vec()).await),
             Op::PartyOfKey(organisation) => {
                 let found = ctx.party_of_key(&party(&organisation).owning_key).await;
                 format!("{:?}", found.map(|party| party.name.to_string()))
             }
-            Op::SubFlow => {
-                let ops = Vec::new();
-                format!("{:?}", ctx.sub_flow(Part { ops }).await)
-            }
+            Op::SubFlow => format!("{:?}", ctx.sub_flow(Part { ops: Vec::new() }).await),
             Op::Effect => ctx.side_effect::<_, String>("effect", &"please").await?,
             Op::Record => {
                 let transactions = vec![transaction()];
@@ -336,7 +319,7 @@ pub(crate) const LIMITS: Limits = Limits {
 
 impl Harness {
     pub(crate) fn new() -> Self {
-        Self::with_registry(registry())
+        Self::with_limits(registry(), LIMITS)
     }
 
     /// Returns the default view of the network for flows.
@@ -362,15 +345,8 @@ impl Harness {
         }
     }
 
-    pub(crate) fn with_registry(registry: FlowRegistry) -> Self {
-        Self::with_limits(registry, LIMITS)
-    }
-
     pub(crate) fn with_limits(registry: FlowRegistry, limits: Limits) -> Self {
-        let owner = Owner {
-            instance: "host:/opt/quorate".to_owned(),
-            generation: 4,
-        };
+        let owner = owner("host:/opt/quorate", 4);
         let retries = RetryPolicy {
             attempts: 3,
             ..RetryPolicy::default()
@@ -399,7 +375,7 @@ impl Harness {
             auto_fetch: self.auto_fetch,
             inbox_sequence: self.inbox_sequence,
             inbox_messages: self.inbox_messages,
-            ..Self::with_registry(registry)
+            ..Self::with_limits(registry, LIMITS)
         }
     }
 
@@ -458,14 +434,12 @@ impl Harness {
         let mut rest = Vec::new();
         let mut todo = actions;
         while !todo.is_empty() {
-            let mut next = Vec::new();
-            for action in todo {
+            for action in std::mem::take(&mut todo) {
                 match action {
-                    Action::Commit(step) => next.extend(self.commit(*step)),
+                    Action::Commit(step) => todo.extend(self.commit(*step)),
                     other => rest.push(other),
                 }
             }
-            todo = next;
         }
         rest
     }
@@ -515,6 +489,18 @@ impl Harness {
             sequence,
             result,
         })
+    }
+
+    /// Advances the clock and runs the timers that are due.
+    pub(crate) fn run_timers(&mut self, elapsed: Duration) {
+        self.now = self.now + elapsed;
+        self.run_event(Event::Tick);
+    }
+
+    /// Retries a stopped flow, and checks that the machine requests its checkpoint.
+    #[track_caller]
+    pub(crate) fn retry(&mut self, flow: FlowId) {
+        assert_eq!(self.handle(Event::Retry { flow }), [Action::Load { flow }]);
     }
 
     pub(crate) fn view(&self, flow: FlowId) -> FlowView {
@@ -588,10 +574,7 @@ impl Harness {
             peer: name(from),
             sequence: self.inbox_sequence,
         };
-        let owner = Owner {
-            instance: "there".to_owned(),
-            generation: 1,
-        };
+        let owner = owner("there", 1);
         let ends = (session, as_initiator);
         let envelope = Envelope::new(name(from), name("Me"), ends, sequence, owner, body);
         self.inbox_messages.insert(inbox.clone(), envelope.clone());
@@ -653,11 +636,15 @@ pub(crate) fn only_request(actions: &[Action]) -> (u32, &HostRequest) {
     }
 }
 
-pub(crate) fn text(output: &str) -> SessionMessage {
+pub(crate) fn data(payload: Vec<u8>) -> SessionMessage {
     SessionMessage::Data {
-        payload: serde_json::to_vec(output).expect("a string serialises to JSON"),
+        payload,
         last: false,
     }
+}
+
+pub(crate) fn text(output: &str) -> SessionMessage {
+    data(serde_json::to_vec(output).expect("a string serialises to JSON"))
 }
 
 pub(crate) fn initiate(ops: &[Op]) -> SessionMessage {

@@ -2,19 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::harness::{Harness, Op, name, only_request, party, transaction};
+use crate::harness::{Harness, Op, data, name, only_request, party, session, transaction};
 use quorate_flow::standard::{MAX_INTRODUCED, NODE_INFOS, NodeInfoRequest, parties_of};
-use quorate_flow::{Action, FlowId, HostRequest, Reply, SessionId, SessionMessage};
+use quorate_flow::{Action, FlowId, HostRequest, Reply, SessionMessage};
 use quorate_identity::{CertificateAuthority, NodeKeys, SignatureScheme, UnixTime, X500Name};
 use quorate_ledger::network::{NetworkHostAndPort, NodeInfo, PartyAndCertificate, SignedNodeInfo};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 fn names(organisations: &[&str]) -> BTreeSet<X500Name> {
-    organisations
-        .iter()
-        .map(|organisation| name(organisation))
-        .collect()
+    organisations.iter().copied().map(name).collect()
 }
 
 fn info(organisation: &str) -> SignedNodeInfo {
@@ -44,12 +41,8 @@ fn deliver_from_peer(
     sequence: u64,
     payload: &impl Serialize,
 ) -> Vec<Action> {
-    let session = SessionId::opened_by(&name("Me"), flow, 0);
-    let body = SessionMessage::Data {
-        payload: serde_json::to_vec(payload).unwrap(),
-        last: false,
-    };
-    harness.run_delivery("You", session, false, sequence, body)
+    let body = data(serde_json::to_vec(payload).unwrap());
+    harness.run_delivery("You", session(flow), false, sequence, body)
 }
 
 /// Checks that the flow made the expected host request, and returns `response` to it.

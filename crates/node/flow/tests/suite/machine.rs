@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::harness::{
-    Harness, LIMITS, Op, assert_contains, discard, greet_then, initiate, name, only_commit,
-    only_request, text, transaction,
+    Harness, LIMITS, Op, assert_contains, data, discard, greet_then, initiate, name, only_commit,
+    only_request, session, text, transaction,
 };
 use quorate_flow::{
     Action, Context, Event, Flow, FlowError, FlowId, FlowRegistry, FlowStartError, FlowStatus,
@@ -19,28 +19,26 @@ fn chat_script() -> Vec<Op> {
     greet_then(&[Op::Receive(0), Op::Receive(0)])
 }
 
-fn session(flow: FlowId) -> SessionId {
-    SessionId::opened_by(&name("Me"), flow, 0)
-}
-
 fn can_start(harness: &Harness) -> bool {
-    let arguments = r#"{"ops":[]}"#;
-    harness
-        .machine
-        .check_start("bench.Script", arguments)
-        .is_ok()
+    let checked = harness.machine.check_start("bench.Script", r#"{"ops":[]}"#);
+    checked.is_ok()
 }
 
-/// Starts a flow that has sent a greeting and waits for two responses.
-fn start_chat(harness: &mut Harness) -> (FlowId, SessionId) {
+/// Returns a harness with a flow that has sent a greeting and waits for two responses.
+fn start_chat() -> (Harness, FlowId, SessionId) {
+    let mut harness = Harness::new();
     let flow = harness.run_flow(1, &chat_script());
-    (flow, session(flow))
+    (harness, flow, session(flow))
+}
+
+#[track_caller]
+fn assert_error(body: &SessionMessage) {
+    assert!(matches!(body, SessionMessage::Error { .. }), "{body:?}");
 }
 
 #[test]
 fn failed_commit_requeues_messages() {
-    let mut harness = Harness::new();
-    let (flow, id) = start_chat(&mut harness);
+    let (mut harness, flow, id) = start_chat();
     let (first, actions) = harness.deliver("You", id, false, 0, text("one"));
     assert_eq!(only_commit(&actions).consumed, std::slice::from_ref(&first));
     let actions = harness.reject_commit(actions);
@@ -50,8 +48,7 @@ fn failed_commit_requeues_messages() {
     // A hospitalised flow still receives messages.
     let (second, actions) = harness.deliver("You", id, false, 1, text("two"));
     assert_eq!(actions, []);
-    let actions = harness.handle(Event::Retry { flow });
-    assert_eq!(actions, [Action::Load { flow }]);
+    harness.retry(flow);
     harness.run_restore(flow);
     assert_eq!(harness.consumed(), [first, second]);
     assert_eq!(harness.result(flow)[2..], ["one", "two"]);
@@ -60,8 +57,7 @@ fn failed_commit_requeues_messages() {
 
 #[test]
 fn message_for_finishing_flow_is_discarded() {
-    let mut harness = Harness::new();
-    let (flow, id) = start_chat(&mut harness);
+    let (mut harness, flow, id) = start_chat();
     harness.run_delivery("You", id, false, 0, text("one"));
     let (_, actions) = harness.deliver("You", id, false, 1, text("two"));
     assert!(only_commit(&actions).outcome.is_some());
@@ -73,8 +69,7 @@ fn message_for_finishing_flow_is_discarded() {
 
 #[test]
 fn outcome_is_hidden_until_durable() {
-    let mut harness = Harness::new();
-    let (flow, id) = start_chat(&mut harness);
+    let (mut harness, flow, id) = start_chat();
     harness.run_delivery("You", id, false, 0, text("one"));
     let (_, actions) = harness.deliver("You", id, false, 1, text("two"));
     assert!(only_commit(&actions).outcome.is_some());
@@ -95,15 +90,13 @@ fn failed_final_commit_loses_no_message() {
     let actions = harness.reject_commit(actions);
     harness.settle(actions);
     let actions = harness.handle(Event::Kill { flow });
-    assert_eq!(
-        only_commit(&actions).consumed,
-        [first.clone(), second.clone()]
-    );
+    let both = [first, second];
+    assert_eq!(only_commit(&actions).consumed, both);
     let actions = harness.reject_commit(actions);
     harness.settle(actions);
     harness.handle(Event::Retry { flow });
     harness.run_restore(flow);
-    assert_eq!(harness.consumed(), [first, second]);
+    assert_eq!(harness.consumed(), both);
     assert_eq!(harness.result(flow)[2], "one");
 }
 
@@ -128,16 +121,13 @@ fn stale_host_result_is_ignored() {
 
 #[test]
 fn stale_checkpoint_is_ignored() {
-    let mut harness = Harness::new();
-    let (flow, id) = start_chat(&mut harness);
+    let (mut harness, flow, id) = start_chat();
     harness.run_event(Event::Pause { flow });
     harness.handle(Event::Retry { flow });
     harness.handle(Event::Retry { flow });
     let early = harness.stored[&flow].clone();
-    assert_eq!(
-        only_commit(&harness.restore(flow)).status,
-        FlowStatus::Suspended
-    );
+    let actions = harness.restore(flow);
+    assert_eq!(only_commit(&actions).status, FlowStatus::Suspended);
     let restored = |harness: &mut Harness| {
         harness.handle(Event::Restore {
             checkpoint: Box::new(early.clone()),
@@ -145,14 +135,12 @@ fn stale_checkpoint_is_ignored() {
         })
     };
     assert_eq!(restored(&mut harness), []);
-    let actions = harness.handle(Event::Committed { flow });
-    assert_eq!(actions, []);
+    assert_eq!(harness.handle(Event::Committed { flow }), []);
     harness.deliver("You", id, false, 0, text("one"));
     assert_eq!(harness.machine.len(), 1);
 
     // A stale checkpoint is also ignored if the flow is paused again when it arrives.
-    let mut harness = Harness::new();
-    let (flow, id) = start_chat(&mut harness);
+    let (mut harness, flow, id) = start_chat();
     harness.run_event(Event::Pause { flow });
     harness.handle(Event::Retry { flow });
     harness.handle(Event::Retry { flow });
@@ -161,18 +149,13 @@ fn stale_checkpoint_is_ignored() {
     harness.run_event(Event::Pause { flow });
     assert_eq!(restored(&mut harness), [], "no retry was requested");
     harness.handle(Event::Retry { flow });
-    assert_eq!(
-        restored(&mut harness),
-        [],
-        "the checkpoint lacks the last step"
-    );
+    assert_eq!(restored(&mut harness), [], "the last step is missing");
     harness.run_restore(flow);
     harness.run_delivery("You", id, false, 1, text("two"));
     assert_eq!(harness.result(flow)[2..], ["one", "two"]);
 
     // A stale checkpoint does not revive a flow that has finished.
-    let mut harness = Harness::new();
-    let (flow, _) = start_chat(&mut harness);
+    let (mut harness, flow, _) = start_chat();
     harness.run_event(Event::Pause { flow });
     harness.handle(Event::Retry { flow });
     harness.run_event(Event::Kill { flow });
@@ -182,8 +165,7 @@ fn stale_checkpoint_is_ignored() {
 
 #[test]
 fn unreadable_flow_keeps_its_messages() {
-    let mut harness = Harness::new();
-    let (flow, id) = start_chat(&mut harness);
+    let (mut harness, flow, id) = start_chat();
     let whole = harness.stored[&flow].clone();
     for damage in ["header", "newer header", "journal"] {
         let mut stored = whole.clone();
@@ -193,7 +175,7 @@ fn unreadable_flow_keeps_its_messages() {
             _ => stored.entries[0].1 = b"?".to_vec(),
         }
         harness.stored.insert(flow, stored);
-        let mut fresh = Harness::new().restarted();
+        let mut fresh = Harness::new();
         fresh.stored = harness.stored.clone();
         let actions = fresh.restore(flow);
         let step = only_commit(&actions);
@@ -203,52 +185,37 @@ fn unreadable_flow_keeps_its_messages() {
         }
         let reason = fresh.hospital_reason(flow);
         assert_contains(&reason, "cannot read the flow's checkpoint");
-        assert_eq!(
-            reason.contains("version 2"),
-            damage == "newer header",
-            "{reason}"
-        );
+        let is_newer = damage == "newer header";
+        assert_eq!(reason.contains("version 2"), is_newer, "{reason}");
         fresh.settle(actions);
         let (inbox, actions) = fresh.deliver("You", id, false, 0, text("one"));
         assert_eq!(actions, [], "{damage}");
 
         // Once the checkpoint is repaired, the flow resumes with its pending message.
         fresh.stored.insert(flow, whole.clone());
-        assert_eq!(fresh.handle(Event::Retry { flow }), [Action::Load { flow }]);
-        let follow_up = fresh.run_restore(flow);
-        assert_eq!(follow_up, []);
-        let taken = fresh
-            .steps
-            .iter()
-            .any(|step| step.consumed.contains(&inbox));
-        assert!(taken, "{damage}");
+        fresh.retry(flow);
+        assert_eq!(fresh.run_restore(flow), []);
+        assert!(fresh.consumed().contains(&inbox), "{damage}");
     }
 }
 
 #[test]
 fn unreadable_flow_is_hospitalised_on_retry() {
-    let mut harness = Harness::new();
-    let (flow, _) = start_chat(&mut harness);
+    let (mut harness, flow, _) = start_chat();
     harness.run_event(Event::Pause { flow });
     harness.handle(Event::Retry { flow });
     let stored = harness.stored.get_mut(&flow).expect("stored");
     stored.entries.clear();
     stored.damage = Some("its journal".to_owned());
-    assert_eq!(
-        harness.restore(flow),
-        [],
-        "the stored rows are not modified"
-    );
-    let view = harness.view(flow);
-    assert_eq!(view.status, FlowStatus::Hospitalised);
-    let reason = view.hospital_reason.expect("a reason");
+    assert_eq!(harness.restore(flow), [], "the rows are not modified");
+    assert_eq!(harness.view(flow).status, FlowStatus::Hospitalised);
+    let reason = harness.hospital_reason(flow);
     assert_contains(&reason, "cannot read the flow's checkpoint: its journal");
 }
 
 #[test]
 fn killing_unreadable_flow_discards_messages() {
-    let mut harness = Harness::new();
-    let (flow, id) = start_chat(&mut harness);
+    let (mut harness, flow, id) = start_chat();
     harness.stored.get_mut(&flow).expect("stored").header = b"{".to_vec();
     let mut harness = harness.restarted();
     harness.run_restore(flow);
@@ -278,22 +245,15 @@ fn unreadable_responder_is_not_started_twice() {
 #[test]
 fn invalid_sequence_numbers_are_harmless() {
     for sequence in [1, u64::MAX - 1, u64::MAX] {
-        let mut harness = Harness::new();
-        let (flow, id) = start_chat(&mut harness);
+        let (mut harness, flow, id) = start_chat();
         let (_, actions) = harness.deliver("You", id, false, sequence, text("one"));
         // The sender is notified, because it may be waiting for a response.
-        let observed = &only_commit(&actions).outgoing[0].body;
-        assert!(
-            matches!(observed, SessionMessage::Error { .. }),
-            "{observed:?}"
-        );
+        assert_error(&only_commit(&actions).outgoing[0].body);
         let (again, more) = harness.deliver("You", id, false, u64::MAX, text("two"));
         assert!(more.is_empty() || more == [discard(again)]);
         harness.settle(actions);
-        assert_contains(
-            &harness.result(flow)[2],
-            "message 0 of the session is missing",
-        );
+        let results = harness.result(flow);
+        assert_contains(&results[2], "message 0 of the session is missing");
     }
     let mut harness = Harness::new();
     let id = SessionId::from_bytes([3; 16]);
@@ -306,8 +266,7 @@ fn invalid_sequence_numbers_are_harmless() {
 #[test]
 fn session_error_ignores_sequence_number() {
     for sequence in [0, 7] {
-        let mut harness = Harness::new();
-        let (flow, id) = start_chat(&mut harness);
+        let (mut harness, flow, id) = start_chat();
         harness.run_delivery("You", id, false, 0, text("one"));
         let body = SessionMessage::Error {
             message: "an operator killed the flow".into(),
@@ -327,15 +286,14 @@ fn session_error_ignores_sequence_number() {
 /// The flows on both sides get an error if the network cannot carry a message.
 #[test]
 fn undeliverable_message_ends_session() {
-    let mut harness = Harness::new();
-    let (flow, _) = start_chat(&mut harness);
+    let (mut harness, flow, _) = start_chat();
     let sent = harness.steps[0].outgoing[0].clone();
     let (instead, response) = sent.clone().undeliverable("too large");
     assert_eq!(
         (&instead.recipient, instead.session, instead.sequence),
         (&sent.recipient, sent.session, sent.sequence)
     );
-    assert!(matches!(instead.body, SessionMessage::Error { .. }));
+    assert_error(&instead.body);
     let ends = (response.session, response.from_initiator);
     harness.run_delivery("You", ends.0, ends.1, response.sequence, response.body);
     let results = harness.result(flow);
@@ -355,8 +313,7 @@ fn flood_ends_session_and_is_discarded() {
         discarded += actions.len();
     }
     assert_eq!(discarded, 20 - LIMITS.messages_per_session - 1);
-    harness.now = harness.now + Duration::from_secs(1);
-    harness.run_event(Event::Tick);
+    harness.run_timers(Duration::from_secs(1));
     let results = harness.result(flow);
     assert_eq!(results[3..7], ["spam"; 4]);
     assert_contains(&results[7], "more than 4 messages are pending");
@@ -369,22 +326,17 @@ fn backchain_and_attachments_are_sent_once() {
     // The second and fourth variants of the transaction exchange message, encoded by hand.
     let backchain = borsh::to_vec(&(1_u8, vec![transaction().id()]));
     let file = borsh::to_vec(&(3_u8, AttachmentId::of(b"file")));
-    for (request_message, response) in [
+    for (request, response) in [
         (backchain, Reply::Transactions(vec![transaction()])),
         (file, Reply::Payload(b"file".to_vec())),
     ] {
-        let request_message = SessionMessage::Data {
-            payload: request_message.unwrap(),
-            last: false,
-        };
+        let request = data(request.unwrap());
         let mut harness = Harness::new();
         let flow = harness.run_flow(1, &[Op::Open("You".into()), Op::Offer(0)]);
-        let actions = harness.run_delivery("You", session(flow), false, 0, request_message.clone());
+        let actions = harness.run_delivery("You", session(flow), false, 0, request.clone());
         assert_eq!(harness.run_reply(&actions, Ok(response)), []);
-        assert_eq!(
-            harness.run_delivery("You", session(flow), false, 1, request_message),
-            []
-        );
+        let actions = harness.run_delivery("You", session(flow), false, 1, request);
+        assert_eq!(actions, []);
         assert_contains(&harness.result(flow)[1], "was already delivered");
     }
 }
@@ -396,11 +348,8 @@ fn backchain_read_is_limited_to_one_message() {
     let mut harness = Harness::new();
     let flow = harness.run_flow(1, &[Op::Open("You".into()), Op::Offer(0)]);
     // The second variant of the transaction exchange message, encoded by hand.
-    let request_message = SessionMessage::Data {
-        payload: borsh::to_vec(&(1_u8, vec![transaction().id()])).unwrap(),
-        last: false,
-    };
-    let actions = harness.run_delivery("You", session(flow), false, 0, request_message);
+    let request = data(borsh::to_vec(&(1_u8, vec![transaction().id()])).unwrap());
+    let actions = harness.run_delivery("You", session(flow), false, 0, request);
     let (_, request) = only_request(&actions);
     let HostRequest::Transactions { max_bytes, .. } = request else {
         panic!("{request:?}");
@@ -429,8 +378,7 @@ fn flood_does_not_affect_other_sessions() {
 
 #[test]
 fn wrong_sender_and_duplicates_are_discarded() {
-    let mut harness = Harness::new();
-    let (flow, id) = start_chat(&mut harness);
+    let (mut harness, flow, id) = start_chat();
     let (inbox, actions) = harness.deliver("Other", id, false, 0, text("I am You"));
     assert_eq!(actions, [discard(inbox)]);
     harness.run_delivery("You", id, false, 0, text("one"));
@@ -442,21 +390,13 @@ fn wrong_sender_and_duplicates_are_discarded() {
 
 #[test]
 fn error_or_rejection_fails_later_sends() {
-    let cases = [
-        (
-            SessionMessage::Error {
-                message: "no".into(),
-            },
-            "reported an error: no",
-        ),
-        (
-            SessionMessage::Reject {
-                reason: "never".into(),
-            },
-            "rejected the session: never",
-        ),
-    ];
-    for (body, expected) in cases {
+    let (message, reason) = ("no".to_owned(), "never".to_owned());
+    let error = SessionMessage::Error { message };
+    let rejection = SessionMessage::Reject { reason };
+    for (body, expected) in [
+        (error, "reported an error: no"),
+        (rejection, "rejected the session: never"),
+    ] {
         let mut harness = Harness::new();
         let ops = greet_then(&[
             Op::Sleep(Duration::from_secs(1)),
@@ -522,46 +462,31 @@ fn errors_are_disclosed_selectively() {
     let flow = FlowId::from_bytes([1; 16]);
     let (you, tx) = (name("You"), transaction().id());
     let reason = || "a reason".to_owned();
+    let invalid = FlowError::Verification {
+        tx,
+        reason: reason(),
+    };
+    let error = NotaryError::General(reason());
+    let malformed = FlowError::Malformed {
+        peer: you.clone(),
+        expected: "a number".to_owned(),
+        reason: reason(),
+    };
+    let from_peer = FlowError::Counterparty {
+        peer: you,
+        message: reason(),
+    };
+    let (wanted, available) = (5, 3);
+    let insufficient = FlowError::Insufficient { wanted, available };
     for (error, disclosed) in [
         (FlowError::failed(reason()), [true, true]),
-        (
-            FlowError::Verification {
-                tx,
-                reason: reason(),
-            },
-            [true, true],
-        ),
-        (
-            FlowError::Notary {
-                tx,
-                error: NotaryError::General(reason()),
-            },
-            [true, true],
-        ),
-        (
-            FlowError::Malformed {
-                peer: you.clone(),
-                expected: "a number".to_owned(),
-                reason: reason(),
-            },
-            [true, false],
-        ),
-        (
-            FlowError::Counterparty {
-                peer: you,
-                message: reason(),
-            },
-            [true, false],
-        ),
+        (invalid, [true, true]),
+        (FlowError::Notary { tx, error }, [true, true]),
+        (malformed, [true, false]),
+        (from_peer, [true, false]),
         (FlowError::internal(reason()), [false, false]),
         (FlowError::unknown("a state"), [false, false]),
-        (
-            FlowError::Insufficient {
-                wanted: 5,
-                available: 3,
-            },
-            [false, false],
-        ),
+        (insufficient, [false, false]),
     ] {
         let expected = disclosed.map(|is_disclosed| match is_disclosed {
             true => error.to_string(),
@@ -581,8 +506,7 @@ fn errors_are_disclosed_selectively() {
 
 #[test]
 fn last_message_can_end_session() {
-    let mut harness = Harness::new();
-    let (flow, id) = start_chat(&mut harness);
+    let (mut harness, flow, id) = start_chat();
     let body = SessionMessage::Data {
         payload: b"\"bye\"".to_vec(),
         last: true,
@@ -652,18 +576,14 @@ fn oversized_message_is_not_sent() {
 
 #[test]
 fn restart_keeps_paused_and_retries_hospitalised() {
-    let mut harness = Harness::new();
-    let (flow, id) = start_chat(&mut harness);
+    let (mut harness, flow, id) = start_chat();
     harness.run_event(Event::Pause { flow });
     let mut harness = harness.restarted();
     assert_eq!(harness.restore(flow), []);
     let (_, actions) = harness.deliver("You", id, false, 0, text("one"));
     assert_eq!(actions, []);
     assert_eq!(harness.view(flow).status, FlowStatus::Paused);
-    assert_eq!(
-        harness.handle(Event::Retry { flow }),
-        [Action::Load { flow }]
-    );
+    harness.retry(flow);
     harness.run_restore(flow);
     harness.run_delivery("You", id, false, 1, text("two"));
     assert_eq!(harness.result(flow)[2..], ["one", "two"]);
@@ -673,17 +593,14 @@ fn restart_keeps_paused_and_retries_hospitalised() {
     let actions = harness.restore(failing);
     assert_eq!(only_commit(&actions).status, FlowStatus::Hospitalised);
     let view = harness.view(failing);
-    assert_eq!(
-        (view.admissions, view.hospital_reason.as_deref()),
-        (2, Some("look"))
-    );
+    assert_eq!(view.admissions, 2);
+    assert_eq!(view.hospital_reason.as_deref(), Some("look"));
 }
 
 #[test]
 fn commands_during_commit_are_deferred() {
     // A retry right after a pause is not lost.
-    let mut harness = Harness::new();
-    let (flow, _) = start_chat(&mut harness);
+    let (mut harness, flow, _) = start_chat();
     let pausing = harness.handle(Event::Pause { flow });
     assert_eq!(harness.handle(Event::Retry { flow }), []);
     assert_eq!(harness.settle(pausing), [Action::Load { flow }]);
@@ -691,22 +608,14 @@ fn commands_during_commit_are_deferred() {
     // Later commands do not override a kill.
     let mut harness = Harness::new();
     let (flow, actions) = harness.start(1, &chat_script());
-    for event in [
-        Event::Kill { flow },
-        Event::Pause { flow },
-        Event::Retry { flow },
-    ] {
-        assert_eq!(harness.handle(event), []);
-    }
+    assert_eq!(harness.handle(Event::Kill { flow }), []);
+    assert_eq!(harness.handle(Event::Pause { flow }), []);
+    assert_eq!(harness.handle(Event::Retry { flow }), []);
     harness.settle(actions);
     assert!(harness.machine.is_empty());
     let last = harness.steps.last().expect("steps");
     assert_eq!(last.status, FlowStatus::Killed);
-    let observed = &last.outgoing[0].body;
-    assert!(
-        matches!(observed, SessionMessage::Error { .. }),
-        "{observed:?}"
-    );
+    assert_error(&last.outgoing[0].body);
 }
 
 #[test]
@@ -734,10 +643,7 @@ fn draining_node_starts_only_local_responders() {
     let mut harness = Harness::new();
     harness.machine.set_draining(true);
     assert!(!can_start(&harness));
-    let (theirs, ours) = (
-        SessionId::from_bytes([3; 16]),
-        SessionId::from_bytes([4; 16]),
-    );
+    let [theirs, ours] = [3, 4].map(|n| SessionId::from_bytes([n; 16]));
     let ops = [Op::Receive(0)];
     let (_, actions) = harness.deliver("You", theirs, true, 0, initiate(&ops));
     assert_eq!(actions, []);
@@ -751,10 +657,7 @@ fn draining_node_starts_only_local_responders() {
     harness.run_event(Event::Tick);
     assert_eq!(harness.machine.held(), 0);
     assert!(harness.machine.is_empty());
-    assert_eq!(
-        harness.steps.last().map(|step| step.status),
-        Some(FlowStatus::Completed)
-    );
+    assert_eq!(harness.steps.last().unwrap().status, FlowStatus::Completed);
 }
 
 #[test]
@@ -770,10 +673,8 @@ fn sessions_beyond_limit_are_queued() {
     for n in 5..7 {
         harness.run_delivery("Other", id(n), true, 0, initiate(&[Op::Receive(0)]));
     }
-    assert_eq!(
-        (harness.machine.len(), harness.machine.held()),
-        (LIMITS.flows, 4)
-    );
+    assert_eq!(harness.machine.len(), LIMITS.flows);
+    assert_eq!(harness.machine.held(), 4);
     // Locally started flows have their own slots.
     assert!(can_start(&harness));
     for n in 0..7 {
@@ -796,22 +697,16 @@ fn free_slot_goes_to_peer_with_fewest() {
     for n in 20..22 {
         harness.run_delivery("Other", id(n), true, 0, initiate(&[Op::Receive(0)]));
     }
-    let responders = |harness: &Harness, organisation: &str| {
-        let views = harness.machine.views();
-        views
-            .filter(|view| view.peers.contains(&name(organisation)))
-            .count()
+    let responders = |harness: &Harness| {
+        [name("You"), name("Other")].map(|peer| {
+            let views = harness.machine.views();
+            views.filter(|view| view.peers.contains(&peer)).count()
+        })
     };
-    assert_eq!(
-        (responders(&harness, "You"), responders(&harness, "Other")),
-        (2, 1)
-    );
+    assert_eq!(responders(&harness), [2, 1]);
+    // The slot goes to the peer that has none, however many sessions the other has queued.
     harness.run_delivery("Other", id(20), true, 1, text("go"));
-    assert_eq!(
-        (responders(&harness, "You"), responders(&harness, "Other")),
-        (2, 1),
-        "the slot goes to the peer that has none, however many sessions the other has queued"
-    );
+    assert_eq!(responders(&harness), [2, 1]);
 }
 
 /// The node's self-checks can start even if clients and peers occupy all other slots.
@@ -966,31 +861,22 @@ fn transient_failure_is_retried_then_hospitalised() {
         result: Err(HostError::Transient("no database".into())),
     });
     assert_eq!(only_commit(&actions).status, FlowStatus::Hospitalised);
-    let view = harness.view(flow);
-    assert_eq!(view.transient_failure, None);
-    assert_eq!(
-        view.hospital_reason.as_deref(),
-        Some("no database (tried 3 times)")
-    );
+    assert_eq!(harness.view(flow).transient_failure, None);
+    assert_eq!(harness.hospital_reason(flow), "no database (tried 3 times)");
     harness.settle(actions);
     assert_eq!(harness.machine.next_wakeup(), None);
 }
 
 #[test]
 fn panic_affects_only_its_flow() {
-    let mut harness = Harness::new();
-    let (healthy, id) = start_chat(&mut harness);
+    let (mut harness, healthy, id) = start_chat();
     let (failing, actions) = harness.start(2, &[Op::Now, Op::Panic("index out of bounds".into())]);
     assert_eq!(only_commit(&actions).entries, []);
     harness.settle(actions);
-    let view = harness.view(failing);
-    assert_eq!(
-        view.hospital_reason.as_deref(),
-        Some("the flow's code panicked: index out of bounds")
-    );
-    for (sequence, word) in ["one", "two"].into_iter().enumerate() {
-        harness.run_delivery("You", id, false, sequence as u64, text(word));
-    }
+    let reason = harness.hospital_reason(failing);
+    assert_eq!(reason, "the flow's code panicked: index out of bounds");
+    harness.run_delivery("You", id, false, 0, text("one"));
+    harness.run_delivery("You", id, false, 1, text("two"));
     assert_eq!(harness.result(healthy)[2..], ["one", "two"]);
 }
 
@@ -1030,16 +916,13 @@ fn changed_flow_code_is_detected() {
         let actions = changed.restore(flow);
         assert_eq!(only_commit(&actions).status, FlowStatus::Hospitalised);
         let reason = changed.hospital_reason(flow);
-        assert!(
-            reason.contains("not deterministic") && reason.contains(expected),
-            "{reason}"
-        );
+        assert_contains(&reason, "not deterministic");
+        assert_contains(&reason, expected);
         changed.settle(actions);
         // The flow completes once the old version is installed again.
         let mut harness = changed.restarted();
         harness.run_restore(flow);
-        harness.now = harness.now + second;
-        harness.run_event(Event::Tick);
+        harness.run_timers(second);
         assert_eq!(harness.result(flow).len(), ops.len());
     }
 }
@@ -1068,11 +951,8 @@ impl Flow for PanickingArguments {
 #[test]
 fn invalid_arguments_are_explained() {
     let rejection = Harness::new().machine.check_start("bench.Script", "{}");
-    let rejection = rejection
-        .expect_err("the arguments are missing")
-        .to_string();
     assert_eq!(
-        rejection,
+        rejection.unwrap_err().to_string(),
         "invalid arguments for flow bench.Script: missing field `ops`"
     );
 }
@@ -1112,10 +992,7 @@ fn flow_time_is_monotonic_across_failover() {
     assert_eq!(harness.machine.next_wakeup(), Some(due));
     harness.now = due;
     harness.run_event(Event::Tick);
-    assert_eq!(
-        harness.result(flow)[3],
-        format!("{:?}", Ok::<_, ()>(started))
-    );
+    assert_eq!(harness.result(flow)[3], format!("Ok({started:?})"));
 }
 
 #[test]
@@ -1128,15 +1005,10 @@ fn session_without_responder_is_rejected() {
     };
     let id = SessionId::from_bytes([3; 16]);
     let (inbox_id, actions) = harness.deliver("You", id, true, 0, body);
-    let [
-        Action::Discard {
-            inbox,
-            reply: Some(reply),
-        },
-    ] = actions.as_slice()
-    else {
+    let [Action::Discard { inbox, reply }] = actions.as_slice() else {
         panic!("{actions:?}");
     };
+    let reply = reply.as_ref().expect("a reply");
     assert_eq!(*inbox, inbox_id);
     assert_eq!((&reply.recipient, reply.sequence), (&name("You"), 0));
     let SessionMessage::Reject { reason } = &reply.body else {

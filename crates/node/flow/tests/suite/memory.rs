@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use crate::harness::{
-    Harness, LIMITS, Op, assert_contains, discard, greet_then, initiate, name, only_commit,
-    registry, text,
+    Harness, LIMITS, Op, assert_contains, data, discard, greet_then, initiate, only_commit,
+    registry, session, text,
 };
 use quorate_flow::{Action, Event, FlowId, FlowStatus, Limits, SessionId, SessionMessage};
 
@@ -22,9 +22,8 @@ fn harness_without_memory() -> Harness {
 }
 
 fn start_request(harness: &mut Harness) -> (FlowId, SessionId) {
-    let ops = greet_then(&[Op::Receive(0)]);
-    let flow = harness.run_flow(1, &ops);
-    (flow, SessionId::opened_by(&name("Me"), flow, 0))
+    let flow = harness.run_flow(1, &greet_then(&[Op::Receive(0)]));
+    (flow, session(flow))
 }
 
 #[test]
@@ -33,10 +32,7 @@ fn evicted_flow_reloads_on_message() {
     let (flow, id) = start_request(&mut harness);
     let view = harness.view(flow);
     assert_eq!(view.status, FlowStatus::Suspended);
-    let waits = view
-        .waiting_for
-        .expect("the view reports what the flow waits for");
-    assert_contains(&waits, "a message from O=You");
+    assert_contains(&view.waiting_for.unwrap(), "a message from O=You");
 
     let (inbox, actions) = harness.deliver("You", id, false, 0, text("one"));
     assert_eq!(actions, [Action::Load { flow }]);
@@ -63,10 +59,7 @@ fn evicted_flow_keeps_timer_and_accepts_commands() {
     assert_eq!(only_commit(&actions).status, FlowStatus::Paused);
     harness.settle(actions);
     assert_eq!(harness.machine.next_wakeup(), None);
-    assert_eq!(
-        harness.handle(Event::Retry { flow }),
-        [Action::Load { flow }]
-    );
+    harness.retry(flow);
     harness.run_restore(flow);
     harness.now = harness.machine.next_wakeup().expect("the flow has a timer");
     assert_eq!(harness.handle(Event::Tick), [Action::Load { flow }]);
@@ -79,10 +72,8 @@ fn failed_reload_hospitalises_flow() {
     let mut harness = harness_without_memory();
     let (flow, id) = start_request(&mut harness);
     harness.deliver("You", id, false, 0, text("one"));
-    let actions = harness.handle(Event::NotRestored {
-        flow,
-        reason: "disk on fire".to_owned(),
-    });
+    let reason = "disk on fire".to_owned();
+    let actions = harness.handle(Event::NotRestored { flow, reason });
     assert_eq!(only_commit(&actions).status, FlowStatus::Hospitalised);
     let reason = harness.hospital_reason(flow);
     assert_contains(&reason, "cannot load the flow from the store: disk on fire");
@@ -114,10 +105,7 @@ fn a_hostile_peer_cannot_take_all_memory() {
     };
     let mut harness = Harness::with_limits(registry(), limits);
     let ops = [Op::Sleep(Duration::from_secs(5)), Op::Receive(0)];
-    let large = || SessionMessage::Data {
-        payload: vec![b'"'; 10_000],
-        last: false,
-    };
+    let large = || data(vec![b'"'; 10_000]);
     let flood = |harness: &mut Harness, organisation: &str, first: u8| {
         for n in first..first + 10 {
             let id = SessionId::from_bytes([n; 16]);
@@ -187,27 +175,18 @@ fn corrupt_flow_keeps_rows_and_messages() {
         let mut harness = Harness::new();
         damaged.header = header;
         harness.stored.insert(flow, damaged.clone());
-        assert_eq!(
-            harness.restore(flow),
-            [],
-            "the stored rows are not overwritten"
-        );
-        let view = harness.view(flow);
-        assert_eq!(view.status, FlowStatus::Hospitalised);
-        assert!(view.hospital_reason.expect("a reason").contains("MOLTEN"));
+        assert_eq!(harness.restore(flow), [], "the rows are not overwritten");
+        assert_eq!(harness.view(flow).status, FlowStatus::Hospitalised);
+        assert_contains(&harness.hospital_reason(flow), "MOLTEN");
         let (_, actions) = harness.deliver("You", id, false, 0, text("one"));
         assert_eq!(actions, []);
         // Messages for unknown sessions are still discarded.
-        let unknown_session = SessionId::from_bytes([9; 16]);
-        let (late, actions) =
-            harness.deliver("You", unknown_session, false, 3, SessionMessage::End);
+        let unknown = SessionId::from_bytes([9; 16]);
+        let (late, actions) = harness.deliver("You", unknown, false, 3, SessionMessage::End);
         assert_eq!(actions, [discard(late)]);
 
         harness.stored.insert(flow, whole.clone());
-        assert_eq!(
-            harness.handle(Event::Retry { flow }),
-            [Action::Load { flow }]
-        );
+        harness.retry(flow);
         harness.run_restore(flow);
         assert_eq!(harness.result(flow)[2], "one");
     }

@@ -17,8 +17,10 @@ fn set_notary_workers(harness: &mut Harness, nodes: &[&str]) {
     harness.machine.set_network_view(Arc::new(network_view));
 }
 
-/// Starts a flow that has sent a notarisation request.
-fn start_notarisation(harness: &mut Harness) -> FlowId {
+/// Returns a harness with a flow that has sent a notarisation request to one of `workers`.
+fn start_notarisation(workers: &[&str]) -> (Harness, FlowId) {
+    let mut harness = Harness::new();
+    set_notary_workers(&mut harness, workers);
     let (flow, actions) = harness.start(1, &[Op::Notarise]);
     let (_, request) = only_request(&actions);
     assert!(matches!(request, HostRequest::SignNotarisation { .. }));
@@ -26,7 +28,7 @@ fn start_notarisation(harness: &mut Harness) -> FlowId {
     let signature = request.sign(&key("Me"));
     let result = Ok(Reply::RequestSignature(signature));
     assert_eq!(harness.run_reply(&actions, result), []);
-    flow
+    (harness, flow)
 }
 
 /// Returns the recipient and session of each notarisation request in a step.
@@ -52,20 +54,20 @@ fn expire_timeout(harness: &mut Harness) -> Duration {
     waited
 }
 
-fn deliver_signature(harness: &mut Harness, from: &X500Name, session: SessionId) {
+/// Responds to `request`, and checks that the flow completes with the signature.
+fn complete(harness: &mut Harness, flow: FlowId, (from, session): &(X500Name, SessionId)) {
     let signature = sign_transaction(&key("Notary"), &transaction().id());
     let body = SessionMessage::Data {
         payload: NotarisationResponse::Signed(vec![signature]).encode(),
         last: true,
     };
-    harness.run_delivery(from.organisation(), session, false, 0, body);
+    harness.run_delivery(from.organisation(), *session, false, 0, body);
+    assert_eq!(harness.result(flow), ["Ok(1)"]);
 }
 
 #[test]
 fn backoff_grows_and_survives_restarts() {
-    let mut harness = Harness::new();
-    set_notary_workers(&mut harness, &["You", "Other"]);
-    let flow = start_notarisation(&mut harness);
+    let (mut harness, flow) = start_notarisation(&["You", "Other"]);
     let mut longest = 30.0;
     for round in 1..=9 {
         let before = harness.machine.next_wakeup();
@@ -80,81 +82,52 @@ fn backoff_grows_and_survives_restarts() {
             "{round}: {waited}"
         );
         // The timeout stops growing after six increases.
-        longest = if round < 7 {
-            30.0 * 1.8_f64.powi(round)
-        } else {
-            longest
-        };
-        assert_eq!(
-            notary_requests(harness.steps.last().unwrap()).len(),
-            1,
-            "{round}"
-        );
+        if round < 7 {
+            longest = 30.0 * 1.8_f64.powi(round);
+        }
+        let requests = notary_requests(harness.steps.last().unwrap());
+        assert_eq!(requests.len(), 1, "{round}");
     }
 }
 
 #[test]
 fn failover_accepts_first_response() {
-    let mut harness = Harness::new();
-    set_notary_workers(&mut harness, &["You", "Other"]);
-    let flow = start_notarisation(&mut harness);
+    let (mut harness, flow) = start_notarisation(&["You", "Other"]);
     expire_timeout(&mut harness);
     expire_timeout(&mut harness);
     let requests = all_notary_requests(&harness);
     assert_eq!(requests.len(), 3);
-    assert_ne!(
-        requests[0].0, requests[1].0,
-        "the second request goes to the next worker"
-    );
-    assert_eq!(
-        requests[0].0, requests[2].0,
-        "the third request goes to the first worker again"
-    );
+    assert_ne!(requests[0].0, requests[1].0, "the next worker");
+    assert_eq!(requests[0].0, requests[2].0, "the first worker again");
     // The response to the second request is accepted after the third has been sent.
-    let (from, session) = requests[1].clone();
-    deliver_signature(&mut harness, &from, session);
-    assert_eq!(harness.result(flow), ["Ok(1)"]);
+    complete(&mut harness, flow, &requests[1]);
     assert!(harness.machine.is_empty());
 }
 
 #[test]
 fn single_worker_gets_one_request() {
-    let mut harness = Harness::new();
-    set_notary_workers(&mut harness, &["You"]);
-    let flow = start_notarisation(&mut harness);
+    let (mut harness, flow) = start_notarisation(&["You"]);
     for _ in 0..4 {
         expire_timeout(&mut harness);
     }
-    assert_eq!(
-        all_notary_requests(&harness).len(),
-        1,
-        "the request is already in the worker's queue"
-    );
+    // The request is already in the worker's queue.
+    assert_eq!(all_notary_requests(&harness).len(), 1);
     set_notary_workers(&mut harness, &["You", "Other"]);
     expire_timeout(&mut harness);
     let requests = all_notary_requests(&harness);
     assert_eq!(requests.len(), 2);
-    let (from, session) = requests[1].clone();
-    deliver_signature(&mut harness, &from, session);
-    assert_eq!(harness.result(flow), ["Ok(1)"]);
+    complete(&mut harness, flow, &requests[1]);
 }
 
 #[test]
 fn rejection_by_one_worker_does_not_fail_flow() {
-    let mut harness = Harness::new();
-    set_notary_workers(&mut harness, &["You", "Other"]);
-    let flow = start_notarisation(&mut harness);
+    let (mut harness, flow) = start_notarisation(&["You", "Other"]);
     expire_timeout(&mut harness);
     let requests = all_notary_requests(&harness);
     let (first, session) = requests[0].clone();
     let reason = "not today".to_owned();
     let body = SessionMessage::Reject { reason };
     harness.run_delivery(first.organisation(), session, false, 0, body);
-    assert!(
-        !harness.machine.is_empty(),
-        "the flow still waits for the other worker"
-    );
-    let (second, session) = requests[1].clone();
-    deliver_signature(&mut harness, &second, session);
-    assert_eq!(harness.result(flow), ["Ok(1)"]);
+    assert!(!harness.machine.is_empty(), "the other worker may respond");
+    complete(&mut harness, flow, &requests[1]);
 }

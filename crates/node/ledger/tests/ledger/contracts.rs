@@ -9,7 +9,7 @@ use quorate_ledger::{
     TransactionState, VerificationError, WireTransaction, notary_change,
 };
 
-use crate::sample::{CoinContract, coin, command, full, issue, key, party, payment};
+use crate::sample::{CoinContract, coin, command, full, issue, party, payment, public};
 
 fn contracts() -> ContractRegistry {
     let mut contracts = ContractRegistry::new();
@@ -27,16 +27,19 @@ fn resolve(wire: WireTransaction) -> LedgerTransaction {
     LedgerTransaction::resolve(wire, |reference| Some(state(reference)?.state), |_| None).unwrap()
 }
 
-fn pay(outputs: &[TransactionState], signer: &str) -> WireTransaction {
-    let builder = TransactionBuilder::new(party("Notary"))
+fn pay(output: TransactionState, signer: &str) -> WireTransaction {
+    TransactionBuilder::new(party("Notary"))
         .add_input(StateRef::new(issue(100).id(), 0))
-        .add_command(command("coin.Move", signer));
-    outputs
-        .iter()
-        .cloned()
-        .fold(builder, TransactionBuilder::add_output)
+        .add_command(command("coin.Move", signer))
+        .add_output(output)
         .build([9; 32])
         .unwrap()
+}
+
+/// Assigns the state to the notary "Other".
+fn moved(state: TransactionState) -> TransactionState {
+    let notary = party("Other");
+    TransactionState { notary, ..state }
 }
 
 fn rejection_reason(wire: WireTransaction) -> String {
@@ -50,20 +53,14 @@ fn rejection_reason(wire: WireTransaction) -> String {
 fn contracts_accept_and_reject() {
     assert_eq!(resolve(issue(5)).verify(&contracts()), Ok(()));
     assert_eq!(resolve(payment()).verify(&contracts()), Ok(()));
-    assert_eq!(
-        rejection_reason(pay(&[coin(101, "Bob")], "Alice")),
-        "coins must be neither created nor destroyed"
-    );
-    assert_eq!(
-        rejection_reason(pay(&[coin(100, "Bob")], "Bob")),
-        "every owner signs"
-    );
+    let reason = rejection_reason(pay(coin(101, "Bob"), "Alice"));
+    assert_eq!(reason, "coins must be neither created nor destroyed");
+    let reason = rejection_reason(pay(coin(100, "Bob"), "Bob"));
+    assert_eq!(reason, "every owner signs");
     // An output that has the coin type but invalid data.
-    let broken = TransactionState {
-        data: vec![1],
-        ..coin(100, "Bob")
-    };
-    assert!(rejection_reason(pay(&[broken], "Alice")).contains("cannot decode the data"));
+    let mut broken = coin(100, "Bob");
+    broken.data = vec![1];
+    assert!(rejection_reason(pay(broken, "Alice")).contains("cannot decode the data"));
 }
 
 #[test]
@@ -85,30 +82,23 @@ fn state_type_is_scoped_to_its_contract() {
         }
     }
     contracts.register(Arc::new(Anything)).unwrap();
-    let tx = resolve(pay(&[fake], "Alice"));
-    assert!(matches!(
-        tx.verify(&contracts),
-        Err(VerificationError::ContractRejected { .. })
-    ));
+    let error = resolve(pay(fake, "Alice")).verify(&contracts).unwrap_err();
+    assert!(matches!(error, VerificationError::ContractRejected { .. }));
 }
 
 #[test]
 fn unknown_contract_or_code_is_reported() {
     let tx = resolve(payment());
     let error = tx.verify(&ContractRegistry::new()).unwrap_err();
-    assert_eq!(
-        error,
-        VerificationError::UnknownContract {
-            name: "coin.Coin".into()
-        }
-    );
+    let name = "coin.Coin".into();
+    assert_eq!(error, VerificationError::UnknownContract { name });
     let mut newer = coin(100, "Bob");
-    newer.contract.code = SecureHash::sha256(b"newer");
-    let error = resolve(pay(&[newer], "Alice"))
-        .verify(&contracts())
-        .unwrap_err();
+    let newer_code = SecureHash::sha256(b"newer");
+    newer.contract.code = newer_code;
+    let tx = resolve(pay(newer, "Alice"));
+    let error = tx.verify(&contracts()).unwrap_err();
     assert!(
-        matches!(error, VerificationError::CodeMismatch { code, .. } if code == SecureHash::sha256(b"newer")),
+        matches!(error, VerificationError::CodeMismatch { code, .. } if code == newer_code),
         "{error}"
     );
     assert!(contracts().register(Arc::new(CoinContract)).is_err());
@@ -133,15 +123,10 @@ fn missing_dependencies_are_listed() {
 
 #[test]
 fn inputs_of_another_notary_are_rejected() {
-    let stray = TransactionState {
-        notary: party("Other"),
-        ..coin(100, "Alice")
-    };
+    let stray = moved(coin(100, "Alice"));
     let tx = LedgerTransaction::resolve(payment(), |_| Some(stray.clone()), |_| None).unwrap();
-    assert!(matches!(
-        tx.verify(&contracts()),
-        Err(VerificationError::NotaryMismatch { .. })
-    ));
+    let error = tx.verify(&contracts()).unwrap_err();
+    assert!(matches!(error, VerificationError::NotaryMismatch { .. }));
 }
 
 #[test]
@@ -151,21 +136,12 @@ fn notary_change_alters_only_the_notary() {
     let wire = notary_change::build(std::slice::from_ref(&from), &party("Other"), [5; 32]).unwrap();
     assert!(wire.is_notary_change());
     assert_eq!(wire.notary(), Some(&party("Notary")));
-    assert_eq!(
-        wire.outputs()[0],
-        TransactionState {
-            notary: party("Other"),
-            ..from.state.clone()
-        }
-    );
-    let signers = ["Alice", "Notary"].map(|name| key(name).public().clone());
+    assert_eq!(wire.outputs()[0], moved(from.state.clone()));
+    let signers = ["Alice", "Notary"].map(public);
     assert_eq!(wire.required_signers(), signers.into());
     assert_eq!(WireTransaction::decode(&wire.encode()).unwrap(), wire);
-    assert_eq!(
-        resolve(wire).verify(&ContractRegistry::new()),
-        Ok(()),
-        "no contract is run"
-    );
+    // No contract is run.
+    assert_eq!(resolve(wire).verify(&ContractRegistry::new()), Ok(()));
 
     let change = |output: TransactionState, signer: &str| {
         TransactionBuilder::new(party("Notary"))
@@ -174,25 +150,14 @@ fn notary_change_alters_only_the_notary() {
             .add_command(command(Command::NOTARY_CHANGE, signer).with_data(&party("Other")))
             .build([6; 32])
     };
-    let moved = |state: TransactionState| TransactionState {
-        notary: party("Other"),
-        ..state
-    };
-    let rejection = |wire| resolve(wire).verify(&ContractRegistry::new()).unwrap_err();
-    let stolen = change(moved(coin(100, "Bob")), "Alice").unwrap();
-    assert!(matches!(
-        rejection(stolen),
-        VerificationError::NotaryChange(_)
-    ));
-    let unsigned = change(moved(coin(100, "Alice")), "Bob").unwrap();
-    assert!(matches!(
-        rejection(unsigned),
-        VerificationError::NotaryChange(_)
-    ));
-    assert!(matches!(
-        change(coin(100, "Alice"), "Alice"),
-        Err(BuildError::NotaryChange(_))
-    ));
+    // A notary change can neither change the owner nor omit the owner's signature.
+    for (owner, signer) in [("Bob", "Alice"), ("Alice", "Bob")] {
+        let wire = change(moved(coin(100, owner)), signer).unwrap();
+        let error = resolve(wire).verify(&ContractRegistry::new()).unwrap_err();
+        assert!(matches!(error, VerificationError::NotaryChange(_)));
+    }
+    let unchanged = change(coin(100, "Alice"), "Alice");
+    assert!(matches!(unchanged, Err(BuildError::NotaryChange(_))));
     assert!(notary_change::build(&[], &party("Other"), [0; 32]).is_err());
     assert!(notary_change::build(std::slice::from_ref(&from), &party("Notary"), [0; 32]).is_err());
     let other = StateAndRef::new(moved(coin(1, "Bob")), StateRef::new(issued.id(), 9));

@@ -17,11 +17,8 @@ use crate::sample::{coin, full, issue, key, party, payment, signed};
 
 /// Formats bytes as lines of hexadecimal digits.
 fn dump(bytes: &[u8]) -> String {
-    bytes
-        .chunks(32)
-        .map(hex::encode)
-        .collect::<Vec<_>>()
-        .join("\n")
+    let lines: Vec<_> = bytes.chunks(32).map(hex::encode).collect();
+    lines.join("\n")
 }
 
 #[test]
@@ -182,30 +179,18 @@ fn network_parameters() {
 /// The other tests check encoding against the snapshots. This test decodes the same snapshots.
 #[test]
 fn old_bytes_are_read() {
-    fn stored(snapshot: &str) -> Vec<u8> {
+    fn stored(name: &str) -> Vec<u8> {
+        let root = env!("CARGO_MANIFEST_DIR");
+        let path = format!("{root}/tests/ledger/snapshots/ledger__golden__{name}.snap");
+        let snapshot = std::fs::read_to_string(path).unwrap();
         let (_, hex) = snapshot.rsplit_once("---").unwrap();
         hex::decode(hex.split_whitespace().collect::<String>()).unwrap()
     }
-    let wire = WireTransaction::decode(&stored(include_str!(
-        "snapshots/ledger__golden__transaction.snap"
-    )))
-    .unwrap();
-    assert_eq!(wire, full());
-    let bytes = stored(include_str!(
-        "snapshots/ledger__golden__signed_transaction.snap"
-    ));
-    SignedTransaction::decode(&bytes)
-        .unwrap()
-        .verify_required_signatures()
-        .unwrap();
+    let bytes = stored("transaction");
+    assert_eq!(WireTransaction::decode(&bytes).unwrap(), full());
+    let signed = SignedTransaction::decode(&stored("signed_transaction")).unwrap();
+    signed.verify_required_signatures().unwrap();
     let name = X500Name::new("PartyA", "Osaka", "JP").unwrap();
-    let bytes = stored(include_str!("snapshots/ledger__golden__node_info.snap"));
-    assert_eq!(
-        NodeInfo::decode(&bytes)
-            .unwrap()
-            .legal_identity()
-            .unwrap()
-            .name(),
-        &name
-    );
+    let info = NodeInfo::decode(&stored("node_info")).unwrap();
+    assert_eq!(info.legal_identity().unwrap().name(), &name);
 }

@@ -14,27 +14,18 @@ use quorate_ledger::{
     },
 };
 
-use crate::sample::party;
+use crate::sample::{assert_json_round_trip, party};
 
 const NOW: UnixTime = UnixTime(1_790_000_000);
 
 fn test_ca(name: &str) -> CertificateAuthority {
-    CertificateAuthority::generate(
-        &X500Name::new(name, "London", "GB").unwrap(),
-        SignatureScheme::Ed25519,
-        NOW,
-    )
-    .unwrap()
+    let name = X500Name::new(name, "London", "GB").unwrap();
+    CertificateAuthority::generate(&name, SignatureScheme::Ed25519, NOW).unwrap()
 }
 
 fn node(ca: &CertificateAuthority, name: &str) -> NodeKeys {
-    NodeKeys::generate(
-        ca,
-        &X500Name::new(name, "Osaka", "JP").unwrap(),
-        SignatureScheme::Ed25519,
-        NOW,
-    )
-    .unwrap()
+    let name = X500Name::new(name, "Osaka", "JP").unwrap();
+    NodeKeys::generate(ca, &name, SignatureScheme::Ed25519, NOW).unwrap()
 }
 
 fn info(identities: &[&Identity]) -> NodeInfo {
@@ -49,6 +40,11 @@ fn info(identities: &[&Identity]) -> NodeInfo {
     }
 }
 
+/// Returns a node info that has only this identity.
+fn signed_by(identity: &Identity) -> SignedNodeInfo {
+    SignedNodeInfo::sign(&info(&[identity]), &[identity.key()]).unwrap()
+}
+
 #[track_caller]
 fn assert_untrusted<T>(verified: Result<T, NetworkError>) {
     assert!(matches!(verified, Err(NetworkError::Path { .. })));
@@ -58,13 +54,9 @@ fn assert_untrusted<T>(verified: Result<T, NetworkError>) {
 fn node_info_verifies_only_under_its_root() {
     let network = test_ca("Network");
     let node = node(&network, "PartyA");
-    let service = network
-        .service_identity(
-            &X500Name::new("Notary Service", "Zurich", "CH").unwrap(),
-            SignatureScheme::Ed25519,
-            NOW,
-        )
-        .unwrap();
+    let name = X500Name::new("Notary Service", "Zurich", "CH").unwrap();
+    let service = network.service_identity(&name, SignatureScheme::Ed25519, NOW);
+    let service = service.unwrap();
     let info = info(&[node.legal_identity(), &service]);
     let keys = [node.legal_identity().key(), service.key()];
     let signed = SignedNodeInfo::sign(&info, &keys).unwrap();
@@ -72,35 +64,25 @@ fn node_info_verifies_only_under_its_root() {
     assert_eq!(again.verify(network.root(), NOW).unwrap(), info);
     assert_eq!(info.legal_identity().unwrap().party(), node.party());
     assert_eq!(info.parties().count(), 2);
-    let json = serde_json::to_string(&info).unwrap();
-    assert_eq!(serde_json::from_str::<NodeInfo>(&json).unwrap(), info);
+    assert_json_round_trip(&info);
 
     let foreign = test_ca("Other");
     assert_untrusted(signed.verify(foreign.root(), NOW));
     let late = NOW.plus_days(100 * 365);
     assert_untrusted(signed.verify(network.root(), late));
     // Every identity must sign, and a service identity alone is not a valid node.
-    assert!(matches!(
-        SignedNodeInfo::sign(&info, &keys[..1]),
-        Err(NetworkError::Keys(_))
-    ));
-    let alone = SignedNodeInfo::sign(&self::info(&[&service]), &[service.key()]).unwrap();
-    assert_untrusted(alone.verify(network.root(), NOW));
+    let incomplete = SignedNodeInfo::sign(&info, &keys[..1]);
+    assert!(matches!(incomplete, Err(NetworkError::Keys(_))));
+    assert_untrusted(signed_by(&service).verify(network.root(), NOW));
     // A TLS certificate is not valid as a ledger identity.
-    let tls = SignedNodeInfo::sign(&self::info(&[node.tls()]), &[node.tls().key()]).unwrap();
-    assert_untrusted(tls.verify(network.root(), NOW));
+    assert_untrusted(signed_by(node.tls()).verify(network.root(), NOW));
 }
 
 #[test]
 fn no_byte_of_a_node_info_can_be_changed() {
     let network = test_ca("Network");
     let node = node(&network, "PartyA");
-    let signed = SignedNodeInfo::sign(
-        &info(&[node.legal_identity()]),
-        &[node.legal_identity().key()],
-    )
-    .unwrap();
-    let bytes = signed.encode();
+    let bytes = signed_by(node.legal_identity()).encode();
     for at in 0..bytes.len() {
         let mut forged = bytes.clone();
         forged[at] ^= 1 << (at % 8);
@@ -116,23 +98,14 @@ fn invalid_node_infos_are_rejected() {
     let network = test_ca("Network");
     let node = node(&network, "PartyA");
     let identity = node.legal_identity();
-    for bad in [
-        NodeInfo {
-            addresses: vec![],
-            ..info(&[identity])
-        },
-        NodeInfo {
-            identities: vec![],
-            ..info(&[identity])
-        },
-        info(&[identity, identity]),
-    ] {
+    let (mut no_address, mut no_identity) = (info(&[identity]), info(&[identity]));
+    no_address.addresses.clear();
+    no_identity.identities.clear();
+    for bad in [no_address, no_identity, info(&[identity, identity])] {
         assert!(NodeInfo::decode(&bad.encode()).is_err());
         let keys: Vec<_> = bad.identities.iter().map(|_| identity.key()).collect();
-        assert!(matches!(
-            SignedNodeInfo::sign(&bad, &keys),
-            Err(NetworkError::NodeInfo(_))
-        ));
+        let signed = SignedNodeInfo::sign(&bad, &keys);
+        assert!(matches!(signed, Err(NetworkError::NodeInfo(_))));
     }
     let same: PartyAndCertificate = identity.into();
     assert_eq!(same.party(), node.party());
@@ -154,11 +127,7 @@ fn parameters_are_signed_by_the_network() {
     assert_eq!(again.verify(network.root(), NOW).unwrap(), parameters());
     assert_eq!(again.hash(), parameters().hash());
     assert!(parameters().is_notary(&party("Notary")) && !parameters().is_notary(&party("Alice")));
-    let json = serde_json::to_string(&parameters()).unwrap();
-    assert_eq!(
-        serde_json::from_str::<NetworkParameters>(&json).unwrap(),
-        parameters()
-    );
+    assert_json_round_trip(&parameters());
 
     // Former notaries need version 2 of the format, which is invalid without any, so each value has
     // one encoding.
@@ -184,9 +153,10 @@ fn parameters_are_signed_by_the_network() {
         ..parameters()
     };
     let newer = SignedNetworkParameters::sign(&newer, network.network_map()).unwrap();
+    let error = newer.verify(network.root(), NOW).unwrap_err();
     assert!(matches!(
-        newer.verify(network.root(), NOW),
-        Err(NetworkError::PlatformVersion { required: 99 })
+        error,
+        NetworkError::PlatformVersion { required: 99 }
     ));
 
     // The signature does not cover the certificates, and X.509 allows some variation in their
@@ -199,11 +169,8 @@ fn parameters_are_signed_by_the_network() {
             continue;
         };
         if let Ok(verified) = forged.verify(network.root(), NOW) {
-            assert_eq!(
-                (verified, forged.hash()),
-                (parameters(), parameters().hash()),
-                "byte {at}"
-            );
+            assert_eq!(verified, parameters(), "byte {at}");
+            assert_eq!(forged.hash(), parameters().hash(), "byte {at}");
         }
     }
 }
@@ -223,10 +190,8 @@ fn update_requires_parameters_signer() {
 
     let node = node(&network, "PartyA");
     let wrongly_signed = SignedParametersUpdate::sign(&update, node.legal_identity()).unwrap();
-    assert!(matches!(
-        wrongly_signed.verify(network.root(), NOW),
-        Err(NetworkError::Signature { .. })
-    ));
+    let verified = wrongly_signed.verify(network.root(), NOW);
+    assert!(matches!(verified, Err(NetworkError::Signature { .. })));
     assert!(signed.verify(test_ca("Other").root(), NOW).is_err());
     let bytes = signed.encode();
     for at in 0..bytes.len() {
@@ -258,10 +223,8 @@ fn invalid_parameters_are_rejected() {
     for change in changes {
         let mut bad = parameters();
         change(&mut bad);
-        assert!(matches!(
-            SignedNetworkParameters::sign(&bad, signer.network_map()),
-            Err(NetworkError::Parameters(_))
-        ));
+        let signed = SignedNetworkParameters::sign(&bad, signer.network_map());
+        assert!(matches!(signed, Err(NetworkError::Parameters(_))));
         assert!(NetworkParameters::decode(&bad.encode()).is_err());
     }
 }
@@ -276,10 +239,8 @@ fn addresses() {
     ] {
         let address: NetworkHostAndPort = text.parse().unwrap();
         assert_eq!(address.to_string(), text);
-        assert_eq!(
-            borsh::from_slice::<NetworkHostAndPort>(&borsh::to_vec(&address).unwrap()).unwrap(),
-            address
-        );
+        let decoded = borsh::from_slice::<NetworkHostAndPort>(&borsh::to_vec(&address).unwrap());
+        assert_eq!(decoded.unwrap(), address);
     }
     for text in [
         "",

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use quorate_identity::SecureHash;
 use quorate_ledger::{
     Component, ComponentGroup, ConsumingTx, FilteredTransaction, NotarisationMessage,
     NotarisationPayload, NotarisationRequest, NotarisationResponse, NotaryError, StateRef,
-    TearOffError, TimeWindow, Timestamp, TxId, limits::MAX_REASON_BYTES, sign_transaction,
+    TearOffError, Timestamp, limits::MAX_REASON_BYTES, sign_transaction,
 };
 
-use crate::sample::{full, issue, key, party, payment, signed};
+use crate::sample::{
+    assert_json_round_trip, full, issue, key, party, payment, public, signed, tx_id, window,
+};
 
 #[test]
 fn tear_off_proves_selected_components() {
@@ -18,11 +19,7 @@ fn tear_off_proves_selected_components() {
     let filtered = FilteredTransaction::build(&wire, outputs).unwrap();
     let again = FilteredTransaction::decode(&filtered.encode()).unwrap();
     assert_eq!(again, filtered);
-    assert_eq!(
-        serde_json::from_str::<FilteredTransaction>(&serde_json::to_string(&filtered).unwrap())
-            .unwrap(),
-        filtered
-    );
+    assert_json_round_trip(&filtered);
     assert_eq!(again.id(), wire.id());
     assert_eq!(again.outputs().len(), 2);
     assert_eq!(again.outputs()[1], (1, &wire.outputs()[1]));
@@ -46,50 +43,35 @@ fn hidden_component_is_detected() {
         let filtered = FilteredTransaction::build(&wire, keep).unwrap();
         assert_eq!(filtered.inputs().len(), 2);
         assert_eq!(filtered.verify(), Ok(()));
-        assert!(
-            filtered.check_all_visible(ComponentGroup::Inputs).is_err(),
-            "{hidden}"
-        );
-        assert!(
-            NotarisationPayload::Filtered(filtered)
-                .check_complete()
-                .is_err()
-        );
+        let visible = filtered.check_all_visible(ComponentGroup::Inputs);
+        assert!(visible.is_err(), "{hidden}");
+        let payload = NotarisationPayload::Filtered(filtered);
+        assert!(payload.check_complete().is_err());
     }
     // An empty group does not count as hidden.
     let filtered = FilteredTransaction::build(&issue(1), |_| true).unwrap();
-    assert!(
-        ComponentGroup::ALL
-            .iter()
-            .all(|&group| filtered.check_all_visible(group).is_ok())
-    );
+    for group in ComponentGroup::ALL {
+        assert_eq!(filtered.check_all_visible(group), Ok(()));
+    }
 }
 
 #[test]
 fn signer_can_check_its_commands_are_visible() {
     let wire = full();
-    let shown = |kind: &'static str| {
-        FilteredTransaction::build(&wire, move |component| matches!(component, Component::Command(command) if command.kind == kind))
-            .unwrap()
+    let is_visible = |kind: &str, signer| {
+        let keep = |component: &Component| match component {
+            Component::Command(command) => command.kind == kind,
+            _ => false,
+        };
+        let filtered = FilteredTransaction::build(&wire, keep).unwrap();
+        filtered.check_commands_visible(&public(signer)).is_ok()
     };
-    let public = |name| key(name).public().clone();
     // Revealing a command also reveals the signers.
-    assert_eq!(
-        shown("coin.Note").check_commands_visible(&public("Carol")),
-        Ok(())
-    );
-    assert!(
-        shown("coin.Note")
-            .check_commands_visible(&public("Alice"))
-            .is_err()
-    );
-    assert_eq!(
-        shown("coin.Move").check_commands_visible(&public("Alice")),
-        Ok(())
-    );
-    let none =
-        FilteredTransaction::build(&wire, |component| matches!(component, Component::Input(_)))
-            .unwrap();
+    assert!(is_visible("coin.Note", "Carol"));
+    assert!(!is_visible("coin.Note", "Alice"));
+    assert!(is_visible("coin.Move", "Alice"));
+    let inputs = |component: &Component| matches!(component, Component::Input(_));
+    let none = FilteredTransaction::build(&wire, inputs).unwrap();
     assert!(none.check_commands_visible(&public("Alice")).is_err());
 }
 
@@ -111,22 +93,10 @@ fn a_non_validating_notary_sees_only_what_it_needs() {
     };
     assert!(filtered.outputs().is_empty() && filtered.commands().is_empty());
     assert_eq!(filtered.parameters().as_ref(), wire.parameters());
-    let bytes = payload_bytes(&payload);
-    assert!(
-        !contains(&bytes, wire.privacy_salt()),
-        "the salt must not be sent"
-    );
-    assert!(!contains(&bytes, b"coin.Move") && !contains(&bytes, &wire.outputs()[0].data));
-}
-
-fn payload_bytes(payload: &NotarisationPayload) -> Vec<u8> {
-    NotarisationMessage::new(payload.clone(), &key("Alice")).encode()
-}
-
-fn contains(haystack: &[u8], needle: &[u8]) -> bool {
-    haystack
-        .windows(needle.len())
-        .any(|window| window == needle)
+    let bytes = NotarisationMessage::new(payload, &key("Alice")).encode();
+    let is_sent = |part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
+    assert!(!is_sent(wire.privacy_salt()), "the salt must not be sent");
+    assert!(!is_sent(b"coin.Move") && !is_sent(&wire.outputs()[0].data));
 }
 
 #[test]
@@ -140,22 +110,13 @@ fn a_request_is_signed_by_the_requester() {
     );
     let again = NotarisationMessage::decode(&message.encode()).unwrap();
     assert_eq!(again, message);
-    assert_eq!(
-        serde_json::from_str::<NotarisationMessage>(&serde_json::to_string(&message).unwrap())
-            .unwrap(),
-        message
-    );
+    assert_json_round_trip(&message);
     let request = again.payload.request();
-    assert_eq!(
-        NotarisationRequest::decode(&request.encode()).unwrap(),
-        request
-    );
+    let decoded = NotarisationRequest::decode(&request.encode());
+    assert_eq!(decoded.unwrap(), request);
     assert!(request.verify(&again.request_signature).is_ok());
-    assert!(
-        NotarisationRequest::for_transaction(&full())
-            .verify(&again.request_signature)
-            .is_err()
-    );
+    let other = NotarisationRequest::for_transaction(&full());
+    assert!(other.verify(&again.request_signature).is_err());
     // A transaction signature is not valid as a request signature, even with the same key.
     let mut borrowed = again.request_signature.clone();
     borrowed.signature = sign_transaction(&key("Alice"), &payment().id()).signature;
@@ -163,36 +124,26 @@ fn a_request_is_signed_by_the_requester() {
 }
 
 fn conflict() -> NotaryError {
-    let state = |n: u8| StateRef::new(TxId::new(SecureHash::sha256(&[n])), u32::from(n));
-    let by = ConsumingTx {
-        tx: TxId::new(SecureHash::sha256(b"winner")),
-        as_reference: false,
-    };
+    let state = |n: u8| StateRef::new(tx_id(&[n]), u32::from(n));
+    let tx = tx_id(b"winner");
+    let by = |as_reference| ConsumingTx { tx, as_reference };
     NotaryError::Conflict {
         tx: payment().id(),
-        consumed: BTreeMap::from([
-            (state(1), by),
-            (
-                state(2),
-                ConsumingTx {
-                    as_reference: true,
-                    ..by
-                },
-            ),
-        ]),
+        consumed: BTreeMap::from([(state(1), by(false)), (state(2), by(true))]),
     }
+}
+
+/// Returns the rejection, at second `now`, of the time window from second 10 to second 20.
+fn outside_window(now: i64) -> NotaryError {
+    let (window, now) = (window(10, 20), Timestamp::from_seconds(now));
+    NotaryError::TimeWindowInvalid { window, now }
 }
 
 #[test]
 fn answers_read_back() {
-    let window =
-        TimeWindow::between(Timestamp::from_seconds(10), Timestamp::from_seconds(20)).unwrap();
     let errors = [
         conflict(),
-        NotaryError::TimeWindowInvalid {
-            window,
-            now: Timestamp::from_seconds(30),
-        },
+        outside_window(30),
         NotaryError::TransactionInvalid("no".into()),
         NotaryError::RequestSignatureInvalid("no".into()),
         NotaryError::WrongNotary {
@@ -212,16 +163,9 @@ fn answers_read_back() {
     let signed =
         NotarisationResponse::Signed(vec![sign_transaction(&key("Notary"), &payment().id())]);
     for response in rejections.into_iter().chain([signed]) {
-        assert_eq!(
-            NotarisationResponse::decode(&response.encode()).unwrap(),
-            response
-        );
-        let json = serde_json::to_string(&response).unwrap();
-        assert_eq!(
-            serde_json::from_str::<NotarisationResponse>(&json).unwrap(),
-            response,
-            "{json}"
-        );
+        let decoded = NotarisationResponse::decode(&response.encode());
+        assert_eq!(decoded.unwrap(), response);
+        assert_json_round_trip(&response);
     }
     insta::assert_snapshot!(conflict());
 }
@@ -239,21 +183,9 @@ fn long_reasons_are_truncated() {
 
 #[test]
 fn transient_errors_are_classified() {
-    let window =
-        TimeWindow::between(Timestamp::from_seconds(10), Timestamp::from_seconds(20)).unwrap();
-    let early = NotaryError::TimeWindowInvalid {
-        window,
-        now: Timestamp::from_seconds(9),
-    };
-    let late = NotaryError::TimeWindowInvalid {
-        window,
-        now: Timestamp::from_seconds(20),
-    };
+    let early = outside_window(9);
+    let late = outside_window(20);
     assert!(early.is_transient() && !late.is_transient() && !conflict().is_transient());
-    assert!(
-        NotaryError::Overloaded {
-            retry_after_millis: 1
-        }
-        .is_transient()
-    );
+    let retry_after_millis = 1;
+    assert!(NotaryError::Overloaded { retry_after_millis }.is_transient());
 }

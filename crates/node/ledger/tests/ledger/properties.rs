@@ -4,10 +4,10 @@ use proptest::{collection::vec, prelude::*};
 use quorate_identity::SecureHash;
 use quorate_ledger::{
     AttachmentId, Command, ComponentGroup, FilteredTransaction, SignedTransaction, StateRef,
-    TimeWindow, Timestamp, TransactionBuilder, TxId, WireTransaction, sign_batch,
+    TransactionBuilder, WireTransaction, sign_batch,
 };
 
-use crate::sample::{coin, key, party, signed};
+use crate::sample::{coin, key, party, public, signed, tx_id, window};
 
 const NAMES: [&str; 4] = ["Alice", "Bob", "Carol", "Dave"];
 
@@ -16,10 +16,10 @@ const NAMES: [&str; 4] = ["Alice", "Bob", "Carol", "Dave"];
 fn transaction() -> impl Strategy<Value = WireTransaction> {
     let sizes = (0u32..9, 0u32..6, 0usize..9, 0u32..4);
     let commands = vec((any::<[bool; 4]>(), vec(any::<u8>(), 0..40)), 1..5);
-    let window = proptest::option::of((0i64..1000, 1i64..1000));
-    (sizes, commands, window, any::<bool>(), any::<[u8; 32]>()).prop_map(
-        |((inputs, references, outputs, attachments), commands, window, parameters, salt)| {
-            let state = |n: u32| StateRef::new(TxId::new(SecureHash::sha256(&n.to_be_bytes())), n);
+    let period = proptest::option::of((0i64..1000, 1i64..1000));
+    (sizes, commands, period, any::<bool>(), any::<[u8; 32]>()).prop_map(
+        |((inputs, references, outputs, attachments), commands, period, parameters, salt)| {
+            let state = |n: u32| StateRef::new(tx_id(&n.to_be_bytes()), n);
             let mut builder = TransactionBuilder::new(party("Notary"));
             for n in 0..inputs {
                 builder = builder.add_input(state(n));
@@ -40,14 +40,11 @@ fn transaction() -> impl Strategy<Value = WireTransaction> {
                     .zip(signer_flags)
                     .filter(|(_, chosen)| *chosen)
                     .map(|(name, _)| *name);
-                let signers = chosen
-                    .chain(["Bank"])
-                    .map(|name| key(name).public().clone());
+                let signers = chosen.chain(["Bank"]).map(public);
                 builder = builder.add_command(Command::new("coin.Move", signers).with_data(&data));
             }
-            if let Some((from, length)) = window {
-                let [from, until] = [from, from + length].map(Timestamp::from_seconds);
-                builder = builder.time_window(TimeWindow::between(from, until).unwrap());
+            if let Some((from, length)) = period {
+                builder = builder.time_window(window(from, from + length));
             }
             if parameters {
                 builder = builder.parameters(SecureHash::sha256(b"parameters"));
@@ -83,7 +80,7 @@ proptest! {
         let again = FilteredTransaction::decode(&filtered.encode()).unwrap();
         prop_assert_eq!(again.id(), wire.id());
         for group in ComponentGroup::ALL {
-            let all: Vec<_> = wire.components().filter(|component| component.group() == group).collect();
+            let all: Vec<_> = wire.components().filter(|part| part.group() == group).collect();
             let shown: Vec<_> = again.components().filter(|(shown, ..)| *shown == group).collect();
             for (_, index, component) in &shown {
                 prop_assert_eq!(*component, &all[*index as usize]);
@@ -93,8 +90,11 @@ proptest! {
     }
 
     #[test]
-    fn a_batch_signature_holds_for_its_transactions_only(count in 1usize..40, at: proptest::sample::Index) {
-        let ids: Vec<_> = (0..=count).map(|n| TxId::new(SecureHash::sha256(&n.to_be_bytes()))).collect();
+    fn a_batch_signature_holds_for_its_transactions_only(
+        count in 1usize..40,
+        at: proptest::sample::Index,
+    ) {
+        let ids: Vec<_> = (0..=count).map(|n| tx_id(&n.to_be_bytes())).collect();
         let (excluded, ids) = ids.split_last().unwrap();
         let signature = &sign_batch(&key("Notary"), ids)[at.index(count)];
         prop_assert!(signature.verify(&ids[at.index(count)]).is_ok());

@@ -1,5 +1,7 @@
 //! Test fixtures: a small coin contract, parties with fixed keys, and sample transactions.
 
+use std::fmt::Debug;
+
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{KeyPair, Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::{
@@ -7,22 +9,40 @@ use quorate_ledger::{
     SignedTransaction, StateRef, TimeWindow, Timestamp, TransactionBuilder, TransactionState, TxId,
     WireTransaction,
 };
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 pub(crate) fn key(name: &str) -> KeyPair {
     KeyPair::ed25519_from_seed(SecureHash::sha256(name.as_bytes()).as_bytes())
 }
 
+pub(crate) fn public(name: &str) -> PublicKey {
+    key(name).public().clone()
+}
+
 pub(crate) fn party(name: &str) -> Party {
-    Party::new(
-        X500Name::new(name, "Osaka", "JP").unwrap(),
-        key(name).public().clone(),
-    )
+    Party::new(X500Name::new(name, "Osaka", "JP").unwrap(), public(name))
+}
+
+pub(crate) fn tx_id(seed: &[u8]) -> TxId {
+    TxId::new(SecureHash::sha256(seed))
+}
+
+pub(crate) fn window(from_seconds: i64, until_seconds: i64) -> TimeWindow {
+    let [from, until] = [from_seconds, until_seconds].map(Timestamp::from_seconds);
+    TimeWindow::between(from, until).unwrap()
+}
+
+#[track_caller]
+pub(crate) fn assert_json_round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(
+    value: &T,
+) {
+    let json = serde_json::to_string(value).unwrap();
+    assert_eq!(&serde_json::from_str::<T>(&json).unwrap(), value, "{json}");
 }
 
 /// Returns a command that the party `signer` must sign.
 pub(crate) fn command(kind: &str, signer: &str) -> Command {
-    Command::new(kind, [key(signer).public().clone()])
+    Command::new(kind, [public(signer)])
 }
 
 /// Overwrites the first occurrence of `old` in `bytes` with `new`, which has the same length.
@@ -50,11 +70,8 @@ impl ContractState for Coin {
 }
 
 pub(crate) fn coin(amount: u64, owner: &str) -> TransactionState {
-    let coin = Coin {
-        amount,
-        owner: key(owner).public().clone(),
-    };
-    TransactionState::new(&coin, code(), party("Notary"))
+    let owner = public(owner);
+    TransactionState::new(&Coin { amount, owner }, code(), party("Notary"))
 }
 
 /// A contract that requires a move to be signed by the owners and to preserve the total amount.
@@ -75,12 +92,8 @@ impl Contract for CoinContract {
         }
         tx.single_command("coin.Move")?;
         let (inputs, outputs) = (tx.inputs_of::<Coin>()?, tx.outputs_of::<Coin>()?);
-        let sum = |coins: &[Coin]| {
-            coins
-                .iter()
-                .map(|coin| u128::from(coin.amount))
-                .sum::<u128>()
-        };
+        let sum =
+            |coins: &[Coin]| -> u128 { coins.iter().map(|coin| u128::from(coin.amount)).sum() };
         ContractViolation::require(
             sum(&inputs) == sum(&outputs),
             "coins must be neither created nor destroyed",
@@ -120,7 +133,7 @@ pub(crate) fn signed(wire: WireTransaction, by: &[&str]) -> SignedTransaction {
 
 /// Returns a transaction that uses every component group, with several components in most of them.
 pub(crate) fn full() -> WireTransaction {
-    let state = |n: u8| StateRef::new(TxId::new(SecureHash::sha256(&[n])), u32::from(n));
+    let state = |n: u8| StateRef::new(tx_id(&[n]), u32::from(n));
     TransactionBuilder::new(party("Notary"))
         .add_input(state(1))
         .add_input(state(2))
@@ -129,19 +142,10 @@ pub(crate) fn full() -> WireTransaction {
         .add_reference(state(5))
         .add_output(coin(30, "Bob"))
         .add_output(coin(70, "Alice"))
-        .add_command(Command::new(
-            "coin.Move",
-            ["Alice", "Bob"].map(|name| key(name).public().clone()),
-        ))
+        .add_command(Command::new("coin.Move", ["Alice", "Bob"].map(public)))
         .add_command(command("coin.Note", "Carol").with_data("for tea"))
         .add_attachment(AttachmentId::of(b"the contract on paper"))
-        .time_window(
-            TimeWindow::between(
-                Timestamp::from_seconds(1_700_000_000),
-                Timestamp::from_seconds(1_700_000_060),
-            )
-            .unwrap(),
-        )
+        .time_window(window(1_700_000_000, 1_700_000_060))
         .parameters(SecureHash::sha256(b"parameters"))
         .build([3; 32])
         .unwrap()

@@ -86,14 +86,8 @@ fn modified_notarisation_message_is_rejected() {
     let message = NotarisationMessage::new(payload, &key("Alice"));
     each_flip(&message.encode(), |forged, at| {
         if let Ok(forged) = NotarisationMessage::decode(forged) {
-            assert!(
-                forged
-                    .payload
-                    .request()
-                    .verify(&forged.request_signature)
-                    .is_err(),
-                "byte {at}"
-            );
+            let verified = forged.payload.request().verify(&forged.request_signature);
+            assert!(verified.is_err(), "byte {at}");
         }
     });
 }
@@ -110,10 +104,8 @@ fn truncated_or_extended_bytes_are_rejected() {
     );
     let bytes = message.encode();
     for end in 0..bytes.len() {
-        assert!(
-            NotarisationMessage::decode(&bytes[..end]).is_err(),
-            "cut at {end}"
-        );
+        let decoded = NotarisationMessage::decode(&bytes[..end]);
+        assert!(decoded.is_err(), "cut at {end}");
     }
     for bytes in [
         bytes,
@@ -161,7 +153,10 @@ proptest! {
     ) {
         let mut bytes = match which {
             0 => signed(full(), &["Alice", "Bob"]).encode(),
-            1 => NotarisationMessage::new(NotarisationPayload::filtered(&full()).unwrap(), &key("Alice")).encode(),
+            1 => {
+                let payload = NotarisationPayload::filtered(&full()).unwrap();
+                NotarisationMessage::new(payload, &key("Alice")).encode()
+            }
             _ => FilteredTransaction::build(&full(), |_| true).unwrap().encode(),
         };
         let original = bytes.clone();

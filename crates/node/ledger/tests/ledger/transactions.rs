@@ -9,17 +9,20 @@ use quorate_ledger::{
     notary_change, sign_batch, sign_transaction,
 };
 
-use crate::sample::{Coin, coin, full, issue, key, overwrite, party, payment, signed};
+use crate::sample::{
+    Coin, assert_json_round_trip, coin, command, full, issue, key, overwrite, party, payment,
+    public, signed, tx_id,
+};
 
 fn state(n: u32) -> StateRef {
-    StateRef::new(TxId::new(SecureHash::sha256(b"some transaction")), n)
+    StateRef::new(tx_id(b"some transaction"), n)
 }
 
 fn valid() -> TransactionBuilder {
     TransactionBuilder::new(party("Notary"))
         .add_input(state(0))
         .add_output(coin(1, "Bob"))
-        .add_command(Command::new("coin.Move", [key("Alice").public().clone()]))
+        .add_command(command("coin.Move", "Alice"))
 }
 
 #[test]
@@ -36,46 +39,28 @@ fn binary_and_json_round_trip() {
         assert_eq!(again.encode(), signed.encode());
         let json = serde_json::to_string(&signed).unwrap();
         assert!(json.starts_with('"'), "{json}");
-        assert_eq!(
-            serde_json::from_str::<SignedTransaction>(&json).unwrap(),
-            signed
-        );
-        assert_eq!(
-            canonical::decode::<SignedTransaction>("", &canonical::encode(&signed), 100_000)
-                .unwrap(),
-            signed
-        );
+        assert_json_round_trip(&signed);
+        let nested =
+            canonical::decode::<SignedTransaction>("", &canonical::encode(&signed), 100_000);
+        assert_eq!(nested.unwrap(), signed);
     }
 }
 
 #[test]
 fn the_id_depends_on_everything() {
-    let id = |builder: TransactionBuilder, salt| builder.build(salt).unwrap().id();
-    let alice = key("Alice").public().clone();
+    let id = |builder: TransactionBuilder| builder.build([0; 32]).unwrap().id();
     let ids = [
-        id(valid(), [0; 32]),
-        id(valid(), [1; 32]),
-        id(valid().add_input(state(1)), [0; 32]),
-        id(valid().add_reference(state(1)), [0; 32]),
-        id(valid().add_output(coin(1, "Bob")), [0; 32]),
-        id(
-            valid().add_command(Command::new("coin.Move", [alice.clone()])),
-            [0; 32],
-        ),
-        id(
-            valid().add_command(Command::new("coin.Move", [alice]).with_data(&1u8)),
-            [0; 32],
-        ),
-        id(valid().add_attachment(AttachmentId::of(b"a")), [0; 32]),
-        id(
-            valid().time_window(TimeWindow::from_time(Timestamp::EPOCH)),
-            [0; 32],
-        ),
-        id(
-            valid().time_window(TimeWindow::until_time(Timestamp::EPOCH)),
-            [0; 32],
-        ),
-        id(valid().parameters(SecureHash::ZERO), [0; 32]),
+        id(valid()),
+        valid().build([1; 32]).unwrap().id(),
+        id(valid().add_input(state(1))),
+        id(valid().add_reference(state(1))),
+        id(valid().add_output(coin(1, "Bob"))),
+        id(valid().add_command(command("coin.Move", "Alice"))),
+        id(valid().add_command(command("coin.Move", "Alice").with_data(&1u8))),
+        id(valid().add_attachment(AttachmentId::of(b"a"))),
+        id(valid().time_window(TimeWindow::from_time(Timestamp::EPOCH))),
+        id(valid().time_window(TimeWindow::until_time(Timestamp::EPOCH))),
+        id(valid().parameters(SecureHash::ZERO)),
     ];
     let distinct: std::collections::BTreeSet<_> = ids.iter().collect();
     assert_eq!(distinct.len(), ids.len());
@@ -84,75 +69,41 @@ fn the_id_depends_on_everything() {
 #[test]
 fn invalid_transactions_are_rejected() {
     let rejection = |builder: TransactionBuilder| builder.build([0; 32]).unwrap_err();
-    let alice = || key("Alice").public().clone();
-    let command = || Command::new("coin.Move", [alice()]);
+    let moving = |builder: TransactionBuilder| builder.add_command(command("coin.Move", "Alice"));
+    let empty = || TransactionBuilder::new(party("Notary"));
 
-    assert_eq!(
-        rejection(TransactionBuilder::new(party("Notary")).add_command(command())),
-        BuildError::Empty
-    );
-    assert_eq!(
-        rejection(TransactionBuilder::new(party("Notary")).add_input(state(0))),
-        BuildError::NoCommand
-    );
-    assert_eq!(
-        rejection(valid().add_input(state(0))),
-        BuildError::Duplicate(state(0).to_string())
-    );
-    assert_eq!(
-        rejection(valid().add_reference(state(0))),
-        BuildError::InputAndReference(state(0))
-    );
-    assert_eq!(
-        rejection(
-            TransactionBuilder::without_notary()
-                .add_input(state(0))
-                .add_command(command())
-        ),
-        BuildError::NoNotary
-    );
-    assert!(matches!(
-        rejection(valid().add_command(Command::new("coin.Move", []))),
-        BuildError::NoSigners { .. }
-    ));
-    assert!(matches!(
-        rejection(valid().add_command(Command::new("a b", [alice()]))),
-        BuildError::Component(_)
-    ));
-    let stray = TransactionState {
-        notary: party("Other"),
-        ..coin(1, "Bob")
-    };
-    assert!(matches!(
-        rejection(valid().add_output(stray)),
-        BuildError::OutputNotary { index: 1, .. }
-    ));
-    let no_participants = TransactionState {
-        participants: vec![],
-        ..coin(1, "Bob")
-    };
-    assert!(matches!(
-        rejection(valid().add_output(no_participants)),
-        BuildError::Component(_)
-    ));
+    assert_eq!(rejection(moving(empty())), BuildError::Empty);
+    let error = rejection(empty().add_input(state(0)));
+    assert_eq!(error, BuildError::NoCommand);
+    let error = rejection(valid().add_input(state(0)));
+    assert_eq!(error, BuildError::Duplicate(state(0).to_string()));
+    let error = rejection(valid().add_reference(state(0)));
+    assert_eq!(error, BuildError::InputAndReference(state(0)));
+    let without_notary = || moving(TransactionBuilder::without_notary());
+    let error = rejection(without_notary().add_input(state(0)));
+    assert_eq!(error, BuildError::NoNotary);
+    let error = rejection(valid().add_command(Command::new("coin.Move", [])));
+    assert!(matches!(error, BuildError::NoSigners { .. }));
+    let error = rejection(valid().add_command(command("a b", "Alice")));
+    assert!(matches!(error, BuildError::Component(_)));
     let many = (1..=MAX_INPUTS as u32).fold(valid(), |builder, n| builder.add_input(state(n)));
-    assert!(matches!(
-        rejection(many),
-        BuildError::TooMany { what: "input", .. }
-    ));
-    let large = TransactionState {
-        data: vec![0; MAX_WIRE_BYTES],
-        ..coin(1, "Bob")
+    let error = rejection(many);
+    assert!(matches!(error, BuildError::TooMany { what: "input", .. }));
+
+    let output_rejection = |change: fn(&mut TransactionState)| {
+        let mut output = coin(1, "Bob");
+        change(&mut output);
+        rejection(valid().add_output(output))
     };
-    assert!(matches!(
-        rejection(valid().add_output(large)),
-        BuildError::TooLarge { .. }
-    ));
+    let error = output_rejection(|output| output.notary = party("Other"));
+    assert!(matches!(error, BuildError::OutputNotary { index: 1, .. }));
+    let error = output_rejection(|output| output.participants.clear());
+    assert!(matches!(error, BuildError::Component(_)));
+    let error = output_rejection(|output| output.data = vec![0; MAX_WIRE_BYTES]);
+    assert!(matches!(error, BuildError::TooLarge { .. }));
 
     // An issuance needs no notary signature, so the notary is optional.
-    let issue = TransactionBuilder::without_notary()
-        .add_output(coin(1, "Bob"))
-        .add_command(command());
+    let issue = without_notary().add_output(coin(1, "Bob"));
     assert!(!issue.build([0; 32]).unwrap().needs_notary());
 }
 
@@ -172,7 +123,7 @@ fn rules_hold_for_decoded_transactions_too() {
 
 #[test]
 fn notary_cannot_be_a_command_signer() {
-    let by = |name: &str| Command::new("coin.Issue", [key(name).public().clone()]);
+    let by = |name: &str| command("coin.Issue", name);
     let notarys_coin = || TransactionBuilder::new(party("Notary")).add_output(coin(100, "Notary"));
     let window = TimeWindow::from_time(Timestamp::EPOCH);
     for notarised in [
@@ -182,16 +133,15 @@ fn notary_cannot_be_a_command_signer() {
     ] {
         let rejection = notarised.clone().add_command(by("Notary")).build([0; 32]);
         let error = rejection.unwrap_err();
-        assert!(
-            matches!(&error, BuildError::NotaryAsSigner { notary, .. } if *notary == party("Notary")),
-            "{error}"
-        );
+        let BuildError::NotaryAsSigner { notary, .. } = &error else {
+            panic!("{error}");
+        };
+        assert_eq!(*notary, party("Notary"));
 
         // The rule also holds for bytes that a forger assembles without the builder.
         let wire = notarised.add_command(by("Forger")).build([0; 32]).unwrap();
         let mut bytes = SignedTransaction::unsigned(wire).encode();
-        let [forger, notary] =
-            ["Forger", "Notary"].map(|name| canonical::encode(key(name).public()));
+        let [forger, notary] = ["Forger", "Notary"].map(|name| canonical::encode(&public(name)));
         overwrite(&mut bytes, &forger, &notary);
         let error = SignedTransaction::decode(&bytes).unwrap_err();
         assert!(
@@ -216,7 +166,7 @@ fn largest_transaction_is_within_limits() {
     assert_eq!(WireTransaction::decode(&wire.encode()).unwrap(), wire);
 
     let ids: Vec<TxId> = (0..MAX_BATCH as u32)
-        .map(|n| TxId::new(SecureHash::sha256(&n.to_be_bytes())))
+        .map(|n| tx_id(&n.to_be_bytes()))
         .collect();
     let ids = &ids[..1 + MAX_BATCH / 2]; // gives the deepest Merkle proof
     let signature = &sign_batch(&KeyPair::generate(SignatureScheme::EcdsaP256), ids)[0];
@@ -225,53 +175,36 @@ fn largest_transaction_is_within_limits() {
 
 #[test]
 fn required_and_missing_signers() {
-    let (alice, notary) = (
-        key("Alice").public().clone(),
-        key("Notary").public().clone(),
-    );
+    let (alice, notary) = (public("Alice"), public("Notary"));
     let none = signed(payment(), &[]);
-    assert_eq!(
-        none.required_signers(),
-        [alice.clone(), notary.clone()].into()
-    );
+    let both = [alice.clone(), notary.clone()];
+    assert_eq!(none.required_signers(), both.into());
     assert_eq!(none.missing_signers(), none.required_signers());
     assert!(none.check_signatures_valid().is_ok() && none.verify_required_signatures().is_err());
 
     let one = signed(payment(), &["Alice"]);
-    assert!(
-        matches!(one.verify_required_signatures(), Err(SignaturesError::Missing { missing, .. }) if missing == [notary.clone()].into())
-    );
-    assert!(
-        one.verify_signatures_except(std::slice::from_ref(&notary))
-            .is_ok()
-    );
+    let Err(SignaturesError::Missing { missing, .. }) = one.verify_required_signatures() else {
+        panic!("the notary has not signed");
+    };
+    assert_eq!(missing, [notary.clone()].into());
+    one.verify_signatures_except(&[public("Notary")]).unwrap();
     assert!(one.is_signed_by(&alice) && !one.is_signed_by(&notary));
 
     let all = one.sign(&key("Notary")).unwrap();
     assert!(all.verify_required_signatures().is_ok());
     // Extra signatures are allowed if they are valid. An invalid signature is never ignored.
-    assert!(
-        all.sign(&key("Carol"))
-            .unwrap()
-            .verify_required_signatures()
-            .is_ok()
-    );
-    let foreign = all
-        .with_signatures([sign_transaction(&key("Carol"), &issue(1).id())])
-        .unwrap();
-    assert!(matches!(
-        foreign.verify_required_signatures(),
-        Err(SignaturesError::Invalid { .. })
-    ));
+    let extra = all.sign(&key("Carol")).unwrap();
+    assert!(extra.verify_required_signatures().is_ok());
+    let with_foreign_signature = |name| {
+        let signature = sign_transaction(&key(name), &issue(1).id());
+        all.with_signatures([signature]).unwrap()
+    };
+    let verified = with_foreign_signature("Carol").verify_required_signatures();
+    assert!(matches!(verified, Err(SignaturesError::Invalid { .. })));
     // An existing signature is not replaced.
-    let same = all
-        .with_signatures([sign_transaction(&key("Alice"), &issue(1).id())])
-        .unwrap();
-    assert_eq!(same, all);
-    assert_eq!(
-        signed(issue(1), &["Bank"]).verify_required_signatures(),
-        Ok(())
-    );
+    assert_eq!(with_foreign_signature("Alice"), all);
+    let issued = signed(issue(1), &["Bank"]);
+    assert_eq!(issued.verify_required_signatures(), Ok(()));
 }
 
 #[test]
@@ -279,24 +212,16 @@ fn one_signature_for_a_batch() {
     for scheme in [SignatureScheme::Ed25519, SignatureScheme::EcdsaP256] {
         let notary = KeyPair::generate(scheme);
         for count in [0u32, 1, 2, 5, 8, 33] {
-            let ids: Vec<TxId> = (0..count)
-                .map(|n| TxId::new(SecureHash::sha256(&n.to_be_bytes())))
-                .collect();
+            let ids: Vec<TxId> = (0..count).map(|n| tx_id(&n.to_be_bytes())).collect();
             let signatures = sign_batch(&notary, &ids);
             assert_eq!(signatures.len(), ids.len());
-            assert!(
-                signatures
-                    .windows(2)
-                    .all(|pair| pair[0].signature == pair[1].signature),
-                "signed once"
-            );
+            for pair in signatures.windows(2) {
+                assert!(pair[0].signature == pair[1].signature, "signed once");
+            }
             for (n, signature) in signatures.iter().enumerate() {
                 for (m, id) in ids.iter().enumerate() {
-                    assert_eq!(
-                        signature.verify(id).is_ok(),
-                        n == m,
-                        "signature {n} of {count} for {m}"
-                    );
+                    let verifies = signature.verify(id).is_ok();
+                    assert_eq!(verifies, n == m, "signature {n} of {count} for {m}");
                 }
                 assert!(signature.verify(&TxId::new(SecureHash::ZERO)).is_err());
             }
@@ -308,17 +233,10 @@ fn one_signature_for_a_batch() {
 fn a_batch_root_is_not_a_transaction() {
     // Without its proof, the signature covers the batch's Merkle root. It must not verify for any
     // transaction id.
-    let ids = [
-        TxId::new(SecureHash::sha256(b"a")),
-        TxId::new(SecureHash::sha256(b"b")),
-    ];
+    let ids = [tx_id(b"a"), tx_id(b"b")];
     let mut signature = sign_batch(&key("Notary"), &ids).remove(0);
-    let root = signature
-        .proof
-        .take()
-        .unwrap()
-        .root(&[SecureHash::double_hash(ids[0].as_bytes())])
-        .unwrap();
+    let leaf = SecureHash::double_hash(ids[0].as_bytes());
+    let root = signature.proof.take().unwrap().root(&[leaf]).unwrap();
     assert!(ids.iter().all(|id| signature.verify(id).is_err()));
     // The signed root is computed from double-hashed leaves, never directly from ids.
     assert_ne!(root, ids[0].hash().concat(ids[1].hash()));
@@ -329,33 +247,19 @@ fn state_decodes_only_as_its_own_type() {
     let state = coin(7, "Alice");
     assert_eq!(state.read::<Coin>().unwrap().amount, 7);
     assert_eq!(TransactionState::decode(&state.encode()).unwrap(), state);
-    assert_eq!(
-        serde_json::from_str::<TransactionState>(&serde_json::to_string(&state).unwrap()).unwrap(),
-        state
-    );
+    assert_json_round_trip(&state);
 
-    let mut other = state.clone();
-    other.contract.name = "coin.Fake".into();
-    assert!(matches!(
-        other.read::<Coin>(),
-        Err(StateError::TypeMismatch { .. })
-    ));
-    let other = TransactionState {
-        participants: vec![key("Bob").public().clone()],
-        ..state.clone()
+    let rejection = |change: fn(&mut TransactionState)| {
+        let mut other = state.clone();
+        change(&mut other);
+        other.read::<Coin>().unwrap_err()
     };
-    assert!(matches!(
-        other.read::<Coin>(),
-        Err(StateError::ParticipantMismatch { .. })
-    ));
-    let other = TransactionState {
-        data: [state.data.as_slice(), &[0]].concat(),
-        ..state
-    };
-    assert!(matches!(
-        other.read::<Coin>(),
-        Err(StateError::InvalidData { .. })
-    ));
+    let error = rejection(|state| state.contract.name = "coin.Fake".into());
+    assert!(matches!(error, StateError::TypeMismatch { .. }));
+    let error = rejection(|state| state.participants = vec![public("Bob")]);
+    assert!(matches!(error, StateError::ParticipantMismatch { .. }));
+    let error = rejection(|state| state.data.push(0));
+    assert!(matches!(error, StateError::InvalidData { .. }));
 }
 
 #[test]
@@ -373,8 +277,6 @@ fn views_show_everything_but_the_salt() {
 #[test]
 fn a_linear_id_is_an_ordinary_value() {
     let id = UniqueId::from([9; 16]);
-    assert_eq!(
-        canonical::decode::<UniqueId>("id", &canonical::encode(&id), 16).unwrap(),
-        id
-    );
+    let decoded = canonical::decode::<UniqueId>("id", &canonical::encode(&id), 16);
+    assert_eq!(decoded.unwrap(), id);
 }
