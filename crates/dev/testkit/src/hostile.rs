@@ -67,26 +67,23 @@ pub fn fuzz(
         let started = thread_cpu_time();
         let outcome = catch_unwind(AssertUnwindSafe(|| decode(&input)));
         let cpu_time = thread_cpu_time().saturating_sub(started);
-        let describe_input = || hex_dump(&input);
+        let dump = || hex_dump(&input);
         if let Err(panic) = outcome {
-            report(&format!(
-                "{name}: panic on input {number}: {}",
-                describe_input()
-            ));
+            report(&format!("{name}: panic on input {number}: {}", dump()));
             resume_unwind(panic);
         }
         slowest = slowest.max((cpu_time, number));
         assert!(
             cpu_time < MAX_DECODE_CPU_TIME,
             "{name}: input {number} took {cpu_time:?}: {}",
-            describe_input()
+            dump()
         );
         if number % 64 == 0 {
             let resident = peak_resident_kib();
             assert!(
                 resident < MAX_RESIDENT_KIB,
                 "{name}: {resident} KiB resident after input {number}: {}",
-                describe_input()
+                dump()
             );
         }
     }
@@ -248,12 +245,11 @@ impl<'a> Mutator<'a> {
     fn mutate_field(&mut self, bytes: Vec<u8>, depth: usize) -> Vec<u8> {
         // No real message is nested this deeply. Deep nesting is tested by a separate mutation.
         const MAX_DEPTH: usize = 40;
-        let Some(mut fields) = self.split_fields(&bytes).filter(|_| depth < MAX_DEPTH) else {
+        let fields = self.split_fields(&bytes);
+        let Some(mut fields) = fields.filter(|fields| depth < MAX_DEPTH && !fields.is_empty())
+        else {
             return self.mutate_bytes(bytes);
         };
-        if fields.is_empty() {
-            return self.mutate_bytes(bytes);
-        }
         let position = self.below(fields.len());
         match self.below(12) {
             0 => {
@@ -387,10 +383,8 @@ impl<'a> Mutator<'a> {
             }
             2 => lines[position].insert_str(0, &" ".repeat(1 + self.below(4))),
             3 => {
-                let (word, line) = (
-                    YAML_TOKENS[self.below(YAML_TOKENS.len())],
-                    lines[position].clone(),
-                );
+                let word = YAML_TOKENS[self.below(YAML_TOKENS.len())];
+                let line = lines[position].clone();
                 let key = line.split_once(':').map_or("", |(key, _)| key);
                 lines[position] = format!("{key}: {word}");
             }

@@ -114,12 +114,8 @@ impl Subscriber for CaptureSubscriber {
     fn event(&self, event: &Event<'_>) {
         let mut line = Line::default();
         event.record(&mut line);
-        let text = format!(
-            "{} {}{}",
-            event.metadata().level(),
-            line.message,
-            line.fields
-        );
+        let level = event.metadata().level();
+        let text = format!("{level} {}{}", line.message, line.fields);
         (self.on_line)(&text);
         self.lines
             .lock()

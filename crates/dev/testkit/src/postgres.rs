@@ -147,23 +147,13 @@ impl Postgres {
         let dir = tempfile::Builder::new()
             .prefix("quorate-postgres-")
             .tempdir()
-            .map_err(|source| PostgresError::File {
-                path: std::env::temp_dir(),
-                source,
-            })?;
+            .map_err(file_error(&std::env::temp_dir()))?;
         if let Some(account) = &account {
-            chown(dir.path(), Some(account.user), Some(account.group)).map_err(|source| {
-                PostgresError::File {
-                    path: dir.path().to_owned(),
-                    source,
-                }
-            })?;
+            chown(dir.path(), Some(account.user), Some(account.group))
+                .map_err(file_error(dir.path()))?;
         }
         let logs = crate::target_dir().map(|_| TestDir::new()).transpose();
-        let logs = logs.map_err(|source| PostgresError::File {
-            path: std::env::temp_dir(),
-            source,
-        })?;
+        let logs = logs.map_err(file_error(&std::env::temp_dir()))?;
         let server = Self {
             bin_dir,
             account,
@@ -244,7 +234,7 @@ impl Postgres {
         }
         // PostgreSQL reads this file last, so it overrides the settings from `initdb`.
         let path = self.data_dir().join("postgresql.auto.conf");
-        fs::write(&path, settings).map_err(|source| PostgresError::File { path, source })
+        fs::write(&path, settings).map_err(file_error(&path))
     }
 
     /// Restarts the server after [`stop`](Self::stop) or [`kill`](Self::kill), with the same port
@@ -254,10 +244,7 @@ impl Postgres {
         if running.is_some() {
             return Ok(());
         }
-        let log = create_log(&self.log_path()).map_err(|source| PostgresError::File {
-            path: self.log_path(),
-            source,
-        })?;
+        let log = create_log(&self.log_path()).map_err(file_error(&self.log_path()))?;
         // `read` returns when this process writes a signal name, closes the pipe or dies.
         let script = r#""$0" "$@" </dev/null & server=$!; read -r line; kill -"${line:-QUIT}" $server; wait $server"#;
         let mut supervisor = self.unprivileged_command("sh");
@@ -268,10 +255,7 @@ impl Postgres {
             .arg("-D")
             .arg(self.data_dir())
             .args(["-p", &self.port.to_string()]);
-        let stderr = log.try_clone().map_err(|source| PostgresError::File {
-            path: self.log_path(),
-            source,
-        })?;
+        let stderr = log.try_clone().map_err(file_error(&self.log_path()))?;
         let mut supervisor = supervisor
             .current_dir(self.dir.path())
             .stdin(Stdio::piped())
@@ -293,11 +277,7 @@ impl Postgres {
         while Instant::now() < deadline {
             // The postmaster writes its status to the eighth line of the pid file.
             let state = fs::read_to_string(self.pid_path()).unwrap_or_default();
-            if state
-                .lines()
-                .nth(7)
-                .is_some_and(|status| status.trim() == "ready")
-            {
+            if state.lines().nth(7).map(str::trim) == Some("ready") {
                 return Ok(());
             }
             let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
@@ -368,13 +348,9 @@ impl Postgres {
 
     /// Creates an empty database and returns its URL.
     pub fn create_database(&self, name: &str) -> Result<String, PostgresError> {
-        self.psql(
-            "postgres",
-            &format!(
-                "CREATE DATABASE \"{}\" TEMPLATE template0",
-                name.replace('"', "\"\"")
-            ),
-        )?;
+        let quoted = name.replace('"', "\"\"");
+        let sql = format!("CREATE DATABASE \"{quoted}\" TEMPLATE template0");
+        self.psql("postgres", &sql)?;
         Ok(self.url(name))
     }
 
@@ -382,18 +358,8 @@ impl Postgres {
     /// alignment.
     pub fn psql(&self, database: &str, sql: &str) -> Result<String, PostgresError> {
         let mut psql = Command::new(self.bin_dir.join("psql"));
-        psql.args([
-            "-X",
-            "-q",
-            "-A",
-            "-t",
-            "-v",
-            "ON_ERROR_STOP=1",
-            "-h",
-            "127.0.0.1",
-            "-U",
-            USER,
-        ]);
+        psql.args(["-X", "-q", "-A", "-t", "-v", "ON_ERROR_STOP=1"]);
+        psql.args(["-h", "127.0.0.1", "-U", USER]);
         psql.args(["-p", &self.port.to_string(), "-d", database, "-c", sql]);
         check_output("psql", psql.stdin(Stdio::null()).output())
     }
@@ -426,20 +392,12 @@ impl Postgres {
     /// Builds a command for `program` that runs as the unprivileged account if this process runs as
     /// root.
     fn unprivileged_command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
-        let mut command = match &self.account {
-            None => return Command::new(program),
-            Some(account) => {
-                let mut command = Command::new("setpriv");
-                command.args([
-                    format!("--reuid={}", account.user),
-                    format!("--regid={}", account.group),
-                    "--clear-groups".into(),
-                    "--".into(),
-                ]);
-                command
-            }
+        let Some(Account { user, group }) = &self.account else {
+            return Command::new(program);
         };
-        command.arg(program);
+        let mut command = Command::new("setpriv");
+        command.args([format!("--reuid={user}"), format!("--regid={group}")]);
+        command.args(["--clear-groups", "--"]).arg(program);
         command
     }
 }
@@ -449,6 +407,11 @@ impl Drop for Postgres {
         // The data is about to be deleted, so a clean shutdown is unnecessary.
         let _ = self.kill();
     }
+}
+
+fn file_error(path: &Path) -> impl FnOnce(io::Error) -> PostgresError + use<> {
+    let path = path.to_owned();
+    move |source| PostgresError::File { path, source }
 }
 
 fn check_output(program: &str, output: io::Result<Output>) -> Result<String, PostgresError> {
@@ -477,10 +440,8 @@ fn find_binaries() -> Result<PathBuf, PostgresError> {
         .flatten()
         .flatten()
         .filter_map(|entry| {
-            Some((
-                entry.file_name().to_str()?.parse().ok()?,
-                entry.path().join("bin"),
-            ))
+            let version = entry.file_name().to_str()?.parse().ok()?;
+            Some((version, entry.path().join("bin")))
         })
         .collect();
     candidates.sort_by(|a, b| b.cmp(a));

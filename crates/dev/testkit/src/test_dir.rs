@@ -66,14 +66,8 @@ impl TestDir {
 
     /// Returns the directory to which the log files are copied.
     fn destination(&self) -> PathBuf {
-        let root = std::env::var_os(LOGS_VARIABLE).map_or_else(
-            || {
-                crate::target_dir()
-                    .unwrap_or_else(std::env::temp_dir)
-                    .join("test-logs")
-            },
-            PathBuf::from,
-        );
+        let default = crate::target_dir().unwrap_or_else(std::env::temp_dir);
+        let root = std::env::var_os(LOGS_VARIABLE).map_or(default.join("test-logs"), PathBuf::from);
         let unique = self.path().file_name().unwrap_or_default();
         root.join(&self.test).join(unique)
     }

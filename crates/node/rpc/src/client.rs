@@ -276,12 +276,8 @@ impl Client {
     /// Waits for a connection until the call's deadline.
     pub(crate) async fn wait_for_connection(&self, call: &CallSpec) -> Result<Stub, ClientError> {
         let mut connection_state = self.inner.connection_state.clone();
-        let is_settled = |connection_state: &ConnectionState| {
-            matches!(
-                connection_state,
-                ConnectionState::Connected { .. } | ConnectionState::Rejected(_)
-            )
-        };
+        let is_settled =
+            |state: &ConnectionState| !matches!(state, ConnectionState::Disconnected { .. });
         let reason = match timeout_at(call.deadline, connection_state.wait_for(is_settled)).await {
             Ok(Ok(connection_state)) => match &*connection_state {
                 ConnectionState::Connected { stub, .. } => return Ok(stub.clone()),

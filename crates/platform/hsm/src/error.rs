@@ -81,7 +81,8 @@ pub enum HsmError {
     },
     /// The key in the token does not match the public key in the certificate.
     #[error(
-        "the key {label:?} in the token {token:?} is {actual}, but the certificate is for {expected}; correct the token or the alias"
+        "the key {label:?} in the token {token:?} is {actual}, but the certificate is for \
+         {expected}; correct the token or the alias"
     )]
     KeyMismatch {
         /// The label of the token.
@@ -94,7 +95,10 @@ pub enum HsmError {
         actual: String,
     },
     /// The request timed out, either in the HSM or while it was queued.
-    #[error("the hardware security module did not respond within {} ms (cryptoServiceTimeout)", .after.as_millis())]
+    #[error(
+        "the hardware security module did not respond within {} ms (cryptoServiceTimeout)",
+        .after.as_millis()
+    )]
     TimedOut {
         /// The timeout that expired.
         after: Duration,

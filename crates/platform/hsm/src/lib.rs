@@ -26,7 +26,6 @@ use quorate_identity::{PublicKey, RemoteError, RemoteSigner, SignatureScheme, Si
 use quorate_runtime::Secret;
 
 pub use error::HsmError;
-use library::TokenConfig;
 use workers::WorkerPool;
 
 /// The default timeout for one HSM request (`cryptoServiceTimeout`).
@@ -77,18 +76,9 @@ impl Hsm {
     /// Returns an error if the library cannot be loaded, the token is missing, the PIN is rejected
     /// or the HSM is unavailable.
     pub fn open(options: &Options) -> Result<Self, HsmError> {
-        let access = TokenConfig {
-            library: options.library.clone(),
-            token: options.token.clone(),
-            pin: options.pin.clone(),
-        };
         let hsm = Self {
             token: options.token.clone(),
-            workers: Arc::new(WorkerPool::start(
-                access,
-                options.sessions,
-                options.timeout,
-            )?),
+            workers: Arc::new(WorkerPool::start(options)?),
         };
         hsm.workers.run(true, |_| Ok(()))?;
         Ok(hsm)
@@ -105,7 +95,7 @@ impl Hsm {
     /// # Errors
     /// Returns an error if the HSM is unavailable or does not respond in time.
     pub fn keys(&self) -> Result<Vec<StoredKey>, HsmError> {
-        self.workers.run(true, |connection| connection.keys())
+        self.workers.run(true, |session| session.keys())
     }
 
     /// Returns the public key of the key pair with this label, or `None` if there is no such pair.
@@ -117,7 +107,7 @@ impl Hsm {
     pub fn public_key(&self, label: &str) -> Result<Option<PublicKey>, HsmError> {
         let label = label.to_owned();
         self.workers
-            .run(true, move |connection| connection.public_key(&label))
+            .run(true, move |session| session.public_key(&label))
     }
 
     /// Generates a key pair whose private key cannot be extracted, and returns the public key.
@@ -132,7 +122,7 @@ impl Hsm {
         // because that could create two keys.
         let exists = self
             .workers
-            .run(true, move |connection| connection.has_label(&owned_label))?;
+            .run(true, move |session| session.has_label(&owned_label))?;
         if exists {
             return Err(HsmError::LabelTaken {
                 token: self.token.clone(),
@@ -141,7 +131,7 @@ impl Hsm {
         }
         let label = label.to_owned();
         self.workers
-            .run(false, move |connection| connection.generate(&label, scheme))
+            .run(false, move |session| session.generate(&label, scheme))
     }
 
     /// Returns a signing key backed by the key pair with this label, after checking that its public
@@ -189,9 +179,9 @@ impl RemoteSigner for HsmSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, RemoteError> {
         let (label, scheme, message) = (self.label.clone(), self.scheme, message.to_vec());
         let sign = move || {
-            self.hsm.workers.run(true, move |connection| {
-                connection.sign(&label, scheme, &message)
-            })
+            self.hsm
+                .workers
+                .run(true, move |session| session.sign(&label, scheme, &message))
         };
         run_blocking(sign).map_err(RemoteError::from)
     }

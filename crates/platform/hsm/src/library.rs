@@ -16,18 +16,9 @@ use cryptoki::context::{CInitializeArgs, CInitializeFlags, Pkcs11};
 use cryptoki::error::{Error as Pkcs11Error, RvError};
 use cryptoki::session::UserType;
 use cryptoki::types::AuthPin;
-use quorate_runtime::Secret;
 
-use crate::HsmError;
 use crate::token::TokenSession;
-
-/// The library path, label and PIN needed to open a session with a token.
-#[derive(Debug, Clone)]
-pub(crate) struct TokenConfig {
-    pub(crate) library: PathBuf,
-    pub(crate) token: String,
-    pub(crate) pin: Secret,
-}
+use crate::{HsmError, Options};
 
 /// The loaded libraries by path. This is global because PKCS#11 state is process-wide.
 static LIBRARIES: Mutex<BTreeMap<PathBuf, Arc<Pkcs11Library>>> = Mutex::new(BTreeMap::new());
@@ -85,7 +76,7 @@ impl Pkcs11Library {
     /// [`SessionStrategy`] values. Work that is not `idempotent` is started at most once.
     pub(crate) fn with_session<T>(
         &self,
-        config: &TokenConfig,
+        config: &Options,
         pin_rejected: &AtomicBool,
         deadline: Instant,
         idempotent: bool,
@@ -106,11 +97,11 @@ impl Pkcs11Library {
             let mut work_started = false;
             let outcome = self
                 .acquire(config, pin_rejected, strategy, deadline)
-                .and_then(|mut connection| {
+                .and_then(|mut session| {
                     work_started = true;
-                    let result = work(&mut connection);
+                    let result = work(&mut session);
                     let healthy = !matches!(&result, Err(error) if error.is_connection_error());
-                    self.release(connection, healthy);
+                    self.release(session, healthy);
                     result
                 });
             match outcome {
@@ -126,7 +117,7 @@ impl Pkcs11Library {
 
     fn acquire(
         &self,
-        config: &TokenConfig,
+        config: &Options,
         pin_rejected: &AtomicBool,
         strategy: SessionStrategy,
         deadline: Instant,
@@ -135,8 +126,7 @@ impl Pkcs11Library {
             let mut state = self.lock();
             match strategy {
                 SessionStrategy::ReuseIdle => {
-                    let is_same_token =
-                        |connection: &TokenSession| connection.token == config.token;
+                    let is_same_token = |session: &TokenSession| session.token == config.token;
                     if !state.restart_pending
                         && let Some(index) = state.idle.iter().position(is_same_token)
                     {
@@ -144,9 +134,9 @@ impl Pkcs11Library {
                         return Ok(state.idle.swap_remove(index));
                     }
                 }
-                SessionStrategy::OpenNew => state
-                    .idle
-                    .retain(|connection| connection.token != config.token),
+                SessionStrategy::OpenNew => {
+                    state.idle.retain(|session| session.token != config.token)
+                }
                 SessionStrategy::RestartLibrary => {
                     state.restart_pending = true;
                     state.idle.clear();
@@ -209,13 +199,13 @@ impl Pkcs11Library {
         Ok(state)
     }
 
-    fn release(&self, connection: TokenSession, healthy: bool) {
+    fn release(&self, session: TokenSession, healthy: bool) {
         let mut state = self.lock();
-        if healthy && !state.restart_pending && connection.generation == state.generation {
-            state.idle.push(connection);
+        if healthy && !state.restart_pending && session.generation == state.generation {
+            state.idle.push(session);
         } else {
             // Close the session before the library can be finalised.
-            drop(connection);
+            drop(session);
         }
         self.decrement_in_use(&mut state);
     }
@@ -228,7 +218,7 @@ impl Pkcs11Library {
 
 fn open_session(
     context: &Pkcs11,
-    config: &TokenConfig,
+    config: &Options,
     pin_rejected: &AtomicBool,
     generation: u64,
 ) -> Result<TokenSession, HsmError> {

@@ -138,12 +138,8 @@ impl TokenSession {
     pub(crate) fn keys(&self) -> Result<Vec<StoredKey>, HsmError> {
         let template = [Attribute::Class(ObjectClass::PUBLIC_KEY)];
         let mut keys = Vec::new();
-        for handle in self
-            .session
-            .find_objects(&template)?
-            .into_iter()
-            .take(MAX_LISTED_KEYS)
-        {
+        let handles = self.session.find_objects(&template)?;
+        for handle in handles.into_iter().take(MAX_LISTED_KEYS) {
             let attributes = self
                 .session
                 .get_attributes(handle, &[AttributeType::Label])?;

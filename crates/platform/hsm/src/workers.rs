@@ -8,14 +8,14 @@
 
 use std::fmt;
 use std::sync::atomic::AtomicBool;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::HsmError;
-use crate::library::{Pkcs11Library, TokenConfig};
+use crate::library::Pkcs11Library;
 use crate::token::TokenSession;
+use crate::{HsmError, Options};
 
 /// The maximum number of requests waiting for a worker thread. Further requests are rejected.
 const MAX_QUEUED_REQUESTS: usize = 1_024;
@@ -32,7 +32,7 @@ type Job = Box<dyn FnOnce(&WorkerContext) + Send>;
 
 /// The state shared by the worker threads of one token.
 struct WorkerContext {
-    config: TokenConfig,
+    config: Options,
     library: Arc<Pkcs11Library>,
     pin_rejected: AtomicBool,
 }
@@ -55,14 +55,10 @@ impl fmt::Debug for WorkerPool {
 
 impl WorkerPool {
     /// Starts one worker thread per session.
-    pub(crate) fn start(
-        config: TokenConfig,
-        sessions: usize,
-        timeout: Duration,
-    ) -> Result<Self, HsmError> {
+    pub(crate) fn start(options: &Options) -> Result<Self, HsmError> {
         let context = Arc::new(WorkerContext {
-            library: Pkcs11Library::for_path(&config.library),
-            config,
+            library: Pkcs11Library::for_path(&options.library),
+            config: options.clone(),
             pin_rejected: AtomicBool::new(false),
         });
         let (jobs, job_receiver) = sync_channel::<Job>(MAX_QUEUED_REQUESTS);
@@ -70,9 +66,9 @@ impl WorkerPool {
         let mut pool = Self {
             jobs: Some(jobs),
             threads: Vec::new(),
-            timeout,
+            timeout: options.timeout,
         };
-        for number in 0..sessions.max(1) {
+        for number in 0..options.sessions.max(1) {
             let (context, job_receiver) = (Arc::clone(&context), Arc::clone(&job_receiver));
             let thread = thread::Builder::new()
                 .name(format!("hsm {number}"))
@@ -118,14 +114,11 @@ impl WorkerPool {
             },
             TrySendError::Disconnected(_) => stopped_error(),
         })?;
-        match result_receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-            Ok(result) => result,
-            Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {
-                Err(HsmError::TimedOut {
-                    after: self.timeout,
-                })
-            }
-        }
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let result = result_receiver.recv_timeout(remaining);
+        result.map_err(|_| HsmError::TimedOut {
+            after: self.timeout,
+        })?
     }
 }
 
@@ -147,10 +140,7 @@ impl Drop for WorkerPool {
 
 fn run_worker(context: &WorkerContext, job_receiver: &Mutex<Receiver<Job>>) {
     loop {
-        let next = job_receiver
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .recv();
+        let next = quorate_runtime::tasks::lock(job_receiver).recv();
         match next {
             Ok(job) => job(context),
             Err(_) => return,

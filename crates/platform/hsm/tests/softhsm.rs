@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_hsm::{Hsm, HsmError, Options};
-use quorate_identity::{KeyPair, SignatureScheme, SigningError};
+use quorate_identity::SignatureScheme::{EcdsaP256, Ed25519};
+use quorate_identity::{KeyPair, SigningError};
 use quorate_runtime::Secret;
 use quorate_testkit::softhsm::{PIN, library, with_token};
 use quorate_testkit::tier;
@@ -28,10 +29,7 @@ fn generated_keys_are_listed_and_sign() {
     with_token(TOKEN, |_| {
         let hsm = Hsm::open(&options()).unwrap();
         assert!(hsm.keys().unwrap().is_empty());
-        for (label, scheme) in [
-            ("identity", SignatureScheme::EcdsaP256),
-            ("second", SignatureScheme::Ed25519),
-        ] {
+        for (label, scheme) in [("identity", EcdsaP256), ("second", Ed25519)] {
             let public = hsm.generate(label, scheme).unwrap();
             assert_eq!(hsm.public_key(label).unwrap(), Some(public.clone()));
             let key = hsm.signing_key(label, &public).unwrap();
@@ -44,14 +42,10 @@ fn generated_keys_are_listed_and_sign() {
             let again = hsm.generate(label, scheme).unwrap_err();
             assert!(matches!(again, HsmError::LabelTaken { .. }), "{again}");
         }
-        let labels: Vec<_> = hsm
-            .keys()
-            .unwrap()
-            .into_iter()
-            .map(|key| key.label)
-            .collect();
+        let keys = hsm.keys().unwrap();
+        let labels: Vec<_> = keys.into_iter().map(|key| key.label).collect();
         assert_eq!(labels, ["identity", "second"]);
-        let other = KeyPair::generate(SignatureScheme::EcdsaP256);
+        let other = KeyPair::generate(EcdsaP256);
         let error = hsm.signing_key("identity", other.public()).unwrap_err();
         assert!(matches!(error, HsmError::KeyMismatch { .. }), "{error}");
         let error = hsm.signing_key("third", other.public()).unwrap_err();
@@ -86,9 +80,7 @@ fn misconfiguration_has_specific_errors() {
 fn signing_resumes_after_token_outage() {
     with_token(TOKEN, |tokens| {
         let hsm = Hsm::open(&options()).unwrap();
-        let public = hsm
-            .generate("identity", SignatureScheme::EcdsaP256)
-            .unwrap();
+        let public = hsm.generate("identity", EcdsaP256).unwrap();
         let key = hsm.signing_key("identity", &public).unwrap();
         key.sign(b"before").unwrap();
 
@@ -109,9 +101,7 @@ fn signing_resumes_after_token_outage() {
 fn concurrent_signing_survives_token_outages() {
     with_token(TOKEN, |tokens| {
         let hsm = Hsm::open(&options()).unwrap();
-        let public = hsm
-            .generate("identity", SignatureScheme::EcdsaP256)
-            .unwrap();
+        let public = hsm.generate("identity", EcdsaP256).unwrap();
         let key = hsm.signing_key("identity", &public).unwrap();
         let (signed, failed) = (AtomicUsize::new(0), AtomicUsize::new(0));
         let done = AtomicBool::new(false);

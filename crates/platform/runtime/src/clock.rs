@@ -14,9 +14,7 @@ use tokio::sync::watch;
 
 /// A source of wall-clock and monotonic time. Cheap to clone.
 #[derive(Clone)]
-pub struct Clock {
-    source: Source,
-}
+pub struct Clock(Source);
 
 #[derive(Clone)]
 enum Source {
@@ -33,11 +31,8 @@ struct ManualTime {
 impl Clock {
     /// Returns a clock that reads the operating system's time.
     pub fn system() -> Self {
-        Self {
-            source: Source::System {
-                origin: Instant::now(),
-            },
-        }
+        let origin = Instant::now();
+        Self(Source::System { origin })
     }
 
     /// Creates a clock that stays at `wall_micros` (microseconds since the Unix epoch) until the
@@ -47,20 +42,14 @@ impl Clock {
             wall_micros,
             monotonic: Duration::ZERO,
         });
-        (
-            Clock {
-                source: Source::Manual(receiver),
-            },
-            ManualClock {
-                sender: Arc::new(sender),
-            },
-        )
+        let clock = Clock(Source::Manual(receiver));
+        (clock, ManualClock(Arc::new(sender)))
     }
 
     /// Returns the wall-clock time in microseconds since the Unix epoch. The value can jump
     /// forwards or backwards.
     pub fn now_micros(&self) -> i64 {
-        match &self.source {
+        match &self.0 {
             Source::System { .. } => match SystemTime::now().duration_since(UNIX_EPOCH) {
                 Ok(after) => i64::try_from(after.as_micros()).unwrap_or(i64::MAX),
                 Err(before) => {
@@ -88,7 +77,7 @@ impl Clock {
     /// Returns the time elapsed since the clock was created. The value never decreases, and clones
     /// of a clock share its starting point.
     pub fn monotonic(&self) -> Duration {
-        match &self.source {
+        match &self.0 {
             Source::System { origin } => origin.elapsed(),
             Source::Manual(manual_time) => manual_time.borrow().monotonic,
         }
@@ -98,7 +87,7 @@ impl Clock {
     /// manual clock whose [`ManualClock`] has been dropped, a pending sleep never completes.
     pub fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send + 'static {
         let deadline = self.monotonic().saturating_add(duration);
-        let source = self.source.clone();
+        let source = self.0.clone();
         let system = matches!(source, Source::System { .. }).then(|| tokio::time::sleep(duration));
         async move {
             if let Some(sleep) = system {
@@ -123,7 +112,7 @@ impl Default for Clock {
 
 impl fmt::Debug for Clock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kind = match self.source {
+        let kind = match self.0 {
             Source::System { .. } => "system",
             Source::Manual(_) => "manual",
         };
@@ -136,14 +125,12 @@ impl fmt::Debug for Clock {
 
 /// The handle with which a test moves a manual [`Clock`].
 #[derive(Clone)]
-pub struct ManualClock {
-    sender: Arc<watch::Sender<ManualTime>>,
-}
+pub struct ManualClock(Arc<watch::Sender<ManualTime>>);
 
 impl ManualClock {
     /// Advances both wall-clock and monotonic time, and wakes the sleeps whose deadline is reached.
     pub fn advance(&self, duration: Duration) {
-        self.sender.send_modify(|manual_time| {
+        self.0.send_modify(|manual_time| {
             manual_time.monotonic = manual_time.monotonic.saturating_add(duration);
             let micros = i64::try_from(duration.as_micros()).unwrap_or(i64::MAX);
             manual_time.wall_micros = manual_time.wall_micros.saturating_add(micros);
@@ -153,7 +140,7 @@ impl ManualClock {
     /// Sets the wall-clock time, to simulate an adjustment by an operator or NTP. Monotonic time
     /// does not change.
     pub fn set_wall_micros(&self, wall_micros: i64) {
-        self.sender
+        self.0
             .send_modify(|manual_time| manual_time.wall_micros = wall_micros);
     }
 }
@@ -168,11 +155,8 @@ mod tests {
         let sleeper = clock.clone();
         let mut sleep_future = Box::pin(sleeper.sleep(Duration::from_secs(10)));
         controller.advance(Duration::from_secs(9));
-        assert!(
-            tokio::time::timeout(Duration::from_millis(5), &mut sleep_future)
-                .await
-                .is_err()
-        );
+        let early = tokio::time::timeout(Duration::from_millis(5), &mut sleep_future).await;
+        assert!(early.is_err());
         controller.set_wall_micros(-1);
         assert_eq!((clock.now_micros(), clock.now_seconds()), (-1, -1));
         assert_eq!(clock.monotonic(), Duration::from_secs(9));

@@ -237,13 +237,8 @@ impl Report {
                 settings,
             });
         }
-        let position = |problem: &Problem| {
-            problem
-                .origin
-                .as_ref()
-                .map(|origin| (origin.line, origin.column))
-        };
-        problems.sort_by_key(position);
+        let position = |origin: &Origin| (origin.line, origin.column);
+        problems.sort_by_key(|problem| problem.origin.as_ref().map(position));
         Err(ConfigError(problems))
     }
 }

@@ -4,7 +4,7 @@
 //! the operating system's cryptographic RNG. Tests use [`Entropy::seeded`], which is deterministic.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rand::rngs::Xoshiro256PlusPlus;
@@ -12,9 +12,7 @@ use rand::{Rng as _, SeedableRng as _};
 
 /// A source of random bytes. Cheap to clone.
 #[derive(Clone)]
-pub struct Entropy {
-    source: Source,
-}
+pub struct Entropy(Source);
 
 #[derive(Clone)]
 enum Source {
@@ -25,31 +23,23 @@ enum Source {
 impl Entropy {
     /// Returns the operating system's cryptographic RNG, which is suitable for keys and salts.
     pub fn system() -> Self {
-        Self {
-            source: Source::System,
-        }
+        Self(Source::System)
     }
 
     /// Creates a deterministic RNG for tests and simulations. Never use it for secrets. Clones draw
     /// from the same sequence.
     pub fn seeded(seed: u64) -> Self {
-        Self {
-            source: Source::Seeded(Arc::new(Mutex::new(Xoshiro256PlusPlus::seed_from_u64(
-                seed,
-            )))),
-        }
+        let rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+        Self(Source::Seeded(Arc::new(Mutex::new(rng))))
     }
 
     /// Fills `buffer` with random bytes.
     pub fn fill(&self, buffer: &mut [u8]) {
-        match &self.source {
+        match &self.0 {
             Source::System => {
                 aws_lc_rs::rand::fill(buffer).expect("the operating system's RNG does not fail");
             }
-            Source::Seeded(rng) => {
-                let mut rng = rng.lock().unwrap_or_else(PoisonError::into_inner);
-                rng.fill_bytes(buffer);
-            }
+            Source::Seeded(rng) => crate::tasks::lock(rng).fill_bytes(buffer),
         }
     }
 
@@ -84,7 +74,7 @@ impl Default for Entropy {
 impl fmt::Debug for Entropy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Omit the state of a seeded RNG, because it predicts the next values.
-        f.write_str(match self.source {
+        f.write_str(match self.0 {
             Source::System => "Entropy(system)",
             Source::Seeded(_) => "Entropy(seeded)",
         })

@@ -4,16 +4,18 @@
 //! again returns the same metric, because a component may be restarted many times within one
 //! process. The orderer uses Fabric's metric names, and the node's names start with `quorate_`.
 
+use std::any::{Any, type_name};
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use prometheus::core::Collector;
 use prometheus::proto::MetricFamily;
 use prometheus::{
-    Encoder, HistogramOpts, HistogramVec, IntCounterVec, IntGaugeVec, Registry, TextEncoder,
-    histogram_opts, opts,
+    Encoder, HistogramVec, IntCounterVec, IntGaugeVec, Registry, TextEncoder, histogram_opts, opts,
 };
+
+use crate::tasks::lock;
 
 pub use prometheus::{Histogram, IntCounter, IntGauge};
 /// Metric families, which hold one metric per combination of label values.
@@ -41,14 +43,7 @@ pub struct Metrics {
 #[derive(Default)]
 struct Inner {
     registry: Registry,
-    families_by_name: Mutex<BTreeMap<String, Family>>,
-}
-
-#[derive(Clone)]
-enum Family {
-    Counter(IntCounterVec),
-    Gauge(IntGaugeVec),
-    Histogram(HistogramVec),
+    families_by_name: Mutex<BTreeMap<String, Box<dyn Any + Send>>>,
 }
 
 impl Metrics {
@@ -65,14 +60,7 @@ impl Metrics {
 
     /// Returns the labelled counter family called `name`, registering it on first use.
     pub fn counter_family(&self, name: &str, help: &str, labels: &[&str]) -> IntCounterVec {
-        let family = self.get_or_register(name, || {
-            IntCounterVec::new(opts!(name, help), labels)
-                .map(|metric| (Family::Counter(metric.clone()), boxed(metric)))
-        });
-        match family {
-            Family::Counter(counter) => counter,
-            _ => unreachable!("metric `{name}` is already registered, but not as a counter"),
-        }
+        self.get_or_register(name, || IntCounterVec::new(opts!(name, help), labels))
     }
 
     /// Returns the gauge called `name`, registering it on first use.
@@ -83,14 +71,7 @@ impl Metrics {
 
     /// Returns the labelled gauge family called `name`, registering it on first use.
     pub fn gauge_family(&self, name: &str, help: &str, labels: &[&str]) -> IntGaugeVec {
-        let family = self.get_or_register(name, || {
-            IntGaugeVec::new(opts!(name, help), labels)
-                .map(|metric| (Family::Gauge(metric.clone()), boxed(metric)))
-        });
-        match family {
-            Family::Gauge(gauge) => gauge,
-            _ => unreachable!("metric `{name}` is already registered, but not as a gauge"),
-        }
+        self.get_or_register(name, || IntGaugeVec::new(opts!(name, help), labels))
     }
 
     /// Returns the histogram called `name`, registering it on first use. `buckets` can be
@@ -108,15 +89,9 @@ impl Metrics {
         buckets: &[f64],
         labels: &[&str],
     ) -> HistogramVec {
-        let family = self.get_or_register(name, || {
-            let options: HistogramOpts = histogram_opts!(name, help, buckets.to_vec());
-            HistogramVec::new(options, labels)
-                .map(|metric| (Family::Histogram(metric.clone()), boxed(metric)))
-        });
-        match family {
-            Family::Histogram(histogram) => histogram,
-            _ => unreachable!("metric `{name}` is already registered, but not as a histogram"),
-        }
+        self.get_or_register(name, || {
+            HistogramVec::new(histogram_opts!(name, help, buckets.to_vec()), labels)
+        })
     }
 
     /// Registers a collector that computes its metrics at each scrape.
@@ -145,41 +120,27 @@ impl Metrics {
         String::from_utf8_lossy(&text).into_owned()
     }
 
-    fn get_or_register(
+    fn get_or_register<F: Collector + Clone + 'static>(
         &self,
         name: &str,
-        create: impl FnOnce() -> prometheus::Result<(Family, Box<dyn Collector>)>,
-    ) -> Family {
-        let mut families_by_name = self
-            .inner
-            .families_by_name
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        create: impl FnOnce() -> prometheus::Result<F>,
+    ) -> F {
+        let mut families_by_name = lock(&self.inner.families_by_name);
         if let Some(family) = families_by_name.get(name) {
-            return family.clone();
+            return family.downcast_ref::<F>().cloned().unwrap_or_else(|| {
+                unreachable!("metric `{name}` is not registered as {}", type_name::<F>())
+            });
         }
-        let (family, collector) =
-            create().expect("hard-coded metric names, labels and buckets are valid");
-        self.inner
-            .registry
-            .register(collector)
-            .expect("the metric name is not registered yet");
-        families_by_name.insert(name.to_owned(), family.clone());
+        let family = create().expect("hard-coded metric names, labels and buckets are valid");
+        self.register(Box::new(family.clone()));
+        families_by_name.insert(name.to_owned(), Box::new(family.clone()));
         family
     }
 }
 
-fn boxed(collector: impl Collector + 'static) -> Box<dyn Collector> {
-    Box::new(collector)
-}
-
 impl fmt::Debug for Metrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let families_by_name = self
-            .inner
-            .families_by_name
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let families_by_name = lock(&self.inner.families_by_name);
         f.debug_list().entries(families_by_name.keys()).finish()
     }
 }
@@ -201,14 +162,12 @@ mod tests {
             .histogram("quorate_batch", "Batch.", BATCH_BUCKETS)
             .observe(5.0);
         let text = metrics.render();
-        assert!(text.contains("quorate_commits 2\n"), "{text}");
-        assert!(
-            text.contains("quorate_queue{peer=\"PartyB\"} 3\n"),
-            "{text}"
-        );
-        assert!(
-            text.contains("quorate_batch_bucket{le=\"8\"} 1\n"),
-            "{text}"
-        );
+        for line in [
+            "quorate_commits 2\n",
+            "quorate_queue{peer=\"PartyB\"} 3\n",
+            "quorate_batch_bucket{le=\"8\"} 1\n",
+        ] {
+            assert!(text.contains(line), "{text}");
+        }
     }
 }

@@ -38,6 +38,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::listener::{BindError, Listener};
+use crate::tasks::lock;
 use crate::telemetry::LogControl;
 use crate::{Clock, Metrics, Tasks, go_json};
 
@@ -71,19 +72,13 @@ impl Health {
         A: Future<Output = Result<(), String>> + Send + 'static,
     {
         let check: HealthCheck = Arc::new(move || -> CheckFuture { Box::pin(check()) });
-        self.checks
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(component.into(), check);
+        lock(&self.checks).insert(component.into(), check);
     }
 
     /// Removes the health check of `component`. Call this when the component is stopped
     /// deliberately.
     pub fn deregister(&self, component: &str) {
-        self.checks
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(component);
+        lock(&self.checks).remove(component);
     }
 
     /// Runs all checks concurrently, for at most five seconds, and returns each component's
@@ -93,11 +88,7 @@ impl Health {
     }
 
     async fn run_with_timeout(&self, timeout: Duration) -> BTreeMap<String, Result<(), String>> {
-        let checks = self
-            .checks
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let checks = lock(&self.checks).clone();
         // The checks run concurrently with a shared deadline, so a slow check cannot make the
         // others time out.
         let deadline = tokio::time::Instant::now() + timeout;
@@ -112,14 +103,7 @@ impl Health {
 
 impl fmt::Debug for Health {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list()
-            .entries(
-                self.checks
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .keys(),
-            )
-            .finish()
+        f.debug_list().entries(lock(&self.checks).keys()).finish()
     }
 }
 
@@ -317,10 +301,8 @@ impl Operations {
     /// Handles `GET /version`.
     pub fn version(&self) -> Response {
         let Version { version, commit } = &self.version;
-        go_json::response(
-            StatusCode::OK,
-            &json!({"CommitSHA": commit, "Version": version}),
-        )
+        let body = json!({"CommitSHA": commit, "Version": version});
+        go_json::response(StatusCode::OK, &body)
     }
 }
 
@@ -348,12 +330,7 @@ async fn healthz_detailed(State(operations): Shared) -> Response {
     let (code, status) = availability(outcomes.values().all(Result::is_ok));
     let checks: BTreeMap<&String, &str> = outcomes
         .iter()
-        .map(|(component, outcome)| {
-            (
-                component,
-                outcome.as_ref().err().map_or("OK", String::as_str),
-            )
-        })
+        .map(|(name, outcome)| (name, outcome.as_ref().err().map_or("OK", String::as_str)))
         .collect();
     let body = json!({
         "status": status,

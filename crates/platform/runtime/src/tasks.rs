@@ -15,11 +15,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::future::{Future, poll_fn};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
-use std::task::Poll;
+use std::task::Context;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -57,25 +57,22 @@ struct ShutdownReason {
 impl Shutdown {
     /// Creates a root signal on which shutdown has not been requested.
     pub fn new() -> Self {
-        Self {
-            inner: Arc::new(ShutdownInner {
-                token: CancellationToken::new(),
-                reason: OnceLock::new(),
-                parent: None,
-            }),
-        }
+        Self::with_token(CancellationToken::new(), None)
     }
 
     /// Creates a child signal, which is triggered together with this signal and can also be
     /// triggered on its own.
     pub fn child(&self) -> Self {
-        Self {
-            inner: Arc::new(ShutdownInner {
-                token: self.inner.token.child_token(),
-                reason: OnceLock::new(),
-                parent: Some(self.clone()),
-            }),
-        }
+        Self::with_token(self.inner.token.child_token(), Some(self.clone()))
+    }
+
+    fn with_token(token: CancellationToken, parent: Option<Shutdown>) -> Self {
+        let inner = Arc::new(ShutdownInner {
+            token,
+            reason: OnceLock::new(),
+            parent,
+        });
+        Self { inner }
     }
 
     /// Requests shutdown on this signal and all its children. Only the first reason is kept.
@@ -124,14 +121,13 @@ impl Shutdown {
         if !self.is_requested() {
             return None;
         }
-        let mut current = Some(self);
-        while let Some(shutdown) = current {
-            if let Some(reason) = shutdown.inner.reason.get() {
-                return Some(reason);
-            }
-            current = shutdown.inner.parent.as_ref();
-        }
-        None
+        self.ancestors()
+            .find_map(|signal| signal.inner.reason.get())
+    }
+
+    /// Iterates from this signal up to the root.
+    fn ancestors(&self) -> impl Iterator<Item = &Shutdown> {
+        std::iter::successors(Some(self), |&signal| signal.inner.parent.as_ref())
     }
 
     /// Waits until shutdown is requested. Cancellation-safe.
@@ -150,11 +146,7 @@ impl Shutdown {
 
     /// Returns the root of the signal hierarchy, which shuts down the whole process.
     pub fn root(&self) -> Shutdown {
-        let mut current = self;
-        while let Some(parent) = &current.inner.parent {
-            current = parent;
-        }
-        current.clone()
+        self.ancestors().last().unwrap_or(self).clone()
     }
 }
 
@@ -419,7 +411,7 @@ impl Tasks {
         while set.try_join_next().is_some() {}
         set.spawn(async move {
             let guard = guard;
-            let outcome = match catch_panic(future).await {
+            let outcome = match AssertUnwindSafe(Box::pin(future)).catch_unwind().await {
                 Ok(output) => output
                     .into_error_message()
                     .map(|failure| format!("failed: {failure}")),
@@ -497,14 +489,9 @@ async fn drain(inner: Arc<Inner>) {
         inner.for_each_group(&mut |inner| groups.push(inner.clone()));
         let mut waited = false;
         for group in groups {
-            while poll_fn(
-                |context| match lock(&group.join_set).poll_join_next(context) {
-                    Poll::Ready(join_result) => Poll::Ready(join_result.is_some()),
-                    Poll::Pending => Poll::Pending,
-                },
-            )
-            .await
-            {
+            let poll_next =
+                |context: &mut Context<'_>| lock(&group.join_set).poll_join_next(context);
+            while poll_fn(poll_next).await.is_some() {
                 waited = true;
             }
         }
@@ -514,19 +501,6 @@ async fn drain(inner: Arc<Inner>) {
             return;
         }
     }
-}
-
-/// Runs a future and returns its panic payload as an error if it panics.
-async fn catch_panic<F: Future>(future: F) -> Result<F::Output, Box<dyn Any + Send>> {
-    let mut future: Pin<Box<F>> = Box::pin(future);
-    poll_fn(
-        move |context| match catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(context))) {
-            Ok(Poll::Pending) => Poll::Pending,
-            Ok(Poll::Ready(output)) => Poll::Ready(Ok(output)),
-            Err(payload) => Poll::Ready(Err(payload)),
-        },
-    )
-    .await
 }
 
 /// Returns the message of a panic payload.
@@ -620,13 +594,8 @@ mod tests {
             tokio::task::yield_now().await;
         }
         assert!(!tasks.shutdown().is_requested());
-        let mut failures: Vec<_> = tasks
-            .stop(TIMEOUT)
-            .await
-            .failures
-            .iter()
-            .map(ToString::to_string)
-            .collect();
+        let report = tasks.stop(TIMEOUT).await;
+        let mut failures: Vec<_> = report.failures.iter().map(ToString::to_string).collect();
         failures.sort();
         assert_eq!(
             failures,

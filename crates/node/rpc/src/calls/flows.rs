@@ -260,11 +260,10 @@ impl Client {
         let request = proto::ControlFlowsRequest {
             action: action.into_proto(),
         };
-        self.call(
-            method.call_spec(self),
-            request,
-            |mut stub, request| async move { stub.control_flows(request).await },
-        )
+        let call = method.call_spec(self);
+        self.call(call, request, |mut stub, request| async move {
+            stub.control_flows(request).await
+        })
         .await
     }
 

@@ -109,9 +109,9 @@ impl<P: Copy, M> ResumableStream<P, M> {
                 continue;
             };
             match stream.message().await {
-                Ok(Some(next_message)) => {
+                Ok(Some(message)) => {
                     self.retries = 0;
-                    return Ok(next_message);
+                    return Ok(message);
                 }
                 Ok(None) => self.stream = None,
                 Err(status) => {
@@ -136,9 +136,9 @@ impl<P: Copy, M> ResumableStream<P, M> {
     }
 
     /// Converts a protobuf message to its API type.
-    fn decode_message<T: Wire<M>>(&self, next_message: M) -> Result<T, ClientError> {
+    fn decode_message<T: Wire<M>>(&self, message: M) -> Result<T, ClientError> {
         let call = self.method.call_spec(&self.client);
-        wire::decode(next_message).map_err(|source| invalid_response(call, source))
+        wire::decode(message).map_err(|source| invalid_response(call, source))
     }
 }
 

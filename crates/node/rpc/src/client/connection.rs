@@ -179,11 +179,9 @@ pub(super) fn spawn_reconnector(
         .collect::<Result<Vec<_>, _>>()?;
     let credentials =
         zeroize::Zeroizing::new(format!("{}:{}", options.user, options.password.expose()));
-    let mut authorization = HeaderValue::from_str(&format!(
-        "Basic {}",
-        STANDARD.encode(credentials.as_bytes())
-    ))
-    .expect("base64 is ASCII");
+    let encoded = STANDARD.encode(credentials.as_bytes());
+    let mut authorization =
+        HeaderValue::from_str(&format!("Basic {encoded}")).expect("base64 is ASCII");
     authorization.set_sensitive(true);
     let (state_sender, state) = watch::channel(ConnectionState::Disconnected {
         reason: "not connected yet".to_owned(),
@@ -456,11 +454,8 @@ mod tests {
     fn jitter_is_between_half_and_full_delay() {
         let delay = Duration::from_secs(10);
         for _ in 0..1000 {
-            let jittered_delay = with_jitter(delay);
-            assert!(
-                jittered_delay >= delay / 2 && jittered_delay <= delay,
-                "{jittered_delay:?}"
-            );
+            let jittered = with_jitter(delay);
+            assert!((delay / 2..=delay).contains(&jittered), "{jittered:?}");
         }
         assert_eq!(with_jitter(Duration::ZERO), Duration::ZERO);
     }

@@ -238,13 +238,9 @@ pub fn check_attachment_size(bytes: usize) -> RpcResult<()> {
         return Err(RpcError::invalid("an attachment must not be empty"));
     }
     if bytes > api::MAX_ATTACHMENT_BYTES {
-        return Err(RpcError::new(
-            ErrorCode::TooLarge,
-            format!(
-                "an attachment must not exceed {} bytes",
-                api::MAX_ATTACHMENT_BYTES
-            ),
-        ));
+        let limit = api::MAX_ATTACHMENT_BYTES;
+        let message = format!("an attachment must not exceed {limit} bytes");
+        return Err(RpcError::new(ErrorCode::TooLarge, message));
     }
     Ok(())
 }

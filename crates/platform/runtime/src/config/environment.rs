@@ -31,27 +31,20 @@ pub fn apply_environment(
 ) {
     let mut seen: BTreeMap<String, (&str, &str)> = BTreeMap::new();
     for (name, text) in environment.iter() {
-        if reserved
-            .iter()
-            .any(|reserved| reserved.eq_ignore_ascii_case(name))
-        {
+        let is_this_variable = |other: &&str| other.eq_ignore_ascii_case(name);
+        if reserved.iter().any(is_this_variable) {
             continue;
         }
         let Some(keys) = keys(name) else { continue };
         let origin = Origin::environment(name);
         let canonical = keys.join(".").to_ascii_lowercase();
-        if let Some((other, _)) = seen
-            .get(&canonical)
-            .filter(|(_, previous)| *previous != text)
+        if let Some((other, previous)) = seen.get(&canonical)
+            && *previous != text
         {
-            report.add_problem(
-                Some(origin),
-                keys.join("."),
-                format!(
-                    "is also set by `{other}`, to a different value; unset one of the \
-                     variables"
-                ),
+            let reason = format!(
+                "is also set by `{other}`, to a different value; unset one of the variables"
             );
+            report.add_problem(Some(origin), keys.join("."), reason);
             continue;
         }
         seen.insert(canonical, (name, text));
@@ -60,26 +53,20 @@ pub fn apply_environment(
                 Ok(Value {
                     kind: Kind::Object(mut members),
                     ..
-                }) if members.len() == 1 => members
-                    .remove("value")
-                    .map(|value| with_origin(value, &origin)),
+                }) if members.len() == 1 => members.remove("value"),
                 _ => None,
             }
         } else {
-            Some(Value {
-                origin: origin.clone(),
-                kind: Kind::String(text.to_owned()),
-            })
+            Some(Value::new(&origin, Kind::String(text.to_owned())))
         };
-        match value {
-            Some(value) => set_path(root, &keys, value, &origin, report),
-            None => report.add_problem(
-                Some(origin),
-                keys.join("."),
-                "starts with `[` or `{` but is not a valid HOCON list or object; correct or \
-                 quote the value",
-            ),
-        }
+        let Some(mut value) = value else {
+            let reason = "starts with `[` or `{` but is not a valid HOCON list or object; \
+                          correct or quote the value";
+            report.add_problem(Some(origin), keys.join("."), reason);
+            continue;
+        };
+        set_origin(&mut value, &origin);
+        set_path(root, &keys, value, &origin, report);
     }
 }
 
@@ -109,32 +96,17 @@ fn set_path(node: &mut Value, keys: &[&str], value: Value, origin: &Origin, repo
     };
     match &mut node.kind {
         Kind::Object(members) => {
-            let existing = if members.contains_key(*key) {
-                (*key).to_owned()
-            } else {
-                let case_insensitive_match =
-                    members.keys().find(|known| known.eq_ignore_ascii_case(key));
-                case_insensitive_match
-                    .cloned()
-                    .unwrap_or_else(|| (*key).to_owned())
-            };
-            let member = members.entry(existing).or_insert_with(|| Value {
-                origin: origin.clone(),
-                kind: if rest.is_empty() {
-                    Kind::Null
-                } else {
-                    Kind::Object(Object::new())
-                },
-            });
+            let existing = (members.get_key_value(*key).map(|(known, _)| known))
+                .or_else(|| members.keys().find(|known| known.eq_ignore_ascii_case(key)));
+            let name = existing.cloned().unwrap_or_else(|| (*key).to_owned());
+            let empty = || Value::new(origin, Kind::Object(Object::new()));
+            let member = members.entry(name).or_insert_with(empty);
             set_path(member, rest, value, origin, report);
         }
         Kind::Array(items) => {
             let count = items.len();
-            match key
-                .parse::<usize>()
-                .ok()
-                .and_then(|index| items.get_mut(index))
-            {
+            let index = key.parse::<usize>().ok();
+            match index.and_then(|index| items.get_mut(index)) {
                 Some(item) => set_path(item, rest, value, origin, report),
                 None => report.add_problem(
                     Some(origin.clone()),
@@ -168,25 +140,13 @@ fn set_path(node: &mut Value, keys: &[&str], value: Value, origin: &Origin, repo
 }
 
 /// Sets the origin of `value` and of all nested values to `origin`.
-fn with_origin(value: Value, origin: &Origin) -> Value {
-    let kind = match value.kind {
-        Kind::Array(items) => Kind::Array(
-            items
-                .into_iter()
-                .map(|item| with_origin(item, origin))
-                .collect(),
-        ),
-        Kind::Object(members) => Kind::Object(
-            members
-                .into_iter()
-                .map(|(key, value)| (key, with_origin(value, origin)))
-                .collect(),
-        ),
-        scalar => scalar,
-    };
-    Value {
-        origin: origin.clone(),
-        kind,
+fn set_origin(value: &mut Value, origin: &Origin) {
+    value.origin = origin.clone();
+    let set = |nested: &mut Value| set_origin(nested, origin);
+    match &mut value.kind {
+        Kind::Array(items) => items.iter_mut().for_each(set),
+        Kind::Object(members) => members.values_mut().for_each(set),
+        _ => {}
     }
 }
 
@@ -197,10 +157,7 @@ pub fn expand_dotted_keys(value: Value) -> Value {
     let kind = match kind {
         Kind::Array(items) => Kind::Array(items.into_iter().map(expand_dotted_keys).collect()),
         Kind::Object(members) => {
-            let mut expanded = Value {
-                origin: origin.clone(),
-                kind: Kind::Object(Object::new()),
-            };
+            let mut expanded = Value::new(&origin, Kind::Object(Object::new()));
             for (key, value) in members {
                 let value = expand_dotted_keys(value);
                 let mut parts: Vec<&str> = key.split('.').collect();
@@ -210,10 +167,8 @@ pub fn expand_dotted_keys(value: Value) -> Value {
                 let mut nested = value;
                 for part in parts.into_iter().rev() {
                     let origin = nested.origin.clone();
-                    nested = Value {
-                        origin,
-                        kind: Kind::Object(Object::from([(part.to_owned(), nested)])),
-                    };
+                    let members = Object::from([(part.to_owned(), nested)]);
+                    nested = Value::new(&origin, Kind::Object(members));
                 }
                 expanded = expanded.merged_with(nested);
             }

@@ -34,14 +34,9 @@ impl<'a> Section<'a> {
     fn new(report: &'a Report, path: String, value: Option<&'a Value>) -> Self {
         let members = value.and_then(Value::as_object);
         if let (Some(value), None) = (value, members) {
-            report.add_problem(
-                Some(value.origin.clone()),
-                path.clone(),
-                format!(
-                    "is {} but must be an object `{{ … }}`",
-                    value.type_description()
-                ),
-            );
+            let actual = value.type_description();
+            let reason = format!("is {actual} but must be an object `{{ … }}`");
+            report.add_problem(Some(value.origin.clone()), path.clone(), reason);
         }
         Self {
             report,
@@ -180,10 +175,8 @@ impl<'a> Section<'a> {
     pub fn raw_text(&self, key: &str) -> Option<&'a str> {
         let value = self.value(key)?;
         if value.text().is_none() {
-            self.report_problem(
-                key,
-                format!("is {} but must be a single value", value.type_description()),
-            );
+            let actual = value.type_description();
+            self.report_problem(key, format!("is {actual} but must be a single value"));
         }
         value.text()
     }
@@ -207,17 +200,8 @@ impl<'a> Section<'a> {
         T: FromStr + fmt::Display,
         T::Err: std::error::Error,
     {
-        let text = self.raw_text(key)?;
-        match text.parse::<T>() {
-            Ok(value) => {
-                self.record_setting(key, value.to_string());
-                Some(value)
-            }
-            Err(error) => {
-                self.report_problem(key, error_chain(&error));
-                None
-            }
-        }
+        let value = self.raw_text(key)?.parse::<T>();
+        self.record(key, value.map_err(|error| error_chain(&error)))
     }
 
     /// Parses the value of `key` as a `T`, or returns `default` if the key is absent or invalid.
@@ -263,19 +247,14 @@ impl<'a> Section<'a> {
     /// Returns the value of `key` as a boolean, or `default`. Quoted values are accepted, because
     /// generated files contain them.
     pub fn boolean_or(&self, key: &str, default: bool) -> bool {
-        let value = self
-            .raw_text(key)
-            .and_then(|text| match text.to_ascii_lowercase().as_str() {
-                "true" | "yes" | "on" => Some(true),
-                "false" | "no" | "off" => Some(false),
-                _ => {
-                    self.report_problem(key, "must be true or false");
-                    None
-                }
-            });
-        if let Some(value) = value {
-            self.record_setting(key, value.to_string());
-        }
+        let value = self.raw_text(key).and_then(|text| {
+            let decoded = match text.to_ascii_lowercase().as_str() {
+                "true" | "yes" | "on" => Ok(true),
+                "false" | "no" | "off" => Ok(false),
+                _ => Err("must be true or false"),
+            };
+            self.record(key, decoded)
+        });
         value.unwrap_or_else(|| self.record_default(key, default))
     }
 
@@ -289,24 +268,12 @@ impl<'a> Section<'a> {
     /// Returns the value of `key` as an integer within `range`, or `None` if the key is absent or
     /// invalid.
     pub fn integer(&self, key: &str, range: RangeInclusive<u64>) -> Option<u64> {
-        let text = self.raw_text(key)?;
-        match text.parse::<u64>() {
-            Ok(value) if range.contains(&value) => {
-                self.record_setting(key, value.to_string());
-                Some(value)
-            }
-            _ => {
-                self.report_problem(
-                    key,
-                    format!(
-                        "must be a whole number from {} to {}",
-                        range.start(),
-                        range.end()
-                    ),
-                );
-                None
-            }
-        }
+        let (min, max) = (range.start(), range.end());
+        let decoded = match self.raw_text(key)?.parse::<u64>() {
+            Ok(value) if range.contains(&value) => Ok(value),
+            _ => Err(format!("must be a whole number from {min} to {max}")),
+        };
+        self.record(key, decoded)
     }
 
     /// Returns the value of `key` as a duration within `range`, or `default`. A number without a
@@ -318,25 +285,15 @@ impl<'a> Section<'a> {
         default: Duration,
         range: RangeInclusive<Duration>,
     ) -> Duration {
-        let decoded = self
-            .raw_text(key)
-            .and_then(|text| match parse_duration(text, unit) {
-                Ok(duration) if range.contains(&duration) => Some(duration),
-                Ok(_) => {
-                    self.report_problem(
-                        key,
-                        format!("must be from {:?} to {:?}", range.start(), range.end()),
-                    );
-                    None
-                }
-                Err(error) => {
-                    self.report_problem(key, error.to_string());
-                    None
-                }
-            });
-        if let Some(duration) = decoded {
-            self.record_setting(key, format!("{duration:?}"));
-            return duration;
+        let (min, max) = (range.start(), range.end());
+        match self.raw_text(key).map(|text| parse_duration(text, unit)) {
+            Some(Ok(duration)) if range.contains(&duration) => {
+                self.record_setting(key, format!("{duration:?}"));
+                return duration;
+            }
+            Some(Ok(_)) => self.report_problem(key, format!("must be from {min:?} to {max:?}")),
+            Some(Err(error)) => self.report_problem(key, error.to_string()),
+            None => {}
         }
         self.report
             .add_setting(self.full_key(key), format!("{default:?}"), None);
@@ -345,24 +302,14 @@ impl<'a> Section<'a> {
 
     /// Returns the value of `key` as a size in bytes within `range`, or `default`.
     pub fn bytes_or(&self, key: &str, default: u64, range: RangeInclusive<u64>) -> u64 {
-        let decoded = self.raw_text(key).and_then(|text| match parse_bytes(text) {
-            Ok(bytes) if range.contains(&bytes) => Some(bytes),
-            Ok(_) => {
-                self.report_problem(
-                    key,
-                    format!("must be from {} to {} bytes", range.start(), range.end()),
-                );
-                None
-            }
-            Err(error) => {
-                self.report_problem(key, error.to_string());
-                None
-            }
+        let (min, max) = (range.start(), range.end());
+        let decoded = self.raw_text(key).map(|text| match parse_bytes(text) {
+            Ok(bytes) if range.contains(&bytes) => Ok(bytes),
+            Ok(_) => Err(format!("must be from {min} to {max} bytes")),
+            Err(error) => Err(error.to_string()),
         });
-        if let Some(bytes) = decoded {
-            self.record_setting(key, bytes.to_string());
-        }
-        decoded.unwrap_or_else(|| self.record_default(key, default))
+        let bytes = decoded.and_then(|decoded| self.record(key, decoded));
+        bytes.unwrap_or_else(|| self.record_default(key, default))
     }
 
     /// Returns the value of `key` as a [`Secret`]. The value is redacted in the effective
@@ -418,13 +365,9 @@ impl<'a> Section<'a> {
             return Vec::new();
         };
         let Kind::Array(items) = &value.kind else {
-            self.report_problem(
-                key,
-                format!(
-                    "is {} but must be a list `[ {{ … }}, … ]`",
-                    value.type_description()
-                ),
-            );
+            let actual = value.type_description();
+            let reason = format!("is {actual} but must be a list `[ {{ … }}, … ]`");
+            self.report_problem(key, reason);
             return Vec::new();
         };
         let path = self.full_key(key);
@@ -478,6 +421,19 @@ impl<'a> Section<'a> {
             ),
             _ => "is not a known key; remove it, or check its section and spelling".to_owned(),
         }
+    }
+
+    /// Records a decoded value as the effective one, or reports why decoding failed.
+    fn record<T: fmt::Display>(
+        &self,
+        key: &str,
+        decoded: Result<T, impl Into<String>>,
+    ) -> Option<T> {
+        let value = decoded
+            .map_err(|reason| self.report_problem(key, reason))
+            .ok()?;
+        self.record_setting(key, value.to_string());
+        Some(value)
     }
 
     fn record_list_setting<T: fmt::Display>(&self, key: &str, list: &[T]) {

@@ -1,15 +1,12 @@
 use super::*;
-use crate::hocon::{Environment, Value, parse_str};
+use crate::hocon::{Environment, parse_str};
 use std::time::Duration;
-
-fn parse_tree(text: &str) -> Value {
-    expand_dotted_keys(parse_str(text, "node.conf", &Environment::empty()).unwrap())
-}
 
 /// Decodes a small configuration. Returns the effective configuration and the warnings, or the
 /// problems.
 fn decode(text: &str, environment: &[(&str, &str)]) -> Result<(String, Vec<String>), Vec<String>> {
-    let mut value = parse_tree(text);
+    let mut value =
+        expand_dotted_keys(parse_str(text, "node.conf", &Environment::empty()).unwrap());
     let report = Report::new(OnUnknownKeys::Fail);
     let environment: Environment = environment.iter().copied().collect();
     apply_environment(&mut value, &environment, &["QUORATE_LOG"], &report);
@@ -19,12 +16,8 @@ fn decode(text: &str, environment: &[(&str, &str)]) -> Result<(String, Vec<Strin
     root.secret("password");
     root.texts("addresses");
     let lease = root.section("lease");
-    lease.duration_or(
-        "wait",
-        "milliseconds",
-        Duration::from_secs(40),
-        Duration::from_millis(1)..=Duration::from_secs(3600),
-    );
+    let range = Duration::from_millis(1)..=Duration::from_secs(3600);
+    lease.duration_or("wait", "milliseconds", Duration::from_secs(40), range);
     lease.bytes_or("size", 10, 1..=100);
     lease.finish();
     for user in root.sections("users") {
@@ -47,7 +40,8 @@ fn decode(text: &str, environment: &[(&str, &str)]) -> Result<(String, Vec<Strin
 #[test]
 fn effective_configuration_redacts_secrets() {
     let (description, warnings) = decode(
-        "port = 1\npassword = s3cret\nusers = [{user = u, password = p4ss}]\njarDirs = [a]\n\"lease.wait\" = 2 s",
+        "port = 1\npassword = s3cret\nusers = [{user = u, password = p4ss}]\n\
+         jarDirs = [a]\n\"lease.wait\" = 2 s",
         &[("corda_devMode", "true")],
     )
     .unwrap();
@@ -71,7 +65,8 @@ fn effective_configuration_redacts_secrets() {
 #[test]
 fn all_problems_are_reported_together() {
     let problems = decode(
-        "port = many\ndevMode = perhaps\nlease { wiat = 1, wait = 0, size = 1000 }\nusers = 5\nraft {}\n\
+        "port = many\ndevMode = perhaps\nlease { wiat = 1, wait = 0, size = 1000 }\n\
+         users = 5\nraft {}\n\
          addresses = [a, {}]\nzzz = 1\npassword = [s3cret]",
         &[],
     )
@@ -182,8 +177,6 @@ fn unknown_variables_warn_and_conflicts_fail() {
 #[test]
 fn secret_debug_output_is_redacted() {
     let secret = Secret::new("s3cret");
-    assert_eq!(
-        (format!("{secret:?}").as_str(), secret.expose()),
-        (REDACTED, "s3cret")
-    );
+    assert_eq!(format!("{secret:?}"), REDACTED);
+    assert_eq!(secret.expose(), "s3cret");
 }

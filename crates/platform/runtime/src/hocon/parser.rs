@@ -59,12 +59,9 @@ impl<'a> Parser<'a> {
         dir: Option<PathBuf>,
         environment: &'a Environment,
     ) -> Self {
+        let text = text.strip_prefix('\u{feff}').unwrap_or(text);
         Self {
-            characters: text
-                .strip_prefix('\u{feff}')
-                .unwrap_or(text)
-                .chars()
-                .collect(),
+            characters: text.chars().collect(),
             position: 0,
             line: 1,
             column: 1,
@@ -123,8 +120,8 @@ impl<'a> Parser<'a> {
                 None if end == ObjectEnd::EndOfFile => return Ok(slot),
                 None => {
                     return Err(self.error(format!(
-                        "the file ends inside the object that was opened with `{{` in line {}; add the missing `}}`, \
-                         or restore the rest of the file",
+                        "the file ends inside the object that was opened with `{{` in line {}; add \
+                         the missing `}}`, or restore the rest of the file",
                         opened_at.line
                     )));
                 }
@@ -141,12 +138,9 @@ impl<'a> Parser<'a> {
                 Some(',') => return Err(self.error("unexpected comma without a preceding value")),
                 Some(_) => {}
             }
-            if self.parse_include(&mut slot)? {
-                self.expect_member_end(false)?;
-            } else {
-                let ended_with_brace = self.parse_member(&mut slot)?;
-                self.expect_member_end(ended_with_brace)?;
-            }
+            let is_include = self.parse_include(&mut slot)?;
+            let ended_with_brace = !is_include && self.parse_member(&mut slot)?;
+            self.expect_member_end(ended_with_brace)?;
             comma_allowed = true;
         }
     }
@@ -170,38 +164,26 @@ impl<'a> Parser<'a> {
     fn parse_member(&mut self, slot: &mut Slot) -> Result<bool, Error> {
         let origin = self.current_origin();
         let keys = self.parse_key()?;
-        let quoted_key = || format!("`{}`", keys.join(".").escape_debug());
+        let key = || keys.join(".").escape_debug().to_string();
         let mut append = false;
         match self.peek() {
             Some(':' | '=') => self.bump(),
             Some('+') if self.peek_at(1) == Some('=') => {
                 append = true;
-                self.bump();
-                self.bump();
+                self.advance(2);
             }
             Some('{') => {}
             None => {
-                return Err(Error::new(
-                    &origin,
-                    format!(
-                        "the file ends after the key {}; restore the rest of the file",
-                        quoted_key()
-                    ),
-                ));
+                let key = key();
+                let reason =
+                    format!("the file ends after the key `{key}`; restore the rest of the file");
+                return Err(Error::new(&origin, reason));
             }
             Some(found) => {
-                let found = if found == '\n' {
-                    "the end of the line".to_owned()
-                } else {
-                    describe_char(found)
-                };
-                return Err(Error::new(
-                    &origin,
-                    format!(
-                        "the key {} is followed by {found} instead of `=` and a value",
-                        quoted_key()
-                    ),
-                ));
+                let (key, found) = (key(), describe_char(found));
+                let reason =
+                    format!("the key `{key}` is followed by {found} instead of `=` and a value");
+                return Err(Error::new(&origin, reason));
             }
         }
         self.skip_trivia();
@@ -211,21 +193,16 @@ impl<'a> Parser<'a> {
         let value = self.parse_value()?;
         self.path.truncate(parent_depth);
         let Some((value, ended_with_brace)) = value else {
-            return Err(Error::new(
-                &origin,
-                format!("the key {} has no value", quoted_key()),
-            ));
+            let reason = format!("the key `{}` has no value", key());
+            return Err(Error::new(&origin, reason));
         };
-        let sequence = self.next_sequence();
-        slot.assign(
-            &keys,
-            Assignment {
-                sequence,
-                append,
-                origin,
-                value,
-            },
-        );
+        let assignment = Assignment {
+            sequence: self.next_sequence(),
+            append,
+            origin,
+            value,
+        };
+        slot.assign(&keys, assignment);
         Ok(ended_with_brace)
     }
 
@@ -246,13 +223,11 @@ impl<'a> Parser<'a> {
         is_at_end: impl Fn(&Self) -> bool,
     ) -> Result<Vec<String>, Error> {
         let start = self.current_origin();
+        let invalid = |problem: &str| Error::new(&start, format!("{description} {problem}"));
         let mut names = Vec::new();
         let mut name: Option<String> = None;
         let mut whitespace = String::new();
-        loop {
-            if is_at_end(self) {
-                break;
-            }
+        while !is_at_end(self) {
             match self.peek() {
                 None => break,
                 Some('"') => {
@@ -264,15 +239,8 @@ impl<'a> Parser<'a> {
                 Some('.') => {
                     self.bump();
                     whitespace.clear();
-                    match name.take() {
-                        Some(name) => names.push(name),
-                        None => {
-                            return Err(Error::new(
-                                &start,
-                                format!("{description} has a dot without a name before it"),
-                            ));
-                        }
-                    }
+                    let name = name.take();
+                    names.push(name.ok_or_else(|| invalid("has a dot without a name before it"))?);
                 }
                 Some(blank) if is_space(blank) => {
                     self.bump();
@@ -287,11 +255,8 @@ impl<'a> Parser<'a> {
                         describe_char(found)
                     )));
                 }
-                Some('/') if self.peek_at(1) == Some('/') => {
-                    return Err(Error::new(
-                        &start,
-                        format!("{description} is interrupted by a comment"),
-                    ));
+                Some('/') if self.is_at_comment() => {
+                    return Err(invalid("is interrupted by a comment"));
                 }
                 Some(character) => {
                     self.bump();
@@ -303,19 +268,11 @@ impl<'a> Parser<'a> {
         }
         match name {
             Some(name) => names.push(name),
-            None if names.is_empty() => {
-                return Err(Error::new(
-                    &start,
-                    format!("{description} is expected here"),
-                ));
-            }
-            None => return Err(Error::new(&start, format!("{description} ends with a dot"))),
+            None if names.is_empty() => return Err(invalid("is expected here")),
+            None => return Err(invalid("ends with a dot")),
         }
         if names.len() > MAX_DEPTH {
-            return Err(Error::new(
-                &start,
-                format!("{description} has more than {MAX_DEPTH} parts"),
-            ));
+            return Err(invalid(&format!("has more than {MAX_DEPTH} parts")));
         }
         Ok(names)
     }
@@ -342,13 +299,11 @@ impl<'a> Parser<'a> {
                 break;
             }
             let piece_origin = self.current_origin();
+            let string = |text| Expression::Literal(Value::new(&piece_origin, Kind::String(text)));
             ended_with_brace = false;
             unquoted = false;
             let piece = match character {
-                '"' => Expression::Literal(Value {
-                    kind: Kind::String(self.parse_quoted(true)?),
-                    origin: piece_origin,
-                }),
+                '"' => string(self.parse_quoted(true)?),
                 '{' => {
                     ended_with_brace = true;
                     Expression::Object(Box::new(self.parse_object()?))
@@ -364,10 +319,7 @@ impl<'a> Parser<'a> {
                 }
                 _ => {
                     unquoted = true;
-                    Expression::Literal(Value {
-                        kind: Kind::String(self.parse_unquoted()),
-                        origin: piece_origin,
-                    })
+                    string(self.parse_unquoted())
                 }
             };
             if !pieces.is_empty() {
@@ -376,26 +328,20 @@ impl<'a> Parser<'a> {
             whitespace.clear();
             pieces.push(Piece::Value(piece));
         }
-        if pieces.len() <= 1 {
-            return Ok(match pieces.pop() {
-                Some(Piece::Value(Expression::Literal(Value {
-                    kind: Kind::String(text),
-                    origin,
-                }))) if unquoted => Some((
-                    Expression::Literal(Value {
-                        kind: classify_unquoted(text),
-                        origin,
-                    }),
-                    false,
-                )),
-                Some(Piece::Value(value)) => Some((value, ended_with_brace)),
-                _ => None,
-            });
+        if pieces.len() > 1 {
+            let value = Expression::Concatenation(pieces, origin);
+            return Ok(Some((value, ended_with_brace)));
         }
-        Ok(Some((
-            Expression::Concatenation(pieces, origin),
-            ended_with_brace,
-        )))
+        let Some(Piece::Value(mut value)) = pieces.pop() else {
+            return Ok(None);
+        };
+        if unquoted
+            && let Expression::Literal(literal) = &mut value
+            && let Kind::String(text) = &mut literal.kind
+        {
+            literal.kind = classify_unquoted(std::mem::take(text));
+        }
+        Ok(Some((value, ended_with_brace)))
     }
 
     /// Parses an array literal, `[ … ]`.
@@ -411,8 +357,8 @@ impl<'a> Parser<'a> {
             match self.peek() {
                 None => {
                     return Err(self.error(format!(
-                        "the file ends inside the list that was opened with `[` in line {}; add the missing `]`, or \
-                         restore the rest of the file",
+                        "the file ends inside the list that was opened with `[` in line {}; add \
+                         the missing `]`, or restore the rest of the file",
                         opened_at.line
                     )));
                 }
@@ -458,18 +404,15 @@ impl<'a> Parser<'a> {
     /// Parses `${path}` or `${?path}`.
     fn parse_substitution(&mut self) -> Result<Expression, Error> {
         let origin = self.current_origin();
-        self.bump();
-        self.bump();
+        self.advance(2);
         let optional = self.peek() == Some('?');
         if optional {
             self.bump();
         }
         let path = self.parse_dotted_path("a substitution", |parser| parser.peek() == Some('}'))?;
         if self.peek() != Some('}') {
-            return Err(Error::new(
-                &origin,
-                "the file ends inside a substitution `${…}`",
-            ));
+            let reason = "the file ends inside a substitution `${…}`";
+            return Err(Error::new(&origin, reason));
         }
         self.bump();
         let key_path: Rc<[String]> = Rc::from(self.path.as_slice());
@@ -488,10 +431,8 @@ impl<'a> Parser<'a> {
 
     fn check_depth(&self, origin: &Origin) -> Result<(), Error> {
         if self.path.len() > MAX_DEPTH {
-            return Err(Error::new(
-                origin,
-                format!("values are nested more than {MAX_DEPTH} deep"),
-            ));
+            let reason = format!("values are nested more than {MAX_DEPTH} deep");
+            return Err(Error::new(origin, reason));
         }
         Ok(())
     }
@@ -533,8 +474,18 @@ impl<'a> Parser<'a> {
         }
     }
 
+    fn advance(&mut self, count: usize) {
+        (0..count).for_each(|_| self.bump());
+    }
+
+    /// Returns whether the input continues with `text` after `ahead` characters.
+    fn has_text_at(&self, ahead: usize, text: &str) -> bool {
+        let mut expected = text.chars().zip(ahead..);
+        expected.all(|(character, index)| self.peek_at(index) == Some(character))
+    }
+
     fn is_at_comment(&self) -> bool {
-        self.peek() == Some('/') && self.peek_at(1) == Some('/')
+        self.has_text_at(0, "//")
     }
 
     fn skip_space(&mut self) {

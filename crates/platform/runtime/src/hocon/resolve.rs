@@ -6,6 +6,7 @@
 //! merging its assignments in that order. A substitution that refers to its own key sees only
 //! earlier assignments, which makes `path = ${path} "more"` work.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
 
@@ -104,10 +105,8 @@ impl Slot {
         self.history.extend(later.history);
         for (key, slot) in later.members {
             match self.members.entry(key) {
-                std::collections::btree_map::Entry::Occupied(mut member) => {
-                    member.get_mut().merge(slot)
-                }
-                std::collections::btree_map::Entry::Vacant(vacant) => {
+                Entry::Occupied(mut member) => member.get_mut().merge(slot),
+                Entry::Vacant(vacant) => {
                     vacant.insert(slot);
                 }
             }
@@ -195,10 +194,8 @@ pub(super) fn resolve(
     if let Some(error) = resolver.missing.into_error() {
         return Err(error);
     }
-    Ok(result?.value().unwrap_or_else(|| Value {
-        origin: origin.clone(),
-        kind: Kind::Object(Object::new()),
-    }))
+    let empty = || Value::new(origin, Kind::Object(Object::new()));
+    Ok(result?.value().unwrap_or_else(empty))
 }
 
 /// A key path and an exclusive upper limit on the sequence numbers of the assignments to consider.
@@ -284,10 +281,7 @@ impl<'a> Resolver<'a> {
                         members.insert(key.clone(), value);
                     }
                 }
-                let value = Value {
-                    origin: slot.origin.clone(),
-                    kind: Kind::Object(members),
-                };
+                let value = Value::new(&slot.origin, Kind::Object(members));
                 found.overlay(Lookup::Present(value));
             }
             Some((key, rest)) => {
@@ -316,16 +310,12 @@ impl<'a> Resolver<'a> {
                     values.extend(self.evaluate(item)?);
                 }
                 self.depth -= 1;
-                Ok(Some(Value {
-                    origin: origin.clone(),
-                    kind: Kind::Array(values),
-                }))
+                Ok(Some(Value::new(origin, Kind::Array(values))))
             }
             Expression::Object(slot) => {
                 let value = self.value(slot, &[], 0, NO_LIMIT)?.value();
-                Ok(Some(value.unwrap_or_else(|| Value {
-                    origin: slot.origin.clone(),
-                    kind: Kind::Object(Object::new()),
+                Ok(Some(value.unwrap_or_else(|| {
+                    Value::new(&slot.origin, Kind::Object(Object::new()))
                 })))
             }
             Expression::Substitution(substitution) => self.substitute(substitution),
@@ -334,13 +324,7 @@ impl<'a> Resolver<'a> {
     }
 
     fn substitute(&mut self, substitution: &Substitution) -> Result<Option<Value>, Error> {
-        let full: Vec<String> = substitution
-            .base
-            .iter()
-            .chain(&substitution.path)
-            .cloned()
-            .collect();
-        let mut candidates = vec![full];
+        let mut candidates = vec![[&substitution.base[..], &substitution.path[..]].concat()];
         if !substitution.base.is_empty() {
             candidates.push(substitution.path.clone());
         }
@@ -360,10 +344,10 @@ impl<'a> Resolver<'a> {
         let name = substitution.path.join(".");
         if let Some(text) = self.environment.get(&name) {
             self.charge_work(text.len(), &substitution.origin)?;
-            return Ok(Some(Value {
-                origin: substitution.origin.clone(),
-                kind: Kind::String(text.to_owned()),
-            }));
+            return Ok(Some(Value::new(
+                &substitution.origin,
+                Kind::String(text.to_owned()),
+            )));
         }
         if !substitution.optional {
             let escaped_name = name.escape_debug();
@@ -385,10 +369,8 @@ impl<'a> Resolver<'a> {
         }
         if self.in_progress.contains(&query) {
             let name = path.join(".");
-            return Err(Error::new(
-                origin,
-                format!("`${{{}}}` is a circular reference", name.escape_debug()),
-            ));
+            let reason = format!("`${{{}}}` is a circular reference", name.escape_debug());
+            return Err(Error::new(origin, reason));
         }
         self.in_progress.push(query);
         let found = self.value(self.root, path, 0, before)?;
@@ -409,7 +391,7 @@ impl<'a> Resolver<'a> {
         let mut result: Option<Value> = None;
         let mut has_text = false;
         for piece in pieces {
-            let value = match piece {
+            let mut value = match piece {
                 Piece::Whitespace(whitespace) => {
                     text.push_str(whitespace);
                     continue;
@@ -419,62 +401,30 @@ impl<'a> Resolver<'a> {
                     None => continue,
                 },
             };
-            match (result.take(), value) {
-                (None, value) if value.text().is_some() => {
-                    text.push_str(value.text().unwrap_or_default());
-                    has_text = true;
+            let Some(mut below) = result.take() else {
+                match value.text() {
+                    Some(more) => {
+                        text.push_str(more);
+                        has_text = true;
+                    }
+                    None if has_text => return Err(concatenation_error(&value)),
+                    None => result = Some(value),
                 }
-                (None, value) if !has_text => result = Some(value),
-                (
-                    Some(Value {
-                        kind: Kind::Array(mut items),
-                        origin,
-                    }),
-                    Value {
-                        kind: Kind::Array(more),
-                        ..
-                    },
-                ) => {
-                    items.extend(more);
-                    result = Some(Value {
-                        kind: Kind::Array(items),
-                        origin,
-                    });
-                }
-                (
-                    Some(
-                        below @ Value {
-                            kind: Kind::Object(_),
-                            ..
-                        },
-                    ),
-                    above @ Value {
-                        kind: Kind::Object(_),
-                        ..
-                    },
-                ) => {
-                    result = Some(below.merged_with(above));
-                }
-                (_, value) => {
-                    return Err(Error::new(
-                        &value.origin,
-                        format!(
-                            "{} cannot be concatenated with the preceding value on this line",
-                            value.type_description()
-                        ),
-                    ));
-                }
+                continue;
+            };
+            match (&mut below.kind, &mut value.kind) {
+                (Kind::Array(items), Kind::Array(more)) => items.append(more),
+                (Kind::Object(_), Kind::Object(_)) => below = below.merged_with(value),
+                _ => return Err(concatenation_error(&value)),
             }
+            result = Some(below);
         }
         self.charge_work(text.len(), origin)?;
         self.depth -= 1;
         if result.is_some() {
             return Ok(result);
         }
-        Ok(has_text.then(|| Value {
-            origin: origin.clone(),
-            kind: Kind::String(text),
-        }))
+        Ok(has_text.then(|| Value::new(origin, Kind::String(text))))
     }
 
     fn append_to_list(
@@ -483,10 +433,9 @@ impl<'a> Resolver<'a> {
         assignment: &'a Assignment,
     ) -> Result<Value, Error> {
         let mut list = match previous {
-            Lookup::Absent | Lookup::Hidden => Value {
-                origin: assignment.origin.clone(),
-                kind: Kind::Array(Vec::new()),
-            },
+            Lookup::Absent | Lookup::Hidden => {
+                Value::new(&assignment.origin, Kind::Array(Vec::new()))
+            }
             Lookup::Present(value) => value,
         };
         let Kind::Array(items) = &mut list.kind else {
@@ -529,18 +478,21 @@ impl<'a> Resolver<'a> {
     fn charge_work(&mut self, weight: usize, origin: &Origin) -> Result<(), Error> {
         self.work = self.work.saturating_add(weight);
         if self.work > MAX_RESOLUTION_WORK {
-            return Err(Error::new(
-                origin,
-                "substitutions expand this configuration beyond the size limit",
-            ));
+            let reason = "substitutions expand this configuration beyond the size limit";
+            return Err(Error::new(origin, reason));
         }
         Ok(())
     }
 }
 
+fn concatenation_error(value: &Value) -> Error {
+    let kind = value.type_description();
+    let reason = format!("{kind} cannot be concatenated with the preceding value on this line");
+    Error::new(&value.origin, reason)
+}
+
 /// Looks up the path `rest` inside an assigned value.
-fn descend(value: Value, rest: &[String]) -> Lookup {
-    let mut value = value;
+fn descend(mut value: Value, rest: &[String]) -> Lookup {
     for key in rest {
         match value.kind {
             Kind::Object(mut members) => match members.remove(key) {

@@ -249,19 +249,13 @@ fn malicious_input_hits_limits() {
     let bomb: String = (0..60)
         .map(|n| format!("k{} = ${{k{n}}}${{k{n}}}\n", n + 1))
         .collect();
-    assert!(
-        parse_to_json(&format!("k0 = lol\n{bomb}"))
-            .unwrap_err()
-            .contains("beyond the size limit")
-    );
+    let error = parse_to_json(&format!("k0 = lol\n{bomb}")).unwrap_err();
+    assert!(error.contains("beyond the size limit"), "{error}");
     let chain: String = (0..1000)
         .map(|n| format!("k{n} = ${{k{}}}\n", n + 1))
         .collect();
-    assert!(
-        parse_to_json(&format!("{chain}k1000 = 1"))
-            .unwrap_err()
-            .contains("levels deep")
-    );
+    let error = parse_to_json(&format!("{chain}k1000 = 1")).unwrap_err();
+    assert!(error.contains("levels deep"), "{error}");
     // Many assignments to one key are legitimate: each refers to the previous value only once.
     let steps = 800;
     let list = parse_to_json(&"a += x\n".repeat(steps)).unwrap();
@@ -275,10 +269,15 @@ fn included_files() {
     let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
     let load = || parse_file(&dir.path().join("node.conf"), &environment());
+    let assert_fails = |expected_text: &str| {
+        let error = load().unwrap_err().to_string();
+        assert!(error.contains(expected_text), "{expected_text}: {error}");
+    };
     std::fs::create_dir(dir.path().join("sub")).unwrap();
     write(
         "node.conf",
-        "include \"base\"\ndb { include file(\"sub/db.conf\"), port = 2 }\ninclude \"missing\"\nx = ${y}\ny = 3",
+        "include \"base\"\ndb { include file(\"sub/db.conf\"), port = 2 }\n\
+         include \"missing\"\nx = ${y}\ny = 3",
     );
     write("base.conf", "y = 1\nz = ${y}\n");
     write(
@@ -287,15 +286,8 @@ fn included_files() {
     );
     write("sub/more.conf", "user = u");
     // This fails because `outer` is not defined yet.
-    assert!(
-        load().unwrap_err().to_string().contains("sub/db.conf:2:"),
-        "{}",
-        load().unwrap_err()
-    );
-    write(
-        "base.conf",
-        "y = 1\nz = ${y}\nouter = !\n".replace('!', "e").as_str(),
-    );
+    assert_fails("sub/db.conf:2:");
+    write("base.conf", "y = 1\nz = ${y}\nouter = e\n");
     assert_eq!(
         load().unwrap().to_json(),
         json!({"y":3,"z":3,"x":3,"outer":"e","db":{"host":"h","port":2,"url":"h:2e","user":"u"}})
@@ -308,20 +300,14 @@ fn included_files() {
         ("include \"sub\"", "cannot be read"),
     ] {
         write("node.conf", text);
-        let error = load().unwrap_err();
-        assert!(error.to_string().contains(expected_text), "{text}: {error}");
+        assert_fails(expected_text);
     }
     write("node.conf", &"include \"node.conf\"\n".repeat(3));
     assert!(load().is_err());
     std::fs::write(dir.path().join("node.conf"), b"a = 1\nb = \xff").unwrap();
-    assert!(
-        load()
-            .unwrap_err()
-            .to_string()
-            .contains("not valid UTF-8 in line 2")
-    );
+    assert_fails("not valid UTF-8 in line 2");
     write("node.conf", &" ".repeat(MAX_FILE_BYTES as usize + 1));
-    assert!(load().unwrap_err().to_string().contains("larger than"));
+    assert_fails("larger than");
     std::fs::remove_file(dir.path().join("node.conf")).unwrap();
     let error = load().unwrap_err();
     assert!(
@@ -335,12 +321,8 @@ fn included_files() {
 
 #[test]
 fn values_have_origins_and_debug_hides_secrets() {
-    let value = parse_str(
-        "a = 1\nkeyStorePassword = \"s3cret\"",
-        "node.conf",
-        &environment(),
-    )
-    .unwrap();
+    let text = "a = 1\nkeyStorePassword = \"s3cret\"";
+    let value = parse_str(text, "node.conf", &environment()).unwrap();
     let password = &value.as_object().unwrap()["keyStorePassword"];
     assert_eq!(password.origin.to_string(), "node.conf:2:20");
     assert!(!format!("{value:?} {password:?} {:?}", environment()).contains("s3cret"));
@@ -409,10 +391,11 @@ proptest! {
     fn any_damage_to_a_real_file_is_read_or_refused(
         at in 0usize..600, cut in 0usize..20, insert in "[\\PC\n\"{}$]{0,4}"
     ) {
-        let text: Vec<char> = CORDA_EXAMPLE.chars().collect();
+        let mut text: Vec<char> = CORDA_EXAMPLE.chars().collect();
         let at = at.min(text.len());
         let end = (at + cut).min(text.len());
-        let damaged: String = text[..at].iter().copied().chain(insert.chars()).chain(text[end..].iter().copied()).collect();
+        text.splice(at..end, insert.chars());
+        let damaged: String = text.into_iter().collect();
         let _ = parse_to_json(&damaged);
     }
 
@@ -426,9 +409,9 @@ proptest! {
 
     #[test]
     fn another_implementation_agrees(text in document()) {
-        let reference_result: Result<serde_json::Value, _> = hocon_rs::Config::parse_str(&text, None);
-        if let Ok(reference_result) = reference_result {
-            prop_assert_eq!(parse_to_json(&text), Ok(reference_result), "{}", text);
+        let reference: Result<serde_json::Value, _> = hocon_rs::Config::parse_str(&text, None);
+        if let Ok(reference) = reference {
+            prop_assert_eq!(parse_to_json(&text), Ok(reference), "{}", text);
         }
     }
 }

@@ -28,20 +28,13 @@ impl Origin {
 
     /// Creates an origin that refers to the environment variable `name`.
     pub fn environment(name: &str) -> Self {
-        Self {
-            source: Arc::from(format!("{ENVIRONMENT_PREFIX}{name}")),
-            line: 0,
-            column: 0,
-        }
+        Self::file(Arc::from(format!("{ENVIRONMENT_PREFIX}{name}")))
     }
 
     /// Returns the name of the environment variable that this origin refers to, if any.
     pub fn environment_variable(&self) -> Option<&str> {
-        if self.line == 0 {
-            self.source.strip_prefix(ENVIRONMENT_PREFIX)
-        } else {
-            None
-        }
+        let name = self.source.strip_prefix(ENVIRONMENT_PREFIX);
+        name.filter(|_| self.line == 0)
     }
 }
 
@@ -93,6 +86,11 @@ pub struct Value {
 }
 
 impl Value {
+    pub(crate) fn new(origin: &Origin, kind: Kind) -> Self {
+        let origin = origin.clone();
+        Self { origin, kind }
+    }
+
     /// Returns the text of a string, number, boolean or null, or `None` for an array or object.
     pub fn text(&self) -> Option<&str> {
         match &self.kind {
@@ -154,15 +152,9 @@ impl Value {
                     };
                     base.insert(key, merged);
                 }
-                Value {
-                    origin: self.origin,
-                    kind: Kind::Object(base),
-                }
+                Value::new(&self.origin, Kind::Object(base))
             }
-            (_, kind) => Value {
-                origin: other.origin,
-                kind,
-            },
+            (_, kind) => Value::new(&other.origin, kind),
         }
     }
 

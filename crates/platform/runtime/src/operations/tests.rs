@@ -26,11 +26,8 @@ async fn endpoint() -> TestEndpoint {
         },
         clock: Clock::manual(1_257_894_000_000_000).0,
     };
-    let address = operations
-        .clone()
-        .start(&tasks, &format!("127.0.0.1:{}", free_port()))
-        .await
-        .unwrap();
+    let address = format!("127.0.0.1:{}", free_port());
+    let address = operations.clone().start(&tasks, &address).await.unwrap();
     TestEndpoint {
         tasks,
         address,
@@ -43,20 +40,23 @@ async fn endpoint() -> TestEndpoint {
 async fn send_request(address: SocketAddr, method: &str, path: &str, body: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let request = format!(
-        "{method} {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
+        "{method} {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\
+         content-length: {}\r\n\r\n{body}",
         body.len()
     );
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).await.unwrap();
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
-    (
-        head.split(' ').nth(1).unwrap().parse().unwrap(),
-        body.to_owned(),
-    )
+    let status = head.split(' ').nth(1).unwrap().parse().unwrap();
+    (status, body.to_owned())
 }
 
 impl TestEndpoint {
+    async fn status(&self, method: &str, path: &str, body: &str) -> u16 {
+        send_request(self.address, method, path, body).await.0
+    }
+
     async fn get(&self, path: &str) -> (u16, Value) {
         let (status, body) = send_request(self.address, "GET", path, "").await;
         (status, serde_json::from_str(&body).unwrap())
@@ -72,31 +72,18 @@ async fn healthz_uses_fabric_format() {
     );
     let up = Arc::new(AtomicBool::new(false));
     let up_flag = up.clone();
-    endpoint.operations.health.register("database", move || {
+    let health = &endpoint.operations.health;
+    health.register("database", move || {
         let up = up_flag.load(Ordering::SeqCst);
-        async move {
-            if up {
-                Ok(())
-            } else {
-                Err("connection refused".to_owned())
-            }
-        }
+        std::future::ready(up.then_some(()).ok_or("connection refused".to_owned()))
     });
-    endpoint
-        .operations
-        .health
-        .register("flows", || async { Ok(()) });
-    assert_eq!(
-        endpoint.get("/healthz").await,
-        (
-            503,
-            json!({
-                "status": "Service Unavailable",
-                "time": "2009-11-10T23:00:00Z",
-                "failed_checks": [{"component": "database", "reason": "connection refused"}],
-            })
-        )
-    );
+    health.register("flows", || async { Ok(()) });
+    let unavailable = json!({
+        "status": "Service Unavailable",
+        "time": "2009-11-10T23:00:00Z",
+        "failed_checks": [{"component": "database", "reason": "connection refused"}],
+    });
+    assert_eq!(endpoint.get("/healthz").await, (503, unavailable));
     for (excluded, status) in [
         ("exclude=database", 200),
         ("exclude=flows&exclude=database", 200),
@@ -106,13 +93,8 @@ async fn healthz_uses_fabric_format() {
         assert_eq!(endpoint.get(&path).await.0, status, "{path}");
     }
     let (status, detailed) = endpoint.get("/healthz/detailed").await;
-    assert_eq!(
-        (status, &detailed["checks"]),
-        (
-            503,
-            &json!({"database": "connection refused", "flows": "OK"})
-        )
-    );
+    let checks = json!({"database": "connection refused", "flows": "OK"});
+    assert_eq!((status, &detailed["checks"]), (503, &checks));
     up.store(true, Ordering::SeqCst);
     assert_eq!(endpoint.get("/healthz").await.0, 200);
     up.store(false, Ordering::SeqCst);
@@ -136,10 +118,8 @@ async fn hung_check_fails_without_delaying_others() {
     }
     let outcomes = health.run_with_timeout(Duration::from_millis(50)).await;
     assert_eq!(outcomes["hung"], Err("no response within 50ms".to_owned()));
-    assert_eq!(
-        (&outcomes["before"], &outcomes["later"]),
-        (&Ok(()), &Ok(()))
-    );
+    assert_eq!(outcomes["before"], Ok(()));
+    assert_eq!(outcomes["later"], Ok(()));
 }
 
 #[tokio::test]
@@ -149,22 +129,16 @@ async fn readyz_reflects_readiness_report() {
         endpoint.get("/readyz").await,
         (503, json!({"status": "starting", "ready": false}))
     );
-    endpoint.operations.readiness.set_reporter(|| {
+    let readiness = &endpoint.operations.readiness;
+    readiness.set_reporter(|| {
         ReadinessReport::new(false, "standby")
             .with_detail("holder", "host-1")
             .with_detail("takeover_in_seconds", 12)
     });
-    assert_eq!(
-        endpoint.get("/readyz").await,
-        (
-            503,
-            json!({"status": "standby", "ready": false, "holder": "host-1", "takeover_in_seconds": 12})
-        )
-    );
-    endpoint
-        .operations
-        .readiness
-        .set(ReadinessReport::new(true, "active"));
+    let standby =
+        json!({"status": "standby", "ready": false, "holder": "host-1", "takeover_in_seconds": 12});
+    assert_eq!(endpoint.get("/readyz").await, (503, standby));
+    readiness.set(ReadinessReport::new(true, "active"));
     assert_eq!(endpoint.get("/readyz").await.0, 200);
 }
 
@@ -197,14 +171,8 @@ async fn log_levels_are_read_and_changed() {
             "{body}"
         );
     }
-    let (status, _) = send_request(
-        endpoint.address,
-        "PUT",
-        "/logspec",
-        &"x".repeat(MAX_BODY_BYTES + 1),
-    )
-    .await;
-    assert_eq!(status, 413);
+    let too_long = "x".repeat(MAX_BODY_BYTES + 1);
+    assert_eq!(endpoint.status("PUT", "/logspec", &too_long).await, 413);
     assert_eq!(
         endpoint.get("/logspec").await.1["spec"],
         "messaging=debug:warn"
@@ -214,11 +182,8 @@ async fn log_levels_are_read_and_changed() {
 #[tokio::test]
 async fn metrics_version_and_unknown_paths() {
     let endpoint = endpoint().await;
-    endpoint
-        .operations
-        .metrics
-        .counter("quorate_things", "Things.")
-        .inc_by(3);
+    let metrics = &endpoint.operations.metrics;
+    metrics.counter("quorate_things", "Things.").inc_by(3);
     let (status, text) = send_request(endpoint.address, "GET", "/metrics", "").await;
     assert!(
         status == 200 && text.contains("\nquorate_things 3\n"),
@@ -228,16 +193,8 @@ async fn metrics_version_and_unknown_paths() {
         endpoint.get("/version").await,
         (200, json!({"CommitSHA": "abc", "Version": "1.2.3"}))
     );
-    assert_eq!(
-        send_request(endpoint.address, "GET", "/other", "").await.0,
-        404
-    );
-    assert_eq!(
-        send_request(endpoint.address, "DELETE", "/healthz", "")
-            .await
-            .0,
-        405
-    );
+    assert_eq!(endpoint.status("GET", "/other", "").await, 404);
+    assert_eq!(endpoint.status("DELETE", "/healthz", "").await, 405);
 }
 
 #[tokio::test]
@@ -262,19 +219,10 @@ async fn endpoint_tolerates_bad_clients_and_closes_on_stop() {
     idle_client.read_buf(&mut response).await.unwrap();
     assert_eq!(endpoint.get("/healthz").await.0, 200);
 
-    let bind_error = endpoint
-        .operations
-        .clone()
-        .start(&endpoint.tasks, &endpoint.address.to_string())
-        .await
-        .unwrap_err();
-    assert_eq!(
-        bind_error.to_string(),
-        format!(
-            "the operations endpoint cannot listen on {}",
-            endpoint.address
-        )
-    );
+    let address = endpoint.address.to_string();
+    let second = endpoint.operations.clone().start(&endpoint.tasks, &address);
+    let expected = format!("the operations endpoint cannot listen on {address}");
+    assert_eq!(second.await.unwrap_err().to_string(), expected);
 
     let report = endpoint.tasks.stop(TIMEOUT).await;
     assert!(report.is_clean(), "{report}");

@@ -6,7 +6,7 @@ use time::OffsetDateTime;
 use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
 use tracing::field::{Field, Visit};
-use tracing::{Event, Level, Subscriber};
+use tracing::{Event, Subscriber};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, FormattedFields};
 use tracing_subscriber::registry::LookupSpan;
@@ -27,24 +27,14 @@ where
         mut out: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        let level = match *event.metadata().level() {
-            Level::ERROR => "ERROR",
-            Level::WARN => "WARN ",
-            Level::INFO => "INFO ",
-            Level::DEBUG => "DEBUG",
-            Level::TRACE => "TRACE",
-        };
+        let level = event.metadata().level().as_str();
         let now = OffsetDateTime::now_utc()
             .format(TIME_FORMAT)
             .map_err(|_| fmt::Error)?;
         let thread = std::thread::current();
-        let target = event.metadata().target();
-        let logger = super::filter::logger(target);
-        write!(
-            out,
-            "[{level}] {now} [{}] {logger} - ",
-            thread.name().unwrap_or("-")
-        )?;
+        let thread = thread.name().unwrap_or("-");
+        let logger = super::filter::logger(event.metadata().target());
+        write!(out, "[{level:<5}] {now} [{thread}] {logger} - ")?;
 
         let mut line = Line::default();
         if let Some(scope) = context.event_scope() {

@@ -24,7 +24,8 @@ use super::corda::EscapingWriter;
 use super::filter::logger;
 
 /// Fabric's default log format pattern.
-const DEFAULT_FORMAT: &str = "%{color}%{time:2006-01-02 15:04:05.000 MST} [%{module}] %{shortfunc} -> %{level:.4s} %{id:03x}%{color:reset} %{message}";
+const DEFAULT_FORMAT: &str = "%{color}%{time:2006-01-02 15:04:05.000 MST} [%{module}] \
+     %{shortfunc} -> %{level:.4s} %{id:03x}%{color:reset} %{message}";
 
 /// The maximum length of a log format pattern, in bytes.
 const MAX_FORMAT_BYTES: usize = 1024;
@@ -195,20 +196,16 @@ fn column(directive: &str) -> Result<Column, FormatError> {
 }
 
 fn width(text: &str, directive: &str) -> Result<usize, FormatError> {
-    let invalid_directive = || {
-        FormatError(format!(
-            "`{}` is not a directive such as .4s, -10s or 03x",
-            directive.escape_debug()
-        ))
-    };
     if text.is_empty() {
         return Ok(0);
     }
-    let width: usize = text.parse().map_err(|_| invalid_directive())?;
-    if width > MAX_WIDTH {
-        return Err(invalid_directive());
-    }
-    Ok(width)
+    let width = text.parse::<usize>().ok();
+    width.filter(|width| *width <= MAX_WIDTH).ok_or_else(|| {
+        let directive = directive.escape_debug();
+        FormatError(format!(
+            "`{directive}` is not a directive such as .4s, -10s or 03x"
+        ))
+    })
 }
 
 /// Parses a Go time layout, in which `2006` stands for the year, `01` for the month, and so on.
@@ -275,12 +272,10 @@ fn write_time(out: &mut String, pieces: &[TimePiece], now: OffsetDateTime) -> fm
             TimePiece::Second => write!(out, "{:02}", now.second())?,
             TimePiece::Fraction { digits, trimmed } => {
                 let nanos = format!("{:09}", now.nanosecond());
-                let rendered = nanos.get(..*digits).unwrap_or(&nanos);
-                let rendered = if *trimmed {
-                    rendered.trim_end_matches('0')
-                } else {
-                    rendered
-                };
+                let mut rendered = nanos.get(..*digits).unwrap_or(&nanos);
+                if *trimmed {
+                    rendered = rendered.trim_end_matches('0');
+                }
                 if !rendered.is_empty() {
                     write!(out, ".{rendered}")?;
                 }

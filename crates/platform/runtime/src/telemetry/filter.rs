@@ -2,13 +2,15 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tracing::level_filters::LevelFilter;
 use tracing::subscriber::Interest;
 use tracing::{Metadata, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
+
+use crate::tasks::lock;
 
 /// Converts a `tracing` target to a logger name by removing the `quorate_` prefix and replacing
 /// `::` with dots. Explicit dotted targets are unchanged.
@@ -58,10 +60,7 @@ impl LevelFilterLayer {
     /// Returns the configured loggers whose top-level name matches no component that has tried to
     /// log.
     pub(super) fn unmatched_loggers(&self) -> Vec<String> {
-        let seen_components = self
-            .seen_components
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let seen_components = lock(&self.seen_components);
         let loggers = self.loggers.keys();
         loggers
             .filter(|logger| !seen_components.contains(top_level_name(logger)))
@@ -77,11 +76,7 @@ impl LevelFilterLayer {
 impl<S: Subscriber> Layer<S> for LevelFilterLayer {
     fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
         let component = top_level_name(&logger(metadata.target())).to_owned();
-        let mut seen_components = self
-            .seen_components
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        seen_components.insert(component);
+        lock(&self.seen_components).insert(component);
         // The result depends only on the callsite, so `tracing` can cache it until the levels
         // change.
         if self.is_enabled(metadata) {
@@ -96,11 +91,7 @@ impl<S: Subscriber> Layer<S> for LevelFilterLayer {
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        self.loggers
-            .values()
-            .chain(self.exact.values())
-            .copied()
-            .chain([self.default])
-            .max()
+        let levels = self.loggers.values().chain(self.exact.values());
+        levels.copied().chain([self.default]).max()
     }
 }

@@ -134,11 +134,7 @@ impl LogSpec {
     pub fn fabric(text: &str) -> Result<Self, SpecError> {
         let bad =
             |detail: String| SpecError(format!("invalid logging specification '{text}': {detail}"));
-        if text.len() > MAX_SPEC_BYTES {
-            return Err(SpecError::new(format!(
-                "the specification is longer than {MAX_SPEC_BYTES} bytes"
-            )));
-        }
+        check_length(text)?;
         let mut spec = LogSpec::default();
         let mut default = "info";
         let mut level_names: BTreeMap<&str, &str> = BTreeMap::new();
@@ -211,6 +207,14 @@ impl LogSpec {
     }
 }
 
+fn check_length(text: &str) -> Result<(), SpecError> {
+    if text.len() > MAX_SPEC_BYTES {
+        let reason = format!("the specification is longer than {MAX_SPEC_BYTES} bytes");
+        return Err(SpecError::new(reason));
+    }
+    Ok(())
+}
+
 /// Parses a Fabric level name, which must be all upper case or all lower case. Returns the level
 /// and its canonical name.
 fn fabric_level(text: &str) -> Option<(Level, &'static str)> {
@@ -235,11 +239,7 @@ impl FromStr for LogSpec {
     type Err = SpecError;
 
     fn from_str(text: &str) -> Result<Self, SpecError> {
-        if text.len() > MAX_SPEC_BYTES {
-            return Err(SpecError::new(format!(
-                "the specification is longer than {MAX_SPEC_BYTES} bytes"
-            )));
-        }
+        check_length(text)?;
         let mut spec = LogSpec::default();
         for segment in text.split(':') {
             let segment = segment.trim();
@@ -297,11 +297,8 @@ mod tests {
             ("debug:fatal", "error"),
             ("a.=debug", "a=debug:info"),
         ] {
-            assert_eq!(
-                input.parse::<LogSpec>().unwrap().to_string(),
-                canonical,
-                "{input}"
-            );
+            let spec: LogSpec = input.parse().unwrap();
+            assert_eq!(spec.to_string(), canonical, "{input}");
         }
         for bad in [
             "loud",
@@ -329,11 +326,8 @@ mod tests {
             ),
             ("WARNING:a-b#1.c_d=notice", "a-b#1.c_d=info:warn"),
         ] {
-            assert_eq!(
-                LogSpec::fabric(input).unwrap().to_string(),
-                canonical,
-                "{input}"
-            );
+            let spec = LogSpec::fabric(input).unwrap();
+            assert_eq!(spec.to_string(), canonical, "{input}");
         }
         for (input, reason) in [
             ("a=nosuchlevel", "bad segment 'a=nosuchlevel'"),
@@ -354,7 +348,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_read_by_fabrics_reading_or_refused(text in "[a-z.,=: ]{0,40}|\\PC{0,40}") {
+        fn fabric_canonical_form_is_stable(text in "[a-z.,=: ]{0,40}|\\PC{0,40}") {
             if let Ok(spec) = LogSpec::fabric(&text) {
                 let canonical = spec.to_string();
                 prop_assert_eq!(LogSpec::fabric(&canonical).unwrap().to_string(), canonical);

@@ -12,11 +12,7 @@ impl Parser<'_> {
     /// the next token is not such a directive.
     pub(super) fn parse_include(&mut self, slot: &mut Slot) -> Result<bool, Error> {
         const KEYWORD: &str = "include";
-        if !KEYWORD
-            .chars()
-            .enumerate()
-            .all(|(ahead, expected)| self.peek_at(ahead) == Some(expected))
-        {
+        if !self.has_text_at(0, KEYWORD) {
             return Ok(false);
         }
         let mut ahead = KEYWORD.len();
@@ -25,19 +21,12 @@ impl Parser<'_> {
         }
         // `include = 1` and `includes = 1` are ordinary keys.
         let argument_prefixes = ["\"", "file(", "required(", "url(", "classpath(", "package("];
-        let is_followed_by = |start: &str| {
-            start
-                .chars()
-                .enumerate()
-                .all(|(i, c)| self.peek_at(ahead + i) == Some(c))
-        };
+        let is_followed_by = |start: &str| self.has_text_at(ahead, start);
         if ahead == KEYWORD.len() || !argument_prefixes.iter().any(|start| is_followed_by(start)) {
             return Ok(false);
         }
         let origin = self.current_origin();
-        for _ in 0..ahead {
-            self.bump();
-        }
+        self.advance(ahead);
         let mut required = false;
         let mut open_parentheses = 0;
         while self.peek() != Some('"') {
@@ -48,8 +37,8 @@ impl Parser<'_> {
                 _ => {
                     return Err(Error::new(
                         &origin,
-                        "only files can be included: write include \"file\", include file(\"file\") or include \
-                         required(file(\"file\"))",
+                        "only files can be included: write include \"file\", \
+                         include file(\"file\") or include required(file(\"file\"))",
                     ));
                 }
             }
@@ -91,10 +80,8 @@ impl Parser<'_> {
         required: bool,
     ) -> Result<Option<Slot>, Error> {
         let Some(dir) = &self.dir else {
-            return Err(Error::new(
-                origin,
-                "`include` is not allowed here, because this text is not a file",
-            ));
+            let reason = "`include` is not allowed here, because this text is not a file";
+            return Err(Error::new(origin, reason));
         };
         if self.include_depth >= MAX_INCLUDE_DEPTH {
             return Err(Error::new(
@@ -106,10 +93,8 @@ impl Parser<'_> {
             ));
         }
         if self.shared.includes >= MAX_INCLUDES {
-            return Err(Error::new(
-                origin,
-                format!("more than {MAX_INCLUDES} files are included"),
-            ));
+            let reason = format!("more than {MAX_INCLUDES} files are included");
+            return Err(Error::new(origin, reason));
         }
         self.shared.includes += 1;
         // As in other HOCON implementations, the file extension may be omitted.
@@ -131,31 +116,23 @@ impl Parser<'_> {
             };
             let mut base = self.base.to_vec();
             base.extend(self.path.iter().cloned());
+            let source = Arc::from(path.to_string_lossy());
             let mut nested_parser = Parser {
                 include_depth: self.include_depth + 1,
                 base: Rc::from(base),
                 path: self.path.clone(),
                 shared: std::mem::take(&mut self.shared),
                 dir: path.parent().map(Path::to_owned),
-                ..Parser::new(
-                    &text,
-                    Arc::from(path.to_string_lossy()),
-                    None,
-                    self.environment,
-                )
+                ..Parser::new(&text, source, None, self.environment)
             };
             let slot = nested_parser.parse_document()?;
             self.shared = nested_parser.shared;
             return Ok(Some(slot));
         }
         if required {
-            return Err(Error::new(
-                origin,
-                format!(
-                    "the required file {} does not exist",
-                    dir.join(name).display()
-                ),
-            ));
+            let path = dir.join(name);
+            let reason = format!("the required file {} does not exist", path.display());
+            return Err(Error::new(origin, reason));
         }
         Ok(None)
     }

@@ -35,10 +35,8 @@ impl Parser<'_> {
         loop {
             let origin = self.current_origin();
             let Some(character) = self.peek() else {
-                return Err(Error::new(
-                    &opened_at,
-                    "the file ends inside this string; add the closing quote",
-                ));
+                let reason = "the file ends inside this string; add the closing quote";
+                return Err(Error::new(&opened_at, reason));
             };
             match character {
                 '"' => {
@@ -68,9 +66,7 @@ impl Parser<'_> {
     }
 
     fn parse_triple_quoted(&mut self, opened_at: &Origin) -> Result<String, Error> {
-        for _ in 0..3 {
-            self.bump();
-        }
+        self.advance(3);
         let mut text = String::new();
         let mut quotes = 0;
         loop {
@@ -92,10 +88,8 @@ impl Parser<'_> {
                     text.push(character);
                 }
                 None => {
-                    return Err(Error::new(
-                        opened_at,
-                        "the file ends inside this string; add the closing triple quotes",
-                    ));
+                    let reason = "the file ends inside this string; add the closing triple quotes";
+                    return Err(Error::new(opened_at, reason));
                 }
             }
         }
@@ -103,9 +97,7 @@ impl Parser<'_> {
 
     fn parse_escape(&mut self, origin: &Origin) -> Result<char, Error> {
         let character = self.peek();
-        if character.is_some() {
-            self.bump();
-        }
+        self.bump();
         Ok(match character {
             Some('"') => '"',
             Some('\\') => '\\',
@@ -130,8 +122,7 @@ impl Parser<'_> {
                     if self.peek() != Some('\\') || self.peek_at(1) != Some('u') {
                         return Err(invalid_escape());
                     }
-                    self.bump();
-                    self.bump();
+                    self.advance(2);
                     let second = self
                         .parse_hex4()
                         .filter(|second| (0xDC00..0xE000).contains(second))
@@ -181,9 +172,7 @@ impl Parser<'_> {
             text.push('$');
             return;
         }
-        for _ in 0..=ahead {
-            self.bump();
-        }
+        self.advance(ahead + 1);
         match self.environment.get(&name) {
             Some(value) => text.push_str(value),
             None if optional => {}
