@@ -113,7 +113,8 @@ async fn handover_without_standby_is_reported() {
     within(TIMEOUT, "the instance is active again", async || {
         a.control.handle(ControlRequest::Status, &clock).await.role == "active"
     })
-    .await;
+    .await
+    .unwrap();
     stop_all([a, b]).await;
 }
 
