@@ -1,41 +1,10 @@
 //! Checks the invariants of ARCHITECTURE.md that can be read from manifests and sources.
 
-#![allow(clippy::unwrap_used, clippy::panic)]
-
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-fn workspace_root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../../..")
-        .canonicalize()
-        .expect("the workspace root exists")
-}
-
-/// Returns the directory of every workspace crate, keyed by its package name without `quorate-`.
-fn crate_dirs() -> BTreeMap<String, PathBuf> {
-    let mut found = BTreeMap::new();
-    let mut dirs = vec![
-        workspace_root().join("crates"),
-        workspace_root().join("apps"),
-        workspace_root().join("examples"),
-    ];
-    while let Some(dir) = dirs.pop() {
-        if let Ok(manifest) = fs::read_to_string(dir.join("Cargo.toml")) {
-            let (_, rest) = manifest.split_once("name = \"quorate-").unwrap();
-            let (name, _) = rest.split_once('"').unwrap();
-            found.insert(name.to_owned(), dir);
-        } else if dir.is_dir() {
-            dirs.extend(
-                fs::read_dir(dir)
-                    .unwrap()
-                    .map(|entry| entry.unwrap().path()),
-            );
-        }
-    }
-    found
-}
+use crate::{crate_dirs, sources, workspace_root};
 
 /// Returns the manifest of every workspace crate, with the same keys as [`crate_dirs`].
 fn manifests() -> BTreeMap<String, String> {
@@ -62,24 +31,6 @@ fn dependencies(manifest: &str) -> Vec<String> {
             (is_crate_name && !name.is_empty()).then(|| name.to_owned())
         })
         .collect()
-}
-
-/// Returns the path and text of every Rust file in `src/` of the crate `name`.
-fn sources(name: &str) -> Vec<(PathBuf, String)> {
-    let mut all = Vec::new();
-    let mut dirs = vec![crate_dirs()[name].join("src")];
-    while let Some(dir) = dirs.pop() {
-        for entry in fs::read_dir(&dir).unwrap() {
-            let path = entry.unwrap().path();
-            if path.is_dir() {
-                dirs.push(path);
-            } else if path.extension().is_some_and(|extension| extension == "rs") {
-                let text = fs::read_to_string(&path).unwrap();
-                all.push((path, text));
-            }
-        }
-    }
-    all
 }
 
 #[test]
@@ -120,35 +71,52 @@ fn pure_crates_have_no_runtime_or_io() {
     }
 }
 
+/// Returns the Quorate packages among the normal dependencies of a manifest, without `quorate-`.
+fn workspace_dependencies(manifest: &str) -> BTreeSet<String> {
+    dependencies(manifest)
+        .iter()
+        .filter_map(|name| Some(name.strip_prefix("quorate-")?.to_owned()))
+        .collect()
+}
+
 #[test]
-fn crate_dependencies_match_architecture_table() {
+fn imports_point_down_the_crate_table() {
     let page = fs::read_to_string(workspace_root().join("ARCHITECTURE.md")).unwrap();
-    let crates = crate_dirs();
-    let table: BTreeMap<String, String> = page
-        .lines()
-        .filter(|line| line.starts_with("| `"))
-        .filter_map(|line| {
-            let columns: Vec<&str> = line.split('|').map(str::trim).collect();
-            let dir = columns.get(1)?.trim_matches('`');
-            let (name, _) = crates.iter().find(|(_, path)| path.ends_with(dir))?;
-            let name = name.clone();
-            Some((name, (*columns.get(3)?).to_owned()))
-        })
-        .collect();
+    let row = |dir: &Path| {
+        let dir = dir.strip_prefix(workspace_root()).unwrap();
+        let dir = dir.strip_prefix("crates").unwrap_or(dir).display();
+        page.find(&format!("\n| `{dir}` |"))
+            .unwrap_or_else(|| panic!("add `{dir}` to the crate table in ARCHITECTURE.md"))
+    };
+    let dirs = crate_dirs();
     for (name, manifest) in manifests() {
-        let allowed = table
-            .get(&name)
-            .unwrap_or_else(|| panic!("crate {name} is not in the table of ARCHITECTURE.md"));
-        // The binary composes all other crates.
-        if name == "cli" {
-            continue;
+        let own_row = row(&dirs[&name]);
+        let imported = workspace_dependencies(&manifest);
+        for dependency in &imported {
+            assert!(
+                row(&dirs[dependency]) > own_row,
+                "{name} imports {dependency}, which is above it in the table in ARCHITECTURE.md"
+            );
         }
-        for dependency in dependencies(&manifest) {
-            if let Some(workspace_crate) = dependency.strip_prefix("quorate-") {
-                let is_allowed = allowed.split(", ").any(|word| word == workspace_crate);
+        let listed = page[own_row..].split('|').nth(3).unwrap().trim();
+        if listed != "any" {
+            let listed = listed.split(", ").filter(|name| *name != "–");
+            let listed: BTreeSet<String> = listed.map(str::to_owned).collect();
+            assert_eq!(imported, listed, "{name}: Cargo.toml and ARCHITECTURE.md");
+        }
+    }
+}
+
+#[test]
+fn node_and_orderer_do_not_import_each_other() {
+    let dirs = crate_dirs();
+    let group = |name: &str| dirs[name].parent().unwrap().file_name().unwrap();
+    for (name, manifest) in manifests() {
+        if group(&name) == "node" || group(&name) == "orderer" {
+            for dependency in workspace_dependencies(&manifest) {
                 assert!(
-                    is_allowed,
-                    "{name} imports {workspace_crate}, the table allows: {allowed}"
+                    group(&dependency) == group(&name) || group(&dependency) == "platform",
+                    "{name} imports {dependency}; code that both servers need belongs in platform/"
                 );
             }
         }

@@ -1,12 +1,12 @@
 //! Checks the repository's text: vocabulary, Markdown links and the book's table of contents.
 
-#![allow(clippy::unwrap_used)]
-
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use pulldown_cmark::{Event, Parser, Tag};
+use pulldown_cmark::{Event, Parser, Tag, TagEnd};
 use regex::Regex;
+
+use crate::workspace_root;
 
 /// Build output, third-party code, and recorded data that cannot be reworded.
 const SKIPPED: [&str; 9] = [
@@ -20,11 +20,6 @@ const SKIPPED: [&str; 9] = [
     "package-lock.json",
     "terms.tsv",
 ];
-
-fn root() -> PathBuf {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
-    root.canonicalize().unwrap()
-}
 
 /// Returns the path and contents of every UTF-8 file below `dir`.
 fn text_files(dir: &Path) -> Vec<(PathBuf, String)> {
@@ -49,18 +44,41 @@ fn markdown_files(dir: &Path) -> Vec<(PathBuf, String)> {
     files
 }
 
-/// Returns the files that the relative links of a page refer to. Anchors are dropped.
-fn link_targets(page: &Path, text: &str) -> Vec<PathBuf> {
+/// Returns the file and the anchor, if any, of each relative link on a page.
+fn link_targets(page: &Path, text: &str) -> Vec<(PathBuf, Option<String>)> {
     let mut targets = Vec::new();
     for event in Parser::new(text) {
-        if let Event::Start(Tag::Link { dest_url, .. } | Tag::Image { dest_url, .. }) = event {
-            let file = dest_url.split('#').next().unwrap();
-            if !file.is_empty() && !file.contains(':') {
-                targets.push(page.parent().unwrap().join(file));
-            }
+        if let Event::Start(Tag::Link { dest_url, .. } | Tag::Image { dest_url, .. }) = event
+            && !dest_url.contains(':')
+        {
+            let mut parts = dest_url.split('#');
+            let file = match parts.next().unwrap() {
+                "" => page.to_owned(),
+                file => page.parent().unwrap().join(file),
+            };
+            targets.push((file, parts.next().map(str::to_owned)));
         }
     }
     targets
+}
+
+/// Returns the anchors that mdBook and GitHub generate for the headings of a page.
+fn anchors(text: &str) -> Vec<String> {
+    let mut anchors = Vec::new();
+    let mut heading = String::new();
+    for event in Parser::new(text) {
+        match event {
+            Event::Start(Tag::Heading { .. }) => heading.clear(),
+            Event::Text(words) | Event::Code(words) => heading.push_str(&words),
+            Event::End(TagEnd::Heading(_)) => {
+                let mut anchor = heading.to_lowercase().replace(' ', "-");
+                anchor.retain(|c| c.is_alphanumeric() || "-_".contains(c));
+                anchors.push(anchor);
+            }
+            _ => {}
+        }
+    }
+    anchors
 }
 
 /// Lowercases `text` and separates the words of camel-case identifiers.
@@ -79,7 +97,7 @@ fn split_words(text: &str) -> String {
 
 #[test]
 fn files_use_standard_terms() {
-    let root = root();
+    let root = workspace_root();
     let table = fs::read_to_string(root.join("scripts/terms.tsv")).unwrap();
     let patterns: Vec<&str> = table
         .lines()
@@ -108,11 +126,21 @@ fn files_use_standard_terms() {
 
 #[test]
 fn relative_links_resolve() {
+    let docs = workspace_root().join("docs");
     let mut broken = Vec::new();
-    for (page, text) in markdown_files(&root()) {
-        for target in link_targets(&page, &text) {
-            if !target.exists() {
-                broken.push(format!("{}: {}", page.display(), target.display()));
+    for (page, text) in markdown_files(&workspace_root()) {
+        for (file, anchor) in link_targets(&page, &text) {
+            let resolves = match &anchor {
+                Some(anchor) => {
+                    fs::read_to_string(&file).is_ok_and(|text| anchors(&text).contains(anchor))
+                }
+                None => file.exists(),
+            };
+            // The published book contains only `docs/`.
+            if !resolves
+                || (page.starts_with(&docs) && !file.canonicalize().unwrap().starts_with(&docs))
+            {
+                broken.push(format!("{}: {} {anchor:?}", page.display(), file.display()));
             }
         }
     }
@@ -121,12 +149,12 @@ fn relative_links_resolve() {
 
 #[test]
 fn summary_lists_every_page() {
-    let docs = root().join("docs");
+    let docs = workspace_root().join("docs");
     let summary = docs.join("SUMMARY.md");
     let listed = link_targets(&summary, &fs::read_to_string(&summary).unwrap());
     for (page, _) in markdown_files(&docs) {
         assert!(
-            page == summary || listed.contains(&page),
+            page == summary || listed.iter().any(|(file, _)| *file == page),
             "{} is not in SUMMARY.md",
             page.display()
         );
