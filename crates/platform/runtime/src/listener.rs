@@ -57,7 +57,7 @@ impl Listener {
     /// Returns an error if the address cannot be resolved or bound.
     pub async fn bind(endpoint: &'static str, address: &str) -> Result<Self, BindError> {
         let bound = async {
-            let candidates: Vec<_> = if address.starts_with(':') {
+            let candidates: Vec<_> = if address.rfind(':') == Some(0) {
                 // IPv4 is the fallback for hosts without IPv6.
                 let any = ["[::]", "0.0.0.0"].map(|host| format!("{host}{address}"));
                 any.iter().filter_map(|any| any.parse().ok()).collect()
@@ -277,6 +277,14 @@ impl<T> Drop for Slot<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn unbracketed_ipv6_host_is_not_an_empty_host() {
+        // Fabric's `General.ListenAddress` has no brackets.
+        let host_has_ipv6 = std::net::TcpListener::bind("[::1]:0").is_ok();
+        assert_eq!(Listener::bind("test", "::1:0").await.is_ok(), host_has_ipv6);
+        assert!(Listener::bind("test", ":0").await.is_ok());
+    }
 
     #[tokio::test]
     async fn oldest_evictable_connection_loses_its_slot() {
