@@ -1,7 +1,6 @@
 //! `quorate node obfuscate-config`: obfuscates the marked secrets in a configuration file.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -55,8 +54,6 @@ pub(super) fn run(arguments: Arguments, location: &NodeLocation) -> Result<ExitC
 /// `source`.
 fn replace_file(source: &Path, target: &Path, text: &str) -> Result<()> {
     let permissions = fs::metadata(source)?.permissions();
-    quorate_atomic_file::replace(target, text.as_bytes(), permissions.mode())?;
-    // Restore any permissions that the umask removed.
-    fs::set_permissions(target, permissions)?;
+    quorate_atomic_file::replace_with_permissions(target, text.as_bytes(), permissions)?;
     Ok(())
 }

@@ -6,7 +6,7 @@
 //! The `atomicwrites` crate leaves a directory behind after a crash. `atomic-write-file` cannot
 //! refuse to overwrite, and its temporary names are too long for the longest channel names.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, Permissions};
 use std::io::{self, Write as _};
 use std::path::Path;
 
@@ -23,7 +23,24 @@ pub const SECRET_MODE: u32 = 0o600;
 /// # Errors
 /// Returns the first I/O error. The file may have been replaced, but not durably.
 pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    write(path, bytes, mode, |file| file.persist(path))
+    write(path, bytes, mode, |file| Ok(file.persist(path)?))
+}
+
+/// Like [`replace`], but the file gets exactly `permissions`, whatever the umask.
+///
+/// # Errors
+/// As for [`replace`].
+pub fn replace_with_permissions(
+    path: &Path,
+    bytes: &[u8],
+    permissions: Permissions,
+) -> io::Result<()> {
+    write(path, bytes, SECRET_MODE, |file| {
+        // Through the descriptor, because another user could replace the path with a symbolic link.
+        file.as_file().set_permissions(permissions)?;
+        file.as_file().sync_all()?;
+        Ok(file.persist(path)?)
+    })
 }
 
 /// Like [`replace`], but never overwrites a file.
@@ -31,14 +48,14 @@ pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
 /// # Errors
 /// Returns [`io::ErrorKind::AlreadyExists`] if `path` exists, or the first I/O error.
 pub fn create_new(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    write(path, bytes, mode, |file| file.persist_noclobber(path))
+    write(path, bytes, mode, |file| Ok(file.persist_noclobber(path)?))
 }
 
 fn write(
     path: &Path,
     bytes: &[u8],
     mode: u32,
-    rename: impl FnOnce(NamedTempFile) -> Result<File, tempfile::PersistError>,
+    rename: impl FnOnce(NamedTempFile) -> io::Result<File>,
 ) -> io::Result<()> {
     let dir = match path.parent() {
         Some(dir) if !dir.as_os_str().is_empty() => dir,
@@ -76,6 +93,9 @@ mod tests {
         assert_eq!(fs::read(&path).unwrap(), b"second");
         let mode = fs::metadata(&path).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
+        replace_with_permissions(&path, b"fourth", Permissions::from_mode(0o666)).unwrap();
+        let mode = fs::metadata(&path).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o666);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 }
