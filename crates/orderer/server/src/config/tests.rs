@@ -464,9 +464,11 @@ fn unknown_keys_are_rejected_with_fabric_message() {
         "Error unmarshaling config into struct: 1 error(s) decoding:\n\n* 'General' has invalid keys: ListnPort (did you mean ListenPort?)"
     );
     let text = error_message(
-        "Generall: {}\nGeneral:\n  TLS: {enabled: false, Enabled: false}\n  Keepalive: {A: 1, B: 2}\n",
+        "Generall: {}\nGeneral:\n  TLS: {enabled: false, Enabled: false}\n  Keepalive: {A: 1, B: 2}\n\
+         Consensus: {waldir: /a, WALDir: /b}\n",
     );
     for line in [
+        "* 'Consensus' has invalid keys: WALDir (WALDir is specified twice)",
         "* '' has invalid keys: Generall (did you mean General?)",
         "* 'General.TLS' has invalid keys: Enabled (Enabled is specified twice)",
         "* 'General.Keepalive' has invalid keys: A, B",

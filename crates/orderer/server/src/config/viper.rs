@@ -383,14 +383,19 @@ impl Drop for Section<'_> {
     fn drop(&mut self) {
         let (mut names, mut hints) = (Vec::new(), String::new());
         for (name, _) in self.walker.unknown_members() {
-            let (name, hint) = match self.walker.similar_key(name) {
-                Some(known) if known.eq_ignore_ascii_case(name) => {
+            let similar = self.walker.similar_key(name);
+            // Never tolerated: the two values could name different WAL or key directories.
+            let is_duplicate = similar
+                .as_ref()
+                .is_some_and(|known| known.eq_ignore_ascii_case(name));
+            let (name, hint) = match similar {
+                Some(known) if is_duplicate => {
                     (known.clone(), format!(" ({known} is specified twice)"))
                 }
                 Some(known) => (name.clone(), format!(" (did you mean {known}?)")),
                 None => (name.clone(), String::new()),
             };
-            if self.tolerates_unknown_keys {
+            if self.tolerates_unknown_keys && !is_duplicate {
                 let name = self.walker.full_key(&name);
                 self.warn(format!("{name} is not a known key and is ignored{hint}"));
             } else {
