@@ -672,7 +672,7 @@ fn logging(root: &Section<'_>) -> LoggingConfiguration {
     let max_file_bytes =
         section.bytes_or("maxFileSize", DEFAULT_MAX_FILE_BYTES, 64 * 1024..=1 << 40);
     let kept_files =
-        section.integer_or("keptFiles", u64::from(DEFAULT_MAX_ROTATED_FILES), 0..=1000) as u32;
+        section.integer_or("keptFiles", u64::from(DEFAULT_MAX_ROTATED_FILES), 1..=1000) as u32;
     let json = section.boolean_or("json", false);
     section.finish();
     LoggingConfiguration {

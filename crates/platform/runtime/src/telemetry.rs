@@ -91,7 +91,7 @@ pub struct FileOptions {
     pub path: PathBuf,
     /// The size, in bytes, at which the log file is rotated.
     pub max_bytes: u64,
-    /// The number of rotated log files to keep.
+    /// The number of rotated log files to keep, at least one.
     pub max_rotated_files: u32,
 }
 
