@@ -88,14 +88,14 @@ fn fix_index_checksums(index: &mut [u8]) {
 fn recover(root: &Path) -> Option<u64> {
     let ledgers = Ledgers::open(root).unwrap();
     let store = ledgers.get(CHANNEL).ok()??;
-    for number in (store.first_block()..store.height()).take(100) {
+    for number in store.first_block().until(store.height()).take(100) {
         if let Ok(Some(block)) = store.read(number) {
             assert_eq!(block.number(), number);
         }
     }
     store.last_config_number();
     let _ = store.prune_boundary(store.height());
-    Some(store.height())
+    Some(store.height().0)
 }
 
 fn pulled_block(input: &[u8]) {

@@ -8,6 +8,7 @@ use std::str::FromStr;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use quorate_fabric::BlockNumber;
 use quorate_fabric::msp::LocalMsp;
 use quorate_orderer_admin::deliver_client::{BlockSelector, DeliverError, RejectionStatus};
 use quorate_orderer_admin::reconfigure::BlockRequest;
@@ -48,6 +49,7 @@ impl FromStr for BlockArgument {
             number => BlockSelector::Number(
                 number
                     .parse()
+                    .map(BlockNumber)
                     .context("expected newest, oldest, config or a block number")?,
             ),
         }))
@@ -153,8 +155,11 @@ mod tests {
             ("newest", BlockSelector::Newest),
             ("oldest", BlockSelector::Oldest),
             ("config", BlockSelector::Config),
-            ("0", BlockSelector::Number(0)),
-            ("18446744073709551615", BlockSelector::Number(u64::MAX)),
+            ("0", BlockSelector::Number(BlockNumber::ZERO)),
+            (
+                "18446744073709551615",
+                BlockSelector::Number(BlockNumber::MAX),
+            ),
         ] {
             let selector: BlockArgument = text.parse().expect(text);
             assert_eq!(selector.0, which);

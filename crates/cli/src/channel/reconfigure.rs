@@ -159,7 +159,7 @@ fn print_event(event: Event<'_>, access: &ChannelAccess, msp: &LocalMsp) {
             info,
             last,
         } => {
-            let progress = format_progress(info, last);
+            let progress = format_progress(info, last.0);
             show!(
                 "{address}: {}, {}, {progress}",
                 info.consensus_relation,

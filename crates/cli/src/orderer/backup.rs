@@ -10,6 +10,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use quorate_blockstore::backup::{self, ChainOnDisk, chain_dir, compare_with_chain};
 use quorate_blockstore::{CopyError, CopySummary};
+use quorate_fabric::BlockNumber;
 use quorate_orderer::restore::{self, RestoreError, RestoreOutcome, compare_with_orderers};
 use quorate_orderer::{config, service};
 use quorate_runtime::tasks::error_chain;
@@ -227,7 +228,12 @@ async fn restore_channel(
         format_copied(&copied)
     );
     if arguments.begin_at.is_some() {
-        restore::reset_raft_group(location, channel, copied.height, &Entropy::system())?;
+        restore::reset_raft_group(
+            location,
+            channel,
+            BlockNumber(copied.height),
+            &Entropy::system(),
+        )?;
         show!(
             "channel {channel}: the channel resumes from this block once a majority of its \
              consenters have been restored in the same way and are running"

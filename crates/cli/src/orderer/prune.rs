@@ -12,6 +12,7 @@ use quorate_blockstore::backup::chain_dir;
 use quorate_blockstore::{
     ChainReader, CopyExtent, Ledgers, PruneSummary, ScanItem, StoreError, copy,
 };
+use quorate_fabric::BlockNumber;
 use quorate_orderer::config;
 
 /// Timeout for a running orderer to remove the block files.
@@ -86,7 +87,7 @@ pub(super) async fn run(
     let pruned = match &arguments.orderer_address {
         Some(address) => {
             let client = arguments.tls.client(address, PRUNE_TIMEOUT)?;
-            client.prune(channel, below).await?
+            client.prune(channel, BlockNumber(below)).await?
         }
         None => prune_offline(&location, channel, below)?,
     };
@@ -132,5 +133,5 @@ fn prune_offline(location: &std::path::Path, channel: &str, below: u64) -> Resul
     let store = ledgers
         .get(channel)?
         .with_context(|| format!("there is no ledger for channel {channel}"))?;
-    Ok(store.prune(below)?)
+    Ok(store.prune(BlockNumber(below))?)
 }

@@ -19,6 +19,7 @@ use hyper::header::{CONTENT_TYPE, HOST};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use quorate_blockstore::PruneSummary;
+use quorate_fabric::BlockNumber;
 use quorate_identity::mutual_tls::ClientTls;
 use rustls_pki_types::ServerName;
 use serde::{Deserialize, Serialize};
@@ -236,7 +237,11 @@ impl AdminClient {
     /// # Errors
     /// Returns an error if the request fails or is rejected. Fabric orderers do not support this
     /// request.
-    pub async fn prune(&self, channel: &str, below: u64) -> Result<PruneSummary, AdminError> {
+    pub async fn prune(
+        &self,
+        channel: &str,
+        below: BlockNumber,
+    ) -> Result<PruneSummary, AdminError> {
         let channel = percent_encode(channel);
         let path = format!("/quorate/v1/channels/{channel}/prune?below={below}");
         let response = self.exchange(Method::POST, &path, None).await?;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_blockstore::{BlockFormatError, StoredBlock};
+use quorate_fabric::BlockNumber;
 use quorate_fabric::config::duration::GoDuration;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::msp::{SignError, Signer};
@@ -42,7 +43,7 @@ pub enum BlockSelector {
     /// The config block currently in effect.
     Config,
     /// The block with this number.
-    Number(u64),
+    Number(BlockNumber),
 }
 
 /// The status that an orderer returned instead of a block. Displays as Fabric's name for the

@@ -14,7 +14,6 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use prost::Message;
 use prost_types::Timestamp;
-use quorate_fabric::block;
 use quorate_fabric::config::duration::GoDuration;
 use quorate_fabric::envelope::{ChannelId, RawEnvelope, tx_id};
 use quorate_fabric::msp::{MspDirError, msp_config_from_dir};
@@ -23,6 +22,7 @@ use quorate_fabric::proto::common::{
 };
 use quorate_fabric::proto::{etcdraft, msp, orderer, protos};
 use quorate_fabric::wire;
+use quorate_fabric::{BlockNumber, block};
 
 use self::yaml::{Application, Consenter, Orderer, Organization, Policies, ScalarText};
 
@@ -215,7 +215,7 @@ impl Profile {
             data: config.encode_to_vec(),
         };
         let envelope = RawEnvelope::new(&payload.encode_to_vec(), &[]);
-        let mut block = block::new_block(0, &[], vec![envelope.encoded().clone()]);
+        let mut block = block::new_block(BlockNumber::ZERO, &[], vec![envelope.encoded().clone()]);
         let metadata = common::Metadata {
             value: common::OrdererBlockMetadata {
                 last_config: Some(common::LastConfig { index: 0 }),

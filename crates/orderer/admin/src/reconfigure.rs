@@ -18,6 +18,7 @@ mod submission;
 
 use std::sync::Arc;
 
+use quorate_fabric::BlockNumber;
 use quorate_fabric::config::{ChannelConfig, UpdateReview};
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::msp::LocalMsp;
@@ -83,7 +84,7 @@ pub enum Outcome {
     /// The update is in effect.
     Committed {
         /// The number of its configuration block.
-        block: u64,
+        block: BlockNumber,
     },
 }
 
@@ -112,11 +113,14 @@ pub enum Event<'a> {
     /// Submitting the update again failed. An earlier submission may still be committed.
     ResubmitFailed(&'a ReconfigureError),
     /// The update is in effect since `block`.
-    Committed { block: u64 },
+    Committed { block: BlockNumber },
     /// The update is in effect on the consenters with these addresses.
     Propagated(&'a [&'a str]),
     /// The orderer joined the channel with the configuration in `block`.
-    Joined { address: &'a str, block: u64 },
+    Joined {
+        address: &'a str,
+        block: BlockNumber,
+    },
     /// The orderer had joined the channel before.
     AlreadyJoined { address: &'a str },
     /// The orderer will receive the channel through its system channel.
@@ -125,12 +129,18 @@ pub enum Event<'a> {
     CatchingUp {
         address: &'a str,
         info: &'a ChannelInfoResponse,
-        last: u64,
+        last: BlockNumber,
     },
     /// The orderer has copied the blocks and has reached `height`.
-    CaughtUp { address: &'a str, height: u64 },
+    CaughtUp {
+        address: &'a str,
+        height: BlockNumber,
+    },
     /// The orderer is an active consenter at `height`, and knows the leader.
-    Active { address: &'a str, height: u64 },
+    Active {
+        address: &'a str,
+        height: BlockNumber,
+    },
 }
 
 impl Reconfiguration<'_> {

@@ -17,6 +17,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use bytes::Bytes;
+use quorate_fabric::BlockNumber;
 
 use super::{StoreError, StoredBlock};
 
@@ -35,7 +36,7 @@ const MAX_RETAINED_BLOCKS: u32 = 2;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ChainBase {
     /// The number of the first block in the block files.
-    pub(super) first: u64,
+    pub(super) first: BlockNumber,
     /// The number of the block file that starts with the first block.
     pub(super) file: u32,
     /// The header hash of the last pruned block, or `None` if nothing was pruned.
@@ -71,7 +72,7 @@ impl ChainBase {
     }
 
     /// Returns the retained block with this number, if any.
-    pub(super) fn retained(&self, number: u64) -> Option<&StoredBlock> {
+    pub(super) fn retained(&self, number: BlockNumber) -> Option<&StoredBlock> {
         self.retained.iter().find(|block| block.number() == number)
     }
 
@@ -79,7 +80,7 @@ impl ChainBase {
         let mut out = Vec::new();
         out.extend_from_slice(&MAGIC);
         out.extend_from_slice(&[0; 4]);
-        out.extend_from_slice(&self.first.to_le_bytes());
+        out.extend_from_slice(&self.first.0.to_le_bytes());
         out.extend_from_slice(&self.file.to_le_bytes());
         out.extend_from_slice(&self.previous_hash.unwrap_or_default());
         let count = u32::try_from(self.retained.len()).expect("at most two blocks are retained");
@@ -104,9 +105,9 @@ impl ChainBase {
         if read_u32(8)? != crc32c::crc32c(&bytes[12..]) {
             return None;
         }
-        let first = u64::from_le_bytes(*bytes[12..].first_chunk()?);
+        let first = BlockNumber(u64::from_le_bytes(*bytes[12..].first_chunk()?));
         let (file, count) = (read_u32(20)?, read_u32(56)?);
-        if count > MAX_RETAINED_BLOCKS || first == 0 {
+        if count > MAX_RETAINED_BLOCKS || first == BlockNumber::ZERO {
             return None;
         }
         let mut retained = Vec::new();
@@ -140,7 +141,7 @@ mod tests {
 
     use super::*;
 
-    fn recorded_block(number: u64) -> StoredBlock {
+    fn recorded_block(number: BlockNumber) -> StoredBlock {
         let chain = concat!(
             env!("CARGO_MANIFEST_DIR"),
             "/../../../fixtures/fabric/chain"
@@ -155,12 +156,15 @@ mod tests {
     fn fuzzed_base_file_is_rejected_or_consistent() {
         let samples = [
             vec![],
-            vec![recorded_block(0)],
-            vec![recorded_block(0), recorded_block(15)],
+            vec![recorded_block(BlockNumber::ZERO)],
+            vec![
+                recorded_block(BlockNumber::ZERO),
+                recorded_block(BlockNumber(15)),
+            ],
         ]
         .map(|retained| {
             let base = ChainBase {
-                first: 20,
+                first: BlockNumber(20),
                 file: 3,
                 previous_hash: Some([7; 32]),
                 retained,

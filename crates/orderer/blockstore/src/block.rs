@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message;
+use quorate_fabric::BlockNumber;
 use quorate_fabric::block as rules;
 use quorate_fabric::proto::common::{Block, BlockHeader, BlockMetadata};
 
@@ -24,7 +25,7 @@ pub enum BlockFormatError {
 pub struct StoredBlock {
     header: BlockHeader,
     header_hash: [u8; 32],
-    last_config: Option<u64>,
+    last_config: Option<BlockNumber>,
     encoded: Bytes,
 }
 
@@ -91,8 +92,8 @@ impl StoredBlock {
     }
 
     /// Returns the block number.
-    pub fn number(&self) -> u64 {
-        self.header.number
+    pub fn number(&self) -> BlockNumber {
+        BlockNumber(self.header.number)
     }
 
     /// Returns the block header.
@@ -109,7 +110,7 @@ impl StoredBlock {
     /// Returns the last config index from the block's metadata: the number of the config block in
     /// effect for this block. A config block refers to itself. Returns `None` if the metadata has
     /// no such index.
-    pub fn last_config(&self) -> Option<u64> {
+    pub fn last_config(&self) -> Option<BlockNumber> {
         self.last_config
     }
 

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use quorate_fabric::BlockNumber;
 use quorate_fabric::block as rules;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -57,7 +58,7 @@ struct Inner {
     height: AtomicU64,
     synced: AtomicU64,
     /// Publishes the height to waiting tasks. `None` once the channel has been removed.
-    height_sender: Mutex<Option<watch::Sender<u64>>>,
+    height_sender: Mutex<Option<watch::Sender<BlockNumber>>>,
     metrics: Option<Box<dyn ChainMetrics>>,
 }
 
@@ -81,7 +82,7 @@ struct Writer {
     /// The header hash of the newest block, which the next block must reference. `None` in an empty
     /// chain.
     newest_hash: Option<[u8; 32]>,
-    newest_last_config: Option<u64>,
+    newest_last_config: Option<BlockNumber>,
     /// The times at which the appends of the unsynced blocks started.
     append_times: Vec<Instant>,
 }
@@ -167,8 +168,8 @@ impl BlockStore {
                 recent: Mutex::new(recent),
                 writer: Mutex::new(writer),
                 sync_gate: SyncGate::default(),
-                height: AtomicU64::new(height),
-                synced: AtomicU64::new(height),
+                height: AtomicU64::new(height.0),
+                synced: AtomicU64::new(height.0),
                 height_sender: Mutex::new(Some(watch::Sender::new(height))),
                 metrics,
             }),
@@ -183,19 +184,19 @@ impl BlockStore {
     }
 
     /// Returns the height of the chain, which is the number of the next block to append.
-    pub fn height(&self) -> u64 {
-        self.inner.height.load(Ordering::Acquire)
+    pub fn height(&self) -> BlockNumber {
+        BlockNumber(self.inner.height.load(Ordering::Acquire))
     }
 
     /// Returns the number of the first block in the block files. This is 0 unless older blocks were
     /// pruned.
-    pub fn first_block(&self) -> u64 {
+    pub fn first_block(&self) -> BlockNumber {
         self.inner.base.load().first
     }
 
     /// Subscribes to changes of the chain's height. The watch is closed when the channel is
     /// removed.
-    pub fn watch_height(&self) -> watch::Receiver<u64> {
+    pub fn watch_height(&self) -> watch::Receiver<BlockNumber> {
         match &*lock(&self.inner.height_sender) {
             Some(sender) => sender.subscribe(),
             None => watch::channel(self.height()).1,
@@ -220,7 +221,7 @@ impl BlockStore {
         inner.check_is_next(&writer, height, block)?;
         let record = format::encode_record(&block.block());
         let file = writer.current_file(inner)?;
-        match inner.write(&mut writer, file, height, &record) {
+        match inner.write(&mut writer, file, height.0, &record) {
             Ok(()) => {
                 writer.newest_hash = Some(*block.header_hash());
                 writer.newest_last_config = block.last_config();
@@ -228,7 +229,7 @@ impl BlockStore {
                 if writer.append_times.len() < MAX_TIMED_APPENDS {
                     writer.append_times.push(started);
                 }
-                inner.height.store(height + 1, Ordering::Release);
+                inner.height.store(height.0 + 1, Ordering::Release);
                 inner.set_height_metric(height + 1);
                 if let Some(sender) = &*lock(&inner.height_sender) {
                     sender.send_replace(height + 1);
@@ -245,7 +246,7 @@ impl BlockStore {
     /// # Errors
     /// Returns an error if the fsync fails or the store has been stopped or removed. A failed fsync
     /// stops the store.
-    pub fn sync(&self) -> Result<u64, StoreError> {
+    pub fn sync(&self) -> Result<BlockNumber, StoreError> {
         let inner = &*self.inner;
         let (file, number, height, append_times) = {
             let mut writer = lock(&inner.writer);
@@ -262,10 +263,10 @@ impl BlockStore {
             .sync_gate
             .sync(|| file.sync_data())
             .map_err(|error| StoreError::io("sync", files::path(&inner.dir, number), error))
-            .and_then(|()| inner.index.mark_blocks_synced(height));
+            .and_then(|()| inner.index.mark_blocks_synced(height.0));
         match synced {
             Ok(()) => {
-                inner.synced.fetch_max(height, Ordering::AcqRel);
+                inner.synced.fetch_max(height.0, Ordering::AcqRel);
                 inner.record_commit_times(&append_times);
                 Ok(height)
             }
@@ -274,8 +275,8 @@ impl BlockStore {
     }
 
     /// Returns the height below which all blocks are known to be durable.
-    pub fn synced_height(&self) -> u64 {
-        self.inner.synced.load(Ordering::Acquire)
+    pub fn synced_height(&self) -> BlockNumber {
+        BlockNumber(self.inner.synced.load(Ordering::Acquire))
     }
 
     /// Returns block `number`, or `None` if `number` is at or above the height. Recent blocks come
@@ -284,7 +285,7 @@ impl BlockStore {
     /// # Errors
     /// Returns an error if an I/O operation fails, the block is corrupt or was pruned, or the
     /// channel was removed.
-    pub fn read(&self, number: u64) -> Result<Option<Arc<StoredBlock>>, StoreError> {
+    pub fn read(&self, number: BlockNumber) -> Result<Option<Arc<StoredBlock>>, StoreError> {
         match self.read_recent(number) {
             Some(block) => Ok(Some(block)),
             None if number >= self.height() => Ok(None),
@@ -293,7 +294,7 @@ impl BlockStore {
     }
 
     /// Returns block `number` if it is in the in-memory cache of recent blocks. Performs no I/O.
-    pub fn read_recent(&self, number: u64) -> Option<Arc<StoredBlock>> {
+    pub fn read_recent(&self, number: BlockNumber) -> Option<Arc<StoredBlock>> {
         lock(&self.inner.recent).get(number)
     }
 
@@ -304,7 +305,7 @@ impl BlockStore {
 
     /// Returns the number of the config block currently in effect, according to the newest block's
     /// metadata. Returns `None` if the chain is empty.
-    pub fn last_config_number(&self) -> Option<u64> {
+    pub fn last_config_number(&self) -> Option<BlockNumber> {
         lock(&self.inner.writer).newest_last_config
     }
 
@@ -317,12 +318,12 @@ impl BlockStore {
     ///
     /// # Errors
     /// Returns an error if an I/O operation fails or a block that must be retained cannot be read.
-    pub fn prune(&self, below: u64) -> Result<PruneSummary, StoreError> {
+    pub fn prune(&self, below: BlockNumber) -> Result<PruneSummary, StoreError> {
         let inner = &*self.inner;
         let _guard = lock(&inner.prune_lock);
         let base = inner.base.load_full();
         let unchanged = PruneSummary {
-            first: base.first,
+            first: base.first.0,
             files: 0,
             bytes: 0,
         };
@@ -332,7 +333,7 @@ impl BlockStore {
             return Ok(unchanged);
         };
         let file = inner.location(first_block)?.file;
-        let last_pruned = self.read_existing(first_block - 1)?;
+        let last_pruned = self.read_existing(BlockNumber(first_block.0 - 1))?;
         let config = last_pruned
             .last_config()
             .ok_or_else(|| StoreError::Corrupt {
@@ -341,11 +342,11 @@ impl BlockStore {
                 offset: 0,
                 reason: format!(
                     "block {} has no last config index in its metadata",
-                    first_block - 1
+                    first_block.0 - 1
                 ),
             })?;
-        let mut retained = vec![StoredBlock::clone(&*self.read_existing(0)?)];
-        if config != 0 {
+        let mut retained = vec![StoredBlock::clone(&*self.read_existing(BlockNumber::ZERO)?)];
+        if config != BlockNumber::ZERO {
             retained.push(StoredBlock::clone(&*self.read_existing(config)?));
         }
         let next = ChainBase {
@@ -362,13 +363,13 @@ impl BlockStore {
         let (files, bytes) = files::remove_before(&inner.dir, file)?;
         tracing::info!(
             channel = inner.channel,
-            first_block,
+            first_block = first_block.0,
             files,
             bytes,
             "Pruned old blocks from the ledger"
         );
         Ok(PruneSummary {
-            first: first_block,
+            first: first_block.0,
             files,
             bytes,
         })
@@ -379,7 +380,7 @@ impl BlockStore {
     ///
     /// # Errors
     /// Returns an error if an I/O operation fails or the block index is corrupt.
-    pub fn prune_boundary(&self, below: u64) -> Result<(u64, u32), StoreError> {
+    pub fn prune_boundary(&self, below: BlockNumber) -> Result<(BlockNumber, u32), StoreError> {
         let inner = &*self.inner;
         let base = inner.base.load_full();
         match inner.first_block_after_prune(&base, below, self.synced_height())? {
@@ -388,10 +389,10 @@ impl BlockStore {
         }
     }
 
-    fn read_existing(&self, number: u64) -> Result<Arc<StoredBlock>, StoreError> {
+    fn read_existing(&self, number: BlockNumber) -> Result<Arc<StoredBlock>, StoreError> {
         self.read(number)?.ok_or_else(|| StoreError::CorruptIndex {
             path: self.inner.index.path().to_owned(),
-            number,
+            number: number.0,
         })
     }
 
@@ -417,9 +418,9 @@ impl std::fmt::Debug for BlockStore {
 }
 
 impl Inner {
-    fn set_height_metric(&self, height: u64) {
+    fn set_height_metric(&self, height: BlockNumber) {
         if let Some(metrics) = &self.metrics {
-            metrics.set_height(height);
+            metrics.set_height(height.0);
         }
     }
 
@@ -436,7 +437,7 @@ impl Inner {
     fn check_is_next(
         &self,
         writer: &Writer,
-        height: u64,
+        height: BlockNumber,
         block: &StoredBlock,
     ) -> Result<(), StoreError> {
         let not_next = |reason: String| StoreError::NotNextBlock {
@@ -453,7 +454,7 @@ impl Inner {
             return Err(not_next(format!(
                 "its previous hash is {}, but the hash of block {} is {}",
                 hex::encode(&block.header().previous_hash),
-                height - 1,
+                height.0 - 1,
                 hex::encode(hash)
             )));
         }
@@ -533,7 +534,7 @@ impl Inner {
         error
     }
 
-    fn read(&self, number: u64) -> Result<StoredBlock, StoreError> {
+    fn read(&self, number: BlockNumber) -> Result<StoredBlock, StoreError> {
         let removed = || StoreError::Removed {
             channel: self.channel.clone(),
         };
@@ -542,7 +543,7 @@ impl Inner {
         }
         let damaged_index = || StoreError::CorruptIndex {
             path: self.index.path().to_owned(),
-            number,
+            number: number.0,
         };
         let pruned = || {
             let base = self.base.load();
@@ -588,10 +589,10 @@ impl Inner {
 
     /// Returns the location of block `number` in the block files, repairing its index entry if
     /// necessary.
-    fn location(&self, number: u64) -> Result<RecordLocation, StoreError> {
-        match self.index.get(number)? {
+    fn location(&self, number: BlockNumber) -> Result<RecordLocation, StoreError> {
+        match self.index.get(number.0)? {
             Some(location) => Ok(location),
-            None => self.repair_index_entry(number),
+            None => self.repair_index_entry(number.0),
         }
     }
 
@@ -604,7 +605,7 @@ impl Inner {
             number,
         };
         let mut valid_entry = None;
-        for earlier in (base.first..number).rev() {
+        for earlier in (base.first.0..number).rev() {
             valid_entry = self.index.get(earlier)?;
             if valid_entry.is_some() {
                 break;
@@ -620,7 +621,7 @@ impl Inner {
                 let next = number.checked_add(1).ok_or_else(damaged)?;
                 (next, location.file, location.end())
             }
-            None => (base.first, base.file, 0),
+            None => (base.first.0, base.file, 0),
         };
         loop {
             let (location, body) = match self.readers.read_record(file, offset)? {
@@ -633,7 +634,7 @@ impl Inner {
             };
             let block = format::decode_body(&body).map_err(|_| damaged())?;
             let stored = StoredBlock::new(&block).map_err(|_| damaged())?;
-            if stored.number() != next || rules::check_data_hash(&block).is_err() {
+            if stored.number().0 != next || rules::check_data_hash(&block).is_err() {
                 return Err(damaged());
             }
             self.index.put(next, &location)?;
@@ -655,10 +656,10 @@ impl Inner {
     fn first_block_after_prune(
         &self,
         base: &ChainBase,
-        below: u64,
-        synced: u64,
-    ) -> Result<Option<u64>, StoreError> {
-        let Some(newest) = synced.checked_sub(1) else {
+        below: BlockNumber,
+        synced: BlockNumber,
+    ) -> Result<Option<BlockNumber>, StoreError> {
+        let Some(newest) = synced.prev() else {
             return Ok(None);
         };
         if below <= base.first {
@@ -672,7 +673,7 @@ impl Inner {
         // increase.
         let (mut low, mut high) = (base.first, below.min(newest));
         while low < high {
-            let middle = low + (high - low) / 2;
+            let middle = low + high.blocks_since(low) / 2;
             if self.location(middle)?.file < file {
                 low = middle + 1;
             } else {
@@ -722,13 +723,13 @@ impl Writer {
 }
 
 impl RecentBlocks {
-    fn get(&self, number: u64) -> Option<Arc<StoredBlock>> {
+    fn get(&self, number: BlockNumber) -> Option<Arc<StoredBlock>> {
         let first = self.blocks.front()?.number();
-        let index = usize::try_from(number.checked_sub(first)?).ok()?;
+        let index = usize::try_from(number.0.checked_sub(first.0)?).ok()?;
         self.blocks.get(index).cloned()
     }
 
-    fn evict_before(&mut self, first: u64) {
+    fn evict_before(&mut self, first: BlockNumber) {
         while let Some(oldest) = self.blocks.pop_front() {
             if oldest.number() >= first {
                 self.blocks.push_front(oldest);

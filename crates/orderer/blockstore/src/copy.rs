@@ -176,7 +176,7 @@ pub fn copy(
     let destination_base = ChainBase::read(to, channel)?;
     match existing_files.last() {
         None => {
-            if base.first > 0 {
+            if base.first.0 > 0 {
                 base.write(to)?;
             }
         }
@@ -184,15 +184,15 @@ pub fn copy(
             return Err(CopyError::Gap {
                 from: from.to_owned(),
                 to: to.to_owned(),
-                first: base.first,
+                first: base.first.0,
             });
         }
         Some(_) => {}
     }
     let mut source = SourceReader::open(from, channel)?;
     let mut copied = CopySummary {
-        first: base.first,
-        height: base.first,
+        first: base.first.0,
+        height: base.first.0,
         head: base.previous_hash,
         ..CopySummary::default()
     };

@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use quorate_fabric::BlockNumber;
+
 /// An error from opening, reading or appending to a ledger.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
@@ -55,9 +57,9 @@ pub enum StoreError {
         /// The channel name.
         channel: String,
         /// The number of the requested block.
-        number: u64,
+        number: BlockNumber,
         /// The number of the first block that is still available.
-        first: u64,
+        first: BlockNumber,
     },
     /// Another process has locked the ledger directory.
     #[error(
@@ -77,7 +79,7 @@ pub enum StoreError {
         /// The channel name.
         channel: String,
         /// The number of the rejected block.
-        number: u64,
+        number: BlockNumber,
         /// The reason why the block cannot follow the chain's newest block.
         reason: String,
     },

@@ -75,7 +75,7 @@ impl ChainReader {
     /// Returns the number of the first block expected in the block files.
     #[must_use]
     pub fn first_block(&self) -> u64 {
-        self.base.first
+        self.base.first.0
     }
 
     /// Returns the header hash of the last pruned block, or `None` if the chain was never pruned.

@@ -61,7 +61,7 @@ impl ScanPosition {
         Self {
             file: base.file,
             offset: 0,
-            height: base.first,
+            height: base.first.0,
             previous_hash: base.previous_hash,
             newest: None,
         }
@@ -71,7 +71,7 @@ impl ScanPosition {
         Self {
             file: location.file,
             offset: location.end(),
-            height: block.number() + 1,
+            height: block.number().0 + 1,
             previous_hash: Some(*block.header_hash()),
             newest: Some(block),
         }
@@ -216,10 +216,10 @@ impl ChainScanner<'_> {
         let Some(number) = watermarks.synced.checked_sub(1) else {
             return Ok(Some(ScanPosition::start(self.base)));
         };
-        if number < self.base.first {
+        if number < self.base.first.0 {
             return Ok(None);
         }
-        let first_unsynced_entry = watermarks.indexed.min(number).max(self.base.first);
+        let first_unsynced_entry = watermarks.indexed.min(number).max(self.base.first.0);
         if !self
             .index
             .are_valid(first_unsynced_entry, watermarks.synced)?
@@ -266,7 +266,7 @@ impl ChainScanner<'_> {
         let newest = format::decode_body(&body)
             .ok()
             .and_then(|block| StoredBlock::new(&block).ok())
-            .filter(|block| block.number() == number);
+            .filter(|block| block.number().0 == number);
         Ok(newest.map(|newest| ScanPosition::after(newest, &location)))
     }
 
@@ -289,7 +289,7 @@ impl ChainScanner<'_> {
                 let record = self.read_record(&mut input, &position, size).map_err(io)?;
                 match record {
                     ScannedRecord::Block { block, location } => {
-                        self.index.put(block.number(), &location)?;
+                        self.index.put(block.number().0, &location)?;
                         position = ScanPosition::after(block, &location);
                     }
                     ScannedRecord::End if position.file == self.last_file => return Ok(position),
@@ -402,7 +402,7 @@ impl ChainScanner<'_> {
         };
         // No block hash covers the metadata, but the index may still have the record's original
         // checksum.
-        match self.index.get(block.number()) {
+        match self.index.get(block.number().0) {
             Ok(Some(written))
                 if written
                     == (RecordLocation {
@@ -495,7 +495,7 @@ fn verify_successor(
     position: &ScanPosition,
 ) -> Result<StoredBlock, SuccessorError> {
     let stored = StoredBlock::new(block)?;
-    let (found, expected) = (stored.number(), position.height);
+    let (found, expected) = (stored.number().0, position.height);
     if found != expected {
         return Err(SuccessorError::Number { found, expected });
     }

@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use prost::Message;
 use prost::encoding::encode_varint;
+use quorate_fabric::BlockNumber;
 use quorate_fabric::block as rules;
 use quorate_fabric::proto::common::{Block, BlockMetadata};
 use quorate_testkit::{directory, tier};
@@ -45,7 +46,7 @@ fn small_blocks(count: u64) -> Vec<StoredBlock> {
             .last()
             .map_or(&[][..], |block| &block.header_hash()[..]);
         let envelope = Bytes::from(format!("envelope of block {number}"));
-        let mut block = rules::new_block(number, previous, vec![envelope]);
+        let mut block = rules::new_block(BlockNumber(number), previous, vec![envelope]);
         block.metadata = Some(BlockMetadata {
             metadata: vec![Bytes::from_static(b"signatures"), Bytes::new()],
         });
@@ -133,13 +134,18 @@ impl LedgerDir {
 }
 
 fn assert_chain(store: &BlockStore, blocks: &[StoredBlock]) {
-    assert_eq!(store.height(), blocks.len() as u64);
+    assert_eq!(store.height(), BlockNumber(blocks.len() as u64));
     for block in blocks {
         let read = store.read(block.number()).unwrap().unwrap();
         assert_eq!(*read, *block);
     }
-    assert!(store.read(blocks.len() as u64).unwrap().is_none());
-    assert!(store.read(u64::MAX).unwrap().is_none());
+    assert!(
+        store
+            .read(BlockNumber(blocks.len() as u64))
+            .unwrap()
+            .is_none()
+    );
+    assert!(store.read(BlockNumber::MAX).unwrap().is_none());
     assert_eq!(store.newest().as_deref(), blocks.last());
 }
 
@@ -266,11 +272,11 @@ fn recovery_handles_several_unsynced_blocks() {
     let blocks = small_blocks(6);
     let dir = LedgerDir::with_blocks(&blocks[..2]);
     let store = dir.store().unwrap();
-    assert_eq!(store.synced_height(), 2);
+    assert_eq!(store.synced_height(), BlockNumber(2));
     for block in &blocks[2..] {
         store.append(block).unwrap();
     }
-    assert_eq!(store.synced_height(), 2);
+    assert_eq!(store.synced_height(), BlockNumber(2));
     // Simulate a power failure that loses the pages of block 3 but not those of later blocks.
     let crashed = dir.snapshot();
     let mut bytes = fs::read(dir.file(0)).unwrap();
@@ -286,7 +292,7 @@ fn recovery_handles_several_unsynced_blocks() {
     let crashed = dir.snapshot();
     let reopened = crashed.store().unwrap();
     assert_chain(&reopened, &blocks);
-    assert_eq!(reopened.synced_height(), 6);
+    assert_eq!(reopened.synced_height(), BlockNumber(6));
 }
 
 /// After an I/O error, the kernel may keep unwritten pages in its cache and mark them clean, so
@@ -366,8 +372,8 @@ fn mid_chain_corruption_reports_file_and_offset() {
         bytes[offset] ^= 0x10;
         fs::write(dir.file(0), &bytes).unwrap();
         let store = dir.store().unwrap();
-        assert_eq!(*store.read(2).unwrap().unwrap(), blocks[2]);
-        let error = store.read(1).unwrap_err();
+        assert_eq!(*store.read(BlockNumber(2)).unwrap().unwrap(), blocks[2]);
+        let error = store.read(BlockNumber(1)).unwrap_err();
         assert!(matches!(error, StoreError::Corrupt { .. }), "{error}");
         assert!(error.to_string().contains("blockfile_000000"), "{error}");
     }
@@ -426,11 +432,11 @@ fn sync_covers_all_ledgers() {
         for block in small_blocks(3) {
             store.append(&block).unwrap();
         }
-        assert_eq!(store.synced_height(), 0);
+        assert_eq!(store.synced_height(), BlockNumber::ZERO);
     }
     ledgers.sync().unwrap();
     for store in &stores {
-        assert_eq!(store.synced_height(), 3);
+        assert_eq!(store.synced_height(), BlockNumber(3));
     }
 }
 
@@ -581,7 +587,7 @@ fn full_disk_stops_store() {
             if *path == dir.file(0) && source.kind() == std::io::ErrorKind::StorageFull),
         "{error:?}"
     );
-    assert_eq!(store.height(), 0);
+    assert_eq!(store.height(), BlockNumber::ZERO);
     // The store stays stopped even after space becomes available.
     fs::remove_file(dir.file(0)).unwrap();
     for _ in 0..2 {
@@ -605,13 +611,13 @@ fn concurrent_readers_see_all_published_blocks() {
                 loop {
                     let height = store.height();
                     // Old blocks are read from disk, and recent blocks from memory.
-                    for number in [0, height / 2, height.saturating_sub(1)] {
-                        if number < height {
-                            let read = store.read(number).unwrap().unwrap();
+                    for number in [0, height.0 / 2, height.0.saturating_sub(1)] {
+                        if number < height.0 {
+                            let read = store.read(BlockNumber(number)).unwrap().unwrap();
                             assert_eq!(*read, blocks[number as usize]);
                         }
                     }
-                    if height == 600 {
+                    if height == BlockNumber(600) {
                         break;
                     }
                 }
@@ -619,16 +625,16 @@ fn concurrent_readers_see_all_published_blocks() {
         }
         for block in blocks.iter() {
             store.append(block).unwrap();
-            if block.number() % 50 == 0 {
+            if block.number().0 % 50 == 0 {
                 assert_eq!(store.sync().unwrap(), block.number() + 1);
             }
         }
     });
     assert!(
-        store.read_recent(0).is_none(),
+        store.read_recent(BlockNumber::ZERO).is_none(),
         "old blocks must be evicted from the cache"
     );
-    assert!(store.read_recent(599).is_some());
+    assert!(store.read_recent(BlockNumber(599)).is_some());
 }
 
 #[tokio::test]
@@ -638,17 +644,17 @@ async fn height_watch_reports_growth_and_removal() {
     let ledgers = dir.open();
     let store = ledgers.get_or_create(CHANNEL).unwrap();
     let mut height = store.watch_height();
-    assert_eq!(*height.borrow_and_update(), 0);
+    assert_eq!(*height.borrow_and_update(), BlockNumber::ZERO);
     store.append(&blocks[0]).unwrap();
     height.changed().await.unwrap();
-    assert_eq!(*height.borrow_and_update(), 1);
+    assert_eq!(*height.borrow_and_update(), BlockNumber(1));
 
     ledgers.remove(CHANNEL).unwrap();
     assert!(height.changed().await.is_err());
     assert!(store.watch_height().changed().await.is_err());
     for error in [
         store.append(&blocks[1]).unwrap_err(),
-        store.read(0).unwrap_err(),
+        store.read(BlockNumber::ZERO).unwrap_err(),
     ] {
         assert!(matches!(error, StoreError::Removed { .. }), "{error:?}");
     }
@@ -657,7 +663,7 @@ async fn height_watch_reports_growth_and_removal() {
     assert!(ledgers.get(CHANNEL).unwrap().is_none());
     // A new channel with the same name starts with an empty ledger.
     let recreated = ledgers.get_or_create(CHANNEL).unwrap();
-    assert_eq!(recreated.height(), 0);
+    assert_eq!(recreated.height(), BlockNumber::ZERO);
     recreated.append(&blocks[0]).unwrap();
     assert_chain(&recreated, &blocks[..1]);
 }
@@ -801,7 +807,7 @@ fn blocks_with_last_config(count: u64) -> Vec<StoredBlock> {
             .last()
             .map_or(&[][..], |block| &block.header_hash()[..]);
         let envelope = Bytes::from(format!("envelope of block {number}"));
-        let mut block = rules::new_block(number, previous, vec![envelope]);
+        let mut block = rules::new_block(BlockNumber(number), previous, vec![envelope]);
         let last_config = quorate_fabric::proto::common::LastConfig {
             index: if number < 5 { 0 } else { 5 },
         };
@@ -825,19 +831,19 @@ fn prune_deletes_whole_files_and_only_advances() {
     let (dir, store) = store_with_small_files(&blocks[..50]);
     let files = files::list_numbers(&dir.chain_dir()).unwrap();
     assert!(files.len() > 5, "{files:?}");
-    assert_eq!(store.first_block(), 0);
+    assert_eq!(store.first_block(), BlockNumber::ZERO);
 
-    let pruned = store.prune(30).unwrap();
+    let pruned = store.prune(BlockNumber(30)).unwrap();
     assert!(pruned.first > 20 && pruned.first <= 30, "{pruned:?}");
     assert!(pruned.files > 0 && pruned.bytes > 0);
-    assert_eq!(store.first_block(), pruned.first);
+    assert_eq!(store.first_block(), BlockNumber(pruned.first));
     assert_eq!(
         files::list_numbers(&dir.chain_dir()).unwrap().len(),
         files.len() - pruned.files as usize
     );
     let check = |store: &BlockStore, height: u64| {
         for (number, block) in (0..height).zip(&blocks) {
-            match store.read(number) {
+            match store.read(BlockNumber(number)) {
                 Ok(Some(read)) if number == 0 || number == 5 || number >= pruned.first => {
                     assert_eq!(*read, *block);
                 }
@@ -845,18 +851,18 @@ fn prune_deletes_whole_files_and_only_advances() {
                     number: rejected,
                     first,
                     ..
-                }) => assert_eq!((rejected, first), (number, pruned.first)),
+                }) => assert_eq!((rejected.0, first.0), (number, pruned.first)),
                 other => panic!("block {number}: {other:?}"),
             }
         }
-        assert_eq!(store.first_block(), pruned.first);
-        assert_eq!(store.height(), height);
+        assert_eq!(store.first_block(), BlockNumber(pruned.first));
+        assert_eq!(store.height(), BlockNumber(height));
     };
     check(&store, 50);
 
     // Pruning the same or a smaller range again has no effect.
     for below in [30, 3, 0] {
-        let repeated = store.prune(below).unwrap();
+        let repeated = store.prune(BlockNumber(below)).unwrap();
         assert_eq!((repeated.first, repeated.files), (pruned.first, 0));
     }
     store.append(&blocks[50]).unwrap();
@@ -877,9 +883,12 @@ fn prune_deletes_whole_files_and_only_advances() {
     check(&reopened, 52);
 
     // Pruning everything keeps the block file that is being written.
-    let all = reopened.prune(u64::MAX).unwrap();
+    let all = reopened.prune(BlockNumber::MAX).unwrap();
     assert!(all.first > pruned.first && all.first < 52, "{all:?}");
-    assert_eq!(*reopened.read(51).unwrap().unwrap(), blocks[51]);
+    assert_eq!(
+        *reopened.read(BlockNumber(51)).unwrap().unwrap(),
+        blocks[51]
+    );
     reopened.append(&blocks[52]).unwrap();
 }
 
@@ -887,7 +896,7 @@ fn prune_deletes_whole_files_and_only_advances() {
 fn pruned_chain_without_valid_base_is_rejected() {
     let blocks = blocks_with_last_config(40);
     let (dir, store) = store_with_small_files(&blocks);
-    store.prune(20).unwrap();
+    store.prune(BlockNumber(20)).unwrap();
     drop(store);
     let base = dir.chain_dir().join(base::FILE_NAME);
     let original = fs::read(&base).unwrap();
@@ -903,7 +912,7 @@ fn pruned_chain_without_valid_base_is_rejected() {
     fs::remove_file(&base).unwrap();
     assert!(matches!(dir.store(), Err(StoreError::Corrupt { .. })));
     fs::write(&base, &original).unwrap();
-    assert_eq!(dir.store().unwrap().height(), 40);
+    assert_eq!(dir.store().unwrap().height(), BlockNumber(40));
 }
 
 #[test]
@@ -917,7 +926,7 @@ fn corrupt_index_entry_is_repaired_on_read() {
         fs::write(dir.index(), &bytes).unwrap();
     }
     // The newest blocks are served from memory.
-    store.read(49).unwrap();
+    store.read(BlockNumber(49)).unwrap();
     drop(store);
     let store = Ledgers::open_with_file_size(dir.path(), 500)
         .unwrap()
@@ -925,7 +934,7 @@ fn corrupt_index_entry_is_repaired_on_read() {
         .unwrap()
         .unwrap();
     for number in [22u64, 0, 1, 20] {
-        let read = store.read(number).unwrap().unwrap();
+        let read = store.read(BlockNumber(number)).unwrap().unwrap();
         assert_eq!(*read, blocks[usize::try_from(number).unwrap()]);
     }
     assert_eq!(fs::read(dir.index()).unwrap()[32..], index[32..]);
@@ -939,7 +948,7 @@ fn index_entry_longer_than_its_file_is_rejected_before_allocation() {
     let mut location = index.get(1).unwrap().unwrap();
     location.length = u32::MAX;
     index.put(1, &location).unwrap();
-    match store.read(1) {
+    match store.read(BlockNumber(1)) {
         Err(StoreError::Io { source, .. }) => {
             assert!(source.to_string().contains("exceed the file size"));
         }
@@ -966,7 +975,7 @@ fn index_repair_rejects_the_largest_block_number() {
     index.put(1, &location).unwrap();
     index.truncate(2).unwrap();
     assert!(matches!(
-        store.read(2),
+        store.read(BlockNumber(2)),
         Err(StoreError::CorruptIndex { .. })
     ));
 }
@@ -975,7 +984,7 @@ fn index_repair_rejects_the_largest_block_number() {
 fn truncated_record_at_the_largest_block_number_does_not_overflow() {
     let dir = LedgerDir::with_blocks(&small_blocks(1));
     let base = base::ChainBase {
-        first: u64::MAX,
+        first: BlockNumber::MAX,
         ..Default::default()
     };
     base.write(&dir.chain_dir()).unwrap();
@@ -1009,8 +1018,8 @@ fn copy_is_incremental_and_opens_as_chain() {
     assert!(second.added > 0);
     let restored = backup.snapshot();
     let opened = restored.store().unwrap();
-    assert_eq!(opened.height(), 50);
-    assert_eq!(*opened.read(17).unwrap().unwrap(), blocks[17]);
+    assert_eq!(opened.height(), BlockNumber(50));
+    assert_eq!(*opened.read(BlockNumber(17)).unwrap().unwrap(), blocks[17]);
 
     // A chain cannot be copied over a longer copy of itself.
     let (behind, _) = store_with_small_files(&blocks[..40]);
@@ -1029,12 +1038,15 @@ fn copy_is_incremental_and_opens_as_chain() {
     // After pruning, an existing copy keeps its older blocks, a new copy starts at the chain's
     // first block, and a copy with a gap is rejected.
     store.sync().unwrap();
-    let pruned = store.prune(25).unwrap();
+    let pruned = store.prune(BlockNumber(25)).unwrap();
     for block in &blocks[50..] {
         store.append(block).unwrap();
     }
     assert_eq!(run().unwrap().height, 60);
-    assert_eq!(backup.snapshot().store().unwrap().first_block(), 0);
+    assert_eq!(
+        backup.snapshot().store().unwrap().first_block(),
+        BlockNumber::ZERO
+    );
     let fresh = LedgerDir::new();
     let copied = copy(
         &dir.chain_dir(),
@@ -1045,7 +1057,10 @@ fn copy_is_incremental_and_opens_as_chain() {
     .unwrap();
     assert_eq!((copied.first, copied.height), (pruned.first, 60));
     let opened = fresh.store().unwrap();
-    assert_eq!((opened.first_block(), opened.height()), (pruned.first, 60));
+    assert_eq!(
+        (opened.first_block().0, opened.height().0),
+        (pruned.first, 60)
+    );
     let short = LedgerDir::new();
     let (short_chain, _) = store_with_small_files(&blocks[..5]);
     copy(
@@ -1084,10 +1099,10 @@ fn archive_contains_only_complete_files() {
     )
     .unwrap();
     assert_eq!(
-        (copied.height, copied.files),
-        store.prune_boundary(30).unwrap()
+        (BlockNumber(copied.height), copied.files),
+        store.prune_boundary(BlockNumber(30)).unwrap()
     );
-    let pruned = store.prune(30).unwrap();
+    let pruned = store.prune(BlockNumber(30)).unwrap();
     assert_eq!((pruned.first, pruned.files), (copied.height, copied.files));
     // The next archive run continues where the previous one ended.
     let next = copy(
@@ -1098,7 +1113,7 @@ fn archive_contains_only_complete_files() {
     )
     .unwrap();
     assert!(next.height > copied.height && next.height <= 45);
-    assert_eq!(archive.store().unwrap().height(), next.height);
+    assert_eq!(archive.store().unwrap().height(), BlockNumber(next.height));
 }
 
 #[test]
@@ -1119,7 +1134,7 @@ fn copy_rejects_forks_and_corruption() {
     for number in 12..40u64 {
         let previous = fork[fork.len() - 1].header_hash().to_vec();
         let envelope = Bytes::from(format!("another one {number:>9}"));
-        let mut block = rules::new_block(number, &previous, vec![envelope]);
+        let mut block = rules::new_block(BlockNumber(number), &previous, vec![envelope]);
         block.metadata = Some(BlockMetadata {
             metadata: vec![Bytes::from_static(b"signatures"), Bytes::new()],
         });

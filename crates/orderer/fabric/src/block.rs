@@ -9,6 +9,7 @@ use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use prost::Message;
 
+use crate::BlockNumber;
 use crate::envelope::{EnvelopeParts, RawEnvelope, SignatureHeader, WireError};
 use crate::msp::{SignError, Signer};
 use crate::policy::{Policy, PolicyError, SignedData, verified_identities};
@@ -173,11 +174,11 @@ fn sha256(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Hash {
 /// Creates an unsigned block of `envelopes`, with a complete header and five empty metadata
 /// entries.
 #[must_use]
-pub fn new_block(number: u64, previous_hash: &[u8], envelopes: Vec<Bytes>) -> Block {
+pub fn new_block(number: BlockNumber, previous_hash: &[u8], envelopes: Vec<Bytes>) -> Block {
     let data = BlockData { data: envelopes };
     Block {
         header: Some(BlockHeader {
-            number,
+            number: number.0,
             previous_hash: Bytes::copy_from_slice(previous_hash),
             data_hash: Bytes::copy_from_slice(&data_hash(&data)),
         }),
@@ -321,7 +322,7 @@ fn orderer_metadata(block: &Block) -> Result<Option<OrdererBlockMetadata>, Block
 ///
 /// # Errors
 /// Returns an error if the metadata is missing or cannot be decoded.
-pub fn last_config(block: &Block) -> Result<u64, BlockError> {
+pub fn last_config(block: &Block) -> Result<BlockNumber, BlockError> {
     let last_config = match orderer_metadata(block)? {
         Some(orderer_metadata) => orderer_metadata.last_config.unwrap_or_default(),
         // Orderers before Fabric 1.4.1 wrote the number to a separate metadata entry.
@@ -330,7 +331,7 @@ pub fn last_config(block: &Block) -> Result<u64, BlockError> {
             decode::<LastConfig>(block, "LastConfig", &entry.value)?
         }
     };
-    Ok(last_config.index)
+    Ok(BlockNumber(last_config.index))
 }
 
 /// Returns the Raft metadata stored in the block, or `None` if it has none, as in a genesis block.
@@ -362,12 +363,14 @@ pub fn consenter_metadata(block: &Block) -> Result<Option<etcdraft::BlockMetadat
 /// Returns an error if the signer's key cannot be used.
 pub fn sign(
     block: &mut Block,
-    last_config: u64,
+    last_config: BlockNumber,
     consenter: &etcdraft::BlockMetadata,
     nonce: &[u8],
     signer: &dyn Signer,
 ) -> Result<(), SignError> {
-    let last_config = LastConfig { index: last_config };
+    let last_config = LastConfig {
+        index: last_config.0,
+    };
     let value = OrdererBlockMetadata {
         last_config: Some(last_config),
         consenter_metadata: Metadata {

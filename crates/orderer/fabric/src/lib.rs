@@ -16,8 +16,11 @@ pub mod block;
 pub mod config;
 pub mod envelope;
 pub mod msp;
+mod number;
 pub mod policy;
 pub mod proto;
 pub mod raftpb;
 pub mod wire;
 pub mod yaml;
+
+pub use number::BlockNumber;

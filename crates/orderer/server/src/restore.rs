@@ -14,6 +14,7 @@ use quorate_blockstore::backup::{BackupError, ChainOnDisk, chain_dir};
 use quorate_blockstore::{
     CopyError, CopyExtent, CopySummary, Ledgers, StoreError, copy, header_hashes,
 };
+use quorate_fabric::BlockNumber;
 use quorate_fabric::config::OrdererEndpoint;
 use quorate_runtime::Entropy;
 
@@ -60,11 +61,11 @@ pub struct RestoreOutcome {
 pub fn reset_raft_group(
     location: &Path,
     channel: &str,
-    height: u64,
+    height: BlockNumber,
     entropy: &Entropy,
 ) -> Result<(), RestoreError> {
     let _lock = Ledgers::open(location)?;
-    if let Some(newest) = height.checked_sub(1) {
+    if let Some(newest) = height.prev() {
         Incarnations::open(location)?.mark_continued(channel, newest, entropy)?;
     }
     Ok(())
@@ -114,8 +115,8 @@ pub struct OrdererComparison {
 /// orderer has pruned that block, uses the previous hash of the next block.
 async fn fetch_header_hash(
     puller: &mut Puller,
-    last: u64,
-    height: u64,
+    last: BlockNumber,
+    height: BlockNumber,
 ) -> Result<Vec<u8>, PullError> {
     match puller.pull(last).await {
         Ok(block) => Ok(block.header_hash().to_vec()),
@@ -150,7 +151,7 @@ pub async fn compare_with_orderers(
             .map(|heights| heights.into_values().max().unwrap_or_default());
         heights.push((endpoint, puller, height));
     }
-    let common = |height: u64| height.min(ours.height);
+    let common = |height: BlockNumber| height.0.min(ours.height);
     let numbers = heights
         .iter()
         .filter_map(|(_, _, height)| common(*height.as_ref().ok()?).checked_sub(1))
@@ -161,8 +162,9 @@ pub async fn compare_with_orderers(
         let result = match height {
             Err(failure) => Err(failure),
             Ok(height) => match common(height).checked_sub(1) {
-                None => Ok((height, 0)),
-                Some(last) => match fetch_header_hash(&mut puller, last, height).await {
+                None => Ok((height.0, 0)),
+                Some(last) => match fetch_header_hash(&mut puller, BlockNumber(last), height).await
+                {
                     Err(failure) => Err(failure),
                     Ok(theirs) => {
                         if let Some(mine) = hashes.get(&last)
@@ -170,7 +172,7 @@ pub async fn compare_with_orderers(
                         {
                             return Err(ours.fork_error(last, mine, endpoint, &theirs));
                         }
-                        Ok((height, last + 1))
+                        Ok((height.0, last + 1))
                     }
                 },
             },

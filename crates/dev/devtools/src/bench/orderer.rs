@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use quorate_blockstore::StoredBlock;
+use quorate_fabric::BlockNumber;
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
 use quorate_fabric::proto::common::Status;
 use quorate_orderer_admin::grpc::{
@@ -270,7 +271,11 @@ async fn measure_throughput(arguments: &Arguments) -> Result<ExitCode> {
         senders.spawn(sender.run(client));
     }
     let reader = cluster.connect(cluster.orderers.len() - 1).await?;
-    let seek = SeekRequest::new(CHANNEL, SeekTarget::Number(1), SeekTarget::Number(u64::MAX));
+    let seek = SeekRequest::new(
+        CHANNEL,
+        SeekTarget::Number(BlockNumber(1)),
+        SeekTarget::Number(BlockNumber::MAX),
+    );
     let seek = seek.sign(
         identity.as_ref(),
         &entropy.bytes::<24>(),

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use quorate_blockstore::StoredBlock;
 use quorate_blockstore::verify::ChainVerifier;
-use quorate_fabric::block;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
 use quorate_fabric::proto::common::Status;
+use quorate_fabric::{BlockNumber, block};
 use quorate_orderer_admin::grpc::{DeliverResponse, SeekRequest, SeekTarget};
 use quorate_runtime::{Clock, Entropy};
 use tokio::sync::mpsc;
@@ -182,7 +182,11 @@ impl ChainSummary {
     /// Reads and verifies the first `height` blocks of the orderer at `index`.
     pub(crate) async fn read(cluster: &LocalOrderers, index: usize, height: u64) -> Result<Self> {
         let mut client = cluster.connect(index).await?;
-        let seek = SeekRequest::new(CHANNEL, SeekTarget::Oldest, SeekTarget::Number(height - 1));
+        let seek = SeekRequest::new(
+            CHANNEL,
+            SeekTarget::Oldest,
+            SeekTarget::Number(BlockNumber(height - 1)),
+        );
         let request = seek.sign(
             cluster.identity().as_ref(),
             &Entropy::system().bytes::<24>(),

@@ -1,6 +1,7 @@
 //! Builds signed Deliver requests on the client side.
 
 use prost::Message;
+use quorate_fabric::BlockNumber;
 use quorate_fabric::envelope::{RawEnvelope, sign};
 use quorate_fabric::msp::{SignError, Signer};
 use quorate_fabric::proto::common::{ChannelHeader, HeaderType};
@@ -17,8 +18,8 @@ pub enum SeekTarget {
     Oldest,
     /// The newest block at the time of the request.
     Newest,
-    /// The block with this number. A stop position of [`u64::MAX`] streams blocks indefinitely.
-    Number(u64),
+    /// The block with this number. A stop position of [`BlockNumber::MAX`] never stops.
+    Number(BlockNumber),
     /// The next block to be written. Useful only as a start position.
     NextCommit,
 }
@@ -29,7 +30,7 @@ impl From<SeekTarget> for SeekPosition {
             r#type: Some(match position {
                 SeekTarget::Oldest => Type::Oldest(SeekOldest {}),
                 SeekTarget::Newest => Type::Newest(SeekNewest {}),
-                SeekTarget::Number(number) => Type::Specified(SeekSpecified { number }),
+                SeekTarget::Number(number) => Type::Specified(SeekSpecified { number: number.0 }),
                 SeekTarget::NextCommit => Type::NextCommit(SeekNextCommit {}),
             }),
         }

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate_blockstore::StoredBlock;
+use quorate_fabric::BlockNumber;
 use quorate_fabric::config::{ChannelConfig, is_system_channel};
 use quorate_fabric::proto::etcdraft::Consenter;
 use quorate_runtime::tasks::error_chain;
@@ -358,7 +359,7 @@ impl Reconfiguration<'_> {
         let mut reported_height = None;
         loop {
             let info = admin.info(&self.session.channel).await?;
-            let height = info.height;
+            let height = BlockNumber(info.height);
             let caught_up = height > last;
             if caught_up && !is_consenter {
                 self.emit(Event::CaughtUp { address, height });

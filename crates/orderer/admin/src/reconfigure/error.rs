@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use quorate_fabric::BlockNumber;
 use quorate_fabric::block::BlockError;
 use quorate_fabric::config::ConfigError;
 use quorate_fabric::msp::SignError;
@@ -26,7 +27,10 @@ pub enum ReconfigureError {
     #[error("cannot fetch a block from any orderer:\n{}", lines(.0))]
     BlockUnavailable(Vec<DeliverError>),
     #[error("block {number} does not contain a valid configuration")]
-    InvalidConfigBlock { number: u64, source: ConfigError },
+    InvalidConfigBlock {
+        number: BlockNumber,
+        source: ConfigError,
+    },
     #[error(transparent)]
     Block(#[from] BlockError),
 
@@ -113,7 +117,7 @@ pub enum ReconfigureError {
         "a conflicting update was committed first, in block {block}; review it and run the \
          command again"
     )]
-    Conflict { block: u64 },
+    Conflict { block: BlockNumber },
     #[error(
         "the update was submitted but has not taken effect after {timeout:?}; it may still be \
          committed"
@@ -150,8 +154,8 @@ pub enum ReconfigureError {
         address: String,
         is_consenter: bool,
         timeout: Duration,
-        height: u64,
-        target: u64,
+        height: BlockNumber,
+        target: BlockNumber,
     },
 }
 

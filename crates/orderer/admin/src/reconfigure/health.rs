@@ -13,6 +13,7 @@ use std::fmt;
 use std::time::Duration;
 
 use futures::future::join_all;
+use quorate_fabric::BlockNumber;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::config::raft_config::{MembershipChange, loses_quorum};
 use quorate_fabric::proto::etcdraft::Consenter;
@@ -52,7 +53,7 @@ impl fmt::Display for ConsenterHealth {
 #[derive(Debug)]
 pub enum HealthState {
     /// The consenter is healthy. Holds the number of its newest block.
-    Healthy(u64),
+    Healthy(BlockNumber),
     /// The consenter is running but lags by this many blocks.
     Behind(u64),
     /// The consenter responds but knows no leader.
@@ -242,9 +243,9 @@ pub(super) async fn probe_consenters(
     let newest = newest.max().unwrap_or_default();
     for member in &mut members {
         if let HealthState::Healthy(number) = member.state
-            && newest - number > MAX_LAG_BLOCKS
+            && newest.blocks_since(number) > MAX_LAG_BLOCKS
         {
-            member.state = HealthState::Behind(newest - number);
+            member.state = HealthState::Behind(newest.blocks_since(number));
         }
     }
     members
@@ -337,7 +338,7 @@ mod tests {
                 name: format!("o{number}:1"),
                 endpoint: format!("o{number}:1"),
                 state: match state {
-                    'w' => HealthState::Healthy(9),
+                    'w' => HealthState::Healthy(BlockNumber(9)),
                     'b' => HealthState::Behind(5000),
                     'l' => HealthState::Leaderless,
                     'r' => HealthState::CertificateMismatch,

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use quorate_blockstore::StoredBlock;
+use quorate_fabric::BlockNumber;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::config::raft_config::{ConsenterChange, MembershipChange};
 use quorate_runtime::tasks::error_chain;
@@ -37,7 +38,7 @@ impl Reconfiguration<'_> {
         proposal: &Proposal,
         change: &MembershipChange,
         wait_for_all: bool,
-    ) -> Result<u64> {
+    ) -> Result<BlockNumber> {
         let session = self.session;
         let target_sequence = proposal.review.next.sequence();
         let retained = retained_consenters(session, current, &proposal.review.next, change).await;
@@ -208,7 +209,7 @@ async fn find_committed_config(
     session: &ChannelSession,
     orderers: &[String],
     target_sequence: u64,
-) -> Option<(u64, ChannelConfig)> {
+) -> Option<(BlockNumber, ChannelConfig)> {
     for address in orderers {
         let response = session
             .fetch_block(

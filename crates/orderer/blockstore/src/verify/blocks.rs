@@ -9,6 +9,7 @@ use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorate_fabric::BlockNumber;
 use quorate_fabric::block::{self, BlockError, Hash};
 use quorate_fabric::config::{ChannelConfig, ConfigError, CreatedChannel};
 use quorate_fabric::proto::common::{Block, BlockHeader};
@@ -72,7 +73,7 @@ pub struct ChainVerifier {
     channel: String,
     config: Option<Arc<ChannelConfig>>,
     previous: Option<BlockHeader>,
-    expected: BTreeMap<u64, Hash>,
+    expected: BTreeMap<BlockNumber, Hash>,
     /// A newer configuration from another source, such as a join block. It is cleared when the
     /// chain reaches it.
     newer_config: Option<Arc<ChannelConfig>>,
@@ -102,7 +103,7 @@ impl ChainVerifier {
     /// Requires block `number` to have the given header hash. This anchors the chain to a join
     /// block, whose hash is known in advance.
     #[must_use]
-    pub fn expect(mut self, number: u64, header_hash: Hash) -> Self {
+    pub fn expect(mut self, number: BlockNumber, header_hash: Hash) -> Self {
         self.expected.insert(number, header_hash);
         self
     }
@@ -144,7 +145,7 @@ impl ChainVerifier {
         for (index, block) in blocks.iter().map(Borrow::borrow).enumerate() {
             let header = block::header(block)?;
             let number = header.number;
-            if let Some(expected) = self.expected.get(&number) {
+            if let Some(expected) = self.expected.get(&BlockNumber(number)) {
                 let found = block::header_hash(header);
                 if found != *expected {
                     return Err(VerifyError::Unexpected {

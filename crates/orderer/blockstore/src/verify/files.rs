@@ -10,9 +10,9 @@
 
 use std::path::{Path, PathBuf};
 
-use quorate_fabric::block;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::proto::common::{Block, HeaderType};
+use quorate_fabric::{BlockNumber, block};
 use quorate_runtime::tasks::error_chain as causes;
 use serde::Serialize;
 
@@ -121,7 +121,7 @@ struct FileVerifier {
     previous_hash: Option<[u8; 32]>,
     config: Option<ChannelConfig>,
     /// The number of the config block currently in effect, if known.
-    last_config: Option<u64>,
+    last_config: Option<BlockNumber>,
     raft_index: u64,
     /// Whether a finding already reports that signatures cannot be verified for lack of a
     /// configuration.
@@ -287,7 +287,7 @@ impl FileVerifier {
         let is_config = is_config_block(block);
         if is_config {
             self.report.configurations += 1;
-            self.last_config = Some(number);
+            self.last_config = Some(BlockNumber(number));
             match ChannelConfig::from_block(block) {
                 Ok(config) if config.channel_id() == self.report.channel => {
                     self.config = Some(config);

@@ -13,12 +13,12 @@ use super::{
     APPLICATION_GROUP, CONSORTIUMS_GROUP, ChannelConfig, ConfigError, ConsensusState,
     ORDERER_GROUP, ParsedConfig, parse_config_envelope, raft_config, single_envelope,
 };
-use crate::block;
 use crate::envelope::{EnvelopeParts, RawEnvelope};
 use crate::proto::common::{
     Block, Config, ConfigEnvelope, ConfigGroup, ConfigPolicy, ConfigUpdate, ConfigValue,
     Consortium, HeaderType,
 };
+use crate::{BlockNumber, block};
 use quorate_identity::UnixTime;
 
 /// The key of the channel group value that names the consortium.
@@ -79,7 +79,7 @@ impl CreatedChannel {
         let (channel_id, config) = parse_config_envelope(&inner)?;
         Ok(Self {
             channel_id,
-            genesis: block::new_block(0, &[], vec![inner.encoded().clone()]),
+            genesis: block::new_block(BlockNumber::ZERO, &[], vec![inner.encoded().clone()]),
             config,
         })
     }

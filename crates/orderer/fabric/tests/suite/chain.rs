@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use proptest::prelude::*;
 use prost::Message as _;
+use quorate_fabric::BlockNumber;
 use quorate_fabric::block::{self, BlockError};
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::msp::{SignError, Signer};
@@ -99,7 +100,7 @@ fn headers_hash_as_recorded() {
 fn last_config_and_raft_metadata_match_recording() {
     for (recorded, block) in &chain() {
         for (copy, block) in copies(recorded, block) {
-            assert_eq!(copy["last_config"], block::last_config(&block).unwrap());
+            assert_eq!(copy["last_config"], block::last_config(&block).unwrap().0);
             assert_eq!(
                 block::consenter_metadata(&block).unwrap(),
                 raft_metadata(copy)
@@ -136,7 +137,7 @@ fn built_blocks_match_fabric() {
         for (copy, stored) in copies(recorded, stored) {
             let envelopes = stored.data.clone().unwrap().data;
             let number = stored.header.as_ref().unwrap().number;
-            let mut built = block::new_block(number, &previous, envelopes);
+            let mut built = block::new_block(BlockNumber(number), &previous, envelopes);
             assert_eq!(
                 built.metadata.as_ref().unwrap().metadata.len(),
                 block::METADATA_ENTRIES
@@ -154,7 +155,7 @@ fn built_blocks_match_fabric() {
             let nonce = hex::decode(recorded["nonce"].as_str().unwrap()).unwrap();
             let last_config = copy["last_config"].as_u64().unwrap();
             let raft = raft_metadata(copy).unwrap();
-            block::sign(&mut built, last_config, &raft, &nonce, &signer).unwrap();
+            block::sign(&mut built, BlockNumber(last_config), &raft, &nonce, &signer).unwrap();
 
             assert_eq!(built.encode_to_vec(), stored.encode_to_vec(), "{number}");
             assert_eq!(signer.signed_message.into_inner().unwrap(), given.data);

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use prost::Message as _;
-use quorate_fabric::block;
 use quorate_fabric::config::{ChannelConfig, ConfigError, ProposedUpdate};
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
 use quorate_fabric::proto::common::{Block, ConfigEnvelope};
 use quorate_fabric::proto::orderer::{ChannelRestrictions, ConsensusType};
+use quorate_fabric::{BlockNumber, block};
 use quorate_identity::UnixTime;
 use serde_json::Value as Json;
 
@@ -76,7 +76,7 @@ fn creation_results_match_fabric() {
                 // The new channel's genesis block contains the nested CONFIG message.
                 let inner = data(first_envelope(&block));
                 let genesis = read_block("statuses/system-channel/fixturetx-genesis.block");
-                let built = block::new_block(0, &[], vec![inner]);
+                let built = block::new_block(BlockNumber::ZERO, &[], vec![inner]);
                 assert_eq!(built.header, genesis.header);
                 assert_eq!(built.data, genesis.data);
                 assert_eq!(proposed.next.channel_id(), "fixturetx");

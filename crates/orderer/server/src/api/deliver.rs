@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use quorate_blockstore::{BlockStore, StoreError, StoredBlock};
+use quorate_fabric::BlockNumber;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::proto::common::Status;
@@ -349,7 +350,7 @@ struct AdmittedRequest {
 struct ActiveRequest {
     channel: Arc<dyn Channel>,
     id: String,
-    height: watch::Receiver<u64>,
+    height: watch::Receiver<BlockNumber>,
     cursor: SeekCursor,
     stop: StopBlock,
     session: AccessSession,
@@ -391,7 +392,7 @@ impl ActiveRequest {
         self.cursor.next = if self.stop.is_at(number) {
             None
         } else {
-            number.checked_add(1)
+            number.checked_next()
         };
         self.request_metrics.sent();
         tracing::debug!(target: LOG_TARGET, "[channel: {id}] Delivering block [{number}] for {from}");
@@ -399,7 +400,7 @@ impl ActiveRequest {
     }
 
     /// Waits until block `number` is in the ledger.
-    async fn wait_for_block(&mut self, number: u64, caller: &Caller) -> Result<(), Status> {
+    async fn wait_for_block(&mut self, number: BlockNumber, caller: &Caller) -> Result<(), Status> {
         let from = caller.address;
         let id = &self.id;
         if self.cursor.fail_if_not_ready && number >= self.channel.store().height() {
@@ -428,7 +429,11 @@ impl ActiveRequest {
         }
     }
 
-    async fn read_block(&self, number: u64, caller: &Caller) -> Result<Arc<StoredBlock>, Status> {
+    async fn read_block(
+        &self,
+        number: BlockNumber,
+        caller: &Caller,
+    ) -> Result<Arc<StoredBlock>, Status> {
         let store = self.channel.store();
         if let Some(block) = store.read_recent(number) {
             return Ok(block);

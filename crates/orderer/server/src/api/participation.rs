@@ -17,6 +17,7 @@ use futures::future::{BoxFuture, ready};
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, Request, StatusCode, header};
 use quorate_blockstore::PruneSummary;
+use quorate_fabric::BlockNumber;
 use quorate_fabric::envelope::ChannelId;
 use quorate_orderer_admin::admin_client::{
     ChannelInfoResponse, ChannelListResponse, ListedChannel,
@@ -52,7 +53,7 @@ pub trait Participation: Send + Sync + 'static {
     fn prune<'a>(
         &'a self,
         channel: &'a str,
-        below: u64,
+        below: BlockNumber,
     ) -> BoxFuture<'a, Result<PruneSummary, PruneError>>;
 
     /// Removes a channel and its data. The caller has already checked that `channel` is a valid
@@ -79,7 +80,7 @@ pub struct ChannelInfo {
     /// This orderer's status in the channel.
     pub status: ChannelStatus,
     /// The height of this orderer's ledger for the channel, in blocks.
-    pub height: u64,
+    pub height: BlockNumber,
 }
 
 /// An orderer's role in a channel.
@@ -350,7 +351,7 @@ impl ParticipationApi {
                  keep",
             );
         };
-        match self.participation.prune(name, below).await {
+        match self.participation.prune(name, BlockNumber(below)).await {
             Ok(pruned) => with_no_store(line_response(StatusCode::OK, &pruned)),
             Err(error @ PruneError::ChannelNotExist) => {
                 error_response(StatusCode::NOT_FOUND, error)
@@ -462,7 +463,7 @@ fn info_response(
         url,
         consensus_relation: info.consensus_relation.to_string(),
         status: info.status.to_string(),
-        height: info.height,
+        height: info.height.0,
         replication,
     };
     line_response(status, &json)

@@ -7,10 +7,10 @@
 
 use bytes::Bytes;
 use quorate_blockstore::{BlockFormatError, StoredBlock};
-use quorate_fabric::block;
 use quorate_fabric::msp::{SignError, Signer};
 use quorate_fabric::proto::common::Block;
 use quorate_fabric::proto::etcdraft::BlockMetadata;
+use quorate_fabric::{BlockNumber, block};
 
 /// The length of the nonce in a signature header, as in Fabric.
 pub const NONCE_BYTES: usize = 24;
@@ -19,7 +19,7 @@ pub const NONCE_BYTES: usize = 24;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tip {
     /// The number of the newest block.
-    pub number: u64,
+    pub number: BlockNumber,
     /// The header hash of the newest block.
     pub hash: [u8; 32],
 }
@@ -37,7 +37,7 @@ impl Tip {
     pub fn propose(&mut self, envelopes: Vec<Bytes>) -> Block {
         let block = block::new_block(self.number + 1, &self.hash, envelopes);
         if let Some(header) = &block.header {
-            self.number = header.number;
+            self.number = BlockNumber(header.number);
             self.hash = block::header_hash(header);
         }
         block
@@ -54,7 +54,7 @@ pub enum AssemblyError {
     #[error("cannot sign block {number}")]
     Signature {
         /// The block number.
-        number: u64,
+        number: BlockNumber,
         /// The signer's error.
         #[source]
         source: SignError,
@@ -71,13 +71,13 @@ pub enum AssemblyError {
 /// Returns an error if the block is malformed or cannot be signed. The channel must then halt.
 pub fn finalise_block(
     mut block: Block,
-    last_config: u64,
+    last_config: BlockNumber,
     consenters: &BlockMetadata,
     signer: &dyn Signer,
     nonce: [u8; NONCE_BYTES],
 ) -> Result<StoredBlock, AssemblyError> {
     let number = match (&block.header, &block.data) {
-        (Some(header), Some(_)) => header.number,
+        (Some(header), Some(_)) => BlockNumber(header.number),
         (None, _) => return Err(BlockFormatError::Missing("header").into()),
         (_, None) => return Err(BlockFormatError::Missing("data").into()),
     };

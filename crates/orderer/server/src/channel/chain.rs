@@ -13,6 +13,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use quorate_blockstore::StoredBlock;
 use quorate_consensus::{LogIndex, MembershipChange, RaftId, Snapshot};
+use quorate_fabric::BlockNumber;
 use quorate_fabric::block::{self, BlockError};
 use quorate_fabric::config::raft_config::{self, RaftOptions};
 use quorate_fabric::config::{ChannelConfig, ConfigError, CreatedChannel};
@@ -45,12 +46,18 @@ pub(super) enum ApplyError {
         "the committed block {number} does not follow block {tip}, the last block in the local \
          ledger"
     )]
-    CommittedGap { number: u64, tip: u64 },
+    CommittedGap {
+        number: BlockNumber,
+        tip: BlockNumber,
+    },
     #[error(
         "the fetched block {number} does not follow block {tip}, the last block in the local \
          ledger"
     )]
-    FetchedGap { number: u64, tip: u64 },
+    FetchedGap {
+        number: BlockNumber,
+        tip: BlockNumber,
+    },
     #[error(
         "block {number} has hash {} in the local ledger, but the channel's orderers \
          committed hash {}: these are two forks. Back up this ledger and find out which \
@@ -61,16 +68,16 @@ pub(super) enum ApplyError {
         hex::encode(.committed)
     )]
     Fork {
-        number: u64,
+        number: BlockNumber,
         stored: [u8; 32],
         committed: Vec<u8>,
     },
     #[error("cannot apply the configuration block {0}")]
-    CommittedConfig(u64, #[source] ConfigBlockError),
+    CommittedConfig(BlockNumber, #[source] ConfigBlockError),
     #[error("cannot apply the fetched configuration block {0}")]
-    FetchedConfig(u64, #[source] ConfigBlockError),
+    FetchedConfig(BlockNumber, #[source] ConfigBlockError),
     #[error("cannot read the metadata of the fetched block {0}")]
-    FetchedMetadata(u64, #[source] BlockError),
+    FetchedMetadata(BlockNumber, #[source] BlockError),
     #[error(transparent)]
     Consenters(#[from] ConsentersError),
     #[error(transparent)]
@@ -130,12 +137,12 @@ pub(super) struct Chain {
     options: RaftOptions,
     consenters: Consenters,
     tip: Tip,
-    last_config: u64,
+    last_config: BlockNumber,
     /// The `raft_index` in the newest block's metadata.
     raft_index: LogIndex,
     /// The number of the newest block that Raft has delivered as committed since the channel
     /// started. The ledger may be ahead of it.
-    last_committed_block: u64,
+    last_committed_block: BlockNumber,
     /// For a system channel, the channels that existed at startup and those that its blocks have
     /// created since.
     channels: BTreeSet<String>,
@@ -158,7 +165,7 @@ impl Chain {
             tip: Tip::from_block(&setup.newest),
             last_config: setup.last_config,
             raft_index: metadata.map_or(LogIndex::ZERO, |metadata| LogIndex(metadata.raft_index)),
-            last_committed_block: 0,
+            last_committed_block: BlockNumber::ZERO,
             channels: setup.channels.clone(),
         })
     }
@@ -235,7 +242,7 @@ impl Chain {
     ) -> Result<Option<AppendedBlock>, ApplyError> {
         let block = Block::decode(data).map_err(|error| ApplyError::InvalidEntry(index, error))?;
         let header = block.header.as_ref().ok_or(ApplyError::NoHeader(index))?;
-        let (number, tip) = (header.number, self.tip.number);
+        let (number, tip) = (BlockNumber(header.number), self.tip.number);
         if number <= tip {
             log!(
                 debug,
@@ -325,21 +332,22 @@ impl Chain {
         &mut self,
         snapshot: &Snapshot,
         outbox: &mut Outbox,
-    ) -> Result<u64, ApplyError> {
+    ) -> Result<BlockNumber, ApplyError> {
         let block = Block::decode(snapshot.data.clone()).ok();
         let header = block.and_then(|block| block.header);
         let header = header.ok_or(ApplyError::InvalidSnapshot(snapshot.index))?;
-        if header.number <= self.tip.number {
+        let number = BlockNumber(header.number);
+        if number <= self.tip.number {
             log!(
                 debug,
                 self.label,
                 "Snapshot is at block [{}], local block number is {}, no sync needed",
-                header.number,
+                number,
                 self.tip.number
             );
             self.verify_existing_block(&header, outbox);
         }
-        Ok(header.number)
+        Ok(number)
     }
 
     /// Requests a comparison of a committed block with the ledger's existing block of the same
@@ -350,9 +358,10 @@ impl Chain {
     /// orderers.
     fn verify_existing_block(&mut self, header: &BlockHeader, outbox: &mut Outbox) {
         // If several committed blocks have the same number, every orderer uses the first.
-        if header.number > self.last_committed_block {
-            self.last_committed_block = header.number;
-            outbox.compare(header.number, block::header_hash(header));
+        let number = BlockNumber(header.number);
+        if number > self.last_committed_block {
+            self.last_committed_block = number;
+            outbox.compare(number, block::header_hash(header));
         }
     }
 

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 
 use prost::Message as _;
 use quorate_consensus::{CommittedEntry, CommittedKind, Group, LogIndex};
+use quorate_fabric::BlockNumber;
 use quorate_fabric::proto::common::Block;
 
 /// Maximum number of committed entries buffered while missing blocks are fetched. Beyond this limit
@@ -20,7 +21,7 @@ pub(super) struct CommittedEntries {
     applied: LogIndex,
     deferred: Vec<CommittedEntry>,
     /// Set during a catch-up: the number of the last block to fetch.
-    catch_up_target: Option<u64>,
+    catch_up_target: Option<BlockNumber>,
     /// The entries that were committed during the catch-up.
     buffered: VecDeque<CommittedEntry>,
 }
@@ -84,29 +85,33 @@ impl CommittedEntries {
     }
 
     /// Returns the number of the last block that the running catch-up fetches.
-    pub(super) fn catch_up_target(&self) -> Option<u64> {
+    pub(super) fn catch_up_target(&self) -> Option<BlockNumber> {
         self.catch_up_target
     }
 
     /// Starts a catch-up that ends with block `last`, or changes the end of the running one.
-    pub(super) fn catch_up_to(&mut self, last: u64) {
+    pub(super) fn catch_up_to(&mut self, last: BlockNumber) {
         self.catch_up_target = Some(last);
     }
 
     /// During a catch-up, returns the number of the last block that the ledger lacks, including the
     /// blocks in buffered entries.
-    pub(super) fn last_missing_block(&self) -> Option<u64> {
+    pub(super) fn last_missing_block(&self) -> Option<BlockNumber> {
         let number = |entry: &CommittedEntry| match &entry.kind {
             CommittedKind::Data(data) => Some(Block::decode(data.clone()).ok()?.header?.number),
             CommittedKind::MembershipChange { .. } | CommittedKind::Empty => None,
         };
-        let buffered = self.buffered.iter().filter_map(number);
-        Some(buffered.fold(self.catch_up_target?, u64::max))
+        let buffered = self.buffered.iter().filter_map(number).map(BlockNumber);
+        Some(buffered.fold(self.catch_up_target?, Ord::max))
     }
 
     /// Buffers an entry during a catch-up. If the buffer overflows, skips all its entries and
     /// returns the block number up to which the catch-up must now fetch.
-    pub(super) fn buffer(&mut self, entry: CommittedEntry, group: &mut Group) -> Option<u64> {
+    pub(super) fn buffer(
+        &mut self,
+        entry: CommittedEntry,
+        group: &mut Group,
+    ) -> Option<BlockNumber> {
         let index = entry.index;
         self.buffered.push_back(entry);
         if self.buffered.len() <= MAX_BUFFERED_ENTRIES {
@@ -119,7 +124,10 @@ impl CommittedEntries {
     }
 
     /// Ends the catch-up if block `newest` completes it, and then returns the buffered entries.
-    pub(super) fn finish_catch_up(&mut self, newest: u64) -> Option<VecDeque<CommittedEntry>> {
+    pub(super) fn finish_catch_up(
+        &mut self,
+        newest: BlockNumber,
+    ) -> Option<VecDeque<CommittedEntry>> {
         self.catch_up_target.take_if(|last| *last <= newest)?;
         Some(std::mem::take(&mut self.buffered))
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_blockstore::StoredBlock;
 use quorate_consensus::{RaftId, Snapshot, WalWrite};
+use quorate_fabric::BlockNumber;
 use quorate_fabric::config::{ChannelConfig, CreatedChannel};
 use quorate_identity::UnixTime;
 
@@ -55,10 +56,10 @@ pub enum Event {
     Pulled(Vec<StoredBlock>),
     /// The other orderers have a configuration block, with this number, that does not list this
     /// orderer as a consenter.
-    Evicted(u64),
+    Evicted(BlockNumber),
     /// The newest configuration block of the other orderers has this number and lists this orderer
     /// as a consenter.
-    StillMember(u64),
+    StillMember(BlockNumber),
     /// The shared WAL is too large and this channel uses more than its share. Carries the newest
     /// block, from which the channel takes a snapshot.
     WalTooLarge(Arc<StoredBlock>),
@@ -74,7 +75,7 @@ pub enum Event {
     /// The result of [`Action::Compare`] if the ledger's block differs from the committed block.
     Forked {
         /// The block number.
-        number: u64,
+        number: BlockNumber,
         /// The header hash of the block in the ledger.
         stored: [u8; 32],
         /// The header hash of the committed block.
@@ -101,7 +102,7 @@ pub enum Action {
     /// [`Event::Forked`] if they differ.
     Compare {
         /// The block number.
-        number: u64,
+        number: BlockNumber,
         /// The header hash of the committed block.
         hash: [u8; 32],
     },
@@ -155,9 +156,9 @@ pub enum Action {
     /// [`Event::Pulled`]. Retry until this succeeds.
     CatchUp {
         /// The number of the first block that the ledger lacks.
-        first: u64,
+        first: BlockNumber,
         /// The number of the last block to fetch.
-        last: u64,
+        last: BlockNumber,
     },
     /// The channel has had no leader for this duration. Ask the other orderers whether this orderer
     /// is still a consenter, and send [`Event::Evicted`] or [`Event::StillMember`] if one of them
@@ -174,10 +175,10 @@ pub enum Halt {
     Removed,
     /// This orderer was removed by a block that its ledger lacks, at or below this block number.
     /// Other orderers reported the removal, or the Raft group committed it during a catch-up.
-    Evicted(u64),
+    Evicted(BlockNumber),
     /// Another consenter addressed this orderer by this different Raft ID. This happens if the
     /// orderer missed being removed and added again.
-    WrongId(u64),
+    WrongId(RaftId),
     /// A failure that needs an operator's attention.
     Failed(String),
 }

@@ -1,5 +1,7 @@
 //! Collects the actions of a channel's parts in the order in which the driver must perform them.
 
+use quorate_fabric::BlockNumber;
+
 use super::SubmitError;
 use super::events::{Action, Ticket};
 
@@ -35,7 +37,7 @@ impl Outbox {
 
     /// Pushes an [`Action::Compare`], which replaces one that directly precedes it. Because of the
     /// hash chain, comparing the newest block also covers all earlier blocks.
-    pub(super) fn compare(&mut self, number: u64, hash: [u8; 32]) {
+    pub(super) fn compare(&mut self, number: BlockNumber, hash: [u8; 32]) {
         self.actions
             .pop_if(|action| matches!(action, Action::Compare { .. }));
         self.push(Action::Compare { number, hash });

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use quorate_blockstore::StoredBlock;
 use quorate_consensus::{Group, LogIndex, RaftId};
-use quorate_fabric::block;
 use quorate_fabric::config::{ChannelConfig, ConfigError};
 use quorate_fabric::msp::Signer;
+use quorate_fabric::{BlockNumber, block};
 use quorate_runtime::entropy::Entropy;
 
 #[cfg(doc)]
@@ -25,11 +25,11 @@ pub struct ChannelSetup {
     /// The newest block in the ledger.
     pub newest: Arc<StoredBlock>,
     /// The number of the current configuration block.
-    pub last_config: u64,
+    pub last_config: BlockNumber,
     /// The total size in bytes of the Raft entries after the newest snapshot.
     pub bytes_since_snapshot: u64,
     /// The block number of the newest snapshot, or 0 if there is none.
-    pub snapshot_block: u64,
+    pub snapshot_block: BlockNumber,
     /// The Raft group, which is newly created, recovered from the WAL, or about to join.
     pub group: Group,
     /// Whether the Raft group is newly created, rather than recovered or joining.

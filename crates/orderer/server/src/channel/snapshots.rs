@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use quorate_consensus::{Group, LogIndex};
+use quorate_fabric::BlockNumber;
 
 use super::chain::Chain;
 use super::events::Action;
@@ -14,11 +15,11 @@ pub(super) struct Snapshotter {
     label: Label,
     /// The total size in bytes of the Raft entries after the newest snapshot.
     bytes_since_snapshot: u64,
-    newest_block: u64,
+    newest_block: BlockNumber,
 }
 
 impl Snapshotter {
-    pub(super) fn new(label: Label, bytes_since_snapshot: u64, newest_block: u64) -> Self {
+    pub(super) fn new(label: Label, bytes_since_snapshot: u64, newest_block: BlockNumber) -> Self {
         Self {
             label,
             bytes_since_snapshot,
@@ -27,7 +28,7 @@ impl Snapshotter {
     }
 
     /// Returns the block number of the newest snapshot, or 0 if there is none.
-    pub(super) fn newest_block(&self) -> u64 {
+    pub(super) fn newest_block(&self) -> BlockNumber {
         self.newest_block
     }
 
@@ -36,7 +37,7 @@ impl Snapshotter {
     }
 
     /// Records a snapshot of block `number` that came from the leader or from the WAL.
-    pub(super) fn on_snapshot_applied(&mut self, number: u64, chain: &Chain) {
+    pub(super) fn on_snapshot_applied(&mut self, number: BlockNumber, chain: &Chain) {
         self.newest_block = self.newest_block.max(number);
         if number > chain.tip().number {
             self.bytes_since_snapshot = 0;
@@ -77,7 +78,7 @@ impl Snapshotter {
     pub(super) fn force(
         &mut self,
         index: LogIndex,
-        number: u64,
+        number: BlockNumber,
         data: Bytes,
         group: &mut Group,
         outbox: &mut Outbox,
@@ -95,7 +96,7 @@ impl Snapshotter {
     fn take(
         &mut self,
         index: LogIndex,
-        number: u64,
+        number: BlockNumber,
         data: Bytes,
         group: &mut Group,
         outbox: &mut Outbox,

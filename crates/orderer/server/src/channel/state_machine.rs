@@ -26,6 +26,7 @@ use quorate_consensus::{
     CommittedEntry, CommittedKind, Group, GroupState, LogIndex, MembershipChange, RaftId, Ready,
     Role, Snapshot, Status, eraftpb,
 };
+use quorate_fabric::BlockNumber;
 use quorate_runtime::tasks::error_chain;
 
 use super::activity::ActivityTracker;
@@ -166,8 +167,8 @@ impl Channel {
             cluster_size: u64::try_from(self.chain.consenters().count()).unwrap_or(u64::MAX),
             is_leader: self.role.state == GroupState::Leader,
             active_nodes: u64::try_from(self.activity.active().len()).unwrap_or(u64::MAX),
-            committed_block_number: self.tip().number,
-            snapshot_block_number: self.snapshotter.newest_block(),
+            committed_block_number: self.tip().number.0,
+            snapshot_block_number: self.snapshotter.newest_block().0,
             ..self.counters
         }
     }
@@ -368,7 +369,7 @@ impl Channel {
                 "Received msg to {}, my ID is probably wrong due to out of date, cowardly halting",
                 message.to
             );
-            return self.halt(Halt::WrongId(message.to));
+            return self.halt(Halt::WrongId(RaftId(message.to)));
         }
         let now = self.now.monotonic;
         self.failover
@@ -408,7 +409,7 @@ impl Channel {
     ///
     /// Consenters may have been added while this orderer was down. Their messages are rejected
     /// until the ledger has the blocks that list them.
-    fn on_membership_confirmed(&mut self, number: u64) {
+    fn on_membership_confirmed(&mut self, number: BlockNumber) {
         log!(
             info,
             self.label,
@@ -653,7 +654,7 @@ impl Channel {
         }
     }
 
-    fn fetch_up_to(&mut self, last: u64) {
+    fn fetch_up_to(&mut self, last: BlockNumber) {
         self.committed.catch_up_to(last);
         let first = self.tip().number + 1;
         log!(

@@ -1,6 +1,7 @@
 //! What a channel reports to operators: its metrics and its Raft status.
 
 use quorate_consensus::{RaftId, Status};
+use quorate_fabric::BlockNumber;
 use quorate_orderer_admin::status::Progress;
 
 use super::peer::Member;
@@ -42,7 +43,7 @@ pub struct RaftStatus {
     /// All consenters of the channel.
     pub consenters: Vec<Member>,
     /// The block number of the newest snapshot, or 0 if there is none.
-    pub snapshot_block: u64,
+    pub snapshot_block: BlockNumber,
     /// The progress of a running catch-up, which fetches blocks that are no longer in the Raft log.
     pub progress: Option<Progress>,
 }

@@ -10,10 +10,10 @@ use quorate_consensus::{
     EntryReader, Group, GroupError, LogIndex, Options as GroupOptions, RaftId, Snapshot, Term,
     WalError,
 };
-use quorate_fabric::block;
 use quorate_fabric::config::{ChannelConfig, ConfigError, raft_config};
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
 use quorate_fabric::proto::common::BlockHeader;
+use quorate_fabric::{BlockNumber, block};
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::CertificateSummary;
 use quorate_runtime::Tasks;
@@ -50,13 +50,13 @@ pub enum StartError {
     )]
     NoConfiguration {
         /// The number of blocks in the ledger.
-        height: u64,
+        height: BlockNumber,
     },
     /// A block in the ledger cannot be decoded.
     #[error("cannot decode block {number} of the ledger")]
     Block {
         /// The block number.
-        number: u64,
+        number: BlockNumber,
         /// The decoding error.
         #[source]
         source: block::BlockError,
@@ -65,7 +65,7 @@ pub enum StartError {
     #[error("the configuration in block {number} is invalid")]
     Config {
         /// The number of the configuration block.
-        number: u64,
+        number: BlockNumber,
         /// The validation error.
         #[source]
         source: ConfigError,
@@ -103,14 +103,14 @@ pub(super) struct StoredChain {
     pub(super) store: BlockStore,
     pub(super) config: Arc<ChannelConfig>,
     newest: Arc<StoredBlock>,
-    last_config: u64,
+    last_config: BlockNumber,
 }
 
 impl StoredChain {
     /// Reads the newest block and the current configuration. Returns `None` if the ledger is empty.
     pub(super) fn read(store: BlockStore) -> Result<Option<Self>, StartError> {
         let height = store.height();
-        let Some(newest) = height.checked_sub(1) else {
+        let Some(newest) = height.prev() else {
             return Ok(None);
         };
         let missing = || StartError::NoConfiguration { height };
@@ -203,9 +203,9 @@ impl StoredChain {
     /// Returns `None` if there is none or it was pruned.
     fn previous_config(
         &self,
-        number: u64,
+        number: BlockNumber,
     ) -> Result<Option<(Arc<StoredBlock>, ChannelConfig)>, StartError> {
-        let Some(last) = number.checked_sub(1) else {
+        let Some(last) = number.prev() else {
             return Ok(None);
         };
         let read = |number| match self.store.read(number) {
@@ -215,7 +215,7 @@ impl StoredChain {
         let Some(last) = read(last)? else {
             return Ok(None);
         };
-        let number = last.last_config().unwrap_or(0).min(last.number());
+        let number = last.last_config().unwrap_or_default().min(last.number());
         let block = read(number)?;
         Ok(block.and_then(|block| {
             let config = ChannelConfig::from_block(&block.block()).ok()?;
@@ -319,7 +319,7 @@ impl StoredChain {
             newest: self.newest,
             last_config: self.last_config,
             bytes_since_snapshot: context.log.entry_bytes(id, covered + 1),
-            snapshot_block: snapshot_block.unwrap_or(0),
+            snapshot_block: snapshot_block.unwrap_or_default(),
             group,
             is_new_group,
             signer: context.signer.clone(),
@@ -425,7 +425,7 @@ impl StoredChain {
                  leader has restored the entries that it may have acknowledged",
                 context.consensus.wal_dir.join(name).display());
             (Group::rejoin_after_wal_loss(id, options, entries)?, false)
-        } else if self.store.height() == 1 {
+        } else if self.store.height() == BlockNumber(1) {
             (Group::create(id, options, members, entries)?, true)
         } else {
             (Group::join(id, options, entries)?, false)
@@ -497,13 +497,13 @@ mod tests {
         }
         store.sync().unwrap();
         // The current configuration block (15) is retained, but the blocks before it are pruned.
-        assert!(store.prune(24).unwrap().first > 16);
+        assert!(store.prune(BlockNumber(24)).unwrap().first > 16);
         let chain = StoredChain::read(store).unwrap().unwrap();
-        assert_eq!(chain.last_config, 15);
-        assert!(chain.previous_config(15).unwrap().is_none());
+        assert_eq!(chain.last_config, BlockNumber(15));
+        assert!(chain.previous_config(BlockNumber(15)).unwrap().is_none());
         let metadata = chain.metadata().unwrap();
         let members = Consenters::new(metadata.as_ref(), chain.config.raft_metadata()).unwrap();
-        let timestamp = created_at(&chain.store.read(15).unwrap().unwrap()).unwrap();
+        let timestamp = created_at(&chain.store.read(BlockNumber(15)).unwrap().unwrap()).unwrap();
         let rotated = chain
             .members_before_recent_rotation(&members, UnixTime(timestamp))
             .unwrap();

@@ -14,6 +14,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, ready};
 use quorate_blockstore::verify::ChainVerifier;
 use quorate_blockstore::{BlockStore, Ledgers, StoreError, StoredBlock};
+use quorate_fabric::BlockNumber;
 use quorate_fabric::config::{ChannelConfig, CreatedChannel};
 use quorate_orderer_admin::status::Progress;
 use quorate_runtime::Tasks;
@@ -43,7 +44,7 @@ pub(crate) enum FollowTarget {
     /// This block, which is the join block.
     Block(StoredBlock),
     /// The block with this number, which removed this orderer from the consenters.
-    Eviction(u64),
+    Eviction(BlockNumber),
     /// The newest block that any other orderer has now.
     Newest,
 }
@@ -221,9 +222,9 @@ impl FollowerTask {
             FollowTarget::CurrentHeight | FollowTarget::CurrentHeightAfterHalt => None,
             FollowTarget::Block(block) => Some(block.number()),
             FollowTarget::Eviction(number) => Some(*number),
-            FollowTarget::Newest => self.max_height(&puller).await.checked_sub(1),
+            FollowTarget::Newest => self.max_height(&puller).await.prev(),
         };
-        info!(target: LOG, channel = %name, height = self.start.store.height(), "Starting to follow the channel");
+        info!(target: LOG, channel = %name, height = self.start.store.height().0, "Starting to follow the channel");
         let (mut unsynced, mut syncing) = (0, None);
         let mut estimator = RateEstimator::default();
         // The ledger height of the most recent source.
@@ -245,7 +246,7 @@ impl FollowerTask {
                 self.finish_onboarding().await?;
                 let is_member = (self.start.is_member)(&self.start.config);
                 if is_member {
-                    info!(target: LOG, channel = %name, height, "This orderer is now a consenter of the channel");
+                    info!(target: LOG, channel = %name, height = height.0, "This orderer is now a consenter of the channel");
                 }
                 if is_member || !self.start.keep_following {
                     (self.start.on_finished)();
@@ -319,14 +320,18 @@ impl FollowerTask {
     fn report_progress(
         &self,
         estimator: &mut RateEstimator,
-        target_block: Option<u64>,
-        source_height: Option<u64>,
+        target_block: Option<BlockNumber>,
+        source_height: Option<BlockNumber>,
     ) {
         let start = &self.start;
         let height = start.store.height();
-        let target_block = target_block.map_or(0, |number| number.saturating_add(1));
-        let target = target_block.max(source_height.unwrap_or(0)).max(height);
-        let Some(sample) = estimator.sample(start.puller.clock.monotonic(), height, target) else {
+        let target_block =
+            target_block.map_or(BlockNumber::ZERO, |number| number.saturating_add(1));
+        let target = target_block
+            .max(source_height.unwrap_or_default())
+            .max(height);
+        let Some(sample) = estimator.sample(start.puller.clock.monotonic(), height.0, target.0)
+        else {
             return;
         };
         let progress = (height < target).then_some(sample.progress);
@@ -342,7 +347,7 @@ impl FollowerTask {
     }
 
     /// Returns the greatest ledger height among the other orderers, retrying until one responds.
-    async fn max_height(&self, puller: &Puller) -> u64 {
+    async fn max_height(&self, puller: &Puller) -> BlockNumber {
         loop {
             match puller.heights().await {
                 Ok(heights) => return heights.into_values().max().unwrap_or_default(),
@@ -357,7 +362,7 @@ impl FollowerTask {
 
     fn puller(&self) -> Result<Puller, StoreError> {
         let start = &self.start;
-        let newest = match start.store.height().checked_sub(1) {
+        let newest = match start.store.height().prev() {
             Some(number) => start.store.read(number)?,
             None => None,
         };
@@ -426,7 +431,7 @@ impl FollowerTask {
 }
 
 /// Starts a background sync of the appended blocks, so that pulling can continue meanwhile.
-fn start_sync(store: BlockStore) -> BoxFuture<'static, Result<u64, ChannelError>> {
+fn start_sync(store: BlockStore) -> BoxFuture<'static, Result<BlockNumber, ChannelError>> {
     let mut syncing = Box::pin(try_blocking("sync blocks", move || store.sync()));
     // Poll the future once, because the sync starts only on the first poll.
     match syncing.as_mut().now_or_never() {

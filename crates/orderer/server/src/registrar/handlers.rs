@@ -10,7 +10,7 @@ use quorate_blockstore::{BlockStore, PruneSummary};
 use quorate_consensus::RaftId;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::proto::common::Status;
-use quorate_fabric::raftpb;
+use quorate_fabric::{BlockNumber, raftpb};
 use quorate_orderer_admin::status::Progress;
 use quorate_runtime::tasks::{blocking, error_chain};
 use tokio::sync::watch;
@@ -198,7 +198,7 @@ impl Participation for Registrar {
     fn prune<'a>(
         &'a self,
         channel: &'a str,
-        below: u64,
+        below: BlockNumber,
     ) -> BoxFuture<'a, Result<PruneSummary, PruneError>> {
         Box::pin(async move {
             let store = self.store(channel).ok_or(PruneError::ChannelNotExist)?;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use quorate_blockstore::BlockStore;
+use quorate_fabric::BlockNumber;
 use quorate_fabric::config::ChannelConfig;
 use tokio::sync::watch;
 use tracing::error;
@@ -31,7 +32,7 @@ pub(super) struct Inactive {
 
 struct CachedConfig {
     /// The number of the configuration block, or `None` while the ledger is empty.
-    block: Option<u64>,
+    block: Option<BlockNumber>,
     config: Arc<ChannelConfig>,
 }
 
@@ -126,7 +127,7 @@ impl Inactive {
 }
 
 /// Returns the number of the ledger's newest configuration block. Never blocks.
-fn last_config(store: &BlockStore) -> Option<u64> {
+fn last_config(store: &BlockStore) -> Option<BlockNumber> {
     store.newest()?.last_config()
 }
 

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_blockstore::{MarkerFiles, StoreError};
 use quorate_consensus::GroupId;
+use quorate_fabric::BlockNumber;
 use quorate_runtime::Entropy;
 use serde::{Deserialize, Serialize};
 
@@ -158,11 +159,11 @@ impl Incarnations {
     pub(crate) fn mark_continued(
         &self,
         channel: &str,
-        newest: u64,
+        newest: BlockNumber,
         entropy: &Entropy,
     ) -> Result<(), IncarnationError> {
         let mut generated = self.generate(channel, entropy)?;
-        generated.state.continues_after = Some(newest);
+        generated.state.continues_after = Some(newest.0);
         self.save(channel, &generated)
     }
 
@@ -210,8 +211,8 @@ impl Incarnation {
 
     /// Returns whether a new Raft group should be started on a ledger that ends with block
     /// `newest`.
-    pub(super) fn continues_after(&self, newest: u64) -> bool {
-        !self.state.begun && self.state.continues_after == Some(newest)
+    pub(super) fn continues_after(&self, newest: BlockNumber) -> bool {
+        !self.state.begun && self.state.continues_after == Some(newest.0)
     }
 
     /// Returns whether the group has ever made a durable WAL write.
@@ -261,14 +262,16 @@ mod tests {
         assert!(read.group() == generated.group() && read.has_started());
         assert!(!incarnations.mark_lost("one", &entropy).unwrap());
         // A group that restarts on all consenters has no Raft state to lose.
-        incarnations.mark_continued("two", 7, &entropy).unwrap();
+        incarnations
+            .mark_continued("two", BlockNumber(7), &entropy)
+            .unwrap();
         assert!(!incarnations.mark_lost("two", &entropy).unwrap());
         assert!(
             incarnations
                 .read("two")
                 .unwrap()
                 .unwrap()
-                .continues_after(7)
+                .continues_after(BlockNumber(7))
         );
     }
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_blockstore::StoredBlock;
-use quorate_fabric::block;
 use quorate_fabric::config::{self, ChannelConfig, ETCDRAFT, raft_config};
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope, WireError};
 use quorate_fabric::proto::common::Block;
+use quorate_fabric::{BlockNumber, block};
 use quorate_identity::UnixTime;
 
 use super::RegistrarContext;
@@ -91,7 +91,7 @@ impl JoinBlock {
 
     /// Returns the number of the join block, which the ledger must reach before onboarding is
     /// complete.
-    pub(crate) fn number(&self) -> u64 {
+    pub(crate) fn number(&self) -> BlockNumber {
         self.block.number()
     }
 }

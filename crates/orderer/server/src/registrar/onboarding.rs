@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 
 use quorate_blockstore::verify::ChainVerifier;
 use quorate_blockstore::{BlockStore, StoreError, StoredBlock};
+use quorate_fabric::BlockNumber;
 use quorate_fabric::config::{ChannelConfig, ConfigError, CreatedChannel, OrdererEndpoint};
 use quorate_runtime::tasks::{TaskFailure, blocking};
 use tracing::{info, warn};
@@ -59,7 +60,7 @@ pub enum OnboardingError {
         /// The system channel's name.
         channel: String,
         /// The block number.
-        number: u64,
+        number: BlockNumber,
         /// The last error from pulling the block.
         #[source]
         source: PullError,
@@ -70,7 +71,7 @@ pub enum OnboardingError {
         /// The system channel's name.
         channel: String,
         /// The block number.
-        number: u64,
+        number: BlockNumber,
         /// The decoding error.
         #[source]
         source: ConfigError,
@@ -194,14 +195,14 @@ async fn copy_blocks(
     channel: &str,
     store: &BlockStore,
     puller: &mut Puller,
-    height: u64,
-) -> Result<Result<(), (u64, PullError)>, OnboardingError> {
+    height: BlockNumber,
+) -> Result<Result<(), (BlockNumber, PullError)>, OnboardingError> {
     let failed = |source| OnboardingError::Store {
         channel: channel.to_owned(),
         source,
     };
     let mut outcome = Ok(());
-    for number in store.height()..height {
+    for number in store.height().until(height) {
         match puller.pull(number).await {
             Ok(block) => store.append(&block).map_err(failed)?,
             Err(failure) => {
@@ -210,7 +211,7 @@ async fn copy_blocks(
             }
         }
         info!(target: LOG, "Committed block [{number}] for channel {channel}");
-        if number % BLOCKS_PER_SYNC == BLOCKS_PER_SYNC - 1 {
+        if number.0 % BLOCKS_PER_SYNC == BLOCKS_PER_SYNC - 1 {
             sync(store).await?.map_err(failed)?;
         }
     }
@@ -218,7 +219,7 @@ async fn copy_blocks(
     Ok(outcome)
 }
 
-async fn sync(store: &BlockStore) -> Result<Result<u64, StoreError>, TaskFailure> {
+async fn sync(store: &BlockStore) -> Result<Result<BlockNumber, StoreError>, TaskFailure> {
     let store = store.clone();
     blocking("sync blocks", move || store.sync()).await
 }
@@ -268,12 +269,12 @@ async fn created(
     context: &RegistrarContext,
     system: &str,
     store: &BlockStore,
-    last: u64,
+    last: BlockNumber,
 ) -> Result<Vec<String>, OnboardingError> {
     let (ledgers, store, system) = (context.ledgers.clone(), store.clone(), system.to_owned());
     blocking("read system channel", move || {
         let mut channels = BTreeMap::new();
-        for number in 0..=last {
+        for number in BlockNumber::ZERO.through(last) {
             let read = store.read(number);
             let block = read.map_err(|source| OnboardingError::Store {
                 channel: system.clone(),

@@ -18,8 +18,8 @@ impl Registrar {
         let mut overview = ChannelOverview {
             consensus_relation: info.consensus_relation.as_str().to_owned(),
             status: info.status.as_str().to_owned(),
-            height: info.height,
-            first_block: self.store(channel).map_or(0, |store| store.first_block()),
+            height: info.height.0,
+            first_block: self.store(channel).map_or(0, |store| store.first_block().0),
             reason: None,
             advice: None,
             replication: None,
@@ -95,7 +95,7 @@ fn raft_overview(
         commit: status.commit.0,
         applied: status.applied.0,
         log: (status.first.0, status.last.0),
-        snapshot_block: raft_status.snapshot_block,
+        snapshot_block: raft_status.snapshot_block.0,
         votes: raft_status.can_vote,
         active: raft_status.active.iter().map(|id| id.0).collect(),
         consenters: raft_status
@@ -145,7 +145,7 @@ pub(crate) fn readiness_report(registrar: &Registrar) -> ReadinessReport {
         let entry = json!({
             "consensusRelation": info.consensus_relation.as_str(),
             "status": info.status.as_str(),
-            "height": info.height,
+            "height": info.height.0,
             "leader": leader,
         });
         channels.insert(name, entry);

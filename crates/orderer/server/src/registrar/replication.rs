@@ -18,6 +18,7 @@ use std::time::Duration;
 use prost::Message as _;
 use quorate_blockstore::StoredBlock;
 use quorate_blockstore::verify::{self, ChainVerifier, VerifyError};
+use quorate_fabric::BlockNumber;
 use quorate_fabric::config::duration::GoDuration;
 use quorate_fabric::config::{ChannelConfig, OrdererEndpoint};
 use quorate_fabric::msp::Signer;
@@ -116,11 +117,11 @@ pub enum PullError {
     #[error("minimum requested sequence is {requested} but {endpoint} is at sequence {last}")]
     Behind {
         /// The number of the requested block.
-        requested: u64,
+        requested: BlockNumber,
         /// The orderer's address.
         endpoint: String,
         /// The number of the orderer's newest block.
-        last: u64,
+        last: BlockNumber,
     },
     /// The orderer has later blocks but has pruned the requested one.
     #[error(
@@ -130,11 +131,11 @@ pub enum PullError {
     )]
     Pruned {
         /// The number of the requested block.
-        requested: u64,
+        requested: BlockNumber,
         /// The orderer's address.
         endpoint: String,
         /// The number of the orderer's newest block.
-        last: u64,
+        last: BlockNumber,
     },
     /// The received block is malformed or is not the requested one.
     #[error("{0}")]
@@ -264,8 +265,8 @@ impl Puller {
     /// Returns an error if no orderer reports its height. In order of preference, the error is
     /// [`PullError::Forbidden`], [`PullError::ServiceUnavailable`] or [`PullError::NotFound`] if
     /// any orderer returned that status, and otherwise the last failure.
-    pub(crate) async fn heights(&self) -> Result<BTreeMap<String, u64>, PullError> {
-        let found = self.probe(0).await?;
+    pub(crate) async fn heights(&self) -> Result<BTreeMap<String, BlockNumber>, PullError> {
+        let found = self.probe(BlockNumber::ZERO).await?;
         Ok(found
             .into_iter()
             .map(|probed| (probed.endpoint, probed.last.saturating_add(1)))
@@ -279,7 +280,7 @@ impl Puller {
     ///
     /// # Errors
     /// Returns the last error after `max_retries` consecutive failures. Each failure is logged.
-    pub(crate) async fn pull(&mut self, number: u64) -> Result<StoredBlock, PullError> {
+    pub(crate) async fn pull(&mut self, number: BlockNumber) -> Result<StoredBlock, PullError> {
         if let Some(same) = self
             .last_returned
             .as_ref()
@@ -331,7 +332,7 @@ impl Puller {
 
     /// Returns the ledger height that the current source reported when it was probed, or `None` if
     /// there is no current source.
-    pub(crate) fn source_height(&self) -> Option<u64> {
+    pub(crate) fn source_height(&self) -> Option<BlockNumber> {
         self.session
             .as_ref()
             .map(|session| session.last.saturating_add(1))
@@ -350,7 +351,7 @@ impl Puller {
         &self,
         trusted: Option<&ChannelConfig>,
     ) -> Result<StoredBlock, PullError> {
-        let mut probed = self.probe(0).await?;
+        let mut probed = self.probe(BlockNumber::ZERO).await?;
         probed.sort_by_key(|probed| std::cmp::Reverse(probed.last));
         let mut last = PullError::NoSources;
         for probed in probed {
@@ -381,19 +382,20 @@ impl Puller {
             };
             // The signer may have been added after `trusted`. The preceding configuration then
             // lists the signer, and must be verified in turn.
-            let Some((trusted_config, previous_number)) =
-                trusted.zip(block.number().checked_sub(1))
-            else {
+            let Some((trusted_config, previous_number)) = trusted.zip(block.number().prev()) else {
                 return Err(failure);
             };
             let earlier = self.config_block_at(&probed, previous_number).await?;
             // A genesis block is unsigned, so it proves nothing.
-            if earlier.number() == 0 || earlier.number() > previous_number {
+            if earlier.number() == BlockNumber::ZERO || earlier.number() > previous_number {
                 return Err(failure);
             }
             let config = ChannelConfig::from_block(&earlier.block()).map_err(|source| {
                 let number = earlier.number();
-                unverified(VerifyError::Config { number, source })
+                unverified(VerifyError::Config {
+                    number: number.0,
+                    source,
+                })
             })?;
             // The same orderers have also signed older configurations and those of other channels.
             // The orderers listed there may not be entitled to sign this block.
@@ -415,7 +417,7 @@ impl Puller {
     async fn config_block_at(
         &self,
         probed: &ProbedOrderer,
-        number: u64,
+        number: BlockNumber,
     ) -> Result<StoredBlock, PullError> {
         let block = self.fetch_block(probed, number).await?;
         match block.last_config() {
@@ -428,7 +430,7 @@ impl Puller {
         }
     }
 
-    async fn try_pull(&mut self, number: u64) -> Result<StoredBlock, PullError> {
+    async fn try_pull(&mut self, number: BlockNumber) -> Result<StoredBlock, PullError> {
         if self.ready.front().map(StoredBlock::number) == Some(number)
             && let Some(block) = self.ready.pop_front()
         {
@@ -450,7 +452,7 @@ impl Puller {
 
     /// Chooses an orderer that has block `number`, checks its chain for a fork, and opens a stream
     /// from it.
-    async fn connect(&mut self, number: u64) -> Result<PullSession, PullError> {
+    async fn connect(&mut self, number: BlockNumber) -> Result<PullSession, PullError> {
         let found = self.probe(number).await?;
         if found
             .iter()
@@ -503,7 +505,7 @@ impl Puller {
     async fn fill_buffer(
         &mut self,
         session: &mut PullSession,
-        number: u64,
+        number: BlockNumber,
     ) -> Result<bool, PullError> {
         let channel = self.channel.clone();
         let max_bytes = self.options.buffer_bytes.min(MAX_VERIFY_BATCH_BYTES);
@@ -515,7 +517,7 @@ impl Puller {
                 Ok(block) => block,
                 // Keep the blocks that were already received.
                 Err(failure) if !received.is_empty() => {
-                    tracing::debug!(target: LOG, %channel, "Stopped pulling from {} after block [{}]: {failure}", session.endpoint, next - 1);
+                    tracing::debug!(target: LOG, %channel, "Stopped pulling from {} after block [{}]: {failure}", session.endpoint, next.0 - 1);
                     break false;
                 }
                 Err(failure) => return Err(failure),

@@ -11,9 +11,9 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use prost::Message as _;
 use quorate_blockstore::{Ledgers, StoreError, StoredBlock};
-use quorate_fabric::block;
 use quorate_fabric::config::{self, ChannelConfig, CreatedChannel, ETCDRAFT, raft_config};
 use quorate_fabric::proto::common::Block;
+use quorate_fabric::{BlockNumber, block};
 use quorate_runtime::tasks::{blocking, error_chain};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{error, info};
@@ -33,7 +33,7 @@ pub(crate) struct BootstrapBlock {
     /// The system channel's name.
     pub channel: String,
     /// The block number. Block 0 starts a new network, and a later block joins an existing one.
-    pub number: u64,
+    pub number: BlockNumber,
 }
 
 /// The reason why a file cannot be used as a bootstrap block.
@@ -91,7 +91,7 @@ pub(super) fn write_genesis_block(
     channel: &CreatedChannel,
 ) -> Result<(), StoreError> {
     let store = ledgers.get_or_create(&channel.channel_id)?;
-    if store.height() == 0 {
+    if store.height() == BlockNumber::ZERO {
         let genesis =
             StoredBlock::new(&channel.genesis).expect("a generated genesis block is complete");
         store.append(&genesis)?;
@@ -168,7 +168,7 @@ impl RegistrarTask {
         let channel = name.clone();
         let genesis = blocking("read genesis block", move || {
             // The genesis block may have been pruned. It is needed only for the log message.
-            ledgers.get(&channel).ok()??.read(0).ok()?
+            ledgers.get(&channel).ok()??.read(BlockNumber::ZERO).ok()?
         })
         .await?;
         if let Some(genesis) = genesis {
@@ -184,11 +184,11 @@ impl RegistrarTask {
         let name = join.channel.clone();
         info!(target: LOG, "Join-block was found for the system channel: {name}, number: {}", join.number());
         let ledgers = self.context.ledgers.clone();
-        if join.number() == 0 {
+        if join.number() == BlockNumber::ZERO {
             let (ledgers, channel) = (ledgers.clone(), name.clone());
             blocking("write genesis block", move || {
                 let store = ledgers.get_or_create(&channel)?;
-                if store.height() == 0 {
+                if store.height() == BlockNumber::ZERO {
                     store.append(&join.block)?;
                 }
                 store.sync()
@@ -226,7 +226,7 @@ impl RegistrarTask {
         let (number, block, config) = (join.number(), join.block, join.config);
         let opened = try_blocking("write genesis block", move || {
             let store = ledgers.get_or_create(&channel)?;
-            if number == 0 {
+            if number == BlockNumber::ZERO {
                 store.append(&block)?;
                 store.sync()?;
             }

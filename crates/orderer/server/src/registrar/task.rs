@@ -9,6 +9,7 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use quorate_blockstore::{BlockStore, StoreError};
 use quorate_consensus::{GroupId, RaftId};
+use quorate_fabric::BlockNumber;
 use quorate_fabric::config::ChannelConfig;
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::{blocking, error_chain};
@@ -618,7 +619,7 @@ impl RegistrarTask {
         tasks: &Tasks,
     ) -> Result<ChannelRole, ChannelError> {
         let name = join.channel.clone();
-        if join.number() == 0 && join.is_member {
+        if join.number() == BlockNumber::ZERO && join.is_member {
             let (ledgers, channel) = (self.context.ledgers.clone(), name.clone());
             let appended = try_blocking("write genesis block", move || {
                 store.append(&join.block)?;
@@ -669,7 +670,7 @@ impl RegistrarTask {
             name: name.to_owned(),
             consensus_relation,
             status: ChannelStatus::Inactive,
-            height: 0,
+            height: BlockNumber::ZERO,
         });
         entry.epoch = epoch;
         let (tasks, context, requests) = (
@@ -805,7 +806,7 @@ impl RegistrarTask {
             // failure, it would restart as a consenter with empty Raft state and could elect a
             // leader that lacks entries it had acknowledged.
             let ledger = context.ledgers.get(&channel);
-            ledger.and_then(|store| store.map_or(Ok(0), |store| store.sync()))?;
+            ledger.and_then(|store| store.map_or(Ok(()), |store| store.sync().map(drop)))?;
             discard_group(&context, &channel)
         });
         if let Err(error) = discarded.await {
@@ -914,7 +915,7 @@ fn failed_role(name: &str, reason: String) -> ChannelRole {
             name: name.to_owned(),
             consensus_relation: ConsensusRelation::Other,
             status: ChannelStatus::Failed,
-            height: 0,
+            height: BlockNumber::ZERO,
         },
         during_removal: false,
         reason,

@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use quorate_blockstore::verify::ChainVerifier;
 use quorate_blockstore::{BlockStore, StoredBlock};
 use quorate_consensus::RaftId;
+use quorate_fabric::BlockNumber;
 use quorate_fabric::config::ChannelConfig;
 
 use super::{LOG, RegistrarContext};
@@ -79,10 +80,7 @@ pub(super) struct ChannelReplication {
 impl ChannelReplication {
     /// Returns the current configuration and the newest block of the local ledger.
     fn ledger_tip(&self) -> Option<(Arc<ChannelConfig>, Arc<StoredBlock>)> {
-        let newest = self
-            .store
-            .read(self.store.height().checked_sub(1)?)
-            .ok()??;
+        let newest = self.store.read(self.store.height().prev()?).ok()??;
         let config = self.store.read(self.store.last_config_number()?).ok()??;
         let config = ChannelConfig::from_block(&config.block()).ok()?;
         Some((Arc::new(config), newest))
@@ -106,7 +104,7 @@ impl ChannelReplication {
 }
 
 impl BlockFetcher for ChannelReplication {
-    fn fetch(&self, first: u64, last: u64) -> BoxFuture<'static, Vec<StoredBlock>> {
+    fn fetch(&self, first: BlockNumber, last: BlockNumber) -> BoxFuture<'static, Vec<StoredBlock>> {
         let this = Self {
             channel: self.channel.clone(),
             store: self.store.clone(),
@@ -125,7 +123,7 @@ impl BlockFetcher for ChannelReplication {
             };
             let mut blocks = Vec::new();
             let end = last.min(first.saturating_add(MAX_BLOCKS_PER_FETCH - 1));
-            for number in first..=end {
+            for number in first.through(end) {
                 loop {
                     match puller.pull(number).await {
                         Ok(block) => {
@@ -146,7 +144,7 @@ impl BlockFetcher for ChannelReplication {
         let puller = self.puller();
         // A leader that orders its own removal has that block, but may never learn that its term
         // has ended.
-        let own_config_block = self.store.last_config_number().unwrap_or(0);
+        let own_config_block = self.store.last_config_number().unwrap_or_default();
         let context = self.context.clone();
         Box::pin(async move {
             let (puller, trusted) = puller?;
@@ -164,7 +162,7 @@ impl BlockFetcher for ChannelReplication {
 /// if `newest` is older, invalid or from another channel.
 fn membership_status(
     newest: &StoredBlock,
-    own_config_block: u64,
+    own_config_block: BlockNumber,
     own_config: &ChannelConfig,
     is_member: impl Fn(&ChannelConfig) -> bool,
 ) -> Option<MembershipStatus> {
@@ -208,9 +206,15 @@ mod tests {
                 config.sequence() == 0
             })
         };
-        assert_eq!(status(0, &ours), Some(MembershipStatus::Evicted(28)));
-        assert_eq!(status(28, &ours), Some(MembershipStatus::Member(28)));
-        assert_eq!(status(29, &ours), None);
-        assert_eq!(status(0, &another), None);
+        assert_eq!(
+            status(BlockNumber::ZERO, &ours),
+            Some(MembershipStatus::Evicted(BlockNumber(28)))
+        );
+        assert_eq!(
+            status(BlockNumber(28), &ours),
+            Some(MembershipStatus::Member(BlockNumber(28)))
+        );
+        assert_eq!(status(BlockNumber(29), &ours), None);
+        assert_eq!(status(BlockNumber::ZERO, &another), None);
     }
 }

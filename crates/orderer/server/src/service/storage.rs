@@ -8,6 +8,7 @@ use bytes::Bytes;
 use quorate_blockstore::{Ledgers, StoreError};
 use quorate_consensus::disk::DirectoryDisk;
 use quorate_consensus::{GroupId, RecoveredGroup, Wal, WalOptions};
+use quorate_fabric::BlockNumber;
 use quorate_runtime::tasks::blocking;
 use quorate_runtime::{Clock, in_use};
 use tracing::info;
@@ -62,7 +63,7 @@ fn bootstrap(general: &config::General, ledgers: &Ledgers) -> Result<(), Orderer
         Ok(block) => block,
         Err(source) => return Err(OrdererError::Bootstrap { path, source }),
     };
-    if block.number == 0 {
+    if block.number == BlockNumber::ZERO {
         info!(target: LOG_TARGET, "Bootstrapping the system channel");
     } else {
         info!(target: LOG_TARGET, "Not bootstrapping the system channel because the bootstrap block number is {} (>0), replication is needed", block.number);

@@ -12,6 +12,7 @@ use futures::{StreamExt as _, stream};
 use quorate_blockstore::{BlockStore, Ledgers, StoredBlock};
 use quorate_consensus::snapshots::SnapshotFiles;
 use quorate_consensus::{Group, GroupId, Options, RaftId, Wal};
+use quorate_fabric::BlockNumber;
 use quorate_fabric::config::{ChannelConfig, raft_config};
 use quorate_fabric::envelope::{self, RawEnvelope};
 use quorate_fabric::msp::LocalMsp;
@@ -59,7 +60,7 @@ impl Peers for NoPeers {
 }
 
 impl BlockFetcher for NoPeers {
-    fn fetch(&self, _: u64, _: u64) -> BoxFuture<'static, Vec<StoredBlock>> {
+    fn fetch(&self, _: BlockNumber, _: BlockNumber) -> BoxFuture<'static, Vec<StoredBlock>> {
         Box::pin(std::future::pending())
     }
     fn check_membership(&self) -> BoxFuture<'static, Option<MembershipStatus>> {
@@ -121,9 +122,9 @@ impl Orderer {
                 raft_id: RaftId(1),
                 config,
                 newest: Arc::new(genesis),
-                last_config: 0,
+                last_config: BlockNumber::ZERO,
                 bytes_since_snapshot: 0,
-                snapshot_block: 0,
+                snapshot_block: BlockNumber::ZERO,
                 group: Group::create(
                     group,
                     Options {
@@ -228,7 +229,7 @@ impl Orderer {
         let mut wait_for_height = self.channels[0].store().watch_height();
         tokio::time::timeout(
             Duration::from_secs(20),
-            wait_for_height.wait_for(|wait_for_height| *wait_for_height >= count),
+            wait_for_height.wait_for(|wait_for_height| *wait_for_height >= BlockNumber(count)),
         )
         .await
         .unwrap()
@@ -282,10 +283,10 @@ async fn responses_keep_order_and_rejection_ends_stream() {
     // In committed mode, acknowledged messages are already in the chain, in stream order.
     let store = orderer.channels[0].store();
     let mut ordered = Vec::new();
-    for number in 1..store.height() {
+    for number in 1..store.height().0 {
         ordered.extend(
             store
-                .read(number)
+                .read(BlockNumber(number))
                 .unwrap()
                 .unwrap()
                 .block()
@@ -373,7 +374,11 @@ async fn responses_and_blocks_match_fabric() {
         if case["channel"] == "fixture1"
             && let Some(block) = case["block"].as_u64()
         {
-            let stored = orderer.channels[0].store().read(block).unwrap().unwrap();
+            let stored = orderer.channels[0]
+                .store()
+                .read(BlockNumber(block))
+                .unwrap()
+                .unwrap();
             let envelopes = stored.block().data.unwrap().data;
             let theirs = match case["stored_envelope"].as_str() {
                 Some(text) if text.starts_with("re-encoded: ") => {
@@ -399,7 +404,11 @@ async fn enqueued_message_is_acknowledged_and_ordered() {
         .await;
     assert_eq!(statuses(&responses), [Status::Success]);
     orderer.wait_for_height(2).await;
-    let stored = orderer.channels[0].store().read(1).unwrap().unwrap();
+    let stored = orderer.channels[0]
+        .store()
+        .read(BlockNumber(1))
+        .unwrap()
+        .unwrap();
     assert_eq!(stored.block().data.unwrap().data, [message]);
     orderer.stop().await;
 }

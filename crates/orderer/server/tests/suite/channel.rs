@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use quorate_blockstore::StoredBlock;
 use quorate_consensus::RaftId;
-use quorate_fabric::block;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::proto::common::Block;
+use quorate_fabric::{BlockNumber, block};
 use quorate_orderer::channel::{Ack, Halt};
 use quorate_testkit::tier;
 use rand::RngExt as _;
@@ -148,7 +148,7 @@ fn config_block_metadata_matches_fabric() {
             block::consenter_metadata(&recorded).unwrap(),
             "{name}"
         );
-        assert_eq!(block::last_config(&ours).unwrap(), number);
+        assert_eq!(block::last_config(&ours).unwrap(), BlockNumber(number));
     }
     world.check_chains();
     // The removed consenter stops receiving blocks, whether or not it learned of its removal.
@@ -775,7 +775,7 @@ fn member_removed_during_catch_up_is_evicted() {
         let number = world.nodes[&leader].chain.len() as u64 - 1;
         assert_eq!(
             world.nodes[&1].halted,
-            Some(Halt::Evicted(number)),
+            Some(Halt::Evicted(BlockNumber(number))),
             "seed {seed}"
         );
         assert!(world.nodes[&1].chain.len() as u64 <= number);

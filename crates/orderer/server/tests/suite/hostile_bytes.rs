@@ -15,11 +15,11 @@ use prost::Message as _;
 use quorate_blockstore::verify::ChainVerifier;
 use quorate_blockstore::{Ledgers, PruneSummary, StoredBlock};
 use quorate_consensus::RaftId;
-use quorate_fabric::block;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::Block;
+use quorate_fabric::{BlockNumber, block};
 use quorate_identity::UnixTime;
 use quorate_orderer::api::participation::{
     ChannelInfo, ChannelList, JoinError, Participation, PruneError, RemoveError,
@@ -102,9 +102,9 @@ fn ledger_files() {
             let Ok(Some(store)) = ledgers.get(CHANNEL) else {
                 return;
             };
-            assert!(store.height() <= blocks.len() as u64);
-            for (block, number) in blocks.iter().zip(0..store.height()) {
-                if let Ok(Some(read)) = store.read(number) {
+            assert!(store.height() <= BlockNumber(blocks.len() as u64));
+            for (block, number) in blocks.iter().zip(0..store.height().0) {
+                if let Ok(Some(read)) = store.read(BlockNumber(number)) {
                     assert_eq!(read.header(), block.header());
                     block::check_data_hash(&read.block()).unwrap();
                 }
@@ -256,7 +256,11 @@ impl Participation for JoinCounter {
         Box::pin(async { Err(JoinError::ChannelExists) })
     }
 
-    fn prune<'a>(&'a self, _: &'a str, _: u64) -> BoxFuture<'a, Result<PruneSummary, PruneError>> {
+    fn prune<'a>(
+        &'a self,
+        _: &'a str,
+        _: BlockNumber,
+    ) -> BoxFuture<'a, Result<PruneSummary, PruneError>> {
         Box::pin(async { Err(PruneError::ChannelNotExist) })
     }
 

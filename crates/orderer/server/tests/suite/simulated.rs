@@ -15,7 +15,6 @@ use prost::Message as _;
 use quorate_blockstore::StoredBlock;
 use quorate_consensus::simulation::{Fault, SimDisk};
 use quorate_consensus::{Group, GroupId, Options, RaftId, Wal, WalOptions, WalWrite};
-use quorate_fabric::block;
 use quorate_fabric::config::{ChannelConfig, compute_update, sign_update};
 use quorate_fabric::envelope::{self, RawEnvelope};
 use quorate_fabric::msp::LocalMsp;
@@ -25,6 +24,7 @@ use quorate_fabric::proto::common::{
 };
 use quorate_fabric::proto::etcdraft::{self, BlockMetadata, ConfigMetadata};
 use quorate_fabric::proto::orderer::ConsensusType;
+use quorate_fabric::{BlockNumber, block};
 use quorate_identity::UnixTime;
 use quorate_orderer::channel::checks::{self, MessageKind, UpdateContext, ValidationRules};
 use quorate_orderer::channel::{
@@ -147,7 +147,7 @@ pub(crate) struct Simulation {
     decided_blocks: Vec<Decided>,
 }
 
-type Decided = (BlockHeader, Option<BlockMetadata>, u64);
+type Decided = (BlockHeader, Option<BlockMetadata>, BlockNumber);
 
 /// Loaded once for all seeds, because parsing keys and certificates takes longer than a simulated
 /// election.
@@ -304,9 +304,9 @@ impl Simulation {
             raft_id: RaftId(id),
             config,
             newest: Arc::new(chain.last().unwrap().clone()),
-            last_config,
+            last_config: BlockNumber(last_config),
             bytes_since_snapshot: 0,
-            snapshot_block: 0,
+            snapshot_block: BlockNumber::ZERO,
             group: group.with_seed(self.seed ^ (self.next_incarnation << 8) ^ id),
             is_new_group: bootstrapped,
             signer: SIGNERS[&id].clone(),
@@ -742,7 +742,7 @@ impl Simulation {
         );
         let number = stored.number();
         // The genesis block is not decided by consensus, so it is not recorded.
-        match self.decided_blocks.get(number as usize - 1) {
+        match self.decided_blocks.get(number.0 as usize - 1) {
             Some(decided_blocks) => assert_eq!(
                 *decided_blocks, decided,
                 "seed {}: node {id}, block {number}",
@@ -751,7 +751,7 @@ impl Simulation {
             None => {
                 assert_eq!(
                     self.decided_blocks.len() as u64,
-                    number - 1,
+                    number.0 - 1,
                     "seed {}: gap in the chain",
                     self.seed
                 );
@@ -781,7 +781,11 @@ impl Simulation {
             let node = self.nodes.get_mut(&id).unwrap();
             match action {
                 Action::Append(block) => {
-                    assert_eq!(block.number(), node.chain.len() as u64, "node {id}");
+                    assert_eq!(
+                        block.number(),
+                        BlockNumber(node.chain.len() as u64),
+                        "node {id}"
+                    );
                     if block.last_config() == Some(block.number()) {
                         // The new configuration must be published before its block, so that a
                         // client whose access it revokes cannot read the block.
@@ -794,7 +798,7 @@ impl Simulation {
                     self.compare(id, &block);
                 }
                 Action::Compare { number, hash } => {
-                    let stored = *node.chain[number as usize].header_hash();
+                    let stored = *node.chain[number.0 as usize].header_hash();
                     if stored != hash {
                         let forked = Event::Forked {
                             number,
@@ -873,7 +877,7 @@ impl Simulation {
                 Action::CatchUp { first, last } => {
                     node.catch_up_requests += 1;
                     let catch_up_requests = node.catch_up_requests;
-                    self.schedule(id, Delivery::Pull(first, last, catch_up_requests));
+                    self.schedule(id, Delivery::Pull(first.0, last.0, catch_up_requests));
                 }
                 Action::Halt(halt) => node.halted = Some(halt),
                 Action::Watch { leader, timeout } => {
@@ -992,10 +996,10 @@ impl Simulation {
 fn config_of(chain: &[StoredBlock]) -> (Arc<ChannelConfig>, u64) {
     let newest = chain.last().unwrap().block();
     let number = block::last_config(&newest).unwrap();
-    let stored = &chain[number as usize];
+    let stored = &chain[number.0 as usize];
     let read = || Arc::new(ChannelConfig::from_block(&stored.block()).unwrap());
-    if number > 0 {
-        return (read(), number);
+    if number > BlockNumber::ZERO {
+        return (read(), number.0);
     }
     let mut known = GENESIS_CONFIGS
         .lock()

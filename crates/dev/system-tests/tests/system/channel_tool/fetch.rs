@@ -163,7 +163,7 @@ impl Orderer {
     }
 
     pub(crate) fn height(&self) -> u64 {
-        self.channel.store.height()
+        self.channel.store.height().0
     }
 
     fn fetch(&self, block: &str, more: &[&str]) -> CommandOutput {
@@ -202,7 +202,7 @@ impl Orderer {
 async fn fetched_blocks_match_the_ledger() {
     let orderer = Orderer::start().await;
     let newest = HEIGHT - 1;
-    let config = orderer.channel.store.last_config_number().unwrap();
+    let config = orderer.channel.store.last_config_number().unwrap().0;
     assert_ne!(config, newest);
     for (position, number) in [
         ("newest", newest),

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use quorate_blockstore::ChainReader;
 use quorate_blockstore::backup::chain_dir;
-use quorate_fabric::block;
+use quorate_fabric::{BlockNumber, block};
 use quorate_testkit::poll::until;
 use quorate_testkit::ports::RecordedPorts;
 use serde_json::Value;
@@ -235,7 +235,7 @@ impl Updates {
         }
         let found = fetch(&self.orderers[1], number).await;
         let found = quorate_fabric::proto::common::Block::decode(found).unwrap();
-        assert_eq!(block::last_config(&found).unwrap(), number);
+        assert_eq!(block::last_config(&found).unwrap(), BlockNumber(number));
         let metadata = block::consenter_metadata(&found).unwrap().unwrap();
         let recorded = &case["consenter_metadata"];
         let ids = Value::from(metadata.consenter_ids.clone());

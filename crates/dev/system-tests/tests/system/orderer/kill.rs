@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_blockstore::verify::ChainVerifier;
+use quorate_fabric::BlockNumber;
 use quorate_fabric::envelope::sign;
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{ChannelHeader, HeaderType};
@@ -119,7 +120,7 @@ async fn acknowledged_envelopes_survive_kills_exactly_once() {
     call.send(seek(
         CHANNEL,
         SeekTarget::Oldest,
-        SeekTarget::Number(height - 1),
+        SeekTarget::Number(BlockNumber(height - 1)),
         0,
     ));
     let mut blocks = Vec::new();

@@ -4,6 +4,7 @@
 use std::future;
 
 use bytes::Bytes;
+use quorate_fabric::BlockNumber;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_orderer_admin::grpc::{SeekRequest, SeekTarget};
 use quorate_runtime::Clock;
@@ -31,7 +32,7 @@ pub(crate) fn seek(channel: &str, start: SeekTarget, stop: SeekTarget, shift: i6
 /// The envelopes in a block.
 pub(crate) async fn envelopes(line: &GrpcConnection, channel: &str, number: u64) -> Vec<Bytes> {
     let mut call = line.deliver().await;
-    let position = SeekTarget::Number(number);
+    let position = SeekTarget::Number(BlockNumber(number));
     call.send(seek(channel, position, position, 0));
     call.block().await.block().data.unwrap().data
 }
@@ -208,7 +209,7 @@ async fn time_window(line: &GrpcConnection) -> Differences {
     let mut differences = Differences::new();
     for (minutes, expected) in [(-16, 400), (16, 400), (-14, 200), (14, 200)] {
         let mut call = line.deliver().await;
-        let position = SeekTarget::Number(1);
+        let position = SeekTarget::Number(BlockNumber(1));
         call.send(seek("fixture1", position, position, minutes * MINUTE));
         let mut got = call.delivery().await;
         if let Ok(Delivery::Block(_)) = got {

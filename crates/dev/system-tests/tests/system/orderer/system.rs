@@ -4,10 +4,10 @@
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_blockstore::StoredBlock;
-use quorate_fabric::block;
 use quorate_fabric::config::CreatedChannel;
 use quorate_fabric::proto::common::Block;
 use quorate_fabric::proto::etcdraft::Options;
+use quorate_fabric::{BlockNumber, block};
 use quorate_orderer_admin::grpc::SeekTarget;
 
 use crate::orderer::single::{envelopes, none, seek};
@@ -21,7 +21,7 @@ const CREATED: &str = "fixturetx";
 
 /// Fetches one block with Deliver.
 pub(crate) async fn fetch(line: &GrpcConnection, channel: &str, number: u64) -> StoredBlock {
-    let position = SeekTarget::Number(number);
+    let position = SeekTarget::Number(BlockNumber(number));
     let request = seek(channel, position, position, 0);
     let (blocks, status) = line.deliver_with_retry(request).await;
     assert_eq!(status, 200, "block {number} of {channel}");

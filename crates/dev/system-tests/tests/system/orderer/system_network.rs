@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_blockstore::StoredBlock;
-use quorate_fabric::block;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
 use quorate_fabric::msp::LocalMsp;
@@ -14,6 +13,7 @@ use quorate_fabric::proto::common::{
     Block, Config, ConfigEnvelope, ConfigGroup, HeaderType, OrdererAddresses,
 };
 use quorate_fabric::proto::etcdraft::{ConfigMetadata, Consenter};
+use quorate_fabric::{BlockNumber, block};
 use quorate_orderer_admin::grpc::SeekTarget;
 use quorate_testkit::poll::until;
 use quorate_testkit::ports::free_port;
@@ -57,7 +57,7 @@ pub(crate) fn genesis_block(config: Config) -> Bytes {
     }
     .encode_to_vec();
     let message = envelope(SYSTEM, HeaderType::Config, data, &orderer_admin());
-    let block = block::new_block(0, &[], vec![message.encoded().clone()]);
+    let block = block::new_block(BlockNumber::ZERO, &[], vec![message.encoded().clone()]);
     block.encode_to_vec().into()
 }
 
@@ -168,7 +168,7 @@ impl Network {
         let line = self.line(from).await;
         let height = self.orderers[from].height_in(channel).await;
         let newest = fetch(&line, channel, height - 1).await;
-        let block = fetch(&line, channel, newest.last_config().unwrap()).await;
+        let block = fetch(&line, channel, newest.last_config().unwrap().0).await;
         (ChannelConfig::from_block(&block.block()).unwrap(), block)
     }
 
@@ -244,7 +244,7 @@ impl Network {
         let request = seek(
             channel,
             SeekTarget::Oldest,
-            SeekTarget::Number(height - 1),
+            SeekTarget::Number(BlockNumber(height - 1)),
             0,
         );
         let line = self.line(number).await;

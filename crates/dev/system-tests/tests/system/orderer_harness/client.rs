@@ -7,6 +7,7 @@ use std::path::Path;
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
 use quorate_blockstore::StoredBlock;
+use quorate_fabric::BlockNumber;
 use quorate_fabric::config::{ChannelConfig, compute_update, sign_update};
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope, sign, tx_id};
 use quorate_fabric::msp::{LocalMsp, Signer};
@@ -118,7 +119,11 @@ impl OrdererClient {
         let request = SeekRequest {
             fail_if_not_ready: true,
             best_effort: true,
-            ..SeekRequest::new(CHANNEL, SeekTarget::Oldest, SeekTarget::Number(height - 1))
+            ..SeekRequest::new(
+                CHANNEL,
+                SeekTarget::Oldest,
+                SeekTarget::Number(BlockNumber(height - 1)),
+            )
         }
         .sign(reader, &nonce(), Clock::system().now_micros())
         .unwrap();

@@ -9,6 +9,7 @@
 //! * A start above the height returns `NOT_FOUND`, even if the client is willing to wait.
 //! * The requested content type is ignored.
 
+use quorate_fabric::BlockNumber;
 use quorate_fabric::proto::common::Status;
 use quorate_fabric::proto::orderer::SeekInfo;
 use quorate_fabric::proto::orderer::SeekPosition;
@@ -19,7 +20,7 @@ use quorate_fabric::proto::orderer::seek_position::Type;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SeekCursor {
     /// The number of the next block to send, or `None` after the last block was sent.
-    pub(super) next: Option<u64>,
+    pub(super) next: Option<BlockNumber>,
     /// Whether to fail the request instead of waiting when the next block does not exist yet.
     pub(super) fail_if_not_ready: bool,
 }
@@ -27,10 +28,10 @@ pub(super) struct SeekCursor {
 /// The number of the last block to deliver. If this block is never reached, the request continues
 /// indefinitely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct StopBlock(u64);
+pub(super) struct StopBlock(BlockNumber);
 
 impl StopBlock {
-    pub(super) fn is_at(self, number: u64) -> bool {
+    pub(super) fn is_at(self, number: BlockNumber) -> bool {
         self.0 == number
     }
 }
@@ -58,8 +59,8 @@ pub(super) fn fails_if_not_ready(seek: &SeekInfo) -> bool {
 pub(super) fn resolve(
     start: &SeekPosition,
     stop: &SeekPosition,
-    oldest: u64,
-    height: u64,
+    oldest: BlockNumber,
+    height: BlockNumber,
 ) -> Result<(SeekCursor, StopBlock), SeekError> {
     let not_found = |reason: &str| SeekError {
         status: Status::NotFound,
@@ -68,12 +69,12 @@ pub(super) fn resolve(
     let first = match &start.r#type {
         Some(Type::Oldest(_)) => oldest,
         Some(Type::Newest(_)) => height
-            .checked_sub(1)
+            .prev()
             .ok_or_else(|| not_found("the ledger is empty"))?,
-        Some(Type::Specified(specified)) if specified.number > height => {
+        Some(Type::Specified(specified)) if specified.number > height.0 => {
             return Err(not_found("the start position is above the ledger height"));
         }
-        Some(Type::Specified(specified)) => specified.number,
+        Some(Type::Specified(specified)) => BlockNumber(specified.number),
         Some(Type::NextCommit(_)) => height,
         None => return Err(not_found("the start position has no type")),
     };
@@ -81,8 +82,8 @@ pub(super) fn resolve(
         Some(Type::Oldest(_)) => first,
         // Use the same height as for the start, so that newest-to-newest yields exactly one block
         // even if the chain grows.
-        Some(Type::Newest(_)) => height.saturating_sub(1),
-        Some(Type::Specified(specified)) if specified.number < first => {
+        Some(Type::Newest(_)) => height.prev().unwrap_or_default(),
+        Some(Type::Specified(specified)) if specified.number < first.0 => {
             return Err(SeekError {
                 status: Status::BadRequest,
                 reason: format!(
@@ -91,8 +92,8 @@ pub(super) fn resolve(
                 ),
             });
         }
-        Some(Type::Specified(specified)) => specified.number,
-        Some(Type::NextCommit(_)) | None => 0,
+        Some(Type::Specified(specified)) => BlockNumber(specified.number),
+        Some(Type::NextCommit(_)) | None => BlockNumber::ZERO,
     };
     let cursor = SeekCursor {
         next: Some(first),

@@ -72,7 +72,7 @@ impl FakeChannel {
     }
 
     fn grow_to(&self, height: u64) {
-        while self.store.height() < height {
+        while self.store.height() < BlockNumber(height) {
             let newest = self.store.newest().unwrap();
             let number = newest.number() + 1;
             let envelope = Bytes::from(format!("envelope of block {number}"));
@@ -212,7 +212,7 @@ impl TestCall {
         let next = tokio::time::timeout(TIMEOUT, self.responses.next()).await;
         match next.expect("a response arrives before the timeout") {
             Some(Ok(DeliverResponse::Block(block))) => {
-                Received::Block(StoredBlock::decode(block).unwrap().number())
+                Received::Block(StoredBlock::decode(block).unwrap().number().0)
             }
             Some(Ok(DeliverResponse::Status(status))) => Received::Status(status.into()),
             Some(Err(status)) => panic!("{status}"),
@@ -525,7 +525,11 @@ async fn orderers_only_channel_is_hidden_from_other_clients() {
     channel.orderers_only.store(true, Ordering::Relaxed);
     channel.set_outage(true);
     let now = 1_800_000_000_123_456;
-    let strict = SeekRequest::new("fixture", SeekTarget::Oldest, SeekTarget::Number(u64::MAX));
+    let strict = SeekRequest::new(
+        "fixture",
+        SeekTarget::Oldest,
+        SeekTarget::Number(BlockNumber::MAX),
+    );
     let lenient = SeekRequest {
         best_effort: true,
         ..strict.clone()
@@ -582,7 +586,11 @@ async fn best_effort_stream_survives_outage_until_role_change() {
     let now = 1_800_000_000_123_456;
     let request = SeekRequest {
         best_effort: true,
-        ..SeekRequest::new("fixture", SeekTarget::Oldest, SeekTarget::Number(u64::MAX))
+        ..SeekRequest::new(
+            "fixture",
+            SeekTarget::Oldest,
+            SeekTarget::Number(BlockNumber::MAX),
+        )
     };
     channel.set_outage(true);
     let mut call = node.call(options(), Clock::manual(now).0, None);
@@ -602,7 +610,7 @@ async fn old_blocks_are_read_from_disk_and_counted() {
     let node = TestNode::new(&[("fixture", "genesis/fixture.block")]);
     let channel = node.channel("fixture");
     channel.grow_to(600);
-    assert!(channel.store.read_recent(0).is_none());
+    assert!(channel.store.read_recent(BlockNumber::ZERO).is_none());
     let (request, created_at) = follow_from_zero_request();
     let metrics = Metrics::new();
     let mut call = node.call_with_metrics(options(), Clock::manual(created_at).0, None, &metrics);
@@ -639,10 +647,13 @@ async fn seek_respects_pruned_blocks() {
         request.sign(&signer, b"a nonce", now).unwrap()
     };
     let mut reader_call = node.call(options(), Clock::manual(now).0, None);
-    reader_call.send(request(SeekTarget::Number(0), SeekTarget::Number(99)));
+    reader_call.send(request(
+        SeekTarget::Number(BlockNumber::ZERO),
+        SeekTarget::Number(BlockNumber(99)),
+    ));
     assert_eq!(reader_call.recv().await, Received::Block(0));
 
-    let first = channel.store.prune(60).unwrap().first;
+    let first = channel.store.prune(BlockNumber(60)).unwrap().first;
     assert!(first > 40, "{first}");
     assert_eq!(reader_call.recv().await, Received::Status(404));
     assert_eq!(reader_call.recv().await, Received::End);
@@ -654,22 +665,22 @@ async fn seek_respects_pruned_blocks() {
             vec![Received::Block(first), Received::Status(200)],
         ),
         (
-            SeekTarget::Number(0),
-            SeekTarget::Number(0),
+            SeekTarget::Number(BlockNumber::ZERO),
+            SeekTarget::Number(BlockNumber::ZERO),
             vec![Received::Block(0), Received::Status(200)],
         ),
         (
-            SeekTarget::Number(7),
+            SeekTarget::Number(BlockNumber(7)),
             SeekTarget::Newest,
             vec![Received::Status(404), Received::End],
         ),
         (
-            SeekTarget::Number(first - 1),
+            SeekTarget::Number(BlockNumber(first - 1)),
             SeekTarget::Newest,
             vec![Received::Status(404), Received::End],
         ),
         (
-            SeekTarget::Number(99),
+            SeekTarget::Number(BlockNumber(99)),
             SeekTarget::Newest,
             vec![Received::Block(99), Received::Status(200)],
         ),
@@ -759,8 +770,8 @@ fn resolved_start_never_exceeds_height() {
     for height in [0, 1, 2, 10] {
         for start in positions(height) {
             for stop in positions(height) {
-                match seek::resolve(&start, &stop, 0, height) {
-                    Ok((range, _)) => assert!(range.next.unwrap() <= height),
+                match seek::resolve(&start, &stop, BlockNumber::ZERO, BlockNumber(height)) {
+                    Ok((range, _)) => assert!(range.next.unwrap() <= BlockNumber(height)),
                     Err(error) => assert!(
                         [Status::NotFound, Status::BadRequest].contains(&error.status),
                         "{error:?}"
@@ -772,7 +783,9 @@ fn resolved_start_never_exceeds_height() {
     // An empty ledger has no newest block.
     let newest = position(Some(Type::Newest(SeekNewest {})));
     assert_eq!(
-        seek::resolve(&newest, &newest, 0, 0).unwrap_err().status,
+        seek::resolve(&newest, &newest, BlockNumber::ZERO, BlockNumber::ZERO)
+            .unwrap_err()
+            .status,
         Status::NotFound
     );
 }
@@ -849,7 +862,11 @@ async fn seek_requests_round_trip_over_grpc() {
 
     for (request, expected) in [
         (
-            SeekRequest::new("fixture", SeekTarget::Number(1), SeekTarget::Newest),
+            SeekRequest::new(
+                "fixture",
+                SeekTarget::Number(BlockNumber(1)),
+                SeekTarget::Newest,
+            ),
             vec![1, 2, 3, 4],
         ),
         (
@@ -864,7 +881,7 @@ async fn seek_requests_round_trip_over_grpc() {
         let envelope = request.sign(&signer, b"a nonce", now).unwrap();
         let mut responses = client.deliver(stream::iter([envelope])).await.unwrap();
         for number in expected {
-            let stored = channel.store.read(number).unwrap().unwrap();
+            let stored = channel.store.read(BlockNumber(number)).unwrap().unwrap();
             assert_eq!(
                 responses.message().await.unwrap(),
                 Some(DeliverResponse::Block(stored.encoded().clone()))
@@ -881,7 +898,7 @@ async fn seek_requests_round_trip_over_grpc() {
         ..SeekRequest::new(
             "fixture",
             SeekTarget::NextCommit,
-            SeekTarget::Number(u64::MAX),
+            SeekTarget::Number(BlockNumber::MAX),
         )
     };
     let envelope = beyond.sign(&signer, b"a nonce", now).unwrap();

@@ -45,12 +45,12 @@ impl Participation for ScriptedRegistrar {
     fn prune<'a>(
         &'a self,
         channel: &'a str,
-        below: u64,
+        below: BlockNumber,
     ) -> BoxFuture<'a, Result<PruneSummary, PruneError>> {
         Box::pin(async move {
             match channel {
                 "books" => Ok(PruneSummary {
-                    first: below.min(40),
+                    first: below.min(BlockNumber(40)).0,
                     files: 2,
                     bytes: 1000,
                 }),
@@ -88,7 +88,7 @@ fn scripted_registrar(case: &Value) -> ScriptedRegistrar {
             "failed" => ChannelStatus::Failed,
             other => panic!("{other}"),
         },
-        height: body["height"].as_u64().unwrap(),
+        height: BlockNumber(body["height"].as_u64().unwrap()),
     };
     let error = body["error"].as_str().unwrap_or_default();
     let (join_reason, remove_reason) = (

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_blockstore::StoredBlock;
+use quorate_fabric::BlockNumber;
 use quorate_orderer_admin::status::Progress;
 
 use super::await_optional;
@@ -18,16 +19,16 @@ use crate::metrics::RateEstimator;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MembershipStatus {
     /// The configuration block with this number does not list this orderer.
-    Evicted(u64),
+    Evicted(BlockNumber),
     /// The configuration block with this number lists this orderer.
-    Member(u64),
+    Member(BlockNumber),
 }
 
 /// Fetches a channel's blocks and configuration from its other orderers.
 pub trait BlockFetcher: Send + Sync + 'static {
     /// Fetches verified, consecutive blocks from `first` up to at most `last`. Retries until it has
     /// at least one block.
-    fn fetch(&self, first: u64, last: u64) -> BoxFuture<'static, Vec<StoredBlock>>;
+    fn fetch(&self, first: BlockNumber, last: BlockNumber) -> BoxFuture<'static, Vec<StoredBlock>>;
 
     /// Fetches the newest configuration block and checks whether it lists this orderer. Returns
     /// `None` if no orderer that is at least as up to date as this one could be reached.
@@ -37,7 +38,10 @@ pub trait BlockFetcher: Send + Sync + 'static {
 /// A completed request to the other orderers.
 pub(super) enum Fetched {
     /// Some or all of the missing blocks up to number `last`.
-    Blocks { blocks: Vec<StoredBlock>, last: u64 },
+    Blocks {
+        blocks: Vec<StoredBlock>,
+        last: BlockNumber,
+    },
     /// The result of a membership check, or `None` if no orderer knows.
     Membership(Option<Event>),
 }
@@ -47,7 +51,7 @@ pub(super) struct Fetcher {
     source: Arc<dyn BlockFetcher>,
     blocks: Option<BoxFuture<'static, Vec<StoredBlock>>>,
     /// The number of the last block that `blocks` was asked for.
-    last: u64,
+    last: BlockNumber,
     membership: Option<BoxFuture<'static, Option<MembershipStatus>>>,
     /// Estimates the rate of a catch-up across all of its fetches.
     rate_estimator: RateEstimator,
@@ -59,7 +63,7 @@ impl Fetcher {
         Self {
             source,
             blocks: None,
-            last: 0,
+            last: BlockNumber::ZERO,
             membership: None,
             rate_estimator: RateEstimator::default(),
             progress: None,
@@ -67,7 +71,7 @@ impl Fetcher {
     }
 
     /// Starts fetching blocks, in place of any fetch in progress.
-    pub(super) fn fetch(&mut self, first: u64, last: u64) {
+    pub(super) fn fetch(&mut self, first: BlockNumber, last: BlockNumber) {
         self.blocks = Some(self.source.fetch(first, last));
         self.last = last;
     }
@@ -108,12 +112,12 @@ impl Fetcher {
     pub(super) fn update_progress(
         &mut self,
         now: Duration,
-        height: u64,
+        height: BlockNumber,
         label: &Label,
         metrics: &ChannelMetrics,
     ) {
         let target = self.last + 1;
-        if let Some(sample) = self.rate_estimator.sample(now, height, target) {
+        if let Some(sample) = self.rate_estimator.sample(now, height.0, target.0) {
             self.progress = (height < target).then_some(sample.progress);
             metrics.set_progress(label.channel(), self.progress.as_ref());
             if sample.should_log {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use quorate_blockstore::{BlockStore, StoreError, StoredBlock};
+use quorate_fabric::BlockNumber;
 use quorate_runtime::tasks::{TaskFailure, blocking};
 
 use super::await_optional;
@@ -75,7 +76,11 @@ impl LedgerWriter {
     }
 
     /// Returns [`Event::Forked`] if the stored block `number` has another hash than `committed`.
-    pub(super) async fn compare(&mut self, number: u64, committed: [u8; 32]) -> Option<Event> {
+    pub(super) async fn compare(
+        &mut self,
+        number: BlockNumber,
+        committed: [u8; 32],
+    ) -> Option<Event> {
         let store = self.store.clone();
         // A pruned block cannot be compared, and a corrupt block is reported when it is read for
         // delivery.

@@ -13,6 +13,7 @@
 use futures::stream::{self, StreamExt as _};
 use quorate_blockstore::StoredBlock;
 use quorate_blockstore::verify::{ChainVerifier, verify_block_signatures};
+use quorate_fabric::BlockNumber;
 
 use super::probe::{MAX_PROBES, ProbedOrderer};
 use super::{LOG, PullError, Puller};
@@ -22,7 +23,7 @@ use super::{LOG, PullError, Puller};
 struct ForkCheck {
     endpoint: String,
     /// The number of the block that was compared.
-    number: u64,
+    number: BlockNumber,
     /// Whether both orderers have the same block.
     same: bool,
 }
@@ -123,7 +124,7 @@ impl Puller {
         &self,
         chosen: &ProbedOrderer,
         other: &ProbedOrderer,
-        number: u64,
+        number: BlockNumber,
     ) -> Option<ForkCheck> {
         let expected = self.fetch_block(chosen, number).await.ok()?;
         let actual = self.fetch_block(other, number).await.ok()?;
@@ -156,7 +157,7 @@ impl Puller {
         let Some(ours) = self.verifier.as_ref().and_then(ChainVerifier::previous) else {
             return false;
         };
-        let theirs = self.fetch_block(other, ours.number).await;
+        let theirs = self.fetch_block(other, BlockNumber(ours.number)).await;
         theirs.is_ok_and(|theirs| theirs.header() != ours)
     }
 }
@@ -172,7 +173,7 @@ mod tests {
         let decide = |agreeing: usize, others: usize| {
             let check = |index: usize| ForkCheck {
                 endpoint: format!("other{index}:7050"),
-                number: 40,
+                number: BlockNumber(40),
                 same: index >= others,
             };
             let checks: Vec<_> = (0..agreeing + others).map(check).collect();

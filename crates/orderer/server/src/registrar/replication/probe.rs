@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt as _};
 use prost::Message as _;
 use quorate_blockstore::StoredBlock;
+use quorate_fabric::BlockNumber;
 use quorate_fabric::config::OrdererEndpoint;
 use quorate_fabric::config::duration::GoDuration;
 use quorate_fabric::envelope::{self, RawEnvelope};
@@ -41,7 +42,7 @@ pub(super) struct ProbedOrderer {
     pub(super) endpoint: String,
     link: Link,
     pub(super) newest: StoredBlock,
-    pub(super) last: u64,
+    pub(super) last: BlockNumber,
 }
 
 type ProbeResult = (OrdererEndpoint, Result<ProbedOrderer, PullError>);
@@ -55,9 +56,9 @@ pub(super) struct ReceivedBlock {
 impl ReceivedBlock {
     /// Returns the block if it has the expected `number`, and an error that names `endpoint`
     /// otherwise.
-    fn expect_number(self, number: u64, endpoint: &str) -> Result<Self, PullError> {
+    fn expect_number(self, number: BlockNumber, endpoint: &str) -> Result<Self, PullError> {
         match &self.block.header {
-            Some(header) if header.number == number => Ok(self),
+            Some(header) if header.number == number.0 => Ok(self),
             header => Err(PullError::BadBlock(format!(
                 "got unexpected sequence from {endpoint} - ({}) instead of ({number})",
                 header.as_ref().map_or(0, |header| header.number)
@@ -75,9 +76,9 @@ impl ReceivedBlock {
 pub(super) struct PullSession {
     pub(super) endpoint: String,
     /// The number of the orderer's newest block when it was probed.
-    pub(super) last: u64,
+    pub(super) last: BlockNumber,
     /// The number of the next block on the stream.
-    pub(super) next: u64,
+    pub(super) next: BlockNumber,
     /// The monotonic time at which the stream was opened.
     pub(super) started_at: Duration,
     responses: DeliverStream,
@@ -125,7 +126,10 @@ fn read_ahead(mut responses: DeliverStream, bytes: usize, tasks: &Tasks) -> Deli
 impl Puller {
     /// Probes all sources and returns those that have block `requested`, at least one. If no source
     /// has it, also probes the orderer that was last read from.
-    pub(super) async fn probe(&self, requested: u64) -> Result<Vec<ProbedOrderer>, PullError> {
+    pub(super) async fn probe(
+        &self,
+        requested: BlockNumber,
+    ) -> Result<Vec<ProbedOrderer>, PullError> {
         let mut results = self.probe_all(self.sources.clone(), requested).await;
         if results.iter().all(|(_, response)| response.is_err()) {
             let is_source = |candidate: &OrdererEndpoint| {
@@ -193,7 +197,11 @@ impl Puller {
             .unwrap_or(PullError::NoSources))
     }
 
-    async fn probe_all(&self, sources: Vec<OrdererEndpoint>, requested: u64) -> Vec<ProbeResult> {
+    async fn probe_all(
+        &self,
+        sources: Vec<OrdererEndpoint>,
+        requested: BlockNumber,
+    ) -> Vec<ProbeResult> {
         stream::iter(sources)
             .map(|source| async move {
                 let response = self.probe_one(&source, requested).await;
@@ -207,12 +215,17 @@ impl Puller {
     async fn probe_one(
         &self,
         source: &OrdererEndpoint,
-        requested: u64,
+        requested: BlockNumber,
     ) -> Result<ProbedOrderer, PullError> {
         let link = self.dial(source).await?;
         let newest = seek_position::Type::Newest(SeekNewest {});
         let mut session = self
-            .seek(&source.address, link.clone(), (newest, u64::MAX), 0)
+            .seek(
+                &source.address,
+                link.clone(),
+                (newest, BlockNumber::MAX),
+                BlockNumber::ZERO,
+            )
             .await?;
         let newest = self.next_block(&mut session).await?.into_stored()?;
         let last = newest.number();
@@ -235,7 +248,7 @@ impl Puller {
     pub(super) async fn open(
         &self,
         probed: ProbedOrderer,
-        number: u64,
+        number: BlockNumber,
     ) -> Result<PullSession, PullError> {
         let ProbedOrderer {
             endpoint,
@@ -244,9 +257,9 @@ impl Puller {
             ..
         } = probed;
         tracing::info!(target: LOG, channel = %self.channel, "Sending request for block [{number}] to {endpoint}");
-        let position = seek_position::Type::Specified(SeekSpecified { number });
+        let position = seek_position::Type::Specified(SeekSpecified { number: number.0 });
         let session = self
-            .seek(&endpoint, link, (position, u64::MAX), number)
+            .seek(&endpoint, link, (position, BlockNumber::MAX), number)
             .await?;
         let responses = read_ahead(session.responses, self.options.buffer_bytes, &self.tasks);
         Ok(PullSession {
@@ -261,12 +274,12 @@ impl Puller {
     pub(super) async fn fetch_block(
         &self,
         probed: &ProbedOrderer,
-        number: u64,
+        number: BlockNumber,
     ) -> Result<StoredBlock, PullError> {
         if number == probed.last {
             return Ok(probed.newest.clone());
         }
-        let position = seek_position::Type::Specified(SeekSpecified { number });
+        let position = seek_position::Type::Specified(SeekSpecified { number: number.0 });
         let (endpoint, link) = (&probed.endpoint, probed.link.clone());
         let mut session = self
             .seek(endpoint, link, (position, number), number)
@@ -279,7 +292,7 @@ impl Puller {
     pub(super) async fn receive(
         &self,
         session: &mut PullSession,
-        number: u64,
+        number: BlockNumber,
     ) -> Result<ReceivedBlock, PullError> {
         let received = self
             .next_block(session)
@@ -365,8 +378,8 @@ impl Puller {
         &self,
         endpoint: &str,
         link: Link,
-        (start, stop): (seek_position::Type, u64),
-        next: u64,
+        (start, stop): (seek_position::Type, BlockNumber),
+        next: BlockNumber,
     ) -> Result<PullSession, PullError> {
         let request = self.request(start, stop)?;
         let (requests, keep_open) = single_request_stream(request);
@@ -375,7 +388,7 @@ impl Puller {
         match timeout(limit, client.deliver(requests)).await {
             Ok(Ok(responses)) => Ok(PullSession {
                 endpoint: endpoint.to_owned(),
-                last: 0,
+                last: BlockNumber::ZERO,
                 next,
                 started_at: self.clock.monotonic(),
                 responses: Box::pin(responses),
@@ -388,12 +401,16 @@ impl Puller {
 
     /// Builds a signed seek request for the blocks from `start` to `stop`, bound to this orderer's
     /// TLS certificate.
-    fn request(&self, start: seek_position::Type, stop: u64) -> Result<RawEnvelope, PullError> {
+    fn request(
+        &self,
+        start: seek_position::Type,
+        stop: BlockNumber,
+    ) -> Result<RawEnvelope, PullError> {
         let position = |at| Some(SeekPosition { r#type: Some(at) });
         let seek = SeekInfo {
             start: position(start),
             stop: position(seek_position::Type::Specified(SeekSpecified {
-                number: stop,
+                number: stop.0,
             })),
             behavior: seek_info::SeekBehavior::BlockUntilReady.into(),
             error_response: seek_info::SeekErrorResponse::BestEffort.into(),

@@ -250,15 +250,18 @@ async fn puller_skips_orderer_that_pruned_the_block() {
     };
     let (without, _) = serve(0, pruned(), &tasks).await;
     let mut alone = puller(&tasks, &[&without]);
-    let Err(error) = timeout(TIMEOUT, alone.pull(0)).await.unwrap() else {
+    let Err(error) = timeout(TIMEOUT, alone.pull(BlockNumber::ZERO))
+        .await
+        .unwrap()
+    else {
         panic!("a pruned block was delivered");
     };
     assert!(
         matches!(
             &error,
             PullError::Pruned {
-                requested: 0,
-                last: 31,
+                requested: BlockNumber::ZERO,
+                last: BlockNumber(31),
                 ..
             }
         ),
@@ -272,7 +275,7 @@ async fn puller_skips_orderer_that_pruned_the_block() {
     let (also_pruned, _) = serve(2, pruned(), &tasks).await;
     let mut puller = puller(&tasks, &[&without, &also_pruned, &with]);
     puller.rates = BTreeMap::from([(with.clone(), 1)]);
-    puller.pull(0).await.unwrap();
+    puller.pull(BlockNumber::ZERO).await.unwrap();
     assert!(!puller.may_be_faster_than(&with, 1, SLOW_BATCH_THRESHOLD));
 }
 
@@ -406,8 +409,16 @@ fn modified_missing_and_unsigned_blocks_are_rejected() {
 fn chain_must_contain_expected_block() {
     let blocks = decoded();
     let hash = block::header_hash(blocks[13].header.as_ref().unwrap());
-    assert!(new_verifier().expect(13, hash).verify(&blocks).is_ok());
-    let error = new_verifier().expect(14, hash).verify(&blocks).unwrap_err();
+    assert!(
+        new_verifier()
+            .expect(BlockNumber(13), hash)
+            .verify(&blocks)
+            .is_ok()
+    );
+    let error = new_verifier()
+        .expect(BlockNumber(14), hash)
+        .verify(&blocks)
+        .unwrap_err();
     assert!(matches!(error, VerifyError::Unexpected { number: 14, .. }));
 }
 
@@ -417,7 +428,10 @@ async fn whole_chain_is_pulled_over_one_stream() {
     let (address, behaviour) = serve(1, honest(), &tasks).await;
     let puller = puller(&tasks, &[&address]);
     let heights = puller.heights().await.unwrap();
-    assert_eq!(heights, BTreeMap::from([(address.clone(), HEIGHT)]));
+    assert_eq!(
+        heights,
+        BTreeMap::from([(address.clone(), BlockNumber(HEIGHT))])
+    );
     assert_complete_chain(&pull_all(puller).await);
     assert_eq!(behaviour.streams.load(Ordering::Relaxed), 1);
     // Dropping the puller closes its connections.
@@ -498,10 +512,10 @@ async fn up_to_date_puller_logs_no_errors() {
     let (address, _) = serve(1, honest(), &tasks).await;
     let mut puller = puller(&tasks, &[&address]);
     for number in 0..HEIGHT {
-        puller.pull(number).await.unwrap();
+        puller.pull(BlockNumber(number)).await.unwrap();
     }
     puller.options.pull_timeout = SHORT_PULL_TIMEOUT;
-    let failure = puller.pull(HEIGHT).await.unwrap_err();
+    let failure = puller.pull(BlockNumber(HEIGHT)).await.unwrap_err();
     assert!(matches!(failure, PullError::Behind { .. }), "{failure}");
     let logged = log.take();
     assert!(
@@ -539,7 +553,7 @@ async fn deliver_statuses_map_to_errors() {
             assert!(heights.is_err());
         } else {
             assert_eq!(heights.unwrap_err(), expected);
-            assert_eq!(puller.pull(0).await.unwrap_err(), expected);
+            assert_eq!(puller.pull(BlockNumber::ZERO).await.unwrap_err(), expected);
         }
         if status == Status::Forbidden {
             // Fabric's integration tests match this line, including the two spaces.
@@ -552,11 +566,14 @@ async fn deliver_statuses_map_to_errors() {
     }
     let mut no_sources = puller(&tasks, &[]);
     no_sources.options.max_retries = 1;
-    assert_eq!(no_sources.pull(0).await.unwrap_err(), PullError::NoSources);
+    assert_eq!(
+        no_sources.pull(BlockNumber::ZERO).await.unwrap_err(),
+        PullError::NoSources
+    );
     let (address, _) = serve(1, honest(), &tasks).await;
     let mut ahead = puller(&tasks, &[&address]);
     ahead.options.max_retries = 1;
-    let failure = ahead.pull(HEIGHT).await.unwrap_err();
+    let failure = ahead.pull(BlockNumber(HEIGHT)).await.unwrap_err();
     assert_eq!(
         failure.to_string(),
         format!("minimum requested sequence is 32 but {address} is at sequence 31")
@@ -576,7 +593,7 @@ async fn last_config_block_is_fetched_and_verified() {
     let genesis = ChannelConfig::from_block(&decoded()[0]).unwrap();
     for trusted in [None, Some(&genesis)] {
         let block = puller.last_config_block(trusted).await.unwrap();
-        assert_eq!(block.number(), LAST_CONFIG);
+        assert_eq!(block.number(), BlockNumber(LAST_CONFIG));
         let config = ChannelConfig::from_block(&block.block()).unwrap();
         assert_eq!(config.raft_metadata().consenters.len(), 2);
     }
@@ -643,7 +660,7 @@ async fn new_signer_is_verified_through_earlier_config() {
         let puller = puller(&tasks, &[&address]);
         let found = puller.last_config_block(Some(&trusted)).await;
         match found {
-            Ok(block) => assert!(verifiable && block.number() == 2),
+            Ok(block) => assert!(verifiable && block.number() == BlockNumber(2)),
             Err(error) => {
                 assert!(!verifiable, "{error}");
                 assert!(matches!(error, PullError::Unverified(_)), "{error}");
@@ -659,10 +676,10 @@ fn forked(first: u64) -> Behaviour {
     for number in first..HEIGHT {
         let previous = block::header_hash(blocks.last().unwrap().header.as_ref().unwrap());
         let data = vec![Bytes::from_static(b"another")];
-        let mut forged = block::new_block(number, &previous, data);
+        let mut forged = block::new_block(BlockNumber(number), &previous, data);
         block::sign(
             &mut forged,
-            LAST_CONFIG,
+            BlockNumber(LAST_CONFIG),
             &Default::default(),
             &[7; 24],
             &msp(1),
@@ -731,14 +748,14 @@ async fn fork_without_majority_is_not_pulled() {
     let (fork, _) = serve(0, forked(29), &tasks).await;
     let mut puller = joining_puller(&tasks, &[&server1, &fork]);
     puller.options.max_retries = 2;
-    let error = puller.pull(0).await.unwrap_err();
+    let error = puller.pull(BlockNumber::ZERO).await.unwrap_err();
     assert!(matches!(error, PullError::Fork(_)), "{error}");
     let error = error.to_string();
     for named in [server1.as_str(), &fork, "[31]"] {
         assert!(error.contains(named), "{error}");
     }
     // An immediate retry does not log the fork again.
-    puller.pull(0).await.unwrap_err();
+    puller.pull(BlockNumber::ZERO).await.unwrap_err();
     let logged = log.take();
     let error_lines = logged
         .iter()
@@ -757,7 +774,10 @@ async fn fork_without_majority_is_not_pulled() {
     let known = sources(&[&server1, &fork]);
     let mut late = Puller::new(context(&tasks), CHANNEL, known, Some(verifier));
     late.tried = BTreeSet::from([fork.clone()]);
-    assert_eq!(late.pull(31).await.unwrap().block(), decoded()[31]);
+    assert_eq!(
+        late.pull(BlockNumber(31)).await.unwrap().block(),
+        decoded()[31]
+    );
 
     let (server2, _) = serve(2, honest(), &tasks).await;
     puller.update_sources(sources(&[&server1, &server2, &fork]));
@@ -804,7 +824,7 @@ async fn impossible_fork_check_logs_no_errors() {
     let (late, _) = serve(2, late, &tasks).await;
     let mut puller = puller(&tasks, &[&pruned, &late]);
     puller.tried = BTreeSet::from([pruned]);
-    puller.pull(0).await.unwrap();
+    puller.pull(BlockNumber::ZERO).await.unwrap();
     let logged = log.take();
     let error_line = logged.iter().find(|line| line.starts_with("ERROR"));
     assert_eq!(error_line, None, "{logged:#?}");
@@ -819,10 +839,10 @@ async fn puller_rotates_sources() {
     let (clock, time) = Clock::manual(0);
     puller.clock = clock;
     puller.options.buffer_bytes = 1;
-    puller.pull(0).await.unwrap();
+    puller.pull(BlockNumber::ZERO).await.unwrap();
     time.advance(SOURCE_ROTATION_INTERVAL);
-    puller.pull(1).await.unwrap();
-    puller.pull(2).await.unwrap();
+    puller.pull(BlockNumber(1)).await.unwrap();
+    puller.pull(BlockNumber(2)).await.unwrap();
     assert_eq!(server1.streams.load(Ordering::Relaxed), 1);
     assert_eq!(server2.streams.load(Ordering::Relaxed), 1);
 }
@@ -833,13 +853,13 @@ async fn previous_source_is_used_while_new_sources_are_down() {
     let (first, _) = serve(1, honest(), &tasks).await;
     let mut puller = puller(&tasks, &[&first]);
     puller.options.buffer_bytes = 1;
-    puller.pull(0).await.unwrap();
+    puller.pull(BlockNumber::ZERO).await.unwrap();
     puller.update_sources(sources(&["127.0.0.1:1"]));
-    puller.pull(1).await.unwrap();
+    puller.pull(BlockNumber(1)).await.unwrap();
 
     let (second, second_server) = serve(2, honest(), &tasks).await;
     puller.update_sources(sources(&[&second]));
-    puller.pull(2).await.unwrap();
+    puller.pull(BlockNumber(2)).await.unwrap();
     assert_eq!(second_server.streams.load(Ordering::Relaxed), 1);
 }
 
@@ -850,13 +870,13 @@ async fn updated_sources_take_effect() {
     let (second, server2) = serve(2, honest(), &tasks).await;
     let mut puller = puller(&tasks, &[&first]);
     puller.options.buffer_bytes = 1;
-    let genesis = puller.pull(0).await.unwrap();
+    let genesis = puller.pull(BlockNumber::ZERO).await.unwrap();
     // A caller that failed to store the block can pull it again.
-    assert_eq!(puller.pull(0).await.unwrap(), genesis);
+    assert_eq!(puller.pull(BlockNumber::ZERO).await.unwrap(), genesis);
     puller.update_sources(sources(&[&second]));
-    puller.pull(1).await.unwrap();
+    puller.pull(BlockNumber(1)).await.unwrap();
     puller.update_sources(sources(&[&second]));
-    puller.pull(2).await.unwrap();
+    puller.pull(BlockNumber(2)).await.unwrap();
     assert_eq!(server1.streams.load(Ordering::Relaxed), 1);
     assert_eq!(server2.streams.load(Ordering::Relaxed), 1);
 }
@@ -927,6 +947,9 @@ fn blocks(puller: Puller, until: u64) -> impl futures::Stream<Item = StoredBlock
         if number == until {
             return None;
         }
-        Some((puller.pull(number).await.unwrap(), (puller, number + 1)))
+        Some((
+            puller.pull(BlockNumber(number)).await.unwrap(),
+            (puller, number + 1),
+        ))
     })
 }

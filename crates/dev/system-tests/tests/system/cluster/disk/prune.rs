@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use quorate_devtools::local_orderers::ChannelSpec;
+use quorate_fabric::BlockNumber;
 
 use super::{block_file, chain_dir, command, run_ok, text, wait_until_voting};
 use crate::cluster::support::{Load, Network, SETTINGS, check_ledgers};
@@ -64,7 +65,7 @@ async fn prune_running(network: &mut Network, load: &Load, pruned: usize, archiv
     command(target, &["verify"]).assert_success(&["older blocks were pruned"]);
     let client = target.client();
     let blocks = client.fetch_chain(height, &network.admin).await.unwrap();
-    let first = blocks[0].number();
+    let first = blocks[0].number().0;
     assert!(first > 50, "{first}");
     load.wait_for_progress(30).await;
 
@@ -132,7 +133,7 @@ async fn channel_keeps_ordering_after_pruning() {
     network.wait_for_sync(&all).await;
     // Only the restored orderer has the whole chain.
     let blocks = check_ledgers(&network, &[leader], &submissions).await;
-    assert_eq!(blocks[0].number(), 0);
+    assert_eq!(blocks[0].number(), BlockNumber::ZERO);
     for number in all {
         network.orderers[number].kill();
         command(&network.orderers[number], &["verify"]).assert_success(&["intact"]);

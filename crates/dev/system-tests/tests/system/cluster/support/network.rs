@@ -156,7 +156,7 @@ impl Network {
         let client = self.orderers[from].client();
         let chain = client.fetch_chain(height, &self.admin).await.unwrap();
         let number = chain.last().unwrap().last_config().unwrap();
-        chain[usize::try_from(number).unwrap()].block()
+        chain[usize::try_from(number.0).unwrap()].block()
     }
 
     /// Starts the given orderers, one after the other.

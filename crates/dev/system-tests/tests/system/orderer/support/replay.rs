@@ -145,7 +145,7 @@ fn numbers(value: &Value) -> Vec<u64> {
 
 fn record_delivery(message: Bytes, blocks: &mut Vec<u64>, statuses: &mut Vec<i64>) {
     match Delivery::read(message) {
-        Delivery::Block(block) => blocks.push(block.number()),
+        Delivery::Block(block) => blocks.push(block.number().0),
         Delivery::Status(status) => statuses.push(status.into()),
     }
 }
