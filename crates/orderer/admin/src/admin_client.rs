@@ -5,10 +5,8 @@
 //! expects a small JSON response. Formatting the results for users is left to the caller. Start
 //! reading at [`AdminClient`].
 
-use std::future::Future;
 use std::io;
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
@@ -22,6 +20,7 @@ use quorate_blockstore::PruneSummary;
 use quorate_fabric::BlockNumber;
 use quorate_identity::mutual_tls::ClientTls;
 use rustls_pki_types::ServerName;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -29,6 +28,8 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use crate::status::{OrdererOverview, Progress};
+
+type Result<T, E = AdminError> = std::result::Result<T, E>;
 
 /// The path of the participation API's channel collection.
 const CHANNELS_PATH: &str = "/participation/v1/channels";
@@ -160,7 +161,7 @@ impl AdminClient {
         address: impl Into<String>,
         tls: Option<ClientTls>,
         timeout: Duration,
-    ) -> Result<Self, AdminError> {
+    ) -> Result<Self> {
         let address = address.into();
         let host = match address.rsplit_once(':') {
             Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
@@ -180,9 +181,8 @@ impl AdminClient {
     ///
     /// # Errors
     /// Returns an error if the request fails or the orderer rejects it.
-    pub async fn list(&self) -> Result<ChannelListResponse, AdminError> {
-        let response = self.exchange(Method::GET, CHANNELS_PATH, None).await?;
-        self.parse_json(&response)
+    pub async fn list(&self) -> Result<ChannelListResponse> {
+        self.call(Method::GET, CHANNELS_PATH, None).await
     }
 
     /// Returns the state of one channel on the orderer.
@@ -190,28 +190,25 @@ impl AdminClient {
     /// # Errors
     /// Returns an error if the request fails or the orderer rejects it. An unknown channel is
     /// rejected with status 404.
-    pub async fn info(&self, channel: &str) -> Result<ChannelInfoResponse, AdminError> {
+    pub async fn info(&self, channel: &str) -> Result<ChannelInfoResponse> {
         let path = channel_path(channel) + "?detailed";
-        let response = self.exchange(Method::GET, &path, None).await?;
-        self.parse_json(&response)
+        self.call(Method::GET, &path, None).await
     }
 
     /// Joins the orderer to a channel. `block` is an encoded config block of that channel.
     ///
     /// # Errors
     /// Returns an error if the request fails or the orderer rejects it.
-    pub async fn join(&self, block: &[u8]) -> Result<ChannelInfoResponse, AdminError> {
-        let response = self
-            .exchange(Method::POST, CHANNELS_PATH, Some(form(block)))
-            .await?;
-        self.parse_json(&response)
+    pub async fn join(&self, block: &[u8]) -> Result<ChannelInfoResponse> {
+        self.call(Method::POST, CHANNELS_PATH, Some(form(block)))
+            .await
     }
 
     /// Removes a channel from the orderer and deletes the orderer's data for that channel.
     ///
     /// # Errors
     /// Returns an error if the request fails or the orderer rejects it.
-    pub async fn remove(&self, channel: &str) -> Result<(), AdminError> {
+    pub async fn remove(&self, channel: &str) -> Result<()> {
         let response = self
             .exchange(Method::DELETE, &channel_path(channel), None)
             .await?;
@@ -224,11 +221,8 @@ impl AdminClient {
     /// # Errors
     /// Returns an error if the request fails or is rejected. Fabric orderers do not support this
     /// request.
-    pub async fn overview(&self) -> Result<OrdererOverview, AdminError> {
-        let response = self
-            .exchange(Method::GET, "/healthz/detailed", None)
-            .await?;
-        self.parse_json(&response)
+    pub async fn overview(&self) -> Result<OrdererOverview> {
+        self.call(Method::GET, "/healthz/detailed", None).await
     }
 
     /// Requests that a Quorate orderer delete the channel's block files that contain only blocks
@@ -237,15 +231,10 @@ impl AdminClient {
     /// # Errors
     /// Returns an error if the request fails or is rejected. Fabric orderers do not support this
     /// request.
-    pub async fn prune(
-        &self,
-        channel: &str,
-        below: BlockNumber,
-    ) -> Result<PruneSummary, AdminError> {
+    pub async fn prune(&self, channel: &str, below: BlockNumber) -> Result<PruneSummary> {
         let channel = percent_encode(channel);
         let path = format!("/quorate/v1/channels/{channel}/prune?below={below}");
-        let response = self.exchange(Method::POST, &path, None).await?;
-        self.parse_json(&response)
+        self.call(Method::POST, &path, None).await
     }
 
     async fn exchange(
@@ -253,7 +242,7 @@ impl AdminClient {
         method: Method,
         path: &str,
         form: Option<Bytes>,
-    ) -> Result<HttpResponse, AdminError> {
+    ) -> Result<HttpResponse> {
         let work = async {
             let unreachable = |source| AdminError::Unreachable {
                 address: self.address.clone(),
@@ -264,22 +253,17 @@ impl AdminClient {
                 .map_err(unreachable)?;
             let _ = stream.set_nodelay(true);
             let request = self.build_request(method, path, form)?;
-            match &self.tls {
-                None => self.send(stream, request).await,
-                Some(tls) => {
-                    let (config, rejection) = tls.handshake_config(&[]);
-                    let name = ServerName::try_from(self.host.clone())
-                        .map_err(|_| AdminError::InvalidAddress(self.address.clone()))?;
-                    let stream = TlsConnector::from(Arc::clone(&config))
-                        .connect(name, stream)
-                        .await
-                        .map_err(|error| match rejection.reason() {
-                            Some(reason) => unreachable(io::Error::other(reason)),
-                            None => unreachable(error),
-                        })?;
-                    self.send(stream, request).await
-                }
-            }
+            let Some(tls) = &self.tls else {
+                return self.send(stream, request).await;
+            };
+            let (config, rejection) = tls.handshake_config(&[]);
+            let name = ServerName::try_from(self.host.clone())
+                .map_err(|_| AdminError::InvalidAddress(self.address.clone()))?;
+            let stream = TlsConnector::from(config)
+                .connect(name, stream)
+                .await
+                .map_err(|error| unreachable(rejection.reason().map_or(error, io::Error::other)))?;
+            self.send(stream, request).await
         };
         timeout(self.timeout, work).await.unwrap_or_else(|_| {
             Err(AdminError::Timeout {
@@ -294,7 +278,7 @@ impl AdminClient {
         method: Method,
         path: &str,
         form: Option<Bytes>,
-    ) -> Result<Request<Body>, AdminError> {
+    ) -> Result<Request<Body>> {
         let mut request = Request::builder()
             .method(method)
             .uri(path)
@@ -308,7 +292,7 @@ impl AdminClient {
             .map_err(|_| AdminError::InvalidAddress(self.address.clone()))
     }
 
-    async fn send<S>(&self, stream: S, request: Request<Body>) -> Result<HttpResponse, AdminError>
+    async fn send<S>(&self, stream: S, request: Request<Body>) -> Result<HttpResponse>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -325,9 +309,12 @@ impl AdminClient {
             let body = to_bytes(Body::new(response.into_body()), MAX_RESPONSE_BYTES).await;
             Ok::<_, hyper::Error>((status, body))
         };
-        let (status, body) = drive_connection(pin!(exchange), pin!(connection))
-            .await
-            .map_err(http_error)?;
+        // The connection performs the I/O. If it finishes first, the exchange reports the outcome.
+        let (status, body) = match select(pin!(exchange), pin!(connection)).await {
+            Either::Left((result, _)) => result,
+            Either::Right((_, exchange)) => exchange.await,
+        }
+        .map_err(http_error)?;
         let body = body.map_err(|_| AdminError::UnexpectedResponse {
             address: self.address.clone(),
             status: status.as_u16(),
@@ -336,7 +323,7 @@ impl AdminClient {
         Ok(HttpResponse { status, body })
     }
 
-    fn check_status(&self, response: &HttpResponse) -> Result<(), AdminError> {
+    fn check_status(&self, response: &HttpResponse) -> Result<()> {
         if response.status.is_success() {
             return Ok(());
         }
@@ -349,12 +336,16 @@ impl AdminClient {
         }
     }
 
-    fn parse_json<T: for<'a> Deserialize<'a>>(
+    /// Sends a request and decodes the JSON body of its response.
+    async fn call<T: DeserializeOwned>(
         &self,
-        response: &HttpResponse,
-    ) -> Result<T, AdminError> {
-        self.check_status(response)?;
-        serde_json::from_slice(&response.body).map_err(|_| self.unexpected_response(response))
+        method: Method,
+        path: &str,
+        form: Option<Bytes>,
+    ) -> Result<T> {
+        let response = self.exchange(method, path, form).await?;
+        self.check_status(&response)?;
+        serde_json::from_slice(&response.body).map_err(|_| self.unexpected_response(&response))
     }
 
     fn unexpected_response(&self, response: &HttpResponse) -> AdminError {
@@ -378,19 +369,6 @@ struct HttpResponse {
     body: Bytes,
 }
 
-/// Awaits `exchange` while polling `connection`, which performs the I/O. If the connection finishes
-/// first, its result is ignored and `exchange` reports the outcome.
-async fn drive_connection<T>(
-    exchange: impl Future<Output = Result<T, hyper::Error>> + Unpin,
-    connection: impl Future<Output = Result<(), hyper::Error>> + Unpin,
-) -> Result<T, hyper::Error> {
-    match select(exchange, connection).await {
-        Either::Left((result, _)) => result,
-        Either::Right((_, exchange)) => exchange.await,
-    }
-}
-
-/// Returns the URL path of a channel.
 fn channel_path(channel: &str) -> String {
     format!("{CHANNELS_PATH}/{}", percent_encode(channel))
 }
@@ -411,7 +389,8 @@ fn percent_encode(channel: &str) -> String {
 
 fn form(block: &[u8]) -> Bytes {
     let head = format!(
-        "--{BOUNDARY}\r\nContent-Disposition: form-data; name=\"config-block\"; filename=\"config.block\"\r\n\
+        "--{BOUNDARY}\r\nContent-Disposition: form-data; name=\"config-block\"; \
+         filename=\"config.block\"\r\n\
          Content-Type: application/octet-stream\r\n\r\n"
     );
     let tail = format!("\r\n--{BOUNDARY}--\r\n");

@@ -20,6 +20,8 @@ use zeroize::Zeroizing;
 use self::authority::{Ca, IssuedCertificate, MemberRole};
 use self::yaml::Org;
 
+type Result<T, E = CryptoError> = std::result::Result<T, E>;
+
 /// The maximum `Template.Count` and `Users.Count` of one organisation. The limit prevents a small
 /// input from causing days of work.
 pub const MAX_PER_ORGANIZATION: u32 = 10_000;
@@ -103,7 +105,7 @@ enum FileContent {
 ///
 /// # Errors
 /// Returns an error if a setting is invalid. The error names the organisation and the setting.
-pub fn generate(crypto_config: &str, now: OffsetDateTime) -> Result<CryptoMaterial, CryptoError> {
+pub fn generate(crypto_config: &str, now: OffsetDateTime) -> Result<CryptoMaterial> {
     build_material(crypto_config, CryptoMaterial::default(), now)
 }
 
@@ -114,11 +116,7 @@ pub fn generate(crypto_config: &str, now: OffsetDateTime) -> Result<CryptoMateri
 ///
 /// # Errors
 /// Returns an error if a setting is invalid or a file in `base` cannot be read.
-pub fn extend(
-    crypto_config: &str,
-    base: &Path,
-    now: OffsetDateTime,
-) -> Result<CryptoMaterial, CryptoError> {
+pub fn extend(crypto_config: &str, base: &Path, now: OffsetDateTime) -> Result<CryptoMaterial> {
     let material = CryptoMaterial {
         base: Some(base.to_owned()),
         ..CryptoMaterial::default()
@@ -130,8 +128,9 @@ fn build_material(
     crypto_config: &str,
     mut material: CryptoMaterial,
     now: OffsetDateTime,
-) -> Result<CryptoMaterial, CryptoError> {
-    let config = yaml::read(crypto_config)?;
+) -> Result<CryptoMaterial> {
+    let config: yaml::Config =
+        quorate_fabric::yaml::parse(crypto_config).map_err(CryptoError::Yaml)?;
     for org in config.peer_orgs.iter().flatten() {
         material.add_organization(OrgKind::Peer, org, now)?;
     }
@@ -172,7 +171,7 @@ impl CryptoMaterial {
     /// Returns [`CryptoError::Exists`], before writing anything, if newly generated material would
     /// overwrite an organisation's directory. Returns [`CryptoError::Write`] if a file cannot be
     /// written.
-    pub fn write(&self, output: &Path) -> Result<(), CryptoError> {
+    pub fn write(&self, output: &Path) -> Result<()> {
         for dir in &self.organizations {
             let dir = output.join(dir);
             if dir.exists() && self.base.is_none() {
@@ -191,24 +190,17 @@ impl CryptoMaterial {
         Ok(())
     }
 
-    fn add_organization(
-        &mut self,
-        kind: OrgKind,
-        org: &Org,
-        now: OffsetDateTime,
-    ) -> Result<(), CryptoError> {
+    fn add_organization(&mut self, kind: OrgKind, org: &Org, now: OffsetDateTime) -> Result<()> {
         let domain = &org.domain;
         check_name(&org.name, domain)?;
-        let (parent, nodes_dir) = match kind {
-            OrgKind::Peer => ("peerOrganizations", "peers"),
-            OrgKind::Orderer => ("ordererOrganizations", "orderers"),
+        let (parent, nodes_dir, role) = match kind {
+            OrgKind::Peer => ("peerOrganizations", "peers", MemberRole::Peer),
+            OrgKind::Orderer => ("ordererOrganizations", "orderers", MemberRole::Orderer),
         };
         let dir = Path::new(parent).join(domain);
         if self.organizations.contains(&dir) {
-            return Err(setting_error(
-                &org.name,
-                format!("another organisation already has the domain {domain}"),
-            ));
+            let problem = format!("another organisation already has the domain {domain}");
+            return Err(setting_error(&org.name, problem));
         }
         self.organizations.push(dir.clone());
 
@@ -229,30 +221,20 @@ impl CryptoMaterial {
 
         let admin = format!("Admin@{domain}");
         let admin_file = certificate_file(&admin);
-        let admin_certificate = {
-            let users = dir.join("users");
-            let user_count = match kind {
-                OrgKind::Peer => org.users.as_ref().map_or(0, |users| users.count),
-                // An orderer organisation has no users other than its administrator.
-                OrgKind::Orderer => 0,
-            };
-            if user_count > MAX_PER_ORGANIZATION {
-                let problem =
-                    format!("Users.Count {user_count} exceeds the limit of {MAX_PER_ORGANIZATION}");
-                return Err(setting_error(&org.name, problem));
-            }
-            for number in 1..=user_count {
-                let name = format!("User{number}@{domain}");
-                self.add_member(&users.join(&name), &name, &[], MemberRole::Client, &cas)?;
-            }
-            self.add_member(&users.join(&admin), &admin, &[], MemberRole::Admin, &cas)?
+        let users = dir.join("users");
+        let user_count = match kind {
+            OrgKind::Peer => org.users.as_ref().map_or(0, |users| users.count),
+            // An orderer organisation has no users other than its administrator.
+            OrgKind::Orderer => 0,
         };
-        let role = match kind {
-            OrgKind::Peer => MemberRole::Peer,
-            OrgKind::Orderer => MemberRole::Orderer,
-        };
-        let nodes = yaml::nodes(org, role)?;
-        for node in nodes {
+        check_count(org, "Users.Count", user_count)?;
+        for number in 1..=user_count {
+            let name = format!("User{number}@{domain}");
+            self.add_member(&users.join(&name), &name, &[], MemberRole::Client, &cas)?;
+        }
+        let admin_certificate =
+            self.add_member(&users.join(&admin), &admin, &[], MemberRole::Admin, &cas)?;
+        for node in yaml::nodes(org, role)? {
             check_name(&org.name, &node.common_name)?;
             let node_dir = dir.join(nodes_dir).join(&node.common_name);
             if self.exists_in_base(&node_dir) {
@@ -281,7 +263,7 @@ impl CryptoMaterial {
     }
 
     /// Reads a file from the directory that is being extended.
-    fn read_from_base(&self, file: &Path) -> Result<Zeroizing<String>, CryptoError> {
+    fn read_from_base(&self, file: &Path) -> Result<Zeroizing<String>> {
         let path = self.base.iter().collect::<PathBuf>().join(file);
         match std::fs::read_to_string(&path) {
             Ok(text) => Ok(Zeroizing::new(text)),
@@ -296,7 +278,7 @@ impl CryptoMaterial {
         org: &Org,
         name: &str,
         now: OffsetDateTime,
-    ) -> Result<Ca, CryptoError> {
+    ) -> Result<Ca> {
         let (key, certificate) = (dir.join("priv_sk"), dir.join(certificate_file(name)));
         if self.exists_in_base(dir) {
             let certificate = self.read_from_base(&certificate)?.to_string();
@@ -304,20 +286,20 @@ impl CryptoMaterial {
         }
         let ca = Ca::new(&org.domain, name, &org.ca, now)?;
         self.add_secret(key, ca.key_pem())?;
-        self.add_public(certificate, ca.certificate_pem())?;
+        self.add_public(certificate, &ca.certificate)?;
         Ok(ca)
     }
 
     /// Adds the files that every MSP directory has: the CA certificates and the node OU
     /// configuration.
-    fn add_verifying_msp(&mut self, dir: &Path, cas: &OrgCas<'_>) -> Result<(), CryptoError> {
-        let ca_file = certificate_file(cas.ca.name());
-        let tls_ca_file = certificate_file(cas.tls_ca.name());
+    fn add_verifying_msp(&mut self, dir: &Path, cas: &OrgCas<'_>) -> Result<()> {
+        let ca_file = certificate_file(&cas.ca.name);
+        let tls_ca_file = certificate_file(&cas.tls_ca.name);
         self.dirs.insert(dir.join("admincerts"));
-        self.add_public(dir.join("cacerts").join(&ca_file), cas.ca.certificate_pem())?;
+        self.add_public(dir.join("cacerts").join(&ca_file), &cas.ca.certificate)?;
         self.add_public(
             dir.join("tlscacerts").join(tls_ca_file),
-            cas.tls_ca.certificate_pem(),
+            &cas.tls_ca.certificate,
         )?;
         if cas.node_ous {
             self.add_public(dir.join("config.yaml"), &node_ous(&ca_file))?;
@@ -334,7 +316,7 @@ impl CryptoMaterial {
         sans: &[String],
         node: MemberRole,
         cas: &OrgCas<'_>,
-    ) -> Result<String, CryptoError> {
+    ) -> Result<String> {
         let msp = dir.join("msp");
         if self.exists_in_base(dir) {
             let certificate = msp.join("signcerts").join(certificate_file(name));
@@ -357,21 +339,21 @@ impl CryptoMaterial {
             MemberRole::Client | MemberRole::Admin => "client",
         };
         let leaf = cas.tls_ca.issue_tls(name, sans)?;
-        self.add_public(tls.join("ca.crt"), cas.tls_ca.certificate_pem())?;
+        self.add_public(tls.join("ca.crt"), &cas.tls_ca.certificate)?;
         self.add_public(tls.join(format!("{prefix}.crt")), &leaf.certificate)?;
         self.add_secret(tls.join(format!("{prefix}.key")), leaf.key)?;
         Ok(certificate)
     }
 
-    fn add_public(&mut self, path: PathBuf, text: &str) -> Result<(), CryptoError> {
+    fn add_public(&mut self, path: PathBuf, text: &str) -> Result<()> {
         self.add(path, FileContent::Public(text.to_owned()))
     }
 
-    fn add_secret(&mut self, path: PathBuf, text: Zeroizing<String>) -> Result<(), CryptoError> {
+    fn add_secret(&mut self, path: PathBuf, text: Zeroizing<String>) -> Result<()> {
         self.add(path, FileContent::Secret(text))
     }
 
-    fn add(&mut self, path: PathBuf, file: FileContent) -> Result<(), CryptoError> {
+    fn add(&mut self, path: PathBuf, file: FileContent) -> Result<()> {
         if self.files.contains_key(&path) {
             let problem = "would be generated twice; give every node a unique name";
             return Err(setting_error(path.display().to_string(), problem));
@@ -398,8 +380,16 @@ fn certificate_file(name: &str) -> String {
     format!("{name}-cert.pem")
 }
 
+fn check_count(org: &Org, setting: &str, count: u32) -> Result<()> {
+    if count > MAX_PER_ORGANIZATION {
+        let problem = format!("{setting} {count} exceeds the limit of {MAX_PER_ORGANIZATION}");
+        return Err(setting_error(&org.name, problem));
+    }
+    Ok(())
+}
+
 /// Checks that a name is safe to use as a directory name and cannot escape the output directory.
-fn check_name(org: &str, name: &str) -> Result<(), CryptoError> {
+fn check_name(org: &str, name: &str) -> Result<()> {
     let is_safe = !name.is_empty()
         && name != "."
         && name != ".."
@@ -408,10 +398,8 @@ fn check_name(org: &str, name: &str) -> Result<(), CryptoError> {
     if is_safe {
         return Ok(());
     }
-    Err(setting_error(
-        org,
-        format!("{name:?} is not a valid domain or host name"),
-    ))
+    let problem = format!("{name:?} is not a valid domain or host name");
+    Err(setting_error(org, problem))
 }
 
 fn node_ous(ca_file: &str) -> String {
@@ -423,7 +411,8 @@ fn node_ous(ca_file: &str) -> String {
         ("Orderer", MemberRole::Orderer),
     ] {
         out.push_str(&format!(
-            "  {name}OUIdentifier:\n    Certificate: cacerts/{ca_file}\n    OrganizationalUnitIdentifier: {}\n",
+            "  {name}OUIdentifier:\n    Certificate: cacerts/{ca_file}\n    \
+             OrganizationalUnitIdentifier: {}\n",
             unit.unit()
         ));
     }

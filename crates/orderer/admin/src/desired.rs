@@ -6,7 +6,7 @@
 //! Applying it is idempotent. This module does not validate the result or check who must sign the
 //! update.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::str::FromStr;
 
 use prost::Message;
@@ -14,19 +14,18 @@ use quorate_fabric::config::{
     APPLICATION_GROUP, CAPABILITIES, ChannelConfig, ConfigError, ETCDRAFT, ORDERER_GROUP, decode,
 };
 use quorate_fabric::proto::common::{self, Config, ConfigGroup};
-use quorate_fabric::proto::{etcdraft, msp, orderer, protos};
+use quorate_fabric::proto::protos::{self, ApiResource};
+use quorate_fabric::proto::{etcdraft, msp, orderer};
 use serde::Deserialize;
 
 use crate::genesis::yaml::{self, Organization, Policy, ScalarText};
 use crate::genesis::{
-    GenesisError, ProfileFiles, organization_group, parse_duration, parse_number, put_capabilities,
-    put_value, raft_consenter, read_policy, setting_error,
+    ADMINS, GenesisError, ORDERER_ADMINS, ProfileFiles, load_msp, organization_group,
+    parse_duration, parse_number, put_capabilities, put_value, raft_consenter, read_policy,
+    setting_error,
 };
 
-const ADMINS: &str = "Admins";
-/// The policy that authorises changes to the channel-wide orderer addresses.
-const ORDERER_ADMINS: &str = "/Channel/Orderer/Admins";
-const CONSENSUS_TYPE: &str = "ConsensusType";
+type Result<T, E = DesiredConfigError> = std::result::Result<T, E>;
 
 /// The reason why a desired configuration cannot be read or applied.
 #[derive(Debug, thiserror::Error)]
@@ -61,17 +60,6 @@ pub struct DesiredConfig {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(transparent)]
 pub struct DesiredPolicy(Policy);
-
-impl DesiredPolicy {
-    /// Creates a signature policy from a rule such as `OR('Org1MSP.admin')`.
-    #[must_use]
-    pub fn signature(rule: String) -> Self {
-        Self(Policy {
-            kind: "Signature".to_owned(),
-            rule,
-        })
-    }
-}
 
 /// An unparsed number, size or duration, such as `10`, `64 KB` or `200ms`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -159,7 +147,7 @@ pub struct DesiredConsenter {
 }
 
 /// The desired Raft options of a channel.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields, default)]
 pub struct DesiredRaftOptions {
     /// The duration of one Raft tick.
@@ -270,7 +258,7 @@ impl DesiredConfig {
     ///
     /// # Errors
     /// Returns [`DesiredConfigError::Yaml`], with line and column, if the text is invalid.
-    pub fn from_yaml(text: &str) -> Result<Self, DesiredConfigError> {
+    pub fn from_yaml(text: &str) -> Result<Self> {
         quorate_fabric::yaml::parse(text).map_err(DesiredConfigError::Yaml)
     }
 
@@ -279,11 +267,7 @@ impl DesiredConfig {
     ///
     /// # Errors
     /// Returns an error if a setting is invalid or a file that it names cannot be used.
-    pub fn apply(
-        &self,
-        current: &ChannelConfig,
-        files: &dyn ProfileFiles,
-    ) -> Result<Config, DesiredConfigError> {
+    pub fn apply(&self, current: &ChannelConfig, files: &dyn ProfileFiles) -> Result<Config> {
         let mut config = current.proto().clone();
         let channel = config.channel_group.get_or_insert_default();
         put_policies(channel, "Channel", &self.policies)?;
@@ -301,111 +285,66 @@ impl DesiredConfig {
 }
 
 impl DesiredOrderer {
-    fn apply(
-        &self,
-        group: &mut ConfigGroup,
-        files: &dyn ProfileFiles,
-    ) -> Result<(), DesiredConfigError> {
+    fn apply(&self, group: &mut ConfigGroup, files: &dyn ProfileFiles) -> Result<()> {
         put_policies(group, "Orderer", &self.policies)?;
         change_capabilities(group, &self.capabilities)?;
-        let size = &self.batch_size;
-        change(
-            group,
-            "BatchSize",
-            ADMINS,
-            |value: &mut orderer::BatchSize| {
-                let section = "Orderer.BatchSize";
-                set_number(
-                    section,
-                    "MaxMessageCount",
-                    &size.max_message_count,
-                    &mut value.max_message_count,
-                )?;
-                set_number(
-                    section,
-                    "AbsoluteMaxBytes",
-                    &size.absolute_max_bytes,
-                    &mut value.absolute_max_bytes,
-                )?;
-                set_number(
-                    section,
-                    "PreferredMaxBytes",
-                    &size.preferred_max_bytes,
-                    &mut value.preferred_max_bytes,
-                )
-            },
-        )?;
+        self.batch_size.apply(group)?;
         if let Some(Scalar(ScalarText(text))) = &self.batch_timeout {
-            let timeout = parse_duration("Orderer.BatchTimeout", text, "")?.to_string();
-            change(
-                group,
-                "BatchTimeout",
-                ADMINS,
-                |value: &mut orderer::BatchTimeout| {
-                    value.timeout = timeout;
-                    Ok(())
-                },
-            )?;
+            let timeout = parse_duration("Orderer.BatchTimeout", text)?.to_string();
+            let timeout = orderer::BatchTimeout { timeout };
+            update_value(group, "BatchTimeout", ADMINS, &timeout)?;
         }
-        if let Some(max_channels) = self.max_channels {
-            change(
-                group,
-                "ChannelRestrictions",
-                ADMINS,
-                |value: &mut orderer::ChannelRestrictions| {
-                    value.max_count = max_channels;
-                    Ok(())
-                },
-            )?;
+        if let Some(max_count) = self.max_channels {
+            let restrictions = orderer::ChannelRestrictions { max_count };
+            update_value(group, "ChannelRestrictions", ADMINS, &restrictions)?;
         }
-        change(
-            group,
-            CONSENSUS_TYPE,
-            ADMINS,
-            |value: &mut orderer::ConsensusType| {
-                if let Some(state) = self.state {
-                    value.state = match state {
-                        DesiredState::Normal => orderer::consensus_type::State::Normal,
-                        DesiredState::Maintenance => orderer::consensus_type::State::Maintenance,
-                    } as i32;
-                }
-                self.etcd_raft.apply(value, files)
-            },
-        )?;
+        let mut consensus: orderer::ConsensusType = read_value(group, "ConsensusType")?;
+        if let Some(state) = self.state {
+            consensus.state = match state {
+                DesiredState::Normal => orderer::consensus_type::State::Normal,
+                DesiredState::Maintenance => orderer::consensus_type::State::Maintenance,
+            } as i32;
+        }
+        self.etcd_raft.apply(&mut consensus, files)?;
+        update_value(group, "ConsensusType", ADMINS, &consensus)?;
         for (name, desired) in &self.organizations {
-            let Some(org) = change_organization("Orderer", group, name, desired.as_ref(), files)?
-            else {
+            let Some(desired) = desired else {
+                group.groups.remove(name);
                 continue;
             };
-            if let Some(change) = desired
-                .as_ref()
-                .and_then(|org| org.orderer_endpoints.as_ref())
-            {
+            let org = change_organization("Orderer", group, name, desired, files)?;
+            if let Some(change) = &desired.orderer_endpoints {
                 change_addresses(org, "Endpoints", ADMINS, change)?;
             }
-            if desired
-                .as_ref()
-                .is_some_and(|org| org.anchor_peers.is_some())
-            {
-                return Err(setting_error(
-                    format!("Orderer organization {name}"),
-                    "AnchorPeers can only be set for application organisations",
-                )
-                .into());
+            if desired.anchor_peers.is_some() {
+                let problem = "AnchorPeers can only be set for application organisations";
+                return Err(setting_error(format!("Orderer organization {name}"), problem).into());
             }
         }
         Ok(())
     }
 }
 
+impl DesiredBatchSize {
+    fn apply(&self, group: &mut ConfigGroup) -> Result<()> {
+        let parse = |name, Scalar(text): &Scalar| parse_number("Orderer.BatchSize", name, text);
+        let mut size: orderer::BatchSize = read_value(group, "BatchSize")?;
+        if let Some(text) = &self.max_message_count {
+            size.max_message_count = parse("MaxMessageCount", text)?;
+        }
+        if let Some(text) = &self.absolute_max_bytes {
+            size.absolute_max_bytes = parse("AbsoluteMaxBytes", text)?;
+        }
+        if let Some(text) = &self.preferred_max_bytes {
+            size.preferred_max_bytes = parse("PreferredMaxBytes", text)?;
+        }
+        update_value(group, "BatchSize", ADMINS, &size)
+    }
+}
+
 impl DesiredRaft {
-    fn apply(
-        &self,
-        kind: &mut orderer::ConsensusType,
-        files: &dyn ProfileFiles,
-    ) -> Result<(), DesiredConfigError> {
-        let options = &self.options;
-        if self.consenters.is_empty() && !options.is_any_set() {
+    fn apply(&self, kind: &mut orderer::ConsensusType, files: &dyn ProfileFiles) -> Result<()> {
+        if self.consenters.is_empty() && self.options == DesiredRaftOptions::default() {
             return Ok(());
         }
         if kind.r#type != ETCDRAFT {
@@ -414,36 +353,8 @@ impl DesiredRaft {
         }
         let mut metadata: etcdraft::ConfigMetadata = decode(&kind.metadata)?;
         let before = metadata.clone();
-        let value = metadata.options.get_or_insert_default();
-        let section = "Orderer.EtcdRaft.Options";
-        if let Some(Scalar(ScalarText(text))) = &options.tick_interval {
-            value.tick_interval =
-                parse_duration(&format!("{section}.TickInterval"), text, "")?.to_string();
-        }
-        set_number(
-            section,
-            "ElectionTick",
-            &options.election_tick,
-            &mut value.election_tick,
-        )?;
-        set_number(
-            section,
-            "HeartbeatTick",
-            &options.heartbeat_tick,
-            &mut value.heartbeat_tick,
-        )?;
-        set_number(
-            section,
-            "MaxInflightBlocks",
-            &options.max_inflight_blocks,
-            &mut value.max_inflight_blocks,
-        )?;
-        set_number(
-            section,
-            "SnapshotIntervalSize",
-            &options.snapshot_interval_size,
-            &mut value.snapshot_interval_size,
-        )?;
+        self.options
+            .apply(metadata.options.get_or_insert_default())?;
         for (address, desired) in &self.consenters {
             change_consenter(&mut metadata.consenters, address, desired.as_ref(), files)?;
         }
@@ -455,25 +366,31 @@ impl DesiredRaft {
 }
 
 impl DesiredRaftOptions {
-    fn is_any_set(&self) -> bool {
-        [
-            &self.tick_interval,
-            &self.election_tick,
-            &self.heartbeat_tick,
-            &self.max_inflight_blocks,
-            &self.snapshot_interval_size,
-        ]
-        .into_iter()
-        .any(Option::is_some)
+    fn apply(&self, options: &mut etcdraft::Options) -> Result<()> {
+        let section = "Orderer.EtcdRaft.Options";
+        let parse = |name, Scalar(text): &Scalar| parse_number(section, name, text);
+        if let Some(Scalar(ScalarText(text))) = &self.tick_interval {
+            let interval = parse_duration(&format!("{section}.TickInterval"), text)?;
+            options.tick_interval = interval.to_string();
+        }
+        if let Some(text) = &self.election_tick {
+            options.election_tick = parse("ElectionTick", text)?;
+        }
+        if let Some(text) = &self.heartbeat_tick {
+            options.heartbeat_tick = parse("HeartbeatTick", text)?;
+        }
+        if let Some(text) = &self.max_inflight_blocks {
+            options.max_inflight_blocks = parse("MaxInflightBlocks", text)?;
+        }
+        if let Some(text) = &self.snapshot_interval_size {
+            options.snapshot_interval_size = parse("SnapshotIntervalSize", text)?;
+        }
+        Ok(())
     }
 }
 
 impl DesiredApplication {
-    fn apply(
-        &self,
-        group: Option<&mut ConfigGroup>,
-        files: &dyn ProfileFiles,
-    ) -> Result<(), DesiredConfigError> {
+    fn apply(&self, group: Option<&mut ConfigGroup>, files: &dyn ProfileFiles) -> Result<()> {
         let Some(group) = group else {
             let is_empty = self.acls.is_empty()
                 && self.capabilities.is_empty()
@@ -485,75 +402,53 @@ impl DesiredApplication {
         };
         put_policies(group, "Application", &self.policies)?;
         change_capabilities(group, &self.capabilities)?;
-        change(group, "ACLs", ADMINS, |value: &mut protos::AcLs| {
-            for (resource, policy) in &self.acls {
-                match policy {
-                    None => drop(value.acls.remove(resource)),
-                    Some(policy) => {
-                        let policy_ref = policy.clone();
-                        let resource = resource.clone();
-                        value
-                            .acls
-                            .insert(resource, protos::ApiResource { policy_ref });
-                    }
-                }
-            }
-            Ok(())
-        })?;
+        let mut value: protos::AcLs = read_value(group, "ACLs")?;
+        for (resource, policy) in self.acls.clone() {
+            match policy {
+                Some(policy_ref) => value.acls.insert(resource, ApiResource { policy_ref }),
+                None => value.acls.remove(&resource),
+            };
+        }
+        update_value(group, "ACLs", ADMINS, &value)?;
         for (name, desired) in &self.organizations {
-            let desired = desired.as_ref();
-            let Some(org) = change_organization("Application", group, name, desired, files)? else {
+            let Some(desired) = desired else {
+                group.groups.remove(name);
                 continue;
             };
-            if let Some(change) = desired.and_then(|org| org.anchor_peers.as_ref()) {
+            let org = change_organization("Application", group, name, desired, files)?;
+            if let Some(change) = &desired.anchor_peers {
                 change_anchor_peers(org, change)?;
             }
-            if desired.is_some_and(|org| org.orderer_endpoints.is_some()) {
-                return Err(setting_error(
-                    format!("Application organization {name}"),
-                    "OrdererEndpoints can only be set for orderer organisations",
-                )
-                .into());
+            if desired.orderer_endpoints.is_some() {
+                let section = format!("Application organization {name}");
+                let problem = "OrdererEndpoints can only be set for orderer organisations";
+                return Err(setting_error(section, problem).into());
             }
         }
         Ok(())
     }
 }
 
-/// Decodes a value of a configuration group, applies `edit`, and stores the result only if it
-/// differs. An unchanged value therefore keeps the encoding that another tool produced, and an
-/// absent value that stays empty is not created.
-fn change<M: Message + Default + PartialEq + Clone>(
+/// Decodes a value of a configuration group. An absent value decodes as empty.
+fn read_value<M: Message + Default>(group: &ConfigGroup, name: &str) -> Result<M> {
+    let encoded = group.values.get(name).map(|value| &value.value[..]);
+    Ok(decode(encoded.unwrap_or_default())?)
+}
+
+/// Stores `value` only if it differs from the current one. An unchanged value therefore keeps the
+/// encoding that another tool produced, and an absent value that stays empty is not created.
+/// `mod_policy` applies only to a new value.
+fn update_value<M: Message + Default + PartialEq>(
     group: &mut ConfigGroup,
     name: &str,
     mod_policy: &str,
-    edit: impl FnOnce(&mut M) -> Result<(), DesiredConfigError>,
-) -> Result<(), DesiredConfigError> {
-    let existing = group.values.get(name);
-    let before: M = match existing {
-        Some(value) => decode(&value.value)?,
-        None => M::default(),
-    };
-    let mut after = before.clone();
-    edit(&mut after)?;
-    if after == before {
-        return Ok(());
-    }
-    match group.values.get_mut(name) {
-        Some(value) => value.value = after.encode_to_vec(),
-        None => put_value(group, name, mod_policy, &after),
-    }
-    Ok(())
-}
-
-fn set_number(
-    section: &str,
-    name: &str,
-    desired: &Option<Scalar>,
-    value: &mut u32,
-) -> Result<(), DesiredConfigError> {
-    if let Some(Scalar(text)) = desired {
-        *value = parse_number(&format!("{section}.{name}"), Some(text.clone()))?;
+    value: &M,
+) -> Result<()> {
+    if *value != read_value::<M>(group, name)? {
+        match group.values.get_mut(name) {
+            Some(existing) => existing.value = value.encode_to_vec(),
+            None => put_value(group, name, mod_policy, value),
+        }
     }
     Ok(())
 }
@@ -562,7 +457,7 @@ fn put_policies(
     group: &mut ConfigGroup,
     section: &str,
     desired: &BTreeMap<String, Option<DesiredPolicy>>,
-) -> Result<(), DesiredConfigError> {
+) -> Result<()> {
     for (name, desired) in desired {
         let Some(DesiredPolicy(desired)) = desired else {
             group.policies.remove(name);
@@ -577,20 +472,11 @@ fn put_policies(
     Ok(())
 }
 
-fn change_capabilities(
-    group: &mut ConfigGroup,
-    desired: &BTreeMap<String, bool>,
-) -> Result<(), DesiredConfigError> {
+fn change_capabilities(group: &mut ConfigGroup, desired: &BTreeMap<String, bool>) -> Result<()> {
     let existing = group.values.get(CAPABILITIES);
-    let before: common::Capabilities = match existing {
-        Some(value) => decode(&value.value)?,
-        None => common::Capabilities::default(),
-    };
-    let mut required: BTreeMap<String, bool> = before
-        .capabilities
-        .keys()
-        .map(|name| (name.clone(), true))
-        .collect();
+    let before: common::Capabilities = read_value(group, CAPABILITIES)?;
+    let names = before.capabilities.into_keys();
+    let mut required: BTreeMap<String, bool> = names.map(|name| (name, true)).collect();
     let original = required.clone();
     for (name, desired) in desired {
         if *desired {
@@ -618,53 +504,33 @@ fn change_addresses(
     name: &str,
     mod_policy: &str,
     list: &ListChange,
-) -> Result<(), DesiredConfigError> {
+) -> Result<()> {
     let (ListChange::Replace(added) | ListChange::Edit(ListEdit { add: added, .. })) = list;
     for address in added {
         split_address(name, address)?;
     }
-    change(
-        group,
-        name,
-        mod_policy,
-        |value: &mut common::OrdererAddresses| {
-            list.apply(&mut value.addresses);
-            Ok(())
-        },
-    )
+    let mut value: common::OrdererAddresses = read_value(group, name)?;
+    list.apply(&mut value.addresses);
+    update_value(group, name, mod_policy, &value)
 }
 
-fn change_anchor_peers(
-    group: &mut ConfigGroup,
-    list: &ListChange,
-) -> Result<(), DesiredConfigError> {
-    change(
-        group,
-        "AnchorPeers",
-        ADMINS,
-        |value: &mut protos::AnchorPeers| {
-            let peers = value.anchor_peers.iter();
-            let mut addresses = peers
-                .map(|peer| format!("{}:{}", peer.host, peer.port))
-                .collect();
-            list.apply(&mut addresses);
-            value.anchor_peers = addresses
-                .iter()
-                .map(|address| {
-                    let (host, port) = split_address("AnchorPeers", address)?;
-                    Ok(protos::AnchorPeer {
-                        host,
-                        port: i32::from(port),
-                    })
-                })
-                .collect::<Result<_, DesiredConfigError>>()?;
-            Ok(())
-        },
-    )
+fn change_anchor_peers(group: &mut ConfigGroup, list: &ListChange) -> Result<()> {
+    let mut value: protos::AnchorPeers = read_value(group, "AnchorPeers")?;
+    let peers = value.anchor_peers.drain(..);
+    let mut addresses = peers
+        .map(|peer| format!("{}:{}", peer.host, peer.port))
+        .collect();
+    list.apply(&mut addresses);
+    for address in &addresses {
+        let (host, port) = split_address("AnchorPeers", address)?;
+        let port = i32::from(port);
+        value.anchor_peers.push(protos::AnchorPeer { host, port });
+    }
+    update_value(group, "AnchorPeers", ADMINS, &value)
 }
 
 /// Splits `host:port` into host and port.
-fn split_address(section: &str, address: &str) -> Result<(String, u16), DesiredConfigError> {
+fn split_address(section: &str, address: &str) -> Result<(String, u16)> {
     let problem = || setting_error(section, format!("{address:?} is not of the form host:port"));
     let (host, port) = address.rsplit_once(':').ok_or_else(problem)?;
     let port = port.parse::<u16>().ok().filter(|port| *port > 0);
@@ -679,7 +545,7 @@ fn change_consenter(
     address: &str,
     desired: Option<&DesiredConsenter>,
     files: &dyn ProfileFiles,
-) -> Result<(), DesiredConfigError> {
+) -> Result<()> {
     let (host, port) = split_address("Orderer.EtcdRaft.Consenters", address)?;
     let index = consenters
         .iter()
@@ -704,35 +570,30 @@ fn change_consenter(
     Ok(())
 }
 
-/// Creates, changes or removes the configuration group of an organisation. Returns the group, or
-/// `None` if it was removed.
+/// Creates or changes the configuration group of an organisation, and returns that group.
 fn change_organization<'a>(
     section: &str,
     group: &'a mut ConfigGroup,
     name: &str,
-    desired: Option<&DesiredOrganization>,
+    desired: &DesiredOrganization,
     files: &dyn ProfileFiles,
-) -> Result<Option<&'a mut ConfigGroup>, DesiredConfigError> {
-    let Some(desired) = desired else {
-        group.groups.remove(name);
-        return Ok(None);
-    };
+) -> Result<&'a mut ConfigGroup> {
     let org_section = format!("{section} organization {name}");
-    if let Some(existing) = group.groups.get(name) {
-        let mut org = existing.clone();
-        put_policies(&mut org, &org_section, &desired.policies)?;
-        if let Some(dir) = &desired.msp_dir {
-            replace_msp(&mut org, desired.id.as_deref(), name, dir, files)?;
+    let vacant = match group.groups.entry(name.to_owned()) {
+        Entry::Vacant(vacant) => vacant,
+        Entry::Occupied(existing) => {
+            let org = existing.into_mut();
+            put_policies(org, &org_section, &desired.policies)?;
+            if let Some(dir) = &desired.msp_dir {
+                let id = desired.id.clone().map_or_else(|| msp_id(org), Ok)?;
+                update_value(org, "MSP", ADMINS, &load_msp(name, dir, &id, files)?)?;
+            }
+            return Ok(org);
         }
-        group.groups.insert(name.to_owned(), org);
-        return Ok(group.groups.get_mut(name));
-    }
+    };
     let (Some(id), Some(dir)) = (&desired.id, &desired.msp_dir) else {
-        return Err(setting_error(
-            org_section,
-            "is not in the channel; set ID and MSPDir to add it",
-        )
-        .into());
+        let problem = "is not in the channel; set ID and MSPDir to add it";
+        return Err(setting_error(org_section, problem).into());
     };
     let policies = desired.policies.iter().filter_map(|(name, policy)| {
         let DesiredPolicy(policy) = policy.as_ref()?;
@@ -743,9 +604,7 @@ fn change_organization<'a>(
         policies = default_policies(section, id);
     }
     let organization = Organization::new(name, id, dir, policies);
-    let org = organization_group(section, &organization, files)?;
-    group.groups.insert(name.to_owned(), org);
-    Ok(group.groups.get_mut(name))
+    Ok(vacant.insert(organization_group(section, &organization, files)?))
 }
 
 /// Returns the default policies of a new organisation. They follow Fabric's samples, but work both
@@ -766,33 +625,8 @@ fn default_policies(section: &str, msp_id: &str) -> BTreeMap<String, Policy> {
     policies
 }
 
-fn replace_msp(
-    org: &mut ConfigGroup,
-    id: Option<&str>,
-    name: &str,
-    dir: &str,
-    files: &dyn ProfileFiles,
-) -> Result<(), DesiredConfigError> {
-    let id = match id {
-        Some(id) => id.to_owned(),
-        None => msp_id(org)?,
-    };
-    let dir = std::path::PathBuf::from(dir);
-    let definition = files.msp(&dir, &id).map_err(|source| GenesisError::Msp {
-        organization: name.to_owned(),
-        dir,
-        source: Box::new(source),
-    })?;
-    change(org, "MSP", ADMINS, |value: &mut msp::MspConfig| {
-        *value = definition;
-        Ok(())
-    })
-}
-
-/// Returns the MSP ID in an organisation's configuration group.
-fn msp_id(org: &ConfigGroup) -> Result<String, DesiredConfigError> {
-    let encoded = org.values.get("MSP").map(|value| &value.value[..]);
-    let outer: msp::MspConfig = decode(encoded.unwrap_or_default())?;
+fn msp_id(org: &ConfigGroup) -> Result<String> {
+    let outer: msp::MspConfig = read_value(org, "MSP")?;
     let inner: msp::FabricMspConfig = decode(&outer.config)?;
     Ok(inner.name)
 }

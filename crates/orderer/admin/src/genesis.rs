@@ -26,10 +26,12 @@ use quorate_fabric::{BlockNumber, block};
 
 use self::yaml::{Application, Consenter, Orderer, Organization, Policies, ScalarText};
 
+type Result<T, E = GenesisError> = std::result::Result<T, E>;
+
 /// The mod policy of nearly all elements: the `Admins` policy of the same group.
-const ADMINS: &str = "Admins";
+pub(crate) const ADMINS: &str = "Admins";
 /// The mod policy of elements that affect the whole ordering service.
-const ORDERER_ADMINS: &str = "/Channel/Orderer/Admins";
+pub(crate) const ORDERER_ADMINS: &str = "/Channel/Orderer/Admins";
 /// The policies that every configuration group must define.
 const REQUIRED_POLICIES: [&str; 3] = [ADMINS, "Readers", "Writers"];
 /// The name of the policy that block signatures must satisfy.
@@ -159,8 +161,9 @@ impl Profile {
     /// # Errors
     /// Returns [`GenesisError::Yaml`], with line and column, if the text is invalid. Returns
     /// [`GenesisError::NoProfile`], with the available names, if the profile does not exist.
-    pub fn from_yaml(configtx: &str, name: &str) -> Result<Self, GenesisError> {
-        let mut file = yaml::read(configtx)?;
+    pub fn from_yaml(configtx: &str, name: &str) -> Result<Self> {
+        let mut file: yaml::ConfigtxFile =
+            quorate_fabric::yaml::parse(configtx).map_err(GenesisError::Yaml)?;
         match file.profiles.remove(name) {
             Some(profile) => Ok(Self(profile)),
             None => Err(GenesisError::NoProfile {
@@ -183,7 +186,7 @@ impl Profile {
         files: &dyn ProfileFiles,
         timestamp: i64,
         nonce: &[u8],
-    ) -> Result<Block, GenesisError> {
+    ) -> Result<Block> {
         let config = common::ConfigEnvelope {
             config: Some(common::Config {
                 sequence: 0,
@@ -232,7 +235,7 @@ impl Profile {
         Ok(block)
     }
 
-    fn channel_group(&self, files: &dyn ProfileFiles) -> Result<ConfigGroup, GenesisError> {
+    fn channel_group(&self, files: &dyn ProfileFiles) -> Result<ConfigGroup> {
         let profile = &self.0;
         let mut group = new_group("Channel", profile.policies.as_ref(), &[])?;
         let hashing = common::HashingAlgorithm {
@@ -272,7 +275,7 @@ impl Profile {
     }
 }
 
-fn orderer_group(orderer: &Orderer, files: &dyn ProfileFiles) -> Result<ConfigGroup, GenesisError> {
+fn orderer_group(orderer: &Orderer, files: &dyn ProfileFiles) -> Result<ConfigGroup> {
     let mut group = new_group("Orderer", orderer.policies.as_ref(), &[BLOCK_VALIDATION])?;
     let kind = orderer.orderer_type.as_deref().unwrap_or("solo");
     if kind != "etcdraft" {
@@ -285,20 +288,16 @@ fn orderer_group(orderer: &Orderer, files: &dyn ProfileFiles) -> Result<ConfigGr
         .ok_or_else(|| setting_error("Orderer", "etcdraft configuration missing"))?;
 
     let size = orderer.batch_size.clone().unwrap_or_default();
-    let or_default =
-        |text: Option<ScalarText>, name: &str, default: u32| -> Result<u32, GenesisError> {
-            let value = parse_number(&format!("Orderer.BatchSize.{name}"), text)?;
-            Ok(if value == 0 { default } else { value })
-        };
+    let or_default = |text, name, default| number_or("Orderer.BatchSize", name, text, default);
     let size = orderer::BatchSize {
         max_message_count: or_default(size.max_message_count, "MaxMessageCount", 500)?,
         absolute_max_bytes: or_default(size.absolute_max_bytes, "AbsoluteMaxBytes", 10 << 20)?,
         preferred_max_bytes: or_default(size.preferred_max_bytes, "PreferredMaxBytes", 2 << 20)?,
     };
     put_value(&mut group, "BatchSize", ADMINS, &size);
-    let timeout = orderer.batch_timeout.clone().unwrap_or_default();
+    let timeout = text_or(orderer.batch_timeout.as_ref(), "2s");
     // The timeout is normalised to Go's format, so `60s` becomes `1m0s`.
-    let timeout = match parse_duration("Orderer.BatchTimeout", &timeout.0, "2s")? {
+    let timeout = match parse_duration("Orderer.BatchTimeout", timeout)? {
         GoDuration(0) => GoDuration(2_000_000_000),
         configured => configured,
     };
@@ -334,18 +333,12 @@ fn orderer_group(orderer: &Orderer, files: &dyn ProfileFiles) -> Result<ConfigGr
 fn raft_metadata(
     raft: &yaml::EtcdRaft,
     files: &dyn ProfileFiles,
-) -> Result<etcdraft::ConfigMetadata, GenesisError> {
+) -> Result<etcdraft::ConfigMetadata> {
     let configured = raft.options.clone().unwrap_or_default();
-    let or_default =
-        |text: Option<ScalarText>, name: &str, default: u32| -> Result<u32, GenesisError> {
-            let value = parse_number(&format!("Orderer.EtcdRaft.Options.{name}"), text)?;
-            Ok(if value == 0 { default } else { value })
-        };
-    let tick_interval = match configured.tick_interval {
-        Some(ScalarText(text)) if !text.is_empty() => text,
-        _ => "500ms".to_owned(),
-    };
-    parse_duration("Orderer.EtcdRaft.Options.TickInterval", &tick_interval, "")?;
+    let section = "Orderer.EtcdRaft.Options";
+    let or_default = |text, name, default| number_or(section, name, text, default);
+    let tick_interval = text_or(configured.tick_interval.as_ref(), "500ms").to_owned();
+    parse_duration(&format!("{section}.TickInterval"), &tick_interval)?;
     let options = etcdraft::Options {
         tick_interval,
         election_tick: or_default(configured.election_tick, "ElectionTick", 10)?,
@@ -358,17 +351,13 @@ fn raft_metadata(
         )?,
     };
     if options.election_tick <= options.heartbeat_tick {
-        return Err(setting_error(
-            "Orderer.EtcdRaft.Options",
-            "election tick must be greater than heartbeat tick",
-        ));
+        let problem = "election tick must be greater than heartbeat tick";
+        return Err(setting_error(section, problem));
     }
     let consenters = raft.consenters.as_deref().unwrap_or_default();
     if consenters.is_empty() {
-        return Err(setting_error(
-            "Orderer.EtcdRaft",
-            "etcdraft configuration did not specify any consenter",
-        ));
+        let problem = "etcdraft configuration did not specify any consenter";
+        return Err(setting_error("Orderer.EtcdRaft", problem));
     }
     let consenters = consenters
         .iter()
@@ -383,12 +372,10 @@ fn raft_metadata(
 pub(crate) fn raft_consenter(
     consenter: &Consenter,
     files: &dyn ProfileFiles,
-) -> Result<etcdraft::Consenter, GenesisError> {
+) -> Result<etcdraft::Consenter> {
     let missing = |field: &str| {
-        setting_error(
-            "Orderer.EtcdRaft.Consenters",
-            format!("consenter info in etcdraft configuration did not specify {field}"),
-        )
+        let problem = format!("consenter info in etcdraft configuration did not specify {field}");
+        setting_error("Orderer.EtcdRaft.Consenters", problem)
     };
     let required = |text: &Option<String>, field: &str| {
         let text = text.clone().filter(|text| !text.is_empty());
@@ -415,10 +402,7 @@ pub(crate) fn raft_consenter(
     })
 }
 
-fn application_group(
-    application: &Application,
-    files: &dyn ProfileFiles,
-) -> Result<ConfigGroup, GenesisError> {
+fn application_group(application: &Application, files: &dyn ProfileFiles) -> Result<ConfigGroup> {
     let mut group = new_group("Application", application.policies.as_ref(), &[])?;
     if let Some(acls) = application.acls.as_ref().filter(|acls| !acls.is_empty()) {
         let acls = acls.iter().map(|(name, policy)| {
@@ -454,11 +438,8 @@ fn application_group(
 fn consortiums_group(
     consortiums: &BTreeMap<String, yaml::Consortium>,
     files: &dyn ProfileFiles,
-) -> Result<ConfigGroup, GenesisError> {
-    let mut group = ConfigGroup {
-        mod_policy: ORDERER_ADMINS.to_owned(),
-        ..Default::default()
-    };
+) -> Result<ConfigGroup> {
+    let mut group = empty_group(ORDERER_ADMINS);
     // This accept-all policy is never evaluated on its own. It keeps this group from blocking the
     // channel's implicit meta policies.
     let accept_all = common::SignaturePolicyEnvelope {
@@ -468,10 +449,7 @@ fn consortiums_group(
     let accept_all = config_policy(PolicyType::Signature, &accept_all, ORDERER_ADMINS);
     group.policies.insert(ADMINS.to_owned(), accept_all);
     for (name, consortium) in consortiums {
-        let mut inner = ConfigGroup {
-            mod_policy: ORDERER_ADMINS.to_owned(),
-            ..Default::default()
-        };
+        let mut inner = empty_group(ORDERER_ADMINS);
         for organization in consortium.organizations.iter().flatten() {
             let org = organization_group("Consortiums", organization, files)?;
             inner.groups.insert(organization.name.clone(), org);
@@ -499,13 +477,12 @@ pub(crate) fn organization_group(
     section: &str,
     organization: &Organization,
     files: &dyn ProfileFiles,
-) -> Result<ConfigGroup, GenesisError> {
+) -> Result<ConfigGroup> {
     let section = format!("{section} organization {}", organization.name);
     if organization.skip_as_foreign {
-        return Err(setting_error(
-            section,
-            "is marked to be skipped as foreign; all org definitions must be local for a genesis block",
-        ));
+        let problem = "is marked to be skipped as foreign; all org definitions must be local for \
+                       a genesis block";
+        return Err(setting_error(section, problem));
     }
     match organization.msp_type.as_deref() {
         None | Some("" | "bccsp") => {}
@@ -515,34 +492,48 @@ pub(crate) fn organization_group(
         }
     }
     let mut group = new_group(&section, organization.policies.as_ref(), &[])?;
-    let dir = PathBuf::from(organization.msp_dir.clone().unwrap_or_default());
+    let dir = organization.msp_dir.as_deref().unwrap_or_default();
     let id = organization.id.as_deref().unwrap_or_default();
-    let msp = files.msp(&dir, id).map_err(|source| GenesisError::Msp {
-        organization: organization.name.clone(),
-        dir,
-        source: Box::new(source),
-    })?;
+    let msp = load_msp(&organization.name, dir, id, files)?;
     put_value(&mut group, "MSP", ADMINS, &msp);
     Ok(group)
 }
 
+pub(crate) fn load_msp(
+    organization: &str,
+    dir: &str,
+    id: &str,
+    files: &dyn ProfileFiles,
+) -> Result<msp::MspConfig> {
+    let dir = PathBuf::from(dir);
+    files.msp(&dir, id).map_err(|source| GenesisError::Msp {
+        organization: organization.to_owned(),
+        dir,
+        source: Box::new(source),
+    })
+}
+
+fn empty_group(mod_policy: &str) -> ConfigGroup {
+    ConfigGroup {
+        mod_policy: mod_policy.to_owned(),
+        ..Default::default()
+    }
+}
+
 /// Creates a configuration group with the given policies, which must include `Admins`,
-/// `BlockFileReader`, `Writers` and all of `extra_required`.
+/// `Readers`, `Writers` and all of `extra_required`.
 fn new_group(
     section: &str,
     policies: Option<&Policies>,
     extra_required: &[&str],
-) -> Result<ConfigGroup, GenesisError> {
+) -> Result<ConfigGroup> {
     let policies = policies.ok_or_else(|| setting_error(section, "no policies defined"))?;
     for name in extra_required.iter().chain(&REQUIRED_POLICIES) {
         if !policies.contains_key(*name) {
             return Err(setting_error(section, format!("no {name} policy defined")));
         }
     }
-    let mut group = ConfigGroup {
-        mod_policy: ADMINS.to_owned(),
-        ..Default::default()
-    };
+    let mut group = empty_group(ADMINS);
     for (name, policy) in policies {
         let policy = read_policy(&format!("{section} policy {name}"), policy)?;
         group.policies.insert(name.clone(), policy);
@@ -551,25 +542,21 @@ fn new_group(
 }
 
 /// Parses a policy in the syntax of `configtx.yaml`. Its mod policy is the group's `Admins` policy.
-pub(crate) fn read_policy(
-    section: &str,
-    policy: &yaml::Policy,
-) -> Result<ConfigPolicy, GenesisError> {
+pub(crate) fn read_policy(section: &str, policy: &yaml::Policy) -> Result<ConfigPolicy> {
     let invalid = |kind: &str, problem: rule::RuleError| {
         let problem = format!("invalid {kind} policy rule '{}': {problem}", policy.rule);
         setting_error(section, problem)
     };
     match policy.kind.as_str() {
-        "ImplicitMeta" => Ok(config_policy(
-            PolicyType::ImplicitMeta,
-            &rule::implicit_meta(&policy.rule).map_err(|e| invalid("implicit meta", e))?,
-            ADMINS,
-        )),
-        "Signature" => Ok(config_policy(
-            PolicyType::Signature,
-            &rule::signature(&policy.rule).map_err(|e| invalid("signature", e))?,
-            ADMINS,
-        )),
+        "ImplicitMeta" => {
+            let rule =
+                rule::implicit_meta(&policy.rule).map_err(|e| invalid("implicit meta", e))?;
+            Ok(config_policy(PolicyType::ImplicitMeta, &rule, ADMINS))
+        }
+        "Signature" => {
+            let rule = rule::signature(&policy.rule).map_err(|e| invalid("signature", e))?;
+            Ok(config_policy(PolicyType::Signature, &rule, ADMINS))
+        }
         other => {
             let problem =
                 format!("unknown policy type: {other}; expected Signature or ImplicitMeta");
@@ -626,12 +613,24 @@ pub(crate) fn put_capabilities(
     put_encoded(group, "Capabilities", ADMINS, value);
 }
 
-/// Parses a number, or a size such as `64 KB`. Returns 0 if the setting is absent.
-pub(crate) fn parse_number(name: &str, text: Option<ScalarText>) -> Result<u32, GenesisError> {
-    let Some(ScalarText(text)) = text else {
-        return Ok(0);
-    };
-    let text = text.trim();
+/// Returns the text of a setting, or `default` if it is absent or empty.
+fn text_or<'a>(text: Option<&'a ScalarText>, default: &'a str) -> &'a str {
+    match text {
+        Some(ScalarText(text)) if !text.is_empty() => text,
+        _ => default,
+    }
+}
+
+/// Parses a numeric setting. Returns `default` if it is absent or 0.
+fn number_or(section: &str, name: &str, text: Option<ScalarText>, default: u32) -> Result<u32> {
+    let value = text.map_or(Ok(0), |text| parse_number(section, name, &text))?;
+    Ok(if value == 0 { default } else { value })
+}
+
+/// Parses a number, or a size such as `64 KB`.
+pub(crate) fn parse_number(section: &str, name: &str, text: &ScalarText) -> Result<u32> {
+    let name = format!("{section}.{name}");
+    let text = text.0.trim();
     let digits = text
         .find(|c: char| !c.is_ascii_digit())
         .unwrap_or(text.len());
@@ -654,16 +653,8 @@ pub(crate) fn parse_number(name: &str, text: Option<ScalarText>) -> Result<u32, 
         .ok_or_else(|| setting_error(name, format!("{text:?} does not fit in 32 bits")))
 }
 
-pub(crate) fn parse_duration(
-    name: &str,
-    text: &str,
-    default: &str,
-) -> Result<GoDuration, GenesisError> {
-    let text = if text.is_empty() { default } else { text };
-    text.parse().map_err(|error| {
-        setting_error(
-            name,
-            format!("{error}; use a duration such as 200ms, 2s or 1m"),
-        )
-    })
+pub(crate) fn parse_duration(name: &str, text: &str) -> Result<GoDuration> {
+    let advice = "use a duration such as 200ms, 2s or 1m";
+    text.parse()
+        .map_err(|error| setting_error(name, format!("{error}; {advice}")))
 }

@@ -12,10 +12,12 @@ mod difference;
 mod document;
 mod text;
 
+use std::collections::BTreeMap;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use prost::Message;
-use serde_json::{Map, Value, json};
+use prost::{DecodeError, Message};
+use serde_json::{Value, json};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -63,10 +65,8 @@ impl GroupKind {
 /// metadata stays base64.
 #[must_use]
 pub fn block(block: &common::Block) -> Value {
-    let data = block.data.as_ref().map(|data| {
-        let envelopes: Vec<Value> = data.data.iter().map(|bytes| envelope(bytes)).collect();
-        json!({ "data": envelopes })
-    });
+    let data = block.data.as_ref();
+    let data = data.map(|data| json!({ "data": list(&data.data, |bytes| envelope(bytes)) }));
     let header = block.header.as_ref().map(|header| {
         json!({
             "number": header.number.to_string(),
@@ -114,16 +114,11 @@ pub fn config_update(update: &common::ConfigUpdate) -> Value {
     let set = |root: &Option<common::ConfigGroup>| {
         root.as_ref().map(|root| group(root, GroupKind::Channel))
     };
-    let isolated: Map<String, Value> = update
-        .isolated_data
-        .iter()
-        .map(|(name, value)| (name.clone(), STANDARD.encode(value).into()))
-        .collect();
     json!({
         "channel_id": update.channel_id,
         "read_set": set(&update.read_set),
         "write_set": set(&update.write_set),
-        "isolated_data": isolated,
+        "isolated_data": object(&update.isolated_data, |_, data| STANDARD.encode(data).into()),
     })
 }
 
@@ -147,6 +142,17 @@ fn bytes(value: &[u8]) -> Value {
 /// `null`.
 fn bytes_list(values: &[impl AsRef<[u8]>]) -> Value {
     values.iter().map(|value| STANDARD.encode(value)).collect()
+}
+
+fn list<T>(elements: &[T], render: impl Fn(&T) -> Value) -> Value {
+    elements.iter().map(render).collect()
+}
+
+fn object<T>(members: &BTreeMap<String, T>, render: impl Fn(&str, &T) -> Value) -> Value {
+    let members = members.iter();
+    members
+        .map(|(name, member)| (name, render(name, member)))
+        .collect()
 }
 
 /// Renders a protobuf enum value as its name, or as its number if the value is unknown.
@@ -200,10 +206,10 @@ fn channel_header(header: common::ChannelHeader) -> Value {
 }
 
 fn signature_header(encoded: &[u8]) -> Value {
-    decoded(
-        encoded,
-        |header: common::SignatureHeader| json!({ "creator": decoded(&header.creator, identity), "nonce": bytes(&header.nonce) }),
-    )
+    decoded(encoded, |header: common::SignatureHeader| {
+        let creator = decoded(&header.creator, identity);
+        json!({ "creator": creator, "nonce": bytes(&header.nonce) })
+    })
 }
 
 fn identity(identity: msp::SerializedIdentity) -> Value {
@@ -219,16 +225,12 @@ fn config_envelope(envelope: common::ConfigEnvelope, depth: usize) -> Value {
 }
 
 fn config_update_envelope(envelope: common::ConfigUpdateEnvelope) -> Value {
-    let signatures: Vec<Value> = envelope
-        .signatures
-        .iter()
-        .map(|signature| {
-            json!({
-                "signature_header": signature_header(&signature.signature_header),
-                "signature": bytes(&signature.signature),
-            })
+    let signatures = list(&envelope.signatures, |signature| {
+        json!({
+            "signature_header": signature_header(&signature.signature_header),
+            "signature": bytes(&signature.signature),
         })
-        .collect();
+    });
     json!({
         "config_update": decoded(&envelope.config_update, |update| config_update(&update)),
         "signatures": signatures,
@@ -259,35 +261,23 @@ fn seek_info(seek: orderer::SeekInfo) -> Value {
 
 fn group(group: &common::ConfigGroup, group_kind: GroupKind) -> Value {
     // The recursion is bounded, because the protobuf decoder limits the nesting depth.
-    let groups: Map<String, Value> = group
-        .groups
-        .iter()
-        .map(|(name, inner)| (name.clone(), self::group(inner, group_kind.child(name))))
-        .collect();
-    let values: Map<String, Value> = group
-        .values
-        .iter()
-        .map(|(name, entry)| {
-            let rendered = json!({
-                "version": entry.version.to_string(),
-                "mod_policy": entry.mod_policy,
-                "value": value(group_kind, name, &entry.value),
-            });
-            (name.clone(), rendered)
+    let groups = object(&group.groups, |name, inner| {
+        self::group(inner, group_kind.child(name))
+    });
+    let values = object(&group.values, |name, entry| {
+        json!({
+            "version": entry.version.to_string(),
+            "mod_policy": entry.mod_policy,
+            "value": value(group_kind, name, &entry.value),
         })
-        .collect();
-    let policies: Map<String, Value> = group
-        .policies
-        .iter()
-        .map(|(name, entry)| {
-            let rendered = json!({
-                "version": entry.version.to_string(),
-                "mod_policy": entry.mod_policy,
-                "policy": entry.policy.as_ref().map(policy),
-            });
-            (name.clone(), rendered)
+    });
+    let policies = object(&group.policies, |_, entry| {
+        json!({
+            "version": entry.version.to_string(),
+            "mod_policy": entry.mod_policy,
+            "policy": entry.policy.as_ref().map(policy),
         })
-        .collect();
+    });
     json!({
         "version": group.version.to_string(),
         "mod_policy": group.mod_policy,
@@ -299,74 +289,68 @@ fn group(group: &common::ConfigGroup, group_kind: GroupKind) -> Value {
 
 /// Renders a configuration value, whose type is determined by its name and the kind of its group.
 fn value(group_kind: GroupKind, name: &str, encoded: &[u8]) -> Value {
-    match (group_kind, name) {
-        (GroupKind::Channel, "HashingAlgorithm") => decoded(
-            encoded,
-            |value: common::HashingAlgorithm| json!({ "name": value.name }),
-        ),
-        (GroupKind::Channel, "BlockDataHashingStructure") => decoded(
-            encoded,
-            |value: common::BlockDataHashingStructure| json!({ "width": value.width }),
-        ),
-        (GroupKind::Channel, "OrdererAddresses") | (GroupKind::OrdererOrg, "Endpoints") => decoded(
-            encoded,
-            |value: common::OrdererAddresses| json!({ "addresses": value.addresses }),
-        ),
-        (GroupKind::Channel, "Consortium") => decoded(
-            encoded,
-            |value: common::Consortium| json!({ "name": value.name }),
-        ),
-        (GroupKind::Channel | GroupKind::Orderer | GroupKind::Application, "Capabilities") => {
-            decoded(encoded, |value: common::Capabilities| {
-                let names = value.capabilities.into_keys();
-                let names: Map<String, Value> = names.map(|name| (name, json!({}))).collect();
-                json!({ "capabilities": names })
-            })
+    if encoded.is_empty() {
+        return Value::Null;
+    }
+    decode_value(group_kind, name, encoded).unwrap_or_else(|_| bytes(encoded))
+}
+
+fn decode_value(group_kind: GroupKind, name: &str, encoded: &[u8]) -> Result<Value, DecodeError> {
+    use GroupKind::{
+        Application, ApplicationOrg, Channel, Consortium, ConsortiumOrg, Orderer, OrdererOrg,
+    };
+    Ok(match (group_kind, name) {
+        (Channel, "HashingAlgorithm") => {
+            json!({ "name": common::HashingAlgorithm::decode(encoded)?.name })
         }
-        (GroupKind::Orderer, "ConsensusType") => decoded(encoded, consensus_type),
-        (GroupKind::Orderer, "BatchSize") => decoded(encoded, |value: orderer::BatchSize| {
+        (Channel, "BlockDataHashingStructure") => {
+            json!({ "width": common::BlockDataHashingStructure::decode(encoded)?.width })
+        }
+        (Channel, "OrdererAddresses") | (OrdererOrg, "Endpoints") => {
+            json!({ "addresses": common::OrdererAddresses::decode(encoded)?.addresses })
+        }
+        (Channel, "Consortium") => json!({ "name": common::Consortium::decode(encoded)?.name }),
+        (Channel | Orderer | Application, "Capabilities") => {
+            let capabilities = common::Capabilities::decode(encoded)?.capabilities;
+            json!({ "capabilities": object(&capabilities, |_, _| json!({})) })
+        }
+        (Orderer, "ConsensusType") => consensus_type(Message::decode(encoded)?),
+        (Orderer, "BatchSize") => {
+            let size = orderer::BatchSize::decode(encoded)?;
             json!({
-                "max_message_count": value.max_message_count,
-                "absolute_max_bytes": value.absolute_max_bytes,
-                "preferred_max_bytes": value.preferred_max_bytes,
-            })
-        }),
-        (GroupKind::Orderer, "BatchTimeout") => decoded(
-            encoded,
-            |value: orderer::BatchTimeout| json!({ "timeout": value.timeout }),
-        ),
-        (GroupKind::Orderer, "KafkaBrokers") => decoded(
-            encoded,
-            |value: orderer::KafkaBrokers| json!({ "brokers": value.brokers }),
-        ),
-        (GroupKind::Orderer, "ChannelRestrictions") => decoded(
-            encoded,
-            |value: orderer::ChannelRestrictions| json!({ "max_count": value.max_count.to_string() }),
-        ),
-        (GroupKind::Application, "ACLs") => decoded(encoded, |value: protos::AcLs| {
-            let acls = value.acls.into_iter();
-            let acls: Map<String, Value> = acls
-                .map(|(name, acl)| (name, json!({ "policy_ref": acl.policy_ref })))
-                .collect();
-            json!({ "acls": acls })
-        }),
-        (GroupKind::ApplicationOrg, "AnchorPeers") => {
-            decoded(encoded, |value: protos::AnchorPeers| {
-                let peers = value.anchor_peers.into_iter();
-                let peers: Vec<Value> = peers
-                    .map(|peer| json!({ "host": peer.host, "port": peer.port }))
-                    .collect();
-                json!({ "anchor_peers": peers })
+                "max_message_count": size.max_message_count,
+                "absolute_max_bytes": size.absolute_max_bytes,
+                "preferred_max_bytes": size.preferred_max_bytes,
             })
         }
-        (GroupKind::Consortium, "ChannelCreationPolicy") => {
-            decoded(encoded, |value: common::Policy| policy(&value))
+        (Orderer, "BatchTimeout") => {
+            json!({ "timeout": orderer::BatchTimeout::decode(encoded)?.timeout })
         }
-        (GroupKind::OrdererOrg | GroupKind::ApplicationOrg | GroupKind::ConsortiumOrg, "MSP") => {
-            decoded(encoded, msp_config)
+        (Orderer, "KafkaBrokers") => {
+            json!({ "brokers": orderer::KafkaBrokers::decode(encoded)?.brokers })
+        }
+        (Orderer, "ChannelRestrictions") => {
+            let restrictions = orderer::ChannelRestrictions::decode(encoded)?;
+            json!({ "max_count": restrictions.max_count.to_string() })
+        }
+        (Application, "ACLs") => {
+            let acls = protos::AcLs::decode(encoded)?.acls;
+            json!({ "acls": object(&acls, |_, acl| json!({ "policy_ref": acl.policy_ref })) })
+        }
+        (ApplicationOrg, "AnchorPeers") => {
+            let peers = protos::AnchorPeers::decode(encoded)?.anchor_peers;
+            let peers = list(
+                &peers,
+                |peer| json!({ "host": peer.host, "port": peer.port }),
+            );
+            json!({ "anchor_peers": peers })
+        }
+        (Consortium, "ChannelCreationPolicy") => policy(&common::Policy::decode(encoded)?),
+        (OrdererOrg | ApplicationOrg | ConsortiumOrg, "MSP") => {
+            msp_config(Message::decode(encoded)?)
         }
         _ => bytes(encoded),
-    }
+    })
 }
 
 fn consensus_type(value: orderer::ConsensusType) -> Value {
@@ -383,17 +367,14 @@ fn consensus_type(value: orderer::ConsensusType) -> Value {
 }
 
 fn raft_metadata(metadata: etcdraft::ConfigMetadata) -> Value {
-    let consenters = metadata.consenters.into_iter();
-    let consenters: Vec<Value> = consenters
-        .map(|consenter| {
-            json!({
-                "host": consenter.host,
-                "port": consenter.port,
-                "client_tls_cert": bytes(&consenter.client_tls_cert),
-                "server_tls_cert": bytes(&consenter.server_tls_cert),
-            })
+    let consenters = list(&metadata.consenters, |consenter| {
+        json!({
+            "host": consenter.host,
+            "port": consenter.port,
+            "client_tls_cert": bytes(&consenter.client_tls_cert),
+            "server_tls_cert": bytes(&consenter.server_tls_cert),
         })
-        .collect();
+    });
     let options = metadata.options.map(|options| {
         json!({
             "tick_interval": options.tick_interval,
@@ -423,11 +404,10 @@ fn policy(policy: &common::Policy) -> Value {
 }
 
 fn signature_policy(envelope: common::SignaturePolicyEnvelope) -> Value {
-    let identities: Vec<Value> = envelope.identities.iter().map(principal).collect();
     json!({
         "version": envelope.version,
         "rule": envelope.rule.as_ref().map(rule),
-        "identities": identities,
+        "identities": list(&envelope.identities, principal),
     })
 }
 
@@ -436,8 +416,7 @@ fn rule(policy: &common::SignaturePolicy) -> Value {
     match &policy.r#type {
         Some(Type::SignedBy(index)) => json!({ "signed_by": index }),
         Some(Type::NOutOf(gate)) => {
-            let rules: Vec<Value> = gate.rules.iter().map(rule).collect();
-            json!({ "n_out_of": { "n": gate.n, "rules": rules } })
+            json!({ "n_out_of": { "n": gate.n, "rules": list(&gate.rules, rule) } })
         }
         None => json!({}),
     }
@@ -513,11 +492,6 @@ fn fabric_msp(msp: msp::FabricMspConfig) -> Value {
         .signing_identity
         .as_ref()
         .map(|signer| json!({ "public_signer": bytes(&signer.public_signer) }));
-    let units: Vec<Value> = msp
-        .organizational_unit_identifiers
-        .iter()
-        .map(unit)
-        .collect();
     json!({
         "name": msp.name,
         "root_certs": bytes_list(&msp.root_certs),
@@ -525,7 +499,7 @@ fn fabric_msp(msp: msp::FabricMspConfig) -> Value {
         "admins": bytes_list(&msp.admins),
         "revocation_list": bytes_list(&msp.revocation_list),
         "signing_identity": signing_identity,
-        "organizational_unit_identifiers": units,
+        "organizational_unit_identifiers": list(&msp.organizational_unit_identifiers, unit),
         "crypto_config": crypto,
         "tls_root_certs": bytes_list(&msp.tls_root_certs),
         "tls_intermediate_certs": bytes_list(&msp.tls_intermediate_certs),

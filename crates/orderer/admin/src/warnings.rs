@@ -78,7 +78,8 @@ fn add_consenter_warnings(config: &ChannelConfig, now: UnixTime, out: &mut Vec<S
             } else if expires_at.0.saturating_sub(now.0) < EXPIRY_WARNING_SECONDS {
                 let days = (expires_at.0 - now.0) / (24 * 3600);
                 format!(
-                    "consenter {address}: the {role} certificate expires in {days} days; renew it first"
+                    "consenter {address}: the {role} certificate expires in {days} days; renew it \
+                     first"
                 )
             } else {
                 continue;

@@ -14,8 +14,8 @@ use rcgen::{
 use time::{Duration, OffsetDateTime};
 use zeroize::Zeroizing;
 
-use super::CryptoError;
 use super::yaml::Spec;
+use super::{CryptoError, Result};
 
 /// The validity period of generated certificates.
 const VALIDITY: Duration = Duration::days(3650);
@@ -52,7 +52,7 @@ pub(super) struct IssuedCertificate {
 
 /// A self-signed CA with its private key.
 pub(super) struct Ca {
-    name: String,
+    pub(super) name: String,
     /// The attributes with which the subject of every certificate of this CA starts.
     subject: Vec<(DnType, String)>,
     /// The organisational unit configured for the CA. The certificates that the CA issues have it
@@ -60,7 +60,8 @@ pub(super) struct Ca {
     unit: Option<String>,
     not_before: OffsetDateTime,
     issuer: Issuer<'static, LowSSigner>,
-    certificate: String,
+    /// The CA's certificate, PEM-encoded.
+    pub(super) certificate: String,
 }
 
 impl Ca {
@@ -69,17 +70,16 @@ impl Ca {
         name: &str,
         spec: &Spec,
         now: OffsetDateTime,
-    ) -> Result<Self, CryptoError> {
+    ) -> Result<Self> {
         let not_before = round_to_minute(now) - BACKDATING;
         let (subject, unit) = subject(spec);
-        let key = Key::new(name)?;
+        let pair = KeyPair::generate().map_err(certificate_error(name))?;
         let mut params = params(not_before);
         let mut ca_subject = subject.clone();
         ca_subject.push((DnType::OrganizationName, organization.to_owned()));
-        ca_subject.extend(
-            unit.clone()
-                .map(|unit| (DnType::OrganizationalUnitName, unit)),
-        );
+        if let Some(unit) = &unit {
+            ca_subject.push((DnType::OrganizationalUnitName, unit.clone()));
+        }
         params.distinguished_name = distinguished_name(ca_subject, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![
@@ -92,12 +92,12 @@ impl Ca {
             ExtendedKeyUsagePurpose::ClientAuth,
             ExtendedKeyUsagePurpose::ServerAuth,
         ];
-        let key_id = digest(&SHA256, key.pair.der_bytes());
+        let key_id = digest(&SHA256, pair.der_bytes());
         params.key_identifier_method = KeyIdMethod::PreSpecified(key_id.as_ref().to_vec());
-        let signer = LowSSigner::new(key, name)?;
+        let signer = LowSSigner::new(pair, name)?;
         let certificate = params
             .self_signed(&signer)
-            .map_err(|error| certificate_error(name, &error))?;
+            .map_err(certificate_error(name))?;
         Ok(Self {
             name: name.to_owned(),
             subject,
@@ -115,11 +115,11 @@ impl Ca {
         now: OffsetDateTime,
         certificate: String,
         key: &str,
-    ) -> Result<Self, CryptoError> {
-        let pair = KeyPair::from_pem(key).map_err(|error| certificate_error(name, &error))?;
-        let signer = LowSSigner::new(Key { pair }, name)?;
-        let issuer = Issuer::from_ca_cert_pem(&certificate, signer)
-            .map_err(|error| certificate_error(name, &error))?;
+    ) -> Result<Self> {
+        let pair = KeyPair::from_pem(key).map_err(certificate_error(name))?;
+        let signer = LowSSigner::new(pair, name)?;
+        let issuer =
+            Issuer::from_ca_cert_pem(&certificate, signer).map_err(certificate_error(name))?;
         let (subject, unit) = subject(spec);
         Ok(Self {
             name: name.to_owned(),
@@ -131,16 +131,8 @@ impl Ca {
         })
     }
 
-    pub(super) fn name(&self) -> &str {
-        &self.name
-    }
-
-    pub(super) fn certificate_pem(&self) -> &str {
-        &self.certificate
-    }
-
     pub(super) fn key_pem(&self) -> Zeroizing<String> {
-        self.issuer.key().key.pem()
+        Zeroizing::new(self.issuer.key().pair.serialize_pem())
     }
 
     /// Issues the signing certificate with which a member acts for the organisation.
@@ -148,18 +140,14 @@ impl Ca {
         &self,
         name: &str,
         unit: Option<&str>,
-    ) -> Result<IssuedCertificate, CryptoError> {
+    ) -> Result<IssuedCertificate> {
         let mut params = self.leaf_params(name, unit);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         self.issue(name, params)
     }
 
     /// Issues a TLS certificate for both client and server authentication.
-    pub(super) fn issue_tls(
-        &self,
-        name: &str,
-        sans: &[String],
-    ) -> Result<IssuedCertificate, CryptoError> {
+    pub(super) fn issue_tls(&self, name: &str, sans: &[String]) -> Result<IssuedCertificate> {
         let mut params = self.leaf_params(name, None);
         params.key_usages = vec![
             KeyUsagePurpose::DigitalSignature,
@@ -178,7 +166,7 @@ impl Ca {
                 Ok(address) => SanType::IpAddress(address),
                 Err(_) => {
                     let dns = san.as_str().try_into();
-                    SanType::DnsName(dns.map_err(|error| certificate_error(name, &error))?)
+                    SanType::DnsName(dns.map_err(certificate_error(name))?)
                 }
             };
             params.subject_alt_names.push(san);
@@ -209,17 +197,13 @@ impl Ca {
         params
     }
 
-    fn issue(
-        &self,
-        name: &str,
-        params: CertificateParams,
-    ) -> Result<IssuedCertificate, CryptoError> {
-        let key = Key::new(name)?;
+    fn issue(&self, name: &str, params: CertificateParams) -> Result<IssuedCertificate> {
+        let pair = KeyPair::generate().map_err(certificate_error(name))?;
         let certificate = params
-            .signed_by(&key.pair, &self.issuer)
-            .map_err(|error| certificate_error(name, &error))?;
+            .signed_by(&pair, &self.issuer)
+            .map_err(certificate_error(name))?;
         Ok(IssuedCertificate {
-            key: key.pem(),
+            key: Zeroizing::new(pair.serialize_pem()),
             certificate: pem(&certificate),
         })
     }
@@ -232,16 +216,12 @@ fn subject(spec: &Spec) -> (Vec<(DnType, String)>, Option<String>) {
     let or_default = |value: &Option<String>, default: &str| {
         non_empty(value).unwrap_or_else(|| default.to_owned())
     };
+    let province = or_default(&spec.province, "California");
+    let locality = or_default(&spec.locality, "San Francisco");
     let mut subject = vec![
         (DnType::CountryName, or_default(&spec.country, "US")),
-        (
-            DnType::StateOrProvinceName,
-            or_default(&spec.province, "California"),
-        ),
-        (
-            DnType::LocalityName,
-            or_default(&spec.locality, "San Francisco"),
-        ),
+        (DnType::StateOrProvinceName, province),
+        (DnType::LocalityName, locality),
     ];
     // Street address and postal code.
     for (oid, value) in [(9, &spec.street_address), (17, &spec.postal_code)] {
@@ -252,8 +232,8 @@ fn subject(spec: &Spec) -> (Vec<(DnType, String)>, Option<String>) {
     (subject, non_empty(&spec.organizational_unit))
 }
 
-fn certificate_error(name: &str, error: &rcgen::Error) -> CryptoError {
-    CryptoError::Certificate {
+fn certificate_error<E: ToString>(name: &str) -> impl FnOnce(E) -> CryptoError {
+    move |error| CryptoError::Certificate {
         name: name.to_owned(),
         reason: error.to_string(),
     }
@@ -296,46 +276,28 @@ fn pem(certificate: &Certificate) -> String {
     certificate.pem().replace("\r\n", "\n")
 }
 
-struct Key {
-    pair: KeyPair,
-}
-
-impl Key {
-    fn new(name: &str) -> Result<Self, CryptoError> {
-        let pair = KeyPair::generate().map_err(|error| certificate_error(name, &error))?;
-        Ok(Self { pair })
-    }
-
-    fn pem(&self) -> Zeroizing<String> {
-        Zeroizing::new(self.pair.serialize_pem())
-    }
-}
-
 /// A certificate signer that produces low-S ECDSA signatures. Fabric rewrites certificates with
 /// high-S signatures, and then fails to find them by their original bytes.
 struct LowSSigner {
-    key: Key,
+    pair: KeyPair,
     signer: x509::SigningKey,
 }
 
 impl LowSSigner {
-    fn new(key: Key, name: &str) -> Result<Self, CryptoError> {
-        let signer = x509::SigningKey::from_der(key.pair.serialized_der());
-        let signer = signer.map_err(|error| CryptoError::Certificate {
-            name: name.to_owned(),
-            reason: error.to_string(),
-        })?;
-        Ok(Self { key, signer })
+    fn new(pair: KeyPair, name: &str) -> Result<Self> {
+        let signer = x509::SigningKey::from_der(pair.serialized_der());
+        let signer = signer.map_err(certificate_error(name))?;
+        Ok(Self { pair, signer })
     }
 }
 
 impl PublicKeyData for LowSSigner {
     fn der_bytes(&self) -> &[u8] {
-        self.key.pair.der_bytes()
+        self.pair.der_bytes()
     }
 
     fn algorithm(&self) -> &'static SignatureAlgorithm {
-        self.key.pair.algorithm()
+        self.pair.algorithm()
     }
 }
 

@@ -3,11 +3,7 @@
 use serde::Deserialize;
 
 use super::authority::MemberRole;
-use super::{CryptoError, MAX_PER_ORGANIZATION, setting_error};
-
-pub(super) fn read(crypto_config: &str) -> Result<Config, CryptoError> {
-    quorate_fabric::yaml::parse(crypto_config).map_err(CryptoError::Yaml)
-}
+use super::{Result, check_count, setting_error};
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
@@ -73,7 +69,7 @@ pub(super) struct NodeNames {
 }
 
 /// Returns the common name of an organisation's CA.
-pub(super) fn ca_name(org: &Org) -> Result<String, CryptoError> {
+pub(super) fn ca_name(org: &Org) -> Result<String> {
     let hostname = org.ca.hostname.as_deref().unwrap_or("ca");
     let names = names(org, hostname, org.ca.common_name.as_deref(), &[])?;
     Ok(names.common_name)
@@ -81,7 +77,7 @@ pub(super) fn ca_name(org: &Org) -> Result<String, CryptoError> {
 
 /// Returns the names of an organisation's nodes: first those listed in `Specs`, then those
 /// generated from `Template`.
-pub(super) fn nodes(org: &Org, role: MemberRole) -> Result<Vec<NodeNames>, CryptoError> {
+pub(super) fn nodes(org: &Org, role: MemberRole) -> Result<Vec<NodeNames>> {
     let mut nodes = Vec::new();
     for spec in org.specs.iter().flatten() {
         let hostname = spec.hostname.as_deref().unwrap_or_default();
@@ -89,25 +85,17 @@ pub(super) fn nodes(org: &Org, role: MemberRole) -> Result<Vec<NodeNames>, Crypt
         nodes.push(names(org, hostname, spec.common_name.as_deref(), sans)?);
     }
     if let Some(template) = &org.template {
-        if template.count > MAX_PER_ORGANIZATION {
-            let problem = format!(
-                "Template.Count {} exceeds the limit of {MAX_PER_ORGANIZATION}",
-                template.count
-            );
-            return Err(setting_error(&org.name, problem));
-        }
+        check_count(org, "Template.Count", template.count)?;
         for number in 0..template.count {
             let index = (u64::from(template.start) + u64::from(number)).to_string();
             let pattern = template.hostname.as_deref();
-            let hostname = expand_template(
-                org,
-                pattern.unwrap_or("{{.Prefix}}{{.Index}}"),
-                &[
-                    ("Prefix", role.unit()),
-                    ("Index", &index),
-                    ("Domain", &org.domain),
-                ],
-            )?;
+            let known = [
+                ("Prefix", role.unit()),
+                ("Index", &index),
+                ("Domain", &org.domain),
+            ];
+            let hostname =
+                expand_template(org, pattern.unwrap_or("{{.Prefix}}{{.Index}}"), &known)?;
             let sans = template.sans.as_deref().unwrap_or_default();
             nodes.push(names(org, &hostname, None, sans)?);
         }
@@ -120,7 +108,7 @@ fn names(
     hostname: &str,
     common_name: Option<&str>,
     sans: &[String],
-) -> Result<NodeNames, CryptoError> {
+) -> Result<NodeNames> {
     let known = [("Hostname", hostname), ("Domain", org.domain.as_str())];
     let pattern = common_name.unwrap_or("{{.Hostname}}.{{.Domain}}");
     let common_name = expand_template(org, pattern, &known)?;
@@ -137,11 +125,7 @@ fn names(
 
 /// Expands placeholders of the form `{{.Name}}`, the only Go template feature that
 /// `crypto-config.yaml` files use.
-fn expand_template(
-    org: &Org,
-    pattern: &str,
-    known: &[(&str, &str)],
-) -> Result<String, CryptoError> {
+fn expand_template(org: &Org, pattern: &str, known: &[(&str, &str)]) -> Result<String> {
     let reject = |problem: String| Err(setting_error(&org.name, format!("{pattern:?}: {problem}")));
     let mut out = String::new();
     let mut rest = pattern;

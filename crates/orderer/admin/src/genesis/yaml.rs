@@ -7,12 +7,6 @@ use std::fmt;
 use serde::Deserialize;
 use serde::de::{self, Deserializer, IgnoredAny, Visitor};
 
-use super::GenesisError;
-
-pub(super) fn read(configtx: &str) -> Result<ConfigtxFile, GenesisError> {
-    quorate_fabric::yaml::parse(configtx).map_err(GenesisError::Yaml)
-}
-
 /// The top level of `configtx.yaml`. Only the profiles are read, because the other sections just
 /// define the anchors that the profiles use.
 #[derive(Debug, Deserialize)]
@@ -62,7 +56,7 @@ pub(crate) struct Application {
     pub(crate) acls: Option<BTreeMap<String, String>>,
 }
 
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
 pub(crate) struct Organization {
     pub(crate) name: String,
@@ -88,12 +82,8 @@ impl Organization {
             name: name.to_owned(),
             id: Some(id.to_owned()),
             msp_dir: Some(msp_dir.to_owned()),
-            msp_type: None,
             policies: Some(policies),
-            anchor_peers: None,
-            orderer_endpoints: None,
-            _admin_principal: None,
-            skip_as_foreign: false,
+            ..Self::default()
         }
     }
 }
@@ -163,7 +153,7 @@ pub(crate) struct RaftOptions {
 }
 
 /// An unparsed YAML number or string, such as `10`, `64 KB` or `200ms`.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ScalarText(pub(crate) String);
 
 impl<'de> Deserialize<'de> for ScalarText {

@@ -163,10 +163,8 @@ pub async fn dial(
                 .connect(name, ReadAheadStream::new(tcp))
                 .await
                 .map_err(|error| {
-                    to_error(format!(
-                        "authentication handshake failed: {}",
-                        failure_text(&error, &rejection)
-                    ))
+                    let reason = failure_text(&error, &rejection);
+                    to_error(format!("authentication handshake failed: {reason}"))
                 })?;
             let certificate = stream
                 .get_ref()
@@ -218,12 +216,9 @@ fn configure_socket(tcp: &TcpStream) -> io::Result<()> {
 
 /// Formats an HTTP/2 error. An underlying TLS alert is formatted as Go formats it.
 fn error_text(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut cause = Some(error);
-    while let Some(current) = cause {
-        if let Some(error) = current.downcast_ref::<io::Error>() {
-            return failure_text(error, &Default::default());
-        }
-        cause = current.source();
+    let mut causes = std::iter::successors(Some(error), |error| error.source());
+    match causes.find_map(|cause| cause.downcast_ref::<io::Error>()) {
+        Some(error) => failure_text(error, &Default::default()),
+        None => quorate_runtime::tasks::error_chain(error),
     }
-    quorate_runtime::tasks::error_chain(error)
 }

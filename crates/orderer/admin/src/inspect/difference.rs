@@ -44,28 +44,17 @@ impl DiffWriter {
     /// Writes the differences between two configuration groups, omitting the intermediate `values`,
     /// `policies` and `groups` levels.
     fn group(&mut self, depth: usize, before: &Value, after: &Value) {
-        self.write_change(
-            depth,
-            "mod_policy",
-            &before["mod_policy"],
-            &after["mod_policy"],
-        );
+        self.write_mod_policy(depth, before, after);
         for kind in ["values", "policies"] {
             for (name, before, after) in pairs(&before[kind], &after[kind]) {
-                let content = |entry: &Value| entry[content_key(kind)].clone();
-                let mod_policy = |entry: &Value| entry["mod_policy"].clone();
+                let key = content_key(kind);
                 match (before, after) {
                     (Some(before), Some(after)) => self.section(depth, name, |out, depth| {
-                        out.write_change(
-                            depth,
-                            "mod_policy",
-                            &mod_policy(before),
-                            &mod_policy(after),
-                        );
-                        out.value(depth, &content(before), &content(after));
+                        out.write_mod_policy(depth, before, after);
+                        out.value(depth, &before[key], &after[key]);
                     }),
-                    (None, Some(after)) => self.write_entry(depth, '+', name, &content(after)),
-                    (Some(before), None) => self.write_entry(depth, '-', name, &content(before)),
+                    (None, Some(after)) => self.write_entry(depth, '+', name, &after[key]),
+                    (Some(before), None) => self.write_entry(depth, '-', name, &before[key]),
                     (None, None) => {}
                 }
             }
@@ -137,6 +126,11 @@ impl DiffWriter {
         for element in &added {
             self.line(depth, &format!("+ {}", one_line(element)));
         }
+    }
+
+    fn write_mod_policy(&mut self, depth: usize, before: &Value, after: &Value) {
+        let key = "mod_policy";
+        self.write_change(depth, key, &before[key], &after[key]);
     }
 
     fn write_change(&mut self, depth: usize, name: &str, before: &Value, after: &Value) {

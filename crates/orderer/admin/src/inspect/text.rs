@@ -24,25 +24,16 @@ pub fn block_text(block: &common::Block) -> String {
     match &block.header {
         Some(header) => {
             out.line(0, &format!("block {}", header.number));
-            out.line(
-                1,
-                &format!("header hash: {}", hex::encode(block::header_hash(header))),
-            );
-            out.line(
-                1,
-                &format!("previous hash: {}", hex_or_none(&header.previous_hash)),
-            );
+            let header_hash = hex::encode(block::header_hash(header));
+            out.line(1, &format!("header hash: {header_hash}"));
+            let previous_hash = hex_or_none(&header.previous_hash);
+            out.line(1, &format!("previous hash: {previous_hash}"));
             let mismatch_note = match block::check_data_hash(block) {
                 Ok(()) => "",
                 Err(_) => " (does not match the data)",
             };
-            out.line(
-                1,
-                &format!(
-                    "data hash: {}{mismatch_note}",
-                    hex_or_none(&header.data_hash)
-                ),
-            );
+            let data_hash = hex_or_none(&header.data_hash);
+            out.line(1, &format!("data hash: {data_hash}{mismatch_note}"));
         }
         None => out.line(0, "block without header"),
     }
@@ -179,18 +170,10 @@ fn summarise_consenters(out: &mut TreeWriter, depth: usize, config: &common::Con
         .filter(|consensus| consensus.r#type == "etcdraft")
         .and_then(|consensus| etcdraft::ConfigMetadata::decode(&consensus.metadata[..]).ok());
     for consenter in metadata.iter().flat_map(|metadata| &metadata.consenters) {
+        let etcdraft::Consenter { host, port, .. } = consenter;
         let rendered = certificate(&consenter.client_tls_cert);
-        out.line(
-            depth,
-            &format!(
-                "consenter {}:{}, {}",
-                consenter.host,
-                consenter.port,
-                rendered
-                    .as_deref()
-                    .unwrap_or("without a readable certificate")
-            ),
-        );
+        let rendered = rendered.unwrap_or_else(|| "without a readable certificate".to_owned());
+        out.line(depth, &format!("consenter {host}:{port}, {rendered}"));
     }
 }
 
@@ -231,17 +214,11 @@ fn metadata(out: &mut TreeWriter, block: &common::Block) {
 }
 
 fn signer(serialized: &[u8]) -> String {
-    match msp::SerializedIdentity::decode(serialized) {
-        Ok(identity) => {
-            let certificate = certificate(&identity.id_bytes);
-            format!(
-                "{}: {}",
-                identity.mspid,
-                certificate.as_deref().unwrap_or("?")
-            )
-        }
-        Err(_) => "an unknown identity".to_owned(),
-    }
+    let Ok(identity) = msp::SerializedIdentity::decode(serialized) else {
+        return "an unknown identity".to_owned();
+    };
+    let certificate = certificate(&identity.id_bytes).unwrap_or_else(|| "?".to_owned());
+    format!("{}: {certificate}", identity.mspid)
 }
 
 fn hex_or_none(bytes: &[u8]) -> String {
@@ -264,12 +241,8 @@ fn certificate(pem: &[u8]) -> Option<String> {
 pub(super) fn serial(value: &Value) -> Option<String> {
     let pem = STANDARD.decode(value.as_str()?).ok()?;
     let pem = Pem::iter_from_buffer(&pem).next()?.ok()?;
-    Some(
-        pem.parse_x509()
-            .ok()?
-            .tbs_certificate
-            .raw_serial_as_string(),
-    )
+    let certificate = pem.parse_x509().ok()?;
+    Some(certificate.tbs_certificate.raw_serial_as_string())
 }
 
 #[derive(Default)]
@@ -356,10 +329,8 @@ pub(super) fn policy(value: &Value) -> Option<String> {
     let principals = identities.iter().map(|identity| {
         let role = identity.get("principal")?;
         let msp = role.get("msp_identifier")?.as_str()?;
-        Some(format!(
-            "'{msp}.{}'",
-            role.get("role")?.as_str()?.to_lowercase()
-        ))
+        let role = role.get("role")?.as_str()?.to_lowercase();
+        Some(format!("'{msp}.{role}'"))
     });
     let principals: Vec<String> = principals.collect::<Option<_>>()?;
     rule(inner.get("rule")?, &principals)
@@ -367,9 +338,8 @@ pub(super) fn policy(value: &Value) -> Option<String> {
 
 fn rule(value: &Value, principals: &[String]) -> Option<String> {
     if let Some(index) = value.get("signed_by") {
-        return principals
-            .get(usize::try_from(index.as_i64()?).ok()?)
-            .cloned();
+        let index = usize::try_from(index.as_i64()?).ok()?;
+        return principals.get(index).cloned();
     }
     let gate = value.get("n_out_of")?;
     let n = gate.get("n")?.as_i64()?;

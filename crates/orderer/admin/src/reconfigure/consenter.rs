@@ -160,11 +160,7 @@ impl Reconfiguration<'_> {
 
     /// Returns the change that adds the consenter, without its client endpoint.
     fn addition(&self, config: &ChannelConfig, new: &NewConsenter) -> Result<DesiredConfig> {
-        let NewConsenter {
-            address,
-            certificates,
-            ..
-        } = new;
+        let (address, certificates) = (&new.address, &new.certificates);
         let client = self.read_unused_certificate(config, address, certificates.client())?;
         let server = self.read_unused_certificate(config, address, &certificates.server)?;
         // Adding the same certificates again is a no-op. Different certificates need a rotation.
@@ -401,9 +397,8 @@ impl Reconfiguration<'_> {
     /// reach it. A leaderless orderer responds SERVICE_UNAVAILABLE. Returns `true` if its client
     /// endpoint is unreachable from here.
     async fn knows_leader(&self, new: &NewConsenter) -> bool {
-        let response = self
-            .probe(new.endpoint.as_ref().unwrap_or(&new.address))
-            .await;
+        let endpoint = new.endpoint.as_ref().unwrap_or(&new.address);
+        let response = self.probe(endpoint).await;
         !response.is_err_and(|error| error.is_leaderless())
     }
 }
@@ -439,14 +434,7 @@ impl NewConsenter {
             }
             (None, _) => return Err(ReconfigureError::OrganisationRequired { known }),
         };
-        let org = DesiredOrganization {
-            orderer_endpoints: addition,
-            ..DesiredOrganization::default()
-        };
-        desired
-            .orderer
-            .organizations
-            .insert(name.to_owned(), Some(org));
+        change_org_endpoints(desired, name, addition);
         Ok(())
     }
 }
@@ -476,26 +464,25 @@ fn find_consenter<'a>(config: &'a ChannelConfig, address: &str) -> Result<&'a Co
     })
 }
 
+fn change_org_endpoints(desired: &mut DesiredConfig, name: &str, change: Option<ListChange>) {
+    let org = DesiredOrganization {
+        orderer_endpoints: change,
+        ..DesiredOrganization::default()
+    };
+    let organizations = &mut desired.orderer.organizations;
+    organizations.insert(name.to_owned(), Some(org));
+}
+
 /// Extends `desired` to remove `endpoint` from every endpoint list that contains it.
 fn remove_endpoint(config: &ChannelConfig, endpoint: &str, desired: &mut DesiredConfig) {
     let removal = || Some(ListChange::removing(endpoint.to_owned()));
     for (name, org) in &config.orderer().organisations {
         if org.endpoints.iter().any(|listed| listed == endpoint) {
-            let org = DesiredOrganization {
-                orderer_endpoints: removal(),
-                ..DesiredOrganization::default()
-            };
-            desired
-                .orderer
-                .organizations
-                .insert(name.clone(), Some(org));
+            change_org_endpoints(desired, name, removal());
         }
     }
-    if config
-        .orderer_addresses()
-        .iter()
-        .any(|listed| listed == endpoint)
-    {
+    let addresses = config.orderer_addresses();
+    if addresses.iter().any(|listed| listed == endpoint) {
         desired.orderer.addresses = removal();
     }
 }

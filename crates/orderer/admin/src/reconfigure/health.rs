@@ -282,12 +282,9 @@ pub(super) fn check_change(
         .filter(|(member, _)| member.state.is_healthy())
         .map(|(_, id)| *id)
         .collect();
-    let list = |selected: Vec<&ConsenterHealth>| -> String {
-        let lines: Vec<String> = selected
-            .iter()
-            .map(|member| format!("  {member}"))
-            .collect();
-        lines.join("\n")
+    let list = |selected: Vec<&ConsenterHealth>| {
+        let lines = selected.iter().map(|member| format!("  {member}"));
+        lines.collect::<Vec<_>>().join("\n")
     };
     let unhealthy = members_with_ids().filter(|(member, _)| !member.state.is_healthy());
     let total = change.consenter_ids.len();
@@ -365,56 +362,34 @@ mod tests {
         };
         // Each endpoint is paired with the cluster port of the consenter whose certificate it
         // presents.
-        let endpoint_for = |endpoints: &[(&str, u32)], ports: &[u32]| {
+        let check = |endpoints: &[(&str, u32)], ports: &[u32], expected: Option<&str>| {
             let presents =
                 |endpoint: &str, entry: &Consenter| endpoints.contains(&(endpoint, entry.port));
-            let known: Vec<String> = endpoints
-                .iter()
-                .map(|(entry, _)| (*entry).to_owned())
-                .collect();
+            let known: Vec<String> = endpoints.iter().map(|entry| entry.0.to_owned()).collect();
             let consenters: Vec<Consenter> = ports.iter().copied().map(consenter).collect();
-            match_endpoint(&known, &consenters, presents, &consenters[0]).cloned()
+            let found = match_endpoint(&known, &consenters, presents, &consenters[0]);
+            assert_eq!(
+                found.map(String::as_str),
+                expected,
+                "{endpoints:?} {ports:?}"
+            );
         };
-        let found = |endpoint: &str| Some(endpoint.to_owned());
-        assert_eq!(
-            endpoint_for(&[("here:1", 0), ("here:2", 0)], &[1, 2]),
-            found("here:1")
-        );
+        let (first, second) = ("here:7050", "here:8050");
+        check(&[("here:1", 0), ("here:2", 0)], &[1, 2], Some("here:1"));
         // The consenter has a separate cluster listener.
-        assert_eq!(
-            endpoint_for(&[("here:7050", 0), ("there:1", 0)], &[1]),
-            found("here:7050")
-        );
-        assert_eq!(
-            endpoint_for(&[("here:7050", 0), ("here:2", 0)], &[1, 2]),
-            found("here:7050")
-        );
+        check(&[(first, 0), ("there:1", 0)], &[1], Some(first));
+        check(&[(first, 0), ("here:2", 0)], &[1, 2], Some(first));
         // The endpoints on the host belong, or may belong, to another consenter.
-        assert_eq!(endpoint_for(&[("here:2", 0)], &[1, 2]), None);
-        assert_eq!(endpoint_for(&[("here:7050", 0)], &[1, 2]), None);
-        assert_eq!(
-            endpoint_for(&[("here:7050", 0), ("here:8050", 0)], &[1]),
-            None
-        );
-        assert_eq!(
-            endpoint_for(&[("here:7050", 0), ("here:8050", 0)], &[1, 2]),
-            None
-        );
+        check(&[("here:2", 0)], &[1, 2], None);
+        check(&[(first, 0)], &[1, 2], None);
+        check(&[(first, 0), (second, 0)], &[1], None);
+        check(&[(first, 0), (second, 0)], &[1, 2], None);
         // Certificates identify endpoints. An endpoint with no matching certificate is assigned by
         // elimination.
-        assert_eq!(
-            endpoint_for(&[("here:7050", 2), ("here:8050", 1)], &[1, 2]),
-            found("here:8050")
-        );
-        assert_eq!(
-            endpoint_for(&[("here:7050", 0), ("here:8050", 2)], &[1, 2]),
-            found("here:7050")
-        );
-        assert_eq!(endpoint_for(&[("here:7050", 2)], &[1, 2]), None);
-        assert_eq!(
-            endpoint_for(&[("here:2", 1), ("there:1", 1)], &[1, 2]),
-            None
-        );
+        check(&[(first, 2), (second, 1)], &[1, 2], Some(second));
+        check(&[(first, 0), (second, 2)], &[1, 2], Some(first));
+        check(&[(first, 2)], &[1, 2], None);
+        check(&[("here:2", 1), ("there:1", 1)], &[1, 2], None);
     }
 
     #[test]
@@ -454,21 +429,17 @@ mod tests {
             ("wwr", Rotated(3), 3),
             ("r", Rotated(1), 1),
         ] {
-            assert_eq!(
-                check_states(states, change, total),
-                Option::None,
-                "{states} {change:?}"
-            );
+            let found = check_states(states, change, total);
+            assert_eq!(found, Option::None, "{states} {change:?}");
         }
         // Five consenters tolerate one failure, but the failed consenter should still be repaired
         // first.
-        for change in [Added(6), Removed(1)] {
-            let total = if change == Added(6) { 6 } else { 4 };
+        for (change, total) in [(Added(6), 6), (Removed(1), 4)] {
             let found = check_states("wwwws", change, total);
-            assert!(
-                matches!(&found, Some(UnsafeChange::UnhealthyConsenters(reason)) if reason.contains("o5:1: away")),
-                "{found:?}"
-            );
+            let Some(UnsafeChange::UnhealthyConsenters(reason)) = &found else {
+                panic!("{found:?}");
+            };
+            assert!(reason.contains("o5:1: away"), "{reason}");
         }
     }
 }

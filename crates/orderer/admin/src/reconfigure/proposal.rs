@@ -192,11 +192,10 @@ impl Reconfiguration<'_> {
     fn check_options(&self, current: &CurrentConfig, next: &ChannelConfig) -> Result<()> {
         let now = UnixTime(self.session.clock.now_seconds());
         let existing = warnings(&current.config, now);
-        for warning in warnings(next, now)
-            .iter()
-            .filter(|text| !existing.contains(text))
-        {
-            self.emit(Event::Warning(warning));
+        for warning in warnings(next, now) {
+            if !existing.contains(&warning) {
+                self.emit(Event::Warning(&warning));
+            }
         }
         let existing = raft_option_risks(&current.config);
         let mut risks = raft_option_risks(next).into_iter();
@@ -205,18 +204,12 @@ impl Reconfiguration<'_> {
         {
             return Err(ReconfigureError::DangerousRaftOptions { risk });
         }
-        let (before, after) = (
-            raft_config::options(current.config.raft_metadata())?,
-            raft_config::options(next.raft_metadata())?,
-        );
-        let timing = |options: &raft_config::RaftOptions| {
-            (
-                options.tick_interval,
-                options.election_tick,
-                options.heartbeat_tick,
-            )
-        };
-        if timing(&before) != timing(&after) {
+        let before = raft_config::options(current.config.raft_metadata())?;
+        let after = raft_config::options(next.raft_metadata())?;
+        if before.tick_interval != after.tick_interval
+            || before.election_tick != after.election_tick
+            || before.heartbeat_tick != after.heartbeat_tick
+        {
             self.emit(Event::Warning(
                 "an orderer applies new tick settings only when it restarts; \
                  restart the orderers one at a time, waiting for each to become healthy",

@@ -117,11 +117,8 @@ impl Reconfiguration<'_> {
         let mut errors = Vec::new();
         let mut is_in_doubt = false;
         for address in orderers {
-            match self
-                .session
-                .submit(address, proposal.envelope(self.session)?)
-                .await
-            {
+            let envelope = proposal.envelope(self.session)?;
+            match self.session.submit(address, envelope).await {
                 Ok(()) => return Ok(()),
                 // All orderers would reject an invalid update, so stop here. The exception is when
                 // an earlier attempt may have succeeded, because an update that is already applied
@@ -211,14 +208,7 @@ async fn find_committed_config(
     target_sequence: u64,
 ) -> Option<(BlockNumber, ChannelConfig)> {
     for address in orderers {
-        let response = session
-            .fetch_block(
-                address,
-                BlockRequest::best_effort(BlockSelector::Config),
-                POLL_TIMEOUT,
-            )
-            .await;
-        if let Ok(block) = response
+        if let Ok(block) = poll_config(session, address).await
             && let Ok(config) = ChannelConfig::from_block(&block.block())
             && config.sequence() >= target_sequence
         {
@@ -226,6 +216,11 @@ async fn find_committed_config(
         }
     }
     None
+}
+
+async fn poll_config(session: &ChannelSession, address: &str) -> Result<StoredBlock, DeliverError> {
+    let request = BlockRequest::best_effort(BlockSelector::Config);
+    session.fetch_block(address, request, POLL_TIMEOUT).await
 }
 
 fn config_sequence(block: &StoredBlock) -> Option<u64> {
@@ -244,14 +239,7 @@ async fn wait_for_consenters(
 ) -> Result<()> {
     for member in retained {
         loop {
-            let response = session
-                .fetch_block(
-                    &member.endpoint,
-                    BlockRequest::best_effort(BlockSelector::Config),
-                    POLL_TIMEOUT,
-                )
-                .await;
-            let reason = match response {
+            let reason = match poll_config(session, &member.endpoint).await {
                 Ok(block)
                     if config_sequence(&block).is_some_and(|found| found >= target_sequence) =>
                 {

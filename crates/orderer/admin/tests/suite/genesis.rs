@@ -1,7 +1,5 @@
 //! Compares genesis blocks built from the fixture `configtx.yaml` with `configtxgen`'s output.
 
-use std::path::PathBuf;
-
 use prost::Message as _;
 use quorate_fabric::block;
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
@@ -9,19 +7,14 @@ use quorate_fabric::proto::common::{Block, ConfigEnvelope, ConfigGroup};
 use quorate_orderer_admin::genesis::{DiskFiles, GenesisError, Profile};
 use quorate_orderer_admin::inspect;
 
-fn fixture_dir() -> PathBuf {
-    PathBuf::from(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../../fixtures/fabric"
-    ))
-}
+use crate::{assert_contains, fixture};
 
 fn configtx() -> String {
-    std::fs::read_to_string(fixture_dir().join("configtx.yaml")).unwrap()
+    std::fs::read_to_string(fixture("configtx.yaml")).unwrap()
 }
 
 fn build_genesis(profile: &str, configtx: &str) -> Result<Block, GenesisError> {
-    let files = DiskFiles(fixture_dir());
+    let files = DiskFiles(fixture(""));
     let channel = "fixture".parse().unwrap();
     Profile::from_yaml(configtx, profile)?.genesis_block(&channel, &files, 0, b"nonce")
 }
@@ -42,14 +35,14 @@ fn blocks_match_configtxgen() {
         ("FixtureCRL", "fixturecrl"),
         ("FixtureSystem", "syschannel"),
     ] {
-        let file = fixture_dir().join(format!("genesis/{channel}.block"));
+        let file = fixture(&format!("genesis/{channel}.block"));
         let recorded = Block::decode(&std::fs::read(file).unwrap()[..]).unwrap();
         let (parts, config) = decode_config(&recorded);
         let built = Profile::from_yaml(&configtx(), profile)
             .unwrap()
             .genesis_block(
                 &channel.parse().unwrap(),
-                &DiskFiles(fixture_dir()),
+                &DiskFiles(fixture("")),
                 parts.channel_header.timestamp.unwrap().seconds,
                 &parts.signature_header().unwrap().nonce,
             )
@@ -121,7 +114,7 @@ fn defaults_match_configtxgen() {
         "election_tick: 10",
         "snapshot_interval_size: 16777216",
     ] {
-        assert!(shown.contains(line), "{line} in\n{shown}");
+        assert_contains(&shown, line);
     }
 }
 
@@ -190,18 +183,11 @@ fn errors_name_the_setting() {
             "for org OrdererOrg from nowhere",
         ),
     ] {
-        let message = message(from, to);
-        assert!(message.contains(expected), "{expected:?} in {message:?}");
+        assert_contains(&message(from, to), expected);
     }
-    let error = build_genesis("Fixture9", &configtx())
-        .unwrap_err()
-        .to_string();
-    assert!(
-        error.contains("could not find profile: Fixture9; available profiles: Fixture1, "),
-        "{error}"
-    );
-    let error = build_genesis("Fixture1", "Profiles: [")
-        .unwrap_err()
-        .to_string();
+    let error = |profile, text: &str| build_genesis(profile, text).unwrap_err().to_string();
+    let expected = "could not find profile: Fixture9; available profiles: Fixture1, ";
+    assert_contains(&error("Fixture9", &configtx()), expected);
+    let error = error("Fixture1", "Profiles: [");
     assert!(error.starts_with("cannot read configtx.yaml: "), "{error}");
 }

@@ -1,8 +1,6 @@
 //! Tests the JSON and text rendering of blocks and envelopes. The JSON is compared with
 //! `configtxlator`'s output.
 
-use std::path::PathBuf;
-
 use proptest::prelude::*;
 use prost::Message as _;
 use quorate_fabric::proto::common::{
@@ -12,12 +10,10 @@ use quorate_orderer_admin::inspect;
 use quorate_testkit::tier;
 use serde_json::Value as Json;
 
+use crate::{assert_contains, fixture};
+
 fn file(name: &str) -> Vec<u8> {
-    let dir = PathBuf::from(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../../fixtures/fabric"
-    ));
-    std::fs::read(dir.join(name)).unwrap()
+    std::fs::read(fixture(name)).unwrap()
 }
 
 #[test]
@@ -43,10 +39,8 @@ fn signed_updates_name_their_signers() {
     let creator = &payload["header"]["signature_header"]["creator"];
     assert_eq!(creator["mspid"], "OrdererOrgMSP");
     let signature = &payload["data"]["signatures"][0];
-    assert_eq!(
-        signature["signature_header"]["creator"]["mspid"],
-        "OrdererOrgMSP"
-    );
+    let signer = &signature["signature_header"]["creator"];
+    assert_eq!(signer["mspid"], "OrdererOrgMSP");
     let size =
         &payload["data"]["config_update"]["write_set"]["groups"]["Orderer"]["values"]["BatchSize"];
     assert!(size["value"]["max_message_count"].is_u64(), "{size}");
@@ -120,9 +114,10 @@ fn text_shows_policies_and_certificates() {
         "policy: OR('Org1MSP.admin', 'Org1MSP.peer', 'Org1MSP.client')",
         "policy: MAJORITY Admins",
         "host: 127.0.0.1",
-        "server_tls_cert: C=US, ST=California, L=San Francisco, CN=orderer0.orderer.test (until Nov 17 13:08:00 2036 +00:00)",
+        "server_tls_cert: C=US, ST=California, L=San Francisco, CN=orderer0.orderer.test \
+         (until Nov 17 13:08:00 2036 +00:00)",
     ] {
-        assert!(text.contains(line), "{line:?} in\n{text}");
+        assert_contains(&text, line);
     }
     assert!(!text.contains("LS0tLS1CRUdJTi"), "undecoded PEM in\n{text}");
 
@@ -139,11 +134,8 @@ fn text_shows_policies_and_certificates() {
 fn text_shows_block_signer() {
     let block = Block::decode(&file("chain/05.block")[..]).unwrap();
     let text = inspect::block_text(&block);
-    assert!(text.contains("    raft: index "), "{text}");
-    assert!(
-        text.contains("    signed by OrdererOrgMSP: C=US, "),
-        "{text}"
-    );
+    assert_contains(&text, "    raft: index ");
+    assert_contains(&text, "    signed by OrdererOrgMSP: C=US, ");
     assert!(inspect::block_text(&Block::default()).starts_with("block without header"));
 }
 
@@ -151,7 +143,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(tier::scale(32, 256)))]
 
     #[test]
-    fn damage_never_panics(flips in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..20)) {
+    fn damage_never_panics(
+        flips in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..20),
+    ) {
         let mut bytes = file("genesis/fixture1.block");
         for (place, value) in flips {
             let length = bytes.len();

@@ -9,3 +9,14 @@
 mod crypto_material;
 mod genesis;
 mod inspect;
+
+/// Returns the path of a file or directory recorded from Fabric's tools.
+fn fixture(name: &str) -> std::path::PathBuf {
+    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../fixtures/fabric");
+    std::path::Path::new(dir).join(name)
+}
+
+#[track_caller]
+fn assert_contains(text: &str, expected: &str) {
+    assert!(text.contains(expected), "{expected:?} is not in\n{text}");
+}
