@@ -94,17 +94,18 @@ fn write_atomically(path: &Path, bytes: &[u8], if_exists: IfExists) -> std::io::
     }
 }
 
-/// Loads the TLS settings for connecting to an orderer.
+/// Loads the TLS settings for connecting to an orderer. Returns `None` if there are no `roots`.
 ///
 /// `roots` is the file of trusted CA certificates, and `client_files` are the client's certificate
-/// and key. `grace` is how long an expired server certificate is still accepted. `protocol` is the
-/// ALPN protocol to offer.
+/// and key. `grace` is how long an expired server certificate is still accepted.
 pub(crate) fn load_client_tls(
-    roots: &Path,
+    roots: Option<&Path>,
     client_files: Option<(&Path, &Path)>,
     grace: Duration,
-    protocol: Option<&[u8]>,
-) -> Result<ClientTls> {
+) -> Result<Option<ClientTls>> {
+    let Some(roots) = roots else {
+        return Ok(None);
+    };
     let file_name = |path: &Path| path.display().to_string();
     let trusted = read_file(roots)?;
     let credentials = match client_files {
@@ -117,11 +118,11 @@ pub(crate) fn load_client_tls(
     };
     let system = Clock::system();
     let clock = Arc::new(move || UnixTime(system.now_seconds()));
-    Ok(ClientTls {
+    Ok(Some(ClientTls {
         credentials,
         roots: Roots::from_pem([trusted.as_slice()]).with_context(|| file_name(roots))?,
         clock,
         grace,
-        alpn: protocol.map(<[u8]>::to_vec).into_iter().collect(),
-    })
+        alpn: Vec::new(),
+    }))
 }

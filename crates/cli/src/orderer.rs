@@ -33,6 +33,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::{error, info, warn};
 
+use crate::channel::load_client_tls;
 use crate::service;
 
 /// When invoked under this name, the binary behaves as `quorate orderer`.
@@ -78,12 +79,8 @@ pub(crate) fn arguments_if_invoked_as_orderer() -> Option<Vec<std::ffi::OsString
     let mut arguments = std::env::args_os();
     let program = arguments.next()?;
     let invoked_as = Path::new(&program).file_stem()?;
-    (invoked_as == BINARY_ALIAS).then(|| {
-        ["quorate".into(), BINARY_ALIAS.into()]
-            .into_iter()
-            .chain(arguments)
-            .collect()
-    })
+    let command = ["quorate".into(), BINARY_ALIAS.into()];
+    (invoked_as == BINARY_ALIAS).then(|| command.into_iter().chain(arguments).collect())
 }
 
 pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
@@ -108,11 +105,8 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
         Ok(loaded) => loaded,
         Err(reason) => {
             // Scripts depend on this wording, which is that of Fabric's orderer.
-            let _ = writeln!(
-                io::stderr(),
-                "failed to parse config: {}",
-                error_chain(&reason)
-            );
+            let reason = error_chain(&reason);
+            let _ = writeln!(io::stderr(), "failed to parse config: {reason}");
             return Ok(ExitCode::FAILURE);
         }
     };
@@ -120,12 +114,8 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
     let statsd = loaded.options.metrics.provider == config::MetricsProvider::Statsd;
     let metrics = OrdererMetrics::new(&registry, statsd);
     let colours = io::stderr().is_terminal();
-    let logs = telemetry::init(&config::logging_options(
-        &loaded.options,
-        &environment,
-        &registry,
-        colours,
-    )?)?;
+    let logging = config::logging_options(&loaded.options, &environment, &registry, colours)?;
+    let logs = telemetry::init(&logging)?;
     for warning in &loaded.notices {
         match warning {
             ConfigNotice::Info(text) => info!(target: "localconfig", "{text}"),
@@ -236,13 +226,9 @@ impl LedgerSelection {
         if self.channels.is_empty() {
             return Ok(found);
         }
-        for channel in &self.channels {
-            if !found.contains(channel) {
-                bail!(
-                    "there is no ledger for channel {channel} in {}",
-                    location.display()
-                );
-            }
+        if let Some(channel) = self.channels.iter().find(|name| !found.contains(name)) {
+            let location = location.display();
+            bail!("there is no ledger for channel {channel} in {location}");
         }
         Ok(self.channels.clone())
     }
@@ -265,15 +251,7 @@ struct EndpointTls {
 impl EndpointTls {
     fn client(&self, address: &str, timeout: Duration) -> Result<AdminClient> {
         let client_files = self.client_cert.as_deref().zip(self.client_key.as_deref());
-        let tls = match &self.ca_file {
-            Some(roots) => Some(crate::channel::load_client_tls(
-                roots,
-                client_files,
-                Duration::ZERO,
-                None,
-            )?),
-            None => None,
-        };
+        let tls = load_client_tls(self.ca_file.as_deref(), client_files, Duration::ZERO)?;
         Ok(AdminClient::new(address, tls, timeout)?)
     }
 }

@@ -1,7 +1,7 @@
 //! Connects to a channel's orderers: the command-line options for addresses, TLS and the signing
 //! identity, and the session built from them.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +9,6 @@ use anyhow::{Context, Result};
 use clap::Args;
 use quorate_fabric::msp::LocalMsp;
 use quorate_identity::UnixTime;
-use quorate_identity::mutual_tls::ClientTls;
 use quorate_orderer_admin::deliver_client::{DeliverError, RejectionStatus};
 use quorate_orderer_admin::reconfigure::ChannelSession;
 use quorate_runtime::{Clock, Entropy, Tasks};
@@ -66,7 +65,8 @@ pub(super) struct ChannelAccess {
     #[arg(long, visible_alias = "tlsHandshakeTimeShift", default_value_t = 0)]
     tls_handshake_time_shift: u64,
     /// Timeout in seconds for an orderer's response, and for --wait
-    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=MAX_TIMEOUT_SECONDS))]
+    #[arg(long, default_value_t = 30)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=MAX_TIMEOUT_SECONDS))]
     timeout: u64,
 }
 
@@ -131,20 +131,16 @@ impl ChannelAccess {
     pub(super) fn explain(&self, error: &DeliverError, msp: &LocalMsp) -> String {
         let message = quorate_runtime::tasks::error_chain(error);
         let advice = match error {
-            DeliverError::Rejected {
-                status: refusal, ..
-            } => match refusal {
+            DeliverError::Rejected { status, .. } => match status {
                 RejectionStatus::NotFound => format!(
                     "the orderer does not have channel {}, or is not one of its consenters; \
                      list its channels with `quorate channel list`",
                     self.channel
                 ),
-                RejectionStatus::ServiceUnavailable => {
-                    format!(
-                        "the orderer knows no leader for channel {}, or is still starting",
-                        self.channel
-                    )
-                }
+                RejectionStatus::ServiceUnavailable => format!(
+                    "the orderer knows no leader for channel {}, or is still starting",
+                    self.channel
+                ),
                 RejectionStatus::Forbidden => self.identity.explain_forbidden(msp, &self.channel),
                 RejectionStatus::BadRequest => {
                     "the orderer rejects requests that are more than a few minutes old, so \
@@ -195,11 +191,9 @@ impl ChannelAccess {
         }
         let SignerArgs { msp_dir, msp_id } = &self.identity;
         flags.push(format!("--msp-id {msp_id} --msp-dir {}", msp_dir.display()));
-        if self.tls_handshake_time_shift > 0 {
-            flags.push(format!(
-                "--tls-handshake-time-shift {}",
-                self.tls_handshake_time_shift
-            ));
+        let shift = self.tls_handshake_time_shift;
+        if shift > 0 {
+            flags.push(format!("--tls-handshake-time-shift {shift}"));
         }
         flags.join(" ")
     }
@@ -207,13 +201,11 @@ impl ChannelAccess {
     /// Loads the MSP and TLS files and creates a session. Does not connect yet.
     pub(super) fn open(&self) -> Result<ChannelSession> {
         let msp = Arc::new(self.identity.load()?);
-        let tls = match &self.tls_ca {
-            None => None,
-            Some(roots) => {
-                let client_files = self.client_cert.as_deref().zip(self.client_key.as_deref());
-                Some(self.tls(roots, client_files)?)
-            }
-        };
+        let client_files = self.client_cert.as_deref().zip(self.client_key.as_deref());
+        let mut tls = load_client_tls(self.tls_ca.as_deref(), client_files, self.time_shift())?;
+        if let Some(tls) = &mut tls {
+            tls.alpn.push(ALPN_HTTP2.to_vec());
+        }
         Ok(ChannelSession {
             channel: self.channel.clone(),
             orderers: self.orderer.clone(),
@@ -224,9 +216,5 @@ impl ChannelAccess {
             entropy: Entropy::system(),
             tasks: Tasks::new("channel"),
         })
-    }
-
-    fn tls(&self, roots: &Path, client_files: Option<(&Path, &Path)>) -> Result<ClientTls> {
-        load_client_tls(roots, client_files, self.time_shift(), Some(ALPN_HTTP2))
     }
 }

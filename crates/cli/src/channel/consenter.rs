@@ -124,20 +124,13 @@ impl Join {
         let Some(address) = &self.join else {
             return Ok(None);
         };
-        let files = (
-            &self.admin_ca_file,
-            &self.admin_client_cert,
-            &self.admin_client_key,
-        );
-        let tls = match files {
-            (Some(roots), Some(certificate), Some(key)) => Some(load_client_tls(
-                roots,
-                Some((certificate, key)),
-                access.time_shift(),
-                None,
-            )?),
-            _ => None,
-        };
+        let (certificate, key) = (&self.admin_client_cert, &self.admin_client_key);
+        let client_files = certificate.as_deref().zip(key.as_deref());
+        let tls = load_client_tls(
+            self.admin_ca_file.as_deref(),
+            client_files,
+            access.time_shift(),
+        )?;
         Ok(Some(AdminClient::new(address, tls, access.timeout())?))
     }
 }

@@ -80,16 +80,13 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         IfExists::Fail
     };
     match write_atomically(path, block.encoded(), if_exists) {
-        Ok(()) => {}
         Err(error) if error.kind() == ErrorKind::AlreadyExists => bail!(
             "{} already exists, and orderers that join with different genesis blocks cannot \
              form one channel; if no orderer has joined with the existing block, overwrite it \
              with --force",
             path.display()
         ),
-        Err(error) => {
-            return Err(error).with_context(|| format!("cannot write {}", path.display()));
-        }
+        result => result.with_context(|| format!("cannot write {}", path.display()))?,
     }
     show!(
         "genesis block of channel {channel} written to {}",

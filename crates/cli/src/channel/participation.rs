@@ -75,31 +75,18 @@ pub(super) struct AdminArgs {
 
 impl AdminArgs {
     fn client(&self) -> Result<AdminClient> {
-        let tls = match (&self.ca_file, &self.client_cert, &self.client_key) {
-            (Some(roots), Some(certificate), Some(key)) => {
-                let shift = Duration::from_secs(self.tls_handshake_time_shift);
-                Some(load_client_tls(
-                    roots,
-                    Some((certificate, key)),
-                    shift,
-                    None,
-                )?)
-            }
-            _ => None,
-        };
+        let client_files = self.client_cert.as_deref().zip(self.client_key.as_deref());
+        let shift = Duration::from_secs(self.tls_handshake_time_shift);
+        let tls = load_client_tls(self.ca_file.as_deref(), client_files, shift)?;
         let timeout = Duration::from_secs(self.timeout);
         Ok(AdminClient::new(&self.orderer_address, tls, timeout)?)
     }
 
-    fn print_response<T: Serialize>(
-        &self,
-        response: &T,
-        text: impl FnOnce() -> String,
-    ) -> Result<ExitCode> {
+    fn print_response(&self, response: &impl Serialize, text: &str) -> Result<ExitCode> {
         if self.json {
             crate::print(&(serde_json::to_string_pretty(response)? + "\n"))?;
         } else {
-            show!("{}", text());
+            show!("{text}");
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -116,21 +103,20 @@ pub(super) async fn run(command: Command) -> Result<ExitCode> {
                 bail!("{} is empty", config_block.display());
             }
             let joined = orderer.client()?.join(&block).await?;
-            orderer.print_response(&joined, || format!("joined {}", format_channel(&joined)))
+            orderer.print_response(&joined, &format!("joined {}", format_channel(&joined)))
         }
         Command::List { orderer } => {
             let channels = orderer.client()?.list().await?;
-            orderer.print_response(&channels, || format_channel_list(&channels))
+            orderer.print_response(&channels, &format_channel_list(&channels))
         }
         Command::Info { orderer, channel } => {
             let info = orderer.client()?.info(&channel).await?;
-            orderer.print_response(&info, || format_channel(&info))
+            orderer.print_response(&info, &format_channel(&info))
         }
         Command::Remove { orderer, channel } => {
             orderer.client()?.remove(&channel).await?;
-            orderer.print_response(&serde_json::json!({ "removed": channel }), || {
-                format!("left channel {channel}")
-            })
+            let response = serde_json::json!({ "removed": channel });
+            orderer.print_response(&response, &format!("left channel {channel}"))
         }
     }
 }
@@ -152,15 +138,10 @@ fn format_channel(channel: &ChannelInfoResponse) -> String {
 }
 
 fn format_channel_list(channels: &ChannelListResponse) -> String {
-    let system = channels
-        .system_channel
-        .iter()
-        .map(|channel| format!("{} (system channel)", channel.name));
-    let others = channels
-        .channels
-        .iter()
-        .flatten()
-        .map(|channel| channel.name.clone());
+    let system = channels.system_channel.iter();
+    let system = system.map(|channel| format!("{} (system channel)", channel.name));
+    let others = channels.channels.iter().flatten();
+    let others = others.map(|channel| channel.name.clone());
     let names: Vec<_> = system.chain(others).collect();
     if names.is_empty() {
         "this orderer has no channels".to_owned()

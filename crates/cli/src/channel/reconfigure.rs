@@ -144,10 +144,8 @@ fn print_event(event: Event<'_>, access: &ChannelAccess, msp: &LocalMsp) {
         }
         Event::Committed { block } => show!("in effect since block {block}"),
         Event::Propagated(names) => {
-            show!(
-                "in effect on all remaining consenters: {}",
-                names.join(", ")
-            );
+            let names = names.join(", ");
+            show!("in effect on all remaining consenters: {names}");
         }
         Event::Joined { address, block } => show!("{address} joined with block {block}"),
         Event::AlreadyJoined { address } => show!("{address} has already joined the channel"),
@@ -160,11 +158,8 @@ fn print_event(event: Event<'_>, access: &ChannelAccess, msp: &LocalMsp) {
             last,
         } => {
             let progress = format_progress(info, last.0);
-            show!(
-                "{address}: {}, {}, {progress}",
-                info.consensus_relation,
-                info.status
-            );
+            let (relation, status) = (&info.consensus_relation, &info.status);
+            show!("{address}: {relation}, {status}, {progress}");
         }
         Event::CaughtUp { address, height } => show!("{address} has {height} blocks"),
         Event::Active { address, height } => {
@@ -306,15 +301,12 @@ fn indent(text: &str) -> String {
 /// Writes a signed update to a new file.
 fn write_update(path: &Path, envelope: &RawEnvelope, review: &UpdateReview) -> Result<()> {
     match write_atomically(path, envelope.encoded(), IfExists::Fail) {
-        Ok(()) => {}
         Err(error) if error.kind() == ErrorKind::AlreadyExists => bail!(
             "{} already exists and may contain other signatures; continue with that \
              file, or choose another name",
             path.display()
         ),
-        Err(error) => {
-            return Err(error).with_context(|| format!("cannot write {}", path.display()));
-        }
+        result => result.with_context(|| format!("cannot write {}", path.display()))?,
     }
     let state = if review.is_authorised() {
         "it has all required signatures"
@@ -336,11 +328,8 @@ fn print_next_steps(path: &Path, review: &UpdateReview, access: &ChannelAccess) 
     for evaluation in &review.policy_checks {
         collect_missing_signers(&evaluation.requirement, &mut signers);
     }
-    let signers: Vec<&str> = signers.into_iter().collect();
-    show!(
-        "next, collect signatures from {} (as required by the policies marked - above):",
-        signers.join(", ")
-    );
+    let signers = Vec::from_iter(signers).join(", ");
+    show!("next, collect signatures from {signers} (as required by the policies marked - above):");
     show!("  quorate channel sign {file} --msp-id ID --msp-dir DIR --output SIGNED");
     show!("then submit all signed copies:");
     show!("  quorate channel update {file} SIGNED {access_flags} --wait");

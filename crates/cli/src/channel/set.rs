@@ -7,13 +7,15 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use clap::{ArgGroup, Args, ValueEnum};
 use quorate_orderer_admin::desired::{
-    DesiredApplication, DesiredBatchSize, DesiredConfig, DesiredOrderer, DesiredOrganization,
-    DesiredRaft, DesiredRaftOptions, DesiredState, ListChange, ListEdit, Scalar,
+    DesiredBatchSize, DesiredConfig, DesiredOrderer, DesiredOrganization, DesiredRaft,
+    DesiredRaftOptions, DesiredState, ListChange, ListEdit, Scalar,
 };
 use quorate_orderer_admin::reconfigure::Reconfiguration;
 
 use super::access::ChannelAccess;
 use super::reconfigure::UpdateOptions;
+
+type Organizations = BTreeMap<String, Option<DesiredOrganization>>;
 
 #[derive(Args)]
 #[command(group = ArgGroup::new("settings").required(true).multiple(true))]
@@ -171,7 +173,14 @@ impl Settings {
                 capabilities.insert(name.to_owned(), required);
             }
         }
-        self.apply_acls(&mut desired.application)?;
+        let acls = &mut desired.application.acls;
+        for text in &self.acl {
+            let (resource, policy) = split_pair(text, '=', "RESOURCE=POLICY")?;
+            acls.insert(resource.to_owned(), Some(policy.to_owned()));
+        }
+        for resource in &self.remove_acl {
+            acls.insert(resource.clone(), None);
+        }
         self.apply_organizations(&mut desired)?;
         for (values, is_addition) in [(&self.endpoint, true), (&self.remove_endpoint, false)] {
             for text in values {
@@ -191,27 +200,11 @@ impl Settings {
         Ok(desired)
     }
 
-    fn apply_acls(&self, application: &mut DesiredApplication) -> Result<()> {
-        for text in &self.acl {
-            let (resource, policy) = split_pair(text, '=', "RESOURCE=POLICY")?;
-            application
-                .acls
-                .insert(resource.to_owned(), Some(policy.to_owned()));
-        }
-        for resource in &self.remove_acl {
-            application.acls.insert(resource.clone(), None);
-        }
-        Ok(())
-    }
-
     fn apply_organizations(&self, desired: &mut DesiredConfig) -> Result<()> {
         fn select_section<'a, 'b>(
             desired: &'a mut DesiredConfig,
             text: &'b str,
-        ) -> Result<(
-            &'a mut BTreeMap<String, Option<DesiredOrganization>>,
-            &'b str,
-        )> {
+        ) -> Result<(&'a mut Organizations, &'b str)> {
             let (section, name) = split_pair(text, '/', "orderer|application/NAME")?;
             match section {
                 "orderer" => Ok((&mut desired.orderer.organizations, name)),
@@ -244,7 +237,7 @@ fn split_pair<'a>(text: &'a str, separator: char, form: &str) -> Result<(&'a str
 }
 
 fn organization_entry<'a>(
-    organizations: &'a mut BTreeMap<String, Option<DesiredOrganization>>,
+    organizations: &'a mut Organizations,
     name: &str,
 ) -> Result<&'a mut DesiredOrganization> {
     let entry = organizations.entry(name.to_owned());

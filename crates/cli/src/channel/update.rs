@@ -93,10 +93,8 @@ impl UpdateInput {
             }
             let name = path.display();
             if let Some(other) = Document::detect(&bytes) {
-                bail!(
-                    "{name} contains a {}, not a configuration update",
-                    other.kind()
-                );
+                let kind = other.kind();
+                bail!("{name} contains a {kind}, not a configuration update");
             }
             let Ok(text) = String::from_utf8(bytes) else {
                 bail!("{name} is neither YAML nor a configuration update");
@@ -146,19 +144,14 @@ pub(super) fn sign(arguments: &SignArguments) -> Result<ExitCode> {
     };
     let msp = arguments.identity.load()?;
     let entropy = Entropy::system();
-    let config = arguments
-        .config_block
-        .as_deref()
-        .map(load_config_block)
-        .transpose()?;
+    let config_block = arguments.config_block.as_deref();
+    let config = config_block.map(load_config_block).transpose()?;
+    let subject = msp.identity().certificate().subject();
     let before = print_update(arguments, &channel, &update, config.as_ref())?;
     if add_signature(&mut update, &msp, &entropy.bytes::<NONCE_BYTES>())? {
         check_signature_counts(&msp, &update, config.as_ref().zip(before.as_ref()))?;
     } else {
-        show!(
-            "{} has already signed the update",
-            msp.identity().certificate().subject()
-        );
+        show!("{subject} has already signed the update");
         // With `--output`, write the copy even though no signature was added.
         if arguments.output.is_none() {
             return Ok(ExitCode::SUCCESS);
@@ -173,12 +166,8 @@ pub(super) fn sign(arguments: &SignArguments) -> Result<ExitCode> {
     };
     write_atomically(target, message.encoded(), if_exists)
         .with_context(|| format!("cannot write {}", target.display()))?;
-    show!(
-        "signed by {}: {}, written to {}",
-        arguments.identity.msp_id,
-        msp.identity().certificate().subject(),
-        target.display()
-    );
+    let (msp_id, target) = (&arguments.identity.msp_id, target.display());
+    show!("signed by {msp_id}: {subject}, written to {target}");
     Ok(ExitCode::SUCCESS)
 }
 
@@ -214,13 +203,9 @@ fn check_signature_counts(
     if before.is_authorised() || after.policy_checks != before.policy_checks {
         return Ok(());
     }
-    let problem = after
-        .signers
-        .last()
-        .and_then(|signer| signer.rejection_reason.as_ref());
-    let problem = problem
-        .map(|problem| format!(" ({problem})"))
-        .unwrap_or_default();
+    let signer = after.signers.last();
+    let problem = signer.and_then(|signer| signer.rejection_reason.as_ref());
+    let problem = problem.map_or_else(String::new, |problem| format!(" ({problem})"));
     bail!(
         "rejected: the signature of {subject} would not count{problem}; the lines marked - \
          above show which signatures are missing"

@@ -112,34 +112,25 @@ fn format_overview(address: &str, overview: &OrdererOverview, all: bool, now: i6
         "orderer at {address}: {}, {ready}, version {}",
         overview.status, overview.version
     );
-    for (check, outcome) in overview
-        .checks
-        .iter()
-        .filter(|(_, outcome)| *outcome != "OK")
-    {
-        let _ = writeln!(out, "  {check} FAILS: {outcome}");
+    for (check, outcome) in &overview.checks {
+        if outcome != "OK" {
+            let _ = writeln!(out, "  {check} FAILS: {outcome}");
+        }
     }
     for certificate in &overview.certificates {
-        let _ = writeln!(
-            out,
-            "  {} certificate {}",
-            certificate.role,
-            format_expiry(certificate.expires, now)
-        );
+        let expiry = format_expiry(certificate.expires, now);
+        let _ = writeln!(out, "  {} certificate {expiry}", certificate.role);
     }
     let count = overview.channels.len();
     let summarise = !all && count > SUMMARY_THRESHOLD;
     if summarise {
-        let led = |channel: &&ChannelOverview| {
-            let raft = channel.raft.as_ref();
-            raft.is_some_and(|raft| raft.leader == raft.id)
-        };
-        let led = overview.channels.values().filter(led).count();
-        let attention = overview
-            .channels
-            .values()
-            .filter(|candidate| needs_attention(candidate));
-        let attention = match attention.count() {
+        let channels = || overview.channels.values();
+        let groups = channels().filter_map(|channel| channel.raft.as_ref());
+        let led = groups.filter(|raft| raft.leader == raft.id).count();
+        let attention = match channels()
+            .filter(|channel| needs_attention(channel))
+            .count()
+        {
             0 => "none need attention".to_owned(),
             flagged => format!("{flagged} MAY NEED ATTENTION"),
         };
@@ -149,11 +140,8 @@ fn format_overview(address: &str, overview: &OrdererOverview, all: bool, now: i6
              --all shows all)"
         );
         for (address, expires) in expiring_certificates(overview, now) {
-            let _ = writeln!(
-                out,
-                "  consenter {address}, certificate {}",
-                format_expiry(expires, now)
-            );
+            let expiry = format_expiry(expires, now);
+            let _ = writeln!(out, "  consenter {address}, certificate {expiry}");
         }
     }
     for (name, channel) in &overview.channels {
@@ -282,11 +270,8 @@ fn format_raft(raft: &RaftOverview, now: i64) -> String {
             .certificate_expires
             .map(|expires| format!(", certificate {}", format_expiry(expires, now)))
             .unwrap_or_default();
-        let _ = writeln!(
-            out,
-            "    {} {}{activity}{lag}{certificate}",
-            consenter.id, consenter.address
-        );
+        let ConsenterOverview { id, address, .. } = consenter;
+        let _ = writeln!(out, "    {id} {address}{activity}{lag}{certificate}");
     }
     out
 }

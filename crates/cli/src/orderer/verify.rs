@@ -10,6 +10,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use quorate_blockstore::backup::chain_dir;
 use quorate_blockstore::verify::{self, Report, Severity};
+use quorate_runtime::tasks::error_chain;
 
 /// Interval between two progress updates on the terminal.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,16 +33,10 @@ pub(super) fn run(
     arguments: &Arguments,
     environment: &BTreeMap<String, String>,
 ) -> Result<ExitCode> {
-    match verify(arguments, environment) {
-        Ok(code) => Ok(code),
-        Err(error) => {
-            eprintln!(
-                "quorate: {}",
-                quorate_runtime::tasks::error_chain(error.as_ref())
-            );
-            Ok(ExitCode::from(UNKNOWN))
-        }
-    }
+    verify(arguments, environment).or_else(|error| {
+        eprintln!("quorate: {}", error_chain(error.as_ref()));
+        Ok(ExitCode::from(UNKNOWN))
+    })
 }
 
 fn verify(arguments: &Arguments, environment: &BTreeMap<String, String>) -> Result<ExitCode> {
@@ -53,10 +48,7 @@ fn verify(arguments: &Arguments, environment: &BTreeMap<String, String>) -> Resu
             Ok(report) => report,
             // Continue with the remaining channels.
             Err(error) => {
-                eprintln!(
-                    "quorate: {}",
-                    quorate_runtime::tasks::error_chain(error.as_ref())
-                );
+                eprintln!("quorate: {}", error_chain(error.as_ref()));
                 all_readable = false;
                 continue;
             }
@@ -123,7 +115,8 @@ pub(super) fn format_report(report: &Report) -> String {
     };
     let head = head.as_deref().unwrap_or("none");
     let mut text = format!(
-        "channel {channel}: {verdict}; {blocks}{pruned}, {configurations} configuration(s), newest hash {head}\n"
+        "channel {channel}: {verdict}; {blocks}{pruned}, {configurations} configuration(s), \
+         newest hash {head}\n"
     );
     for finding in &report.findings {
         let severity = match finding.severity {
