@@ -197,9 +197,9 @@ impl CertificateAuthority {
             KeyPair::ed25519_from_seed(seed.as_bytes())
         };
         let keys = [key("root"), key("doorman"), key("network map")];
-        X500Name::new("Quorate Development INSECURE", "London", "GB")
-            .map_err(|error| error.to_string())
-            .and_then(|name| Self::build(&name, keys, validity).map_err(|error| error.to_string()))
+        let name = X500Name::new("Quorate Development INSECURE", "London", "GB")
+            .expect("the development CA has a valid name");
+        Self::build(&name, keys, validity)
             .expect("the development CA is built from valid constants")
     }
 
@@ -482,11 +482,10 @@ fn serial_number(subject: &CertificateSpec<'_>, issuer: &X500Name) -> Vec<u8> {
 }
 
 fn distinguished_name(name: &X500Name) -> DistinguishedName {
-    let mut attributes: Vec<_> = name.attributes().collect();
-    // The encoded order is the reverse of the text order: see `X500Name::to_der`.
-    attributes.reverse();
+    let attributes: Vec<_> = name.attributes().collect();
     let mut distinguished = DistinguishedName::new();
-    for (attribute, value) in attributes {
+    // The encoded order is the reverse of the text order: see `X500Name::to_der`.
+    for (attribute, value) in attributes.into_iter().rev() {
         let kind = match attribute {
             Attribute::CommonName => DnType::CommonName,
             Attribute::OrganisationUnit => DnType::OrganizationalUnitName,

@@ -470,12 +470,10 @@ impl Extensions {
                     extensions.signs_data = usage.digital_signature();
                 }
                 ParsedExtension::NameConstraints(constraints) => {
-                    let names =
-                        |subtrees: &[GeneralSubtree<'_>]| {
-                            read_subtrees(subtrees).ok_or_else(|| invalid(
-                            "a name constraint on something other than complete legal names",
-                        ))
-                        };
+                    let problem = "a name constraint on something other than complete legal names";
+                    let names = |subtrees: &[GeneralSubtree<'_>]| {
+                        read_subtrees(subtrees).ok_or_else(|| invalid(problem))
+                    };
                     if let Some(permitted) = &constraints.permitted_subtrees {
                         extensions.permitted = Some(names(permitted)?);
                     }
@@ -549,11 +547,7 @@ impl CertificatePath {
     /// # Errors
     /// Returns [`CertificateError::PathLength`] if the list is empty or too long.
     pub fn new(certificates: Vec<Certificate>) -> Result<Self, CertificateError> {
-        if certificates.is_empty() || certificates.len() > MAX_PATH_CERTIFICATES {
-            return Err(CertificateError::PathLength {
-                length: certificates.len(),
-            });
-        }
+        check_path_length(certificates.len())?;
         Ok(Self(certificates))
     }
 
@@ -562,14 +556,9 @@ impl CertificatePath {
     /// # Errors
     /// Returns an error if the list is empty or too long, or if a certificate is invalid.
     pub fn from_ders<D: AsRef<[u8]>>(ders: &[D]) -> Result<Self, CertificateError> {
-        if ders.is_empty() || ders.len() > MAX_PATH_CERTIFICATES {
-            return Err(CertificateError::PathLength { length: ders.len() });
-        }
-        let certificates: Result<Vec<_>, _> = ders
-            .iter()
-            .map(|der| Certificate::from_der(der.as_ref()))
-            .collect();
-        Self::new(certificates?)
+        check_path_length(ders.len())?;
+        let certificates = ders.iter().map(|der| Certificate::from_der(der.as_ref()));
+        Self::new(certificates.collect::<Result<_, _>>()?)
     }
 
     /// Returns the DER encodings of the path's certificates, leaf first.
@@ -601,6 +590,13 @@ impl CertificatePath {
     }
 }
 
+fn check_path_length(length: usize) -> Result<(), CertificateError> {
+    if length == 0 || length > MAX_PATH_CERTIFICATES {
+        return Err(CertificateError::PathLength { length });
+    }
+    Ok(())
+}
+
 impl Serialize for CertificatePath {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.0.iter().map(|c| BASE64.encode(c.der())))
@@ -627,9 +623,7 @@ impl BorshDeserialize for CertificatePath {
             |error: CertificateError| std::io::Error::new(std::io::ErrorKind::InvalidData, error);
         // Both lengths are checked against their limits before allocating.
         let count = u32::deserialize_reader(reader)? as usize;
-        if count == 0 || count > MAX_PATH_CERTIFICATES {
-            return Err(invalid(CertificateError::PathLength { length: count }));
-        }
+        check_path_length(count).map_err(invalid)?;
         let mut certificates = Vec::with_capacity(count);
         for _ in 0..count {
             let length = u32::deserialize_reader(reader)? as usize;

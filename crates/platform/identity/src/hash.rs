@@ -44,12 +44,8 @@ impl SecureHash {
             context.update(part);
         }
         let digest = context.finish();
-        Self(
-            digest
-                .as_ref()
-                .try_into()
-                .expect("a SHA-256 digest has 32 bytes"),
-        )
+        let bytes = digest.as_ref().try_into();
+        Self(bytes.expect("a SHA-256 digest has 32 bytes"))
     }
 
     /// Applies SHA-256 twice. The result resists length extension attacks, which makes it suitable

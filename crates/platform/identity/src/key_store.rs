@@ -233,18 +233,18 @@ impl KeyStore {
         private_key: Zeroizing<Vec<u8>>,
         certificates: Vec<Vec<u8>>,
     ) {
-        let entry = Entry {
-            certificates,
-            private_key: Some(private_key),
-        };
-        self.entries.insert(alias.to_owned(), entry);
+        self.insert(alias, certificates, Some(private_key));
     }
 
     /// Stores a trusted certificate (DER) under `alias`, replacing any existing entry.
     pub fn insert_certificate(&mut self, alias: &str, certificate: Vec<u8>) {
+        self.insert(alias, vec![certificate], None);
+    }
+
+    fn insert(&mut self, alias: &str, certificates: Vec<Vec<u8>>, key: Option<Zeroizing<Vec<u8>>>) {
         let entry = Entry {
-            certificates: vec![certificate],
-            private_key: None,
+            certificates,
+            private_key: key,
         };
         self.entries.insert(alias.to_owned(), entry);
     }
@@ -314,27 +314,23 @@ impl KeyStore {
         let key = kdf
             .derive(password, &salt)
             .expect("the built-in key derivation parameters are valid");
+        let entries = self.entries.iter().map(|(alias, entry)| {
+            let seal_key = |private: &Zeroizing<Vec<u8>>| {
+                seal_bytes(&key, &private_key_purpose(alias), private)
+            };
+            let certificates = entry.certificates.iter().map(|der| BASE64.encode(der));
+            SealedEntry {
+                alias: alias.clone(),
+                certificates: certificates.collect(),
+                private_key: entry.private_key.as_ref().map(seal_key),
+            }
+        });
         let mut sealed = SealedFile {
             format: FORMAT.to_owned(),
             version: FORMAT_VERSION,
             kdf,
             password_check: seal_bytes(&key, "password check", &[]),
-            entries: self
-                .entries
-                .iter()
-                .map(|(alias, entry)| SealedEntry {
-                    alias: alias.clone(),
-                    certificates: entry
-                        .certificates
-                        .iter()
-                        .map(|c| BASE64.encode(c))
-                        .collect(),
-                    private_key: entry
-                        .private_key
-                        .as_ref()
-                        .map(|private| seal_bytes(&key, &private_key_purpose(alias), private)),
-                })
-                .collect(),
+            entries: entries.collect(),
             seal: String::new(),
         };
         sealed.seal = seal_bytes(&key, &sealed.content_purpose(), &[]);
@@ -509,42 +505,19 @@ impl KeyStoreReader<'_> {
             if entry.certificates.len() > MAX_PATH_CERTIFICATES {
                 return Err(self.corrupt(format!("too many certificates in entry \"{alias}\"")));
             }
-            let certificates: Result<Vec<_>, _> = entry
-                .certificates
-                .iter()
-                .map(|c| BASE64.decode(c))
-                .collect();
-            let private_key = entry
-                .private_key
-                .map(|sealed| {
-                    open_bytes(&key, &private_key_purpose(&alias), &sealed).ok_or_else(|| {
-                        self.corrupt(format!(
-                            "cannot decrypt the private key of entry \"{alias}\""
-                        ))
-                    })
-                })
-                .transpose()?;
-            let certificates = certificates.map_err(|_| {
-                self.corrupt(format!(
-                    "cannot decode the certificates of entry \"{alias}\""
-                ))
-            })?;
-            store.entries.insert(
-                alias,
-                Entry {
-                    certificates,
-                    private_key,
-                },
-            );
+            let corrupt = |problem| self.corrupt(format!("{problem} of entry \"{alias}\""));
+            let open_key = |sealed: String| {
+                open_bytes(&key, &private_key_purpose(&alias), &sealed)
+                    .ok_or_else(|| corrupt("cannot decrypt the private key"))
+            };
+            let private_key = entry.private_key.map(open_key).transpose()?;
+            let certificates = entry.certificates.iter().map(|text| BASE64.decode(text));
+            let certificates = certificates
+                .collect::<Result<_, _>>()
+                .map_err(|_| corrupt("cannot decode the certificates"))?;
+            store.insert(&alias, certificates, private_key);
         }
         Ok(store)
-    }
-
-    fn missing(&self, alias: &str) -> KeyStoreError {
-        KeyStoreError::MissingEntry {
-            path: self.path.to_owned(),
-            alias: alias.to_owned(),
-        }
     }
 
     pub(crate) fn certificate_path(
@@ -552,12 +525,14 @@ impl KeyStoreReader<'_> {
         store: &KeyStore,
         alias: &str,
     ) -> Result<CertificatePath, KeyStoreError> {
-        let ders = store
-            .certificates(alias)
-            .ok_or_else(|| self.missing(alias))?;
+        let ders = store.certificates(alias);
+        let (path, alias) = (self.path.to_owned(), alias.to_owned());
+        let Some(ders) = ders else {
+            return Err(KeyStoreError::MissingEntry { path, alias });
+        };
         CertificatePath::from_ders(ders).map_err(|source| KeyStoreError::Certificate {
-            path: self.path.to_owned(),
-            alias: alias.to_owned(),
+            path,
+            alias,
             source,
         })
     }
@@ -616,16 +591,8 @@ pub(crate) type HsmKeyLookup<'a> = dyn Fn(&PublicKey) -> Result<SigningKey, Remo
 /// Stores an identity under `alias`. If its private key is in an HSM, only the certificates are
 /// stored.
 pub(crate) fn insert_identity(store: &mut KeyStore, alias: &str, identity: &Identity) {
-    match identity.key().pair() {
-        Some(pair) => store.insert_key(alias, pair.to_pkcs8(), identity.path().to_ders()),
-        None => drop(store.entries.insert(
-            alias.to_owned(),
-            Entry {
-                certificates: identity.path().to_ders(),
-                private_key: None,
-            },
-        )),
-    }
+    let private_key = identity.key().pair().map(KeyPair::to_pkcs8);
+    store.insert(alias, identity.path().to_ders(), private_key);
 }
 
 fn read_limited(path: &Path) -> Result<Vec<u8>, KeyStoreError> {

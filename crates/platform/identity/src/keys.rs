@@ -339,12 +339,8 @@ impl Hash for PublicKey {
 
 impl fmt::Display for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}:{}",
-            self.scheme().prefix(),
-            hex::encode(self.bytes())
-        )
+        let prefix = self.scheme().prefix();
+        write!(f, "{prefix}:{}", hex::encode(self.bytes()))
     }
 }
 
@@ -416,12 +412,11 @@ impl Signature {
     /// # Errors
     /// Returns [`SignatureError::WrongLength`] if the input is not 64 bytes long.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, SignatureError> {
-        match bytes.try_into() {
-            Ok(bytes) => Ok(Self(bytes)),
-            Err(_) => Err(SignatureError::WrongLength {
-                length: bytes.len(),
-            }),
-        }
+        let length = bytes.len();
+        bytes
+            .try_into()
+            .map(Self)
+            .map_err(|_| SignatureError::WrongLength { length })
     }
 
     /// Returns the 64 bytes of the signature.

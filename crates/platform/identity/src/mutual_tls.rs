@@ -60,6 +60,11 @@ pub enum MutualTlsError {
     KeyMismatch,
 }
 
+fn unreadable(expected: &'static str, reason: impl fmt::Display) -> MutualTlsError {
+    let reason = reason.to_string();
+    MutualTlsError::Unreadable { expected, reason }
+}
+
 /// A certificate chain and its private key.
 #[derive(Clone)]
 pub struct Credentials {
@@ -81,21 +86,13 @@ impl Credentials {
     /// certificate.
     pub fn from_pem(certificates: &[u8], key: &[u8]) -> Result<Self, MutualTlsError> {
         let chain = parse_pem_certificates(certificates)?;
-        let key =
-            PrivateKeyDer::from_pem_slice(key).map_err(|error| MutualTlsError::Unreadable {
-                expected: "a private key",
-                reason: error.to_string(),
+        let key = PrivateKeyDer::from_pem_slice(key)
+            .map_err(|error| unreadable("a private key", error))?;
+        let certified =
+            CertifiedKey::from_der(chain, key, &provider()).map_err(|error| match error {
+                rustls::Error::InconsistentKeys(_) => MutualTlsError::KeyMismatch,
+                error => unreadable("a certificate and its private key", error),
             })?;
-        let certified = CertifiedKey::from_der(chain, key, &provider()).map_err(|error| {
-            if matches!(error, rustls::Error::InconsistentKeys(_)) {
-                MutualTlsError::KeyMismatch
-            } else {
-                MutualTlsError::Unreadable {
-                    expected: "a certificate and its private key",
-                    reason: error.to_string(),
-                }
-            }
-        })?;
         Ok(Self {
             certified: Arc::new(certified),
         })
@@ -110,24 +107,19 @@ impl Credentials {
 
 /// Parses all certificates in a PEM text, skipping blocks of other types.
 fn parse_pem_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, MutualTlsError> {
-    let unreadable = |reason: String| MutualTlsError::Unreadable {
-        expected: "certificates",
-        reason,
-    };
     let mut found = Vec::new();
     for block in CertificateDer::pem_slice_iter(pem) {
-        let der = block.map_err(|error| unreadable(error.to_string()))?;
+        let der = block.map_err(|error| unreadable("certificates", error))?;
         if found.len() == MAX_PEM_CERTIFICATES {
-            return Err(unreadable(format!(
-                "the input contains more than {MAX_PEM_CERTIFICATES} certificates"
-            )));
+            let reason =
+                format!("the input contains more than {MAX_PEM_CERTIFICATES} certificates");
+            return Err(unreadable("certificates", reason));
         }
         found.push(der);
     }
     if found.is_empty() {
-        return Err(unreadable(
-            "the input contains no CERTIFICATE PEM block".to_owned(),
-        ));
+        let reason = "the input contains no CERTIFICATE PEM block";
+        return Err(unreadable("certificates", reason));
     }
     Ok(found)
 }
@@ -153,8 +145,7 @@ impl Roots {
     /// Returns the CA certificates that are currently trusted.
     #[must_use]
     pub fn certificates(&self) -> Vec<Certificate> {
-        let pool = self.pool.read().unwrap_or_else(PoisonError::into_inner);
-        pool.certificates().to_vec()
+        self.current().certificates().to_vec()
     }
 
     /// Replaces the trusted certificates with those in the given PEM texts. On error, the previous
@@ -169,11 +160,8 @@ impl Roots {
         let mut pool = Pool::default();
         for pem in pems {
             for der in parse_pem_certificates(pem)? {
-                let certificate =
-                    Certificate::from_der(&der).map_err(|error| MutualTlsError::Unreadable {
-                        expected: "a CA certificate",
-                        reason: error.to_string(),
-                    })?;
+                let certificate = Certificate::from_der(&der)
+                    .map_err(|error| unreadable("a CA certificate", error))?;
                 pool.add(certificate);
             }
         }
@@ -187,10 +175,7 @@ impl Roots {
     }
 
     fn current(&self) -> Arc<Pool> {
-        self.pool
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        Arc::clone(&self.pool.read().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
@@ -227,10 +212,8 @@ impl HandshakeRejection {
     /// rejected.
     #[must_use]
     pub fn reason(&self) -> Option<String> {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        let reason = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        reason.clone()
     }
 
     /// Records the rejection reason and returns the rustls error that causes a `bad_certificate`
@@ -371,15 +354,12 @@ impl CertificateSummary {
     /// # Errors
     /// Returns an error if the input is not a certificate.
     pub fn parse(certificate: &[u8]) -> Result<Self, MutualTlsError> {
-        let unreadable = |reason: String| MutualTlsError::Unreadable {
-            expected: "a certificate",
-            reason,
-        };
         let der = match CertificateDer::from_pem_slice(certificate) {
             Ok(der) => der,
             Err(_) => CertificateDer::from(certificate),
         };
-        let parsed = Certificate::from_der(&der).map_err(|error| unreadable(error.to_string()))?;
+        let parsed =
+            Certificate::from_der(&der).map_err(|error| unreadable("a certificate", error))?;
         Ok(Self {
             public_key: parsed.public_key().spki_der().to_vec(),
             common_name: parsed.common_name().to_owned(),
@@ -415,10 +395,7 @@ pub fn failure_text(error: &io::Error, rejection: &HandshakeRejection) -> String
     if let Some(reason) = rejection.reason() {
         return format!("tls: failed to verify certificate: {reason}");
     }
-    let Some(error) = error
-        .get_ref()
-        .and_then(|cause| cause.downcast_ref::<rustls::Error>())
-    else {
+    let Some(error) = error.get_ref().and_then(|cause| cause.downcast_ref()) else {
         return match error.kind() {
             io::ErrorKind::UnexpectedEof => "EOF".to_owned(),
             io::ErrorKind::ConnectionReset => "read: connection reset by peer".to_owned(),
@@ -497,16 +474,10 @@ impl Verifier {
         now: TlsTime,
     ) -> Result<(), rustls::Error> {
         let now = UnixTime(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
-        verify::verify_peer(
-            &self.roots.current(),
-            leaf,
-            intermediates,
-            purpose,
-            now,
-            self.grace,
-        )
-        .and_then(|()| self.check_pin(leaf))
-        .map_err(|reason| self.rejection.record(&reason))
+        let roots = self.roots.current();
+        verify::verify_peer(&roots, leaf, intermediates, purpose, now, self.grace)
+            .and_then(|()| self.check_pin(leaf))
+            .map_err(|reason| self.rejection.record(&reason))
     }
 
     fn check_pin(&self, leaf: &CertificateDer<'_>) -> Result<(), PeerCertificateError> {

@@ -121,7 +121,8 @@ pub enum NameError {
     },
     /// A comma-separated part of the name is not of the form `keyword=value`.
     #[error(
-        "\"{part}\" in the legal name is not of the form attribute=value; write for example \"O=PartyA, L=London, C=GB\""
+        "\"{part}\" in the legal name is not of the form attribute=value; write for example \
+         \"O=PartyA, L=London, C=GB\""
     )]
     Malformed {
         /// The malformed part of the name, truncated and escaped.
@@ -152,7 +153,9 @@ pub enum NameError {
     },
     /// The value of an attribute contains a character that is not allowed.
     #[error(
-        "the attribute {attribute} of the legal name contains the character {character:?} (U+{:04X}); use Latin letters in their composed form, digits, spaces and simple punctuation",
+        "the attribute {attribute} of the legal name contains the character {character:?} \
+         (U+{:04X}); use Latin letters in their composed form, digits, spaces and simple \
+         punctuation",
         u32::from(*.character)
     )]
     ForbiddenCharacter {
@@ -174,7 +177,8 @@ pub enum NameError {
     TooFewLetters,
     /// The organisation name contains a reserved word.
     #[error(
-        "the organisation of the legal name must not contain the word \"{word}\"; choose another name"
+        "the organisation of the legal name must not contain the word \"{word}\"; choose another \
+         name"
     )]
     ForbiddenWord {
         /// The reserved word that the organisation name contains.

@@ -172,14 +172,10 @@ impl NodeKeys {
         let key = generate_key(KeyPurpose::NodeCa, scheme)?;
         let path = ca.certify(CertRole::NodeCa, name, key.public(), now)?;
         let node_ca = Identity::new_unchecked(key, path);
-        let legal_identity = generate_key(KeyPurpose::LegalIdentity, scheme)?;
+        let identity = generate_key(KeyPurpose::LegalIdentity, scheme)?;
         let tls = generate_key(KeyPurpose::Tls, SignatureScheme::EcdsaP256)?;
         Ok(Self {
-            legal_identity: node_ca.issue_end_entity(
-                CertRole::LegalIdentity,
-                legal_identity,
-                now,
-            )?,
+            legal_identity: node_ca.issue_end_entity(CertRole::LegalIdentity, identity, now)?,
             tls: node_ca.issue_end_entity(CertRole::Tls, tls, now)?,
             notary_service: None,
             trust_root: ca.root().clone(),
@@ -272,12 +268,8 @@ impl NodeKeys {
     /// Returns an error for the first path that is not valid at `now`.
     pub fn validate(&self, now: UnixTime) -> Result<(), PathError> {
         let root = &self.trust_root;
-        validate_path(
-            self.legal_identity.path(),
-            root,
-            now,
-            CertRole::LegalIdentity,
-        )?;
+        let identity = self.legal_identity.path();
+        validate_path(identity, root, now, CertRole::LegalIdentity)?;
         let tls_name = validate_path(self.tls.path(), root, now, CertRole::Tls)?;
         if tls_name != *self.name() {
             return Err(PathError::NameNotPermitted {
@@ -340,11 +332,8 @@ impl NodeKeys {
 
         let mut node = KeyStore::new();
         insert_identity(&mut node, KeyPurpose::NodeCa.alias(), self.node_ca());
-        insert_identity(
-            &mut node,
-            KeyPurpose::LegalIdentity.alias(),
-            self.legal_identity(),
-        );
+        let identity = self.legal_identity();
+        insert_identity(&mut node, KeyPurpose::LegalIdentity.alias(), identity);
         if let Some(service) = self.notary_service() {
             insert_identity(&mut node, KeyPurpose::NotaryService.alias(), service);
         }

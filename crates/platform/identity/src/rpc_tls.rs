@@ -166,21 +166,15 @@ impl RpcIdentity {
             key: PrivateKeyDer::try_from(key.to_vec()).map_err(|_| RpcTlsError::Pem {
                 expected: "private key",
             })?,
-            certificates: certificates
-                .iter()
-                .map(|der| CertificateDer::from(der.clone()))
-                .collect(),
+            certificates: certificates.iter().cloned().map(Into::into).collect(),
         })
     }
 
     /// Encodes the server's certificates as PEM, for use in a client's trust file.
     #[must_use]
     pub fn certificates_pem(&self) -> String {
-        let texts = self
-            .certificates
-            .iter()
-            .map(|der| pem::encode("CERTIFICATE", der));
-        texts.collect()
+        let ders = self.certificates.iter();
+        ders.map(|der| pem::encode("CERTIFICATE", der)).collect()
     }
 }
 

@@ -14,6 +14,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustls::client::Resumption;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
@@ -289,12 +290,11 @@ pub fn certificate_verify_side(message: &[u8]) -> Option<HandshakeSide> {
 pub fn peer_name(certificates: &[CertificateDer<'_>]) -> Result<X500Name, PeerError> {
     let leaf = certificates.first().ok_or(PeerError::NoCertificate)?;
     let leaf = Certificate::from_der(leaf).map_err(PeerError::Certificate)?;
+    let name = leaf.subject().clone();
     if leaf.role() != Some(CertRole::Tls) {
-        return Err(PeerError::NotTls {
-            name: leaf.subject().clone(),
-        });
+        return Err(PeerError::NotTls { name });
     }
-    Ok(leaf.subject().clone())
+    Ok(name)
 }
 
 /// Returns the reason why the local side rejected the peer, if that is what made the handshake
@@ -329,9 +329,7 @@ struct ClockAdapter(Clock);
 impl TimeProvider for ClockAdapter {
     fn current_time(&self) -> Option<TlsTime> {
         let seconds = u64::try_from((self.0)().0).ok()?;
-        Some(TlsTime::since_unix_epoch(std::time::Duration::from_secs(
-            seconds,
-        )))
+        Some(TlsTime::since_unix_epoch(Duration::from_secs(seconds)))
     }
 }
 

@@ -82,7 +82,8 @@ pub enum X509Error {
     ConstraintSignature,
     /// The certificate has expired or is not valid yet.
     #[error(
-        "x509: certificate has expired or is not yet valid: current time {now} is {relation} {limit}"
+        "x509: certificate has expired or is not yet valid: current time {now} is {relation} \
+         {limit}"
     )]
     Expired {
         /// The time at which the certificate was validated.

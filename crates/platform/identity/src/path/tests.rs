@@ -2,8 +2,12 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::ca::{CertificateAuthority, CertificateSpec, issue};
+use crate::certificate::CertRole::{
+    DoormanCa, LegalIdentity, NetworkMap, NodeCa, ServiceIdentity, Tls,
+};
 use crate::certificate::{CertificateError, Validity};
 use crate::identity::Identity;
+use crate::keys::SignatureScheme::{EcdsaP256, Ed25519};
 use crate::keys::{KeyPair, SIGNATURE_BYTES, SignatureScheme};
 use crate::node_keys::NodeKeys;
 
@@ -20,6 +24,10 @@ fn name(text: &str) -> X500Name {
 
 fn party_a() -> X500Name {
     name("O=PartyA, L=London, C=GB")
+}
+
+fn generate_ca(scheme: SignatureScheme) -> CertificateAuthority {
+    CertificateAuthority::generate(&name("O=Network, L=London, C=GB"), scheme, NOW).expect("a CA")
 }
 
 /// The parameters of one certificate in a test hierarchy. Tests modify them to make the path
@@ -39,7 +47,7 @@ impl TestCert {
     fn new(name_text: &str, role: Option<CertRole>, path_length: Option<u8>) -> Self {
         Self {
             name: name(name_text),
-            key: KeyPair::generate(SignatureScheme::Ed25519),
+            key: KeyPair::generate(Ed25519),
             role,
             path_length,
             permitted: None,
@@ -101,15 +109,11 @@ fn chain() -> [TestCert; 4] {
         TestCert::new("CN=Root, O=Network, L=London, C=GB", None, Some(2)),
         TestCert::new(
             "CN=Doorman, O=Network, L=London, C=GB",
-            Some(CertRole::DoormanCa),
+            Some(DoormanCa),
             Some(1),
         ),
-        TestCert::new("O=PartyA, L=London, C=GB", Some(CertRole::NodeCa), Some(0)),
-        TestCert::new(
-            "O=PartyA, L=London, C=GB",
-            Some(CertRole::LegalIdentity),
-            None,
-        ),
+        TestCert::new("O=PartyA, L=London, C=GB", Some(NodeCa), Some(0)),
+        TestCert::new("O=PartyA, L=London, C=GB", Some(LegalIdentity), None),
     ];
     certs[2].permitted = Some(party_a());
     certs
@@ -126,15 +130,13 @@ fn validate_chain(certs: &[TestCert], expected: CertRole) -> Result<X500Name, Pa
 }
 
 fn rejection(certs: &[TestCert]) -> PathError {
-    validate_chain(certs, CertRole::LegalIdentity).expect_err("the path is rejected")
+    validate_chain(certs, LegalIdentity).expect_err("the path is rejected")
 }
 
 #[test]
 fn generated_and_development_hierarchies_are_valid() {
-    for scheme in [SignatureScheme::EcdsaP256, SignatureScheme::Ed25519] {
-        let generated =
-            CertificateAuthority::generate(&name("O=Network, L=London, C=GB"), scheme, NOW)
-                .expect("a CA");
+    for scheme in [EcdsaP256, Ed25519] {
+        let generated = generate_ca(scheme);
         for ca in [generated, CertificateAuthority::development()] {
             let notary = name("O=Notary Service, L=Zürich, C=CH");
             let service = ca
@@ -146,19 +148,14 @@ fn generated_and_development_hierarchies_are_valid() {
             assert_eq!(keys.validate(NOW), Ok(()));
             assert_eq!(keys.served_names(), [party_a(), notary]);
             assert_eq!(
-                validate_path(
-                    ca.network_map().path(),
-                    ca.root(),
-                    NOW,
-                    CertRole::NetworkMap
-                ),
+                validate_path(ca.network_map().path(), ca.root(), NOW, NetworkMap),
                 Ok(name(ca.network_map().name().as_str()))
             );
             // A path validates the same with and without the root at its end.
             let ders = keys.legal_identity().path().to_ders();
             let short = CertificatePath::from_ders(&ders[..3]).expect("a path");
             assert_eq!(
-                validate_path(&short, ca.root(), NOW, CertRole::LegalIdentity),
+                validate_path(&short, ca.root(), NOW, LegalIdentity),
                 Ok(party_a())
             );
             let renewed = keys
@@ -188,20 +185,15 @@ fn development_root_is_deterministic() {
 
 #[test]
 fn wrong_role_is_rejected() {
-    let keys = NodeKeys::generate(
-        &CertificateAuthority::development(),
-        &party_a(),
-        SignatureScheme::Ed25519,
-        NOW,
-    )
-    .expect("keys");
+    let ca = CertificateAuthority::development();
+    let keys = NodeKeys::generate(&ca, &party_a(), Ed25519, NOW).expect("keys");
     let root = keys.trust_root();
     let cases = [
-        (keys.tls(), CertRole::LegalIdentity),
-        (keys.tls(), CertRole::ServiceIdentity),
-        (keys.legal_identity(), CertRole::Tls),
-        (keys.legal_identity(), CertRole::NetworkMap),
-        (keys.node_ca(), CertRole::LegalIdentity),
+        (keys.tls(), LegalIdentity),
+        (keys.tls(), ServiceIdentity),
+        (keys.legal_identity(), Tls),
+        (keys.legal_identity(), NetworkMap),
+        (keys.node_ca(), LegalIdentity),
     ];
     for (identity, expected) in cases {
         assert_eq!(
@@ -219,35 +211,27 @@ fn wrong_role_is_rejected() {
 fn validity_periods_are_enforced() {
     for position in 0..4 {
         let mut certs = chain();
+        let name = certs[position].name.clone();
         certs[position].validity.not_after = NOW.plus_seconds(-1);
-        assert!(
-            matches!(rejection(&certs), PathError::Expired { subject, .. } if subject == certs[position].name)
-        );
+        let error = rejection(&certs);
+        assert!(matches!(error, PathError::Expired { subject, .. } if subject == name));
         certs[position].validity = Validity {
             not_before: NOW.plus_seconds(1),
             not_after: WIDE_VALIDITY.not_after,
         };
-        assert!(
-            matches!(rejection(&certs), PathError::NotYetValid { subject, .. } if subject == certs[position].name)
-        );
+        let error = rejection(&certs);
+        assert!(matches!(error, PathError::NotYetValid { subject, .. } if subject == name));
         // Both ends of the validity period are inclusive.
         certs[position].validity = Validity {
             not_before: NOW,
             not_after: NOW,
         };
-        assert_eq!(
-            validate_chain(&certs, CertRole::LegalIdentity),
-            Ok(party_a())
-        );
+        assert_eq!(validate_chain(&certs, LegalIdentity), Ok(party_a()));
     }
-    let message = rejection(&{
-        let mut certs = chain();
-        certs[3].validity.not_after = UnixTime(1_799_999_999);
-        certs
-    })
-    .to_string();
+    let mut certs = chain();
+    certs[3].validity.not_after = UnixTime(1_799_999_999);
     assert_eq!(
-        message,
+        rejection(&certs).to_string(),
         "the certificate of O=PartyA, L=London, C=GB expired at 2027-01-15T07:59:59Z, and \
          the current time is 2027-01-15T08:00:00Z; renew the certificate"
     );
@@ -268,24 +252,18 @@ fn path_to_untrusted_root_is_rejected() {
     // included and then without it.
     let root = trusted[0].issued_by(&trusted[0]);
     let rejection = |path: &CertificatePath, root: &Certificate| {
-        validate_path(path, root, NOW, CertRole::LegalIdentity).expect_err("the path is rejected")
+        validate_path(path, root, NOW, LegalIdentity).expect_err("the path is rejected")
     };
-    assert!(matches!(
-        rejection(&untrusted, &root),
-        PathError::UntrustedRoot { .. }
-    ));
+    let error = rejection(&untrusted, &root);
+    assert!(matches!(error, PathError::UntrustedRoot { .. }));
     let without_root =
         CertificatePath::new(untrusted.certificates()[..3].to_vec()).expect("a path");
-    assert!(matches!(
-        rejection(&without_root, &root),
-        PathError::BadSignature { .. }
-    ));
+    let error = rejection(&without_root, &root);
+    assert!(matches!(error, PathError::BadSignature { .. }));
     trusted[0].name = name("CN=Root, O=Other Network, L=London, C=GB");
     let root = trusted[0].issued_by(&trusted[0]);
-    assert!(matches!(
-        rejection(&untrusted, &root),
-        PathError::UntrustedRoot { .. }
-    ));
+    let error = rejection(&untrusted, &root);
+    assert!(matches!(error, PathError::UntrustedRoot { .. }));
     // A path that contains only the root is rejected.
     let root_only = CertificatePath::new(vec![root.clone()]).expect("a path");
     assert_eq!(rejection(&root_only, &root), PathError::Empty);
@@ -317,28 +295,21 @@ fn ca_constraints_are_enforced() {
     );
     // A name within the constraint's subtree is accepted.
     certs[3].name = name("OU=Unit, O=PartyA, L=London, C=GB");
-    assert!(validate_chain(&certs, CertRole::LegalIdentity).is_ok());
+    assert!(validate_chain(&certs, LegalIdentity).is_ok());
 
     // A name constraint applies to all certificates below the CA, not only to the next one.
     let mut certs = chain();
     certs[1].permitted = Some(name("O=PartyB, L=London, C=GB"));
-    assert!(matches!(
-        rejection(&certs),
-        PathError::NameNotPermitted { .. }
-    ));
+    let error = rejection(&certs);
+    assert!(matches!(error, PathError::NameNotPermitted { .. }));
 
     // An excluded name is rejected, and other names are accepted.
     let mut certs = chain();
     certs[1].excluded = Some(party_a());
-    assert!(matches!(
-        rejection(&certs),
-        PathError::NameNotPermitted { .. }
-    ));
+    let error = rejection(&certs);
+    assert!(matches!(error, PathError::NameNotPermitted { .. }));
     certs[1].excluded = Some(name("O=PartyB, L=London, C=GB"));
-    assert_eq!(
-        validate_chain(&certs, CertRole::LegalIdentity),
-        Ok(party_a())
-    );
+    assert_eq!(validate_chain(&certs, LegalIdentity), Ok(party_a()));
 
     // The issuer is not a CA.
     let mut certs = chain();
@@ -356,12 +327,12 @@ fn ca_constraints_are_enforced() {
 fn role_hierarchy_is_enforced() {
     // Each role is issued directly by an intermediate CA, which only some combinations allow.
     for (role, issuer, is_valid) in [
-        (CertRole::LegalIdentity, CertRole::DoormanCa, true),
-        (CertRole::ServiceIdentity, CertRole::DoormanCa, true),
-        (CertRole::Tls, CertRole::DoormanCa, false),
-        (CertRole::NetworkMap, CertRole::DoormanCa, false),
-        (CertRole::LegalIdentity, CertRole::NetworkMap, false),
-        (CertRole::LegalIdentity, CertRole::NodeCa, false),
+        (LegalIdentity, DoormanCa, true),
+        (ServiceIdentity, DoormanCa, true),
+        (Tls, DoormanCa, false),
+        (NetworkMap, DoormanCa, false),
+        (LegalIdentity, NetworkMap, false),
+        (LegalIdentity, NodeCa, false),
     ] {
         let mut certs = Vec::from(chain());
         certs.remove(2);
@@ -403,7 +374,7 @@ fn signatures_and_order_are_checked() {
     ];
     let path = CertificatePath::new(certificates.clone()).expect("a path");
     assert_eq!(
-        validate_path(&path, &root, NOW, CertRole::LegalIdentity),
+        validate_path(&path, &root, NOW, LegalIdentity),
         Err(PathError::BadSignature {
             subject: party_a(),
             issuer: party_a()
@@ -413,7 +384,7 @@ fn signatures_and_order_are_checked() {
     let path = CertificatePath::new(vec![certificates[0].clone(), certificates[2].clone()])
         .expect("a path");
     assert!(matches!(
-        validate_path(&path, &root, NOW, CertRole::LegalIdentity),
+        validate_path(&path, &root, NOW, LegalIdentity),
         Err(PathError::BrokenChain { .. })
     ));
     assert!(matches!(
@@ -428,30 +399,24 @@ fn signatures_and_order_are_checked() {
 
 #[test]
 fn ca_issues_only_within_its_validity() {
-    let ca = CertificateAuthority::generate(
-        &name("O=Network, L=London, C=GB"),
-        SignatureScheme::Ed25519,
-        NOW,
-    )
-    .expect("a CA");
+    let ca = generate_ca(Ed25519);
     for now in [NOW.plus_days(-2), NOW.plus_days(8_000)] {
-        assert!(NodeKeys::generate(&ca, &party_a(), SignatureScheme::Ed25519, now).is_err());
+        assert!(NodeKeys::generate(&ca, &party_a(), Ed25519, now).is_err());
     }
     // A certificate issued near the end of the CA's validity expires together with the CA.
     let late = NOW.plus_days(7_000);
-    let keys = NodeKeys::generate(&ca, &party_a(), SignatureScheme::Ed25519, late).expect("keys");
+    let keys = NodeKeys::generate(&ca, &party_a(), Ed25519, late).expect("keys");
     assert_eq!(keys.expires_at(), ca.root().validity().not_after);
     assert!(
-        ca.certify(CertRole::Tls, &party_a(), keys.tls().key().public(), NOW)
+        ca.certify(Tls, &party_a(), keys.tls().key().public(), NOW)
             .is_err()
     );
 }
 
 #[test]
 fn node_ca_renews_expired_certificates() {
-    let network = name("O=Network, L=London, C=GB");
-    let ca = CertificateAuthority::generate(&network, SignatureScheme::Ed25519, NOW).expect("a CA");
-    let keys = NodeKeys::generate(&ca, &party_a(), SignatureScheme::Ed25519, NOW).expect("keys");
+    let ca = generate_ca(Ed25519);
+    let keys = NodeKeys::generate(&ca, &party_a(), Ed25519, NOW).expect("keys");
     let late = keys.expires_at().plus_days(1);
     assert!(matches!(
         keys.validate(late),
@@ -469,7 +434,7 @@ fn node_ca_renews_expired_certificates() {
 fn identity_rejects_mismatched_key() {
     let ca = CertificateAuthority::development();
     let path = ca.network_map().path().clone();
-    assert!(Identity::new(KeyPair::generate(SignatureScheme::Ed25519), path).is_err());
+    assert!(Identity::new(KeyPair::generate(Ed25519), path).is_err());
 }
 
 #[test]
@@ -512,7 +477,7 @@ fn tampered_certificate_is_rejected() {
             tampered[0][position] ^= 1 << bit;
             if let Ok(path) = CertificatePath::from_ders(&tampered) {
                 assert!(
-                    validate_path(&path, ca.root(), NOW, CertRole::NetworkMap).is_err(),
+                    validate_path(&path, ca.root(), NOW, NetworkMap).is_err(),
                     "bit {bit} of byte {position} changed"
                 );
             }

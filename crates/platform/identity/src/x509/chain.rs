@@ -201,7 +201,8 @@ impl ChainSearch<'_> {
                     name => name.to_owned(),
                 };
                 format!(
-                    " (possibly because of {:?} while trying to verify candidate authority certificate {name:?})",
+                    " (possibly because of {:?} while trying to verify candidate authority \
+                     certificate {name:?})",
                     error.to_string()
                 )
             }))

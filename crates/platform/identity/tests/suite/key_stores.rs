@@ -55,24 +55,15 @@ fn node_keys_round_trip() {
     // No temporary files remain, and only the owner can read the files.
     let mut files: Vec<_> = fs::read_dir(&directory)
         .expect("a listing")
-        .map(|entry| {
-            entry
-                .expect("an entry")
-                .file_name()
-                .into_string()
-                .expect("UTF-8")
-        })
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .collect();
     files.sort();
     assert_eq!(files, [NODE_KEY_STORE, SSL_KEY_STORE, TRUST_STORE]);
     #[cfg(unix)]
     for file in files {
         use std::os::unix::fs::PermissionsExt;
-        let mode = fs::metadata(directory.join(&file))
-            .expect("a file")
-            .permissions()
-            .mode();
-        assert_eq!(mode & 0o777, 0o600, "{file}");
+        let metadata = fs::metadata(directory.join(&file)).expect("a file");
+        assert_eq!(metadata.permissions().mode() & 0o777, 0o600, "{file}");
     }
     // Saving again replaces the files.
     keys.save(&directory, "other", "another").expect("saved");

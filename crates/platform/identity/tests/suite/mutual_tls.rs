@@ -9,12 +9,12 @@ use quorate_identity::mutual_tls::{
     CertificateSummary, ClientAuth, ClientTls, Credentials, HandshakeRejection, MutualTlsError,
     Roots, ServerTls, failure_text, public_key,
 };
-use quorate_identity::{Clock, UnixTime};
+use quorate_identity::{Clock, UnixTime, pem};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     KeyUsagePurpose,
 };
-use rustls::{ClientConnection, ServerConnection};
+use rustls::{ClientConnection, ConnectionCommon, ServerConnection};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use time::OffsetDateTime;
@@ -40,10 +40,12 @@ fn load_credentials(name: &str) -> Credentials {
     .unwrap()
 }
 
+fn tls_dir(index: u32) -> String {
+    format!("ordererOrganizations/orderer.test/orderers/orderer{index}.orderer.test/tls")
+}
+
 fn orderer(index: u32) -> Credentials {
-    load_credentials(&format!(
-        "ordererOrganizations/orderer.test/orderers/orderer{index}.orderer.test/tls"
-    ))
+    load_credentials(&tls_dir(index))
 }
 
 fn ca() -> Vec<u8> {
@@ -102,28 +104,29 @@ impl HandshakeOutcome {
 
 type SideResult = Result<(), rustls::Error>;
 
+/// Delivers the pending TLS records of `from` to `to`, and returns the first error of `to`.
+pub(crate) fn deliver<A, B>(
+    from: &mut ConnectionCommon<A>,
+    to: &mut ConnectionCommon<B>,
+) -> SideResult {
+    let mut bytes = Vec::new();
+    while from.wants_write() {
+        from.write_tls(&mut bytes).unwrap();
+    }
+    let mut unread = bytes.as_slice();
+    while !unread.is_empty() {
+        to.read_tls(&mut unread).unwrap();
+        to.process_new_packets()?;
+    }
+    Ok(())
+}
+
 /// Exchanges TLS records until both sides are idle, and returns the first error of each side.
 fn exchange(left: &mut ClientConnection, right: &mut ServerConnection) -> (SideResult, SideResult) {
     let (mut left_end, mut right_end) = (Ok(()), Ok(()));
     for _ in 0..8 {
-        let mut bytes = Vec::new();
-        while left.wants_write() {
-            left.write_tls(&mut bytes).unwrap();
-        }
-        let mut unread = bytes.as_slice();
-        while !unread.is_empty() {
-            right.read_tls(&mut unread).unwrap();
-            right_end = right_end.and(right.process_new_packets().map(drop));
-        }
-        bytes.clear();
-        while right.wants_write() {
-            right.write_tls(&mut bytes).unwrap();
-        }
-        let mut unread = bytes.as_slice();
-        while !unread.is_empty() {
-            left.read_tls(&mut unread).unwrap();
-            left_end = left_end.and(left.process_new_packets().map(drop));
-        }
+        right_end = right_end.and(deliver(left, right));
+        left_end = left_end.and(deliver(right, left));
     }
     (left_end, right_end)
 }
@@ -177,12 +180,8 @@ fn orderers_with_same_ca_connect() {
         ClientAuth::Required,
     ] {
         for name in ["127.0.0.1", "localhost", "orderer1.orderer.test"] {
-            let outcome = handshake(
-                &client(Some(orderer(0))),
-                &server(orderer(1), auth),
-                name,
-                None,
-            );
+            let (left, right) = (client(Some(orderer(0))), server(orderer(1), auth));
+            let outcome = handshake(&left, &right, name, None);
             assert!(outcome.succeeded(), "{auth:?} {name} {outcome:?}");
         }
     }
@@ -262,14 +261,13 @@ fn invalid_clients_receive_bad_certificate_alert() {
 
 #[test]
 fn a_server_must_have_the_name_and_the_pinned_key() {
-    let (left, right) = (
-        client(Some(orderer(0))),
-        server(orderer(1), ClientAuth::Required),
-    );
+    let left = client(Some(orderer(0)));
+    let right = server(orderer(1), ClientAuth::Required);
     for (name, reason) in [
         (
             "orderer2.orderer.test",
-            "x509: certificate is valid for orderer1.orderer.test, orderer1, localhost, not orderer2.orderer.test",
+            "x509: certificate is valid for orderer1.orderer.test, orderer1, localhost, not \
+             orderer2.orderer.test",
         ),
         (
             "127.0.0.2",
@@ -292,10 +290,8 @@ fn a_server_must_have_the_name_and_the_pinned_key() {
 
 #[test]
 fn replaced_roots_apply_immediately() {
-    let (left, right) = (
-        client(Some(orderer(0))),
-        server(orderer(1), ClientAuth::Required),
-    );
+    let left = client(Some(orderer(0)));
+    let right = server(orderer(1), ClientAuth::Required);
     let foreign = file("peerOrganizations/org1.test/msp/tlscacerts/tlsca.org1.test-cert.pem");
     right.roots.replace([foreign.as_slice()]).unwrap();
     assert!(!handshake(&left, &right, "localhost", None).succeeded());
@@ -375,93 +371,49 @@ fn paths_over_intermediates_follow_the_rules() {
     use ExtendedKeyUsagePurpose::{Any, ClientAuth as ForClients, ServerAuth as ForServers};
     const USAGE: &str = "x509: certificate specifies an incompatible key usage";
     const NOT_A_CA: &str = "parent certificate cannot sign this kind of certificate";
-    let plain = Variation::default;
-    let cases = [
-        (plain(), None),
-        (
-            Variation {
-                two_intermediates: true,
-                ..plain()
-            },
-            None,
-        ),
-        (
-            Variation {
-                leaf_usage: vec![ForClients],
-                ..plain()
-            },
-            None,
-        ),
-        (
-            Variation {
-                leaf_usage: vec![Any],
-                ..plain()
-            },
-            None,
-        ),
-        (
-            Variation {
-                leaf_usage: vec![ForServers],
-                ..plain()
-            },
-            Some(USAGE),
-        ),
-        (
-            Variation {
-                intermediate_usage: vec![ForServers],
-                ..plain()
-            },
-            Some(USAGE),
-        ),
-        (
-            Variation {
-                intermediate_is_no_ca: true,
-                ..plain()
-            },
-            Some(NOT_A_CA),
-        ),
-        (
-            Variation {
-                intermediate_may_not_sign: true,
-                ..plain()
-            },
-            Some(NOT_A_CA),
-        ),
-        (
-            Variation {
-                intermediate_path_length: Some(0),
-                ..plain()
-            },
-            None,
-        ),
-        (
-            Variation {
-                intermediate_path_length: Some(0),
-                two_intermediates: true,
-                ..plain()
-            },
-            Some("x509: too many intermediates for path length constraint"),
-        ),
-    ];
-    for (index, (variation, rejection)) in cases.iter().enumerate() {
-        let (root, _, credentials) = path(variation);
+    const TOO_LONG: &str = "x509: too many intermediates for path length constraint";
+    let connect = |vary: fn(&mut Variation)| {
+        let mut variation = Variation::default();
+        vary(&mut variation);
+        let (root, _, credentials) = path(&variation);
         let mut right = server(orderer(1), ClientAuth::Required);
         right.roots = Roots::from_pem([root.as_bytes()]).unwrap();
-        let outcome = handshake(&client(Some(credentials)), &right, "localhost", None);
-        match rejection {
-            None => assert!(outcome.succeeded(), "{index}: {outcome:?}"),
-            Some(reason) => assert!(
-                outcome.server_error().contains(reason),
-                "{index}: {outcome:?}"
-            ),
-        }
+        handshake(&client(Some(credentials)), &right, "localhost", None)
+    };
+    for outcome in [
+        connect(|_| ()),
+        connect(|path| path.two_intermediates = true),
+        connect(|path| path.leaf_usage = vec![ForClients]),
+        connect(|path| path.leaf_usage = vec![Any]),
+        connect(|path| path.intermediate_path_length = Some(0)),
+    ] {
+        assert!(outcome.succeeded(), "{outcome:?}");
+    }
+    let too_long = connect(|path| {
+        path.intermediate_path_length = Some(0);
+        path.two_intermediates = true;
+    });
+    for (outcome, reason) in [
+        (connect(|path| path.leaf_usage = vec![ForServers]), USAGE),
+        (
+            connect(|path| path.intermediate_usage = vec![ForServers]),
+            USAGE,
+        ),
+        (connect(|path| path.intermediate_is_no_ca = true), NOT_A_CA),
+        (
+            connect(|path| path.intermediate_may_not_sign = true),
+            NOT_A_CA,
+        ),
+        (too_long, TOO_LONG),
+    ] {
+        assert!(outcome.server_error().contains(reason), "{outcome:?}");
     }
 }
 
 #[test]
 fn every_certificate_of_the_pool_is_an_anchor() {
     let (_, intermediate, credentials) = path(&Variation::default());
-    let leaf = pem(credentials.certificate());
+    let leaf = pem::encode("CERTIFICATE", credentials.certificate());
     let left = client(Some(credentials));
     let mut right = server(orderer(1), ClientAuth::Required);
     assert!(!handshake(&left, &right, "localhost", None).succeeded());
@@ -471,20 +423,13 @@ fn every_certificate_of_the_pool_is_an_anchor() {
     }
 }
 
-fn pem(der: &[u8]) -> String {
-    use base64::Engine as _;
-    let text = base64::engine::general_purpose::STANDARD.encode(der);
-    format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n")
-}
-
 /// Fabric's servers and older clients support only TLS 1.2.
 #[test]
 fn both_sides_support_tls_1_2() {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let old = [&rustls::version::TLS12];
     let pair = |index: u32| {
-        let dir =
-            format!("ordererOrganizations/orderer.test/orderers/orderer{index}.orderer.test/tls");
+        let dir = tls_dir(index);
         let chain =
             vec![CertificateDer::from_pem_slice(&file(&format!("{dir}/server.crt"))).unwrap()];
         let key = PrivateKeyDer::from_pem_slice(&file(&format!("{dir}/server.key"))).unwrap();
@@ -537,13 +482,8 @@ fn both_sides_support_tls_1_2() {
 
 #[test]
 fn mismatched_certificate_and_key_are_rejected() {
-    let tls = "ordererOrganizations/orderer.test/orderers/orderer0.orderer.test/tls";
-    let (certificate, key) = (
-        file(&format!("{tls}/server.crt")),
-        file(&format!("{tls}/server.key")),
-    );
-    let other =
-        file("ordererOrganizations/orderer.test/orderers/orderer1.orderer.test/tls/server.key");
+    let certificate = file(&format!("{}/server.crt", tls_dir(0)));
+    let [key, other] = [0, 1].map(|index| file(&format!("{}/server.key", tls_dir(index))));
     assert!(matches!(
         Credentials::from_pem(&certificate, &other),
         Err(MutualTlsError::KeyMismatch)

@@ -8,8 +8,13 @@ use quorate_identity::{
     CertificateAuthority, Clock, NodeKeys, PathError, PeerError, SignatureScheme, UnixTime,
     X500Name, peer_name, server_name, tls_client_config, tls_server_config,
 };
-use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};
-use rustls_pki_types::ServerName;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::{
+    ClientConfig, ClientConnection, DigitallySignedStruct, ServerConfig, ServerConnection,
+};
+use rustls_pki_types::{CertificateDer, ServerName};
+
+use crate::mutual_tls::deliver;
 
 const NOW: UnixTime = UnixTime(1_800_000_000);
 
@@ -31,6 +36,16 @@ fn party_b() -> X500Name {
 
 fn keys(ca: &CertificateAuthority, name: &X500Name) -> NodeKeys {
     NodeKeys::generate(ca, name, SignatureScheme::Ed25519, NOW).expect("keys")
+}
+
+/// Returns the keys of PartyA and PartyB.
+fn development_keys() -> (NodeKeys, NodeKeys) {
+    let ca = CertificateAuthority::development();
+    (keys(&ca, &party_a()), keys(&ca, &party_b()))
+}
+
+fn generate_ca(subject: &str, scheme: SignatureScheme) -> CertificateAuthority {
+    CertificateAuthority::generate(&name(subject), scheme, NOW).expect("a CA")
 }
 
 /// Both connections after a successful handshake, or the error of the side that failed first.
@@ -70,33 +85,23 @@ fn handshake(
     let mut server = ServerConnection::new(server).expect("a server");
     // A handshake needs only a few flights, so ten rounds are enough.
     for _ in 0..10 {
-        let mut flight = Vec::new();
-        while client.wants_write() {
-            client.write_tls(&mut flight).expect("a buffer");
+        if let Err(error) = deliver(&mut client, &mut server) {
+            return Outcome::ServerRejected(error);
         }
-        let mut rest = &flight[..];
-        while !rest.is_empty() {
-            server.read_tls(&mut rest).expect("a buffer");
-            if let Err(error) = server.process_new_packets() {
-                return Outcome::ServerRejected(error);
-            }
-        }
-        let mut flight = Vec::new();
-        while server.wants_write() {
-            server.write_tls(&mut flight).expect("a buffer");
-        }
-        let mut rest = &flight[..];
-        while !rest.is_empty() {
-            client.read_tls(&mut rest).expect("a buffer");
-            if let Err(error) = client.process_new_packets() {
-                return Outcome::ClientRejected(error);
-            }
+        if let Err(error) = deliver(&mut server, &mut client) {
+            return Outcome::ClientRejected(error);
         }
         if !client.is_handshaking() && !server.is_handshaking() && !client.wants_write() {
             return Outcome::Connected(Box::new((client, server)));
         }
     }
     panic!("the handshake did not finish");
+}
+
+/// Connects to the node that owns `server`, with `requested` as the SNI name.
+fn connect_to(client: &Arc<ClientConfig>, server: &NodeKeys, requested: &X500Name) -> Outcome {
+    let server = tls_server_config(server, clock(NOW));
+    handshake(client.clone(), server, server_name(requested))
 }
 
 /// PartyA connects to PartyB.
@@ -113,12 +118,7 @@ fn handshake_authenticates_both_names() {
     // Test CAs of both schemes: the certificate path may use Ed25519 while the TLS key is P-256.
     let cas = [
         CertificateAuthority::development(),
-        CertificateAuthority::generate(
-            &name("O=Network, L=London, C=GB"),
-            SignatureScheme::EcdsaP256,
-            NOW,
-        )
-        .expect("a CA"),
+        generate_ca("O=Network, L=London, C=GB", SignatureScheme::EcdsaP256),
     ];
     for ca in cas {
         let (a, b) = (keys(&ca, &party_a()), keys(&ca, &party_b()));
@@ -142,9 +142,7 @@ fn handshake_authenticates_both_names() {
 
 #[test]
 fn tls_1_2_works_too() {
-    let ca = CertificateAuthority::development();
-    let (a, b) = (keys(&ca, &party_a()), keys(&ca, &party_b()));
-    let server = tls_server_config(&b, clock(NOW));
+    let (a, b) = development_keys();
     let mut old = rustls::ClientConfig::builder_with_details(
         Arc::new(rustls::crypto::aws_lc_rs::default_provider()),
         Arc::new(rustls::time_provider::DefaultTimeProvider),
@@ -158,7 +156,7 @@ fn tls_1_2_works_too() {
     old.client_auth_cert_resolver = ours.client_auth_cert_resolver.clone();
     old.dangerous()
         .set_certificate_verifier(Arc::new(AcceptAnyServer));
-    let outcome = handshake(Arc::new(old), server, server_name(&party_b()));
+    let outcome = connect_to(&Arc::new(old), &b, &party_b());
     let Outcome::Connected(ends) = outcome else {
         panic!("the handshake was rejected: {outcome:?}");
     };
@@ -174,15 +172,11 @@ fn tls_1_2_works_too() {
 
 #[test]
 fn unexpected_server_name_is_rejected() {
-    let ca = CertificateAuthority::development();
-    let (a, b) = (keys(&ca, &party_a()), keys(&ca, &party_b()));
+    let (a, b) = development_keys();
     let requested = name("O=PartyC, L=Paris, C=FR");
+    let client = tls_client_config(&a, std::slice::from_ref(&requested), clock(NOW));
     // The client expects PartyC but sends PartyB's SNI name, so PartyB presents its certificate.
-    let outcome = handshake(
-        tls_client_config(&a, std::slice::from_ref(&requested), clock(NOW)),
-        tls_server_config(&b, clock(NOW)),
-        server_name(&party_b()),
-    );
+    let outcome = connect_to(&client, &b, &party_b());
     match outcome.client_rejection() {
         PeerError::UnexpectedName { found, expected } => {
             assert_eq!(found, &party_b());
@@ -192,11 +186,7 @@ fn unexpected_server_name_is_rejected() {
         other => panic!("{other}"),
     }
     // PartyB presents no certificate for an SNI name that it does not serve.
-    let outcome = handshake(
-        tls_client_config(&a, std::slice::from_ref(&requested), clock(NOW)),
-        tls_server_config(&b, clock(NOW)),
-        server_name(&requested),
-    );
+    let outcome = connect_to(&client, &b, &requested);
     assert!(matches!(outcome, Outcome::ServerRejected(_)), "{outcome:?}");
 }
 
@@ -210,17 +200,14 @@ fn a_notary_is_reached_under_its_service_name() {
     let a = keys(&ca, &party_a());
     let b = keys(&ca, &party_b()).with_notary_service(identity);
     let expected = [party_b(), service.clone()];
+    let client = tls_client_config(&a, &expected, clock(NOW));
     for requested in &expected {
-        let outcome = handshake(
-            tls_client_config(&a, &expected, clock(NOW)),
-            tls_server_config(&b, clock(NOW)),
-            server_name(requested),
-        );
+        let outcome = connect_to(&client, &b, requested);
         assert!(matches!(outcome, Outcome::Connected(_)), "{outcome:?}");
     }
     // Without SNI the server presents its certificate, and the client validates the name.
     let outcome = handshake(
-        tls_client_config(&a, &expected, clock(NOW)),
+        client,
         tls_server_config(&b, clock(NOW)),
         ServerName::try_from("127.0.0.1").expect("an address"),
     );
@@ -230,43 +217,34 @@ fn a_notary_is_reached_under_its_service_name() {
 #[test]
 fn foreign_root_is_rejected_by_both_sides() {
     let ours = CertificateAuthority::development();
-    let theirs = CertificateAuthority::generate(
-        &name("O=Other Network, L=London, C=GB"),
-        SignatureScheme::Ed25519,
-        NOW,
-    )
-    .expect("a CA");
+    let theirs = generate_ca("O=Other Network, L=London, C=GB", SignatureScheme::Ed25519);
     let (a, b) = (keys(&ours, &party_a()), keys(&theirs, &party_b()));
     let outcome = connect(&a, &b, NOW);
+    let error = outcome.client_rejection();
     assert!(matches!(
-        outcome.client_rejection(),
+        error,
         PeerError::Path(PathError::UntrustedRoot { .. })
     ));
     // If the client skips validation, the server rejects the connection.
     let insecure = insecure_client(Some(&a));
-    let outcome = handshake(
-        insecure,
-        tls_server_config(&b, clock(NOW)),
-        server_name(&party_b()),
-    );
+    let outcome = connect_to(&insecure, &b, &party_b());
+    let error = outcome.server_rejection();
     assert!(matches!(
-        outcome.server_rejection(),
+        error,
         PeerError::Path(PathError::UntrustedRoot { .. })
     ));
 }
 
 #[test]
 fn validity_period_is_enforced() {
-    let ca = CertificateAuthority::development();
-    let (a, b) = (keys(&ca, &party_a()), keys(&ca, &party_b()));
+    let (a, b) = development_keys();
     let outcome = connect(&a, &b, NOW.plus_days(4_000));
-    assert!(matches!(
-        outcome.client_rejection(),
-        PeerError::Path(PathError::Expired { .. })
-    ));
+    let error = outcome.client_rejection();
+    assert!(matches!(error, PeerError::Path(PathError::Expired { .. })));
     let outcome = connect(&a, &b, NOW.plus_days(-3));
+    let error = outcome.client_rejection();
     assert!(matches!(
-        outcome.client_rejection(),
+        error,
         PeerError::Path(PathError::NotYetValid { .. })
     ));
     // The server validates against its own clock.
@@ -275,21 +253,14 @@ fn validity_period_is_enforced() {
         tls_server_config(&b, clock(NOW.plus_days(4_000))),
         server_name(&party_b()),
     );
-    assert!(matches!(
-        outcome.server_rejection(),
-        PeerError::Path(PathError::Expired { .. })
-    ));
+    let error = outcome.server_rejection();
+    assert!(matches!(error, PeerError::Path(PathError::Expired { .. })));
 }
 
 #[test]
 fn client_without_tls_certificate_is_rejected() {
-    let ca = CertificateAuthority::development();
-    let (a, b) = (keys(&ca, &party_a()), keys(&ca, &party_b()));
-    let outcome = handshake(
-        insecure_client(None),
-        tls_server_config(&b, clock(NOW)),
-        server_name(&party_b()),
-    );
+    let (a, b) = development_keys();
+    let outcome = connect_to(&insecure_client(None), &b, &party_b());
     assert!(
         matches!(
             outcome,
@@ -382,34 +353,34 @@ fn insecure_client(keys: Option<&NodeKeys>) -> Arc<ClientConfig> {
 #[derive(Debug)]
 struct AcceptAnyServer;
 
-impl rustls::client::danger::ServerCertVerifier for AcceptAnyServer {
+impl ServerCertVerifier for AcceptAnyServer {
     fn verify_server_cert(
         &self,
-        _: &rustls_pki_types::CertificateDer<'_>,
-        _: &[rustls_pki_types::CertificateDer<'_>],
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
         _: &ServerName<'_>,
         _: &[u8],
         _: rustls_pki_types::UnixTime,
-    ) -> Result<rustls::client::danger::ServerCertVerified, rustls::Error> {
-        Ok(rustls::client::danger::ServerCertVerified::assertion())
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
         &self,
         _: &[u8],
-        _: &rustls_pki_types::CertificateDer<'_>,
-        _: &rustls::DigitallySignedStruct,
-    ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-        Ok(rustls::client::danger::HandshakeSignatureValid::assertion())
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
     }
 
     fn verify_tls13_signature(
         &self,
         _: &[u8],
-        _: &rustls_pki_types::CertificateDer<'_>,
-        _: &rustls::DigitallySignedStruct,
-    ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-        Ok(rustls::client::danger::HandshakeSignatureValid::assertion())
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
     }
 
     fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {

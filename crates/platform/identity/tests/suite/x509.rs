@@ -43,6 +43,21 @@ fn pool(certificates: &[&Certificate]) -> Pool {
 /// 2025-01-01T00:00:00Z
 const NOW: UnixTime = UnixTime(1_735_689_600);
 
+fn options<'a>(roots: &'a Pool, intermediates: &'a Pool) -> ChainOptions<'a> {
+    ChainOptions {
+        roots,
+        intermediates,
+        at: NOW,
+        grace: Duration::ZERO,
+        usage: ExtendedUsage::Any,
+    }
+}
+
+fn issue(params: &CertificateParams, issuer: &CertifiedIssuer<'_, KeyPair>) -> Certificate {
+    let key = KeyPair::generate().unwrap();
+    read(&params.signed_by(&key, issuer).unwrap().pem())
+}
+
 #[test]
 fn cas_of_all_key_types_verify() {
     for (algorithm, kind) in [
@@ -55,10 +70,7 @@ fn cas_of_all_key_types_verify() {
         let issuer = self_signed_ca("root", KeyPair::generate_for(algorithm).unwrap());
         let root = read(&issuer.pem());
         assert_eq!(root.public_key().kind(), kind);
-        let leaf = params("leaf")
-            .signed_by(&KeyPair::generate().unwrap(), &issuer)
-            .unwrap();
-        let leaf = read(&leaf.pem());
+        let leaf = issue(&params("leaf"), &issuer);
         leaf.verify_signed_by(&root).unwrap();
         let other_root = self_signed_ca("root", KeyPair::generate_for(algorithm).unwrap());
         let other_root = read(&other_root.pem());
@@ -67,13 +79,7 @@ fn cas_of_all_key_types_verify() {
             Err(X509Error::SignatureMismatch(_))
         ));
         let none = Pool::new();
-        let options = |roots| ChainOptions {
-            roots,
-            intermediates: &none,
-            at: NOW,
-            grace: Duration::ZERO,
-            usage: ExtendedUsage::Any,
-        };
+        let options = |roots| options(roots, &none);
         let both = pool(&[&other_root, &root]);
         assert_eq!(
             build_chains(&leaf, &options(&both)).unwrap(),
@@ -238,10 +244,7 @@ fn key_usage_and_validity_are_checked() {
     let root = pool(&[&read(&issuer.pem())]);
     let mut params = params("client");
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    let leaf = params
-        .signed_by(&KeyPair::generate().unwrap(), &issuer)
-        .unwrap();
-    let leaf = read(&leaf.pem());
+    let leaf = issue(&params, &issuer);
     let count_chains = |at, usage| {
         let options = ChainOptions {
             roots: &root,
@@ -262,7 +265,8 @@ fn key_usage_and_validity_are_checked() {
         count_chains(UnixTime(0), ExtendedUsage::Any)
             .unwrap_err()
             .to_string(),
-        "x509: certificate has expired or is not yet valid: current time 1970-01-01T00:00:00Z is before 2024-01-01T00:00:00Z"
+        "x509: certificate has expired or is not yet valid: current time 1970-01-01T00:00:00Z is \
+         before 2024-01-01T00:00:00Z"
     );
     let late = leaf.not_after().plus_seconds(1);
     assert_eq!(count_chains(leaf.not_after(), ExtendedUsage::Any), Ok(1));
@@ -282,16 +286,9 @@ fn chain_building_terminates() {
             intermediates.add(read(&params.signed_by(other.key(), issuer).unwrap().pem()));
         }
     }
-    let leaf = params("leaf").signed_by(&key(), &issuers[0]).unwrap();
-    let options = ChainOptions {
-        roots: &Pool::new(),
-        intermediates: &intermediates,
-        at: NOW,
-        grace: Duration::ZERO,
-        usage: ExtendedUsage::Any,
-    };
+    let leaf = issue(&params("leaf"), &issuers[0]);
     assert_eq!(
-        build_chains(&read(&leaf.pem()), &options),
+        build_chains(&leaf, &options(&Pool::new(), &intermediates)),
         Err(X509Error::SignatureCheckLimit)
     );
 }
