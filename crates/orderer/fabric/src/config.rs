@@ -255,13 +255,8 @@ impl ChannelConfig {
                 "attempted to change consensus type from {old_type} to {new_type}"
             ));
         }
-        let orderer_orgs = |config: &'_ Self| -> BTreeMap<String, String> {
-            let orgs = &config.orderer.organisations;
-            orgs.iter()
-                .map(|(name, org)| (name.clone(), org.organisation.msp_id.clone()))
-                .collect()
-        };
-        check_msp_ids("orderer", &orderer_orgs(self), &orderer_orgs(next))?;
+        let (old, new) = (&self.orderer.organisations, &next.orderer.organisations);
+        check_msp_ids("orderer", old, new, |org| &org.organisation.msp_id)?;
 
         if let Some(application) = &self.application {
             let Some(next_application) = &next.application else {
@@ -269,13 +264,8 @@ impl ChannelConfig {
                     "current config has application section, but new config does not".to_owned(),
                 );
             };
-            let orgs = |group: &ApplicationGroup| -> BTreeMap<String, String> {
-                let orgs = &group.organisations;
-                orgs.iter()
-                    .map(|(name, org)| (name.clone(), org.organisation.msp_id.clone()))
-                    .collect()
-            };
-            check_msp_ids("application", &orgs(application), &orgs(next_application))?;
+            let (old, new) = (&application.organisations, &next_application.organisations);
+            check_msp_ids("application", old, new, |org| &org.organisation.msp_id)?;
         }
 
         match (&self.consortiums, &next.consortiums) {
@@ -295,17 +285,8 @@ impl ChannelConfig {
                     let Some(next_consortium) = next_consortiums.get(name) else {
                         continue;
                     };
-                    let orgs = |consortium: &Consortium| -> BTreeMap<String, String> {
-                        let orgs = &consortium.organisations;
-                        orgs.iter()
-                            .map(|(name, org)| (name.clone(), org.msp_id.clone()))
-                            .collect()
-                    };
-                    check_msp_ids(
-                        &format!("consortium {name}"),
-                        &orgs(consortium),
-                        &orgs(next_consortium),
-                    )?;
+                    let (old, new) = (&consortium.organisations, &next_consortium.organisations);
+                    check_msp_ids(&format!("consortium {name}"), old, new, |org| &org.msp_id)?;
                 }
             }
         }
@@ -334,13 +315,15 @@ impl fmt::Debug for ChannelConfig {
 }
 
 /// Checks that no organisation changes its MSP ID. Adding and removing organisations is allowed.
-fn check_msp_ids(
+fn check_msp_ids<Org>(
     section: &str,
-    old: &BTreeMap<String, String>,
-    new: &BTreeMap<String, String>,
+    old: &BTreeMap<String, Org>,
+    new: &BTreeMap<String, Org>,
+    msp_id_of: fn(&Org) -> &String,
 ) -> Result<(), ConfigError> {
-    for (name, msp_id) in old {
-        if let Some(new_id) = new.get(name)
+    for (name, org) in old {
+        let msp_id = msp_id_of(org);
+        if let Some(new_id) = new.get(name).map(msp_id_of)
             && new_id != msp_id
         {
             return Err(ConfigError::new(format!(
@@ -355,12 +338,7 @@ fn check_msp_ids(
 struct ParsedConfig {
     channel_id: String,
     config: Config,
-    capabilities: ChannelCapabilities,
-    orderer: Option<OrdererGroup>,
-    application: Option<ApplicationGroup>,
-    consortiums: Option<BTreeMap<String, Consortium>>,
-    orderer_addresses: Vec<String>,
-    membership: Arc<Membership>,
+    channel: ChannelGroup,
     policies: Policies,
 }
 
@@ -387,12 +365,7 @@ impl ParsedConfig {
         })?;
         Ok(Self {
             channel_id: channel_id.to_owned(),
-            capabilities: channel.capabilities,
-            orderer: channel.orderer,
-            application: channel.application,
-            consortiums: channel.consortiums,
-            orderer_addresses: channel.orderer_addresses,
-            membership: channel.membership,
+            channel,
             policies,
             config,
         })
@@ -401,13 +374,14 @@ impl ParsedConfig {
     /// Converts the parsed configuration into a [`ChannelConfig`], provided that it has an orderer
     /// group and this orderer supports all required capabilities.
     fn into_supported(self) -> Result<ChannelConfig, ConfigError> {
-        let Some(orderer) = self.orderer else {
+        let channel = self.channel;
+        let Some(orderer) = channel.orderer else {
             return Err(ConfigError::incompatible(
                 "config does not contain orderer config",
             ));
         };
         orderer.capabilities.check_supported()?;
-        self.capabilities.check_supported()?;
+        channel.capabilities.check_supported()?;
         let raft_metadata = if orderer.consensus_type == ETCDRAFT {
             decode(&orderer.consensus_metadata).unwrap_or_default()
         } else {
@@ -416,13 +390,13 @@ impl ParsedConfig {
         Ok(ChannelConfig {
             channel_id: self.channel_id,
             config: self.config,
-            capabilities: self.capabilities,
+            capabilities: channel.capabilities,
             orderer,
-            application: self.application,
-            consortiums: self.consortiums,
-            orderer_addresses: self.orderer_addresses,
+            application: channel.application,
+            consortiums: channel.consortiums,
+            orderer_addresses: channel.orderer_addresses,
             raft_metadata,
-            membership: self.membership,
+            membership: channel.membership,
             policies: self.policies,
         })
     }

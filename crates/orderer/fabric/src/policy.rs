@@ -46,7 +46,8 @@ pub enum PolicyError {
     Unsatisfied,
     /// Too few sub-policies of an implicit meta policy are satisfied.
     #[error(
-        "implicit policy evaluation failed - {satisfied} sub-policies were satisfied, but this policy requires {required} of the '{sub_policy}' sub-policies to be satisfied"
+        "implicit policy evaluation failed - {satisfied} sub-policies were satisfied, but this \
+         policy requires {required} of the '{sub_policy}' sub-policies to be satisfied"
     )]
     TooFewSatisfied {
         /// The number of satisfied sub-policies.

@@ -32,12 +32,10 @@ pub(super) fn check_certificates(
     now: UnixTime,
     expiry_policy: ExpiryPolicy,
 ) -> Result<(), ConfigError> {
+    let address = ConsenterAddress(consenter);
     let read = |role: &str, bytes: &[u8]| {
         read_certificate(bytes).map_err(|error| {
-            error.with_context(format_args!(
-                "parsing tls {role} cert of {}",
-                ConsenterAddress(consenter)
-            ))
+            error.with_context(format_args!("parsing tls {role} cert of {address}"))
         })
     };
     let certificates = [

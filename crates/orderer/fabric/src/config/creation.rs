@@ -57,12 +57,9 @@ impl CreatedChannel {
     /// # Errors
     /// Returns an error if the message is a malformed ORDERER_TRANSACTION.
     pub fn from_envelope(envelope: &RawEnvelope) -> Result<Option<Self>, ConfigError> {
+        let creation = HeaderType::OrdererTransaction;
         match EnvelopeParts::parse(envelope) {
-            Ok(parts)
-                if parts
-                    .channel_header
-                    .has_type(HeaderType::OrdererTransaction) =>
-            {
+            Ok(parts) if parts.channel_header.has_type(creation) => {
                 Self::from_parts(&parts).map(Some)
             }
             _ => Ok(None),
@@ -101,7 +98,8 @@ impl ChannelConfig {
         let template = self.template(envelope)?;
         let applied = template.apply_update(envelope).map_err(|error| {
             error.with_context(format_args!(
-                "error validating channel creation transaction for new channel '{}', could not successfully apply update to template configuration",
+                "error validating channel creation transaction for new channel '{}', could not \
+                 successfully apply update to template configuration",
                 template.channel_id()
             ))
         })?;
@@ -160,15 +158,11 @@ impl ChannelConfig {
                 update.channel_id
             )));
         }
-        let channel_group = self.template_group(&update)?;
-        ParsedConfig::new(
-            &name,
-            Config {
-                sequence: 0,
-                channel_group: Some(channel_group),
-            },
-        )?
-        .into_supported()
+        let config = Config {
+            sequence: 0,
+            channel_group: Some(self.template_group(&update)?),
+        };
+        Self::new(&name, config)
     }
 
     fn template_group(&self, update: &ConfigUpdate) -> Result<ConfigGroup, ConfigError> {
@@ -182,7 +176,8 @@ impl ChannelConfig {
         };
         if application.version != 1 {
             return Err(ConfigError::new(format!(
-                "Config update for channel creation does not set application group version to 1, was {}",
+                "Config update for channel creation does not set application group version to 1, \
+                 was {}",
                 application.version
             )));
         }
@@ -212,14 +207,12 @@ impl ChannelConfig {
             mod_policy: policy_name.to_owned(),
             ..ConfigGroup::default()
         };
-        template.policies.insert(
-            policy_name.to_owned(),
-            ConfigPolicy {
-                version: 0,
-                policy: Some(consortium_config.channel_creation_policy.clone()),
-                mod_policy: policy_name.to_owned(),
-            },
-        );
+        let policy = ConfigPolicy {
+            version: 0,
+            policy: Some(consortium_config.channel_creation_policy.clone()),
+            mod_policy: policy_name.to_owned(),
+        };
+        template.policies.insert(policy_name.to_owned(), policy);
         let system = self.channel_group();
         let members = system
             .groups
@@ -231,7 +224,8 @@ impl ChannelConfig {
         if let Some(members) = members {
             if application.groups.is_empty() {
                 return Err(ConfigError::new(
-                    "Proposed configuration has no application group members, but consortium contains members",
+                    "Proposed configuration has no application group members, but consortium \
+                     contains members",
                 ));
             }
             for name in application.groups.keys() {
@@ -255,14 +249,12 @@ impl ChannelConfig {
                 .insert(ORDERER_GROUP.to_owned(), orderer.clone());
         }
         group.groups.insert(APPLICATION_GROUP.to_owned(), template);
-        group.values.insert(
-            CONSORTIUM.to_owned(),
-            ConfigValue {
-                version: 0,
-                value: consortium.encode_to_vec(),
-                mod_policy: ADMINS.to_owned(),
-            },
-        );
+        let value = ConfigValue {
+            version: 0,
+            value: consortium.encode_to_vec(),
+            mod_policy: ADMINS.to_owned(),
+        };
+        group.values.insert(CONSORTIUM.to_owned(), value);
         if capabilities.predictable_channel_template() {
             group.mod_policy.clone_from(&system.mod_policy);
             zero_versions(&mut group);
@@ -288,15 +280,13 @@ fn creation_policy_name(application: &ConfigGroup, as_admins: bool) -> &'static 
     }
 }
 
-fn zero_versions(group: &mut ConfigGroup) {
+pub(super) fn zero_versions(group: &mut ConfigGroup) {
     group.version = 0;
-    group
-        .values
-        .values_mut()
-        .for_each(|value| value.version = 0);
-    group
-        .policies
-        .values_mut()
-        .for_each(|policy| policy.version = 0);
+    for value in group.values.values_mut() {
+        value.version = 0;
+    }
+    for policy in group.policies.values_mut() {
+        policy.version = 0;
+    }
     group.groups.values_mut().for_each(zero_versions);
 }

@@ -20,14 +20,12 @@ pub fn compute_update(
 ) -> Result<ConfigUpdate, ConfigError> {
     let missing =
         |which: &str| ConfigError::new(format!("no channel group included for {which} config"));
-    let original = original
-        .channel_group
-        .as_ref()
-        .ok_or_else(|| missing("original"))?;
-    let updated = updated
-        .channel_group
-        .as_ref()
-        .ok_or_else(|| missing("updated"))?;
+    let Some(original) = &original.channel_group else {
+        return Err(missing("original"));
+    };
+    let Some(updated) = &updated.channel_group else {
+        return Err(missing("updated"));
+    };
     let difference = compare(original, updated);
     if !difference.differs {
         return Err(ConfigError::new(
@@ -63,6 +61,15 @@ struct MemberChanges<T> {
 }
 
 impl<T: Clone> MemberChanges<T> {
+    fn new(original: &BTreeMap<String, T>, updated: &BTreeMap<String, T>) -> Self {
+        Self {
+            read: BTreeMap::new(),
+            write: BTreeMap::new(),
+            unchanged: BTreeMap::new(),
+            added_or_removed: !original.keys().eq(updated.keys()),
+        }
+    }
+
     fn include_unchanged(&mut self) {
         self.read.extend(self.unchanged.clone());
         self.write.append(&mut self.unchanged);
@@ -113,12 +120,7 @@ fn compare_groups(
     original: &BTreeMap<String, ConfigGroup>,
     updated: &BTreeMap<String, ConfigGroup>,
 ) -> MemberChanges<ConfigGroup> {
-    let mut members = MemberChanges {
-        read: BTreeMap::new(),
-        write: BTreeMap::new(),
-        unchanged: BTreeMap::new(),
-        added_or_removed: original.keys().any(|name| !updated.contains_key(name)),
-    };
+    let mut members = MemberChanges::new(original, updated);
     for (name, after) in updated {
         if let Some(before) = original.get(name) {
             let difference = compare(before, after);
@@ -129,7 +131,6 @@ fn compare_groups(
                 members.unchanged.insert(name.clone(), difference.read);
             }
         } else {
-            members.added_or_removed = true;
             let written = ConfigGroup {
                 version: 0,
                 mod_policy: after.mod_policy.clone(),
@@ -142,12 +143,9 @@ fn compare_groups(
 }
 
 /// A configuration value or policy, that is, a versioned element without members.
-trait Leaf: Sized + Clone {
+trait Leaf: Clone + Default {
     /// Returns a copy of the element with the given version.
     fn with_version(&self, version: u64) -> Self;
-    /// Returns an element with only the version set, which is how an update refers to an unchanged
-    /// element.
-    fn version_only(&self) -> Self;
     fn version(&self) -> u64;
     /// Returns whether both elements have the same content and mod policy. Versions are ignored.
     fn has_same_content(&self, other: &Self) -> bool;
@@ -158,13 +156,6 @@ impl Leaf for ConfigValue {
         Self {
             version,
             ..self.clone()
-        }
-    }
-
-    fn version_only(&self) -> Self {
-        Self {
-            version: self.version,
-            ..Self::default()
         }
     }
 
@@ -185,13 +176,6 @@ impl Leaf for ConfigPolicy {
         }
     }
 
-    fn version_only(&self) -> Self {
-        Self {
-            version: self.version,
-            ..Self::default()
-        }
-    }
-
     fn version(&self) -> u64 {
         self.version
     }
@@ -205,27 +189,19 @@ fn compare_leaves<T: Leaf>(
     original: &BTreeMap<String, T>,
     updated: &BTreeMap<String, T>,
 ) -> MemberChanges<T> {
-    let mut members = MemberChanges {
-        read: BTreeMap::new(),
-        write: BTreeMap::new(),
-        unchanged: BTreeMap::new(),
-        added_or_removed: original.keys().any(|name| !updated.contains_key(name)),
-    };
+    let mut members = MemberChanges::new(original, updated);
     for (name, after) in updated {
         match original.get(name) {
             Some(before) if before.has_same_content(after) => {
-                members
-                    .unchanged
-                    .insert(name.clone(), before.version_only());
+                // An update refers to an unchanged element by its version only.
+                let reference = T::default().with_version(before.version());
+                members.unchanged.insert(name.clone(), reference);
             }
             Some(before) => {
-                let version = before.version().saturating_add(1);
-                members
-                    .write
-                    .insert(name.clone(), after.with_version(version));
+                let written = after.with_version(before.version().saturating_add(1));
+                members.write.insert(name.clone(), written);
             }
             None => {
-                members.added_or_removed = true;
                 members.write.insert(name.clone(), after.with_version(0));
             }
         }
@@ -240,6 +216,7 @@ mod tests {
     use proptest::collection::btree_map;
     use proptest::prelude::*;
 
+    use super::super::creation::zero_versions;
     use super::super::elements::{Elements, assemble, elements};
     use super::*;
     use crate::proto::common::Policy;
@@ -265,40 +242,25 @@ mod tests {
 
     fn tree() -> impl Strategy<Value = ConfigGroup> {
         let group = |groups: BTreeMap<String, ConfigGroup>| {
-            let values = btree_map(name(), leaf(), 0..3);
-            let policies = btree_map(name(), leaf(), 0..3);
+            let value = leaf().prop_map(|(version, value, mod_policy)| ConfigValue {
+                version,
+                value,
+                mod_policy,
+            });
+            let policy = leaf().prop_map(|(version, value, mod_policy)| ConfigPolicy {
+                version,
+                policy: Some(Policy { r#type: 1, value }),
+                mod_policy,
+            });
+            let values = btree_map(name(), value, 0..3);
+            let policies = btree_map(name(), policy, 0..3);
             (0_u64..4, mod_policy(), values, policies).prop_map(
                 move |(version, mod_policy, values, policies)| ConfigGroup {
                     version,
                     mod_policy,
                     groups: groups.clone(),
-                    values: values
-                        .into_iter()
-                        .map(|(name, (version, value, mod_policy))| {
-                            (
-                                name,
-                                ConfigValue {
-                                    version,
-                                    value,
-                                    mod_policy,
-                                },
-                            )
-                        })
-                        .collect(),
-                    policies: policies
-                        .into_iter()
-                        .map(|(name, (version, value, mod_policy))| {
-                            let policy = Some(Policy { r#type: 1, value });
-                            (
-                                name,
-                                ConfigPolicy {
-                                    version,
-                                    policy,
-                                    mod_policy,
-                                },
-                            )
-                        })
-                        .collect(),
+                    values,
+                    policies,
                 },
             )
         };
@@ -345,18 +307,7 @@ mod tests {
 
     fn without_versions(group: &ConfigGroup) -> ConfigGroup {
         let mut group = group.clone();
-        group.version = 0;
-        group
-            .values
-            .values_mut()
-            .for_each(|value| value.version = 0);
-        group
-            .policies
-            .values_mut()
-            .for_each(|policy| policy.version = 0);
-        for member in group.groups.values_mut() {
-            *member = without_versions(member);
-        }
+        zero_versions(&mut group);
         group
     }
 

@@ -225,7 +225,8 @@ fn batch_size(value: &values::BatchSize) -> Result<BatchSize, ConfigError> {
     }
     if value.preferred_max_bytes > value.absolute_max_bytes {
         return Err(ConfigError::new(format!(
-            "Attempted to set the batch size preferred max bytes ({}) greater than the absolute max bytes ({}).",
+            "Attempted to set the batch size preferred max bytes ({}) greater than the absolute \
+             max bytes ({}).",
             value.preferred_max_bytes, value.absolute_max_bytes
         )));
     }
@@ -327,7 +328,8 @@ impl OrdererOrg {
         }
         if !channel.org_specific_orderer_endpoints() && group.values.contains_key("Endpoints") {
             return Err(ConfigError::new(format!(
-                "Orderer Org {name} cannot contain endpoints value until V1_4_2+ capabilities have been enabled"
+                "Orderer Org {name} cannot contain endpoints value until V1_4_2+ capabilities \
+                 have been enabled"
             )));
         }
         let mut values = ValueReader::new(group);

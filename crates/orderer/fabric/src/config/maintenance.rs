@@ -35,12 +35,14 @@ fn check_transition(current: &ChannelConfig, proposed: &ProposedUpdate) -> Resul
     if !old.capabilities.consensus_type_migration() {
         if new.state != ConsensusState::Normal {
             return reject(format!(
-                "next config attempted to change ConsensusType.State to {new_state}, but capability is disabled"
+                "next config attempted to change ConsensusType.State to {new_state}, but \
+                 capability is disabled"
             ));
         }
         if old_type != new_type {
             return reject(format!(
-                "next config attempted to change ConsensusType.Type from {old_type} to {new_type}, but capability is disabled"
+                "next config attempted to change ConsensusType.Type from {old_type} to \
+                 {new_type}, but capability is disabled"
             ));
         }
         return Ok(());
@@ -111,7 +113,8 @@ fn check_consensus_type_only(update: &ConfigUpdate) -> Result<(), ConfigError> {
     }
     if orderer.values.len() > 1 {
         return reject(format!(
-            "config update contain more then just the {CONSENSUS_TYPE} value in the {ORDERER_GROUP} group"
+            "config update contain more then just the {CONSENSUS_TYPE} value in the \
+             {ORDERER_GROUP} group"
         ));
     }
     Ok(())

@@ -148,7 +148,8 @@ pub fn options(metadata: &ConfigMetadata) -> Result<RaftOptions, ConfigError> {
     );
     if [heartbeat, election, inflight].contains(&0) {
         return reject(format!(
-            "none of HeartbeatTick ({heartbeat}), ElectionTick ({election}) and MaxInflightBlocks ({inflight}) can be zero"
+            "none of HeartbeatTick ({heartbeat}), ElectionTick ({election}) and MaxInflightBlocks \
+             ({inflight}) can be zero"
         ));
     }
     if election <= heartbeat {
@@ -157,14 +158,11 @@ pub fn options(metadata: &ConfigMetadata) -> Result<RaftOptions, ConfigError> {
         ));
     }
     let text = &options.tick_interval;
-    let tick_interval: GoDuration = match text.parse() {
-        Ok(interval) => interval,
-        Err(error) => {
-            return reject(format!(
-                "failed to parse TickInterval ({text}) to time duration: {error}"
-            ));
-        }
-    };
+    let tick_interval: GoDuration = text.parse().map_err(|error| {
+        ConfigError::new(format!(
+            "failed to parse TickInterval ({text}) to time duration: {error}"
+        ))
+    })?;
     if tick_interval == GoDuration(0) {
         return reject("TickInterval cannot be zero".to_owned());
     }
@@ -227,12 +225,10 @@ pub fn check_change(
         let change = membership_change(&block_metadata, &before.consenters, &metadata.consenters)?;
         if let Some(new_consenter_index) = change.new_consenter_index {
             let consenter = &metadata.consenters[new_consenter_index];
+            let address = ConsenterAddress(consenter);
             check_certificates(consenter, &tls_cas, now, ExpiryPolicy::Reject).map_err(
                 |error| {
-                    error.with_context(format_args!(
-                        "consenter {} has invalid certificates",
-                        ConsenterAddress(consenter)
-                    ))
+                    error.with_context(format_args!("consenter {address} has invalid certificates"))
                 },
             )?;
         }
@@ -346,7 +342,8 @@ pub fn membership_change(
         ([_], [id]) => ConsenterChange::Rotated(*id),
         _ => {
             return Err(ConfigError::new(format!(
-                "update of more than one consenter at a time is not supported, requested changes: add {} node(s), remove {} node(s)",
+                "update of more than one consenter at a time is not supported, requested changes: \
+                 add {} node(s), remove {} node(s)",
                 added.len(),
                 removed.len()
             )));
@@ -396,10 +393,8 @@ fn check_metadata(
     }
     for consenter in &metadata.consenters {
         check_certificates(consenter, tls_cas, now, ExpiryPolicy::Accept).map_err(|error| {
-            error.with_context(format_args!(
-                "consenter {} has invalid certificate",
-                ConsenterAddress(consenter)
-            ))
+            let address = ConsenterAddress(consenter);
+            error.with_context(format_args!("consenter {address} has invalid certificate"))
         })?;
     }
     check_duplicates(&metadata.consenters)
@@ -484,7 +479,8 @@ mod tests {
             assert_eq!(
                 change(&[2, 4, 5], "abc", new).unwrap_err().to_string(),
                 format!(
-                    "update of more than one consenter at a time is not supported, requested changes: {counts}"
+                    "update of more than one consenter at a time is not supported, requested \
+                     changes: {counts}"
                 )
             );
         }

@@ -205,7 +205,8 @@ impl ChannelConfig {
         }
         if let Some(key) = write_set.keys().find(|key| !current.contains_key(*key)) {
             return Err(ConfigError::new(format!(
-                "full config did not verify: writeset contained key {key} which did not appear in proposed config"
+                "full config did not verify: writeset contained key {key} which did not appear in \
+                 proposed config"
             )));
         }
         Ok(current)
@@ -240,7 +241,8 @@ impl ChannelConfig {
             let current_version = existing.element.version();
             if current_version.checked_add(1) != Some(version) {
                 return Err(ConfigError::new(format!(
-                    "attempt to set key {key} to version {version}, but key is at version {current_version}"
+                    "attempt to set key {key} to version {version}, but key is at version \
+                     {current_version}"
                 )));
             }
             let path = governing_policy(existing);
@@ -350,7 +352,8 @@ fn check_read_set(current: &Elements<'_>, read_set: &Elements<'_>) -> Result<(),
         let (expected, actual) = (read.element.version(), existing.element.version());
         if expected != actual {
             return Err(ConfigError::new(format!(
-                "proposed update requires that key {key} be at version {expected}, but it is currently at version {actual}"
+                "proposed update requires that key {key} be at version {expected}, but it is \
+                 currently at version {actual}"
             )));
         }
     }
@@ -394,15 +397,12 @@ pub(super) fn signed_data(
         .iter()
         .map(|signature| decode(&signature.signature_header))
         .collect::<Result<Vec<SignatureHeader>, _>>()?;
-    Ok(signed
-        .signatures
-        .iter()
-        .zip(headers)
-        .map(|(signature, header)| SignedData {
-            data: [&signature.signature_header[..], &signed.config_update]
-                .concat()
-                .into(),
-            identity: header.creator.into(),
-            signature: signature.signature.clone().into(),
-        }))
+    let signatures = signed.signatures.iter().zip(headers);
+    Ok(signatures.map(|(signature, header)| SignedData {
+        data: [&signature.signature_header[..], &signed.config_update]
+            .concat()
+            .into(),
+        identity: header.creator.into(),
+        signature: signature.signature.clone().into(),
+    }))
 }

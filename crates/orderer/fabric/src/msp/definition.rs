@@ -206,10 +206,11 @@ impl Msp {
     /// Returns [`IdentityError::Malformed`] if the input contains no certificate, the key type is
     /// unsupported, or the issuer cannot be found. Fabric also looks up the issuer at this stage.
     pub fn identity(self: &Arc<Self>, pem: &[u8]) -> Result<Identity, IdentityError> {
-        let malformed = |text: String| IdentityError::Malformed(text);
+        let malformed = IdentityError::Malformed;
         if self.kind == MspKind::Idemix {
             return Err(malformed(format!(
-                "the identities of MSP {} are anonymous credentials (idemix), which this orderer does not verify",
+                "the identities of MSP {} are anonymous credentials (idemix), which this orderer \
+                 does not verify",
                 self.id
             )));
         }
@@ -320,12 +321,7 @@ impl Msp {
     }
 
     fn check_cas(&mut self) -> Result<(), MspError> {
-        for ca in self
-            .roots
-            .certificates()
-            .iter()
-            .chain(self.intermediates.certificates())
-        {
+        for ca in self.roots().iter().chain(self.intermediates()) {
             check_ca(ca)?;
             self.check_ca_chain(ca, &self.roots, &self.intermediates)
                 .map_err(|error| invalid_ca(ca, &error))?;
@@ -359,18 +355,15 @@ impl Msp {
 
     fn set_units(&mut self, identifiers: &[FabricOuIdentifier]) -> Result<(), MspError> {
         for identifier in identifiers {
+            let name = &identifier.organizational_unit_identifier;
             let certifiers = self
                 .certifiers_of(&identifier.certificate)
                 .map_err(|error| {
-                    invalid(format_args!(
-                        "failed getting certificate for [{:?}]: {error}",
-                        identifier.organizational_unit_identifier
+                    invalid(format!(
+                        "failed getting certificate for [{name:?}]: {error}"
                     ))
                 })?;
-            let known = self
-                .units
-                .entry(identifier.organizational_unit_identifier.clone())
-                .or_default();
+            let known = self.units.entry(name.clone()).or_default();
             if !known.contains(&certifiers) {
                 known.push(certifiers);
             }
@@ -486,22 +479,17 @@ impl Msp {
             }
             let client = self.check_role(admin, &validation, MspRoleType::Client);
             if self.version < MspVersion::V1_4_3 {
-                validation
-                    .result
-                    .as_ref()
-                    .map_err(|error| {
-                        format!(
-                            "The identity is not valid under this MSP [{}]: {error}",
-                            self.id
-                        )
-                    })
-                    .and(client.map_err(|error| {
-                        format!(
-                            "The identity is not a [CLIENT] under this MSP [{}]: {error}",
-                            self.id
-                        )
-                    }))
-                    .map_err(|error| invalid_admin(format!(": {error}")))?;
+                let id = &self.id;
+                if let Err(error) = &validation.result {
+                    return Err(invalid_admin(format!(
+                        ": The identity is not valid under this MSP [{id}]: {error}"
+                    )));
+                }
+                if let Err(error) = client {
+                    return Err(invalid_admin(format!(
+                        ": The identity is not a [CLIENT] under this MSP [{id}]: {error}"
+                    )));
+                }
                 continue;
             }
             let as_admin = self.check_role(admin, &validation, MspRoleType::Admin);
@@ -559,7 +547,8 @@ fn check_ca(ca: &Certificate) -> Result<(), MspError> {
     }
     if ca.subject_key_id().is_none() {
         return Err(invalid(format_args!(
-            "CA Certificate problem with Subject Key Identifier extension, (SN: {}): subjectKeyIdentifier not found in certificate",
+            "CA Certificate problem with Subject Key Identifier extension, (SN: {}): \
+             subjectKeyIdentifier not found in certificate",
             ca.serial_hex()
         )));
     }

@@ -218,12 +218,7 @@ impl LocalMsp {
         msp_id: &str,
         key_store: &Path,
     ) -> Result<Self, MspDirError> {
-        let signing_pem = pem_files(&dir.join("signcerts"), "signer certificate")?
-            .ok_or_else(|| not_found_error(&dir.join("signcerts"), "signer certificate"))?;
-        let signing_pem = signing_pem.first().ok_or_else(|| MspDirError::Empty {
-            description: "signer certificate",
-            path: dir.join("signcerts"),
-        })?;
+        let signing_pems = required_pem_files(&dir.join("signcerts"), "signer certificate")?;
         let config = msp_config_from_dir(dir, msp_id)?;
         // A local MSP always uses version 1.0 of the rules, without node OUs, regardless of channel
         // capabilities.
@@ -234,7 +229,7 @@ impl LocalMsp {
                 source,
             })?;
         let identity = msp
-            .identity(signing_pem)
+            .identity(&signing_pems[0])
             .map_err(|source| MspDirError::Identity {
                 msp_id: msp_id.to_owned(),
                 source: Box::new(source),
@@ -295,15 +290,7 @@ pub fn msp_config_from_dir(dir: &Path, msp_id: &str) -> Result<MspConfig, MspDir
     let optional = |name: &str, description| {
         pem_files(&dir.join(name), description).map(Option::unwrap_or_default)
     };
-    let ca_dir = dir.join("cacerts");
-    let root_certs = pem_files(&ca_dir, "ca certificate")?
-        .ok_or_else(|| not_found_error(&ca_dir, "ca certificate"))?;
-    if root_certs.is_empty() {
-        return Err(MspDirError::Empty {
-            description: "ca certificate",
-            path: ca_dir,
-        });
-    }
+    let root_certs = required_pem_files(&dir.join("cacerts"), "ca certificate")?;
     let tls_root_certs = optional("tlscacerts", "TLS ca certificates")?;
     let tls_intermediate_certs = if tls_root_certs.is_empty() {
         Vec::new()
@@ -312,11 +299,8 @@ pub fn msp_config_from_dir(dir: &Path, msp_id: &str) -> Result<MspConfig, MspDir
     };
     let configuration = read_configuration(dir)?;
     let mut units = Vec::new();
-    for unit in configuration
-        .organizational_unit_identifiers
-        .into_iter()
-        .flatten()
-    {
+    let listed_units = configuration.organizational_unit_identifiers;
+    for unit in listed_units.unwrap_or_default() {
         let path = resolve_in(dir, &unit.certificate);
         units.push(FabricOuIdentifier {
             certificate: read_file(&path, "the certificate of an organizational unit")?,
@@ -388,11 +372,8 @@ impl NodeUnitsConfiguration {
             let certificate = if unit.certificate.is_empty() {
                 Vec::new()
             } else {
-                read_file(
-                    &resolve_in(dir, &unit.certificate),
-                    "the certificate of a node OU",
-                )
-                .unwrap_or_default()
+                let path = resolve_in(dir, &unit.certificate);
+                read_file(&path, "the certificate of a node OU").unwrap_or_default()
             };
             Some(FabricOuIdentifier {
                 certificate,
@@ -442,6 +423,16 @@ fn pem_files(dir: &Path, description: &'static str) -> Result<Option<Vec<Vec<u8>
         }
     }
     Ok(Some(contents))
+}
+
+/// Like [`pem_files`], but the directory must exist and contain at least one PEM file.
+fn required_pem_files(dir: &Path, description: &'static str) -> Result<Vec<Vec<u8>>, MspDirError> {
+    let files = pem_files(dir, description)?.ok_or_else(|| not_found_error(dir, description))?;
+    if files.is_empty() {
+        let path = dir.to_owned();
+        return Err(MspDirError::Empty { description, path });
+    }
+    Ok(files)
 }
 
 /// Returns the paths of the files in a directory, sorted by name, or `None` if the directory does

@@ -193,10 +193,7 @@ impl Identity {
 
     fn check_role(&self, number: i32) -> Result<(), PrincipalMismatch<'_>> {
         let has_latest_rules = self.msp.version() >= MspVersion::V1_4_3;
-        let role = match MspRoleType::try_from(number) {
-            Ok(role) => role,
-            Err(_) => return Err(PrincipalMismatch::Role(number)),
-        };
+        let role = MspRoleType::try_from(number).map_err(|_| PrincipalMismatch::Role(number))?;
         match role {
             MspRoleType::Member => self.require_valid().map(|_| ()),
             // Explicitly listed admins are not validated again, because they were validated with
@@ -211,7 +208,7 @@ impl Identity {
             MspRoleType::Client | MspRoleType::Peer | MspRoleType::Admin | MspRoleType::Orderer => {
                 let validation = self.validation();
                 if let Err(reason) = &validation.result {
-                    return Err(PrincipalMismatch::InvalidInMsp(self, reason));
+                    return Err(PrincipalMismatch::InvalidInMsp(self.msp_id(), reason));
                 }
                 if self.msp.has_role(&self.certificate, validation, role) {
                     Ok(())
@@ -223,11 +220,7 @@ impl Identity {
     }
 
     fn check_identity(&self, serialized: &[u8]) -> Result<(), PrincipalMismatch<'_>> {
-        let unreadable = |reason: String| {
-            PrincipalMismatch::Text(format!(
-                "invalid identity principal, not a certificate: {reason}"
-            ))
-        };
+        let unreadable = PrincipalMismatch::NotACertificate;
         let expected = SerializedIdentity::decode(serialized).map_err(|_| {
             unreadable(format!(
                 "could not deserialize a SerializedIdentity: {GO_PROTO_MALFORMED}"
@@ -272,74 +265,51 @@ impl Identity {
 
 impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "Identity({}, {})",
-            self.msp_id(),
-            self.certificate.subject()
-        )
+        let subject = self.certificate.subject();
+        write!(f, "Identity({}, {subject})", self.msp_id())
     }
 }
 
 /// The reason why an identity does not satisfy a principal. The message is formatted lazily,
 /// because most policy evaluations never display it.
+#[derive(Debug, thiserror::Error)]
 enum PrincipalMismatch<'a> {
+    #[error("the identity is a member of a different MSP (expected {expected}, got {actual})")]
     OtherMsp { expected: &'a str, actual: &'a str },
+    #[error("The identities do not match")]
     OtherIdentity,
+    #[error("{0}")]
     Invalid(&'a IdentityError),
-    InvalidInMsp(&'a Identity, &'a IdentityError),
+    #[error("The identity is not valid under this MSP [{0}]: {1}")]
+    InvalidInMsp(&'a str, &'a IdentityError),
+    #[error("{}", missing_role_text(.0, *.1))]
     NotInRole(&'a Identity, MspRoleType),
+    #[error("This identity is not an admin")]
     NotListedAdmin,
+    #[error("Principal is anonymous, but X.509 MSP does not support anonymous identities")]
     NotAnonymous,
+    #[error("invalid MSP role type {0}")]
     Role(i32),
+    #[error("invalid principal type {0}")]
     Classification(i32),
+    #[error("Unknown principal anonymity type: {0}")]
     Anonymity(i32),
+    #[error("{0}")]
     Unreadable(&'a PrincipalError),
-    Text(String),
+    #[error("invalid identity principal, not a certificate: {0}")]
+    NotACertificate(String),
 }
 
-impl fmt::Display for PrincipalMismatch<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::OtherMsp { expected, actual } => write!(
-                f,
-                "the identity is a member of a different MSP (expected {expected}, got {actual})"
-            ),
-            Self::OtherIdentity => f.write_str("The identities do not match"),
-            Self::Invalid(reason) => write!(f, "{reason}"),
-            Self::InvalidInMsp(identity, reason) => write!(
-                f,
-                "The identity is not valid under this MSP [{}]: {reason}",
-                identity.msp_id()
-            ),
-            Self::NotInRole(identity, role) => {
-                let kind = match role {
-                    MspRoleType::Admin => "an admin".to_owned(),
-                    role => format!("a [{}]", role.as_str_name()),
-                };
-                write!(
-                    f,
-                    "The identity is not {kind} under this MSP [{}]",
-                    identity.msp_id()
-                )?;
-                match identity
-                    .msp
-                    .check_role(&identity.certificate, identity.validation(), *role)
-                {
-                    Ok(()) => Ok(()),
-                    Err(reason) => write!(f, ": {reason}"),
-                }
-            }
-            Self::NotListedAdmin => f.write_str("This identity is not an admin"),
-            Self::NotAnonymous => f.write_str(
-                "Principal is anonymous, but X.509 MSP does not support anonymous identities",
-            ),
-            Self::Role(number) => write!(f, "invalid MSP role type {number}"),
-            Self::Classification(number) => write!(f, "invalid principal type {number}"),
-            Self::Anonymity(number) => write!(f, "Unknown principal anonymity type: {number}"),
-            Self::Unreadable(reason) => write!(f, "{reason}"),
-            Self::Text(text) => f.write_str(text),
-        }
+fn missing_role_text(identity: &Identity, role: MspRoleType) -> String {
+    let kind = match role {
+        MspRoleType::Admin => "an admin".to_owned(),
+        role => format!("a [{}]", role.as_str_name()),
+    };
+    let msp = &identity.msp;
+    let text = format!("The identity is not {kind} under this MSP [{}]", msp.id());
+    match msp.check_role(&identity.certificate, identity.validation(), role) {
+        Ok(()) => text,
+        Err(reason) => format!("{text}: {reason}"),
     }
 }
 
@@ -444,13 +414,9 @@ impl Principal {
                 if combined.principals.is_empty() {
                     return Err(PrincipalError::EmptyCombination);
                 }
-                Self::Combined(
-                    combined
-                        .principals
-                        .iter()
-                        .map(|principal| Self::read_nested(principal, depth + 1))
-                        .collect::<Result<_, _>>()?,
-                )
+                let nested = combined.principals.iter();
+                let nested = nested.map(|principal| Self::read_nested(principal, depth + 1));
+                Self::Combined(nested.collect::<Result<_, _>>()?)
             }
             Err(_) => return Err(PrincipalError::UnknownType(number)),
         })

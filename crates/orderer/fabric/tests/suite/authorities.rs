@@ -5,9 +5,7 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use quorate_fabric::msp::{Identity, Msp, MspVersion};
-use quorate_fabric::proto::common::msp_principal::Classification;
 use quorate_fabric::proto::common::msp_role::MspRoleType;
-use quorate_fabric::proto::common::{MspPrincipal, MspRole};
 use quorate_fabric::proto::msp::{
     FabricCryptoConfig, FabricMspConfig, FabricNodeOUs, FabricOuIdentifier, MspConfig,
 };
@@ -18,6 +16,8 @@ use rcgen::{
     KeyPair, KeyUsagePurpose, NameConstraints, PKCS_ED25519, RevokedCertParams, SerialNumber,
     date_time_ymd,
 };
+
+use crate::support::{assert_contains, assert_ends_with, assert_starts_with, role};
 
 const ID: &str = "OrgMSP";
 
@@ -106,22 +106,12 @@ fn validate(msp: &Arc<Msp>, pem: &str) -> Result<Identity, String> {
     let identity = msp
         .identity(pem.as_bytes())
         .map_err(|error| format!("unreadable: {error}"))?;
-    match identity.validate() {
-        Ok(()) => Ok(identity),
-        Err(error) => Err(error.to_string()),
-    }
+    identity.validate().map_err(|error| error.to_string())?;
+    Ok(identity)
 }
 
-fn has_role(identity: &Identity, role: MspRoleType) -> bool {
-    let principal = MspPrincipal {
-        principal_classification: Classification::Role as i32,
-        principal: MspRole {
-            msp_identifier: ID.to_owned(),
-            role: role as i32,
-        }
-        .encode_to_vec(),
-    };
-    identity.satisfies(&principal).is_ok()
+fn has_role(identity: &Identity, kind: MspRoleType) -> bool {
+    identity.satisfies(&role(ID, kind)).is_ok()
 }
 
 #[test]
@@ -135,9 +125,9 @@ fn only_leaf_cas_issue_identities() {
     assert!(has_role(&identity, MspRoleType::Client));
     for inner in [&top, &middle] {
         let error = validate(&msp, &member(inner, &client)).unwrap_err();
-        assert!(
-            error.contains("Parent certificate should be a leaf of the certification tree"),
-            "{error}"
+        assert_contains(
+            error,
+            "Parent certificate should be a leaf of the certification tree",
         );
     }
     // If the definition omits the intermediate CAs, only identities issued by the root CA are
@@ -145,10 +135,7 @@ fn only_leaf_cas_issue_identities() {
     let msp = read(&definition(&[&top], &[])).unwrap();
     validate(&msp, &member(&top, &client)).unwrap();
     let error = validate(&msp, &member(&middle, &client)).unwrap_err();
-    assert!(
-        error.contains("certificate signed by unknown authority"),
-        "{error}"
-    );
+    assert_contains(error, "certificate signed by unknown authority");
 }
 
 #[test]
@@ -178,9 +165,10 @@ fn chain_is_validated_at_certificate_not_before() {
     validate(&msp, &member(&short, &early)).unwrap();
     early.not_before = date_time_ymd(2026, 1, 1);
     let error = validate(&msp, &member(&short, &early)).unwrap_err();
-    assert!(
-        error.contains("certificate has expired or is not yet valid: current time 2026-01-01T00:00:01Z is after 2025-01-01T00:00:00Z"),
-        "{error}"
+    assert_contains(
+        error,
+        "certificate has expired or is not yet valid: current time 2026-01-01T00:00:01Z is after \
+         2025-01-01T00:00:00Z",
     );
 }
 
@@ -195,23 +183,25 @@ fn ca_constraints_are_enforced() {
     let deeper = intermediate(&no_length, "deeper");
     let msp = read(&definition(&[&top], &[&no_length, &deeper])).unwrap();
     let error = validate(&msp, &member(&deeper, &client)).unwrap_err();
-    assert!(
-        error.contains("too many intermediates for path length constraint"),
-        "{error}"
-    );
+    assert_contains(error, "too many intermediates for path length constraint");
 
     let mut not_for_servers = ca_params("for clients");
     not_for_servers.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     let not_for_servers = CertifiedIssuer::self_signed(not_for_servers, key()).unwrap();
     let error = read(&definition(&[&not_for_servers], &[])).unwrap_err();
-    assert!(error.contains("incompatible key usage"), "{error}");
+    assert_contains(error, "incompatible key usage");
 
     let mut no_signer = ca_params("no signer");
     no_signer.key_usages = vec![KeyUsagePurpose::CrlSign];
     let no_signer = CertifiedIssuer::signed_by(no_signer, key(), &top).unwrap();
     let msp = read(&definition(&[&top], &[&no_signer])).unwrap();
     let error = validate(&msp, &member(&no_signer, &client)).unwrap_err();
-    assert!(error.contains("signed by unknown authority (possibly because of \"x509: invalid signature: parent certificate cannot sign this kind of certificate\" while trying to verify candidate authority certificate \"no signer\")"), "{error}");
+    assert_contains(
+        error,
+        "signed by unknown authority (possibly because of \"x509: invalid signature: parent \
+         certificate cannot sign this kind of certificate\" while trying to verify candidate \
+         authority certificate \"no signer\")",
+    );
 
     let mut named = ca_params("named");
     named.name_constraints = Some(NameConstraints {
@@ -227,14 +217,11 @@ fn ca_constraints_are_enforced() {
     };
     validate(&msp, &with_name("peer0.org.test")).unwrap();
     let error = validate(&msp, &with_name("peer0.other.test")).unwrap_err();
-    assert!(
-        error.contains("not authorized to sign for this name"),
-        "{error}"
-    );
+    assert_contains(error, "not authorized to sign for this name");
     let error = validate(&msp, &member(&named, &client)).unwrap_err();
-    assert!(
-        error.contains("issuer has name constraints but leaf doesn't have a SAN extension"),
-        "{error}"
+    assert_contains(
+        error,
+        "issuer has name constraints but leaf doesn't have a SAN extension",
     );
     validate(
         &msp,
@@ -249,7 +236,7 @@ fn ca_constraints_are_enforced() {
     critical.custom_extensions = vec![extension];
     let msp = read(&definition(&[&top], &[])).unwrap();
     let error = validate(&msp, &member(&top, &critical)).unwrap_err();
-    assert!(error.contains("unhandled critical extension"), "{error}");
+    assert_contains(error, "unhandled critical extension");
 }
 
 #[test]
@@ -262,11 +249,8 @@ fn unusable_cas_are_rejected() {
 
     let ed25519 = KeyPair::generate_for(&PKCS_ED25519).unwrap();
     let ed25519 = CertifiedIssuer::self_signed(ca_params("ed25519"), ed25519).unwrap();
-    assert!(
-        read(&definition(&[&ed25519], &[]))
-            .unwrap_err()
-            .ends_with("Supported keys: [ECDSA, RSA]")
-    );
+    let error = read(&definition(&[&ed25519], &[])).unwrap_err();
+    assert_ends_with(error, "Supported keys: [ECDSA, RSA]");
 
     // An intermediate CA whose root is missing.
     let stray = intermediate(&root("elsewhere"), "stray");
@@ -288,15 +272,13 @@ fn unusable_cas_are_rejected() {
     assert_eq!(
         error,
         format!(
-            "CA Certificate is not valid, (SN: {serial}): could not obtain certification chain: the supplied identity is not valid: x509: certificate signed by unknown authority"
+            "CA Certificate is not valid, (SN: {serial}): could not obtain certification chain: \
+             the supplied identity is not valid: x509: certificate signed by unknown authority"
         )
     );
     tls.tls_root_certs = vec![member(&top, &params("leaf", &[])).into_bytes()];
-    assert!(
-        read(&tls)
-            .unwrap_err()
-            .starts_with("CA Certificate did not have the CA attribute, (SN: ")
-    );
+    let error = read(&tls).unwrap_err();
+    assert_starts_with(error, "CA Certificate did not have the CA attribute, (SN: ");
 
     let mut hashes = definition(&[&top], &[]);
     hashes.crypto_config = Some(FabricCryptoConfig {
@@ -320,19 +302,13 @@ fn node_ou_can_be_bound_to_a_ca() {
     let client = params("c", &["client"]);
     validate(&msp, &member(&left, &client)).unwrap();
     let error = validate(&msp, &member(&right, &client)).unwrap_err();
-    assert!(
-        error.contains("certifiersIdentifier does not match: [client("),
-        "{error}"
-    );
+    assert_contains(error, "certifiersIdentifier does not match: [client(");
     validate(&msp, &member(&right, &params("p", &["peer"]))).unwrap();
 
     let units = bound.fabric_node_ous.as_mut().unwrap();
     units.client_ou_identifier = Some(unit("client", Some(&root("stranger")))); // terms: allow
-    assert!(
-        read(&bound)
-            .unwrap_err()
-            .starts_with("Failed adding OU. Certificate [")
-    );
+    let error = read(&bound).unwrap_err();
+    assert_starts_with(error, "Failed adding OU. Certificate [");
 }
 
 #[test]
@@ -353,21 +329,15 @@ fn listed_ous_are_required_without_node_ous() {
     assert!(has_role(&identity, MspRoleType::Admin) && has_role(&identity, MspRoleType::Member));
     validate(&msp, &member(&top, &params("x", &["other", "sales"]))).unwrap();
     let error = validate(&msp, &member(&top, &params("x", &["other"]))).unwrap_err();
-    assert!(
-        error.contains("none of the identity's organizational units [other("),
-        "{error}"
-    );
+    assert_contains(error, "none of the identity's organizational units [other(");
     let error = validate(&msp, &member(&top, &params("x", &[]))).unwrap_err();
-    assert!(
-        error.contains("does not contain an Organizational Unit (OU)"),
-        "{error}"
-    );
+    assert_contains(error, "does not contain an Organizational Unit (OU)");
 
     listed.admins = vec![member(&top, &params("a", &["other"])).into_bytes()];
-    assert!(
-        read(&listed)
-            .unwrap_err()
-            .starts_with("admin 0 is invalid: could not validate identity's OUs: ")
+    let error = read(&listed).unwrap_err();
+    assert_starts_with(
+        error,
+        "admin 0 is invalid: could not validate identity's OUs: ",
     );
 }
 
@@ -386,13 +356,15 @@ fn admins_are_recognised_by_certificate_or_ou() {
     both.admins = vec![member(&top, &params("a", &["peer"])).into_bytes()];
     assert_eq!(
         read(&both).unwrap_err(),
-        "admin 0 is invalid [The identity does not contain OU [CLIENT], MSP: [OrgMSP],The identity does not contain OU [ADMIN], MSP: [OrgMSP]]"
+        "admin 0 is invalid [The identity does not contain OU [CLIENT], MSP: [OrgMSP],The \
+         identity does not contain OU [ADMIN], MSP: [OrgMSP]]"
     );
     // MSP version 1.1 requires admins to be clients, and requires both the client OU and the peer
     // OU.
     assert_eq!(
         read_as(&both, MspVersion::V1_1).unwrap_err(),
-        "admin 0 is invalid: The identity is not a [CLIENT] under this MSP [OrgMSP]: The identity does not contain OU [CLIENT], MSP: [OrgMSP]"
+        "admin 0 is invalid: The identity is not a [CLIENT] under this MSP [OrgMSP]: The identity \
+         does not contain OU [CLIENT], MSP: [OrgMSP]"
     );
     both.fabric_node_ous.as_mut().unwrap().peer_ou_identifier = None;
     assert_eq!(
@@ -451,10 +423,7 @@ fn crl_applies_only_to_its_issuer() {
     let msp = read(&revoking).unwrap();
     for serial in [7, 200] {
         let error = validate(&msp, &member(&left, &numbered(serial))).unwrap_err();
-        assert!(
-            error.ends_with("The certificate has been revoked"),
-            "{error}"
-        );
+        assert_ends_with(error, "The certificate has been revoked");
     }
     validate(&msp, &member(&left, &numbered(8))).unwrap();
     validate(&msp, &member(&right, &numbered(7))).unwrap();
@@ -487,9 +456,6 @@ fn crl_applies_only_to_its_issuer() {
     assert_ne!(serial.serial_decimal(), "42");
 
     revoking.revocation_list = vec![b"no list".to_vec()];
-    assert!(
-        read(&revoking)
-            .unwrap_err()
-            .starts_with("could not parse RevocationList: ")
-    );
+    let error = read(&revoking).unwrap_err();
+    assert_starts_with(error, "could not parse RevocationList: ");
 }

@@ -1,7 +1,6 @@
 //! Checks block hashes, metadata and signatures against each orderer's copy of a chain recorded
 //! from Fabric.
 
-use std::path::PathBuf;
 use std::sync::Mutex;
 
 use base64::Engine as _;
@@ -18,21 +17,14 @@ use quorate_fabric::proto::common::{Block, BlockHeader, BlockMetadataIndex};
 use quorate_fabric::proto::etcdraft;
 use serde_json::Value as Json;
 
-fn fixture_dir() -> PathBuf {
-    PathBuf::from(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../../fixtures/fabric/chain"
-    ))
-}
+use crate::support::{json, read, read_block};
 
 /// Returns each recorded block with its entry in `chain.json`.
 fn chain() -> Vec<(Json, Block)> {
-    let index: Json =
-        serde_json::from_slice(&std::fs::read(fixture_dir().join("chain.json")).unwrap()).unwrap();
+    let index = json("chain/chain.json");
     let blocks = index["blocks"].as_array().unwrap().iter().map(|recorded| {
         let file = recorded["file"].as_str().unwrap();
-        let bytes = std::fs::read(fixture_dir().join(file)).unwrap();
-        (recorded.clone(), Block::decode(&bytes[..]).unwrap())
+        (recorded.clone(), read_block(&format!("chain/{file}")))
     });
     blocks.collect()
 }
@@ -222,7 +214,7 @@ proptest! {
         number in 0usize..32,
         flips in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..10),
     ) {
-        let mut bytes = std::fs::read(fixture_dir().join(format!("{number:02}.block"))).unwrap();
+        let mut bytes = read(format!("chain/{number:02}.block"));
         for (place, value) in flips {
             let length = bytes.len();
             bytes[place.index(length)] = value;

@@ -1,52 +1,26 @@
 //! Channel creation through the recorded system channel, and rejection of invalid join blocks.
 
-use std::path::PathBuf;
-
 use prost::Message as _;
 use quorate_fabric::config::{ChannelConfig, ConfigError, ProposedUpdate};
-use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
+use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::proto::common::{Block, ConfigEnvelope};
 use quorate_fabric::proto::orderer::{ChannelRestrictions, ConsensusType};
 use quorate_fabric::{BlockNumber, block};
-use quorate_identity::UnixTime;
-use serde_json::Value as Json;
 
-const NOW: UnixTime = UnixTime(1_795_183_767);
-
-fn fixtures() -> PathBuf {
-    PathBuf::from(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../../fixtures/fabric"
-    ))
-}
-
-fn read_block(path: &str) -> Block {
-    Block::decode(&std::fs::read(fixtures().join(path)).unwrap()[..]).unwrap()
-}
-
-fn data(envelope: RawEnvelope) -> bytes::Bytes {
-    EnvelopeParts::parse(&envelope).unwrap().data
-}
-
-fn first_envelope(block: &Block) -> RawEnvelope {
-    RawEnvelope::decode(block.data.as_ref().unwrap().data[0].clone()).unwrap()
-}
+use crate::support::*;
 
 /// Returns the channel creation requests of the `system-channel` setup, with Fabric's recorded
 /// responses.
 fn requests() -> Vec<(String, RawEnvelope, String)> {
-    let path = fixtures().join("statuses/statuses.json");
-    let statuses: Json = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
+    let statuses = json("statuses/statuses.json");
     let cases = statuses["broadcast"].as_array().unwrap().iter();
     let requests = cases.filter_map(|case| {
         let name = case["name"].as_str().unwrap();
         if !name.starts_with("sys-create") || name == "sys-created-channel-transaction" {
             return None;
         }
-        let file = fixtures()
-            .join("statuses")
-            .join(case["requests"][0].as_str().unwrap());
-        let request = RawEnvelope::decode(std::fs::read(file).unwrap().into()).unwrap();
+        let file = case["requests"][0].as_str().unwrap();
+        let request = read_envelope(&format!("statuses/{file}"));
         let info = case["answers"][0]["info"].as_str().unwrap();
         Some((name.to_owned(), request, info.to_owned()))
     });
@@ -54,7 +28,7 @@ fn requests() -> Vec<(String, RawEnvelope, String)> {
 }
 
 fn create(request: &RawEnvelope) -> Result<ProposedUpdate, ConfigError> {
-    let system = ChannelConfig::from_block(&read_block("genesis/syschannel.block")).unwrap();
+    let system = read_config("genesis/syschannel.block");
     let proposed = system.propose_channel(request)?;
     system.check_creation(&proposed, 1, NOW)?;
     Ok(proposed)
@@ -70,11 +44,11 @@ fn creation_results_match_fabric() {
                 let proposed = create(&request).unwrap();
                 let block =
                     read_block("statuses/system-channel/syschannel-orderer-transaction.block");
-                let inner = RawEnvelope::decode(data(first_envelope(&block))).unwrap();
-                let recorded = ConfigEnvelope::decode(&data(inner)[..]).unwrap();
+                let inner = payload_data(&first_envelope(&block));
+                let nested = RawEnvelope::decode(inner.clone()).unwrap();
+                let recorded = ConfigEnvelope::decode(payload_data(&nested)).unwrap();
                 assert_eq!(proposed.envelope, recorded);
                 // The new channel's genesis block contains the nested CONFIG message.
-                let inner = data(first_envelope(&block));
                 let genesis = read_block("statuses/system-channel/fixturetx-genesis.block");
                 let built = block::new_block(BlockNumber::ZERO, &[], vec![inner]);
                 assert_eq!(built.header, genesis.header);
@@ -84,8 +58,7 @@ fn creation_results_match_fabric() {
             }
             // The repeated request is treated as an update of an existing channel.
             "sys-create-again" => {
-                let genesis = read_block("statuses/system-channel/fixturetx-genesis.block");
-                let channel = ChannelConfig::from_block(&genesis).unwrap();
+                let channel = read_config("statuses/system-channel/fixturetx-genesis.block");
                 let rejection = channel.propose_update(&request).unwrap_err();
                 let rejection = rejection
                     .with_context("error applying config update to existing channel 'fixturetx'");
@@ -98,7 +71,7 @@ fn creation_results_match_fabric() {
 
 /// The system channel with one value of its orderer group replaced.
 fn system_with(key: &str, value: &impl prost::Message) -> ChannelConfig {
-    let system = ChannelConfig::from_block(&read_block("genesis/syschannel.block")).unwrap();
+    let system = read_config("genesis/syschannel.block");
     let mut config = system.proto().clone();
     let channel = config.channel_group.as_mut().unwrap();
     let orderer = channel.groups.get_mut("Orderer").unwrap();
@@ -125,7 +98,7 @@ fn creation_preconditions_are_enforced() {
         "channel creation would exceed maximimum number of channels: 2"
     );
 
-    let normal = ChannelConfig::from_block(&read_block("genesis/syschannel.block")).unwrap();
+    let normal = read_config("genesis/syschannel.block");
     let mut consensus = ConsensusType {
         r#type: "etcdraft".to_owned(),
         metadata: normal.orderer().consensus_metadata.clone(),
@@ -143,21 +116,16 @@ fn creation_preconditions_are_enforced() {
     consensus.metadata = metadata.encode_to_vec();
     let proposed = normal.propose_channel(&request).unwrap();
     let changed = system_with("ConsensusType", &consensus);
-    assert_eq!(
-        changed
-            .check_creation(&proposed, 1, NOW)
-            .unwrap_err()
-            .to_string(),
-        "consensus metadata update for channel creation is invalid: new channel has consenter that is not part of system consenter set"
+    assert_error(
+        changed.check_creation(&proposed, 1, NOW),
+        "consensus metadata update for channel creation is invalid: new channel has consenter \
+         that is not part of system consenter set",
     );
 
-    let application = ChannelConfig::from_block(&read_block("genesis/fixture1.block")).unwrap();
-    assert_eq!(
-        application
-            .propose_channel(&request)
-            .unwrap_err()
-            .to_string(),
-        "The ordering system channel does not appear to resources creating channels"
+    let application = read_config("genesis/fixture1.block");
+    assert_error(
+        application.propose_channel(&request),
+        "The ordering system channel does not appear to resources creating channels",
     );
 }
 
@@ -172,32 +140,32 @@ fn invalid_join_blocks_are_rejected_like_fabric() {
         (
             "unsupported-channel-capability",
             true,
-            "config requires unsupported channel capabilities: Channel capability V9_9 is required but not supported: Channel capability V9_9 is required but not supported",
+            "config requires unsupported channel capabilities: Channel capability V9_9 is \
+             required but not supported: Channel capability V9_9 is required but not supported",
         ),
         (
             "unsupported-orderer-capability",
             true,
-            "config requires unsupported orderer capabilities: Orderer capability V9_9 is required but not supported: Orderer capability V9_9 is required but not supported",
+            "config requires unsupported orderer capabilities: Orderer capability V9_9 is \
+             required but not supported: Orderer capability V9_9 is required but not supported",
         ),
         (
             "broken-policy",
             false,
-            "initializing policymanager failed: policy Readers at path Channel/Application/Org1 did not compile: Error unmarshalling to SignaturePolicy: proto: cannot parse invalid wire-format data",
+            "initializing policymanager failed: policy Readers at path Channel/Application/Org1 \
+             did not compile: Error unmarshalling to SignaturePolicy: proto: cannot parse invalid \
+             wire-format data",
         ),
     ] {
         let block = read_block(&format!("participation/blocks/join-{name}.block"));
         let rejection = ChannelConfig::from_block(&block).unwrap_err();
-        // Go prints either a space or a no-break space after `proto:`.
-        let error_text = rejection.to_string().replace('\u{a0}', " ");
-        assert_eq!(error_text, text, "{name}");
+        assert_eq!(normalised(&rejection.to_string()), text, "{name}");
         assert_eq!(rejection.is_incompatible(), incompatible, "{name}");
     }
-    let other = read_block("participation/blocks/join-unknown-consensus-type.block");
-    let other = ChannelConfig::from_block(&other).unwrap();
+    let other = read_config("participation/blocks/join-unknown-consensus-type.block");
     assert_eq!(other.consensus_type(), "BFT");
     assert!(other.raft_metadata().consenters.is_empty());
-    let bare = read_block("participation/blocks/join-no-groups.block");
-    let bare = ChannelConfig::from_block(&bare).unwrap();
+    let bare = read_config("participation/blocks/join-no-groups.block");
     assert!(bare.application().is_none() && bare.consortiums().is_none());
     // A channel creation block is not a configuration block.
     let creating = read_block("statuses/system-channel/syschannel-orderer-transaction.block");

@@ -2,7 +2,6 @@
 //! sign them with the fixture organisations' keys.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
 use prost::Message as _;
 use quorate_fabric::config::raft_config::{check, check_change, membership_change};
@@ -10,9 +9,9 @@ use quorate_fabric::config::{
     ChannelConfig, ConfigError, ConsensusState, ProposedUpdate, compute_update, sign_update,
 };
 use quorate_fabric::envelope::{RawEnvelope, sign};
-use quorate_fabric::msp::{LocalMsp, Signer as _};
+use quorate_fabric::msp::Signer as _;
 use quorate_fabric::proto::common::{
-    Block, Capabilities, ChannelHeader, Config, ConfigGroup, ConfigUpdateEnvelope, ConfigValue,
+    Capabilities, ChannelHeader, Config, ConfigGroup, ConfigUpdateEnvelope, ConfigValue,
     HeaderType, OrdererAddresses,
 };
 use quorate_fabric::proto::etcdraft::{BlockMetadata, ConfigMetadata};
@@ -20,27 +19,10 @@ use quorate_fabric::proto::msp::{FabricMspConfig, MspConfig};
 use quorate_fabric::proto::orderer::{ConsensusType, KafkaBrokers};
 use quorate_identity::UnixTime;
 
-const NOW: UnixTime = UnixTime(1_795_183_767);
-
-fn fixtures() -> PathBuf {
-    PathBuf::from(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../../fixtures/fabric"
-    ))
-}
+use crate::support::*;
 
 fn base() -> ChannelConfig {
-    config("genesis/fixture.block")
-}
-
-fn config(path: &str) -> ChannelConfig {
-    let bytes = std::fs::read(fixtures().join(path)).unwrap();
-    ChannelConfig::from_block(&Block::decode(&bytes[..]).unwrap()).unwrap()
-}
-
-fn admin(org: &str, domain: &str, msp_id: &str) -> LocalMsp {
-    let dir = fixtures().join(format!("crypto/{org}/{domain}/users/Admin@{domain}/msp"));
-    LocalMsp::load(&dir, msp_id).unwrap()
+    read_config("genesis/fixture.block")
 }
 
 fn channel(config: &mut Config) -> &mut ConfigGroup {
@@ -57,6 +39,10 @@ fn set(group: &mut ConfigGroup, key: &str, value: &impl prost::Message) {
         ..ConfigValue::default()
     });
     entry.value = value.encode_to_vec();
+}
+
+fn set_consensus(config: &mut Config, value: &ConsensusType) {
+    set(group(config, "Orderer"), "ConsensusType", value);
 }
 
 fn capabilities(names: &[&str]) -> Capabilities {
@@ -86,9 +72,9 @@ fn update(config: &ChannelConfig, change: impl FnOnce(&mut Config)) -> RawEnvelo
     let update = compute_update(config.channel_id(), config.proto(), &next).unwrap();
     let config_update = update.encode_to_vec();
     let admins = [
-        admin("ordererOrganizations", "orderer.test", "OrdererOrgMSP"),
-        admin("ordererOrganizations", "orderer2.test", "OrdererOrg2MSP"),
-        admin("peerOrganizations", "org1.test", "Org1MSP"),
+        orderer_admin("OrdererOrgMSP", "orderer.test"),
+        orderer_admin("OrdererOrg2MSP", "orderer2.test"),
+        org1_admin(),
     ];
     let signatures = admins
         .iter()
@@ -154,21 +140,20 @@ fn channel_names_are_checked() {
     let rejection = ChannelConfig::new("Fixture", proto.clone()).unwrap_err();
     assert_eq!(
         rejection.to_string(),
-        "initializing configtx manager failed: bad channel ID: 'Fixture' contains illegal characters"
+        "initializing configtx manager failed: bad channel ID: 'Fixture' contains illegal \
+         characters"
     );
     ChannelConfig::new("fixture", Config::default()).unwrap_err();
 }
 
 #[test]
 fn msp_id_cannot_change() {
-    let two = config("config-updates/25-add-orderer-org2.block");
+    let two = read_config("config-updates/25-add-orderer-org2.block");
     let rejection = update_error(&two, |config| {
         let orgs = &mut group(config, "Orderer").groups;
         let other = orgs["OrdererOrg2"].values["MSP"].clone();
-        orgs.get_mut("OrdererOrg")
-            .unwrap()
-            .values
-            .insert("MSP".to_owned(), other);
+        let org = orgs.get_mut("OrdererOrg").unwrap();
+        org.values.insert("MSP".to_owned(), other);
     });
     assert_eq!(
         rejection,
@@ -199,7 +184,7 @@ fn orderer_org_may_share_cas_and_omit_policies() {
     base.validate(&proposed.envelope).unwrap();
     // A certificate from the shared CA is valid in whichever MSP the identity names.
     for msp_id in ["OrdererOrgMSP", "TwinMSP"] {
-        let member = admin("ordererOrganizations", "orderer.test", msp_id);
+        let member = orderer_admin(msp_id, "orderer.test");
         let membership = proposed.next.membership();
         let identity = membership.identity(&member.creator()).unwrap();
         identity.validate().unwrap();
@@ -231,23 +216,18 @@ fn v1_3_channel_requires_addresses_and_fixed_consensus_type() {
     let old = |config: &mut Config| {
         set(channel(config), "Capabilities", &capabilities(&["V1_3"]));
         let orgs = &mut group(config, "Orderer").groups;
-        orgs.get_mut("OrdererOrg")
-            .unwrap()
-            .values
-            .remove("Endpoints");
+        let org = orgs.get_mut("OrdererOrg").unwrap();
+        org.values.remove("Endpoints");
     };
     let older = build_config(&base(), old).unwrap();
     assert!(!older.capabilities().consensus_type_migration());
     let rejection = build_config(&older, |config| {
-        set(
-            channel(config),
-            "OrdererAddresses",
-            &OrdererAddresses::default(),
-        );
+        let none = OrdererAddresses::default();
+        set(channel(config), "OrdererAddresses", &none);
     });
-    assert_eq!(
-        rejection.unwrap_err().to_string(),
-        "initializing channelconfig failed: Must set some OrdererAddresses"
+    assert_error(
+        rejection,
+        "initializing channelconfig failed: Must set some OrdererAddresses",
     );
     // The consensus type cannot change either.
     let rejection = update_error(&older, |config| {
@@ -255,7 +235,7 @@ fn v1_3_channel_requires_addresses_and_fixed_consensus_type() {
             r#type: "solo".to_owned(),
             ..ConsensusType::default()
         };
-        set(group(config, "Orderer"), "ConsensusType", &solo);
+        set_consensus(config, &solo);
     });
     assert_eq!(
         rejection,
@@ -266,11 +246,8 @@ fn v1_3_channel_requires_addresses_and_fixed_consensus_type() {
 #[test]
 fn maintenance_mode_requires_capability() {
     let older = build_config(&base(), |config| {
-        set(
-            group(config, "Orderer"),
-            "Capabilities",
-            &capabilities(&["V1_1"]),
-        );
+        let v1_1 = capabilities(&["V1_1"]);
+        set(group(config, "Orderer"), "Capabilities", &v1_1);
     })
     .unwrap();
     let maintain = |config: &ChannelConfig, state: i32, name: &str| {
@@ -279,26 +256,27 @@ fn maintenance_mode_requires_capability() {
             r#type: name.to_owned(),
             ..consensus(config, |_| ())
         };
-        let proposed = propose(config, |next| {
-            set(group(next, "Orderer"), "ConsensusType", &value);
-        });
+        let proposed = propose(config, |next| set_consensus(next, &value));
         let result = config.check_maintenance(&proposed.unwrap());
         result.err().map(|error| error.to_string())
     };
     assert_eq!(
         maintain(&older, 1, "etcdraft").unwrap(),
-        "config transaction inspection failed: next config attempted to change ConsensusType.State to STATE_MAINTENANCE, but capability is disabled"
+        "config transaction inspection failed: next config attempted to change \
+         ConsensusType.State to STATE_MAINTENANCE, but capability is disabled"
     );
     assert_eq!(
         maintain(&older, 0, "solo").unwrap(),
-        "config transaction inspection failed: next config attempted to change ConsensusType.Type from etcdraft to solo, but capability is disabled"
+        "config transaction inspection failed: next config attempted to change ConsensusType.Type \
+         from etcdraft to solo, but capability is disabled"
     );
     assert_eq!(maintain(&base(), 1, "etcdraft"), None);
     // Migration to solo is rejected because this orderer could no longer serve the channel.
-    let maintained = config("config-updates/11-maintenance-on.block");
+    let maintained = read_config("config-updates/11-maintenance-on.block");
     assert_eq!(
         maintain(&maintained, 1, "solo").unwrap(),
-        "config transaction inspection failed: attempted to change consensus type from etcdraft to solo, transition not supported"
+        "config transaction inspection failed: attempted to change consensus type from etcdraft \
+         to solo, transition not supported"
     );
 }
 
@@ -327,7 +305,8 @@ fn kafka_brokers_are_validated() {
         assert_eq!(
             with(bad).unwrap_err().to_string(),
             format!(
-                "initializing channelconfig failed: could not create channel Orderer sub-group config: Invalid broker entry: {bad}"
+                "initializing channelconfig failed: could not create channel Orderer sub-group \
+                 config: Invalid broker entry: {bad}"
             )
         );
     }
@@ -344,14 +323,11 @@ fn missing_mod_policy_blocks_updates() {
         let orderer = group(config, "Orderer");
         orderer.values.get_mut("BatchSize").unwrap().mod_policy = "Admins".to_owned();
     });
-    assert!(
-        rejection.starts_with("error authorizing update: error validating DeltaSet: unexpected missing policy Nobody for item [Value]  /Channel/Orderer/BatchSize"),
-        "{rejection}"
+    assert_starts_with(
+        rejection,
+        "error authorizing update: error validating DeltaSet: unexpected missing policy Nobody \
+         for item [Value]  /Channel/Orderer/BatchSize",
     );
-}
-
-fn certificate(path: &str) -> Vec<u8> {
-    std::fs::read(fixtures().join("crypto").join(path)).unwrap()
 }
 
 /// Validates a change of the Raft metadata, assuming that all consenters are active.
@@ -360,29 +336,26 @@ fn check_consenters(
     change: impl FnOnce(&mut ConfigMetadata),
 ) -> Result<(), String> {
     let value = consensus(config, change);
-    let proposed = propose(config, |next| {
-        set(group(next, "Orderer"), "ConsensusType", &value);
-    })
-    .unwrap();
+    let proposed = propose(config, |next| set_consensus(next, &value)).unwrap();
     let ids: Vec<u64> = (1..=config.raft_metadata().consenters.len() as u64).collect();
     check_change(config, &proposed.next, &ids, &ids, NOW).map_err(|error| error.to_string())
 }
 
 #[test]
 fn expired_consenter_certificate_may_remain_but_not_be_added() {
-    let expired = certificate("special/orderer4-tls-expired/server.crt");
+    let expired = read("crypto/special/orderer4-tls-expired/server.crt");
     let with_expired = build_config(&base(), |config| {
         let value = consensus(&base(), |metadata| {
             metadata.consenters[0].client_tls_cert.clone_from(&expired);
             metadata.consenters[0].server_tls_cert.clone_from(&expired);
         });
-        set(group(config, "Orderer"), "ConsensusType", &value);
+        set_consensus(config, &value);
     })
     .unwrap();
     check(&with_expired, NOW).unwrap();
     // The expired certificate can be replaced.
-    let fresh = certificate(
-        "ordererOrganizations/orderer.test/orderers/orderer4.orderer.test/tls/server.crt",
+    let fresh = read(
+        "crypto/ordererOrganizations/orderer.test/orderers/orderer4.orderer.test/tls/server.crt",
     );
     check_consenters(&with_expired, |metadata| {
         metadata.consenters[0].client_tls_cert.clone_from(&fresh);
@@ -394,12 +367,7 @@ fn expired_consenter_certificate_may_remain_but_not_be_added() {
     // Adding the certificate also fails before its validity period starts.
     let before = UnixTime(NOW.0 - 7 * 24 * 3600);
     let error = check_change(&base(), &with_expired, &[1, 2, 3], &[1, 2, 3], before).unwrap_err();
-    assert!(
-        error
-            .to_string()
-            .contains("has expired or is not yet valid"),
-        "{error}"
-    );
+    assert_contains(error, "has expired or is not yet valid");
 }
 
 #[test]
@@ -409,22 +377,17 @@ fn consensus_metadata_cannot_be_emptied() {
         metadata: Vec::new(),
         ..consensus(&base, |_| ())
     };
-    let proposed = propose(&base, |next| {
-        set(group(next, "Orderer"), "ConsensusType", &value);
-    })
-    .unwrap();
+    let proposed = propose(&base, |next| set_consensus(next, &value)).unwrap();
     let error = check_change(&base, &proposed.next, &[1, 2, 3], &[1, 2, 3], NOW).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "consensus metadata update for channel config update is invalid: invalid new config metadata: nil Raft config metadata options"
+        "consensus metadata update for channel config update is invalid: invalid new config \
+         metadata: nil Raft config metadata options"
     );
-    assert!(
-        check_consenters(&base, |metadata| {
-            metadata.options.as_mut().unwrap().tick_interval = "-1s".to_owned();
-        })
-        .unwrap_err()
-        .ends_with("TickInterval cannot be negative (-1s)")
-    );
+    let result = check_consenters(&base, |metadata| {
+        metadata.options.as_mut().unwrap().tick_interval = "-1s".to_owned();
+    });
+    assert_ends_with(result.unwrap_err(), "TickInterval cannot be negative (-1s)");
 }
 
 #[test]

@@ -1,8 +1,6 @@
 //! Replays config updates recorded from Fabric. Each update is validated against its base
 //! configuration, and an accepted update must produce the recorded next configuration.
 
-use std::path::PathBuf;
-
 use proptest::prelude::*;
 use prost::Message as _;
 use quorate_fabric::block;
@@ -16,39 +14,11 @@ use quorate_fabric::proto::common::{
     Block, Config, ConfigEnvelope, ConfigUpdate, ConfigUpdateEnvelope,
 };
 use quorate_fabric::proto::etcdraft::BlockMetadata;
-use quorate_identity::UnixTime;
 use quorate_orderer_admin::desired::DesiredConfig;
 use quorate_orderer_admin::genesis::DiskFiles;
 use quorate_orderer_admin::inspect::{config_difference, config_update};
-use serde_json::Value as Json;
 
-/// The recording time, 2026-11-20T14:09:27Z, taken from the error text of `consenter-expired-cert`.
-const NOW: UnixTime = UnixTime(1_795_183_767);
-
-fn fixtures() -> PathBuf {
-    PathBuf::from(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../../fixtures/fabric"
-    ))
-}
-
-fn json(path: &str) -> Json {
-    serde_json::from_slice(&std::fs::read(fixtures().join(path)).unwrap()).unwrap()
-}
-
-fn read_block(path: &str) -> Block {
-    Block::decode(&std::fs::read(fixtures().join(path)).unwrap()[..]).unwrap()
-}
-
-fn envelope(path: &str) -> RawEnvelope {
-    RawEnvelope::decode(std::fs::read(fixtures().join(path)).unwrap().into()).unwrap()
-}
-
-/// Returns the config envelope in a CONFIG block.
-fn config_of(block: &Block) -> ConfigEnvelope {
-    let envelope = RawEnvelope::decode(block.data.as_ref().unwrap().data[0].clone()).unwrap();
-    ConfigEnvelope::decode(&EnvelopeParts::parse(&envelope).unwrap().data[..]).unwrap()
-}
+use crate::support::*;
 
 /// Returns the Raft ids in effect after a block. For a genesis block they are 1, 2, and so on.
 fn raft_ids(block: &Block, config: &ChannelConfig) -> BlockMetadata {
@@ -63,26 +33,21 @@ fn raft_ids(block: &Block, config: &ChannelConfig) -> BlockMetadata {
         })
 }
 
+/// Returns the path of the file that a case of `updates.json` names under `key`.
+fn case_file(case: &serde_json::Value, key: &str) -> String {
+    format!("config-updates/{}", case[key].as_str().unwrap())
+}
+
 fn context(context: &str) -> impl Fn(ConfigError) -> String {
     move |error| format!("{context}: {error}")
 }
 
-/// Normalises the no-break space that some builds of Go's protobuf library print after `proto:`.
-fn normalise_go_text(text: &str) -> String {
-    text.replace("proto:\u{a0}", "proto: ")
-}
-
 /// Checks that the envelope's sender has not expired and satisfies the Writers policy.
 fn check_sender(config: &ChannelConfig, envelope: &RawEnvelope) -> Result<(), String> {
-    let signed = EnvelopeParts::parse(envelope)
-        .unwrap()
-        .signed_data(envelope)
-        .unwrap();
-    if config
-        .membership()
-        .identity(&signed.identity)
-        .is_ok_and(|identity| identity.expires_at() < NOW)
-    {
+    let parts = EnvelopeParts::parse(envelope).unwrap();
+    let signed = parts.signed_data(envelope).unwrap();
+    let sender = config.membership().identity(&signed.identity);
+    if sender.is_ok_and(|identity| identity.expires_at() < NOW) {
         return Err("broadcast client identity expired".to_owned());
     }
     let policy = match config.state() {
@@ -125,44 +90,31 @@ fn update_results_match_fabric() {
     assert_eq!(updates.len(), 125);
     let mut wrong = Vec::new();
     for case in updates {
-        let text = |key: &str| case[key].as_str().unwrap();
-        let base = read_block(&format!("config-updates/{}", text("base")));
+        let name = case["name"].as_str().unwrap();
+        let base = read_block(&case_file(case, "base"));
         let config = ChannelConfig::from_block(&base).unwrap();
         assert_eq!(config.sequence(), case["base_sequence"].as_u64().unwrap());
         let ids = raft_ids(&base, &config);
+        let mut active = ids.consenter_ids.clone();
         // In the cases that depend on cluster state, orderer2 was down.
-        let active: Vec<u64> = if case["accepted"] == true || case["depends_on"] == "config" {
-            ids.consenter_ids.clone()
-        } else {
-            ids.consenter_ids
-                .iter()
-                .copied()
-                .filter(|&id| id != 3)
-                .collect()
-        };
-        let update = envelope(&format!("config-updates/{}", text("file")));
-        let recorded = &normalise_go_text(case["answer"]["info"].as_str().unwrap());
+        if case["accepted"] != true && case["depends_on"] != "config" {
+            active.retain(|&id| id != 3);
+        }
+        let update = read_envelope(&case_file(case, "file"));
+        let recorded = &normalised(case["answer"]["info"].as_str().unwrap());
         match validate_update(&config, &ids, &active, &update) {
-            Err(found) if normalise_go_text(&found) == *recorded => {}
-            Err(found) => wrong.push(format!("{}:\n  {found}\n  {recorded}", text("name"))),
+            Err(found) if normalised(&found) == *recorded => {}
+            Err(found) => wrong.push(format!("{name}:\n  {found}\n  {recorded}")),
             Ok(_) if case["accepted"] == false => {
-                wrong.push(format!("{}: accepted\n  {recorded}", text("name")));
+                wrong.push(format!("{name}: accepted\n  {recorded}"));
             }
             Ok(envelope) => {
-                let next = read_block(&format!("config-updates/{}", text("block")));
+                let next = read_block(&case_file(case, "block"));
                 let expected = config_of(&next);
                 if envelope.config != expected.config {
-                    wrong.push(format!(
-                        "{}: produces a different configuration",
-                        text("name")
-                    ));
+                    wrong.push(format!("{name}: produces a different configuration"));
                 }
-                assert_eq!(
-                    envelope.last_update,
-                    expected.last_update,
-                    "{}",
-                    text("name")
-                );
+                assert_eq!(envelope.last_update, expected.last_update, "{name}");
                 config.validate(&expected).unwrap();
 
                 let next_config = ChannelConfig::from_block(&next).unwrap();
@@ -173,23 +125,13 @@ fn update_results_match_fabric() {
                 )
                 .unwrap();
                 let recorded = block::consenter_metadata(&next).unwrap().unwrap();
-                assert_eq!(
-                    change.consenter_ids,
-                    recorded.consenter_ids,
-                    "{}",
-                    text("name")
-                );
+                assert_eq!(change.consenter_ids, recorded.consenter_ids, "{name}");
                 assert_eq!(change.next_consenter_id, recorded.next_consenter_id);
                 raft_config::check(&next_config, NOW).unwrap();
             }
         }
     }
-    assert!(
-        wrong.is_empty(),
-        "{} wrong:\n{}",
-        wrong.len(),
-        wrong.join("\n")
-    );
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
 #[test]
@@ -227,38 +169,41 @@ fn accepted() -> Vec<(String, Config, Config, ConfigUpdate)> {
     let updates = json("config-updates/updates.json");
     let cases = updates.as_array().unwrap().iter();
     let accepted = cases.filter(|case| case["accepted"] == true).map(|case| {
-        let text = |key: &str| case[key].as_str().unwrap();
-        let config = |key: &str| {
-            config_of(&read_block(&format!("config-updates/{}", text(key))))
+        let name = case["name"].as_str().unwrap();
+        let config = |key| {
+            config_of(&read_block(&case_file(case, key)))
                 .config
                 .unwrap()
         };
-        let envelope = envelope(&format!("config-updates/{}", text("file")));
-        let parts = EnvelopeParts::parse(&envelope).unwrap();
-        let signed = ConfigUpdateEnvelope::decode(&parts.data[..]).unwrap();
+        let envelope = read_envelope(&case_file(case, "file"));
+        let signed = ConfigUpdateEnvelope::decode(payload_data(&envelope)).unwrap();
         let update = ConfigUpdate::decode(&signed.config_update[..]).unwrap();
-        (
-            text("name").to_owned(),
-            config("base"),
-            config("block"),
-            update,
-        )
+        (name.to_owned(), config("base"), config("block"), update)
     });
     accepted.collect()
+}
+
+fn accepted_case(number: &str) -> (Config, Config, ConfigUpdate) {
+    let mut cases = accepted().into_iter();
+    let (_, before, after, update) = cases.find(|case| case.0.starts_with(number)).unwrap();
+    (before, after, update)
+}
+
+fn unsigned(update: &ConfigUpdate) -> ConfigUpdateEnvelope {
+    ConfigUpdateEnvelope {
+        config_update: update.encode_to_vec(),
+        signatures: Vec::new(),
+    }
 }
 
 #[test]
 fn computed_updates_match_configtxlator() {
     let accepted = accepted();
     assert_eq!(accepted.len(), 29);
-    let mut other = Vec::new();
     for (name, before, after, recorded) in accepted {
         let computed = compute_update("fixture", &before, &after).unwrap();
-        if computed != recorded {
-            other.push(name);
-        }
+        assert!(computed == recorded, "{name}");
     }
-    assert_eq!(other, Vec::<String>::new());
 }
 
 /// Returns the YAML that an operator would write for each accepted update.
@@ -275,7 +220,8 @@ fn operator_yaml() -> [(&'static str, &'static str); 29] {
         ),
         (
             "05-orderer-endpoints",
-            "Orderer: {Organizations: {OrdererOrg: {OrdererEndpoints: {Add: ['127.0.0.1:21080']}}}}",
+            "Orderer: {Organizations: {OrdererOrg: {OrdererEndpoints: {Add: \
+             ['127.0.0.1:21080']}}}}",
         ),
         ("06-remove-consenter-orderer0", "Orderer: {EtcdRaft: {Consenters: {'127.0.0.1:21050': ~}}}"),
         (
@@ -314,7 +260,8 @@ fn operator_yaml() -> [(&'static str, &'static str); 29] {
         ),
         (
             "19-add-org2",
-            "Application: {Organizations: {Org2: {ID: Org2MSP, MSPDir: crypto/peerOrganizations/org2.test/msp}}}",
+            "Application: {Organizations: {Org2: {ID: Org2MSP, MSPDir: \
+             crypto/peerOrganizations/org2.test/msp}}}",
         ),
         ("20-acls-two-orgs", "Application: {ACLs: {qscc/GetChainInfo: /Channel/Application/Readers}}"),
         ("21-channel-capability", "Capabilities: {V1_4_3: true}"),
@@ -366,8 +313,7 @@ fn operator_yaml_produces_recorded_updates() {
 
 #[test]
 fn invalid_yaml_error_names_the_setting() {
-    let block = read_block("genesis/fixture.block");
-    let current = ChannelConfig::from_block(&block).unwrap();
+    let current = read_config("genesis/fixture.block");
     let files = DiskFiles(fixtures());
     for (desired, reason) in [
         ("Orderer: {BatchSizes: {}}", "BatchSizes"),
@@ -382,7 +328,8 @@ fn invalid_yaml_error_names_the_setting() {
             "\"nowhere\" is not of the form host:port",
         ),
         (
-            "Orderer: {EtcdRaft: {Consenters: {'a:1': {ClientTLSCert: none, ServerTLSCert: none}}}}",
+            "Orderer: {EtcdRaft: {Consenters: {'a:1': {ClientTLSCert: none, ServerTLSCert: \
+             none}}}}",
             "consenter a:1 from none",
         ),
         (
@@ -417,10 +364,10 @@ fn invalid_yaml_error_names_the_setting() {
 
 #[test]
 fn private_key_in_certificate_file_is_rejected() {
-    let current = ChannelConfig::from_block(&read_block("genesis/fixture.block")).unwrap();
+    let current = read_config("genesis/fixture.block");
     let dir = tempfile::tempdir().unwrap();
     let here = dir.path();
-    let read = |path: &str| std::fs::read(fixtures().join("crypto").join(path)).unwrap();
+    let read = |path: &str| read(format!("crypto/{path}"));
     // Certificate and key in one file, as some other servers require.
     let tls = "ordererOrganizations/orderer.test/orderers/orderer3.orderer.test/tls";
     let certificate = read(&format!("{tls}/server.crt"));
@@ -434,7 +381,8 @@ fn private_key_in_certificate_file_is_rejected() {
 
     let consenter = |client: &str, server: &str| {
         format!(
-            "Orderer: {{EtcdRaft: {{Consenters: {{'a:1': {{ClientTLSCert: {client}, ServerTLSCert: {server}}}}}}}}}"
+            "Orderer: {{EtcdRaft: {{Consenters: {{'a:1': {{ClientTLSCert: {client}, \
+             ServerTLSCert: {server}}}}}}}}}"
         )
     };
     let organization = "Application: {Organizations: {Org9: {ID: Org9MSP, MSPDir: msp}}}";
@@ -451,7 +399,7 @@ fn private_key_in_certificate_file_is_rejected() {
         organization.to_owned(),
     ] {
         let rejection = format!("{:?}", apply(&desired).unwrap_err());
-        assert!(rejection.contains("contains a private key"), "{rejection}");
+        assert_contains(rejection, "contains a private key");
     }
 }
 
@@ -459,12 +407,8 @@ fn private_key_in_certificate_file_is_rejected() {
 fn update_is_in_effect_until_overwritten() {
     let accepted = accepted();
     let holds = |config: &Config, update: &ConfigUpdate| {
-        let signed = ConfigUpdateEnvelope {
-            config_update: update.encode_to_vec(),
-            signatures: Vec::new(),
-        };
         let config = ChannelConfig::new("fixture", config.clone()).unwrap();
-        config.is_update_applied(&signed).unwrap()
+        config.is_update_applied(&unsigned(update)).unwrap()
     };
     for (name, before, after, update) in &accepted {
         assert!(!holds(before, update), "{name}");
@@ -482,33 +426,31 @@ fn review_agrees_with_orderer() {
     let updates = json("config-updates/updates.json");
     let mut unauthorised = 0;
     for case in updates.as_array().unwrap() {
-        let text = |key: &str| case[key].as_str().unwrap();
-        let base = read_block(&format!("config-updates/{}", text("base")));
-        let config = ChannelConfig::from_block(&base).unwrap();
-        let envelope = envelope(&format!("config-updates/{}", text("file")));
+        let name = case["name"].as_str().unwrap();
+        let config = read_config(&case_file(case, "base"));
+        let envelope = read_envelope(&case_file(case, "file"));
         let checked = config.propose_update(&envelope);
         let Ok((_, signed)) = parse_config_update(&envelope) else {
             continue;
         };
         match (config.review(&signed), checked) {
             (Ok(review), Ok(proposed)) => {
-                assert!(review.is_authorised(), "{}", text("name"));
+                assert!(review.is_authorised(), "{name}");
                 assert_eq!(review.next.proto(), proposed.next.proto());
                 let difference = config_difference(config.proto(), review.next.proto());
-                assert_ne!(difference, "", "{}", text("name"));
+                assert_ne!(difference, "", "{name}");
             }
             (Ok(review), Err(error)) => {
-                assert!(!review.is_authorised(), "{}: {error}", text("name"));
+                assert!(!review.is_authorised(), "{name}: {error}");
                 unauthorised += 1;
             }
             // The orderer adds context to the error, or fails earlier on the signatures.
             (Err(error), Err(rejection)) => assert!(
                 rejection.to_string().contains(&error.to_string())
                     || rejection.to_string().contains("not satisfied"),
-                "{}: {error}, but {rejection}",
-                text("name")
+                "{name}: {error}, but {rejection}"
             ),
-            (Err(error), Ok(_)) => panic!("{}: {error}", text("name")),
+            (Err(error), Ok(_)) => panic!("{name}: {error}"),
         }
     }
     assert_eq!(unauthorised, 13);
@@ -516,17 +458,10 @@ fn review_agrees_with_orderer() {
 
 #[test]
 fn review_lists_required_signers_and_changes() {
-    let case = accepted()
-        .into_iter()
-        .find(|(name, ..)| name.starts_with("21"));
-    let (_, before, after, update) = case.unwrap();
+    let (before, after, update) = accepted_case("21");
     let config = ChannelConfig::new("fixture", before.clone()).unwrap();
-    let unsigned = ConfigUpdateEnvelope {
-        config_update: update.encode_to_vec(),
-        signatures: Vec::new(),
-    };
     let (_, all) =
-        parse_config_update(&envelope("config-updates/21-channel-capability.pb")).unwrap();
+        parse_config_update(&read_envelope("config-updates/21-channel-capability.pb")).unwrap();
     let with = |signatures: &[usize]| ConfigUpdateEnvelope {
         signatures: signatures
             .iter()
@@ -546,7 +481,7 @@ fn review_lists_required_signers_and_changes() {
          Org1MSP.admin\n    - /Channel/Application/Org2/Admins: a signature of \
          Org2MSP.admin\n  - /Channel/Orderer/Admins: 1 of 1 required, 0 satisfied\n    - \
          /Channel/Orderer/OrdererOrg/Admins: a signature of OrdererOrgMSP.admin\n";
-    assert_eq!(shown(&unsigned), requirement);
+    assert_eq!(shown(&unsigned(&update)), requirement);
     let signed = shown(&with(&[0, 1]));
     for line in [
         "- /Channel/Admins: 2 of 2 required, 1 satisfied",
@@ -585,10 +520,7 @@ fn review_lists_required_signers_and_changes() {
 #[test]
 fn config_diff_is_readable() {
     let diff = |number: &str| {
-        let case = accepted()
-            .into_iter()
-            .find(|(name, ..)| name.starts_with(number));
-        let (_, before, after, _) = case.unwrap();
+        let (before, after, _) = accepted_case(number);
         config_difference(&before, &after)
     };
     assert_eq!(
@@ -598,7 +530,8 @@ fn config_diff_is_readable() {
     let added = diff("04");
     assert!(
         added.starts_with(
-            "Orderer\n  ConsensusType\n    metadata\n      consenters\n        + 127.0.0.1:21080, C=US"
+            "Orderer\n  ConsensusType\n    metadata\n      consenters\n        + 127.0.0.1:21080, \
+             C=US"
         ) && added.contains("CN=orderer3.orderer.test (until Nov 17 ")
             && added.contains("serial number")
             && added.lines().count() == 5,
@@ -611,7 +544,8 @@ fn config_diff_is_readable() {
     );
     assert_eq!(
         diff("23"),
-        "Application\n  Org1\n    Writers\n      OR('Org1MSP.admin', 'Org1MSP.client') -> AND('Org1MSP.admin', 'Org1MSP.client')\n"
+        "Application\n  Org1\n    Writers\n      OR('Org1MSP.admin', 'Org1MSP.client') -> \
+         AND('Org1MSP.admin', 'Org1MSP.client')\n"
     );
     let organisation = diff("19");
     assert!(
@@ -630,8 +564,7 @@ fn org_endpoints_fall_back_to_channel_addresses() {
             .map(|endpoint| (endpoint.address, endpoint.tls_cas.len()))
             .collect()
     };
-    let config =
-        ChannelConfig::from_block(&read_block("config-updates/25-add-orderer-org2.block")).unwrap();
+    let config = read_config("config-updates/25-add-orderer-org2.block");
     let own: Vec<(String, usize)> = [21050, 21060, 21070, 21080]
         .map(|port| (format!("127.0.0.1:{port}"), 1))
         .to_vec();
@@ -640,13 +573,8 @@ fn org_endpoints_fall_back_to_channel_addresses() {
 
     let mut without = config.proto().clone();
     let channel = without.channel_group.as_mut().unwrap();
-    for org in channel
-        .groups
-        .get_mut("Orderer")
-        .unwrap()
-        .groups
-        .values_mut()
-    {
+    let orderer = channel.groups.get_mut("Orderer").unwrap();
+    for org in orderer.groups.values_mut() {
         org.values.remove("Endpoints");
     }
     let without = ChannelConfig::new("fixture", without).unwrap();
@@ -683,7 +611,7 @@ proptest! {
         if let Ok(config) = Config::decode(&damage(&config.encode_to_vec())[..]) {
             let _ = ChannelConfig::new("fixture", config);
         }
-        let update = envelope("config-updates/01-batch-size.pb");
+        let update = read_envelope("config-updates/01-batch-size.pb");
         let payload = damage(update.payload());
         if let Ok(proposed) = base.propose_update(&RawEnvelope::new(&payload, update.signature())) {
             // The update was accepted, so the signed bytes must be intact.
@@ -695,7 +623,7 @@ proptest! {
 
 #[test]
 fn config_must_match_its_last_update() {
-    let base = ChannelConfig::from_block(&read_block("genesis/fixture.block")).unwrap();
+    let base = read_config("genesis/fixture.block");
     let good = config_of(&read_block("config-updates/01-batch-size.block"));
     base.validate(&good).unwrap();
     let rejection = |change: &dyn Fn(&mut ConfigEnvelope)| {
@@ -709,13 +637,8 @@ fn config_must_match_its_last_update() {
     );
     assert_eq!(
         rejection(&|envelope| {
-            let group = envelope
-                .config
-                .as_mut()
-                .unwrap()
-                .channel_group
-                .as_mut()
-                .unwrap();
+            let config = envelope.config.as_mut().unwrap();
+            let group = config.channel_group.as_mut().unwrap();
             group.groups.get_mut("Application").unwrap().mod_policy = "Readers".to_owned();
         }),
         "ConfigEnvelope LastUpdate did not produce the supplied config result"
@@ -733,32 +656,24 @@ fn config_must_match_its_last_update() {
 #[test]
 fn broadcast_update_errors_match_fabric() {
     let statuses = json("statuses/statuses.json");
-    let config = ChannelConfig::from_block(&read_block("genesis/fixture1.block")).unwrap();
+    let config = read_config("genesis/fixture1.block");
     let ids = raft_ids(&read_block("genesis/fixture1.block"), &config);
     let mut checked = 0;
     for case in statuses["broadcast"].as_array().unwrap() {
         let name = case["name"].as_str().unwrap();
         // The orderer, not this crate, checks the message size and that the channel exists.
-        let ours = name.starts_with("config-update-")
-            && ![
-                "config-update-grows-too-large",
-                "config-update-unknown-channel",
-            ]
-            .contains(&name);
-        if !ours {
+        let elsewhere = [
+            "config-update-grows-too-large",
+            "config-update-unknown-channel",
+        ];
+        if !name.starts_with("config-update-") || elsewhere.contains(&name) {
             continue;
         }
-        let request = envelope(&format!(
-            "statuses/{}",
-            case["requests"][0].as_str().unwrap()
-        ));
+        let file = case["requests"][0].as_str().unwrap();
+        let request = read_envelope(&format!("statuses/{file}"));
         let rejection = validate_update(&config, &ids, &ids.consenter_ids, &request).unwrap_err();
         let recorded = case["answers"][0]["info"].as_str().unwrap();
-        assert_eq!(
-            normalise_go_text(&rejection),
-            normalise_go_text(recorded),
-            "{name}"
-        );
+        assert_eq!(normalised(&rejection), normalised(recorded), "{name}");
         checked += 1;
     }
     assert_eq!(checked, 7);

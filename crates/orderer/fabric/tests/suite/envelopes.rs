@@ -1,7 +1,5 @@
 //! Compares envelope decoding, stored bytes and error texts with those recorded from Fabric.
 
-use std::path::PathBuf;
-
 use bytes::Bytes;
 use proptest::prelude::*;
 use prost::Message as _;
@@ -12,30 +10,20 @@ use quorate_fabric::msp::{SignError, Signer};
 use quorate_fabric::proto::common;
 use serde_json::Value as Json;
 
-fn fixture_dir() -> PathBuf {
-    PathBuf::from(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../../fixtures/fabric/statuses"
-    ))
-}
+use crate::support::{json, normalised, read};
 
 fn file(name: &str) -> Bytes {
-    std::fs::read(fixture_dir().join(name)).unwrap().into()
+    read(format!("statuses/{name}")).into()
 }
 
 fn broadcasts() -> Vec<Json> {
-    let all: Json = serde_json::from_slice(&file("statuses.json")).unwrap();
+    let all = json("statuses/statuses.json");
     all["broadcast"].as_array().unwrap().clone()
 }
 
 fn requests(case: &Json) -> impl Iterator<Item = Bytes> {
     let names = case["requests"].as_array().unwrap();
     names.iter().map(|name| file(name.as_str().unwrap()))
-}
-
-/// Normalises the no-break space that some Go builds print after `proto:`.
-fn normalise_go_text(text: &str) -> String {
-    text.replace('\u{a0}', " ")
 }
 
 #[test]
@@ -84,7 +72,7 @@ fn decode_errors_match_fabric() {
         if let Some(reason) = info.strip_prefix("could not determine channel ID: ") {
             assert_eq!(
                 parts.unwrap_err().to_string(),
-                normalise_go_text(reason),
+                normalised(reason),
                 "{}",
                 case["name"]
             );
@@ -97,7 +85,7 @@ fn decode_errors_match_fabric() {
         }
         let signed = parts.signed_data(&envelope);
         if let Some(reason) = info.strip_prefix("could not convert message to signedData: ") {
-            assert_eq!(signed.unwrap_err().to_string(), normalise_go_text(reason));
+            assert_eq!(signed.unwrap_err().to_string(), normalised(reason));
             checked += 1;
         } else {
             assert_eq!(signed.unwrap().data, envelope.payload());
@@ -137,10 +125,8 @@ fn headers_match_prost_decoding() {
             assert_eq!(parts.signature_header, header.signature_header);
             if let Ok(expected) = common::SignatureHeader::decode(&header.signature_header[..]) {
                 let read = parts.signature_header().unwrap();
-                assert_eq!(
-                    (&read.creator[..], &read.nonce[..]),
-                    (&expected.creator[..], &expected.nonce[..])
-                );
+                assert_eq!(read.creator[..], expected.creator[..]);
+                assert_eq!(read.nonce[..], expected.nonce[..]);
             }
         }
     }
@@ -179,25 +165,21 @@ fn non_canonical_envelopes_are_normalised() {
 
 #[test]
 fn repeated_headers_are_merged() {
-    let first = common::Payload {
-        header: Some(common::Header {
-            channel_header: common::ChannelHeader {
-                channel_id: "fixture".to_owned(),
-                ..Default::default()
-            }
-            .encode_to_vec(),
-            signature_header: Vec::new(),
-        }),
-        data: Vec::new(),
+    let encode = |channel_header, signature_header| {
+        let header = Some(common::Header {
+            channel_header,
+            signature_header,
+        });
+        let data = Vec::new();
+        common::Payload { header, data }.encode_to_vec()
     };
-    let second = common::Payload {
-        header: Some(common::Header {
-            channel_header: Vec::new(),
-            signature_header: b"\x0a\x01c".to_vec(),
-        }),
-        data: Vec::new(),
+    let channel_header = common::ChannelHeader {
+        channel_id: "fixture".to_owned(),
+        ..Default::default()
     };
-    let payload = [first.encode_to_vec(), second.encode_to_vec()].concat();
+    let first = encode(channel_header.encode_to_vec(), Vec::new());
+    let second = encode(Vec::new(), b"\x0a\x01c".to_vec());
+    let payload = [first, second].concat();
     let parts = EnvelopeParts::parse(&RawEnvelope::new(&payload, &[])).unwrap();
     assert_eq!(parts.channel_header.channel_id, "fixture");
     assert_eq!(parts.signature_header().unwrap().creator, "c");
@@ -294,10 +276,7 @@ proptest! {
     #[test]
     fn bad_text_is_told_from_bad_bytes(bytes in proptest::collection::vec(any::<u8>(), 1..20)) {
         let encoded = [&[0x22, bytes.len() as u8][..], &bytes].concat();
-        let expected = match String::from_utf8(bytes) {
-            Ok(text) => Ok(text),
-            Err(_) => Err(WireError::Utf8),
-        };
+        let expected = String::from_utf8(bytes).map_err(|_| WireError::Utf8);
         prop_assert_eq!(ChannelHeader::decode(&encoded.into()).map(|header| header.channel_id), expected);
     }
 }

@@ -3,7 +3,6 @@
 use std::sync::{Arc, LazyLock};
 
 use crate::support::*;
-use bytes::Bytes;
 use proptest::prelude::*;
 use prost::Message as _;
 use quorate_fabric::msp::{Membership, Msp, Signer};
@@ -130,34 +129,25 @@ proptest! {
         kind in 0..5_i32,
         value in prop::collection::vec(any::<u8>(), 0..200),
     ) {
-        let policy = ConfigPolicy {
-            policy: Some(Policy { r#type: kind, value }),
-            ..ConfigPolicy::default()
-        };
-        let mut group = ConfigGroup::default();
-        group.policies.insert("P".to_owned(), policy);
+        let group = group_with_policy(kind, value);
         if let Ok(policies) = Policies::new("Channel", &group, MEMBERSHIP.clone()) {
-            let _ = policies.get("P").unwrap().evaluate(&[signed(b"x")]);
+            let _ = policies.get("P").unwrap().evaluate(&[signed(&*USER, b"x")]);
         }
     }
 
     /// Evaluation of any rule tree agrees with a simple model of Fabric's algorithm.
     #[test]
     fn signature_policies_take_signers_as_fabric_does(rule in rule(), chosen in prop::collection::vec(0..4_usize, 0..4)) {
-        let principals: Vec<_> = SIGNERS.iter().map(|signer| MspPrincipal {
-            principal_classification: Classification::Identity as i32,
-            principal: signer.creator().to_vec(),
-        }).collect();
+        let principals = SIGNED
+            .iter()
+            .map(|signed| principal(Classification::Identity, signed.identity.to_vec()))
+            .collect();
         let envelope = SignaturePolicyEnvelope {
             version: 0,
             rule: Some(rule.clone()),
             identities: principals,
         };
-        let mut group = ConfigGroup::default();
-        group.policies.insert("P".to_owned(), ConfigPolicy {
-            policy: Some(Policy { r#type: 1, value: envelope.encode_to_vec() }),
-            ..ConfigPolicy::default()
-        });
+        let group = group_with_policy(1, envelope.encode_to_vec());
         let policies = Policies::new("Channel", &group, MEMBERSHIP.clone()).unwrap();
         let signatures: Vec<_> = chosen.iter().map(|at| SIGNED[*at].clone()).collect();
         let mut free = [false; 4];
@@ -169,32 +159,18 @@ proptest! {
     }
 }
 
-type BoxedSigner = Box<dyn Signer>;
-static SIGNERS: LazyLock<[BoxedSigner; 4]> = LazyLock::new(|| {
-    [
-        Box::new(org1_user()),
-        Box::new(org1_admin()),
-        Box::new(orderer0()),
-        Box::new(special_signer("org1-p384")),
-    ]
-});
-static SIGNED: LazyLock<Vec<SignedData>> = LazyLock::new(|| {
-    SIGNERS
-        .iter()
-        .map(|signer| SignedData {
-            data: Bytes::from_static(b"message"),
-            identity: signer.creator(),
-            signature: signer.sign(b"message").unwrap().into(),
-        })
-        .collect()
-});
+static SIGNED: LazyLock<[SignedData; 4]> =
+    LazyLock::new(|| writers().map(|signer| signed(&*signer, b"message")));
 
-fn signed(message: &'static [u8]) -> SignedData {
-    SignedData {
-        data: Bytes::from_static(message),
-        identity: USER.creator(),
-        signature: USER.sign(message).unwrap().into(),
-    }
+/// Returns a group whose only policy is named `P`.
+fn group_with_policy(r#type: i32, value: Vec<u8>) -> ConfigGroup {
+    let policy = ConfigPolicy {
+        policy: Some(Policy { r#type, value }),
+        ..ConfigPolicy::default()
+    };
+    let mut group = ConfigGroup::default();
+    group.policies.insert("P".to_owned(), policy);
+    group
 }
 
 fn rule() -> impl Strategy<Value = SignaturePolicy> {

@@ -3,14 +3,14 @@
 //!
 //! A failure prints the mutated input and the seed that reproduces it.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_fabric::config::{ChannelConfig, compute_update, raft_config};
 use quorate_fabric::envelope::{self, ChannelId, EnvelopeParts, RawEnvelope};
 use quorate_fabric::msp::{LocalMsp, Msp, Signer as _};
-use quorate_fabric::policy::{Policies, SignedData};
+use quorate_fabric::policy::{Policies, SignedData, verified_identities};
 use quorate_fabric::proto::common::{
     Block, ChannelHeader, Config, ConfigGroup, ConfigPolicy, ConfigSignature, ConfigUpdateEnvelope,
     Header, MspPrincipal, Payload, Policy, SignatureHeader,
@@ -23,7 +23,8 @@ use quorate_identity::x509::{Certificate, PublicKey, RevocationList, SigningKey}
 use quorate_orderer_admin::genesis::{DiskFiles, Profile};
 use quorate_orderer_admin::{crypto_material, inspect};
 use quorate_testkit::directory;
-use quorate_testkit::hostile::{InputFormat, fuzz, peak_resident_kib};
+use quorate_testkit::hostile::InputFormat::{Der, Protobuf, Text};
+use quorate_testkit::hostile::{fuzz, peak_resident_kib};
 use time::OffsetDateTime;
 
 use crate::support::*;
@@ -42,10 +43,7 @@ fn samples(dir: &str, suffix: &str) -> Vec<Vec<u8>> {
         .collect();
     paths.sort();
     assert!(!paths.is_empty());
-    paths
-        .into_iter()
-        .map(|path| std::fs::read(path).unwrap())
-        .collect()
+    paths.into_iter().map(read).collect()
 }
 
 fn blocks() -> Vec<Vec<u8>> {
@@ -54,41 +52,32 @@ fn blocks() -> Vec<Vec<u8>> {
     blocks
 }
 
-static CHANNEL: LazyLock<ChannelConfig> = LazyLock::new(|| {
-    let block = Block::decode(&read("genesis/fixture.block")[..]).unwrap();
-    ChannelConfig::from_block(&block).unwrap()
-});
+static CHANNEL: LazyLock<ChannelConfig> = LazyLock::new(|| read_config("genesis/fixture.block"));
 
 #[test]
 fn envelopes() {
     let requests = samples("statuses/requests", ".pb");
-    fuzz(
-        "envelope",
-        InputFormat::Protobuf,
-        &requests,
-        6_000,
-        |bytes| {
-            let Ok(envelope) = RawEnvelope::decode(Bytes::copy_from_slice(bytes)) else {
-                return;
-            };
-            // The encoding stored in a block decodes to the same envelope.
-            let again = RawEnvelope::decode(envelope.encoded().clone()).unwrap();
-            assert_eq!(again.encoded(), envelope.encoded());
-            assert_eq!(
-                (again.payload(), again.signature()),
-                (envelope.payload(), envelope.signature())
-            );
-            let _ = inspect::envelope(envelope.encoded());
-            if let Ok(parts) = EnvelopeParts::parse(&envelope) {
-                let _ = ChannelId::new(&parts.channel_header.channel_id);
-                let _ = parts.signature_header();
-                if let Ok(signed) = parts.signed_data(&envelope) {
-                    let writers = CHANNEL.policies().get("/Channel/Writers").unwrap();
-                    let _ = writers.evaluate(&[signed]);
-                }
+    fuzz("envelope", Protobuf, &requests, 6_000, |bytes| {
+        let Ok(envelope) = RawEnvelope::decode(Bytes::copy_from_slice(bytes)) else {
+            return;
+        };
+        // The encoding stored in a block decodes to the same envelope.
+        let again = RawEnvelope::decode(envelope.encoded().clone()).unwrap();
+        assert_eq!(again.encoded(), envelope.encoded());
+        assert_eq!(
+            (again.payload(), again.signature()),
+            (envelope.payload(), envelope.signature())
+        );
+        let _ = inspect::envelope(envelope.encoded());
+        if let Ok(parts) = EnvelopeParts::parse(&envelope) {
+            let _ = ChannelId::new(&parts.channel_header.channel_id);
+            let _ = parts.signature_header();
+            if let Ok(signed) = parts.signed_data(&envelope) {
+                let writers = CHANNEL.policies().get("/Channel/Writers").unwrap();
+                let _ = writers.evaluate(&[signed]);
             }
-        },
-    );
+        }
+    });
 }
 
 #[test]
@@ -103,19 +92,13 @@ fn raft_messages() {
             }
         })
         .collect();
-    fuzz(
-        "raft message",
-        InputFormat::Protobuf,
-        &payloads,
-        10_000,
-        |bytes| {
-            let bytes = Bytes::copy_from_slice(bytes);
-            if let Ok(message) = raftpb::decode_message(&bytes) {
-                let again = raftpb::encode_message(&message);
-                assert_eq!(raftpb::decode_message(&again.into()).unwrap(), message);
-            }
-        },
-    );
+    fuzz("raft message", Protobuf, &payloads, 10_000, |bytes| {
+        let bytes = Bytes::copy_from_slice(bytes);
+        if let Ok(message) = raftpb::decode_message(&bytes) {
+            let again = raftpb::encode_message(&message);
+            assert_eq!(raftpb::decode_message(&again.into()).unwrap(), message);
+        }
+    });
 }
 
 #[test]
@@ -124,7 +107,7 @@ fn chain_blocks() {
         .policies()
         .get("/Channel/Orderer/BlockValidation")
         .unwrap();
-    fuzz("block", InputFormat::Protobuf, &blocks(), 400, |bytes| {
+    fuzz("block", Protobuf, &blocks(), 400, |bytes| {
         let Ok(read) = Block::decode(bytes) else {
             return;
         };
@@ -142,27 +125,21 @@ fn chain_blocks() {
 #[test]
 fn configuration_blocks() {
     let genesis = samples("genesis", ".block");
-    fuzz(
-        "configuration block",
-        InputFormat::Protobuf,
-        &genesis,
-        500,
-        |bytes| {
-            let Ok(read) = Block::decode(bytes) else {
-                return;
-            };
-            let Ok(config) = ChannelConfig::from_block(&read) else {
-                return;
-            };
-            let _ = raft_config::check(&config, NOW);
-            let _ = raft_config::options(config.raft_metadata());
-            let _ = raft_config::check_change(&CHANNEL, &config, &[1, 2, 3], &[1, 2, 3], NOW);
-            let _ = CHANNEL.check_successor(&config);
-            let _ = config.orderer_endpoints();
-            let _ = compute_update("fixture", CHANNEL.proto(), config.proto());
-            let _ = inspect::config_text(config.proto());
-        },
-    );
+    fuzz("configuration block", Protobuf, &genesis, 500, |bytes| {
+        let Ok(read) = Block::decode(bytes) else {
+            return;
+        };
+        let Ok(config) = ChannelConfig::from_block(&read) else {
+            return;
+        };
+        let _ = raft_config::check(&config, NOW);
+        let _ = raft_config::options(config.raft_metadata());
+        let _ = raft_config::check_change(&CHANNEL, &config, &[1, 2, 3], &[1, 2, 3], NOW);
+        let _ = CHANNEL.check_successor(&config);
+        let _ = config.orderer_endpoints();
+        let _ = compute_update("fixture", CHANNEL.proto(), config.proto());
+        let _ = inspect::config_text(config.proto());
+    });
 }
 
 #[test]
@@ -171,20 +148,14 @@ fn configuration_updates() {
     // Weight the samples towards a valid update, which reaches the most code.
     let good = read("config-updates/01-batch-size.pb");
     updates.extend(std::iter::repeat_n(good, updates.len()));
-    fuzz(
-        "configuration update",
-        InputFormat::Protobuf,
-        &updates,
-        1_500,
-        |bytes| {
-            if let Ok(envelope) = RawEnvelope::decode(Bytes::copy_from_slice(bytes)) {
-                if let Ok(proposed) = CHANNEL.propose_update(&envelope) {
-                    CHANNEL.validate(&proposed.envelope).unwrap();
-                }
-                let _ = CHANNEL.propose_channel(&envelope);
+    fuzz("configuration update", Protobuf, &updates, 1_500, |bytes| {
+        if let Ok(envelope) = RawEnvelope::decode(Bytes::copy_from_slice(bytes)) {
+            if let Ok(proposed) = CHANNEL.propose_update(&envelope) {
+                CHANNEL.validate(&proposed.envelope).unwrap();
             }
-        },
-    );
+            let _ = CHANNEL.propose_channel(&envelope);
+        }
+    });
 }
 
 #[test]
@@ -194,7 +165,7 @@ fn membership_definitions() {
         .flat_map(|name| definitions(&genesis(name)))
         .map(|(_, definition)| definition.encode_to_vec())
         .collect();
-    fuzz("MSP", InputFormat::Protobuf, &definitions, 4_000, |bytes| {
+    fuzz("MSP", Protobuf, &definitions, 4_000, |bytes| {
         if let Ok(definition) = MspConfig::decode(bytes) {
             let _ = Msp::from_config(&definition);
         }
@@ -208,12 +179,8 @@ fn channel_policies() {
     collect_policies(&group, &mut found);
     let membership = membership(&group);
     let user = org1_user();
-    let signed = SignedData {
-        data: Bytes::from_static(b"message"),
-        identity: user.creator(),
-        signature: user.sign(b"message").unwrap().into(),
-    };
-    fuzz("policy", InputFormat::Protobuf, &found, 6_000, |bytes| {
+    let signed = signed(&user, b"message");
+    fuzz("policy", Protobuf, &found, 6_000, |bytes| {
         let Ok(policy) = Policy::decode(bytes) else {
             return;
         };
@@ -242,30 +209,19 @@ fn channel_policies() {
             .encode_to_vec()
         })
         .collect();
-    fuzz(
-        "principal",
-        InputFormat::Protobuf,
-        &principals,
-        6_000,
-        |bytes| {
-            if let Ok(principal) = MspPrincipal::decode(bytes) {
-                let _ = user.identity().satisfies(&principal);
-            }
-        },
-    );
+    fuzz("principal", Protobuf, &principals, 6_000, |bytes| {
+        if let Ok(principal) = MspPrincipal::decode(bytes) {
+            let _ = user.identity().satisfies(&principal);
+        }
+    });
 }
 
 fn collect_policies(group: &ConfigGroup, found: &mut Vec<Vec<u8>>) {
-    found.extend(
-        group
-            .policies
-            .values()
-            .filter_map(|policy| Some(policy.policy.as_ref()?.encode_to_vec())),
-    );
-    group
-        .groups
-        .values()
-        .for_each(|group| collect_policies(group, found));
+    let policies = group.policies.values();
+    found.extend(policies.filter_map(|entry| Some(entry.policy.as_ref()?.encode_to_vec())));
+    for group in group.groups.values() {
+        collect_policies(group, found);
+    }
 }
 
 fn der(path: &str) -> Vec<u8> {
@@ -288,70 +244,48 @@ fn certificates() {
     ));
     assert!(certificates.len() > 3);
     let membership = membership(&genesis("fixturecrl"));
-    fuzz(
-        "certificate",
-        InputFormat::Der,
-        &certificates,
-        2_000,
-        |bytes| {
-            if let Ok(certificate) = Certificate::from_der(bytes) {
-                let _ = certificate.verify_signed_by(&parent);
-                let _ = certificate.serial_decimal();
-                let _ = (
-                    certificate.dns_names().count(),
-                    certificate.ip_addresses().count(),
-                );
-            }
-            let pem = pem::encode("CERTIFICATE", bytes);
-            let creator = serialized("Org1MSP", pem.as_bytes());
-            if let Ok(identity) = membership.identity(&creator) {
-                let _ = identity.validate();
-            }
-            let _ = PublicKey::from_spki_der(bytes);
-        },
-    );
+    fuzz("certificate", Der, &certificates, 2_000, |bytes| {
+        if let Ok(certificate) = Certificate::from_der(bytes) {
+            let _ = certificate.verify_signed_by(&parent);
+            let _ = certificate.serial_decimal();
+            let _ = (
+                certificate.dns_names().count(),
+                certificate.ip_addresses().count(),
+            );
+        }
+        let pem = pem::encode("CERTIFICATE", bytes);
+        let creator = serialized("Org1MSP", pem.as_bytes());
+        if let Ok(identity) = membership.identity(&creator) {
+            let _ = identity.validate();
+        }
+        let _ = PublicKey::from_spki_der(bytes);
+    });
     let lists = [der("crypto/special/org1-crl/crl.pem")];
-    fuzz(
-        "revocation list",
-        InputFormat::Der,
-        &lists,
-        3_000,
-        |bytes| {
-            if let Ok(list) = RevocationList::read(bytes) {
-                let _ = list.verify_signed_by(&parent);
-                let _ = list.contains(&parent);
-            }
-        },
-    );
+    fuzz("revocation list", Der, &lists, 3_000, |bytes| {
+        if let Ok(list) = RevocationList::read(bytes) {
+            let _ = list.verify_signed_by(&parent);
+            let _ = list.contains(&parent);
+        }
+    });
     let keys: Vec<Vec<u8>> = ["org1-p384", "org1-expired"]
         .iter()
         .map(|name| pem::first(&special(name).2).unwrap().0.bytes)
         .collect();
-    fuzz("private key", InputFormat::Der, &keys, 6_000, |bytes| {
+    fuzz("private key", Der, &keys, 6_000, |bytes| {
         let _ = SigningKey::from_der(bytes);
     });
     let texts = [read(ca), special("org1-p384").2];
-    fuzz("PEM", InputFormat::Text, &texts, 2_000, |bytes| {
+    fuzz("PEM", Text, &texts, 2_000, |bytes| {
         let _ = pem::all(bytes).count();
         let _ = Certificate::from_pem(bytes);
         let _ = SigningKey::from_pem(bytes);
     });
     // DER-encoded ECDSA signatures.
-    let signature = org1_user().sign(b"message").unwrap();
-    fuzz(
-        "signature",
-        InputFormat::Der,
-        &[signature],
-        2_000,
-        |bytes| {
-            let _ = org1_user_identity().verify(b"message", bytes);
-        },
-    );
-}
-
-fn org1_user_identity() -> &'static quorate_fabric::msp::Identity {
-    static USER: LazyLock<LocalMsp> = LazyLock::new(org1_user);
-    USER.identity()
+    let user = org1_user();
+    let signature = user.sign(b"message").unwrap();
+    fuzz("signature", Der, &[signature], 2_000, |bytes| {
+        let _ = user.identity().verify(b"message", bytes);
+    });
 }
 
 #[test]
@@ -359,7 +293,7 @@ fn operator_files() {
     let configtx = vec![read("configtx.yaml")];
     let files = DiskFiles(fixtures());
     let channel = ChannelId::new("fixture").unwrap();
-    fuzz("configtx.yaml", InputFormat::Text, &configtx, 40, |bytes| {
+    fuzz("configtx.yaml", Text, &configtx, 40, |bytes| {
         let Ok(text) = std::str::from_utf8(bytes) else {
             return;
         };
@@ -371,38 +305,26 @@ fn operator_files() {
     });
     let crypto = vec![read("crypto/crypto-config.yaml")];
     let now = OffsetDateTime::from_unix_timestamp(1_795_200_000).unwrap();
-    fuzz(
-        "crypto-config.yaml",
-        InputFormat::Text,
-        &crypto,
-        30,
-        |bytes| {
-            if let Ok(text) = std::str::from_utf8(bytes) {
-                let _ = crypto_material::generate(text, now);
-            }
-        },
-    );
+    fuzz("crypto-config.yaml", Text, &crypto, 30, |bytes| {
+        if let Ok(text) = std::str::from_utf8(bytes) {
+            let _ = crypto_material::generate(text, now);
+        }
+    });
     let dir = tempfile::tempdir().unwrap();
     let own = "crypto/peerOrganizations/org1.test/users/User1@org1.test/msp";
     directory::copy(&fixtures().join(own), dir.path()).unwrap();
     let units = vec![read(format!("{own}/config.yaml"))];
-    fuzz(
-        "MSP's config.yaml",
-        InputFormat::Text,
-        &units,
-        150,
-        |bytes| {
-            std::fs::write(dir.path().join("config.yaml"), bytes).unwrap();
-            let _ = LocalMsp::load(dir.path(), "Org1MSP");
-        },
-    );
+    fuzz("MSP's config.yaml", Text, &units, 150, |bytes| {
+        std::fs::write(dir.path().join("config.yaml"), bytes).unwrap();
+        let _ = LocalMsp::load(dir.path(), "Org1MSP");
+    });
 }
 
 /// Each signature covers the whole update, so copying the signed bytes for every signature would
 /// use gigabytes.
 #[test]
 fn many_signatures_use_limited_memory() {
-    let good = RawEnvelope::decode(read("config-updates/01-batch-size.pb").into()).unwrap();
+    let good = read_envelope("config-updates/01-batch-size.pb");
     let parts = EnvelopeParts::parse(&good).unwrap();
     let mut update = ConfigUpdateEnvelope::decode(&parts.data[..]).unwrap();
     // Pad the update with an unknown field.
@@ -520,18 +442,12 @@ fn nesting_depth_is_limited() {
 fn signer_counts_once_despite_invalid_signatures() {
     let membership = membership(&genesis("fixture"));
     let user = org1_user();
+    let good = signed(&user, b"message");
     let wrong = SignedData {
-        data: Bytes::from_static(b"message"),
-        identity: user.creator(),
         signature: user.sign(b"another").unwrap().into(),
+        ..good.clone()
     };
-    let good = SignedData {
-        signature: user.sign(b"message").unwrap().into(),
-        ..wrong.clone()
-    };
-    let count_verified = |signatures: Vec<SignedData>| {
-        quorate_fabric::policy::verified_identities(&Arc::clone(&membership), signatures).len()
-    };
+    let count_verified = |signatures: Vec<_>| verified_identities(&membership, signatures).len();
     assert_eq!(
         count_verified(vec![wrong.clone(), good.clone(), good.clone()]),
         1

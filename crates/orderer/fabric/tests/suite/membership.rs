@@ -7,40 +7,22 @@ use crate::support::*;
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_fabric::block;
-use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
+use quorate_fabric::envelope::EnvelopeParts;
 use quorate_fabric::msp::{
-    IdentityError, LocalMsp, MAX_CACHED_IDENTITIES, Membership, Msp, MspError, MspVersion, Signer,
+    IdentityError, LocalMsp, MAX_CACHED_IDENTITIES, Membership, Msp, MspVersion, Signer,
     SigningIdentity, msp_config_from_dir,
 };
 use quorate_fabric::policy::{Policies, PolicyError, SignedData, verified_identities};
 use quorate_fabric::proto::common::msp_principal::Classification;
-use quorate_fabric::proto::common::msp_role::MspRoleType;
+use quorate_fabric::proto::common::msp_role::MspRoleType::{Admin, Client, Member, Orderer, Peer};
 use quorate_fabric::proto::common::{
-    Block, CombinedPrincipal, ConfigUpdate, ConfigUpdateEnvelope, Envelope, MspIdentityAnonymity,
-    MspPrincipal, MspRole, OrganizationUnit, Payload,
+    Block, CombinedPrincipal, ConfigUpdate, ConfigUpdateEnvelope, MspIdentityAnonymity,
+    MspPrincipal, OrganizationUnit,
 };
 use quorate_fabric::proto::msp::{FabricMspConfig, MspConfig};
 use quorate_identity::UnixTime;
 use quorate_identity::x509::{Certificate, SigningKey};
-
-fn signed(signer: &dyn Signer, message: &[u8]) -> SignedData {
-    SignedData {
-        data: Bytes::copy_from_slice(message),
-        identity: signer.creator(),
-        signature: signer.sign(message).unwrap().into(),
-    }
-}
-
-fn role(msp_id: &str, role: MspRoleType) -> MspPrincipal {
-    MspPrincipal {
-        principal_classification: Classification::Role as i32,
-        principal: MspRole {
-            msp_identifier: msp_id.to_owned(),
-            role: role as i32,
-        }
-        .encode_to_vec(),
-    }
-}
+use quorate_testkit::directory;
 
 #[test]
 fn msp_definitions_match_configtxgen() {
@@ -75,40 +57,29 @@ fn admins_are_listed_without_node_ous() {
     let definition = msp_config_from_dir(&path, "Org2MSP").unwrap();
     let org2 = Arc::new(Msp::from_config(&definition).unwrap());
     let membership = Membership::new([org2]);
-    let admin = membership.identity(&org2_admin().creator()).unwrap();
-    let user = local(
-        "Org2MSP",
-        "peerOrganizations/org2.test/users/User1@org2.test",
-    );
-    let user = membership.identity(&user.creator()).unwrap();
-    for identity in [&admin, &user] {
-        identity
-            .satisfies(&role("Org2MSP", MspRoleType::Member))
-            .unwrap();
-        for (kind, text) in [
-            (
-                MspRoleType::Client,
-                "The identity is not a [CLIENT] under this MSP [Org2MSP]: NodeOUs not activated. Cannot tell apart identities.",
-            ),
-            (MspRoleType::Orderer, "invalid MSP role type 4"),
-        ] {
-            assert_eq!(
-                identity
-                    .satisfies(&role("Org2MSP", kind))
-                    .unwrap_err()
-                    .to_string(),
-                text
-            );
-        }
-    }
-    admin
-        .satisfies(&role("Org2MSP", MspRoleType::Admin))
+    let admin = membership
+        .identity(&peer_user(2, "Admin").creator())
         .unwrap();
-    assert_eq!(
-        user.satisfies(&role("Org2MSP", MspRoleType::Admin))
-            .unwrap_err()
-            .to_string(),
-        "This identity is not an admin"
+    let user = membership
+        .identity(&peer_user(2, "User1").creator())
+        .unwrap();
+    let org2_role = |kind| role("Org2MSP", kind);
+    for identity in [&admin, &user] {
+        identity.satisfies(&org2_role(Member)).unwrap();
+        assert_error(
+            identity.satisfies(&org2_role(Client)),
+            "The identity is not a [CLIENT] under this MSP [Org2MSP]: NodeOUs not activated. \
+             Cannot tell apart identities.",
+        );
+        assert_error(
+            identity.satisfies(&org2_role(Orderer)),
+            "invalid MSP role type 4",
+        );
+    }
+    admin.satisfies(&org2_role(Admin)).unwrap();
+    assert_error(
+        user.satisfies(&org2_role(Admin)),
+        "This identity is not an admin",
     );
 }
 
@@ -146,16 +117,11 @@ fn writers_policy_matches_fabric() {
                 }
                 _ => continue,
             };
-            let bytes = read(format!("statuses/{}", request.as_str().unwrap()));
-            let envelope = RawEnvelope::decode(bytes.into()).unwrap();
-            let signed = EnvelopeParts::parse(&envelope)
-                .unwrap()
-                .signed_data(&envelope)
-                .unwrap();
-            let result = policies
-                .get("/Channel/Writers")
-                .unwrap()
-                .evaluate(&[signed]);
+            let envelope = read_envelope(&format!("statuses/{}", request.as_str().unwrap()));
+            let parts = EnvelopeParts::parse(&envelope).unwrap();
+            let signed = parts.signed_data(&envelope).unwrap();
+            let writers = policies.get("/Channel/Writers").unwrap();
+            let result = writers.evaluate(&[signed]);
             assert_eq!(
                 result.map_err(|error| error.to_string()),
                 expected.map_err(str::to_owned),
@@ -173,6 +139,7 @@ fn writers_policy_matches_fabric() {
 fn unusual_identities_match_fabric() {
     let membership = membership(&genesis("fixture1"));
     let no_single_unit = "could not validate identity's OUs: the identity must be a client, a peer, an orderer or an admin identity to be valid, not a combination of them. OUs: [";
+    let not_valid = Some("The identity is not valid");
     // The expected errors for the member role and the client role, or `None` if the role is
     // satisfied.
     for (name, member, client) in [
@@ -181,40 +148,27 @@ fn unusual_identities_match_fabric() {
         ("org1-p384", None, None),
         ("org1-revoked", None, None),
         ("org1-rsa", None, None),
-        (
-            "org1-no-ou",
-            Some(no_single_unit),
-            Some("The identity is not valid"),
-        ),
-        (
-            "org1-two-ous",
-            Some(no_single_unit),
-            Some("The identity is not valid"),
-        ),
-        (
-            "org1-other-ou",
-            Some(no_single_unit),
-            Some("The identity is not valid"),
-        ),
+        ("org1-no-ou", Some(no_single_unit), not_valid),
+        ("org1-two-ous", Some(no_single_unit), not_valid),
+        ("org1-other-ou", Some(no_single_unit), not_valid),
         (
             "org1-orderer-ou",
             None,
             Some(
-                "The identity is not a [CLIENT] under this MSP [Org1MSP]: The identity does not contain OU [CLIENT], MSP: [Org1MSP]",
+                "The identity is not a [CLIENT] under this MSP [Org1MSP]: The identity does not \
+                 contain OU [CLIENT], MSP: [Org1MSP]",
             ),
         ),
         (
             "org1-ca",
             Some(
-                "could not obtain certification chain: An X509 certificate with Basic Constraint: Certificate Authority equals true cannot be used as an identity",
+                "could not obtain certification chain: An X509 certificate with Basic Constraint: \
+                 Certificate Authority equals true cannot be used as an identity",
             ),
             Some("The identity is not valid under this MSP [Org1MSP]"),
         ),
     ] {
-        let (msp_id, certificate, _) = special(name);
-        let identity = membership
-            .identity(&serialized(&msp_id, &certificate))
-            .unwrap();
+        let identity = membership.identity(&special_creator(name)).unwrap();
         let check = |kind, expected: Option<&str>| {
             let result = identity.satisfies(&role("Org1MSP", kind));
             match (result, expected) {
@@ -225,14 +179,15 @@ fn unusual_identities_match_fabric() {
                 (result, _) => panic!("{name} as {kind:?}: {result:?}"),
             }
         };
-        check(MspRoleType::Member, member);
-        check(MspRoleType::Client, client);
+        check(Member, member);
+        check(Client, client);
         assert_eq!(identity.validate().is_ok(), member.is_none(), "{name}");
     }
     for (name, text) in [
         (
             "org1-ed25519",
-            "failed to import certificate's public key: Failed importing key with opts [&{true}]: Certificate's public key type not recognized. Supported keys: [ECDSA, RSA]",
+            "failed to import certificate's public key: Failed importing key with opts [&{true}]: \
+             Certificate's public key type not recognized. Supported keys: [ECDSA, RSA]",
         ),
         (
             "stranger-as-org1", // terms: allow
@@ -243,10 +198,7 @@ fn unusual_identities_match_fabric() {
             "MSP StrangerMSP is not defined on channel", // terms: allow
         ),
     ] {
-        let (msp_id, certificate, _) = special(name);
-        let error = membership
-            .identity(&serialized(&msp_id, &certificate))
-            .unwrap_err();
+        let error = membership.identity(&special_creator(name)).unwrap_err();
         assert_eq!(error.to_string(), text, "{name}");
     }
 }
@@ -263,14 +215,9 @@ fn expiry_is_reported_but_not_enforced() {
     identity.validate().unwrap();
 
     // The expiry time is available even if the MSP is unknown.
-    for (msp_id, expected) in [
-        ("Org1MSP", Some(UnixTime(1_795_180_140))),
-        ("UnknownMSP", Some(UnixTime(1_795_180_140))),
-    ] {
-        assert_eq!(
-            membership.expires_at(&serialized(msp_id, &certificate)),
-            expected
-        );
+    for msp_id in ["Org1MSP", "UnknownMSP"] {
+        let expires_at = membership.expires_at(&serialized(msp_id, &certificate));
+        assert_eq!(expires_at, Some(UnixTime(1_795_180_140)));
     }
     assert_eq!(
         membership.expires_at(&serialized("Org1MSP", b"nothing")),
@@ -284,27 +231,17 @@ fn revocation_applies_only_in_channel_with_crl() {
     for (channel, revoked) in [("fixture1", false), ("fixturecrl", true)] {
         let membership = membership(&genesis(channel));
         for name in ["org1-revoked", "org1-admin-revoked"] {
-            let (msp_id, certificate, _) = special(name);
-            let identity = membership
-                .identity(&serialized(&msp_id, &certificate))
-                .unwrap();
+            let identity = membership.identity(&special_creator(name)).unwrap();
             let result = identity.validate().map_err(|error| error.to_string());
             let expected = "could not validate identity against certification chain: The certificate has been revoked";
             assert_eq!(
-                result,
-                if revoked {
-                    Err(expected.to_owned())
-                } else {
-                    Ok(())
-                },
+                result.err().as_deref(),
+                revoked.then_some(expected),
                 "{channel} {name}"
             );
         }
-        membership
-            .identity(&org1_user().creator())
-            .unwrap()
-            .validate()
-            .unwrap();
+        let user = membership.identity(&org1_user().creator()).unwrap();
+        user.validate().unwrap();
     }
 }
 
@@ -315,31 +252,17 @@ fn roles_follow_node_ous() {
         "Org1MSP",
         "peerOrganizations/org1.test/peers/peer0.org1.test",
     );
-    let (all, members) = (
-        [
-            MspRoleType::Admin,
-            MspRoleType::Client,
-            MspRoleType::Peer,
-            MspRoleType::Orderer,
-        ],
-        [
-            ("Org1MSP", org1_admin(), MspRoleType::Admin),
-            ("Org1MSP", org1_user(), MspRoleType::Client),
-            ("Org1MSP", peer, MspRoleType::Peer),
-            ("OrdererOrgMSP", orderer0(), MspRoleType::Orderer),
-        ],
-    );
-    for (msp_id, signer, own) in members {
+    for (msp_id, signer, own) in [
+        ("Org1MSP", org1_admin(), Admin),
+        ("Org1MSP", org1_user(), Client),
+        ("Org1MSP", peer, Peer),
+        ("OrdererOrgMSP", orderer0(), Orderer),
+    ] {
         let identity = membership.identity(&signer.creator()).unwrap();
-        identity
-            .satisfies(&role(msp_id, MspRoleType::Member))
-            .unwrap();
-        for kind in all {
-            assert_eq!(
-                identity.satisfies(&role(msp_id, kind)).is_ok(),
-                kind == own,
-                "{identity:?} {kind:?}"
-            );
+        identity.satisfies(&role(msp_id, Member)).unwrap();
+        for kind in [Admin, Client, Peer, Orderer] {
+            let satisfied = identity.satisfies(&role(msp_id, kind)).is_ok();
+            assert_eq!(satisfied, kind == own, "{identity:?} {kind:?}");
         }
         let error = identity.satisfies(&role("OtherMSP", own)).unwrap_err();
         assert_eq!(
@@ -356,117 +279,86 @@ fn principals_of_all_kinds() {
     let group = genesis("fixture1");
     let membership = membership(&group);
     let identity = membership.identity(&org1_user().creator()).unwrap();
-    let principal = |kind: Classification, bytes: Vec<u8>| MspPrincipal {
-        principal_classification: kind as i32,
-        principal: bytes,
-    };
-    let result = |principal: &MspPrincipal| {
-        identity
-            .satisfies(principal)
-            .map_err(|error| error.to_string())
-    };
-    let text = |text: &str| Err(text.to_owned());
+    let accepts = |principal: MspPrincipal| identity.satisfies(&principal).unwrap();
+    let rejection =
+        |principal: MspPrincipal| identity.satisfies(&principal).unwrap_err().to_string();
+    let mismatch = "The identities do not match";
 
     // An OU's certifiers identifier is the hash of its CA chain, which here is only the root.
     let root = membership.msp("Org1MSP").unwrap().roots()[0].clone();
     let certifiers = root.fingerprint().as_bytes().to_vec();
     let unit = |msp_id: &str, name: &str, certifiers: &[u8]| {
-        principal(
-            Classification::OrganizationUnit,
-            OrganizationUnit {
-                msp_identifier: msp_id.to_owned(),
-                organizational_unit_identifier: name.to_owned(),
-                certifiers_identifier: certifiers.to_vec(),
-            }
-            .encode_to_vec(),
-        )
+        let unit = OrganizationUnit {
+            msp_identifier: msp_id.to_owned(),
+            organizational_unit_identifier: name.to_owned(),
+            certifiers_identifier: certifiers.to_vec(),
+        };
+        principal(Classification::OrganizationUnit, unit.encode_to_vec())
     };
-    assert_eq!(result(&unit("Org1MSP", "client", &certifiers)), Ok(()));
+    accepts(unit("Org1MSP", "client", &certifiers));
+    assert_eq!(rejection(unit("Org1MSP", "client", &[])), mismatch);
+    assert_eq!(rejection(unit("Org1MSP", "peer", &certifiers)), mismatch);
     assert_eq!(
-        result(&unit("Org1MSP", "client", &[])),
-        text("The identities do not match")
-    );
-    assert_eq!(
-        result(&unit("Org1MSP", "peer", &certifiers)),
-        text("The identities do not match")
-    );
-    assert_eq!(
-        result(&unit("Org2MSP", "client", &certifiers)),
-        text("the identity is a member of a different MSP (expected Org2MSP, got Org1MSP)")
+        rejection(unit("Org2MSP", "client", &certifiers)),
+        "the identity is a member of a different MSP (expected Org2MSP, got Org1MSP)"
     );
 
     let one = |bytes: &[u8]| principal(Classification::Identity, bytes.to_vec());
-    assert_eq!(result(&one(&org1_user().creator())), Ok(()));
+    accepts(one(&org1_user().creator()));
+    assert_eq!(rejection(one(&org1_admin().creator())), mismatch);
     assert_eq!(
-        result(&one(&org1_admin().creator())),
-        text("The identities do not match")
+        rejection(one(&orderer0().creator())),
+        "invalid identity principal, not a certificate: expected MSP ID Org1MSP, received \
+         OrdererOrgMSP"
     );
-    assert_eq!(
-        result(&one(&orderer0().creator())),
-        text(
-            "invalid identity principal, not a certificate: expected MSP ID Org1MSP, received OrdererOrgMSP"
-        )
-    );
-    assert!(
-        result(&one(&[0xff]))
-            .unwrap_err()
-            .starts_with("invalid identity principal, not a certificate: ")
+    assert_starts_with(
+        rejection(one(&[0xff])),
+        "invalid identity principal, not a certificate: ",
     );
 
     let anonymity = |anonymity_type| {
-        principal(
-            Classification::Anonymity,
-            MspIdentityAnonymity { anonymity_type }.encode_to_vec(),
-        )
+        let bytes = MspIdentityAnonymity { anonymity_type }.encode_to_vec();
+        principal(Classification::Anonymity, bytes)
     };
-    assert_eq!(result(&anonymity(0)), Ok(()));
+    accepts(anonymity(0));
     assert_eq!(
-        result(&anonymity(1)),
-        text("Principal is anonymous, but X.509 MSP does not support anonymous identities")
+        rejection(anonymity(1)),
+        "Principal is anonymous, but X.509 MSP does not support anonymous identities"
     );
     assert_eq!(
-        result(&anonymity(7)),
-        text("Unknown principal anonymity type: 7")
+        rejection(anonymity(7)),
+        "Unknown principal anonymity type: 7"
     );
 
     let combined = |principals: Vec<MspPrincipal>| {
-        principal(
-            Classification::Combined,
-            CombinedPrincipal { principals }.encode_to_vec(),
-        )
+        let bytes = CombinedPrincipal { principals }.encode_to_vec();
+        principal(Classification::Combined, bytes)
     };
-    let member = role("Org1MSP", MspRoleType::Member);
-    let client = role("Org1MSP", MspRoleType::Client);
-    let peer = role("Org1MSP", MspRoleType::Peer);
+    let member = role("Org1MSP", Member);
+    let client = role("Org1MSP", Client);
+    let peer = role("Org1MSP", Peer);
+    accepts(combined(vec![member.clone(), client.clone()]));
+    accepts(combined(vec![
+        member.clone(),
+        combined(vec![client.clone(), anonymity(0)]),
+    ]));
+    rejection(combined(vec![member.clone(), peer]));
     assert_eq!(
-        result(&combined(vec![member.clone(), client.clone()])),
-        Ok(())
-    );
-    assert_eq!(
-        result(&combined(vec![
-            member.clone(),
-            combined(vec![client.clone(), anonymity(0)])
-        ])),
-        Ok(())
-    );
-    assert!(result(&combined(vec![member.clone(), peer])).is_err());
-    assert_eq!(
-        result(&combined(vec![])),
-        text("No principals in CombinedPrincipal")
+        rejection(combined(vec![])),
+        "No principals in CombinedPrincipal"
     );
     let deep = (0..100).fold(client, |inner, _| combined(vec![inner]));
-    assert!(result(&deep).unwrap_err().contains("nested"));
+    assert_contains(rejection(deep), "nested");
 
     let unknown = MspPrincipal {
         principal_classification: 9,
         principal: Vec::new(),
     };
-    assert_eq!(result(&unknown), text("invalid principal type 9"));
+    assert_eq!(rejection(unknown), "invalid principal type 9");
     let garbage = principal(Classification::Role, vec![0xff]);
-    assert!(
-        result(&garbage)
-            .unwrap_err()
-            .starts_with("could not unmarshal MSPRole from principal: ")
+    assert_starts_with(
+        rejection(garbage),
+        "could not unmarshal MSPRole from principal: ",
     );
 
     // Older MSP versions support fewer principal types.
@@ -479,26 +371,17 @@ fn principals_of_all_kinds() {
         msp.identity(org1_user().identity().certificate().to_pem().as_bytes())
             .unwrap()
     };
-    assert_eq!(
-        old(MspVersion::V1_1)
-            .satisfies(&combined(vec![member]))
-            .unwrap_err()
-            .to_string(),
-        "invalid principal type 4"
+    assert_error(
+        old(MspVersion::V1_1).satisfies(&combined(vec![member])),
+        "invalid principal type 4",
     );
-    assert_eq!(
-        old(MspVersion::V1_0)
-            .satisfies(&anonymity(0))
-            .unwrap_err()
-            .to_string(),
-        "invalid principal type 3"
+    assert_error(
+        old(MspVersion::V1_0).satisfies(&anonymity(0)),
+        "invalid principal type 3",
     );
-    assert_eq!(
-        old(MspVersion::V1_3)
-            .satisfies(&role("Org1MSP", MspRoleType::Admin))
-            .unwrap_err()
-            .to_string(),
-        "This identity is not an admin"
+    assert_error(
+        old(MspVersion::V1_3).satisfies(&role("Org1MSP", Admin)),
+        "This identity is not an admin",
     );
 }
 
@@ -509,29 +392,25 @@ fn invalid_definition_errors_match_fabric() {
     let mut seen = 0;
     for update in updates.as_array().unwrap() {
         let info = update["answer"]["info"].as_str().unwrap();
-        let bytes = || {
+        let write_set = || {
             let file = update["file"].as_str().unwrap();
-            let envelope = Envelope::decode(&read(format!("config-updates/{file}"))[..]).unwrap();
-            let payload = Payload::decode(&envelope.payload[..]).unwrap();
-            let update = ConfigUpdateEnvelope::decode(&payload.data[..]).unwrap();
-            ConfigUpdate::decode(&update.config_update[..])
-                .unwrap()
-                .write_set
-                .unwrap()
+            let envelope = read_envelope(&format!("config-updates/{file}"));
+            let signed = ConfigUpdateEnvelope::decode(payload_data(&envelope)).unwrap();
+            let update = ConfigUpdate::decode(&signed.config_update[..]).unwrap();
+            update.write_set.unwrap()
         };
         if let Some((_, text)) = info.split_once("setting up the MSP manager failed: ") {
-            let group = bytes();
+            let group = write_set();
             // A removed MSP definition is treated as empty.
             let definition = definitions(&group)
                 .pop()
                 .map_or_else(MspConfig::default, |(_, definition)| definition);
-            let error: MspError = Msp::from_config(&definition).unwrap_err();
+            let error = Msp::from_config(&definition).unwrap_err();
             assert_eq!(error.to_string(), normalised(text), "{}", update["name"]);
             seen += 1;
         }
         if let Some((_, text)) = info.split_once("initializing policymanager failed: ") {
-            let error =
-                Policies::new("Channel", &bytes(), Arc::new(Membership::default())).unwrap_err();
+            let error = Policies::new("Channel", &write_set(), Arc::default()).unwrap_err();
             assert_eq!(error.to_string(), normalised(text), "{}", update["name"]);
             seen += 1;
         }
@@ -670,52 +549,31 @@ fn incomplete_msp_directory_names_missing_part() {
         .join("crypto/ordererOrganizations/orderer.test/orderers/orderer0.orderer.test/msp");
     let directory = tempfile::tempdir().unwrap();
     let dir = directory.path();
-    let load = || {
-        LocalMsp::load(dir, "OrdererOrgMSP")
-            .map(|_| ())
-            .map_err(|error| error.to_string())
-    };
-    let copy = |name: &str| {
-        std::fs::create_dir_all(dir.join(name)).unwrap();
-        for entry in std::fs::read_dir(source.join(name)).unwrap() {
-            let entry = entry.unwrap();
-            std::fs::copy(entry.path(), dir.join(name).join(entry.file_name())).unwrap();
-        }
-    };
-    assert!(
-        load()
-            .unwrap_err()
-            .starts_with("could not read signer certificate at ")
-    );
+    let load = || LocalMsp::load(dir, "OrdererOrgMSP").map(drop);
+    let copy = |name: &str| directory::copy(&source.join(name), &dir.join(name)).unwrap();
+    let error = load().unwrap_err();
+    assert_starts_with(error, "could not read signer certificate at ");
     copy("signcerts");
-    assert!(
-        load()
-            .unwrap_err()
-            .starts_with("could not read ca certificate at ")
-    );
+    let error = load().unwrap_err();
+    assert_starts_with(error, "could not read ca certificate at ");
     std::fs::create_dir(dir.join("cacerts")).unwrap();
     std::fs::write(dir.join("cacerts/readme.txt"), "not a certificate").unwrap();
-    assert!(load().unwrap_err().contains("it contains no PEM file"));
+    let error = load().unwrap_err();
+    assert_contains(error, "it contains no PEM file");
     copy("cacerts");
-    assert!(
-        load()
-            .unwrap_err()
-            .starts_with("could not read key store at ")
-    );
+    let error = load().unwrap_err();
+    assert_starts_with(error, "could not read key store at ");
     std::fs::create_dir(dir.join("keystore")).unwrap();
-    assert!(
-        load()
-            .unwrap_err()
-            .contains("contains the private key of the certificate CN=orderer0.orderer.test")
+    let error = load().unwrap_err();
+    assert_contains(
+        error,
+        "contains the private key of the certificate CN=orderer0.orderer.test",
     );
     copy("keystore");
     load().unwrap();
     std::fs::write(dir.join("config.yaml"), "NodeOUs: [").unwrap();
-    assert!(
-        load()
-            .unwrap_err()
-            .starts_with("failed unmarshalling configuration file at [")
-    );
+    let error = load().unwrap_err();
+    assert_starts_with(error, "failed unmarshalling configuration file at [");
 }
 
 #[test]
@@ -755,19 +613,11 @@ fn majority_requires_more_than_half() {
     let policies = policies(&genesis("fixture1"));
     let admins = policies.get("/Channel/Admins").unwrap();
     let org1 = signed(&org1_admin(), b"update");
-    let orderer = signed(
-        &local(
-            "OrdererOrgMSP",
-            "ordererOrganizations/orderer.test/users/Admin@orderer.test",
-        ),
-        b"update",
-    );
-    assert_eq!(
-        admins
-            .evaluate(std::slice::from_ref(&org1))
-            .unwrap_err()
-            .to_string(),
-        "implicit policy evaluation failed - 1 sub-policies were satisfied, but this policy requires 2 of the 'Admins' sub-policies to be satisfied"
+    let orderer = signed(&orderer_admin("OrdererOrgMSP", "orderer.test"), b"update");
+    assert_error(
+        admins.evaluate(std::slice::from_ref(&org1)),
+        "implicit policy evaluation failed - 1 sub-policies were satisfied, but this policy \
+         requires 2 of the 'Admins' sub-policies to be satisfied",
     );
     // A duplicate signature counts once.
     assert!(admins.evaluate(&[org1.clone(), org1.clone()]).is_err());
@@ -793,24 +643,17 @@ fn identity_cache_keeps_active_entries() {
     let user = org1_user();
     let active = membership.identity(&user.creator()).unwrap();
     let pem = user.identity().certificate().to_pem();
+    let variant = |number: usize| serialized("Org1MSP", format!("{number}\n{pem}").as_bytes());
     for number in 0..MAX_CACHED_IDENTITIES + 50 {
-        membership
-            .identity(&serialized(
-                "Org1MSP",
-                format!("{number}\n{pem}").as_bytes(),
-            ))
-            .unwrap();
-        assert!(
-            Arc::ptr_eq(&active, &membership.identity(&user.creator()).unwrap()),
-            "{number}"
-        );
+        membership.identity(&variant(number)).unwrap();
+        let cached = membership.identity(&user.creator()).unwrap();
+        assert!(Arc::ptr_eq(&active, &cached), "{number}");
     }
-    let first = serialized("Org1MSP", format!("0\n{pem}").as_bytes());
+    let first = variant(0);
     let again = membership.identity(&first).unwrap();
     assert!(Arc::ptr_eq(&again, &membership.identity(&first).unwrap()));
     // Identities without a valid chain are not cached.
-    let (msp_id, certificate, _) = special("org1-ca");
-    let ca = serialized(&msp_id, &certificate);
+    let ca = special_creator("org1-ca");
     assert!(!Arc::ptr_eq(
         &membership.identity(&ca).unwrap(),
         &membership.identity(&ca).unwrap()
@@ -820,29 +663,20 @@ fn identity_cache_keeps_active_entries() {
 #[test]
 fn policies_evaluate_concurrently() {
     let policies = policies(&genesis("fixture1"));
-    let writers = policies.get("/Channel/Writers").unwrap();
-    let signers: Vec<Box<dyn Signer>> = vec![
-        Box::new(org1_user()),
-        Box::new(org1_admin()),
-        Box::new(orderer0()),
-        Box::new(special_signer("org1-p384")),
-    ];
-    let good: Vec<_> = signers
-        .iter()
-        .map(|signer| signed(&**signer, b"tx"))
-        .collect();
+    let policy = policies.get("/Channel/Writers").unwrap();
+    let good = writers().map(|signer| signed(&*signer, b"tx"));
     std::thread::scope(|scope| {
         for turn in 0..4 {
-            let (writers, good) = (&writers, &good);
+            let (policy, good) = (&policy, &good);
             scope.spawn(move || {
                 for number in 0..100 {
                     let one = &good[(turn + number) % good.len()];
-                    writers.evaluate(std::slice::from_ref(one)).unwrap();
+                    policy.evaluate(std::slice::from_ref(one)).unwrap();
                     let other = SignedData {
                         data: Bytes::from_static(b"xt"),
                         ..one.clone()
                     };
-                    writers.evaluate(&[other]).unwrap_err();
+                    policy.evaluate(&[other]).unwrap_err();
                 }
             });
         }
@@ -873,14 +707,14 @@ fn idemix_msp_loads_but_rejects_identities() {
     let error = membership
         .identity(&serialized("IdemixMSP", b"x"))
         .unwrap_err();
-    assert!(error.to_string().contains("idemix"));
+    assert_contains(error, "idemix");
     let config = MspConfig {
         r#type: 7,
         ..config
     };
-    assert_eq!(
-        Msp::from_config(&config).unwrap_err().to_string(),
-        "Setup error: unsupported msp type 7"
+    assert_error(
+        Msp::from_config(&config),
+        "Setup error: unsupported msp type 7",
     );
 }
 
