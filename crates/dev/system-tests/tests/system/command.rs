@@ -3,13 +3,10 @@
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-/// Returns a `quorate` command that runs in `dir` and inherits none of Fabric's variables.
+/// Returns a [`crate::quorate`] command that runs in `dir` without standard input.
 pub(crate) fn quorate_command(dir: &Path, arguments: &[&str]) -> Command {
-    let mut command = Command::new(crate::binary());
-    command.args(arguments).current_dir(dir);
-    command.env_remove("FABRIC_CFG_PATH");
-    command.env_remove("CORE_PEER_MSPCONFIGPATH");
-    command.env_remove("CORE_PEER_LOCALMSPID");
+    let mut command = crate::quorate(arguments[0]);
+    command.args(&arguments[1..]).current_dir(dir);
     command.stdin(Stdio::null());
     command
 }

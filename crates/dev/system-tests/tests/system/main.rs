@@ -42,14 +42,18 @@ fn binary() -> &'static str {
     &LINK
 }
 
-/// Returns a command that runs a subcommand of [`binary`], without any `QUORATE_` environment
-/// variables.
+/// Returns a command that runs a subcommand of [`binary`], without the environment variables
+/// that configure Quorate or Fabric's tools.
 fn quorate(subcommand: &str) -> Command {
     let mut command = Command::new(binary());
     command.arg(subcommand);
     for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("QUORATE_") {
-            command.env_remove(name);
+        let text = name.to_string_lossy();
+        if text.starts_with("QUORATE_")
+            || text.starts_with("CORE_PEER_")
+            || text == "FABRIC_CFG_PATH"
+        {
+            command.env_remove(&name);
         }
     }
     command

@@ -180,18 +180,11 @@ impl Orderer {
     ) -> CommandOutput {
         let [ca, certificate, key] =
             ["ca.crt", "server.crt", "server.key"].map(|file| node("orderer1", file));
-        let own = [
-            "--tls-ca",
-            &ca,
-            "--client-cert",
-            &certificate,
-            "--client-key",
-            &key,
-        ];
         let msp = admin_msp(org);
         let mut arguments = vec!["channel", "fetch", block];
         arguments.extend(["-o", &self.address, "-c", channel]);
-        arguments.extend(own);
+        arguments.extend(["--tls-ca", &ca]);
+        arguments.extend(["--client-cert", &certificate, "--client-key", &key]);
         arguments.extend(["--msp-dir", &msp, "--msp-id", msp_id]);
         arguments.extend(more);
         quorate(self.dir(), &arguments, &[])

@@ -130,13 +130,7 @@ fn block_is_verified_against_channel_policy() {
     let other = text(&fixture("genesis/fixture1.block"));
     let outcome = inspect(&fixture("chain/12.block"), &["--verify-with", &other]);
     assert_eq!(outcome.code, 2, "{}", outcome.err);
-    assert!(
-        outcome
-            .err
-            .contains("the block belongs to channel fixture,"),
-        "{}",
-        outcome.err
-    );
+    outcome.assert_stderr(&["the block belongs to channel fixture,"]);
 
     // A genesis block is unsigned, so it verifies only against itself.
     let genesis = fixture("genesis/fixture.block");
@@ -145,11 +139,7 @@ fn block_is_verified_against_channel_policy() {
     let later = text(&fixture("config-updates/01-batch-size.block"));
     let outcome = inspect(&genesis, &["--verify-with", &later]);
     assert_eq!(outcome.code, 2, "{}", outcome.err);
-    assert!(
-        outcome.err.contains("a genesis block is unsigned"),
-        "{}",
-        outcome.err
-    );
+    outcome.assert_stderr(&["a genesis block is unsigned"]);
 
     let update = fixture("config-updates/01-batch-size.pb");
     inspect(&update, &verify)

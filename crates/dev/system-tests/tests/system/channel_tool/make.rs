@@ -103,60 +103,35 @@ fn risky_options_produce_warnings() {
         configtx(dir, &all);
         let generated = genesis(dir, profile, "payments", &["--force"]);
         assert_eq!(generated.code, 0, "{}", generated.err);
-        assert!(
-            generated
-                .err
-                .lines()
-                .all(|line| line.starts_with("warning: ")),
-            "{}",
-            generated.err
-        );
+        for line in generated.err.lines() {
+            assert!(line.starts_with("warning: "), "{}", generated.err);
+        }
         generated.err
     };
     assert_eq!(warnings("Fixture3", &[]), "");
-    type Case<'a> = (&'a str, &'a [(&'a str, &'a str)], &'a [&'a str]);
-    let expected: &[Case<'_>] = &[
-        ("Fixture1", &[], &["the channel has one consenter"]),
-        (
-            "Fixture3",
-            &[("TickInterval: 200ms", "TickInterval: 20ms")],
-            &["the election timeout is 200ms", "5s"],
-        ),
-        (
-            "Fixture3",
-            &[("TickInterval: 200ms", "TickInterval: 1m")],
-            &["the election timeout is 600s"],
-        ),
-        (
-            "Fixture3",
-            &[("HeartbeatTick: 1", "HeartbeatTick: 3")],
-            &["ElectionTick 10 is less than 5 times HeartbeatTick 3"],
-        ),
-        (
-            "Fixture3",
-            &[("AbsoluteMaxBytes: 10 MB", "AbsoluteMaxBytes: 99 MB")],
-            &["AbsoluteMaxBytes is 99 MiB", "MaxRecvMsgSize"],
-        ),
-        (
-            "Fixture3",
-            &[("Port: 21060", "Port: 21050")],
-            &["two consenters have the address 127.0.0.1:21050"],
-        ),
-        (
-            "Fixture3",
-            &[("- Host: 127.0.0.1", "- Host: orderer.example")],
-            &[
-                "will not connect to consenter orderer.example:21050",
-                "orderer.example:21070",
-            ],
-        ),
-    ];
-    for (profile, changes, words) in expected {
-        let output = warnings(profile, changes);
-        for word in *words {
+    let assert_warns = |old: &str, new: &str, words: &[&str]| {
+        let output = warnings("Fixture3", &[(old, new)]);
+        for word in words {
             assert!(output.contains(word), "no {word:?} in: {output}");
         }
-    }
+    };
+    let output = warnings("Fixture1", &[]);
+    assert!(output.contains("the channel has one consenter"), "{output}");
+    let words = ["the election timeout is 200ms", "5s"];
+    assert_warns("TickInterval: 200ms", "TickInterval: 20ms", &words);
+    let words = ["the election timeout is 600s"];
+    assert_warns("TickInterval: 200ms", "TickInterval: 1m", &words);
+    let words = ["ElectionTick 10 is less than 5 times HeartbeatTick 3"];
+    assert_warns("HeartbeatTick: 1", "HeartbeatTick: 3", &words);
+    let words = ["AbsoluteMaxBytes is 99 MiB", "MaxRecvMsgSize"];
+    assert_warns("AbsoluteMaxBytes: 10 MB", "AbsoluteMaxBytes: 99 MB", &words);
+    let words = ["two consenters have the address 127.0.0.1:21050"];
+    assert_warns("Port: 21060", "Port: 21050", &words);
+    let words = [
+        "will not connect to consenter orderer.example:21050",
+        "orderer.example:21070",
+    ];
+    assert_warns("- Host: 127.0.0.1", "- Host: orderer.example", &words);
     let expired = format!("{crypto}/special/orderer4-tls-expired/server.crt");
     let own =
         "crypto/ordererOrganizations/orderer.test/orderers/orderer2.orderer.test/tls/server.crt";

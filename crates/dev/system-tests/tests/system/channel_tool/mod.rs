@@ -39,6 +39,11 @@ impl CommandOutput {
     /// Asserts exit code 1 and that standard error contains all the given strings.
     fn assert_failure(&self, words: &[&str]) {
         assert_eq!(self.code, 1, "{}{}", self.text(), self.err);
+        self.assert_stderr(words);
+    }
+
+    #[track_caller]
+    fn assert_stderr(&self, words: &[&str]) {
         for word in words {
             assert!(self.err.contains(word), "no {word:?} in: {}", self.err);
         }

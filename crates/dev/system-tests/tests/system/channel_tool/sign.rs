@@ -26,15 +26,8 @@ const ORG1_ADMIN: (&str, &str) = (
 
 fn sign(dir: &Path, file: &str, (msp_id, msp): (&str, &str), more: &[&str]) -> CommandOutput {
     let msp = text(&fixture(msp));
-    let mut arguments = vec![
-        "channel",
-        "sign",
-        file,
-        "--msp-id",
-        msp_id,
-        "--msp-dir",
-        &msp,
-    ];
+    let mut arguments = vec!["channel", "sign", file];
+    arguments.extend(["--msp-id", msp_id, "--msp-dir", &msp]);
     arguments.extend(more);
     quorate(dir, &arguments, &[])
 }
@@ -58,11 +51,8 @@ fn fabric_update_collects_signatures() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let (block, config) = genesis();
-    fs::copy(
-        fixture("config-updates/00-x08-unsigned.pb"),
-        dir.join("update.pb"),
-    )
-    .unwrap();
+    let recorded = fixture("config-updates/00-x08-unsigned.pb");
+    fs::copy(recorded, dir.join("update.pb")).unwrap();
     let (_, unsigned) = update_in(dir, "update.pb");
     assert!(unsigned.signatures.is_empty());
 
@@ -81,11 +71,7 @@ fn fabric_update_collects_signatures() {
     }
     assert_eq!(update_in(dir, "update.pb").1, unsigned);
     let warned = sign(dir, "update.pb", ORDERER_USER, &["--output", "weak.pb"]);
-    assert!(
-        warned.err.contains("is not an administrator of"),
-        "{}",
-        warned.err
-    );
+    warned.assert_stderr(&["is not an administrator of"]);
     warned.assert_success();
 
     // Without the configuration, the required signers are unknown, so any signature is added.
@@ -131,11 +117,8 @@ fn invalid_signature_does_not_block_its_signer() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let (block, config) = genesis();
-    fs::copy(
-        fixture("config-updates/00-x12-bad-config-signature.pb"),
-        dir.join("update.pb"),
-    )
-    .unwrap();
+    let recorded = fixture("config-updates/00-x12-bad-config-signature.pb");
+    fs::copy(recorded, dir.join("update.pb")).unwrap();
     let more = ["--config-block", block.as_str()];
     sign(dir, "update.pb", ORDERER_ADMIN, &more).assert_success();
     let (envelope, signed) = update_in(dir, "update.pb");

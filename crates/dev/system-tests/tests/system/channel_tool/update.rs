@@ -90,11 +90,7 @@ async fn update_is_found_after_lost_response() {
     let submission = submission(&orderer);
     let arguments: Vec<&str> = submission.iter().map(String::as_str).collect();
     let outcome = quorate(orderer.dir(), &arguments, &[]);
-    assert!(
-        outcome.err.contains("but one may have accepted it"),
-        "{}",
-        outcome.err
-    );
+    outcome.assert_stderr(&["but one may have accepted it"]);
     let shown = outcome.assert_success();
     assert!(shown.contains("in effect since block 2"), "{shown}");
     // An excessive timeout is a usage error.

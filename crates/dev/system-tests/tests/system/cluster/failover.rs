@@ -10,7 +10,7 @@ use quorate_testkit::poll::{TIMEOUT, until};
 use quorate_testkit::tier;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::support::{Load, Network, SETTINGS, check_ledgers, failover_limit};
+use crate::cluster::support::{ALL, Load, Network, SETTINGS, check_ledgers, failover_limit};
 use crate::orderer_harness::client::Submissions;
 use crate::orderer_harness::{CHANNEL, Orderer};
 
@@ -42,13 +42,12 @@ async fn check_failovers(end: impl AsyncFn(&mut Orderer), why: &str) {
         election_tick: tier::scale(40, 10),
         ..SETTINGS
     };
-    let all = [0, 1, 2];
     let mut network = Network::start(3, 3, &settings).await;
-    let load = Load::start(&network, &all, 4, 1);
+    let load = Load::start(&network, &ALL, 4, 1);
     let mut probes = Submissions::new();
     let mut times = Vec::new();
     for number in 0..tier::scale(2, 3) {
-        let leader = network.leader(&all).await;
+        let leader = network.leader(&ALL).await;
         // A leader transfers leadership only to a follower that it counts as active.
         network.orderers[leader]
             .wait_for_active_nodes(CHANNEL, 3)
@@ -82,12 +81,12 @@ async fn check_failovers(end: impl AsyncFn(&mut Orderer), why: &str) {
         })
         .await;
         network.run(leader).await;
-        network.wait_for_sync(&all).await;
+        network.wait_for_sync(&ALL).await;
     }
     let mut submissions = load.stop().await;
     submissions.extend(probes);
     println!("served after {times:?}");
-    check_ledgers(&network, &all, &submissions).await;
+    check_ledgers(&network, &ALL, &submissions).await;
     assert!(
         times.iter().all(|time| *time <= failover_limit(&settings)),
         "{times:?}"

@@ -2,7 +2,7 @@
 
 use quorate_devtools::local_orderers::ChannelSpec;
 
-use crate::cluster::support::{Network, SETTINGS, STABLE_LEADER};
+use crate::cluster::support::{ALL, Network, SETTINGS, STABLE_LEADER};
 
 /// Starts `count` orderers with debug logging for etcdraft.
 async fn start_with_debug_log(count: usize, settings: &ChannelSpec) -> Network {
@@ -19,11 +19,10 @@ async fn start_with_debug_log(count: usize, settings: &ChannelSpec) -> Network {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_leader_logs_active_nodes() {
-    let all = [0, 1, 2];
     // The new leader must stay until it has logged the active nodes.
     let mut network = start_with_debug_log(3, &STABLE_LEADER).await;
-    let lost = network.leader(&all).await;
-    let left: Vec<usize> = all.into_iter().filter(|number| *number != lost).collect();
+    let lost = network.leader(&ALL).await;
+    let left: Vec<usize> = ALL.into_iter().filter(|number| *number != lost).collect();
     network.orderers[lost].kill();
     let leader = network.leader(&left).await;
     // The leader lists itself first, as in Fabric.

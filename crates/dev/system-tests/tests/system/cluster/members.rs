@@ -13,7 +13,7 @@ use quorate_fabric::proto::orderer::BatchTimeout;
 use quorate_orderer_admin::crypto_material;
 use quorate_testkit::poll::until;
 
-use crate::cluster::support::{Load, Network, SETTINGS, check_ledgers, check_load};
+use crate::cluster::support::{ALL, Load, Network, SETTINGS, check_ledgers, check_load};
 use crate::orderer_harness::CHANNEL;
 use crate::orderer_harness::client::{edit_raft, orderer_group, update};
 
@@ -125,14 +125,9 @@ async fn added_consenter_counts_towards_quorum() {
     let joiner = network.orderers[3].as_consenter();
     let ca = network.path().join("crypto").join(ELSEWHERE).join("ca.crt");
     let ca = fs::read(ca).unwrap();
-    change_with(
-        &network,
-        0,
-        &members,
-        |consenters| consenters.push(joiner.clone()),
-        |orderers| trust(orderers, &ca),
-    )
-    .await;
+    let add_joiner = |consenters: &mut Vec<Consenter>| consenters.push(joiner.clone());
+    let add_ca = |orderers: &mut ConfigGroup| trust(orderers, &ca);
+    change_with(&network, 0, &members, add_joiner, add_ca).await;
     network.run_and_join_latest(3, 0).await;
     network.orderers[3].wait_until_consenter().await;
     load.wait_for_progress(100).await;
@@ -186,9 +181,8 @@ async fn removed_leader_follows_and_can_be_re_added() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn orderer_leaves_and_rejoins() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
-    let all = [0, 1, 2];
-    let leader = network.leader(&all).await;
-    let load = Load::start(&network, &all, 4, 9);
+    let leader = network.leader(&ALL).await;
+    let load = Load::start(&network, &ALL, 4, 9);
     load.wait_for_progress(150).await;
 
     // A follower leaves and joins with the first block, while the others have compacted their logs.
@@ -199,7 +193,7 @@ async fn orderer_leaves_and_rejoins() {
     load.compact_logs().await;
 
     network.orderers[target].join(&network.genesis).await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     network.orderers[target].wait_until_consenter().await;
     load.wait_for_progress(50).await;
 
@@ -207,20 +201,20 @@ async fn orderer_leaves_and_rejoins() {
     network.orderers[target].wipe();
     network.run_and_join(target).await;
     load.wait_for_progress(50).await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     // The next election needs its vote. It can have all blocks before it votes again.
     network.orderers[target].wait_until_ready().await;
 
     // The leader leaves and joins with the first block.
-    let leader = network.leader(&all).await;
+    let leader = network.leader(&ALL).await;
     network.orderers[leader].leave(CHANNEL).await;
     load.wait_for_progress(50).await;
     network.orderers[leader].join(&network.genesis).await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     network.orderers[leader].wait_until_consenter().await;
     load.wait_for_progress(50).await;
 
-    check_load(&network, &all, load).await;
+    check_load(&network, &ALL, load).await;
 }
 
 /// Counts how often `first` is followed by `second` in the log.
@@ -266,8 +260,7 @@ async fn re_added_consenter_learns_its_new_id() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificate_rotates_by_add_then_remove() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
-    let all = [0, 1, 2];
-    let load = Load::start(&network, &all, 4, 12);
+    let load = Load::start(&network, &ALL, 4, 12);
     load.wait_for_progress(50).await;
 
     let old = network.orderers[0].as_consenter();
@@ -278,25 +271,16 @@ async fn certificate_rotates_by_add_then_remove() {
         server_tls_cert: certificate,
         ..old.clone()
     };
-    add(&network, 1, &all, &new).await;
+    add(&network, 1, &ALL, &new).await;
     // Make the previous configuration list both consenters too.
     let timeout = BatchTimeout {
         timeout: "60ms".to_owned(),
     };
-    change_with(
-        &network,
-        1,
-        &all,
-        |_| (),
-        |orderer| {
-            let value = orderer.values.get_mut("BatchTimeout").unwrap();
-            value.value = timeout.encode_to_vec();
-        },
-    )
-    .await;
-    network.orderers[0].stop().await;
-    network.orderers[0].install_certificate(&tls);
-    network.run(0).await;
+    let set_timeout = |orderer: &mut ConfigGroup| {
+        orderer.values.get_mut("BatchTimeout").unwrap().value = timeout.encode_to_vec();
+    };
+    change_with(&network, 1, &ALL, |_| (), set_timeout).await;
+    network.restart_with_certificate(0, &tls).await;
     load.wait_for_progress(50).await;
 
     // Every possible leader now starts with two consenters at one address.
@@ -304,14 +288,14 @@ async fn certificate_rotates_by_add_then_remove() {
     network.run_all(&[1, 2]).await;
     load.wait_for_progress(50).await;
 
-    remove(&network, 1, &all, &old).await;
+    remove(&network, 1, &ALL, &old).await;
     // The orderer votes with its new certificate.
-    let leader = network.leader(&all).await;
+    let leader = network.leader(&ALL).await;
     load.assert_progress_without(&mut network, leader, 50).await;
     for orderer in &network.orderers {
         orderer.wait_until_consenter().await;
     }
-    check_load(&network, &all, load).await;
+    check_load(&network, &ALL, load).await;
     for orderer in &network.orderers {
         let log = orderer.all_logs();
         assert!(!log.contains("cowardly halting"), "{log}");
@@ -327,10 +311,8 @@ async fn recovering_consenter_discovers_missed_removal() {
     let load = Load::start(&network, &[0], 4, 18);
     load.wait_for_progress(20).await;
     let submissions = load.stop().await;
-    let (ledger, backup) = (
-        network.orderers[1].data("ledger"),
-        tempfile::tempdir().unwrap(),
-    );
+    let ledger = network.orderers[1].data("ledger");
+    let backup = tempfile::tempdir().unwrap();
     network.wait_for_sync(&[0, 1, 2]).await;
     quorate_testkit::directory::copy(&ledger, backup.path()).unwrap();
 

@@ -327,12 +327,10 @@ async fn step_responses_match_recording() {
     let recorded = json_fixture("raftpb/step-errors.json");
     let mut orderers = start_three_orderers().await;
     let mut differences = Vec::new();
+    let recorded = recorded.as_array().unwrap().iter();
     // It needs two orderers killed, so it comes last.
-    let (last, before): (Vec<&Value>, Vec<&Value>) = recorded
-        .as_array()
-        .unwrap()
-        .iter()
-        .partition(|case| text(case, "name") == "submit-no-leader");
+    let (last, before): (Vec<&Value>, Vec<&Value>) =
+        recorded.partition(|case| text(case, "name") == "submit-no-leader");
     let mut unordered = 0;
     for case in before {
         let name = text(case, "name");
@@ -342,11 +340,8 @@ async fn step_responses_match_recording() {
         unordered += u64::from(name == "submit-bad-signature");
         let height = case["height_after"].as_u64().unwrap() - unordered;
         orderers[to].wait_for_height(CHANNEL, height).await;
-        assert_eq!(
-            orderers[to].height_in(CHANNEL).await,
-            height,
-            "after {name}"
-        );
+        let found = orderers[to].height_in(CHANNEL).await;
+        assert_eq!(found, height, "after {name}");
     }
     orderers[2].wait_for_log("cowardly halting").await;
     let follower = orderers.pop().unwrap();

@@ -117,12 +117,8 @@ async fn acknowledged_envelopes_survive_kills_exactly_once() {
     assert_eq!(response, (200, String::new()));
     let height = orderer.height_in(CHANNEL).await;
     let mut call = line.deliver().await;
-    call.send(seek(
-        CHANNEL,
-        SeekTarget::Oldest,
-        SeekTarget::Number(BlockNumber(height - 1)),
-        0,
-    ));
+    let newest = SeekTarget::Number(BlockNumber(height - 1));
+    call.send(seek(CHANNEL, SeekTarget::Oldest, newest, 0));
     let mut blocks = Vec::new();
     for _ in 0..height {
         blocks.push(call.block().await.block());
@@ -132,10 +128,8 @@ async fn acknowledged_envelopes_survive_kills_exactly_once() {
         .unwrap();
 
     let mut found: HashMap<Bytes, usize> = HashMap::new();
-    for envelope in blocks
-        .into_iter()
-        .flat_map(|block| block.data.unwrap().data)
-    {
+    let envelopes = blocks.into_iter().map(|block| block.data.unwrap().data);
+    for envelope in envelopes.flatten() {
         *found.entry(envelope).or_default() += 1;
     }
     let sent = sent.lock().unwrap();
@@ -148,10 +142,6 @@ async fn acknowledged_envelopes_survive_kills_exactly_once() {
         .iter()
         .filter(|envelope| !found.contains_key(*envelope))
         .count();
-    assert_eq!(
-        lost,
-        0,
-        "of {} acknowledged envelopes",
-        sent.acknowledged.len()
-    );
+    let total = sent.acknowledged.len();
+    assert_eq!(lost, 0, "of {total} acknowledged envelopes");
 }

@@ -5,6 +5,7 @@
 //! failed), which the API's own tests have.
 
 use std::fs;
+use std::sync::LazyLock;
 
 use quorate_testkit::poll::until;
 use quorate_testkit::ports::RecordedPorts;
@@ -124,7 +125,11 @@ async fn second_channel(orderer: &Node, before: &str) {
     wait_for_removal(&orderer.admin(), path).await;
 }
 
-fn between<'a>(cases: &'a [Value], first: &str, last: &str) -> &'a [Value] {
+/// Returns the recorded cases from `first` to `last`, inclusive.
+fn between(first: &str, last: &str) -> &'static [Value] {
+    static RECORDED: LazyLock<Value> =
+        LazyLock::new(|| json_fixture("participation/participation.json"));
+    let cases = RECORDED.as_array().unwrap();
     let at = |name: &str| {
         let found = cases.iter().position(|case| text(case, "name") == name);
         found.unwrap_or_else(|| panic!("a case {name}"))
@@ -134,24 +139,22 @@ fn between<'a>(cases: &'a [Value], first: &str, last: &str) -> &'a [Value] {
 
 #[tokio::test]
 async fn channels_are_joined_listed_and_removed_as_recorded() {
-    let recorded = json_fixture("participation/participation.json");
-    let cases = recorded.as_array().unwrap();
     let mut orderer = Node::on_free_ports(0).start().await;
-    let ours = between(cases, "list-empty", "join-after-remove");
+    let ours = between("list-empty", "join-after-remove");
     let mut differences = replay(&orderer, ours).await;
 
     let rejected = HttpClient::new(orderer.ports.admin, None)
         .try_request("GET", "/participation/v1/channels", &[], b"")
         .await;
     assert!(rejected.is_err(), "no-client-certificate: {rejected:?}");
-    let plain = between(cases, "plain-http", "plain-http");
+    let plain = between("plain-http", "plain-http");
     let response = send_case(&HttpClient::plain(orderer.ports.admin), &plain[0]).await;
     differences.extend(compare(&response, &plain[0]));
 
     // A joined channel survives a restart and a crash.
     orderer.stop_cleanly().await;
     orderer.run().await;
-    let one = between(cases, "list-one", "join-again");
+    let one = between("list-one", "join-again");
     differences.extend(replay(&orderer, one).await);
     orderer.kill();
     orderer.run().await;
@@ -160,7 +163,7 @@ async fn channels_are_joined_listed_and_removed_as_recorded() {
     orderer.stop_cleanly().await;
     orderer.set("CHANNELPARTICIPATION_ENABLED", "false");
     orderer.run().await;
-    let disabled = between(cases, "disabled-list", "disabled-join");
+    let disabled = between("disabled-list", "disabled-join");
     differences.extend(replay(&orderer, disabled).await);
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
@@ -169,19 +172,12 @@ async fn channels_are_joined_listed_and_removed_as_recorded() {
 async fn followers_and_late_consenters_are_onboarded_as_recorded() {
     // No other test may listen on the recorded ports.
     let _ports = RecordedPorts::reserve();
-    let recorded = json_fixture("participation/participation.json");
-    let cases = recorded.as_array().unwrap();
     let mut orderer = Node::on_free_ports(4).start().await;
-    let before = between(
-        cases,
-        "join-as-follower-genesis",
-        "info-follower-onboarding",
-    );
+    let before = between("join-as-follower-genesis", "info-follower-onboarding");
     let mut differences = replay(&orderer, before).await;
     orderer.stop_cleanly().await;
     orderer.run().await;
     let after = between(
-        cases,
         "info-follower-onboarding-after-restart",
         "info-follower-removed",
     );
@@ -189,25 +185,19 @@ async fn followers_and_late_consenters_are_onboarded_as_recorded() {
     drop(orderer);
 
     let orderer = Node::on_free_ports(3).start().await;
-    let late = between(cases, "join-as-late-consenter", "join-again-onboarding");
+    let late = between("join-as-late-consenter", "join-again-onboarding");
     differences.extend(replay(&orderer, late).await);
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
 #[tokio::test]
 async fn incomplete_join_block_is_rejected_cleanly() {
-    let recorded = json_fixture("participation/participation.json");
-    let cases = recorded.as_array().unwrap();
     let orderer = Node::on_free_ports(0).start().await;
     for name in ["join-no-metadata", "join-no-header"] {
-        let case = &between(cases, name, name)[0];
+        let case = &between(name, name)[0];
         let response = send_case(&orderer.admin(), case).await;
         assert_eq!(response.status, 400, "{name}: {}", response.body);
-        assert!(
-            response.body.contains("invalid join block"),
-            "{}",
-            response.body
-        );
+        assert!(response.body.contains("invalid join block"), "{response:?}");
     }
     let pending = orderer.data("ledger/pendingops/join");
     let left = fs::read_dir(pending).map_or(0, Iterator::count);
@@ -217,11 +207,8 @@ async fn incomplete_join_block_is_rejected_cleanly() {
 
 #[tokio::test]
 async fn a_system_channel_is_joined_and_removed_as_recorded() {
-    let recorded = json_fixture("participation/participation.json");
-    let cases = recorded.as_array().unwrap();
     let mut orderer = Node::on_free_ports(0).start().await;
     let before = between(
-        cases,
         "join-system-channel",
         "remove-application-with-system-channel",
     );
@@ -229,7 +216,6 @@ async fn a_system_channel_is_joined_and_removed_as_recorded() {
     orderer.stop_cleanly().await;
     orderer.run().await;
     let after = between(
-        cases,
         "list-system-channel-restarted",
         "join-application-with-system-channel-restarted",
     );
@@ -237,11 +223,7 @@ async fn a_system_channel_is_joined_and_removed_as_recorded() {
     orderer.wait_until_leader("syschannel").await;
     // The removal is synchronous, so the list is requested immediately.
     let client = orderer.admin();
-    let removal = between(
-        cases,
-        "remove-system-channel",
-        "list-system-channel-removed",
-    );
+    let removal = between("remove-system-channel", "list-system-channel-removed");
     for case in removal {
         differences.extend(compare(&send_case(&client, case).await, case));
     }

@@ -56,28 +56,21 @@ async fn statsd_metrics_and_sigterm_match_fabric() {
     let mut call = line.broadcast().await;
     call.send(bytes("statuses/requests/b-no-payload.pb"));
     assert_eq!(call.response().await.unwrap().0, 400);
-    assert!(matches!(
-        call.next().await,
-        CallEvent::Closed(CallStatus(0, _))
-    ));
+    let event = call.next().await;
+    assert!(matches!(event, CallEvent::Closed(CallStatus(0, _))));
     let mut call = line.deliver().await;
     call.send(seek("nowhere", SeekTarget::Newest, SeekTarget::Newest, 0));
     let response = call.delivery().await.unwrap();
     assert!(matches!(response, Delivery::Status(404)), "{response:?}");
-    assert!(matches!(
-        call.next().await,
-        CallEvent::Closed(CallStatus(0, _))
-    ));
+    let event = call.next().await;
+    assert!(matches!(event, CallEvent::Closed(CallStatus(0, _))));
 
     let (mut lines, _) = timeout(TIMEOUT, server.accept()).await.unwrap().unwrap();
     let mut received = Vec::with_capacity(1 << 20);
     let listening = async {
         while !missing(&received).is_empty() {
-            assert_ne!(
-                lines.read_buf(&mut received).await.unwrap(),
-                0,
-                "it hung up"
-            );
+            let count = lines.read_buf(&mut received).await.unwrap();
+            assert_ne!(count, 0, "the orderer closed the connection");
         }
     };
     let in_time = timeout(TIMEOUT, listening).await.is_ok();

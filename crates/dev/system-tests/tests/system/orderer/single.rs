@@ -149,15 +149,9 @@ async fn one_broadcast(line: &GrpcConnection, case: &Value) -> Differences {
             let info = text(&case["answers"][0], "info");
             let (status, got) = line.submit(requests(case)[0].clone()).await;
             let same = status == 400 && without_digits(&got) == without_digits(info);
-            (!same)
-                .then(|| {
-                    format!(
-                        "{}: {status} `{got}`, recorded `{info}`",
-                        text(case, "name")
-                    )
-                })
-                .into_iter()
-                .collect()
+            let name = text(case, "name");
+            let difference = format!("{name}: {status} `{got}`, recorded `{info}`");
+            (!same).then_some(difference).into_iter().collect()
         }
         _ => replay::broadcast(line, case).await,
     }

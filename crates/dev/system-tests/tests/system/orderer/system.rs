@@ -69,11 +69,8 @@ async fn system_channel_responses_match_recording() {
     }
     for case in cases(&recorded, "deliver", "system-channel") {
         let channel = text(case, "channel");
-        assert_eq!(
-            case["height_before"],
-            orderer.height_in(channel).await,
-            "{channel}"
-        );
+        let height = orderer.height_in(channel).await;
+        assert_eq!(case["height_before"], height, "{channel}");
         differences.extend(replay::deliver(&line, case, none()).await);
     }
     assert!(differences.is_empty(), "{}", differences.join("\n"));
@@ -90,13 +87,8 @@ async fn system_channel_responses_match_recording() {
         .await;
     orderer.wait_until_leader(CREATED).await;
     orderer.wait_until_leader(SYSTEM).await;
-    assert_eq!(
-        (
-            orderer.height_in(SYSTEM).await,
-            orderer.height_in(CREATED).await
-        ),
-        (3, 2)
-    );
+    assert_eq!(orderer.height_in(SYSTEM).await, 3);
+    assert_eq!(orderer.height_in(CREATED).await, 2);
 }
 
 /// Compares the channel creation block and the new genesis block with Fabric's for the same

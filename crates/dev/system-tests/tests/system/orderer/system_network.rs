@@ -26,7 +26,8 @@ use crate::orderer::support::{
 };
 use crate::orderer::system::fetch;
 use crate::orderer_harness::client::{
-    creation_update, edit_consensus, edit_raft, envelope, orderer_group, signed_update, update,
+    creation_update, edit_consensus, edit_raft, envelope, orderer_group, signed_update,
+    transaction_in, update,
 };
 use crate::orderer_harness::fixture;
 
@@ -140,9 +141,8 @@ impl Network {
     async fn submit(&self, through: usize, envelope: &Bytes) {
         let mut last = None;
         until("the message is ordered", async || {
-            let line = GrpcConnection::open(self.orderers[through].ports.general, None)
-                .await
-                .ok()?;
+            let port = self.orderers[through].ports.general;
+            let line = GrpcConnection::open(port, None).await.ok()?;
             let (status, info) = line.submit(envelope.clone()).await;
             if status != 200 && last.as_ref() != Some(&info) {
                 eprintln!("orderer{through}: {status} {info}");
@@ -154,14 +154,19 @@ impl Network {
     }
 
     async fn transaction(&self, through: usize, channel: &str) {
-        let kind = HeaderType::EndorserTransaction;
         let signer = if channel == SYSTEM {
             orderer_admin()
         } else {
             org1_admin()
         };
-        let words = envelope(channel, kind, b"words".to_vec(), &signer);
+        let words = transaction_in(channel, "words", &signer);
         self.submit(through, words.encoded()).await;
+    }
+
+    /// Waits until an orderer serves a channel, then submits a transaction through it.
+    async fn assert_orders(&self, number: usize, channel: &str) {
+        self.wait_until_serving(number, channel).await;
+        self.transaction(number, channel).await;
     }
 
     async fn config(&self, from: usize, channel: &str) -> (ChannelConfig, StoredBlock) {
@@ -241,12 +246,8 @@ impl Network {
     }
 
     async fn chain(&self, number: usize, channel: &str, height: u64) -> Vec<StoredBlock> {
-        let request = seek(
-            channel,
-            SeekTarget::Oldest,
-            SeekTarget::Number(BlockNumber(height - 1)),
-            0,
-        );
+        let newest = SeekTarget::Number(BlockNumber(height - 1));
+        let request = seek(channel, SeekTarget::Oldest, newest, 0);
         let line = self.line(number).await;
         let (chain, status) = line.deliver_with_retry(request).await;
         assert_eq!(status, 200, "{channel} of orderer{number}");
@@ -264,12 +265,7 @@ impl Network {
         })
         .await;
         let line = self.line(number).await;
-        let words = envelope(
-            channel,
-            HeaderType::EndorserTransaction,
-            b"words".to_vec(),
-            &org1_admin(),
-        );
+        let words = transaction_in(channel, "words", &org1_admin());
         let response = line.submit(words.encoded().clone()).await;
         assert_eq!(
             response,
@@ -326,22 +322,17 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
     network.submit(2, &creation("alpha", None)).await;
     network.submit(2, &creation("beta", Some(&some))).await;
     for number in all {
-        network.wait_until_serving(number, "alpha").await;
-        network.transaction(number, "alpha").await;
+        network.assert_orders(number, "alpha").await;
     }
     for number in [0, 1] {
-        network.wait_until_serving(number, "beta").await;
-        network.transaction(number, "beta").await;
+        network.assert_orders(number, "beta").await;
     }
     network.assert_inactive(2, "beta", 1).await;
 
     // A channel's consenters must be consenters of the system channel.
     let non_member = [Node::on_free_ports(4).as_consenter()];
-    let (status, info) = network
-        .line(0)
-        .await
-        .submit(creation("gamma", Some(&non_member)))
-        .await;
+    let line = network.line(0).await;
+    let (status, info) = line.submit(creation("gamma", Some(&non_member))).await;
     assert_eq!(status, 400, "{info}");
     assert!(
         info.contains("new channel has consenter that is not part of system consenter set"),
@@ -397,9 +388,8 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
             // The outcome is unknown, so retry. If the channel exists, the request fails as an
             // invalid update.
             until("the channel exists", async || {
-                let line = GrpcConnection::open(network.orderers[asks].ports.general, None)
-                    .await
-                    .ok()?;
+                let port = network.orderers[asks].ports.general;
+                let line = GrpcConnection::open(port, None).await.ok()?;
                 let (status, info) = line.submit(request.clone()).await;
                 let exists = status == 200
                     || info.contains("error applying config update to existing channel");
@@ -412,8 +402,7 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
         }
         network.transaction(asks, &name).await;
         network.orderers[dies].run().await;
-        network.wait_until_serving(dies, &name).await;
-        network.transaction(dies, &name).await;
+        network.assert_orders(dies, &name).await;
     }
 
     // All channels survive a crash of all orderers.
@@ -434,16 +423,14 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
     network.assert_same_chains("beta", &[0, 1]).await;
     network.assert_inactive(2, "beta", 1).await;
     // The genesis block plus exactly one block per channel.
-    assert_eq!(
-        network.orderers[0].height_in(SYSTEM).await,
-        4 + creations as u64
-    );
+    let height = network.orderers[0].height_in(SYSTEM).await;
+    assert_eq!(height, 4 + creations as u64);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_orderer_replicates_its_channels() {
     let mut network = Network::start(4, 3).await;
-    let three = [0, 1, 2];
+    let (three, all) = ([0, 1, 2], [0, 1, 2, 3]);
     for channel in ["alpha", "beta"] {
         network.submit(0, &creation(channel, None)).await;
         for number in three {
@@ -452,9 +439,7 @@ async fn late_orderer_replicates_its_channels() {
         network.transaction(1, channel).await;
     }
     for channel in [SYSTEM, "alpha"] {
-        network
-            .change_consenters(0, channel, &[0, 1, 2, 3], &three)
-            .await;
+        network.change_consenters(0, channel, &all, &three).await;
     }
     // Changes after the new orderer's bootstrap block.
     let (_, block) = network.config(0, SYSTEM).await;
@@ -464,13 +449,14 @@ async fn late_orderer_replicates_its_channels() {
     network.orderers[3].bootstrap(block.encoded());
     network.orderers[3].run().await;
     let late = &network.orderers[3];
-    late.wait_for_log("I do not belong to channel beta or am forbidden pulling it (not in the channel), skipping chain retrieval").await;
+    let skipped = "I do not belong to channel beta or am forbidden pulling it (not in the \
+                   channel), skipping chain retrieval";
+    late.wait_for_log(skipped).await;
     network.wait_until_serving(3, "alpha").await;
     network.wait_until_serving(3, SYSTEM).await;
     network.transaction(3, "alpha").await;
     // This channel inherited the new consenter from the system channel before that orderer started.
-    network.wait_until_serving(3, "gamma").await;
-    network.transaction(3, "gamma").await;
+    network.assert_orders(3, "gamma").await;
     network.assert_inactive(3, "beta", 1).await;
     for channel in [SYSTEM, "alpha", "gamma"] {
         network.assert_same_chains(channel, &[0, 1, 2, 3]).await;
@@ -478,11 +464,8 @@ async fn late_orderer_replicates_its_channels() {
 
     // The orderer detects by itself that it was added.
     late.wait_for_log("Found 1 inactive chains: [beta]").await;
-    network
-        .change_consenters(0, "beta", &[0, 1, 2, 3], &three)
-        .await;
-    network.wait_until_serving(3, "beta").await;
-    network.transaction(3, "beta").await;
+    network.change_consenters(0, "beta", &all, &three).await;
+    network.assert_orders(3, "beta").await;
     network.assert_same_chains("beta", &[0, 1, 2, 3]).await;
     assert!(!late.log().contains(" ERRO "), "{}", late.log());
 
@@ -514,11 +497,8 @@ async fn late_orderer_replicates_its_channels() {
         .await;
     network.assert_inactive(3, "beta", height).await;
 
-    network
-        .change_consenters(0, "beta", &[0, 1, 2, 3], &three)
-        .await;
-    network.wait_until_serving(3, "beta").await;
-    network.transaction(3, "beta").await;
+    network.change_consenters(0, "beta", &all, &three).await;
+    network.assert_orders(3, "beta").await;
     network.assert_same_chains("beta", &[0, 1, 2, 3]).await;
 }
 
@@ -580,8 +560,7 @@ async fn catch_up_and_system_channel_removal() {
     }
     network.orderers[2].run().await;
     for channel in channels {
-        network.wait_until_serving(2, channel).await;
-        network.transaction(2, channel).await;
+        network.assert_orders(2, channel).await;
         network.assert_same_chains(channel, &three).await;
     }
     network.assert_same_chains(SYSTEM, &three).await;
@@ -597,13 +576,8 @@ async fn catch_up_and_system_channel_removal() {
     network.orderers[3].run().await;
     let response = network.orderers[3].admin().join(block.encoded()).await;
     assert_eq!(response.status, 201, "{}", response.body);
-    assert!(
-        response
-            .body
-            .contains(r#""consensusRelation":"consenter","status":"inactive","height":0"#),
-        "{}",
-        response.body
-    );
+    let inactive = r#""consensusRelation":"consenter","status":"inactive","height":0"#;
+    assert!(response.body.contains(inactive), "{}", response.body);
     network.orderers[3].kill();
     for delay in random_delays(tier::scale(2, 4), 256) {
         network.orderers[3].spawn();
@@ -627,27 +601,18 @@ async fn catch_up_and_system_channel_removal() {
     let maintenance = |config: &mut Config| edit_consensus(config, |kind| kind.state = 1);
     network.update(0, SYSTEM, maintenance, &all).await;
     let line = network.line(0).await;
-    assert_eq!(
-        line.submit(creation("delta", None)).await,
-        (
-            503,
-            "channel creation is not permitted: maintenance mode".to_owned()
-        )
-    );
+    let reason = "channel creation is not permitted: maintenance mode".to_owned();
+    assert_eq!(line.submit(creation("delta", None)).await, (503, reason));
 
     // Removing the system channel also removes inactive channels. The other channels continue.
     for number in all {
         let path = format!("/participation/v1/channels/{SYSTEM}");
-        let response = network.orderers[number]
-            .admin()
-            .request("DELETE", &path, &[], b"")
-            .await;
+        let admin = network.orderers[number].admin();
+        let response = admin.request("DELETE", &path, &[], b"").await;
         assert_eq!(response.status, 204, "{}", response.body);
         let (system, others) = listed(&network.orderers[number]).await;
-        assert_eq!(
-            (system, others.len()),
-            (None, if number == 3 { 1 } else { 3 })
-        );
+        let remaining = if number == 3 { 1 } else { 3 };
+        assert_eq!((system, others.len()), (None, remaining));
     }
     let (status, info) = network.line(0).await.submit(creation("delta", None)).await;
     assert_eq!(status, 400, "{info}");
@@ -708,7 +673,6 @@ async fn orderer_catches_up_with_membership_changes() {
     behind
         .wait_for_log("our certificate was found in config block with sequence 1")
         .await;
-    network.wait_until_serving(3, SYSTEM).await;
-    network.transaction(3, SYSTEM).await;
+    network.assert_orders(3, SYSTEM).await;
     network.assert_same_chains(SYSTEM, &[0, 3, 4]).await;
 }

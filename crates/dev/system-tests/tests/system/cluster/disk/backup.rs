@@ -6,15 +6,16 @@ use quorate_testkit::poll::until;
 use quorate_testkit::tier;
 
 use super::{channel, command, run_ok, text, wait_until_voting};
-use crate::cluster::support::{Load, Network, SETTINGS, check_ledgers, check_load, failover_limit};
+use crate::cluster::support::{
+    ALL, Load, Network, SETTINGS, check_ledgers, check_load, failover_limit,
+};
 use crate::orderer_harness::CHANNEL;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restored_orderer_needs_no_join() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
-    let all = [0, 1, 2];
-    let leader = network.leader(&all).await;
-    let load = Load::start(&network, &all, 4, 51);
+    let leader = network.leader(&ALL).await;
+    let load = Load::start(&network, &ALL, 4, 51);
     load.wait_for_progress(100).await;
     let lost = (leader + 1) % 3;
     let backup = tempfile::tempdir().unwrap();
@@ -61,29 +62,27 @@ async fn restored_orderer_needs_no_join() {
     network.run(lost).await;
     wait_until_voting(&network, lost).await;
     network.orderers[lost].assert_logged("takes no part in elections");
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     // The restored orderer counts towards the quorum again.
     load.assert_progress_without(&mut network, leader, 50).await;
-    check_load(&network, &all, load).await;
+    check_load(&network, &ALL, load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn channel_restarts_from_longest_ledger_after_losing_all_wals() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
-    let all = [0, 1, 2];
-    let load = Load::start(&network, &all, 4, 54);
+    let load = Load::start(&network, &ALL, 4, 54);
     load.wait_for_progress(150).await;
-    for number in all {
-        network.orderers[number].kill();
-        network.orderers[number].delete_data("wal");
+    for number in ALL {
+        network.kill_and_delete(number, "wal");
     }
     let mut submissions = load.stop().await;
 
     // No leader can be elected, and every orderer logs why.
-    network.run_all(&all).await;
+    network.run_all(&ALL).await;
     tokio::time::sleep(tier::scale(1, 4) * failover_limit(&SETTINGS)).await;
     let mut longest = (0, 0);
-    for number in all {
+    for number in ALL {
         command(&network.orderers[number], &["status"]).assert_contains(&["NO LEADER"]);
         network.orderers[number].assert_logged("`quorate orderer restore --begin-at`");
         longest = longest.max((network.orderers[number].height().await, number));
@@ -100,36 +99,30 @@ async fn channel_restarts_from_longest_ledger_after_losing_all_wals() {
     let wrong = ["restore", "--from", at, "--begin-at", &wrong];
     command(&network.orderers[0], &wrong).assert_failure(&[]);
     // Two orderers restart the channel. The third finds it running and catches up.
-    let (last, first): (usize, Vec<usize>) = (all[2], all[..2].to_vec());
+    let (last, first): (usize, Vec<usize>) = (ALL[2], ALL[..2].to_vec());
+    let start = ["restore", "--from", at, "--begin-at", hash];
+    let offline = [&start[..], &["--offline"]].concat();
     for number in &first {
         let ledger = network.orderers[*number].data("ledger");
         std::fs::remove_dir_all(ledger.join("chains")).unwrap();
-        let start = ["restore", "--from", at, "--begin-at", hash];
         // No orderer is reachable, so `--offline` is required.
         command(&network.orderers[*number], &start).assert_failure(&["--offline"]);
-        run_ok(
-            &network.orderers[*number],
-            &[&start[..], &["--offline"]].concat(),
-        );
+        run_ok(&network.orderers[*number], &offline);
     }
     network.run_all(&first).await;
     network.leader(&first).await;
     let load = Load::start(&network, &first, 4, 55);
     load.wait_for_progress(50).await;
-    command(
-        &network.orderers[last],
-        &["restore", "--from", at, "--begin-at", hash],
-    )
-    .assert_failure(&["is already running"]);
+    command(&network.orderers[last], &start).assert_failure(&["is already running"]);
     network.run(last).await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     wait_until_voting(&network, last).await;
     // The third orderer counts towards the quorum again.
     load.assert_progress_without(&mut network, first[0], 50)
         .await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     submissions.extend(load.stop().await);
-    check_ledgers(&network, &all, &submissions).await;
+    check_ledgers(&network, &ALL, &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -137,8 +130,7 @@ async fn single_orderer_recovers_from_wal_loss() {
     let mut network = Network::start(1, 1, &SETTINGS).await;
     let load = Load::start(&network, &[0], 4, 56);
     load.wait_for_progress(100).await;
-    network.orderers[0].kill();
-    network.orderers[0].delete_data("wal");
+    network.kill_and_delete(0, "wal");
     let mut submissions = load.stop().await;
     let backup = tempfile::tempdir().unwrap();
     let at = text(backup.path());
@@ -163,25 +155,24 @@ async fn single_orderer_recovers_from_wal_loss() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forked_backup_is_rejected() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
-    let all = [0, 1, 2];
-    let load = Load::start(&network, &all, 4, 52);
+    let load = Load::start(&network, &ALL, 4, 52);
     load.wait_for_progress(50).await;
     load.stop().await;
-    let backup_height = network.wait_for_sync(&all).await;
+    let backup_height = network.wait_for_sync(&ALL).await;
     let (backup, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (from, other) = (text(backup.path()), text(other.path()));
     run_ok(&network.orderers[0], &["backup", "--to", from]);
 
     // Wipe all orderers and restart the channel from its genesis block.
-    for number in all {
+    for number in ALL {
         network.orderers[number].wipe();
     }
     // No orderer is reachable, so `--offline` is required.
     command(&network.orderers[0], &["restore", "--from", from]).assert_failure(&["--offline"]);
-    for number in all {
+    for number in ALL {
         network.run_and_join(number).await;
     }
-    network.leader(&all).await;
+    network.leader(&ALL).await;
     // With only the genesis block, the orderers do not conflict with the backup but are behind it.
     network.orderers[0].kill();
     until("restore detects the restarted channel", async || {
@@ -192,9 +183,9 @@ async fn forked_backup_is_rejected() {
     })
     .await;
     network.run(0).await;
-    let load = Load::start(&network, &all, 4, 53);
+    let load = Load::start(&network, &ALL, 4, 53);
     // A fork is reported only once the new chain is at least as long as the backup.
-    while network.wait_for_sync(&all).await <= backup_height {
+    while network.wait_for_sync(&ALL).await <= backup_height {
         load.wait_for_progress(100).await;
     }
     run_ok(&network.orderers[1], &["backup", "--to", other]);
@@ -213,8 +204,8 @@ async fn forked_backup_is_rejected() {
     )
     .assert_success(&["common blocks are identical"]);
     network.run(0).await;
-    network.wait_for_sync(&all).await;
-    check_load(&network, &all, load).await;
+    network.wait_for_sync(&ALL).await;
+    check_load(&network, &ALL, load).await;
 }
 
 /// All orderers lose their WALs. Two also lose their ledgers and restart the channel without the

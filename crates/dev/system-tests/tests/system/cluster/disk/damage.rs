@@ -6,21 +6,20 @@ use quorate_testkit::poll::until;
 use quorate_testkit::tier;
 
 use super::{
-    block_file, chain_dir, command, flip_bit, flip_last_bit, run_ok, segment, text,
+    block_file, chain_dir, command, flip_bit, flip_last_bit, newest_wal_segment, run_ok, text,
     wait_until_voting,
 };
-use crate::cluster::support::{Load, Network, SETTINGS, check_load};
+use crate::cluster::support::{ALL, Load, Network, SETTINGS, check_load};
 use crate::orderer_harness::CHANNEL;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_old_block_is_restored_from_backup() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
-    let all = [0, 1, 2];
-    let leader = network.leader(&all).await;
-    let load = Load::start(&network, &all, 4, 31);
+    let leader = network.leader(&ALL).await;
+    let load = Load::start(&network, &ALL, 4, 31);
     // Enough that the middle of the block file is behind the genesis block.
     load.wait_for_acks(tier::scale(30, 300)).await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     let corrupted = (leader + 1) % 3;
     command(&network.orderers[corrupted], &["verify"]).assert_success(&["intact"]);
     let backup = tempfile::tempdir().unwrap();
@@ -35,10 +34,8 @@ async fn corrupt_old_block_is_restored_from_backup() {
     let json = command(&network.orderers[corrupted], &["verify", "--json"]);
     let reports: serde_json::Value = serde_json::from_str(&json.out).unwrap();
     let finding = &reports[0]["findings"][0];
-    let (block, offset) = (
-        finding["block"].as_u64().unwrap(),
-        finding["offset"].as_u64().unwrap(),
-    );
+    let block = finding["block"].as_u64().unwrap();
+    let offset = finding["offset"].as_u64().unwrap();
     assert!(offset <= at as u64 && block > 0, "{finding}");
 
     // The orderer delivers intact blocks and fails at the corrupt block.
@@ -47,10 +44,8 @@ async fn corrupt_old_block_is_restored_from_backup() {
     let client = network.orderers[corrupted].client();
     let height = network.orderers[corrupted].height().await;
     assert!(client.fetch_chain(block, &network.admin).await.is_ok());
-    let rejected = client
-        .fetch_chain(height, &network.admin)
-        .await
-        .unwrap_err();
+    let fetched = client.fetch_chain(height, &network.admin).await;
+    let rejected = fetched.unwrap_err();
     assert!(rejected.contains("ServiceUnavailable"), "{rejected}");
     network.orderers[corrupted].assert_logged(&format!(
         "block file {} is corrupt at offset",
@@ -72,19 +67,18 @@ async fn corrupt_old_block_is_restored_from_backup() {
     assert!(output.contains("common blocks are identical"), "{output}");
     assert!(output.contains("are in the ledger"), "{output}");
     network.run(corrupted).await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     run_ok(&network.orderers[corrupted], &["verify"]);
-    check_load(&network, &all, load).await;
+    check_load(&network, &ALL, load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_newest_block_fails_channel_until_rejoin() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
-    let all = [0, 1, 2];
-    let leader = network.leader(&all).await;
-    let load = Load::start(&network, &all, 4, 32);
+    let leader = network.leader(&ALL).await;
+    let load = Load::start(&network, &ALL, 4, 32);
     load.wait_for_progress(100).await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     let corrupted = (leader + 1) % 3;
     network.orderers[corrupted].stop().await;
     let file = block_file(&network.orderers[corrupted], 0);
@@ -109,7 +103,7 @@ async fn corrupt_newest_block_fails_channel_until_rejoin() {
     wait_until_voting(&network, corrupted).await;
     let log = network.orderers[corrupted].log();
     assert!(!log.contains("is lost"), "{log}");
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
 
     // Alternative remedy: remove the channel and join it again.
     network.orderers[corrupted].stop().await;
@@ -121,9 +115,9 @@ async fn corrupt_newest_block_fails_channel_until_rejoin() {
     })
     .await;
     network.orderers[corrupted].join(&network.genesis).await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     wait_until_voting(&network, corrupted).await;
-    check_load(&network, &all, load).await;
+    check_load(&network, &ALL, load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -148,14 +142,13 @@ async fn corrupt_index_is_rebuilt() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_wal_prevents_startup_until_moved() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
-    let all = [0, 1, 2];
-    let leader = network.leader(&all).await;
-    let load = Load::start(&network, &all, 4, 34);
+    let leader = network.leader(&ALL).await;
+    let load = Load::start(&network, &ALL, 4, 34);
     load.wait_for_acks(tier::scale(20, 150)).await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     let corrupted = (leader + 1) % 3;
     network.orderers[corrupted].kill();
-    let file = segment(&network.orderers[corrupted], true);
+    let file = newest_wal_segment(&network.orderers[corrupted]);
     flip_bit(&file, 1, 2);
 
     let orderer = &mut network.orderers[corrupted];
@@ -168,10 +161,10 @@ async fn corrupt_wal_prevents_startup_until_moved() {
     let dir = file.parent().unwrap();
     fs::rename(dir, dir.with_file_name("_log.damaged")).unwrap();
     network.run(corrupted).await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     wait_until_voting(&network, corrupted).await;
     // After catching up, the orderer counts towards the quorum again.
     load.assert_progress_without(&mut network, leader, 50).await;
-    network.wait_for_sync(&all).await;
-    check_load(&network, &all, load).await;
+    network.wait_for_sync(&ALL).await;
+    check_load(&network, &ALL, load).await;
 }

@@ -13,13 +13,17 @@ use quorate_testkit::poll::until;
 use quorate_testkit::tier;
 use tokio::time::sleep;
 
-use super::{block_file, command, segment};
-use crate::cluster::support::{Load, Network, SETTINGS, check_ledgers};
+use super::{block_file, command, newest_wal_segment};
+use crate::cluster::support::{ALL, Load, Network, SETTINGS, check_ledgers};
 use crate::orderer_harness::client::{Submissions, transaction};
 use crate::orderer_harness::{CHANNEL, Program};
 
 /// File size limit in KiB. Large enough for an orderer's log file in these tests.
 const LIMIT: u64 = 600;
+
+fn kibibytes(file: &Path) -> u64 {
+    fs::metadata(file).unwrap().len() / 1024
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_with_full_wal_steps_down_and_recovers() {
@@ -30,30 +34,21 @@ async fn leader_with_full_wal_steps_down_and_recovers() {
         ..SETTINGS
     };
     let mut network = Network::start(3, 3, &settings).await;
-    let all = [0, 1, 2];
-    let load = Load::start(&network, &all, 4, 41);
+    let load = Load::start(&network, &ALL, 4, 41);
     load.wait_for_progress(50).await;
-    let full = network.leader(&all).await;
+    let full = network.leader(&ALL).await;
     network.orderers[full].kill();
-    let used = fs::metadata(segment(&network.orderers[full], true))
-        .unwrap()
-        .len()
-        / 1024;
+    let used = kibibytes(&newest_wal_segment(&network.orderers[full]));
     network.orderers[full].program = Program::FileLimit(used + LIMIT);
     network.run(full).await;
     let client = network.orderers[(full + 1) % 3].client();
     let mut submissions = Submissions::new();
     for number in 0.. {
         assert!(number < 200, "the disk is not full");
-        submissions.extend(
-            client
-                .submit_large(number..number + 1, 70_000, &network.admin)
-                .await,
-        );
-        if network.orderers[full]
-            .log()
-            .contains("cannot write to the WAL")
-        {
+        let large = client.submit_large(number..number + 1, 70_000, &network.admin);
+        submissions.extend(large.await);
+        let log = network.orderers[full].log();
+        if log.contains("cannot write to the WAL") {
             break;
         }
         sleep(Duration::from_millis(50)).await;
@@ -67,9 +62,9 @@ async fn leader_with_full_wal_steps_down_and_recovers() {
     network.orderers[full].kill();
     network.orderers[full].program = Program::Subcommand;
     network.run(full).await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     submissions.extend(load.stop().await);
-    check_ledgers(&network, &all, &submissions).await;
+    check_ledgers(&network, &ALL, &submissions).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -89,12 +84,8 @@ async fn full_ledger_fails_its_channel() {
     network.orderers[3].wait_for_status_metrics(2, 3).await;
 
     let full = (leader + 1) % 3;
-    network.orderers[full].kill();
-    network.orderers[full].delete_data("wal");
-    let used = fs::metadata(block_file(&network.orderers[full], 0))
-        .unwrap()
-        .len()
-        / 1024;
+    network.kill_and_delete(full, "wal");
+    let used = kibibytes(&block_file(&network.orderers[full], 0));
     network.orderers[full].program = Program::FileLimit(used + 20);
     network.run(full).await;
     let load = Load::start(&network, &all, 4, 42);
@@ -175,24 +166,20 @@ impl Drop for SmallDisk {
 #[ignore = "full tier: needs permission to mount a tmpfs"]
 async fn orderer_recovers_from_full_disk() {
     let mut network = Network::create(3, 3, &SETTINGS, |_| ()).await;
-    let all = [0, 1, 2];
     // The tmpfs holds the WAL, ledger and snapshots of orderer 0.
     let small = SmallDisk::mount(&network.orderers[0].data(""), 6);
-    for number in all {
+    for number in ALL {
         network.run_and_join(number).await;
     }
-    network.leader(&all).await;
-    let load = Load::start(&network, &all, 4, 43);
+    network.leader(&ALL).await;
+    let load = Load::start(&network, &ALL, 4, 43);
     let client = network.orderers[1].client();
     let mut submissions = Vec::new();
     let full = "No space left on device";
     for number in 0.. {
         assert!(number < 200, "the disk is not full");
-        submissions.extend(
-            client
-                .submit_large(number..number + 1, 100_000, &network.admin)
-                .await,
-        );
+        let large = client.submit_large(number..number + 1, 100_000, &network.admin);
+        submissions.extend(large.await);
         if network.orderers[0].log().contains(full) {
             break;
         }
@@ -216,8 +203,8 @@ async fn orderer_recovers_from_full_disk() {
         network.orderers[0].kill();
     }
     network.run(0).await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     submissions.extend(load.stop().await);
-    check_ledgers(&network, &all, &submissions).await;
+    check_ledgers(&network, &ALL, &submissions).await;
     network.orderers[0].kill();
 }

@@ -15,7 +15,8 @@ use tokio::time::sleep;
 
 use super::{command, wait_until_voting};
 use crate::cluster::support::{
-    Interruption, Load, Network, SETTINGS, STABLE_LEADER, check_ledgers, check_load, failover_limit,
+    ALL, Interruption, Load, Network, SETTINGS, STABLE_LEADER, check_ledgers, check_load,
+    failover_limit,
 };
 use crate::orderer_harness::CHANNEL;
 use crate::orderer_harness::client::Submissions;
@@ -25,9 +26,8 @@ const BUFFER: &str = "GENERAL_CLUSTER_REPLICATIONBUFFERSIZE";
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wiped_orderer_recovers_by_rejoining() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
-    let all = [0, 1, 2];
-    let leader = network.leader(&all).await;
-    let load = Load::start(&network, &all, 4, 21);
+    let leader = network.leader(&ALL).await;
+    let load = Load::start(&network, &ALL, 4, 21);
     load.wait_for_progress(150).await;
     let wiped = (leader + 1) % 3;
     network.orderers[wiped].wipe();
@@ -36,11 +36,11 @@ async fn wiped_orderer_recovers_by_rejoining() {
     assert!(network.orderers[wiped].describe().await.is_none());
     let latest = network.latest_config(leader).await.encode_to_vec();
     network.orderers[wiped].join(&latest).await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     wait_until_voting(&network, wiped).await;
     // The rejoined orderer counts towards the quorum, so another may fail.
     load.assert_progress_without(&mut network, leader, 50).await;
-    check_load(&network, &all, load).await;
+    check_load(&network, &ALL, load).await;
 }
 
 /// The whole disk is rolled back, as with a virtual machine snapshot. The leader can prove to the
@@ -50,16 +50,15 @@ async fn leader_repairs_rolled_back_disk() {
     // The leader is alone for a moment. If it stepped down, it would forget what the old disk had
     // acknowledged.
     let mut network = Network::start(3, 3, &STABLE_LEADER).await;
-    let all = [0, 1, 2];
-    let leader = network.leader(&all).await;
-    let load = Load::start(&network, &all, 4, 22);
+    let leader = network.leader(&ALL).await;
+    let load = Load::start(&network, &ALL, 4, 22);
     load.wait_for_progress(100).await;
     let (old, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let image = tempfile::tempdir().unwrap();
     network.orderers[old].kill();
     directory::copy(&network.orderers[old].data(""), image.path()).unwrap();
     network.run(old).await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     load.wait_for_progress(100).await;
     // With the third orderer down, new entries exist only on the leader and on the disk that will
     // be rolled back.
@@ -76,8 +75,8 @@ async fn leader_repairs_rolled_back_disk() {
     network.orderers[old].wait_for_log(&waits).await;
     network.run(other).await;
     load.wait_for_progress(50).await;
-    network.wait_for_sync(&all).await;
-    check_load(&network, &all, load).await;
+    network.wait_for_sync(&ALL).await;
+    check_load(&network, &ALL, load).await;
 }
 
 /// A disk is rolled back while the leader is paused. With its old WAL, the orderer could elect a
@@ -86,16 +85,15 @@ async fn leader_repairs_rolled_back_disk() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolled_back_orderer_without_wal_does_not_vote() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
-    let all = [0, 1, 2];
-    let leader = network.leader(&all).await;
-    let load = Load::start(&network, &all, 4, 24);
+    let leader = network.leader(&ALL).await;
+    let load = Load::start(&network, &ALL, 4, 24);
     load.wait_for_progress(100).await;
     let (old, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let image = tempfile::tempdir().unwrap();
     network.orderers[old].kill();
     directory::copy(&network.orderers[old].data(""), image.path()).unwrap();
     network.run(old).await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     network.orderers[other].kill();
     load.wait_for_progress(100).await;
     network.orderers[old].kill();
@@ -118,37 +116,33 @@ async fn rolled_back_orderer_without_wal_does_not_vote() {
 
     network.orderers[leader].signal(Signal::CONT).unwrap();
     load.wait_for_progress(50).await;
-    network.wait_for_sync(&all).await;
-    check_load(&network, &all, load).await;
+    network.wait_for_sync(&ALL).await;
+    check_load(&network, &ALL, load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_snapshots_and_wal_lose_no_data() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
-    let all = [0, 1, 2];
-    let load = Load::start(&network, &all, 4, 23);
+    let load = Load::start(&network, &ALL, 4, 23);
     load.wait_for_progress(100).await;
     // Delete the snapshots of each orderer in turn, then of all at once.
-    for number in all {
-        network.orderers[number].kill();
-        network.orderers[number].delete_data("snap");
+    for number in ALL {
+        network.kill_and_delete(number, "snap");
         network.run(number).await;
         load.wait_for_progress(30).await;
     }
-    for number in all {
-        network.orderers[number].kill();
-        network.orderers[number].delete_data("snap");
+    for number in ALL {
+        network.kill_and_delete(number, "snap");
     }
-    network.run_all(&all).await;
+    network.run_all(&ALL).await;
     load.wait_for_progress(30).await;
     // Delete one orderer's WAL. The orderer logs the loss and recovers from the leader.
-    network.orderers[1].kill();
-    network.orderers[1].delete_data("wal");
+    network.kill_and_delete(1, "wal");
     network.run(1).await;
     network.orderers[1].assert_logged("is lost: this orderer takes no part in elections");
     load.wait_for_progress(30).await;
-    network.wait_for_sync(&all).await;
-    check_load(&network, &all, load).await;
+    network.wait_for_sync(&ALL).await;
+    check_load(&network, &ALL, load).await;
 }
 
 /// Submits one transaction per number, each large enough to fill a block.
@@ -167,8 +161,7 @@ async fn lagging_consenter_fetches_missing_blocks() {
         ..STABLE_LEADER
     };
     let mut network = Network::start(3, 3, &settings).await;
-    let all = [0, 1, 2];
-    let leader = network.leader(&all).await;
+    let leader = network.leader(&ALL).await;
     let away = (leader + 1) % 3;
     network.orderers[away].kill();
     if !tier::is_full() {
@@ -177,7 +170,7 @@ async fn lagging_consenter_fetches_missing_blocks() {
     }
     let mut submissions = fill(&network, leader, 0..missed).await;
     network.run(away).await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     network.orderers[away].assert_logged("Catching up with snapshot taken at block [");
     // Scripts count these files: one directory per channel, one file per snapshot, and nothing
     // else.
@@ -204,7 +197,7 @@ async fn lagging_consenter_fetches_missing_blocks() {
     }
     network.run(away).await;
     wait_until_voting(&network, away).await;
-    check_ledgers(&network, &all, &submissions).await;
+    check_ledgers(&network, &ALL, &submissions).await;
 }
 
 /// A joining orderer reports its progress and is killed repeatedly before it has all blocks.
@@ -247,8 +240,7 @@ async fn replication_resumes_after_kill() {
     for _ in 1..kills {
         sleep(Duration::from_millis(rng.random_range(0..60))).await;
         heights.push(network.orderers[1].height().await);
-        network.orderers[1].kill();
-        network.run(1).await;
+        network.crash_and_restart(1).await;
     }
     println!("killed with {heights:?} of {expected} blocks");
     // No restart lost any blocks.

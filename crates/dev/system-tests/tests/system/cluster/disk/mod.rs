@@ -67,19 +67,13 @@ fn flip_last_bit(path: &Path) {
     fs::write(path, bytes).unwrap();
 }
 
-/// Returns the newest or the oldest WAL segment.
-fn segment(orderer: &Orderer, newest: bool) -> PathBuf {
-    let mut segments: Vec<PathBuf> = fs::read_dir(orderer.data("wal").join("_log"))
+fn newest_wal_segment(orderer: &Orderer) -> PathBuf {
+    fs::read_dir(orderer.data("wal").join("_log"))
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|kind| kind == "segment"))
-        .collect();
-    segments.sort();
-    if newest {
-        segments.pop().unwrap()
-    } else {
-        segments.swap_remove(0)
-    }
+        .max()
+        .unwrap()
 }
 
 /// Waits until the orderer is an active consenter and votes. A consenter that lost its WAL can be

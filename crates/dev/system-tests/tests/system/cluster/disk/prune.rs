@@ -7,7 +7,7 @@ use quorate_devtools::local_orderers::ChannelSpec;
 use quorate_fabric::BlockNumber;
 
 use super::{block_file, chain_dir, command, run_ok, text, wait_until_voting};
-use crate::cluster::support::{Load, Network, SETTINGS, check_ledgers};
+use crate::cluster::support::{ALL, Load, Network, SETTINGS, check_ledgers};
 use crate::command::CommandOutput;
 use crate::orderer_harness::client::Submissions;
 use crate::orderer_harness::{CHANNEL, Orderer};
@@ -70,8 +70,7 @@ async fn prune_running(network: &mut Network, load: &Load, pruned: usize, archiv
     load.wait_for_progress(30).await;
 
     // The pruned orderer restarts and serves again.
-    network.orderers[pruned].kill();
-    network.run(pruned).await;
+    network.crash_and_restart(pruned).await;
     wait_until_voting(network, pruned).await;
     load.wait_for_progress(30).await;
 }
@@ -100,19 +99,18 @@ async fn running_orderer_moves_old_blocks_to_the_archive() {
 #[ignore = "full tier: writes and verifies a 64 MiB block file many times"]
 async fn channel_keeps_ordering_after_pruning() {
     let (mut network, mut submissions) = filled_network(3).await;
-    let all = [0, 1, 2];
-    let leader = network.leader(&all).await;
+    let leader = network.leader(&ALL).await;
     let (pruned, whole) = ((leader + 1) % 3, (leader + 2) % 3);
     let archive = tempfile::tempdir().unwrap();
     let to = text(archive.path());
-    let load = Load::start(&network, &all, 2, 61);
+    let load = Load::start(&network, &ALL, 2, 61);
     prune_running(&mut network, &load, pruned, archive.path()).await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
 
     // A wiped orderer replicates from the orderer that still has all blocks.
     network.orderers[leader].wipe();
     network.run_and_join(leader).await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     wait_until_voting(&network, leader).await;
     assert!(block_file(&network.orderers[leader], 0).exists());
 
@@ -126,22 +124,18 @@ async fn channel_keeps_ordering_after_pruning() {
     command(&network.orderers[leader], &["restore", "--from", to])
         .assert_success(&["common blocks are identical"]);
     network.run(leader).await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     wait_until_voting(&network, leader).await;
     load.wait_for_progress(30).await;
     submissions.extend(load.stop().await);
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     // Only the restored orderer has the whole chain.
     let blocks = check_ledgers(&network, &[leader], &submissions).await;
     assert_eq!(blocks[0].number(), BlockNumber::ZERO);
-    for number in all {
+    for number in ALL {
         network.orderers[number].kill();
         command(&network.orderers[number], &["verify"]).assert_success(&["intact"]);
     }
-    assert!(
-        fs::read_dir(chain_dir(&network.orderers[leader]))
-            .unwrap()
-            .count()
-            > 2
-    );
+    let files = fs::read_dir(chain_dir(&network.orderers[leader])).unwrap();
+    assert!(files.count() > 2);
 }

@@ -75,8 +75,7 @@ async fn wal_size_limit_overrides_channel_settings() {
     assert!(metrics.contains("\nquorate_wal_bytes "));
 
     // No acknowledged envelope depended on a deleted segment.
-    network.orderers[0].kill();
-    network.run(0).await;
+    network.crash_and_restart(0).await;
     network.leader(&[0]).await;
     let resting = network.orderers[0].participation().info("resting").await;
     assert!(resting.unwrap().height > RESTING as u64);

@@ -8,7 +8,7 @@ use quorate_testkit::tier;
 use tokio::time::Instant;
 
 use super::tool::Operator;
-use crate::cluster::support::{Load, Network, SETTINGS, check_load, failover_limit};
+use crate::cluster::support::{ALL, Load, Network, SETTINGS, check_load, failover_limit};
 
 /// Runs `work` and measures the longest interval without an acknowledgement.
 async fn longest_ack_gap<T>(load: &Load, work: impl Future<Output = T>) -> (T, Duration) {
@@ -36,12 +36,11 @@ async fn certificates_rotate_under_load() {
         ..SETTINGS
     };
     let mut network = Network::start(3, 3, &settings).await;
-    let all = [0, 1, 2];
-    let leader = network.leader(&all).await;
-    let load = Load::start(&network, &all, 4, 31);
+    let leader = network.leader(&ALL).await;
+    let load = Load::start(&network, &ALL, 4, 31);
     load.wait_for_progress(100).await;
     let mut silences = Vec::new();
-    for number in tier::scale(vec![leader], all.to_vec()) {
+    for number in tier::scale(vec![leader], ALL.to_vec()) {
         let operator = Operator::new(&network, (number + 1) % 3);
         let address = operator.address(number).to_owned();
         let next = network.next_tls(number);
@@ -67,21 +66,19 @@ async fn certificates_rotate_under_load() {
                     &format!("{address}: its TLS certificate differs"),
                 ]);
             network.orderers[number].stop().await;
-            operator
-                .channel(&["consenter", "remove", &other])
-                .await
-                .assert_failure(&["would lose its quorum", &address]);
+            let outcome = operator.channel(&["consenter", "remove", &other]).await;
+            outcome.assert_failure(&["would lose its quorum", &address]);
             network.orderers[number].install_certificate(&next);
             network.run(number).await;
             network.orderers[number].wait_until_consenter().await;
-            network.wait_for_sync(&all).await;
+            network.wait_for_sync(&ALL).await;
         };
         let ((), silence) = longest_ack_gap(&load, rotated).await;
         silences.push(silence);
         load.wait_for_progress(50).await;
     }
     println!("clients waited {silences:.2?} at most, for each orderer");
-    check_load(&network, &all, load).await;
+    check_load(&network, &ALL, load).await;
     for silence in &silences {
         assert!(*silence <= failover_limit(&settings), "{silences:?}");
     }
@@ -90,16 +87,13 @@ async fn certificates_rotate_under_load() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rotated_consenter_votes_before_restart() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
-    let all = [0, 1, 2];
-    let rotated = network.leader(&all).await;
-    let load = Load::start(&network, &all, 4, 33);
+    let rotated = network.leader(&ALL).await;
+    let load = Load::start(&network, &ALL, 4, 33);
     load.wait_for_progress(50).await;
     let operator = Operator::new(&network, rotated);
     let next = network.next_tls(rotated);
-    operator
-        .rotate(rotated, &next, &["--wait"])
-        .await
-        .assert_success(&["in effect on all remaining consenters"]);
+    let outcome = operator.rotate(rotated, &next, &["--wait"]).await;
+    outcome.assert_success(&["in effect on all remaining consenters"]);
     // Another orderer fails before the rotated one restarts. The quorum needs the rotated orderer.
     let failing = (rotated + 1) % 3;
     load.assert_progress_without(&mut network, failing, 100)
@@ -107,20 +101,18 @@ async fn rotated_consenter_votes_before_restart() {
     load.wait_for_progress(50).await;
     // The restarted orderer still accepts the old certificate, so the third may fail too.
     network.orderers[failing].wait_until_consenter().await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     let third = (rotated + 2) % 3;
     load.assert_progress_without(&mut network, third, 100).await;
     load.wait_for_progress(50).await;
 
-    network.orderers[rotated].stop().await;
-    network.orderers[rotated].install_certificate(&next);
-    network.run(rotated).await;
+    network.restart_with_certificate(rotated, &next).await;
     network.orderers[rotated].wait_until_consenter().await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
     // All orderers accept the new certificate.
     load.assert_progress_without(&mut network, failing, 50)
         .await;
-    check_load(&network, &all, load).await;
+    check_load(&network, &ALL, load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -129,10 +121,8 @@ async fn single_orderer_rotates_certificate() {
     let operator = Operator::new(&network, 0);
     let address = operator.address(0).to_owned();
     let next = network.next_tls(0);
-    operator
-        .rotate(0, &next, &[])
-        .await
-        .assert_success(&["in effect since block 1"]);
+    let outcome = operator.rotate(0, &next, &[]).await;
+    outcome.assert_success(&["in effect since block 1"]);
     // Restarted with the old certificate, the orderer cannot order and logs why.
     network.restart(0).await;
     network.orderers[0].wait_until_follower().await;
@@ -184,19 +174,19 @@ async fn early_certificate_swap_is_reported() {
     let own = own.parent().unwrap().to_owned();
     let previous = operator.file("former");
     fs::rename(&own, &previous).unwrap();
-    let crypto = "OrdererOrgs:\n  - Name: OrdererOrg\n    Domain: orderer.test\n    EnableNodeOUs: true\n    Specs:\n      - Hostname: orderer0\n        SANS: [localhost, 127.0.0.1]\n";
+    let crypto = "OrdererOrgs:
+  - Name: OrdererOrg
+    Domain: orderer.test
+    EnableNodeOUs: true
+    Specs:
+      - Hostname: orderer0
+        SANS: [localhost, 127.0.0.1]
+";
     fs::write(operator.file("crypto.yaml"), crypto).unwrap();
-    operator
-        .run(&[
-            "crypto",
-            "extend",
-            "--config",
-            "crypto.yaml",
-            "--input",
-            "crypto",
-        ])
-        .await
-        .assert_success(&["orderer0.orderer.test"]);
+    let extend = ["crypto", "extend", "--config", "crypto.yaml"];
+    let arguments = [&extend[..], &["--input", "crypto"]].concat();
+    let outcome = operator.run(&arguments).await;
+    outcome.assert_success(&["orderer0.orderer.test"]);
     network.run(0).await;
     network.orderers[0].wait_until_follower().await;
     let expected_text = format!(
@@ -215,14 +205,13 @@ async fn early_certificate_swap_is_reported() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rotation_covers_all_channels_and_is_reversible() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
-    let all = [0, 1, 2];
     let operator = Operator::new(&network, 0).for_channel("books,next");
     let first = operator.genesis("Local", "next").await;
-    for number in all {
+    for number in ALL {
         network.orderers[number].join(&first).await;
     }
-    network.leader_in("next", &all).await;
-    let load = Load::start(&network, &all, 4, 34);
+    network.leader_in("next", &ALL).await;
+    let load = Load::start(&network, &ALL, 4, 34);
     load.wait_for_progress(20).await;
 
     let (next, kept) = (network.next_tls(2), operator.file("kept"));
@@ -237,16 +226,14 @@ async fn rotation_covers_all_channels_and_is_reversible() {
             "channel next",
             "restart it",
         ]);
-        network.orderers[2].stop().await;
-        network.orderers[2].install_certificate(tls);
-        network.run(2).await;
+        network.restart_with_certificate(2, tls).await;
         network.orderers[2].wait_until_consenter().await;
         network.orderers[2]
             .wait_for_status("next", "consenter", "active")
             .await;
-        network.wait_for_sync(&all).await;
-        network.leader_in("next", &all).await;
+        network.wait_for_sync(&ALL).await;
+        network.leader_in("next", &ALL).await;
         load.wait_for_progress(20).await;
     }
-    check_load(&network, &all, load).await;
+    check_load(&network, &ALL, load).await;
 }

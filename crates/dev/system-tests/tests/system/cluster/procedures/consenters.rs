@@ -7,24 +7,19 @@ use quorate_testkit::directory;
 use quorate_testkit::poll::until;
 
 use super::tool::{ORG1_ADMIN, Operator};
-use crate::cluster::support::{Load, Network, SETTINGS, STABLE_LEADER, check_ledgers, check_load};
+use crate::cluster::support::{
+    ALL, Load, Network, SETTINGS, STABLE_LEADER, check_ledgers, check_load,
+};
 use crate::orderer_harness::{CHANNEL, contains_in_order};
 
 /// Returns the consenter addresses and the client endpoints in an orderer's configuration.
 async fn addresses(network: &Network, from: usize) -> (Vec<String>, Vec<String>) {
     let config = ChannelConfig::from_block(&network.latest_config(from).await).unwrap();
-    let consenters = &config.raft_metadata().consenters;
-    (
-        consenters
-            .iter()
-            .map(|consenter| format!("{}:{}", consenter.host, consenter.port))
-            .collect(),
-        config
-            .orderer_endpoints()
-            .into_iter()
-            .map(|endpoint| endpoint.address)
-            .collect(),
-    )
+    let consenters = config.raft_metadata().consenters.iter();
+    let consenters = consenters.map(|consenter| format!("{}:{}", consenter.host, consenter.port));
+    let endpoints = config.orderer_endpoints().into_iter();
+    let endpoints = endpoints.map(|endpoint| endpoint.address);
+    (consenters.collect(), endpoints.collect())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -103,16 +98,14 @@ async fn unsafe_membership_changes_are_rejected() {
     let operator = Operator::new(&network, leader);
 
     // A wrong address or a wrong certificate is rejected.
-    let (own, other) = (
-        network.orderers[3].tls("server.crt"),
-        network.next_tls(3).join("server.crt"),
-    );
+    let own = network.orderers[3].tls("server.crt");
+    let other = network.next_tls(3).join("server.crt");
     operator
-        .add_as(3, "127.0.0.1:1", &own)
+        .add_with(3, "127.0.0.1:1", &own, &[])
         .await
         .assert_failure(&["cannot reach the new orderer at its cluster address 127.0.0.1:1"]);
     operator
-        .add_as(3, operator.address(3), &other)
+        .add_with(3, operator.address(3), &other, &[])
         .await
         .assert_failure(&["the TLS certificate of the orderer at", "differs from"]);
     // Changing several server certificates at once is rejected: each orderer would be unreachable
@@ -172,10 +165,8 @@ async fn unsafe_membership_changes_are_rejected() {
     ] {
         for force in [&[][..], &["--force"]] {
             let command = [&["consenter"], command, force].concat();
-            operator
-                .channel(&command)
-                .await
-                .assert_failure(&["would lose its quorum", &dead]);
+            let outcome = operator.channel(&command).await;
+            outcome.assert_failure(&["would lose its quorum", &dead]);
         }
     }
     assert_eq!(addresses(&network, leader).await.0.len(), 3);
@@ -184,10 +175,7 @@ async fn unsafe_membership_changes_are_rejected() {
     // Once the consenter is back, the addition succeeds.
     network.run(away).await;
     network.wait_for_sync(&[0, 1, 2]).await;
-    operator
-        .add(&network, 3)
-        .await
-        .assert_success(&["is an active consenter with"]);
+    operator.assert_adds(&network, 3).await;
     load.wait_for_progress(50).await;
     check_load(&network, &[0, 1, 2, 3], load).await;
 }
@@ -210,15 +198,11 @@ async fn consenter_with_separate_listener_is_added_and_removed() {
     let certificate = server.join("server.crt");
     let mut options = vec!["--client-tls-cert", &client];
 
-    operator
-        .add_with(3, &address, &certificate, &options)
-        .await
-        .assert_failure(&["does not serve clients at", "--endpoint"]);
+    let outcome = operator.add_with(3, &address, &certificate, &options).await;
+    outcome.assert_failure(&["does not serve clients at", "--endpoint"]);
     options.extend(["--endpoint", &endpoint]);
-    operator
-        .add_with(3, &address, &certificate, &options)
-        .await
-        .assert_success(&["is an active consenter with"]);
+    let outcome = operator.add_with(3, &address, &certificate, &options).await;
+    outcome.assert_success(&["is an active consenter with"]);
     let (consenters, endpoints) = addresses(&network, leader).await;
     assert!(consenters.contains(&address), "{consenters:?}");
     assert!(endpoints.contains(&endpoint), "{endpoints:?}");
@@ -335,9 +319,8 @@ async fn new_orderer_follows_until_update_is_signed() {
         operator.add_with(3, address, &certificate, &options).await
     };
     // The command changes nothing if it lacks the signatures to finish.
-    add(&[])
-        .await
-        .assert_failure(&["SecondMSP.admin", "signatures are missing", "--output FILE"]);
+    let outcome = add(&[]).await;
+    outcome.assert_failure(&["SecondMSP.admin", "signatures are missing", "--output FILE"]);
     assert_eq!(network.orderers[3].describe().await, None);
 
     let output = ["--output", "update.pb"];
@@ -353,9 +336,8 @@ async fn new_orderer_follows_until_update_is_signed() {
     network.orderers[3].wait_until_follower().await;
     assert_eq!(addresses(&network, 0).await.0.len(), 3);
     // Repeating the command does not overwrite the update file.
-    add(&output)
-        .await
-        .assert_failure(&["has already joined the channel", "update.pb already exists"]);
+    let outcome = add(&output).await;
+    outcome.assert_failure(&["has already joined the channel", "update.pb already exists"]);
 
     let mut second = ORG1_ADMIN;
     second[1] = "SecondMSP";
@@ -414,33 +396,22 @@ async fn interrupted_join_uses_join_block_endpoints() {
     let operator = Operator::new(&network, 0);
     for joiner in [1, 2] {
         network.run(joiner).await;
-        operator
-            .add(&network, joiner)
-            .await
-            .assert_success(&["is an active consenter with"]);
+        operator.assert_adds(&network, joiner).await;
     }
     let operator = Operator::new(&network, 1);
     operator.remove(0).await.assert_success(&["in effect"]);
     network.orderers[0].kill();
-    operator
-        .channel(&["fetch", "config", "newest.block"])
-        .await
-        .assert_success(&[]);
+    let outcome = operator.channel(&["fetch", "config", "newest.block"]).await;
+    outcome.assert_success(&[]);
     let joins = ledger.join("pendingops/join");
     fs::create_dir_all(&joins).unwrap();
-    fs::copy(
-        operator.file("newest.block"),
-        joins.join(format!("{CHANNEL}.join")),
-    )
-    .unwrap();
+    let join_block = joins.join(format!("{CHANNEL}.join"));
+    fs::copy(operator.file("newest.block"), join_block).unwrap();
 
     network.run(3).await;
     network.orderers[3].wait_until_follower().await;
     network.wait_for_sync(&[1, 2, 3]).await;
-    operator
-        .add(&network, 3)
-        .await
-        .assert_success(&["is an active consenter with"]);
+    operator.assert_adds(&network, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -456,10 +427,8 @@ async fn consenter_removed_while_down_can_be_re_added() {
     network.orderers[away].kill();
     load.wait_for_progress(20).await;
 
-    operator
-        .remove(away)
-        .await
-        .assert_success(&["in effect on all remaining consenters"]);
+    let outcome = operator.remove(away).await;
+    outcome.assert_success(&["in effect on all remaining consenters"]);
     load.wait_for_progress(100).await;
     // The orderer learns of its removal from the other orderers' blocks.
     network.run(away).await;
@@ -491,10 +460,8 @@ async fn consenter_removed_while_down_can_be_re_added() {
     let certificate = certificate.display().to_string();
     let address = operator.address(away);
     let add = ["consenter", "add", address, "--tls-cert", &certificate];
-    operator
-        .channel(&[&add[..], &["--wait"]].concat())
-        .await
-        .assert_success(&["in effect", "quorate channel join"]);
+    let outcome = operator.channel(&[&add[..], &["--wait"]].concat()).await;
+    outcome.assert_success(&["in effect", "quorate channel join"]);
     load.wait_for_progress(20).await;
     network.run(away).await;
     network.orderers[away].wait_until_consenter().await;
@@ -516,10 +483,7 @@ async fn evicted_orderer_learns_of_removal_from_former_consenter() {
     let operator = Operator::new(&network, leader);
     operator.remove(away).await.assert_success(&["in effect"]);
     network.run(joiner).await;
-    operator
-        .add(&network, joiner)
-        .await
-        .assert_success(&["is an active consenter with"]);
+    operator.assert_adds(&network, joiner).await;
     let operator = Operator::new(&network, joiner);
     for leaver in previous {
         operator.remove(leaver).await.assert_success(&["in effect"]);
@@ -556,15 +520,14 @@ async fn evicted_orderer_learns_of_removal_from_former_consenter() {
 async fn reconfiguration_does_not_affect_other_channels() {
     const OTHER: &str = "other";
     let network = Network::start(3, 3, &STABLE_LEADER).await;
-    let all = [0, 1, 2];
     // A second channel of the same orderers, from the same profile.
     let operator = Operator::new(&network, 0);
     let genesis = operator.genesis("Local", OTHER).await;
     for orderer in &network.orderers {
         orderer.join(&genesis).await;
     }
-    let leader = network.leader_in(OTHER, &all).await;
-    let load = Load::start(&network, &all, 4, 24);
+    let leader = network.leader_in(OTHER, &ALL).await;
+    let load = Load::start(&network, &ALL, 4, 24);
     load.wait_for_progress(50).await;
     let changes = async || {
         let mut changes = Vec::new();
@@ -585,10 +548,7 @@ async fn reconfiguration_does_not_affect_other_channels() {
     operator.remove(leader).await.assert_success(&["in effect"]);
     is("follower").await;
     load.wait_for_progress(50).await;
-    operator
-        .add(&network, leader)
-        .await
-        .assert_success(&["is an active consenter with"]);
+    operator.assert_adds(&network, leader).await;
     is("consenter").await;
     operator
         .channel(&["set", "--batch-timeout", "80ms", "--wait"])
@@ -606,7 +566,7 @@ async fn reconfiguration_does_not_affect_other_channels() {
         let described = orderer.describe().await.unwrap();
         assert_eq!(described.consensus_relation, "consenter");
     }
-    check_load(&network, &all, load).await;
+    check_load(&network, &ALL, load).await;
     // Remove the orderer from both channels at once. It has already left one.
     let both = format!("{OTHER},{CHANNEL}");
     let operator = Operator::new(&network, (leader + 1) % 3).for_channel(&both);

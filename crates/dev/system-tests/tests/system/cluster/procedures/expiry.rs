@@ -13,7 +13,7 @@ use quorate_testkit::poll::until;
 use quorate_testkit::tier;
 
 use super::tool::{ORDERER_ADMIN, Operator};
-use crate::cluster::support::{Load, Network, SETTINGS, check_load};
+use crate::cluster::support::{ALL, Load, Network, SETTINGS, check_load};
 use crate::orderer_harness::client::transaction;
 use crate::orderer_harness::{CHANNEL, Orderer};
 
@@ -67,35 +67,23 @@ fn renew(certificate: &Path, key: &Path, ca: &Path, days: u32) {
     fs::remove_file(request).unwrap();
 }
 
-/// Returns the path of the signing certificate in an MSP directory.
-fn signing(msp: &Path) -> PathBuf {
-    let mut found = fs::read_dir(msp.join("signcerts")).unwrap();
-    found.next().unwrap().unwrap().path()
-}
-
 /// Reissues the orderers' TLS certificates for `days` days.
 fn renew_tls(crypto: &Path, orderers: std::ops::Range<usize>, days: u32) {
     for number in orderers {
         let own = format!("{ORDERERS}/orderers/orderer{number}.orderer.test/tls");
         let own = crypto.join(own);
-        renew(
-            &own.join("server.crt"),
-            &own.join("server.key"),
-            &crypto.join(ORDERERS).join("tlsca"),
-            days,
-        );
+        let ca = crypto.join(ORDERERS).join("tlsca");
+        renew(&own.join("server.crt"), &own.join("server.key"), &ca, days);
     }
 }
 
 /// Reissues an identity of the orderer organisation for `days` days.
 fn renew_identity(crypto: &Path, owner: &str, days: u32) {
     let msp = crypto.join(ORDERERS).join(owner).join("msp");
-    renew(
-        &signing(&msp),
-        &msp.join("keystore/priv_sk"),
-        &crypto.join(ORDERERS).join("ca"),
-        days,
-    );
+    let mut certificates = fs::read_dir(msp.join("signcerts")).unwrap();
+    let certificate = certificates.next().unwrap().unwrap().path();
+    let ca = crypto.join(ORDERERS).join("ca");
+    renew(&certificate, &msp.join("keystore/priv_sk"), &ca, days);
 }
 
 /// Restarts an orderer with a clock offset, and widens the time window so that unshifted clients
@@ -119,12 +107,11 @@ async fn status(operator: &Operator, orderer: &Orderer) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_recovers_from_expired_tls_certificates() {
-    let all = [0, 1, 2];
     let mut network = Network::start_with(3, 3, &SETTINGS, |crypto| {
         renew_tls(crypto, 0..3, VALIDITY_DAYS);
     })
     .await;
-    let load = Load::start(&network, &all, 4, 51);
+    let load = Load::start(&network, &ALL, 4, 51);
     load.wait_for_progress(50).await;
 
     // In the last week, the log, status and metrics warn of the expiry.
@@ -147,22 +134,18 @@ async fn cluster_recovers_from_expired_tls_certificates() {
     );
     let (_, metrics) = orderer.get("/metrics").await.unwrap();
     let metric = "quorate_certificate_expiration_timestamp{role=\"server TLS\"} ";
-    let end: i64 = metrics
-        .lines()
-        .find_map(|line| line.strip_prefix(metric))
-        .unwrap()
-        .parse()
-        .unwrap();
+    let end = metrics.lines().find_map(|line| line.strip_prefix(metric));
+    let end: i64 = end.unwrap().parse().unwrap();
     let left = end - quorate_runtime::Clock::system().now_seconds();
     assert!((29 * 86_400..=30 * 86_400).contains(&left), "{left}");
 
     // The certificates expire without being renewed.
     network.stop_all().await;
-    for number in all {
+    for number in ALL {
         restart_at(&mut network, number, AFTER).await;
     }
     let operator = Operator::new(&network, 0).with_clock_offset(AFTER);
-    for number in all {
+    for number in ALL {
         let orderer = &network.orderers[number];
         until("the reason is in the log", async || {
             let log = orderer.log();
@@ -176,47 +159,42 @@ async fn cluster_recovers_from_expired_tls_certificates() {
     for words in ["server TLS certificate EXPIRED", "NO LEADER", "NOT READY"] {
         assert!(output.contains(words), "{output}");
     }
-    operator
-        .channel(&["fetch", "config", "config.block"])
-        .await
-        .assert_failure(&["certificate has expired", "--tls-handshake-time-shift"]);
+    let outcome = operator.channel(&["fetch", "config", "config.block"]).await;
+    outcome.assert_failure(&["certificate has expired", "--tls-handshake-time-shift"]);
 
     // Remedy: enable the time shift, rotate each certificate, then disable the time shift.
     network.stop_all().await;
-    for number in all {
+    for number in ALL {
         network.orderers[number].set("GENERAL_TLS_TLSHANDSHAKETIMESHIFT", "48h");
         restart_at(&mut network, number, AFTER).await;
     }
     load.wait_for_progress(50).await;
-    for number in all {
+    for number in ALL {
         let operator = Operator::new(&network, (number + 1) % 3).with_clock_offset(AFTER);
         let next = network.next_tls(number);
         operator
             .rotate(number, &next, &[TIME_SHIFT, "--wait"])
             .await
             .assert_success(&["in effect on all remaining consenters", "restart it"]);
-        network.orderers[number].stop().await;
-        network.orderers[number].install_certificate(&next);
-        network.run(number).await;
+        network.restart_with_certificate(number, &next).await;
         network.orderers[number].wait_until_consenter().await;
-        network.leader(&all).await;
+        network.leader(&ALL).await;
         load.wait_for_progress(20).await;
     }
-    for number in all {
+    for number in ALL {
         network.orderers[number].unset("GENERAL_TLS_TLSHANDSHAKETIMESHIFT");
         restart_at(&mut network, number, AFTER).await;
-        network.leader(&all).await;
+        network.leader(&ALL).await;
     }
     load.wait_for_progress(50).await;
-    network.wait_for_sync(&all).await;
-    check_load(&network, &all, load).await;
+    network.wait_for_sync(&ALL).await;
+    check_load(&network, &ALL, load).await;
 }
 
 /// A separate cluster listener has its own time shift setting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn separate_listeners_recover_from_expired_certificates() {
     const SHIFT: &str = "GENERAL_CLUSTER_TLSHANDSHAKETIMESHIFT";
-    let all = [0, 1, 2];
     // Disable WAL compaction: the channel does not list the client ports, so blocks cannot be
     // fetched.
     let settings = ChannelSpec {
@@ -227,18 +205,18 @@ async fn separate_listeners_recover_from_expired_certificates() {
         renew_tls(crypto, 0..3, VALIDITY_DAYS);
     })
     .await;
-    for number in all {
+    for number in ALL {
         let own = network.orderers[number].tls("");
         network.orderers[number].use_cluster_listener(&own);
         network.run_and_join(number).await;
     }
-    network.leader(&all).await;
-    let load = Load::start(&network, &all, 4, 54);
+    network.leader(&ALL).await;
+    let load = Load::start(&network, &ALL, 4, 54);
     load.wait_for_progress(50).await;
 
     // Two orderers have the time shift and form a quorum. The third cannot connect.
-    network.kill_all(&all);
-    for number in all {
+    network.kill_all(&ALL);
+    for number in ALL {
         if number != 2 {
             network.orderers[number].set(SHIFT, "48h");
         }
@@ -258,23 +236,23 @@ async fn separate_listeners_recover_from_expired_certificates() {
     assert!(without.height().await < with.height().await);
     network.orderers[2].set(SHIFT, "48h");
     restart_at(&mut network, 2, AFTER).await;
-    network.wait_for_sync(&all).await;
+    network.wait_for_sync(&ALL).await;
 
     // In the default tier, the test of an expired TLS CA covers renewal.
     if tier::is_full() {
         // Renew the certificates with the same keys, then disable the time shift.
         renew_tls(&network.path().join("crypto"), 0..3, 2 * VALIDITY_DAYS);
         for round in ["renewed certificates", "time shift removed"] {
-            for number in all {
+            for number in ALL {
                 restart_at(&mut network, number, AFTER).await;
-                network.wait_for_sync(&all).await;
+                network.wait_for_sync(&ALL).await;
                 load.wait_for_progress(20).await;
                 network.orderers[number].unset(SHIFT);
             }
             println!("{round}");
         }
     }
-    check_load(&network, &all, load).await;
+    check_load(&network, &ALL, load).await;
 }
 
 /// Reissues the TLS CA certificate for the same key and replaces all copies of it.
@@ -354,10 +332,8 @@ async fn cluster_recovers_from_expired_tls_ca() {
         }
         println!("{round}");
     }
-    operator
-        .channel(&["fetch", "newest", "newest.block"])
-        .await
-        .assert_success(&["Received block"]);
+    let outcome = operator.channel(&["fetch", "newest", "newest.block"]).await;
+    outcome.assert_success(&["Received block"]);
     network.wait_for_sync(&all).await;
     // The old certificates that remain in the channel configuration are not reported as expired.
     let leader = network.leader(&all).await;
@@ -373,12 +349,8 @@ async fn single_orderer_recovers_from_expired_certificates() {
         renew_identity(crypto, "orderers/orderer0.orderer.test", VALIDITY_DAYS);
         let admin = crypto.join(ORDERERS).join("users/Admin@orderer.test/tls");
         let ca = crypto.join(ORDERERS).join("tlsca");
-        renew(
-            &admin.join("client.crt"),
-            &admin.join("client.key"),
-            &ca,
-            VALIDITY_DAYS,
-        );
+        let (certificate, key) = (admin.join("client.crt"), admin.join("client.key"));
+        renew(&certificate, &key, &ca, VALIDITY_DAYS);
     })
     .await;
     let load = Load::start(&network, &[0], 2, 52);
@@ -409,24 +381,18 @@ async fn single_orderer_recovers_from_expired_certificates() {
 
     // A new TLS key needs a channel update. Renewing the identity with the same key does not.
     let next = network.next_tls(0);
-    operator
-        .rotate(0, &next, &[])
-        .await
-        .assert_failure(&["certificate has expired", "--tls-handshake-time-shift"]);
-    operator
-        .rotate(0, &next, &[TIME_SHIFT])
-        .await
-        .assert_success(&["in effect since block"]);
+    let outcome = operator.rotate(0, &next, &[]).await;
+    outcome.assert_failure(&["certificate has expired", "--tls-handshake-time-shift"]);
+    let outcome = operator.rotate(0, &next, &[TIME_SHIFT]).await;
+    outcome.assert_success(&["in effect since block"]);
     network.orderers[0].install_certificate(&next);
     let crypto = network.path().join("crypto");
     renew_identity(&crypto, "orderers/orderer0.orderer.test", 2 * VALIDITY_DAYS);
     network.orderers[0].unset("GENERAL_AUTHENTICATION_NOEXPIRATIONCHECKS");
     restart_at(&mut network, 0, AFTER).await;
     load.wait_for_progress(20).await;
-    operator
-        .channel(&["fetch", "newest", "newest.block"])
-        .await
-        .assert_success(&["Received block"]);
+    let outcome = operator.channel(&["fetch", "newest", "newest.block"]).await;
+    outcome.assert_success(&["Received block"]);
     check_load(&network, &[0], load).await;
 }
 
@@ -437,24 +403,18 @@ async fn expired_identities_are_rejected_with_workarounds() {
     })
     .await;
     let client = network.orderers[0].client();
-    client
-        .submit(transaction("in time", &network.admin))
-        .await
-        .unwrap();
+    let envelope = transaction("in time", &network.admin);
+    client.submit(envelope).await.unwrap();
     restart_at(&mut network, 0, AFTER).await;
     network.leader(&[0]).await;
 
     // Both Broadcast and Deliver reject the expired client.
+    let expired = "400 broadcast client identity expired";
     let late = client.submit(transaction("too late", &network.admin)).await;
-    assert_eq!(
-        late,
-        Err("400 broadcast client identity expired".to_owned())
-    );
+    assert_eq!(late.unwrap_err(), expired);
     let operator = Operator::new(&network, 0).with_clock_offset(AFTER);
-    operator
-        .channel(&["fetch", "newest", "newest.block"])
-        .await
-        .assert_failure(&["FORBIDDEN", "Admin@orderer.test", "expired at"]);
+    let outcome = operator.channel(&["fetch", "newest", "newest.block"]).await;
+    outcome.assert_failure(&["FORBIDDEN", "Admin@orderer.test", "expired at"]);
     network.orderers[0].assert_logged("deliver client identity expired");
 
     // An expired administrator can still sign an update that another identity creates and submits.
@@ -481,16 +441,11 @@ async fn expired_identities_are_rejected_with_workarounds() {
         .channel(&["set", "--batch-timeout", "70ms", "--wait"])
         .await
         .assert_success(&["timeout: 60ms -> 70ms", "in effect"]);
-    client
-        .submit(transaction("expiry checks disabled", &network.admin))
-        .await
-        .unwrap();
+    let envelope = transaction("expiry checks disabled", &network.admin);
+    client.submit(envelope).await.unwrap();
     network.orderers[0].unset("GENERAL_AUTHENTICATION_NOEXPIRATIONCHECKS");
     restart_at(&mut network, 0, AFTER).await;
     network.leader(&[0]).await;
     let late = client.submit(transaction("again", &network.admin)).await;
-    assert_eq!(
-        late,
-        Err("400 broadcast client identity expired".to_owned())
-    );
+    assert_eq!(late.unwrap_err(), expired);
 }

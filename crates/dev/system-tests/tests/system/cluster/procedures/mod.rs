@@ -1,6 +1,6 @@
-//! Runs the procedures of `docs/how-to/reconfigure-a-channel.md` on real clusters under load. No acknowledged
-//! envelope may be lost, all chains must be equal, and unsafe changes must be rejected before they
-//! are submitted.
+//! Runs the procedures of `docs/how-to/reconfigure-a-channel.md` on real clusters under load.
+//! No acknowledged envelope may be lost, all chains must be equal, and unsafe changes must be
+//! rejected before they are submitted.
 
 mod certificates;
 mod consenters;

@@ -5,7 +5,7 @@ use std::fs;
 use quorate_devtools::local_orderers::ChannelSpec;
 
 use super::tool::{ORDERER_ADMIN, ORG1_ADMIN, Operator};
-use crate::cluster::support::{Load, Network, SETTINGS, check_load};
+use crate::cluster::support::{ALL, Load, Network, SETTINGS, check_load};
 use crate::orderer_harness::CHANNEL;
 use crate::orderer_harness::client::transaction;
 
@@ -64,14 +64,12 @@ async fn settings_change_by_flags_and_by_file() {
         "+ /Channel/Orderer/Admins: 1 of 1 required, 1 satisfied",
         "in effect since block 1",
     ]);
-    set(&["--batch-timeout", "70ms"])
-        .await
-        .assert_success(&["the channel already has this configuration"]);
+    let outcome = set(&["--batch-timeout", "70ms"]).await;
+    outcome.assert_success(&["the channel already has this configuration"]);
 
     // Settings that could leave the channel without a leader are rejected.
-    set(&["--tick-interval", "1ms"])
-        .await
-        .assert_failure(&["the election timeout is 10ms", "--force"]);
+    let outcome = set(&["--tick-interval", "1ms"]).await;
+    outcome.assert_failure(&["the election timeout is 10ms", "--force"]);
     set(&[
         "--tick-interval",
         "2562047h",
@@ -80,16 +78,14 @@ async fn settings_change_by_flags_and_by_file() {
     ])
     .await
     .assert_failure(&["use at most 60s"]);
-    set(&["--election-tick", "1"])
-        .await
-        .assert_failure(&["ElectionTick (1) must be greater than HeartbeatTick (1)"]);
+    let outcome = set(&["--election-tick", "1"]).await;
+    outcome.assert_failure(&["ElectionTick (1) must be greater than HeartbeatTick (1)"]);
     set(&["--tick-interval", "110ms", "--election-tick", "12"])
         .await
         .assert_success(&["applies new tick settings only when it restarts"]);
     // `--force` applies them anyway, and the orderers log a warning.
-    set(&["--tick-interval", "1ms", "--force"])
-        .await
-        .assert_success(&["warning: the election timeout is 12ms", "in effect"]);
+    let outcome = set(&["--tick-interval", "1ms", "--force"]).await;
+    outcome.assert_success(&["warning: the election timeout is 12ms", "in effect"]);
     for warning in [
         "If the other orderers restart before this one, this orderer sends a heartbeat every \
          100ms",
@@ -97,27 +93,22 @@ async fn settings_change_by_flags_and_by_file() {
     ] {
         network.orderers[0].wait_for_log(warning).await;
     }
-    set(&["--tick-interval", "110ms"])
-        .await
-        .assert_success(&["in effect"]);
+    let outcome = set(&["--tick-interval", "110ms"]).await;
+    outcome.assert_success(&["in effect"]);
     // An organisation's orderer endpoints.
     set(&["--endpoint", "OrdererOrg=localhost:7", "--dry-run"])
         .await
         .assert_success(&["Endpoints", "localhost:7", "nothing was changed"]);
-    set(&["--preferred-max-bytes", "2 MB"])
-        .await
-        .assert_failure(&["preferred max bytes (2097152) greater than the absolute max bytes"]);
-    set(&["--max-message-count", "many"])
-        .await
-        .assert_failure(&["Orderer.BatchSize.MaxMessageCount", "many"]);
+    let outcome = set(&["--preferred-max-bytes", "2 MB"]).await;
+    outcome.assert_failure(&["preferred max bytes (2097152) greater than the absolute max bytes"]);
+    let outcome = set(&["--max-message-count", "many"]).await;
+    outcome.assert_failure(&["Orderer.BatchSize.MaxMessageCount", "many"]);
 
     // Enter and leave maintenance mode.
-    set(&["--state", "maintenance", "--wait"])
-        .await
-        .assert_success(&["state: STATE_NORMAL -> STATE_MAINTENANCE"]);
-    set(&["--state", "normal", "--wait"])
-        .await
-        .assert_success(&["in effect"]);
+    let outcome = set(&["--state", "maintenance", "--wait"]).await;
+    outcome.assert_success(&["state: STATE_NORMAL -> STATE_MAINTENANCE"]);
+    let outcome = set(&["--state", "normal", "--wait"]).await;
+    outcome.assert_success(&["in effect"]);
 
     // Settings can also be given in `configtx.yaml` syntax.
     let expected = operator.file("wanted.yaml");
@@ -133,15 +124,11 @@ async fn settings_change_by_flags_and_by_file() {
             "max_message_count: 10 -> 25",
             "in effect on all remaining consenters",
         ]);
-    operator
-        .channel(&["update", "wanted.yaml"])
-        .await
-        .assert_success(&["the channel already has this configuration"]);
+    let outcome = operator.channel(&["update", "wanted.yaml"]).await;
+    outcome.assert_success(&["the channel already has this configuration"]);
     fs::write(&expected, "Orderer:\n  BatchSizes: {}\n").unwrap();
-    operator
-        .channel(&["update", "wanted.yaml"])
-        .await
-        .assert_failure(&["wanted.yaml", "line 2", "BatchSizes"]);
+    let outcome = operator.channel(&["update", "wanted.yaml"]).await;
+    outcome.assert_failure(&["wanted.yaml", "line 2", "BatchSizes"]);
     // The envelope exceeds the new `SnapshotIntervalSize`, which applies without a restart.
     let afterwards = "afterwards ".repeat(3000);
     network.orderers[0]
@@ -164,8 +151,7 @@ async fn tick_settings_apply_after_rolling_restart() {
         ..SETTINGS
     };
     let mut network = Network::start(3, 3, &settings).await;
-    let all = [0, 1, 2];
-    let load = Load::start(&network, &all, 4, 42);
+    let load = Load::start(&network, &ALL, 4, 42);
     load.wait_for_progress(50).await;
     let ticks = ["--tick-interval", "110ms", "--election-tick", "12"];
     Operator::new(&network, 0)
@@ -175,15 +161,15 @@ async fn tick_settings_apply_after_rolling_restart() {
             "restart the orderers one at a time, waiting for each to become healthy",
             "in effect on all remaining consenters",
         ]);
-    for number in all {
+    for number in ALL {
         network.orderers[number].assert_logged(FORMER);
         network.restart(number).await;
         let log = network.orderers[number].log();
         assert!(!log.contains(FORMER), "{log}");
-        network.wait_for_sync(&all).await;
+        network.wait_for_sync(&ALL).await;
         load.wait_for_progress(50).await;
     }
-    check_load(&network, &all, load).await;
+    check_load(&network, &ALL, load).await;
 }
 
 /// With a tick interval of one hour, no orderer starts an election after a restart of the whole
@@ -199,8 +185,7 @@ async fn tick_override_recovers_leaderless_channel() {
         ..SETTINGS
     };
     let mut network = Network::start(3, 3, &settings).await;
-    let all = [0, 1, 2];
-    let load = Load::start(&network, &all, 4, 43);
+    let load = Load::start(&network, &ALL, 4, 43);
     load.wait_for_progress(50).await;
     let operator = Operator::new(&network, 0);
     operator
@@ -208,8 +193,8 @@ async fn tick_override_recovers_leaderless_channel() {
         .await
         .assert_success(&["use at most 60s", "in effect on all remaining consenters"]);
     load.wait_for_progress(20).await;
-    network.kill_all(&all);
-    for number in all {
+    network.kill_all(&ALL);
+    for number in ALL {
         network.run(number).await;
         network.orderers[number].assert_logged(DANGER);
     }
@@ -222,26 +207,24 @@ async fn tick_override_recovers_leaderless_channel() {
 
     // Remedy: override the tick interval, update the channel, then remove the override.
     network.stop_all().await;
-    for number in all {
+    for number in ALL {
         network.orderers[number].set(OVERRIDE, "500ms");
         network.run(number).await;
     }
-    network.leader(&all).await;
+    network.leader(&ALL).await;
     load.wait_for_progress(20).await;
-    operator
-        .channel(&repair)
-        .await
-        .assert_success(&["in effect on all remaining consenters"]);
-    for number in all {
+    let outcome = operator.channel(&repair).await;
+    outcome.assert_success(&["in effect on all remaining consenters"]);
+    for number in ALL {
         network.orderers[number].stop().await;
         network.orderers[number].unset(OVERRIDE);
         network.run(number).await;
         let log = network.orderers[number].log();
         assert!(!log.contains(DANGER), "{log}");
-        network.wait_for_sync(&all).await;
+        network.wait_for_sync(&ALL).await;
         load.wait_for_progress(20).await;
     }
-    check_load(&network, &all, load).await;
+    check_load(&network, &ALL, load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -252,10 +235,8 @@ async fn update_collects_signatures_from_several_organisations() {
 
     // A channel capability needs signatures from both orderer and application administrators.
     let capability = ["set", "--capability", "channel=V1_4_3"];
-    operator
-        .channel(&capability)
-        .await
-        .assert_failure(&["signatures are missing", "- /Channel/Application/Admins"]);
+    let outcome = operator.channel(&capability).await;
+    outcome.assert_failure(&["signatures are missing", "- /Channel/Application/Admins"]);
     operator
         .channel(&[&capability[..], &["--output", "update.pb"]].concat())
         .await
@@ -265,10 +246,8 @@ async fn update_collects_signatures_from_several_organisations() {
         .await
         .assert_failure(&["update.pb already exists"]);
     // Org1 reviews the update and signs a copy.
-    operator
-        .channel(&["fetch", "config", "config.block"])
-        .await
-        .assert_success(&["Received block: 0"]);
+    let outcome = operator.channel(&["fetch", "config", "config.block"]).await;
+    outcome.assert_success(&["Received block: 0"]);
     let options = ["--output", "org1.pb", "--config-block", "config.block"];
     let signed = operator.sign("update.pb", ORG1_ADMIN, &options).await;
     signed.assert_success(&[
@@ -277,15 +256,11 @@ async fn update_collects_signatures_from_several_organisations() {
         "- /Channel/Application/Org1/Admins: a signature of Org1MSP.admin",
         "written to org1.pb",
     ]);
-    operator
-        .sign("org1.pb", ORG1_ADMIN, &[])
-        .await
-        .assert_success(&["has already signed"]);
+    let outcome = operator.sign("org1.pb", ORG1_ADMIN, &[]).await;
+    outcome.assert_success(&["has already signed"]);
     // The submitter adds its own signature, which completes only the other organisation's copy.
-    operator
-        .channel(&["update", "update.pb"])
-        .await
-        .assert_failure(&["signatures are missing"]);
+    let outcome = operator.channel(&["update", "update.pb"]).await;
+    outcome.assert_failure(&["signatures are missing"]);
     operator
         .channel_as_org1(&["update", "org1.pb", "--dry-run"])
         .await
@@ -303,14 +278,10 @@ async fn update_collects_signatures_from_several_organisations() {
             "in effect since block",
         ]);
     // The same update cannot be applied twice.
-    operator
-        .channel(&["update", "org1.pb"])
-        .await
-        .assert_failure(&["create the update again", "but key is at version 1"]);
-    operator
-        .channel(&["update", "config.block"])
-        .await
-        .assert_failure(&["config.block contains a block, not a configuration update"]);
+    let outcome = operator.channel(&["update", "org1.pb"]).await;
+    outcome.assert_failure(&["create the update again", "but key is at version 1"]);
+    let outcome = operator.channel(&["update", "config.block"]).await;
+    outcome.assert_failure(&["config.block contains a block, not a configuration update"]);
 
     // Add an organisation with an anchor peer, then remove it.
     let dir = operator.file("crypto/peerOrganizations/org1.test/msp");
@@ -337,10 +308,8 @@ async fn update_collects_signatures_from_several_organisations() {
         "--acl",
         "qscc/GetChainInfo=/Channel/Application/Admins",
     ];
-    operator
-        .channel_as_org1(&acl)
-        .await
-        .assert_failure(&["- /Channel/Application/Org9/Admins"]);
+    let outcome = operator.channel_as_org1(&acl).await;
+    outcome.assert_failure(&["- /Channel/Application/Org9/Admins"]);
     operator
         .channel_as_org1(&[&acl[..], &["--sign-as", &as_org9]].concat())
         .await

@@ -7,7 +7,7 @@ use quorate_fabric::msp::LocalMsp;
 use quorate_testkit::poll::until;
 
 use super::tool::Operator;
-use crate::cluster::support::{Load, Network, SETTINGS, check_load};
+use crate::cluster::support::{ALL, Load, Network, SETTINGS, check_load};
 use crate::command::CommandOutput;
 use crate::orderer_harness::CHANNEL;
 use crate::orderer_harness::client::{creation_update, signed_update};
@@ -109,13 +109,12 @@ async fn system_channel_consenter_joins_channels_automatically() {
 #[ignore = "full tier: slow; `system_network` in the orderer tests covers removal and return"]
 async fn removed_orderer_is_inactive_until_re_added() {
     let mut network = old_network(3, true).await;
-    let all = [0, 1, 2];
-    let load = Load::start(&network, &all, 4, 63);
+    let load = Load::start(&network, &ALL, 4, 63);
     load.wait_for_progress(20).await;
 
     // Remove the system channel's leader, through that same orderer.
-    let leaver = network.leader_in(SYSTEM, &all).await;
-    let others: Vec<usize> = all.into_iter().filter(|number| *number != leaver).collect();
+    let leaver = network.leader_in(SYSTEM, &ALL).await;
+    let others: Vec<usize> = ALL.into_iter().filter(|number| *number != leaver).collect();
     let both = format!("{SYSTEM},{CHANNEL}");
     let leaves_both = async |network: &Network| {
         for channel in [SYSTEM, CHANNEL] {
@@ -158,10 +157,8 @@ async fn removed_orderer_is_inactive_until_re_added() {
     network.orderers[leaver].kill();
     network.leader_in(SYSTEM, &others).await;
     load.wait_for_progress(20).await;
-    operator
-        .remove(leaver)
-        .await
-        .assert_success(&["in effect on all remaining consenters"]);
+    let outcome = operator.remove(leaver).await;
+    outcome.assert_success(&["in effect on all remaining consenters"]);
     network.run(leaver).await;
     leaves_both(&network).await;
     load.wait_for_progress(20).await;
@@ -174,10 +171,8 @@ async fn restart_with_old_certificate_is_reported() {
     let operator = Operator::new(&network, 0).for_channel(&format!("{SYSTEM},{CHANNEL}"));
     let address = operator.address(2).to_owned();
     let next = network.next_tls(2);
-    operator
-        .rotate(2, &next, &["--wait"])
-        .await
-        .assert_success(&["restart it"]);
+    let outcome = operator.rotate(2, &next, &["--wait"]).await;
+    outcome.assert_success(&["restart it"]);
     // `--wait` does not wait for the rotated consenter. Without the config block it would restart
     // as a consenter.
     for channel in [SYSTEM, CHANNEL] {
@@ -193,9 +188,7 @@ async fn restart_with_old_certificate_is_reported() {
     let expected_text = format!("the channel has another TLS certificate for {address}");
     assert_eq!(status.matches(&expected_text).count(), 2, "{status}");
 
-    network.orderers[2].stop().await;
-    network.orderers[2].install_certificate(&next);
-    network.run(2).await;
+    network.restart_with_certificate(2, &next).await;
     for channel in [SYSTEM, CHANNEL] {
         network.orderers[2]
             .wait_for_status(channel, "consenter", "active")
@@ -206,12 +199,11 @@ async fn restart_with_old_certificate_is_reported() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn system_channel_is_removed_under_load() {
     let mut network = old_network(3, false).await;
-    let all = [0, 1, 2];
-    let load = Load::start(&network, &all, 4, 61);
+    let load = Load::start(&network, &ALL, 4, 61);
     load.wait_for_progress(50).await;
 
     // 1. The participation API is enabled, one orderer after the other.
-    for number in all {
+    for number in ALL {
         network.orderers[number].stop().await;
         network.orderers[number].unset("CHANNELPARTICIPATION_ENABLED");
         network.run(number).await;
@@ -219,9 +211,8 @@ async fn system_channel_is_removed_under_load() {
         load.wait_for_progress(20).await;
     }
     let operator = Operator::new(&network, 0);
-    admin(&operator, &network, 0, &["list"])
-        .await
-        .assert_success(&[SYSTEM, CHANNEL]);
+    let outcome = admin(&operator, &network, 0, &["list"]).await;
+    outcome.assert_success(&[SYSTEM, CHANNEL]);
     admin(&operator, &network, 0, &["remove", "-c", CHANNEL])
         .await
         .assert_failure(&["system channel exists"]);
@@ -235,7 +226,7 @@ async fn system_channel_is_removed_under_load() {
     load.wait_for_progress(20).await;
 
     // 3. Remove the system channel from each orderer in turn.
-    for number in all {
+    for number in ALL {
         admin(&operator, &network, number, &["remove", "-c", SYSTEM])
             .await
             .assert_success(&[SYSTEM]);
@@ -246,7 +237,7 @@ async fn system_channel_is_removed_under_load() {
     }
 
     // 4. The system channel does not return after a restart.
-    for number in all {
+    for number in ALL {
         network.orderers[number].unset("GENERAL_BOOTSTRAPMETHOD");
         network.orderers[number].unset("GENERAL_BOOTSTRAPFILE");
         network.restart(number).await;
@@ -259,7 +250,7 @@ async fn system_channel_is_removed_under_load() {
 
     // Channels are joined and removed one by one from now on.
     operator.genesis("Local", "next").await;
-    for number in all {
+    for number in ALL {
         admin(&operator, &network, number, &["join", "-b", "next.block"])
             .await
             .assert_success(&["joined channel next: consenter, active, height 1"]);
@@ -272,5 +263,5 @@ async fn system_channel_is_removed_under_load() {
     .await;
 
     load.wait_for_progress(20).await;
-    check_load(&network, &all, load).await;
+    check_load(&network, &ALL, load).await;
 }

@@ -168,21 +168,17 @@ impl Operator {
     /// Joins an orderer to the channel, adds it as a consenter and waits until it is active.
     pub(crate) async fn add(&self, network: &Network, number: usize) -> CommandOutput {
         let certificate = network.orderers[number].tls("server.crt");
-        self.add_as(number, self.address(number), &certificate)
-            .await
+        let address = self.address(number);
+        self.add_with(number, address, &certificate, &[]).await
     }
 
-    /// Like [`Self::add`], with an explicit address and certificate.
-    pub(crate) async fn add_as(
-        &self,
-        number: usize,
-        address: &str,
-        certificate: &Path,
-    ) -> CommandOutput {
-        self.add_with(number, address, certificate, &[]).await
+    /// Runs [`Self::add`] and asserts that the orderer became an active consenter.
+    pub(crate) async fn assert_adds(&self, network: &Network, number: usize) {
+        let added = self.add(network, number).await;
+        added.assert_success(&["is an active consenter with"]);
     }
 
-    /// Like [`Self::add_as`], with additional options.
+    /// Like [`Self::add`], with an explicit address, certificate and options.
     pub(crate) async fn add_with(
         &self,
         number: usize,
@@ -193,23 +189,12 @@ impl Operator {
         let certificate = certificate.display().to_string();
         let admin = format!("{ORDERER_ORG}/users/Admin@orderer.test/tls");
         let files = ["ca.crt", "client.crt", "client.key"].map(|file| format!("{admin}/{file}"));
-        let add = [
-            "consenter",
-            "add",
-            address,
-            "--tls-cert",
-            &certificate,
-            "--join",
-            &self.admins[number],
-            "--admin-ca-file",
-            &files[0],
-            "--admin-client-cert",
-            &files[1],
-            "--admin-client-key",
-            &files[2],
-            "--wait",
-        ];
-        self.channel(&[&add, options].concat()).await
+        let mut add = vec!["consenter", "add", address, "--tls-cert", &certificate];
+        add.extend(["--join", &self.admins[number], "--admin-ca-file", &files[0]]);
+        add.extend(["--admin-client-cert", &files[1]]);
+        add.extend(["--admin-client-key", &files[2], "--wait"]);
+        add.extend(options);
+        self.channel(&add).await
     }
 
     /// Changes an orderer's TLS certificate in the channel to the one in the directory `tls`.

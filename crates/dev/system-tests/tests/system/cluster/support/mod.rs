@@ -7,5 +7,5 @@ mod switch;
 
 pub(crate) use checker::{check_ledgers, check_load};
 pub(crate) use load::Load;
-pub(crate) use network::{Network, SETTINGS, STABLE_LEADER, failover_limit};
+pub(crate) use network::{ALL, Network, SETTINGS, STABLE_LEADER, failover_limit};
 pub(crate) use switch::Interruption;

@@ -16,6 +16,9 @@ use quorate_testkit::test_dir::TestDir;
 use super::switch::Switch;
 use crate::orderer_harness::{CHANNEL, Orderer, Program};
 
+/// The orderers of a cluster of three.
+pub(crate) const ALL: [usize; 3] = [0, 1, 2];
+
 /// The default settings of the test channel. The Raft log is compacted often.
 pub(crate) const SETTINGS: ChannelSpec = ChannelSpec {
     tick: 100,
@@ -112,7 +115,6 @@ impl Network {
         }
     }
 
-    /// Returns the cluster's root directory.
     pub(crate) fn path(&self) -> &Path {
         self.directory.path()
     }
@@ -135,6 +137,24 @@ impl Network {
     pub(crate) async fn restart(&mut self, number: usize) {
         self.orderers[number].stop().await;
         self.run(number).await;
+    }
+
+    /// Stops an orderer gracefully and starts it with the TLS certificate in the directory `tls`.
+    pub(crate) async fn restart_with_certificate(&mut self, number: usize, tls: &Path) {
+        self.orderers[number].stop().await;
+        self.orderers[number].install_certificate(tls);
+        self.run(number).await;
+    }
+
+    pub(crate) async fn crash_and_restart(&mut self, number: usize) {
+        self.orderers[number].kill();
+        self.run(number).await;
+    }
+
+    /// Kills an orderer and deletes one of its data directories.
+    pub(crate) fn kill_and_delete(&mut self, number: usize, part: &str) {
+        self.orderers[number].kill();
+        self.orderers[number].delete_data(part);
     }
 
     /// Starts an orderer and joins it to the channel with the genesis block.
@@ -166,7 +186,6 @@ impl Network {
         }
     }
 
-    /// Kills the given orderers.
     pub(crate) fn kill_all(&mut self, numbers: &[usize]) {
         for number in numbers {
             self.orderers[*number].kill();
@@ -182,7 +201,6 @@ impl Network {
         futures::future::join_all(running.map(Orderer::stop)).await;
     }
 
-    /// Starts an orderer.
     pub(crate) fn spawn(&mut self, number: usize) {
         self.orderers[number].spawn();
         let process = self.orderers[number].pid().unwrap();
@@ -213,11 +231,8 @@ impl Network {
                 if !matches!(orderer.program, Program::Other(_)) {
                     known.push(orderer.known_leader(channel).await?);
                 }
-                if orderer
-                    .metric("consensus_etcdraft_is_leader", channel)
-                    .await
-                    == Some(1)
-                {
+                let is_leader = orderer.metric("consensus_etcdraft_is_leader", channel);
+                if is_leader.await == Some(1) {
                     leader = Some(number);
                 }
             }

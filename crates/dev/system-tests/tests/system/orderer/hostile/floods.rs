@@ -8,14 +8,11 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
 use super::frames::{
-    CONTINUATION, DATA, END_HEADERS, HEADERS, PING, RST_STREAM, SETTINGS, call, frame, hello,
-    message, message_head,
+    CONTINUATION, DATA, HEADERS, PING, RST_STREAM, SETTINGS, call, frame, hello, message,
+    message_head, open_call,
 };
 use super::victim::{TRANSACTION, Victim};
-use crate::orderer::support::bytes;
-
-const BROADCAST: &str = "/orderer.AtomicBroadcast/Broadcast";
-const DELIVER: &str = "/orderer.AtomicBroadcast/Deliver";
+use crate::orderer::support::{BROADCAST, DELIVER, bytes};
 
 /// Sends all rounds without reading, then drains the connection. Stops early if the connection
 /// closes or the timeout expires.
@@ -70,7 +67,7 @@ async fn frame_floods_do_not_block_clients() {
     flood_while_serving(&victim, "rapid resets", 500, |round| {
         let mut out = Vec::new();
         for stream in streams(round, 100) {
-            out.extend(frame(HEADERS, END_HEADERS, stream, &call(BROADCAST)));
+            out.extend(open_call(stream, BROADCAST));
             out.extend(frame(RST_STREAM, 0, stream, &8_u32.to_be_bytes()));
         }
         out
@@ -79,11 +76,8 @@ async fn frame_floods_do_not_block_clients() {
 
     // Too many open streams.
     flood_while_serving(&victim, "many streams", 400, |round| {
-        let mut out = Vec::new();
-        for stream in streams(round, 100) {
-            out.extend(frame(HEADERS, END_HEADERS, stream, &call(DELIVER)));
-        }
-        out
+        let calls = streams(round, 100).flat_map(|stream| open_call(stream, DELIVER));
+        calls.collect()
     })
     .await;
     victim.assert_serving("after many streams").await;
@@ -108,7 +102,7 @@ async fn frame_floods_do_not_block_clients() {
     })
     .await;
     flood_while_serving(&victim, "empty frames", 2_000, |round| match round {
-        0 => frame(HEADERS, END_HEADERS, 1, &call(BROADCAST)),
+        0 => open_call(1, BROADCAST),
         _ => frame(DATA, 0, 1, &[]).repeat(100),
     })
     .await;
@@ -129,7 +123,7 @@ async fn oversized_messages_are_rejected_without_buffering() {
     flood_while_serving(&victim, "claimed lengths", 1, |_| {
         let mut out = Vec::new();
         for stream in streams(0, 200) {
-            out.extend(frame(HEADERS, END_HEADERS, stream, &call(BROADCAST)));
+            out.extend(open_call(stream, BROADCAST));
             out.extend(frame(DATA, 0, stream, &message_head(u32::MAX - 7)));
         }
         out
@@ -138,7 +132,7 @@ async fn oversized_messages_are_rejected_without_buffering() {
     // Incomplete messages of almost 1 MiB, enough to fill the connection's flow-control window.
     flood_while_serving(&victim, "unfinished messages", 64, |round| {
         let stream = u32::try_from(2 * round + 1).unwrap();
-        let mut out = frame(HEADERS, END_HEADERS, stream, &call(BROADCAST));
+        let mut out = open_call(stream, BROADCAST);
         out.extend(frame(DATA, 0, stream, &message_head(1_000_000)));
         for _ in 0..50 {
             out.extend(frame(DATA, 0, stream, &[7; 16_000]));
@@ -151,7 +145,7 @@ async fn oversized_messages_are_rejected_without_buffering() {
     flood_while_serving(&victim, "answers that are not read", 3_000, |round| {
         let mut out = Vec::new();
         if round == 0 {
-            out.extend(frame(HEADERS, END_HEADERS, 1, &call(BROADCAST)));
+            out.extend(open_call(1, BROADCAST));
         }
         out.extend(message(1, &transaction));
         out

@@ -10,7 +10,7 @@ pub(crate) const SETTINGS: u8 = 4;
 pub(crate) const PING: u8 = 6;
 pub(crate) const CONTINUATION: u8 = 9;
 
-pub(crate) const END_HEADERS: u8 = 4;
+const END_HEADERS: u8 = 4;
 
 pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
@@ -39,6 +39,11 @@ pub(crate) fn call(path: &str) -> Vec<u8> {
     text(b"\x00\x0ccontent-type", "application/grpc");
     text(b"\x00\x02te", "trailers");
     out
+}
+
+/// The HEADERS frame that opens a gRPC call.
+pub(crate) fn open_call(stream: u32, path: &str) -> Vec<u8> {
+    frame(HEADERS, END_HEADERS, stream, &call(path))
 }
 
 /// Returns the length prefix of a gRPC message.

@@ -6,38 +6,33 @@ use std::fs;
 use quorate_testkit::hostile::{InputFormat, Mutator};
 use quorate_testkit::ports::RecordedPorts;
 use quorate_testkit::tier;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Duration, timeout};
 
-use super::frames::{END_HEADERS, HEADERS, call, frame, hello, message};
+use super::frames::{hello, message, open_call};
 use super::victim::Victim;
-use crate::orderer::support::{GrpcConnection, Identity};
+use crate::orderer::support::{GrpcConnection, Identity, STEP};
 use crate::orderer_harness::fixture;
 
 /// Returns opening bytes of HTTP, gRPC and TLS connections, as seeds for the fuzzer.
 fn seed_inputs() -> Vec<Vec<u8>> {
-    let mut http = b"POST /participation/v1/channels HTTP/1.1\r\nHost: a\r\nContent-Type: multipart/form-data; boundary=b\r\nTransfer-Encoding: chunked\r\n\r\n5\r\n--b--\r\n0\r\n\r\n".to_vec();
+    let mut http = b"POST /participation/v1/channels HTTP/1.1\r\nHost: a\r\n\
+        Content-Type: multipart/form-data; boundary=b\r\n\
+        Transfer-Encoding: chunked\r\n\r\n5\r\n--b--\r\n0\r\n\r\n"
+        .to_vec();
     http.extend(
         b"GET /healthz HTTP/1.1\r\nHost: a\r\nContent-Length: 18446744073709551615\r\n\r\n",
     );
     let mut grpc = hello();
-    grpc.extend(frame(
-        HEADERS,
-        END_HEADERS,
-        1,
-        &call("/orderer.Cluster/Step"),
-    ));
+    grpc.extend(open_call(1, STEP));
     grpc.extend(message(1, b"\x0a\x05hello"));
     let tls = b"\x16\x03\x01\x00\x2f\x01\x00\x00\x2b\x03\x03aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa\x00\x00\x04\x13\x01\x13\x02\x01\x00\x00\x00".to_vec();
     let long = [&b"GET /"[..], &[b'a'; 100_000], b" HTTP/1.1\r\n\r\n"].concat();
     vec![http, grpc, tls, long]
 }
 
-async fn send_and_read(
-    mut to: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
-    input: &[u8],
-) {
+async fn send_and_read(mut to: impl AsyncRead + AsyncWrite + Unpin, input: &[u8]) {
     let _ = timeout(Duration::from_millis(200), async {
         let _ = to.write_all(input).await;
         let _ = to.flush().await;
@@ -51,7 +46,7 @@ async fn send_and_read(
 /// hold [`RecordedPorts`].
 async fn consenter() -> Victim {
     let victim = Victim::start().await;
-    victim.orderer().join_recorded("fixture").await;
+    victim.orderer.join_recorded("fixture").await;
     victim
 }
 
@@ -105,7 +100,7 @@ async fn fuzzed_step_requests_are_harmless() {
     let mut forger = Mutator::new(tier::seed() + 2, InputFormat::Protobuf, &samples);
     for number in 0..tier::scale(10, 40) {
         let identity = Identity::orderer(1 + number % 2);
-        let line = GrpcConnection::open(victim.orderer().ports.general, Some(&identity))
+        let line = GrpcConnection::open(victim.orderer.ports.general, Some(&identity))
             .await
             .unwrap();
         for _ in 0..8 {
@@ -121,6 +116,6 @@ async fn fuzzed_step_requests_are_harmless() {
     }
     victim.assert_healthy(300 * 1024);
     // The targeted channel is intact.
-    assert_eq!(victim.orderer().height_in("fixture").await, 1);
+    assert_eq!(victim.orderer.height_in("fixture").await, 1);
     victim.stop().await;
 }

@@ -11,12 +11,9 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::sleep;
 
-use super::frames::{END_HEADERS, HEADERS, call, frame, hello, message};
+use super::frames::{hello, message, open_call};
 use super::victim::{TRANSACTION, Victim, raise_open_file_limit};
-use crate::orderer::support::bytes;
-
-const DELIVER: &str = "/orderer.AtomicBroadcast/Deliver";
-const BROADCAST: &str = "/orderer.AtomicBroadcast/Broadcast";
+use crate::orderer::support::{BROADCAST, DELIVER, bytes};
 
 /// Connections that are opened at the same time.
 const AT_ONCE: usize = 64;
@@ -24,7 +21,7 @@ const AT_ONCE: usize = 64;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unread_deliver_calls_use_little_memory() {
     let victim = Victim::start().await;
-    let line = victim.orderer().connect().await;
+    let line = victim.orderer.connect().await;
     // A chain of some megabytes.
     let transaction = bytes("statuses/requests/b-size-at-limit.pb");
     let mut sender = line.broadcast().await;
@@ -34,7 +31,7 @@ async fn unread_deliver_calls_use_little_memory() {
     for _ in 0..60 {
         assert_eq!(sender.response().await.unwrap().0, 200);
     }
-    victim.orderer().wait_for_height("fixture1", 60).await;
+    victim.orderer.wait_for_height("fixture1", 60).await;
     // Request all blocks, with no end position.
     let request = bytes("statuses/requests/d-follow-to-max.pb");
     let mut held = Vec::new();
@@ -42,7 +39,7 @@ async fn unread_deliver_calls_use_little_memory() {
         let mut connection = victim.connect(None).await.unwrap();
         let mut out = hello();
         for stream in 0..10 {
-            out.extend(frame(HEADERS, END_HEADERS, 2 * stream + 1, &call(DELIVER)));
+            out.extend(open_call(2 * stream + 1, DELIVER));
             out.extend(message(2 * stream + 1, &request));
         }
         connection.write_all(&out).await.unwrap();
@@ -60,7 +57,7 @@ async fn unread_deliver_calls_use_little_memory() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unread_metrics_do_not_block_health_checks() {
     let victim = Victim::start().await;
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, victim.orderer().ports.operations));
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, victim.orderer.ports.operations));
     let requests = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(16);
     let mut held = Vec::new();
     for _ in 0..300 {
@@ -82,7 +79,7 @@ async fn unread_metrics_do_not_block_health_checks() {
 async fn slow_senders_do_not_block_clients() {
     let victim = Victim::start().await;
     let mut out = hello();
-    out.extend(frame(HEADERS, END_HEADERS, 1, &call(BROADCAST)));
+    out.extend(open_call(1, BROADCAST));
     out.extend(message(1, &bytes(TRANSACTION)));
     let mut slow = Vec::new();
     for _ in 0..100 {
@@ -145,7 +142,7 @@ async fn idle_connections_do_not_block_clients() {
     let victim = Victim::start().await;
     let started = std::time::Instant::now();
     let connector = crate::orderer::support::connector(None, &[b"h2"]);
-    let port = victim.orderer().ports.general;
+    let port = victim.orderer.ports.general;
     let held: Vec<_> = stream::iter(0..count)
         .map(|_| async {
             let socket = TcpStream::connect(("127.0.0.1", port)).await.unwrap();

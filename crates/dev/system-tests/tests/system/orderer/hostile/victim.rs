@@ -13,7 +13,7 @@ pub(crate) const TRANSACTION: &str = "statuses/requests/b-ok-endorser-client.pb"
 
 /// One orderer that serves the channel `fixture1` alone.
 pub(crate) struct Victim {
-    orderer: Node,
+    pub(crate) orderer: Node,
 }
 
 impl Victim {
@@ -27,10 +27,6 @@ impl Victim {
         orderer.join_recorded("fixture1").await;
         orderer.wait_until_leader("fixture1").await;
         Self { orderer }
-    }
-
-    pub(crate) fn orderer(&self) -> &Node {
-        &self.orderer
     }
 
     /// Returns the gRPC, admin and operations ports.

@@ -20,9 +20,9 @@ use tonic::{Request, Streaming};
 
 use crate::orderer_harness::fixture;
 
-const BROADCAST: &str = "/orderer.AtomicBroadcast/Broadcast";
-const DELIVER: &str = "/orderer.AtomicBroadcast/Deliver";
-const STEP: &str = "/orderer.Cluster/Step";
+pub(crate) const BROADCAST: &str = "/orderer.AtomicBroadcast/Broadcast";
+pub(crate) const DELIVER: &str = "/orderer.AtomicBroadcast/Deliver";
+pub(crate) const STEP: &str = "/orderer.Cluster/Step";
 
 /// Maximum size of a response, in bytes.
 const MAX_MESSAGE_BYTES: usize = 100 * 1024 * 1024;
@@ -42,31 +42,30 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    fn read(certificate: &str, key: &str) -> Self {
+    fn read(dir: &str, name: &str) -> Self {
+        let read = |kind: &str| fs::read(fixture(&format!("{dir}/{name}.{kind}"))).unwrap();
         Self {
-            certificate: fs::read(fixture(certificate)).unwrap(),
-            key: fs::read(fixture(key)).unwrap(),
+            certificate: read("crt"),
+            key: read("key"),
         }
     }
 
     /// The orderer organisation's admin.
     pub(crate) fn admin() -> Self {
         let dir = "crypto/ordererOrganizations/orderer.test/users/Admin@orderer.test/tls";
-        Self::read(&format!("{dir}/client.crt"), &format!("{dir}/client.key"))
+        Self::read(dir, "client")
     }
 
-    /// An orderer.
     pub(crate) fn orderer(number: usize) -> Self {
         let dir = format!(
             "crypto/ordererOrganizations/orderer.test/orderers/orderer{number}.orderer.test/tls"
         );
-        Self::read(&format!("{dir}/server.crt"), &format!("{dir}/server.key"))
+        Self::read(&dir, "server")
     }
 
     /// A pair of `crypto/special`.
     pub(crate) fn special(name: &str) -> Self {
-        let dir = format!("crypto/special/{name}");
-        Self::read(&format!("{dir}/server.crt"), &format!("{dir}/server.key"))
+        Self::read(&format!("crypto/special/{name}"), "server")
     }
 }
 
@@ -79,6 +78,12 @@ pub(crate) fn orderer_admin() -> LocalMsp {
 /// The gRPC code and message with which a call ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CallStatus(pub(crate) i32, pub(crate) String);
+
+impl From<tonic::Status> for CallStatus {
+    fn from(status: tonic::Status) -> Self {
+        Self(status.code().into(), status.message().to_owned())
+    }
+}
 
 /// A response message or the end of a call.
 #[derive(Debug)]
@@ -95,38 +100,33 @@ pub(crate) struct GrpcConnection {
 
 impl GrpcConnection {
     /// Connects to an orderer, optionally with a client certificate.
-    pub(crate) async fn open(port: u16, identity: Option<&Identity>) -> Result<Self, String> {
+    pub(crate) async fn open(
+        port: u16,
+        identity: Option<&Identity>,
+    ) -> Result<Self, tonic::transport::Error> {
         let roots = Certificate::from_pem(fs::read(fixture(ROOTS)).unwrap());
         let mut tls = ClientTlsConfig::new()
             .ca_certificate(roots)
             .domain_name("localhost");
         if let Some(own) = identity {
-            tls = tls.identity(tonic::transport::Identity::from_pem(
-                &own.certificate,
-                &own.key,
-            ));
+            let identity = tonic::transport::Identity::from_pem(&own.certificate, &own.key);
+            tls = tls.identity(identity);
         }
         let endpoint = Endpoint::from_shared(format!("https://127.0.0.1:{port}"))
             .and_then(|endpoint| endpoint.tls_config(tls))
             .unwrap();
-        let channel = endpoint
-            .connect()
-            .await
-            .map_err(|error| format!("{error:?}"))?;
+        let channel = endpoint.connect().await?;
         Ok(Self { channel })
     }
 
-    /// Starts a Broadcast call.
     pub(crate) async fn broadcast(&self) -> Call {
         self.call(BROADCAST).await.unwrap()
     }
 
-    /// Starts a Deliver call.
     pub(crate) async fn deliver(&self) -> Call {
         self.call(DELIVER).await.unwrap()
     }
 
-    /// Starts a Step call.
     pub(crate) async fn step(&self) -> Result<Call, CallStatus> {
         self.call(STEP).await
     }
@@ -143,7 +143,7 @@ impl GrpcConnection {
         let responses = timeout(TIMEOUT, opening)
             .await
             .expect("the call starts in time")
-            .map_err(|status| CallStatus(status.code().into(), status.message().to_owned()))?;
+            .map_err(CallStatus::from)?;
         Ok(Call {
             sender,
             responses: responses.into_inner(),
@@ -212,10 +212,7 @@ impl Call {
         Some(match timeout(limit, self.responses.message()).await.ok()? {
             Ok(Some(message)) => CallEvent::Message(message),
             Ok(None) => CallEvent::Closed(CallStatus(0, String::new())),
-            Err(status) => CallEvent::Closed(CallStatus(
-                status.code().into(),
-                status.message().to_owned(),
-            )),
+            Err(status) => CallEvent::Closed(status.into()),
         })
     }
 

@@ -75,7 +75,6 @@ impl HttpClient {
         }
     }
 
-    /// Creates a plain HTTP client.
     pub(crate) fn plain(port: u16) -> Self {
         Self { port, tls: None }
     }
@@ -115,7 +114,6 @@ impl HttpClient {
             .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
     }
 
-    /// Sends a GET request.
     pub(crate) async fn get(&self, path: &str) -> HttpResponse {
         self.request("GET", path, &[], b"").await
     }
@@ -142,20 +140,15 @@ pub(crate) fn form(parts: &[(&str, Option<&str>, &[u8])]) -> ((String, String), 
     let mut body = Vec::new();
     for (name, file, content) in parts {
         let file = file.map_or_else(String::new, |file| format!("; filename=\"{file}\""));
-        body.extend_from_slice(
-            format!("--{BOUNDARY}\r\nContent-Disposition: form-data; name=\"{name}\"{file}\r\n")
-                .as_bytes(),
-        );
+        let disposition = format!("Content-Disposition: form-data; name=\"{name}\"{file}");
+        body.extend_from_slice(format!("--{BOUNDARY}\r\n{disposition}\r\n").as_bytes());
         body.extend_from_slice(b"Content-Type: application/octet-stream\r\n\r\n");
         body.extend_from_slice(content);
         body.extend_from_slice(b"\r\n");
     }
     body.extend_from_slice(format!("--{BOUNDARY}--\r\n").as_bytes());
-    let header = (
-        "Content-Type".to_owned(),
-        format!("multipart/form-data; boundary={BOUNDARY}"),
-    );
-    (header, body)
+    let content_type = format!("multipart/form-data; boundary={BOUNDARY}");
+    (("Content-Type".to_owned(), content_type), body)
 }
 
 async fn exchange(
@@ -191,13 +184,9 @@ fn read(received: &[u8]) -> Option<HttpResponse> {
         .filter_map(|line| line.split_once(": "))
         .map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned()))
         .collect();
-    let chunked = headers
-        .get("transfer-encoding")
-        .is_some_and(|value| value == "chunked");
-    let body = if chunked {
-        unchunk(body)?
-    } else {
-        body.to_owned()
+    let body = match headers.get("transfer-encoding").map(String::as_str) {
+        Some("chunked") => unchunk(body)?,
+        _ => body.to_owned(),
     };
     Some(HttpResponse {
         status,

@@ -7,7 +7,8 @@ mod recordings;
 pub(crate) mod replay;
 
 pub(crate) use calls::{
-    Call, CallEvent, CallStatus, Delivery, GrpcConnection, Identity, orderer_admin,
+    BROADCAST, Call, CallEvent, CallStatus, DELIVER, Delivery, GrpcConnection, Identity, STEP,
+    orderer_admin,
 };
 pub(crate) use http::{HttpClient, HttpResponse, connector, form};
 pub(crate) use node::Node;

@@ -74,13 +74,13 @@ pub(crate) async fn broadcast_requests(
 pub(crate) async fn deliver(
     line: &GrpcConnection,
     case: &Value,
-    meanwhile: Option<impl Future<Output = ()>>,
+    mut meanwhile: Option<impl Future<Output = ()>>,
 ) -> Differences {
+    let name = text(case, "name");
     let mut call = line.deliver().await;
     for request in requests(case) {
         call.send(request);
     }
-    let mut meanwhile = meanwhile;
     let mut blocks: Vec<u64> = Vec::new();
     let mut statuses = Vec::new();
     let blocks_expected: Vec<u64> = numbers(&case["blocks"]);
@@ -108,8 +108,7 @@ pub(crate) async fn deliver(
                         record_delivery(message, &mut blocks, &mut statuses)
                     }
                     Some(CallEvent::Closed(ended)) => {
-                        differences.push(format!("{}: {ended:?} too early", text(case, "name")));
-                        return differences;
+                        return vec![format!("{name}: {ended:?} too early")];
                     }
                     None => break,
                 }
@@ -120,18 +119,16 @@ pub(crate) async fn deliver(
         match call.next().await {
             CallEvent::Message(message) => record_delivery(message, &mut blocks, &mut statuses),
             CallEvent::Closed(ended) => {
-                differences.push(format!(
-                    "{}: {ended:?} after blocks {blocks:?} and statuses {statuses:?}",
-                    text(case, "name")
-                ));
-                return differences;
+                return vec![format!(
+                    "{name}: {ended:?} after blocks {blocks:?} and statuses {statuses:?}"
+                )];
             }
         }
     }
     if blocks != blocks_expected || statuses != statuses_expected {
         differences.push(format!(
-            "{}: blocks {blocks:?} and statuses {statuses:?}, recorded {blocks_expected:?} and {statuses_expected:?}",
-            text(case, "name")
+            "{name}: blocks {blocks:?} and statuses {statuses:?}, \
+             recorded {blocks_expected:?} and {statuses_expected:?}"
         ));
     }
     differences.extend(end(&mut call, case).await);
@@ -150,18 +147,18 @@ fn record_delivery(message: Bytes, blocks: &mut Vec<u64>, statuses: &mut Vec<i64
     }
 }
 
+fn recorded_end(case: &Value) -> &str {
+    let end = case["stream_after"].as_str();
+    end.or_else(|| case["result"].as_str()).unwrap()
+}
+
 /// Checks that the call stays open or ends as recorded in `stream_after` or `result`.
 pub(crate) async fn end(call: &mut Call, case: &Value) -> Option<String> {
-    let recorded = case["stream_after"]
-        .as_str()
-        .or_else(|| case["result"].as_str())
-        .unwrap();
+    let recorded = recorded_end(case);
     let name = text(case, "name");
     if recorded.starts_with("open") {
-        return call
-            .try_next()
-            .await
-            .map(|got| format!("{name}: {got:?}, recorded {recorded}"));
+        let event = call.try_next().await;
+        return event.map(|got| format!("{name}: {got:?}, recorded {recorded}"));
     }
     match call.next_within(TIMEOUT / 3).await {
         Some(CallEvent::Closed(ended)) => compare_end(&ended, case),
@@ -171,10 +168,7 @@ pub(crate) async fn end(call: &mut Call, case: &Value) -> Option<String> {
 
 /// Compares how a call ended with `stream_after` or `result`.
 pub(crate) fn compare_end(CallStatus(code, message): &CallStatus, case: &Value) -> Option<String> {
-    let recorded = case["stream_after"]
-        .as_str()
-        .or_else(|| case["result"].as_str())
-        .unwrap();
+    let recorded = recorded_end(case);
     let got = match code {
         0 => "closed with gRPC status OK".to_owned(),
         2 => format!("closed with gRPC status 2 Unknown: {message}"),
