@@ -71,7 +71,6 @@ impl ChainBase {
             .map_err(|error| StoreError::io("write", &path, error))
     }
 
-    /// Returns the retained block with this number, if any.
     pub(super) fn retained(&self, number: BlockNumber) -> Option<&StoredBlock> {
         self.retained.iter().find(|block| block.number() == number)
     }
@@ -140,34 +139,20 @@ mod tests {
     use quorate_testkit::hostile::{InputFormat, fuzz};
 
     use super::*;
-
-    fn recorded_block(number: BlockNumber) -> StoredBlock {
-        let chain = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../../../fixtures/fabric/chain"
-        );
-        let bytes = fs::read(format!("{chain}/{number:02}.block")).unwrap();
-        StoredBlock::decode(bytes.into()).unwrap()
-    }
+    use crate::tests::recorded_blocks;
 
     /// Fuzzes the parser with inputs whose checksum is corrected, because other inputs are rejected
     /// before parsing.
     #[test]
     fn fuzzed_base_file_is_rejected_or_consistent() {
-        let samples = [
-            vec![],
-            vec![recorded_block(BlockNumber::ZERO)],
-            vec![
-                recorded_block(BlockNumber::ZERO),
-                recorded_block(BlockNumber(15)),
-            ],
-        ]
-        .map(|retained| {
+        let blocks = recorded_blocks();
+        let retained = [blocks[0].clone(), blocks[15].clone()];
+        let samples = [0, 1, 2].map(|count| {
             let base = ChainBase {
                 first: BlockNumber(20),
                 file: 3,
                 previous_hash: Some([7; 32]),
-                retained,
+                retained: retained[..count].to_vec(),
             };
             assert_eq!(ChainBase::decode(&base.encode().into()), Some(base.clone()));
             base.encode()

@@ -22,7 +22,6 @@ const MAX_OPEN_FILES: usize = 4;
 const PREFIX: &str = "blockfile_";
 const FILE_MODE: u32 = 0o660;
 
-/// Returns the path of block file `number` in `dir`.
 pub(super) fn path(dir: &Path, number: u32) -> PathBuf {
     dir.join(format!("{PREFIX}{number:06}"))
 }

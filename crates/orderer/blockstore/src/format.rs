@@ -49,7 +49,6 @@ pub(super) fn encode_record(block: &Block) -> Vec<u8> {
     out
 }
 
-/// Encodes the length prefix for a record body of `length` bytes.
 pub(super) fn length_prefix(length: u32) -> Vec<u8> {
     let mut prefix = Vec::with_capacity(MAX_VARINT_BYTES);
     encode_varint(u64::from(length), &mut prefix);

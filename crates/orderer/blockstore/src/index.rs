@@ -29,7 +29,6 @@ const ENTRY_BYTES: u64 = 24;
 /// The position and checksum of a block's record body in the block files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RecordLocation {
-    /// The number of the block file.
     pub(super) file: u32,
     /// The byte offset of the record body in the block file.
     pub(super) offset: u64,
@@ -55,7 +54,6 @@ pub(super) struct Watermarks {
     pub(super) indexed: u64,
 }
 
-/// An open block index file.
 pub(super) struct BlockIndex {
     path: PathBuf,
     file: File,
@@ -168,7 +166,6 @@ impl BlockIndex {
         Ok(true)
     }
 
-    /// Writes the index entry of block `number`.
     pub(super) fn put(&self, number: u64, location: &RecordLocation) -> Result<(), StoreError> {
         self.file
             .write_all_at(&encode_entry(number, location), entry_offset(number))

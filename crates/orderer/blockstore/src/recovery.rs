@@ -33,7 +33,6 @@ use super::{StoreError, StoredBlock, files};
 /// The number of bytes read and rewritten at a time during recovery.
 const REWRITE_CHUNK_BYTES: u64 = 1 << 20;
 
-/// The state of a chain after recovery.
 pub(super) struct RecoveredChain {
     pub(super) index: BlockIndex,
     /// The number of the last block file.
@@ -41,7 +40,6 @@ pub(super) struct RecoveredChain {
     pub(super) size: u64,
     /// The newest block, or `None` if the block files are empty.
     pub(super) newest: Option<StoredBlock>,
-    /// The start of the chain.
     pub(super) base: ChainBase,
 }
 
@@ -195,7 +193,6 @@ struct ChainScanner<'a> {
     base: &'a ChainBase,
 }
 
-/// The result of scanning one record of a block file.
 enum ScannedRecord {
     Block {
         block: StoredBlock,

@@ -12,7 +12,9 @@ use prost::Message;
 use prost::encoding::encode_varint;
 use quorate_fabric::BlockNumber;
 use quorate_fabric::block as rules;
-use quorate_fabric::proto::common::{Block, BlockMetadata};
+use quorate_fabric::proto::common::{
+    Block, BlockMetadata, BlockMetadataIndex, LastConfig, Metadata,
+};
 use quorate_testkit::{directory, tier};
 use tempfile::TempDir;
 
@@ -20,37 +22,40 @@ use super::*;
 
 const CHANNEL: &str = "fixture";
 
-fn fixture(path: &str) -> PathBuf {
-    Path::new(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../../fixtures/fabric"
+fn recorded_file(number: usize) -> Vec<u8> {
+    let root = env!("CARGO_MANIFEST_DIR");
+    fs::read(format!(
+        "{root}/../../../fixtures/fabric/chain/{number:02}.block"
     ))
-    .join(path)
+    .unwrap()
 }
 
 /// Returns the 32 blocks of the chain recorded from Fabric.
 pub(crate) fn recorded_blocks() -> Vec<StoredBlock> {
     (0..32)
-        .map(|number| {
-            let bytes = fs::read(fixture(&format!("chain/{number:02}.block"))).unwrap();
-            StoredBlock::decode(bytes.into()).unwrap()
-        })
+        .map(|number| StoredBlock::decode(recorded_file(number).into()).unwrap())
         .collect()
 }
 
-/// Builds a chain of `count` small blocks.
+fn next_block(chain: &[StoredBlock], envelope: String) -> Block {
+    let previous = chain
+        .last()
+        .map_or(&[][..], |block| &block.header_hash()[..]);
+    let number = BlockNumber(chain.len() as u64);
+    rules::new_block(number, previous, vec![Bytes::from(envelope)])
+}
+
+fn with_signatures(mut block: Block, signatures: &'static [u8]) -> StoredBlock {
+    let metadata = vec![Bytes::from_static(signatures), Bytes::new()];
+    block.metadata = Some(BlockMetadata { metadata });
+    StoredBlock::new(&block).unwrap()
+}
+
 fn small_blocks(count: u64) -> Vec<StoredBlock> {
-    let mut blocks: Vec<StoredBlock> = Vec::new();
+    let mut blocks = Vec::new();
     for number in 0..count {
-        let previous = blocks
-            .last()
-            .map_or(&[][..], |block| &block.header_hash()[..]);
-        let envelope = Bytes::from(format!("envelope of block {number}"));
-        let mut block = rules::new_block(BlockNumber(number), previous, vec![envelope]);
-        block.metadata = Some(BlockMetadata {
-            metadata: vec![Bytes::from_static(b"signatures"), Bytes::new()],
-        });
-        blocks.push(StoredBlock::new(&block).unwrap());
+        let block = next_block(&blocks, format!("envelope of block {number}"));
+        blocks.push(with_signatures(block, b"signatures"));
     }
     blocks
 }
@@ -61,11 +66,9 @@ fn fabric_record(block: &Block) -> Vec<u8> {
         encode_varint(content.len() as u64, out);
         out.extend(content);
     }
-    let (header, data, metadata) = (
-        block.header.as_ref().unwrap(),
-        &block.data.as_ref().unwrap().data,
-        &block.metadata.as_ref().unwrap().metadata,
-    );
+    let header = block.header.as_ref().unwrap();
+    let data = &block.data.as_ref().unwrap().data;
+    let metadata = &block.metadata.as_ref().unwrap().metadata;
     let mut body = Vec::new();
     encode_varint(header.number, &mut body);
     bytes(&mut body, &header.data_hash);
@@ -79,19 +82,36 @@ fn fabric_record(block: &Block) -> Vec<u8> {
     record
 }
 
-struct LedgerDir {
-    temp_dir: TempDir,
+fn fabric_file(blocks: &[StoredBlock]) -> Vec<u8> {
+    let record = |block: &StoredBlock| fabric_record(&block.block());
+    blocks.iter().flat_map(record).collect()
 }
+
+pub(crate) fn append_all(store: &BlockStore, blocks: &[StoredBlock]) {
+    for block in blocks {
+        store.append(block).unwrap();
+    }
+}
+
+fn flipped(bytes: &[u8], offset: usize, mask: u8) -> Vec<u8> {
+    let mut bytes = bytes.to_vec();
+    bytes[offset] ^= mask;
+    bytes
+}
+
+fn open_for_writing(path: &Path) -> fs::File {
+    fs::File::options().write(true).open(path).unwrap()
+}
+
+struct LedgerDir(TempDir);
 
 impl LedgerDir {
     fn new() -> Self {
-        Self {
-            temp_dir: tempfile::tempdir().unwrap(),
-        }
+        Self(tempfile::tempdir().unwrap())
     }
 
     fn path(&self) -> &Path {
-        self.temp_dir.path()
+        self.0.path()
     }
 
     fn open(&self) -> Ledgers {
@@ -117,13 +137,18 @@ impl LedgerDir {
         dir
     }
 
+    /// Copies the directory and replaces the first block file of the copy.
+    fn snapshot_with_file(&self, bytes: &[u8]) -> Self {
+        let dir = self.snapshot();
+        fs::write(dir.file(0), bytes).unwrap();
+        dir
+    }
+
     /// Creates a ledger with these blocks, then syncs and closes it.
     fn with_blocks(blocks: &[StoredBlock]) -> Self {
         let dir = Self::new();
         let store = dir.open().get_or_create(CHANNEL).unwrap();
-        for block in blocks {
-            store.append(block).unwrap();
-        }
+        append_all(&store, blocks);
         store.sync().unwrap();
         dir
     }
@@ -131,20 +156,27 @@ impl LedgerDir {
     fn store(&self) -> Result<BlockStore, StoreError> {
         Ok(self.open().get(CHANNEL)?.unwrap())
     }
+
+    #[track_caller]
+    fn assert_corrupt_at(&self, file: u32, offset: usize) {
+        let location = expect_corruption(self.store());
+        assert_eq!(location, (self.file(file), offset as u64));
+    }
+
+    fn copy_to(&self, destination: &Self) -> Result<CopySummary, CopyError> {
+        let (from, to) = (self.chain_dir(), destination.chain_dir());
+        copy(&from, &to, CHANNEL, CopyExtent::All)
+    }
 }
 
 fn assert_chain(store: &BlockStore, blocks: &[StoredBlock]) {
-    assert_eq!(store.height(), BlockNumber(blocks.len() as u64));
+    let height = BlockNumber(blocks.len() as u64);
+    assert_eq!(store.height(), height);
     for block in blocks {
         let read = store.read(block.number()).unwrap().unwrap();
         assert_eq!(*read, *block);
     }
-    assert!(
-        store
-            .read(BlockNumber(blocks.len() as u64))
-            .unwrap()
-            .is_none()
-    );
+    assert!(store.read(height).unwrap().is_none());
     assert!(store.read(BlockNumber::MAX).unwrap().is_none());
     assert_eq!(store.newest().as_deref(), blocks.last());
 }
@@ -160,16 +192,12 @@ fn expect_corruption(result: Result<BlockStore, StoreError>) -> (PathBuf, u64) {
 fn block_file_matches_fabric_format() {
     let blocks = recorded_blocks();
     let dir = LedgerDir::with_blocks(&blocks);
-    let expected: Vec<u8> = blocks
-        .iter()
-        .flat_map(|block| fabric_record(&block.block()))
-        .collect();
-    assert_eq!(fs::read(dir.file(0)).unwrap(), expected);
+    assert_eq!(fs::read(dir.file(0)).unwrap(), fabric_file(&blocks));
 
     let store = dir.store().unwrap();
     assert_chain(&store, &blocks);
     for (number, block) in blocks.iter().enumerate() {
-        let file = fs::read(fixture(&format!("chain/{number:02}.block"))).unwrap();
+        let file = recorded_file(number);
         assert_eq!(block.encoded(), &file);
     }
     let newest = blocks[31].block();
@@ -190,11 +218,7 @@ fn fabric_ledger_is_adopted() {
     // be empty.
     let (first, second) = blocks[..31].split_at(20);
     for (number, part) in [(0, first), (1, second), (2, &[])] {
-        let bytes: Vec<u8> = part
-            .iter()
-            .flat_map(|block| fabric_record(&block.block()))
-            .collect();
-        fs::write(dir.file(number), bytes).unwrap();
+        fs::write(dir.file(number), fabric_file(part)).unwrap();
     }
 
     let ledgers = dir.open();
@@ -203,10 +227,7 @@ fn fabric_ledger_is_adopted() {
     assert_chain(&store, &blocks[..31]);
     store.append(&blocks[31]).unwrap();
     assert_chain(&store, &blocks);
-    assert_eq!(
-        fs::read(dir.file(2)).unwrap(),
-        fabric_record(&blocks[31].block())
-    );
+    assert_eq!(fs::read(dir.file(2)).unwrap(), fabric_file(&blocks[31..]));
     assert!(
         !dir.path().join("index").exists(),
         "Fabric's index must be deleted, because it lacks the new block"
@@ -228,12 +249,7 @@ fn torn_tail_is_truncated() {
     for kept_bytes in (end - last..end).step_by(stride()) {
         for with_index in [true, false] {
             let dir = original.snapshot();
-            fs::File::options()
-                .write(true)
-                .open(dir.file(0))
-                .unwrap()
-                .set_len(kept_bytes)
-                .unwrap();
+            open_for_writing(&dir.file(0)).set_len(kept_bytes).unwrap();
             if !with_index {
                 fs::remove_file(dir.index()).unwrap();
             }
@@ -258,10 +274,7 @@ fn corrupt_unsynced_tail_is_truncated() {
     let bytes = fs::read(dir.file(0)).unwrap();
     for offset in (start..bytes.len()).step_by(stride()) {
         for mask in [0x01, 0x80, 0xff] {
-            let crashed = dir.snapshot();
-            let mut bytes = bytes.clone();
-            bytes[offset] ^= mask;
-            fs::write(crashed.file(0), &bytes).unwrap();
+            let crashed = dir.snapshot_with_file(&flipped(&bytes, offset, mask));
             assert_chain(&crashed.store().unwrap(), &blocks[..3]);
         }
     }
@@ -273,20 +286,12 @@ fn recovery_handles_several_unsynced_blocks() {
     let dir = LedgerDir::with_blocks(&blocks[..2]);
     let store = dir.store().unwrap();
     assert_eq!(store.synced_height(), BlockNumber(2));
-    for block in &blocks[2..] {
-        store.append(block).unwrap();
-    }
+    append_all(&store, &blocks[2..]);
     assert_eq!(store.synced_height(), BlockNumber(2));
     // Simulate a power failure that loses the pages of block 3 but not those of later blocks.
-    let crashed = dir.snapshot();
     let mut bytes = fs::read(dir.file(0)).unwrap();
-    let start: usize = blocks[..3]
-        .iter()
-        .map(|block| fabric_record(&block.block()).len())
-        .sum();
-    let length = fabric_record(&blocks[3].block()).len();
-    bytes[start..start + length].fill(0);
-    fs::write(crashed.file(0), &bytes).unwrap();
+    bytes[fabric_file(&blocks[..3]).len()..fabric_file(&blocks[..4]).len()].fill(0);
+    let crashed = dir.snapshot_with_file(&bytes);
     assert_chain(&crashed.store().unwrap(), &blocks[..3]);
     // If no pages are lost, all blocks are recovered and made durable.
     let crashed = dir.snapshot();
@@ -302,17 +307,12 @@ fn recovery_rewrites_unsynced_blocks() {
     let blocks = small_blocks(4);
     let dir = LedgerDir::with_blocks(&blocks[..2]);
     let store = dir.store().unwrap();
-    for block in &blocks[2..] {
-        store.append(block).unwrap();
-    }
+    append_all(&store, &blocks[2..]);
     let crashed = dir.snapshot();
     let bytes = fs::read(crashed.file(0)).unwrap();
     let long_ago = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
     for known_durable in [false, true] {
-        let file = fs::File::options()
-            .write(true)
-            .open(crashed.file(0))
-            .unwrap();
+        let file = open_for_writing(&crashed.file(0));
         file.set_modified(long_ago).unwrap();
         assert_chain(&crashed.store().unwrap(), &blocks);
         let written = fs::metadata(crashed.file(0)).unwrap().modified().unwrap();
@@ -328,13 +328,11 @@ fn corrupt_durable_block_is_rejected() {
     let bytes = fs::read(original.file(0)).unwrap();
     let start = bytes.len() - fabric_record(&blocks[3].block()).len();
     for offset in start..bytes.len() {
-        let dir = original.snapshot();
-        let mut bytes = bytes.clone();
-        bytes[offset] ^= 0x10;
-        fs::write(dir.file(0), &bytes).unwrap();
-        assert_eq!(expect_corruption(dir.store()), (dir.file(0), start as u64));
+        let bytes = flipped(&bytes, offset, 0x10);
+        let dir = original.snapshot_with_file(&bytes);
+        dir.assert_corrupt_at(0, start);
         // Opening does not modify the corrupt file, so a second attempt fails in the same way.
-        assert_eq!(expect_corruption(dir.store()), (dir.file(0), start as u64));
+        dir.assert_corrupt_at(0, start);
         assert_eq!(fs::read(dir.file(0)).unwrap(), bytes);
     }
 }
@@ -351,11 +349,8 @@ fn mid_chain_corruption_reports_file_and_offset() {
     let hashed = record.len() - fabric_metadata_len(&blocks[1]);
     for offset in (start..start + hashed).step_by(stride()) {
         for mask in [0x01, 0x10, 0x80, 0xff] {
-            let mut bytes = bytes.clone();
-            bytes[offset] ^= mask;
-
-            let dir = original.snapshot();
-            fs::write(dir.file(0), &bytes).unwrap();
+            let bytes = flipped(&bytes, offset, mask);
+            let dir = original.snapshot_with_file(&bytes);
             fs::remove_file(dir.index()).unwrap();
             assert_eq!(
                 expect_corruption(dir.store()),
@@ -367,10 +362,7 @@ fn mid_chain_corruption_reports_file_and_offset() {
     }
     // With an index, old blocks are checked only when they are read.
     for offset in (start + 2..start + record.len()).step_by(stride()) {
-        let dir = original.snapshot();
-        let mut bytes = bytes.clone();
-        bytes[offset] ^= 0x10;
-        fs::write(dir.file(0), &bytes).unwrap();
+        let dir = original.snapshot_with_file(&flipped(&bytes, offset, 0x10));
         let store = dir.store().unwrap();
         assert_eq!(*store.read(BlockNumber(2)).unwrap().unwrap(), blocks[2]);
         let error = store.read(BlockNumber(1)).unwrap_err();
@@ -385,10 +377,7 @@ fn mid_chain_corruption_reports_file_and_offset() {
 fn corrupt_length_is_not_treated_as_torn_tail() {
     let blocks = recorded_blocks();
     let original = LedgerDir::with_blocks(&blocks);
-    let start: usize = blocks[..10]
-        .iter()
-        .map(|block| fabric_record(&block.block()).len())
-        .sum();
+    let start = fabric_file(&blocks[..10]).len();
     let mut bytes = fs::read(original.file(0)).unwrap();
     assert!(
         bytes[start + 1] < 0x80,
@@ -398,27 +387,25 @@ fn corrupt_length_is_not_treated_as_torn_tail() {
     // the end of the file.
     bytes[start + 1] |= 0x80;
     for with_index in [true, false] {
-        let dir = original.snapshot();
-        fs::write(dir.file(0), &bytes).unwrap();
+        let dir = original.snapshot_with_file(&bytes);
         let mut index = fs::read(dir.index()).unwrap();
         *index.last_mut().unwrap() ^= 1;
         fs::write(dir.index(), &index).unwrap();
         if !with_index {
             fs::remove_file(dir.index()).unwrap();
         }
-        assert_eq!(expect_corruption(dir.store()), (dir.file(0), start as u64));
+        dir.assert_corrupt_at(0, start);
         assert_eq!(fs::read(dir.file(0)).unwrap(), bytes);
     }
     // Corrupt the newest record's length but leave its block intact. A torn write cannot produce
     // this state.
     let last = fs::metadata(original.file(0)).unwrap().len() as usize
         - fabric_record(&blocks[31].block()).len();
-    let dir = original.snapshot();
     let mut bytes = fs::read(original.file(0)).unwrap();
     bytes[last + 1] |= 0x40;
-    fs::write(dir.file(0), &bytes).unwrap();
+    let dir = original.snapshot_with_file(&bytes);
     fs::remove_file(dir.index()).unwrap();
-    assert_eq!(expect_corruption(dir.store()), (dir.file(0), last as u64));
+    dir.assert_corrupt_at(0, last);
 }
 
 /// Syncing all ledgers at shutdown ensures that a later change to the newest block counts as
@@ -429,9 +416,7 @@ fn sync_covers_all_ledgers() {
     let ledgers = Ledgers::open(dir.path()).unwrap();
     let stores = ["books", "loans"].map(|name| ledgers.get_or_create(name).unwrap());
     for store in &stores {
-        for block in small_blocks(3) {
-            store.append(&block).unwrap();
-        }
+        append_all(store, &small_blocks(3));
         assert_eq!(store.synced_height(), BlockNumber::ZERO);
     }
     ledgers.sync().unwrap();
@@ -450,30 +435,18 @@ fn watermark_applies_despite_corrupt_entries() {
     *index.last_mut().unwrap() ^= 1;
     fs::write(original.index(), &index).unwrap();
     let bytes = fs::read(original.file(0)).unwrap();
-    let length = |number: usize| fabric_record(&blocks[number].block()).len();
-    let start_of_2 = length(0) + length(1);
-    let start_of_3 = start_of_2 + length(2);
+    let start_of_2 = fabric_file(&blocks[..2]).len();
+    let start_of_3 = fabric_file(&blocks[..3]).len();
 
-    let changed = original.snapshot();
-    let mut changed_bytes = bytes.clone();
-    changed_bytes[start_of_3 + 10] ^= 1;
-    fs::write(changed.file(0), &changed_bytes).unwrap();
-    assert_eq!(
-        expect_corruption(changed.store()),
-        (changed.file(0), start_of_3 as u64)
-    );
+    let changed = original.snapshot_with_file(&flipped(&bytes, start_of_3 + 10, 1));
+    changed.assert_corrupt_at(0, start_of_3);
 
     // Truncating here would drop more than the last block.
-    let truncated = original.snapshot();
-    fs::write(truncated.file(0), &bytes[..start_of_2 + 5]).unwrap();
-    assert_eq!(
-        expect_corruption(truncated.store()),
-        (truncated.file(0), start_of_2 as u64)
-    );
+    let truncated = original.snapshot_with_file(&bytes[..start_of_2 + 5]);
+    truncated.assert_corrupt_at(0, start_of_2);
 
     // An older copy of the block file is shorter but not corrupt, so it opens successfully.
-    let older = original.snapshot();
-    fs::write(older.file(0), &bytes[..start_of_2]).unwrap();
+    let older = original.snapshot_with_file(&bytes[..start_of_2]);
     assert_chain(&older.store().unwrap(), &blocks[..2]);
 }
 
@@ -491,27 +464,21 @@ fn corrupt_index_is_rebuilt() {
     let mut variants = vec![Vec::new(), b"nonsense".to_vec(), index[..40].to_vec()];
     variants.push(index[..index.len() - 1].to_vec());
     for offset in (0..index.len()).step_by(stride()) {
-        let mut variant = index.clone();
-        variant[offset] ^= 0x04;
-        variants.push(variant);
+        variants.push(flipped(&index, offset, 0x04));
     }
     for variant in variants {
         let dir = original.snapshot();
         fs::write(dir.index(), &variant).unwrap();
-        match dir.store() {
-            Ok(store) => {
-                // Opening does not check old index entries. A corrupt entry is detected when its
-                // block is read.
-                for block in &blocks {
-                    match store.read(block.number()) {
-                        Ok(read) => assert_eq!(*read.unwrap(), *block),
-                        Err(StoreError::CorruptIndex { path, .. }) => assert_eq!(path, dir.index()),
-                        Err(error) => panic!("{error}"),
-                    }
-                }
+        let store = dir.store().unwrap();
+        // Opening does not check old index entries. Reading a block checks its entry.
+        for block in &blocks {
+            match store.read(block.number()) {
+                Ok(read) => assert_eq!(*read.unwrap(), *block),
+                Err(StoreError::CorruptIndex { path, .. }) => assert_eq!(path, dir.index()),
+                Err(error) => panic!("{error}"),
             }
-            Err(error) => panic!("{error}"),
         }
+        drop(store);
         fs::remove_file(dir.index()).unwrap();
         assert_chain(&dir.store().unwrap(), &blocks);
         assert_eq!(fs::metadata(dir.index()).unwrap().len(), index.len() as u64);
@@ -524,9 +491,7 @@ fn block_files_rotate_at_size_limit() {
     let dir = LedgerDir::new();
     let ledgers = Ledgers::open_with_file_size(dir.path(), 50_000).unwrap();
     let store = ledgers.get_or_create(CHANNEL).unwrap();
-    for block in &blocks {
-        store.append(block).unwrap();
-    }
+    append_all(&store, &blocks);
     assert_chain(&store, &blocks);
     drop((ledgers, store));
     assert!(dir.file(5).exists());
@@ -544,13 +509,13 @@ fn block_files_rotate_at_size_limit() {
     let torn = dir.snapshot();
     fs::remove_file(torn.index()).unwrap();
     let length = fs::metadata(torn.file(2)).unwrap().len();
-    let file = fs::File::options().write(true).open(torn.file(2)).unwrap();
+    let file = open_for_writing(&torn.file(2));
     file.set_len(length - 1).unwrap();
     assert_eq!(expect_corruption(torn.store()).0, torn.file(2));
 
     let missing = dir.snapshot();
     fs::remove_file(missing.file(3)).unwrap();
-    assert_eq!(expect_corruption(missing.store()), (missing.file(3), 0));
+    missing.assert_corrupt_at(3, 0);
 }
 
 #[test]
@@ -726,16 +691,8 @@ fn ledger_dir_is_locked_exclusively() {
 fn channel_names_cannot_escape_ledger_dir() {
     let dir = LedgerDir::new();
     let ledgers = dir.open();
-    for name in [
-        "",
-        ".",
-        "..",
-        "../x",
-        "a/b",
-        "a\0b",
-        ".hidden",
-        &"x".repeat(250),
-    ] {
+    let too_long = "x".repeat(250);
+    for name in ["", ".", "..", "../x", "a/b", "a\0b", ".hidden", &too_long] {
         let assert_rejected = |result: Result<(), StoreError>| {
             assert!(
                 matches!(result, Err(StoreError::InvalidName { .. })),
@@ -759,21 +716,13 @@ fn channel_names_cannot_escape_ledger_dir() {
 
 #[test]
 fn malformed_blocks_are_rejected() {
-    for (bytes, part) in [
-        (Block::default().encode_to_vec(), "header"),
-        (
-            Block {
-                header: Some(Default::default()),
-                ..Block::default()
-            }
-            .encode_to_vec(),
-            "data",
-        ),
-    ] {
-        assert_eq!(
-            StoredBlock::decode(bytes.into()).unwrap_err(),
-            BlockFormatError::Missing(part)
-        );
+    let header_only = Block {
+        header: Some(Default::default()),
+        ..Block::default()
+    };
+    for (block, part) in [(Block::default(), "header"), (header_only, "data")] {
+        let error = StoredBlock::decode(block.encode_to_vec().into()).unwrap_err();
+        assert_eq!(error, BlockFormatError::Missing(part));
     }
     assert!(matches!(
         StoredBlock::decode(Bytes::from_static(b"\xff\xff")),
@@ -792,34 +741,23 @@ fn store_with_small_files(blocks: &[StoredBlock]) -> (LedgerDir, BlockStore) {
     let dir = LedgerDir::new();
     let ledgers = Ledgers::open_with_file_size(dir.path(), 500).unwrap();
     let store = ledgers.get_or_create(CHANNEL).unwrap();
-    for block in blocks {
-        store.append(block).unwrap();
-    }
+    append_all(&store, blocks);
     store.sync().unwrap();
     (dir, store)
 }
 
 /// Builds a chain whose last config index is 0 before block 5, and 5 from then on.
 fn blocks_with_last_config(count: u64) -> Vec<StoredBlock> {
-    let mut blocks: Vec<StoredBlock> = Vec::new();
+    let mut blocks = Vec::new();
     for number in 0..count {
-        let previous = blocks
-            .last()
-            .map_or(&[][..], |block| &block.header_hash()[..]);
-        let envelope = Bytes::from(format!("envelope of block {number}"));
-        let mut block = rules::new_block(BlockNumber(number), previous, vec![envelope]);
-        let last_config = quorate_fabric::proto::common::LastConfig {
-            index: if number < 5 { 0 } else { 5 },
-        };
-        let value = quorate_fabric::proto::common::Metadata {
-            value: last_config.encode_to_vec(),
+        let mut block = next_block(&blocks, format!("envelope of block {number}"));
+        let index = if number < 5 { 0 } else { 5 };
+        let metadata = Metadata {
+            value: LastConfig { index }.encode_to_vec(),
             signatures: Vec::new(),
         };
-        rules::set_metadata(
-            &mut block,
-            quorate_fabric::proto::common::BlockMetadataIndex::LastConfig,
-            value.encode_to_vec().into(),
-        );
+        let encoded = metadata.encode_to_vec().into();
+        rules::set_metadata(&mut block, BlockMetadataIndex::LastConfig, encoded);
         blocks.push(StoredBlock::new(&block).unwrap());
     }
     blocks
@@ -901,9 +839,7 @@ fn pruned_chain_without_valid_base_is_rejected() {
     let base = dir.chain_dir().join(base::FILE_NAME);
     let original = fs::read(&base).unwrap();
     for offset in (0..original.len()).step_by(stride()) {
-        let mut flipped = original.clone();
-        flipped[offset] ^= 0x10;
-        fs::write(&base, &flipped).unwrap();
+        fs::write(&base, flipped(&original, offset, 0x10)).unwrap();
         assert!(
             matches!(dir.store(), Err(StoreError::Corrupt { .. })),
             "{offset}"
@@ -990,7 +926,7 @@ fn truncated_record_at_the_largest_block_number_does_not_overflow() {
     base.write(&dir.chain_dir()).unwrap();
     fs::write(dir.file(0), [0x80]).unwrap();
     fs::write(dir.file(1), []).unwrap();
-    assert_eq!(expect_corruption(dir.store()), (dir.file(0), 0));
+    dir.assert_corrupt_at(0, 0);
 }
 
 #[test]
@@ -998,21 +934,12 @@ fn copy_is_incremental_and_opens_as_chain() {
     let blocks = blocks_with_last_config(60);
     let (dir, store) = store_with_small_files(&blocks[..30]);
     let backup = LedgerDir::new();
-    let run = || {
-        copy(
-            &dir.chain_dir(),
-            &backup.chain_dir(),
-            CHANNEL,
-            CopyExtent::All,
-        )
-    };
+    let run = || dir.copy_to(&backup);
     let first = run().unwrap();
     assert_eq!((first.first, first.height), (0, 30));
     assert_eq!(first.head, Some(*blocks[29].header_hash()));
     assert_eq!(run().unwrap().added, 0);
-    for block in &blocks[30..50] {
-        store.append(block).unwrap();
-    }
+    append_all(&store, &blocks[30..50]);
     let second = run().unwrap();
     assert_eq!(second.height, 50);
     assert!(second.added > 0);
@@ -1023,13 +950,7 @@ fn copy_is_incremental_and_opens_as_chain() {
 
     // A chain cannot be copied over a longer copy of itself.
     let (behind, _) = store_with_small_files(&blocks[..40]);
-    let error = copy(
-        &behind.chain_dir(),
-        &backup.chain_dir(),
-        CHANNEL,
-        CopyExtent::All,
-    )
-    .unwrap_err();
+    let error = behind.copy_to(&backup).unwrap_err();
     assert!(
         matches!(error, CopyError::DestinationAhead { .. }),
         "{error}"
@@ -1039,22 +960,14 @@ fn copy_is_incremental_and_opens_as_chain() {
     // first block, and a copy with a gap is rejected.
     store.sync().unwrap();
     let pruned = store.prune(BlockNumber(25)).unwrap();
-    for block in &blocks[50..] {
-        store.append(block).unwrap();
-    }
+    append_all(&store, &blocks[50..]);
     assert_eq!(run().unwrap().height, 60);
     assert_eq!(
         backup.snapshot().store().unwrap().first_block(),
         BlockNumber::ZERO
     );
     let fresh = LedgerDir::new();
-    let copied = copy(
-        &dir.chain_dir(),
-        &fresh.chain_dir(),
-        CHANNEL,
-        CopyExtent::All,
-    )
-    .unwrap();
+    let copied = dir.copy_to(&fresh).unwrap();
     assert_eq!((copied.first, copied.height), (pruned.first, 60));
     let opened = fresh.store().unwrap();
     assert_eq!(
@@ -1063,20 +976,8 @@ fn copy_is_incremental_and_opens_as_chain() {
     );
     let short = LedgerDir::new();
     let (short_chain, _) = store_with_small_files(&blocks[..5]);
-    copy(
-        &short_chain.chain_dir(),
-        &short.chain_dir(),
-        CHANNEL,
-        CopyExtent::All,
-    )
-    .unwrap();
-    let error = copy(
-        &dir.chain_dir(),
-        &short.chain_dir(),
-        CHANNEL,
-        CopyExtent::All,
-    )
-    .unwrap_err();
+    short_chain.copy_to(&short).unwrap();
+    let error = dir.copy_to(&short).unwrap_err();
     assert!(matches!(error, CopyError::Gap { .. }), "{error}");
 
     // A symbolic link to the source is detected as the same directory.
@@ -1091,13 +992,9 @@ fn archive_contains_only_complete_files() {
     let blocks = blocks_with_last_config(50);
     let (dir, store) = store_with_small_files(&blocks);
     let archive = LedgerDir::new();
-    let copied = copy(
-        &dir.chain_dir(),
-        &archive.chain_dir(),
-        CHANNEL,
-        CopyExtent::WholeFilesBelow(30),
-    )
-    .unwrap();
+    let (from, to) = (dir.chain_dir(), archive.chain_dir());
+    let archive_below = |number| copy(&from, &to, CHANNEL, CopyExtent::WholeFilesBelow(number));
+    let copied = archive_below(30).unwrap();
     assert_eq!(
         (BlockNumber(copied.height), copied.files),
         store.prune_boundary(BlockNumber(30)).unwrap()
@@ -1105,13 +1002,7 @@ fn archive_contains_only_complete_files() {
     let pruned = store.prune(BlockNumber(30)).unwrap();
     assert_eq!((pruned.first, pruned.files), (copied.height, copied.files));
     // The next archive run continues where the previous one ended.
-    let next = copy(
-        &dir.chain_dir(),
-        &archive.chain_dir(),
-        CHANNEL,
-        CopyExtent::WholeFilesBelow(45),
-    )
-    .unwrap();
+    let next = archive_below(45).unwrap();
     assert!(next.height > copied.height && next.height <= 45);
     assert_eq!(archive.store().unwrap().height(), BlockNumber(next.height));
 }
@@ -1121,33 +1012,16 @@ fn copy_rejects_forks_and_corruption() {
     let blocks = small_blocks(30);
     let (dir, _) = store_with_small_files(&blocks);
     let backup = LedgerDir::new();
-    copy(
-        &dir.chain_dir(),
-        &backup.chain_dir(),
-        CHANNEL,
-        CopyExtent::All,
-    )
-    .unwrap();
+    dir.copy_to(&backup).unwrap();
 
     // Build a fork that shares the first 12 blocks.
     let mut fork = blocks[..12].to_vec();
     for number in 12..40u64 {
-        let previous = fork[fork.len() - 1].header_hash().to_vec();
-        let envelope = Bytes::from(format!("another one {number:>9}"));
-        let mut block = rules::new_block(BlockNumber(number), &previous, vec![envelope]);
-        block.metadata = Some(BlockMetadata {
-            metadata: vec![Bytes::from_static(b"signatures"), Bytes::new()],
-        });
-        fork.push(StoredBlock::new(&block).unwrap());
+        let block = next_block(&fork, format!("another one {number:>9}"));
+        fork.push(with_signatures(block, b"signatures"));
     }
     let (forked, _) = store_with_small_files(&fork);
-    let error = copy(
-        &forked.chain_dir(),
-        &backup.chain_dir(),
-        CHANNEL,
-        CopyExtent::All,
-    )
-    .unwrap_err();
+    let error = forked.copy_to(&backup).unwrap_err();
     assert!(
         matches!(error, CopyError::ContentMismatch { block: 11..=12, .. }),
         "{error}"
@@ -1155,22 +1029,10 @@ fn copy_rejects_forks_and_corruption() {
     // Build the same blocks with another orderer's signatures.
     let resigned_blocks: Vec<StoredBlock> = blocks
         .iter()
-        .map(|stored| {
-            let mut block = stored.block();
-            block.metadata = Some(BlockMetadata {
-                metadata: vec![Bytes::from_static(b"of another"), Bytes::new()],
-            });
-            StoredBlock::new(&block).unwrap()
-        })
+        .map(|stored| with_signatures(stored.block(), b"of another"))
         .collect();
     let (other_ledger, _) = store_with_small_files(&resigned_blocks);
-    let error = copy(
-        &other_ledger.chain_dir(),
-        &backup.chain_dir(),
-        CHANNEL,
-        CopyExtent::All,
-    )
-    .unwrap_err();
+    let error = other_ledger.copy_to(&backup).unwrap_err();
     assert!(
         matches!(error, CopyError::SignatureMismatch { .. }),
         "{error}"
@@ -1180,39 +1042,16 @@ fn copy_rejects_forks_and_corruption() {
     let path = dir.file(2);
     let original = fs::read(&path).unwrap();
     for offset in (0..original.len()).step_by(stride()) {
-        let mut flipped = original.clone();
-        flipped[offset] ^= 0x40;
-        fs::write(&path, &flipped).unwrap();
+        fs::write(&path, flipped(&original, offset, 0x40)).unwrap();
         let fresh = LedgerDir::new();
-        let outcome = copy(
-            &dir.chain_dir(),
-            &fresh.chain_dir(),
-            CHANNEL,
-            CopyExtent::All,
-        );
+        let outcome = dir.copy_to(&fresh);
         // No hash covers the metadata, so a new copy may succeed. Comparison with an existing copy
         // still detects the change.
         if let Ok(copied) = outcome {
             assert_eq!(copied.height, 30);
         }
-        let repeated = copy(
-            &dir.chain_dir(),
-            &backup.chain_dir(),
-            CHANNEL,
-            CopyExtent::All,
-        );
-        assert!(repeated.is_err(), "{offset}");
+        assert!(dir.copy_to(&backup).is_err(), "{offset}");
     }
     fs::write(&path, &original).unwrap();
-    assert_eq!(
-        copy(
-            &dir.chain_dir(),
-            &backup.chain_dir(),
-            CHANNEL,
-            CopyExtent::All
-        )
-        .unwrap()
-        .added,
-        0
-    );
+    assert_eq!(dir.copy_to(&backup).unwrap().added, 0);
 }

@@ -700,7 +700,7 @@ impl Group {
         }
     }
 
-    /// Returns the current term and the id of its leader. The id is 0 if no leader is known.
+    /// Returns the current term and its leader, which is [`RaftId::NONE`] if no leader is known.
     pub fn term_and_leader(&self) -> (Term, RaftId) {
         (Term(self.node.raft.term), RaftId(self.node.raft.leader_id))
     }
@@ -766,7 +766,6 @@ impl Group {
                 .any(|write| write.snapshot_index.is_some())
     }
 
-    /// Returns whether any entry or snapshot is not yet durable.
     fn has_unpersisted_entries(&self) -> bool {
         let log = &self.node.raft.raft_log;
         log.persisted != log.last_index()

@@ -13,7 +13,6 @@ use crate::RaftId;
 /// The `tracing` target of consensus log messages, which matches Fabric's logger name.
 pub const LOG_TARGET: &str = "orderer.consensus.etcdraft";
 
-/// Creates the `slog` logger for member `id` of the group called `name`.
 pub(crate) fn logger(name: &str, id: RaftId) -> Logger {
     Logger::root(
         TracingDrain {

@@ -130,7 +130,6 @@ fn decode(bytes: &Bytes) -> Result<(MembershipChange, Bytes), EntryError> {
     }
 }
 
-/// Converts a membership change to the `raft` crate's type.
 pub(crate) fn to_raft(change: MembershipChange) -> ConfChangeV2 {
     let mut single = ConfChangeSingle::default();
     match change {
@@ -217,7 +216,9 @@ mod tests {
     proptest! {
         #[test]
         fn what_was_encoded_is_decoded(member in 1_u64.., add: bool, context: Vec<u8>) {
-            let change = if add { MembershipChange::Add(RaftId(member)) } else { MembershipChange::Remove(RaftId(member)) };
+            let member = RaftId(member);
+            let change =
+                if add { MembershipChange::Add(member) } else { MembershipChange::Remove(member) };
             prop_assert_eq!(decode(&encode(change, &context)), Ok((change, Bytes::from(context))));
         }
 

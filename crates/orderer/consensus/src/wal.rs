@@ -190,7 +190,6 @@ pub struct RecoveredGroup {
     pub(crate) recovery_state: RecoveryState,
     pub(crate) hard_state: HardState,
     pub(crate) snapshot: Option<Snapshot>,
-    /// The index of the first entry in the log.
     pub(crate) first_index: u64,
     pub(crate) prev_term: u64,
     pub(crate) last_index: u64,

@@ -394,7 +394,7 @@ mod tests {
     use quorate_testkit::tier;
 
     use super::*;
-    use crate::tests::recorded_blocks;
+    use crate::tests::{append_all, recorded_blocks};
     use crate::{Ledgers, StoredBlock};
 
     struct StoredChain {
@@ -403,18 +403,15 @@ mod tests {
     }
 
     impl StoredChain {
-        fn new() -> Self {
+        fn new(blocks: &[StoredBlock]) -> Self {
             let location = tempfile::tempdir().unwrap();
-            let blocks = recorded_blocks();
             let config = ChannelConfig::from_block(&blocks[0].block()).unwrap();
             let channel = config.channel_id().to_owned();
             let store = Ledgers::open(location.path())
                 .unwrap()
                 .get_or_create(&channel)
                 .unwrap();
-            for block in &blocks {
-                store.append(block).unwrap();
-            }
+            append_all(&store, blocks);
             store.sync().unwrap();
             Self { location, channel }
         }
@@ -434,7 +431,7 @@ mod tests {
 
     #[test]
     fn fabric_chain_is_intact_with_and_without_index() {
-        let stored = StoredChain::new();
+        let stored = StoredChain::new(&recorded_blocks());
         for _ in 0..2 {
             let report = stored.report();
             assert!(report.is_intact(), "{:?}", report.findings);
@@ -448,7 +445,7 @@ mod tests {
 
     #[test]
     fn flipped_byte_is_detected_and_located() {
-        let stored = StoredChain::new();
+        let stored = StoredChain::new(&recorded_blocks());
         let original = fs::read(stored.file()).unwrap();
         // A prime stride hits every kind of field across the file.
         for position in (0..original.len()).step_by(tier::scale(7_919, 997)) {
@@ -472,23 +469,12 @@ mod tests {
 
     #[test]
     fn invalid_signature_is_detected() {
-        let stored = StoredChain::new();
-        let blocks = recorded_blocks();
-        fs::remove_dir_all(stored.chain_dir()).unwrap();
-        let store = Ledgers::open(stored.location.path())
-            .unwrap()
-            .get_or_create(&stored.channel)
-            .unwrap();
-        for block in &blocks {
-            let mut block = block.block();
-            if block.header.as_ref().unwrap().number == 9 {
-                let metadata = block.metadata.as_mut().unwrap();
-                metadata.metadata[0] = blocks[8].block().metadata.unwrap().metadata[0].clone();
-            }
-            store.append(&StoredBlock::new(&block).unwrap()).unwrap();
-        }
-        store.sync().unwrap();
-        let report = stored.report();
+        let mut blocks = recorded_blocks();
+        let mut forged = blocks[9].block();
+        let other_signatures = blocks[8].block().metadata.unwrap().metadata[0].clone();
+        forged.metadata.as_mut().unwrap().metadata[0] = other_signatures;
+        blocks[9] = StoredBlock::new(&forged).unwrap();
+        let report = StoredChain::new(&blocks).report();
         assert_eq!(report.findings.len(), 1, "{:?}", report.findings);
         assert_eq!(report.findings[0].block, 9);
         assert!(
@@ -502,7 +488,7 @@ mod tests {
 
     #[test]
     fn torn_tail_is_tolerated_but_lost_durable_block_is_not() {
-        let stored = StoredChain::new();
+        let stored = StoredChain::new(&recorded_blocks());
         let original = fs::read(stored.file()).unwrap();
         let mut torn = original.clone();
         torn.extend_from_slice(&[0xff, 0x7f, 1, 2, 3]);

@@ -26,7 +26,6 @@ pub(super) struct RaftStorage {
     hard_state: HardState,
     members: Vec<RaftId>,
     snapshot: Option<Snapshot>,
-    /// The index of the first entry in the log.
     first_index: u64,
     /// The term of the entry just before the first entry in the log.
     prev_term: u64,

@@ -127,7 +127,6 @@ fn validate_append(message: &Message) -> Result<(), MessageError> {
     Ok(())
 }
 
-/// Checks the size, type and encoding of one entry.
 fn validate_entry(entry: &Entry) -> Result<(), MessageError> {
     if entry.data.len() > MAX_ENTRY_BYTES {
         return Err(MessageError::Invalid("an entry is too large"));

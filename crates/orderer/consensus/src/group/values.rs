@@ -13,7 +13,7 @@ use crate::{GroupId, LogIndex, RaftId, Term};
 /// The Raft settings of one group member.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// This member's Raft id. Must not be 0.
+    /// This member's Raft id. Must not be [`RaftId::NONE`].
     pub id: RaftId,
     /// The group's name, which is logged in the `channel` field.
     pub name: String,
@@ -166,7 +166,10 @@ pub enum GroupError {
         reason: &'static str,
     },
     /// A proposal was made on a member that is not the leader.
-    #[error("member {id} is not the leader; the current leader is {leader} (0 means none)")]
+    #[error(
+        "member {id} is not the leader; the current leader is {leader} (0 means that this \
+         member knows of no leader)"
+    )]
     NotLeader {
         /// This member's Raft id.
         id: RaftId,

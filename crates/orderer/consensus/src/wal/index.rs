@@ -11,7 +11,6 @@ use super::{RecoveryState, Snapshot, WalDefect, WalError, WalUsage};
 use crate::GroupId;
 use crate::disk::File;
 
-/// The segment, offset and length of a WAL record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordLocation {
     pub(super) segment: u64,
@@ -19,14 +18,12 @@ pub(super) struct RecordLocation {
     pub(super) length: u32,
 }
 
-/// The location and term of a log entry.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EntrySlot {
     pub(super) location: RecordLocation,
     pub(super) term: u64,
 }
 
-/// One segment file of the WAL.
 pub(super) struct Segment {
     pub(super) file: Arc<SegmentFile>,
     pub(super) length: u64,
@@ -265,7 +262,6 @@ pub(super) enum IndexChange {
     Copy { index: u64 },
 }
 
-/// The open file of a WAL segment.
 pub(super) struct SegmentFile {
     pub(super) handle: Arc<dyn File>,
     /// The full path of the file, for use in messages.
@@ -290,7 +286,6 @@ impl SegmentFile {
         }
     }
 
-    /// Reads the snapshot at `location`.
     pub(super) fn read_snapshot(
         &self,
         location: RecordLocation,

@@ -30,7 +30,6 @@ use crate::{GroupId, LogIndex, RaftId, Term};
 pub(super) const HEADER_LENGTH: usize = 8;
 /// The length of the prefix of every record body, which holds the kind, flags and group id.
 const PREFIX_LENGTH: usize = 18;
-/// The total length of a batch record.
 pub(super) const BATCH_RECORD_LENGTH: usize = HEADER_LENGTH + PREFIX_LENGTH;
 /// The length of a start record: magic, version and the previous segment's length follow the
 /// prefix.
@@ -249,7 +248,6 @@ fn checksum(segment: u64, offset: u64, length: u32, body: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&location), body)
 }
 
-/// Returns the body length stored in a record header.
 pub(super) fn body_length(header: [u8; HEADER_LENGTH]) -> u64 {
     u64::from(u32::from_le_bytes([
         header[4], header[5], header[6], header[7],
@@ -476,11 +474,11 @@ mod tests {
                 })
             }),
             (0..=MAX_NUMBER, 0..=MAX_NUMBER, snapshots()).prop_map(
-                |(keep_from, before, snapshot)| {
+                |(keep_from, prev_term, snapshot)| {
                     Record::Compact(Compaction {
                         snapshot,
                         keep_from,
-                        prev_term: before,
+                        prev_term,
                     })
                 }
             ),
@@ -499,17 +497,21 @@ mod tests {
             prop_assert!(is_checksum_valid(segment, offset, *header, body));
             prop_assert!(!is_checksum_valid(segment, offset + 1, *header, body));
             prop_assert!(!is_checksum_valid(segment ^ 1, offset, *header, body));
-            prop_assert_eq!(decode(body).unwrap(), FramedRecord { group: GroupId(group), last, record });
+            let expected = FramedRecord { group: GroupId(group), last, record };
+            prop_assert_eq!(decode(body).unwrap(), expected);
         }
 
         #[test]
-        fn no_flipped_bit_goes_unnoticed(record in records(), at: prop::sample::Index, bit in 0_u8..8) {
+        fn no_flipped_bit_goes_unnoticed(
+            record in records(), at: prop::sample::Index, bit in 0_u8..8
+        ) {
             let mut bytes = Vec::new();
             put(&mut bytes, 7, 0, GroupId([1; 16]), true, &record);
             let at = at.index(bytes.len());
             bytes[at] ^= 1 << bit;
             let (header, body) = bytes.split_first_chunk::<HEADER_LENGTH>().unwrap();
-            prop_assert!(body_length(*header) != body.len() as u64 || !is_checksum_valid(7, 0, *header, body));
+            let length_differs = body_length(*header) != body.len() as u64;
+            prop_assert!(length_differs || !is_checksum_valid(7, 0, *header, body));
         }
 
         #[test]

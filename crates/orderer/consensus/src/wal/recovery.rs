@@ -21,7 +21,6 @@ use crate::{GroupId, LogIndex};
 /// The number of bytes read from a segment at a time. A larger record is read in one piece.
 const READ_BUFFER_BYTES: u64 = 1 << 20;
 
-/// Returns the file name of the segment with this number.
 pub(super) fn segment_name(number: u64) -> String {
     format!("{number:016x}.segment")
 }
@@ -177,11 +176,9 @@ fn repair_tail(file: &dyn File, scanned: &ScanResult) -> std::io::Result<()> {
     file.sync()
 }
 
-/// The result of scanning one segment.
 struct ScanResult {
     /// The length of the prefix that consists of complete writes.
     valid_length: u64,
-    /// The offset of the last batch record.
     last_batch_offset: u64,
     /// The offset of the damage at which the scan stopped, if `damage` is set.
     damage_offset: u64,
@@ -441,7 +438,6 @@ impl GroupBuilder {
     }
 }
 
-/// A buffered reader for one segment.
 struct SegmentReader<'a> {
     file: &'a dyn File,
     length: u64,

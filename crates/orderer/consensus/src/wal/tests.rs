@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::mpsc::channel;
+use std::sync::mpsc::{Sender, channel};
 
 use bytes::Bytes;
 use quorate_testkit::tier;
@@ -55,6 +55,7 @@ impl Model {
             write.recovery_state = self.recovery_state;
             return write;
         }
+        let snapshot_index = self.snapshot.as_ref().map_or(0, |last| last.index.0);
         match rng.random_range(0..12) {
             0 => {
                 let index = self.last() + 1 + rng.random_range(0..5);
@@ -70,17 +71,7 @@ impl Model {
                 self.state.commit = index;
                 write.install = Some(snapshot);
             }
-            1 | 2
-                if self.last()
-                    > self
-                        .snapshot
-                        .as_ref()
-                        .map_or(0, |snapshot| snapshot.index.0) =>
-            {
-                let snapshot_index = self
-                    .snapshot
-                    .as_ref()
-                    .map_or(0, |snapshot| snapshot.index.0);
+            1 | 2 if self.last() > snapshot_index => {
                 let index = snapshot_index + 1 + rng.random_range(0..self.last() - snapshot_index);
                 let keep_from = (index + 1)
                     .saturating_sub(rng.random_range(0..3))
@@ -112,22 +103,13 @@ impl Model {
             4 => write.hard_state = Some(self.state.clone()),
             5 => return write,
             _ => {
-                let snapshot_index = self
-                    .snapshot
-                    .as_ref()
-                    .map_or(0, |snapshot| snapshot.index.0);
                 let from =
                     self.last() + 1 - rng.random_range(0..3_u64).min(self.last() - snapshot_index);
                 self.entries.truncate((from - self.first) as usize);
                 let term = self.term() + rng.random_range(0..2);
                 for index in from..=from + rng.random_range(0..3) {
                     let data = vec![index as u8; rng.random_range(0..200)];
-                    let entry = Entry {
-                        index,
-                        term,
-                        data: data.into(),
-                        ..Default::default()
-                    };
+                    let entry = new_entry(index, term, data);
                     self.entries.push(entry.clone());
                     write.entries.push(entry);
                 }
@@ -139,9 +121,45 @@ impl Model {
     }
 }
 
+fn new_entry(index: u64, term: u64, data: impl Into<Bytes>) -> Entry {
+    Entry {
+        index,
+        term,
+        data: data.into(),
+        ..Default::default()
+    }
+}
+
+fn initial_write() -> WalWrite {
+    WalWrite {
+        recovery_state: Some(RecoveryState::Normal),
+        ..WalWrite::default()
+    }
+}
+
+/// Returns a compaction that discards the entries up to and including `index`.
+fn compaction(index: u64, term: u64) -> Compaction {
+    let snapshot = Snapshot {
+        index: LogIndex(index),
+        term: Term(term),
+        members: vec![],
+        data: Bytes::new(),
+    };
+    Compaction {
+        snapshot,
+        keep_from: index + 1,
+        prev_term: term,
+    }
+}
+
+fn send_result(sender: &Sender<Result<(), WalError>>) -> OnDurable {
+    let sender = sender.clone();
+    Box::new(move |result| sender.send(result).unwrap())
+}
+
 type Models = BTreeMap<GroupId, Model>;
 
-fn found(writer: &WalWriter, recovered: Vec<RecoveredGroup>) -> Models {
+fn recovered_models(writer: &WalWriter, recovered: Vec<RecoveredGroup>) -> Models {
     let wal_index = writer.wal_index();
     let read = |group: GroupId, range: Range<u64>| {
         let wal_index = wal_index.lock().unwrap();
@@ -176,15 +194,13 @@ fn found(writer: &WalWriter, recovered: Vec<RecoveredGroup>) -> Models {
 }
 
 fn open(disk: &SimDisk) -> Result<(WalWriter, Vec<RecoveredGroup>), WalError> {
-    WalWriter::open(
-        Arc::new(disk.clone()),
-        WalOptions {
-            segment_bytes: SEGMENT_BYTES,
-            // Use a different salt each time the WAL is opened.
-            salt: u128::from(disk.syncs() + 1).to_le_bytes(),
-            ..WalOptions::default()
-        },
-    )
+    let options = WalOptions {
+        segment_bytes: SEGMENT_BYTES,
+        // Use a different salt each time the WAL is opened.
+        salt: u128::from(disk.syncs() + 1).to_le_bytes(),
+        ..WalOptions::default()
+    };
+    WalWriter::open(Arc::new(disk.clone()), options)
 }
 
 fn group_id(id: u64) -> GroupId {
@@ -196,24 +212,22 @@ fn group_id(id: u64) -> GroupId {
 fn run_crash_simulation(seed: u64) {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let disk = SimDisk::new(seed);
+    let reopen = || open(&disk).unwrap_or_else(|error| panic!("seed {seed}: {error:?}"));
     let mut durable_models = Models::new();
     for _ in 0..4 {
-        let (mut writer, recovered) = match open(&disk) {
-            Ok(opened) => opened,
-            Err(error) => panic!(
-                "seed {seed}: {error}: {:?}",
-                std::error::Error::source(&error)
-            ),
-        };
-        assert_eq!(found(&writer, recovered), durable_models, "seed {seed}");
+        let (mut writer, recovered) = reopen();
+        assert_eq!(
+            recovered_models(&writer, recovered),
+            durable_models,
+            "seed {seed}"
+        );
         let fault = [Fault::Stop, Fault::Stop, Fault::Broken, Fault::Full][rng.random_range(0..4)];
         disk.fail_after(rng.random_range(0..120), fault);
         // The valid recovery outcomes: the state after the last successful flush, or after any
         // later write.
         let mut valid_outcomes = vec![durable_models.clone()];
-        'life: for _ in 0..60 {
-            let start = valid_outcomes.len() - 1;
-            let mut models = valid_outcomes[start].clone();
+        for _ in 0..60 {
+            let mut models = valid_outcomes.last().unwrap().clone();
             for _ in 0..=rng.random_range(0..4) {
                 // Groups with higher ids write rarely, so they pin old segments.
                 let group =
@@ -226,23 +240,15 @@ fn run_crash_simulation(seed: u64) {
                 }
                 valid_outcomes.push(models.clone());
             }
-            match writer.flush() {
-                Ok(()) => drop(valid_outcomes.drain(..valid_outcomes.len() - 1)),
-                Err(_) => {
-                    writer.append(
-                        group_id(0),
-                        WalWrite {
-                            recovery_state: Some(RecoveryState::Normal),
-                            ..WalWrite::default()
-                        },
-                    );
-                    assert!(
-                        writer.flush().is_err(),
-                        "seed {seed}: a failure must be permanent"
-                    );
-                    break 'life;
-                }
+            if writer.flush().is_err() {
+                writer.append(group_id(0), initial_write());
+                assert!(
+                    writer.flush().is_err(),
+                    "seed {seed}: a failure must be permanent"
+                );
+                break;
             }
+            valid_outcomes.drain(..valid_outcomes.len() - 1);
         }
         drop(writer);
         if rng.random_bool(0.5) {
@@ -250,14 +256,8 @@ fn run_crash_simulation(seed: u64) {
         } else {
             disk.crash();
         }
-        let (writer, recovered) = match open(&disk) {
-            Ok(opened) => opened,
-            Err(error) => panic!(
-                "seed {seed}: {error}: {:?}",
-                std::error::Error::source(&error)
-            ),
-        };
-        let after = found(&writer, recovered);
+        let (writer, recovered) = reopen();
+        let after = recovered_models(&writer, recovered);
         assert!(
             valid_outcomes.contains(&after),
             "seed {seed}: {after:#?} is not among {valid_outcomes:#?}"
@@ -276,7 +276,8 @@ fn recovery_returns_prefix_with_all_durable_writes() {
     for seed in tier::seeds(300, 3000) {
         assert!(
             std::panic::catch_unwind(|| run_crash_simulation(seed)).is_ok(),
-            "to replay: TEST_SEED={seed} ./scripts/test -p quorate-consensus --run-ignored only wal::tests::replay_seed"
+            "to replay: TEST_SEED={seed} ./scripts/test -p quorate-consensus \
+             --run-ignored only wal::tests::replay_seed"
         );
     }
 }
@@ -337,14 +338,9 @@ fn bit_flip_in_durable_data_is_reported_with_location() {
         disk.flip_bit(name, offset as usize, rng.random());
         match open(&disk) {
             Err(WalError::Corrupt {
-                file,
-                offset: reported_offset,
-                ..
+                file, offset: at, ..
             }) => {
-                assert!(
-                    file.ends_with(name) && reported_offset <= offset,
-                    "{file} {reported_offset} {offset}"
-                );
+                assert!(file.ends_with(name) && at <= offset, "{file} {at} {offset}");
                 rejected += 1;
             }
             // The damaged batch held records that were relocated from a deleted segment.
@@ -400,9 +396,8 @@ fn install(writer: &mut WalWriter, data: &[u8]) {
         data: Bytes::copy_from_slice(data),
     };
     let write = WalWrite {
-        recovery_state: Some(RecoveryState::Normal),
         install: Some(snapshot),
-        ..WalWrite::default()
+        ..initial_write()
     };
     writer.append(group_id(1), write);
     writer.flush().unwrap();
@@ -455,11 +450,8 @@ fn forged_batch_record_does_not_turn_a_torn_write_into_corruption() {
         let mut forged = Vec::new();
         record::put_batch(&mut forged, 1, data_start as u64, guess(salt));
         install(&mut writer, &forged);
-        disk.flip_bit(
-            &segment_name(1),
-            write_start + record::BATCH_RECORD_LENGTH,
-            0,
-        );
+        let damaged = write_start + record::BATCH_RECORD_LENGTH;
+        disk.flip_bit(&segment_name(1), damaged, 0);
         disk.crash();
         open(&disk).map(|(_, recovered)| recovered.len())
     };
@@ -491,12 +483,8 @@ fn damaged_start_record_is_corruption_if_data_follows_it() {
 fn deleted_segment_stays_readable_for_an_open_reader() {
     let (mut writer, _) = open(&SimDisk::new(0)).unwrap();
     install(&mut writer, &SEGMENT_FILLER);
-    let reader = writer
-        .wal_index()
-        .lock()
-        .unwrap()
-        .group_view(group_id(1))
-        .unwrap();
+    let wal_index = writer.wal_index();
+    let reader = wal_index.lock().unwrap().group_view(group_id(1)).unwrap();
     for _ in 0..3 {
         install(&mut writer, &SEGMENT_FILLER);
     }
@@ -514,54 +502,35 @@ fn idle_group_does_not_pin_segments() {
     let mut idle_model = Model::default();
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(6);
     writer.append(idle, idle_model.random_write(&mut rng));
-    let entry = Entry {
-        index: 1,
-        term: 1,
-        data: Bytes::from_static(b"kept"),
-        ..Default::default()
-    };
+    let entry = new_entry(1, 1, b"kept".to_vec());
     idle_model.entries.push(entry.clone());
-    writer.append(
-        idle,
-        WalWrite {
-            entries: vec![entry],
-            ..WalWrite::default()
-        },
-    );
+    let write = WalWrite {
+        entries: vec![entry],
+        ..WalWrite::default()
+    };
+    writer.append(idle, write);
     writer.flush().unwrap();
     let mut busy = Model::default();
     for _ in 0..3000 {
         writer.append(group_id(1), busy.random_write(&mut rng));
         writer.flush().unwrap();
         if busy.entries.len() > 20 {
-            let snapshot = Snapshot {
-                index: LogIndex(busy.last()),
-                term: Term(busy.term()),
-                members: vec![],
-                data: Bytes::new(),
-            };
-            let compact = Compaction {
-                keep_from: snapshot.index.0 + 1,
-                prev_term: snapshot.term.0,
-                snapshot,
-            };
+            let compact = compaction(busy.last(), busy.term());
             (busy.first, busy.prev_term) = (compact.keep_from, compact.prev_term);
             busy.entries.clear();
             busy.snapshot = Some(compact.snapshot.clone());
-            writer.append(
-                group_id(1),
-                WalWrite {
-                    compact: Some(compact),
-                    ..WalWrite::default()
-                },
-            );
+            let write = WalWrite {
+                compact: Some(compact),
+                ..WalWrite::default()
+            };
+            writer.append(group_id(1), write);
         }
     }
     writer.flush().unwrap();
     assert!(disk.size() < 30 * SEGMENT_BYTES, "{}", disk.size());
     drop(writer);
     let (writer, recovered) = open(&disk).unwrap();
-    let found = found(&writer, recovered);
+    let found = recovered_models(&writer, recovered);
     assert_eq!(found[&idle], idle_model);
     assert_eq!(found[&group_id(1)], busy);
 }
@@ -581,24 +550,13 @@ fn many_groups_are_recovered_from_real_directory() {
         let (done, durable) = channel();
         for &group in &groups {
             let entries = (1..=3)
-                .map(|index| Entry {
-                    index,
-                    term: 1,
-                    data: group.0.to_vec().into(),
-                    ..Default::default()
-                })
+                .map(|index| new_entry(index, 1, group.0.to_vec()))
                 .collect();
             let write = WalWrite {
-                recovery_state: Some(RecoveryState::Normal),
                 entries,
-                ..WalWrite::default()
+                ..initial_write()
             };
-            let done = done.clone();
-            wal.append(
-                group,
-                write,
-                Box::new(move |result| done.send(result).unwrap()),
-            );
+            wal.append(group, write, send_result(&done));
         }
         for _ in &groups {
             durable.recv().unwrap().unwrap();
@@ -614,22 +572,13 @@ fn many_groups_are_recovered_from_real_directory() {
             wal.read_entries(groups[7], 4..5, 1),
             Err(WalError::MissingEntry { index: 4, .. })
         ));
-        let done = done.clone();
-        wal.remove(
-            groups[0],
-            Box::new(move |result| done.send(result).unwrap()),
-        );
+        wal.remove(groups[0], send_result(&done));
         durable.recv().unwrap().unwrap();
     }
     let disk = Arc::new(DirectoryDisk::open(dir.path()).unwrap());
     let (_log, recovered) = Wal::open(disk, WalOptions::default()).unwrap();
-    assert_eq!(
-        recovered
-            .iter()
-            .map(RecoveredGroup::group)
-            .collect::<Vec<_>>(),
-        groups[1..]
-    );
+    let ids: Vec<_> = recovered.iter().map(RecoveredGroup::group).collect();
+    assert_eq!(ids, groups[1..]);
     assert!(recovered.iter().all(|group| group.last_index == 3));
 }
 
@@ -640,16 +589,7 @@ fn full_disk_fails_all_writes_permanently() {
     disk.fail_after(0, Fault::Full);
     let (done, durable) = channel();
     for group in 1..=20 {
-        let done = done.clone();
-        let write = WalWrite {
-            recovery_state: Some(RecoveryState::Normal),
-            ..WalWrite::default()
-        };
-        wal.append(
-            group_id(group),
-            write,
-            Box::new(move |result| done.send(result).unwrap()),
-        );
+        wal.append(group_id(group), initial_write(), send_result(&done));
     }
     for _ in 1..=20 {
         assert!(matches!(durable.recv().unwrap(), Err(WalError::Io { .. })));
@@ -677,29 +617,12 @@ fn measure_throughput() {
         let send = |group: usize, next: &mut Vec<u64>| {
             let index = next[group];
             next[group] += 1;
-            let mut write = WalWrite {
+            let write = WalWrite {
                 recovery_state: (index == 1).then_some(RecoveryState::Normal),
-                entries: vec![Entry {
-                    index,
-                    term: 1,
-                    data: data.clone(),
-                    ..Default::default()
-                }],
+                entries: vec![new_entry(index, 1, data.clone())],
+                compact: index.is_multiple_of(1000).then(|| compaction(index - 1, 1)),
                 ..WalWrite::default()
             };
-            if index.is_multiple_of(1000) {
-                let snapshot = Snapshot {
-                    index: LogIndex(index - 1),
-                    term: Term(1),
-                    members: vec![],
-                    data: Bytes::new(),
-                };
-                write.compact = Some(Compaction {
-                    keep_from: index,
-                    prev_term: 1,
-                    snapshot,
-                });
-            }
             let done = done.clone();
             wal.append(
                 group_id(group as u64),
@@ -718,7 +641,8 @@ fn measure_throughput() {
         let seconds = start.elapsed().as_secs_f64();
         let syncs = wal.syncs();
         println!(
-            "{groups} groups x {in_flight} in flight, {size} bytes: {:.0} appends/s, {:.0} syncs/s, {:.1} appends/sync",
+            "{groups} groups x {in_flight} in flight, {size} bytes: \
+             {:.0} appends/s, {:.0} syncs/s, {:.1} appends/sync",
             count as f64 / seconds,
             syncs as f64 / seconds,
             count as f64 / syncs as f64

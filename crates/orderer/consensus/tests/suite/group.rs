@@ -1,9 +1,11 @@
 //! Tests Raft groups with direct message delivery and an in-memory WAL.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_consensus::MembershipChange::{Add, Remove};
 use quorate_consensus::eraftpb::{Entry, EntryType, Message, MessageType};
 use quorate_consensus::{
     CommittedKind, Group, GroupError, GroupId, GroupState, LogIndex, MAX_CACHED_BYTES,
@@ -29,7 +31,7 @@ struct Cluster {
     drop_filter: Box<dyn Fn(&Message) -> bool>,
 }
 
-fn options(id: u64) -> Options {
+pub(crate) fn options(id: u64) -> Options {
     Options {
         id: RaftId(id),
         name: "testchannel".to_owned(),
@@ -44,6 +46,16 @@ fn group_id(id: u64) -> GroupId {
     GroupId(u128::from(id).to_be_bytes())
 }
 
+pub(crate) fn message(msg_type: MessageType, from: u64, to: u64, term: u64) -> Message {
+    Message {
+        msg_type,
+        from,
+        to,
+        term,
+        ..Default::default()
+    }
+}
+
 impl Cluster {
     fn new(members: &[u64]) -> Self {
         let mut cluster = Self {
@@ -52,28 +64,35 @@ impl Cluster {
             cut: Vec::new(),
             drop_filter: Box::new(|_| false),
         };
-        let ids: Vec<_> = members.iter().copied().map(RaftId).collect();
         for &id in members {
-            let log = Wal::in_memory();
-            let group =
-                Group::create(group_id(id), options(id), &ids, Arc::new(log.clone())).unwrap();
-            cluster.add(id, group, log);
+            cluster.create(id, members);
         }
         cluster.settle();
         cluster
     }
 
+    fn led_by_first(members: &[u64]) -> Self {
+        let mut cluster = Self::new(members);
+        cluster.elect(members[0]);
+        cluster
+    }
+
     fn add(&mut self, id: u64, group: Group, log: Wal) {
-        self.nodes.insert(
-            id,
-            Node {
-                group,
-                log,
-                data: Vec::new(),
-                members: Vec::new(),
-                snapshot: None,
-            },
-        );
+        let node = Node {
+            group,
+            log,
+            data: Vec::new(),
+            members: Vec::new(),
+            snapshot: None,
+        };
+        self.nodes.insert(id, node);
+    }
+
+    fn create(&mut self, id: u64, members: &[u64]) {
+        let ids: Vec<_> = members.iter().copied().map(RaftId).collect();
+        let log = Wal::in_memory();
+        let group = Group::create(group_id(id), options(id), &ids, Arc::new(log.clone())).unwrap();
+        self.add(id, group, log);
     }
 
     fn join(&mut self, id: u64) {
@@ -136,19 +155,12 @@ impl Cluster {
                 {
                     continue;
                 }
-                let (from, to, snapshot) = (
-                    message.from,
-                    message.to,
-                    message.get_msg_type() == MessageType::MsgSnapshot,
-                );
+                let (from, to) = (message.from, message.to);
+                let snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
                 if let Some(node) = self.nodes.get_mut(&to) {
                     let _ = node.group.step(message);
                     if snapshot {
-                        self.nodes
-                            .get_mut(&from)
-                            .unwrap()
-                            .group
-                            .report_snapshot(RaftId(to), true);
+                        self.group(from).report_snapshot(RaftId(to), true);
                     }
                 }
             }
@@ -173,16 +185,24 @@ impl Cluster {
         &mut self.nodes.get_mut(&id).unwrap().group
     }
 
+    fn is_leader(&mut self, id: u64) -> bool {
+        self.group(id).status().role.state == GroupState::Leader
+    }
+
+    fn change_members(&mut self, id: u64, change: MembershipChange) -> Result<(), GroupError> {
+        self.group(id).propose_membership(change, Bytes::new())
+    }
+
     fn elect(&mut self, id: u64) {
         self.group(id).campaign();
         self.settle();
-        assert_eq!(self.group(id).status().role.state, GroupState::Leader);
+        assert!(self.is_leader(id));
     }
 
     fn transfer_leadership(&mut self, from: u64, to: u64) {
         self.group(from).transfer_leader(RaftId(to));
         self.settle();
-        assert_eq!(self.group(to).status().role.state, GroupState::Leader);
+        assert!(self.is_leader(to));
     }
 
     fn propose(&mut self, id: u64, text: &str) {
@@ -239,8 +259,7 @@ fn only_leader_accepts_proposals() {
 
 #[test]
 fn proposals_are_batched_up_to_message_size() {
-    let mut cluster = Cluster::new(&[1, 2, 3]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_first(&[1, 2, 3]);
     for _ in 0..5 {
         cluster.group(1).propose(vec![0; 300_000].into()).unwrap();
     }
@@ -256,15 +275,12 @@ fn proposals_are_batched_up_to_message_size() {
 
 #[test]
 fn a_leader_without_a_quorum_steps_down_and_its_entries_are_replaced() {
-    let mut cluster = Cluster::new(&[1, 2, 3]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_first(&[1, 2, 3]);
     cluster.cut = vec![1];
     cluster.propose(1, "lost");
     cluster.tick(60);
-    assert_ne!(cluster.group(1).status().role.state, GroupState::Leader);
-    let leader = (2..=3)
-        .find(|&id| cluster.group(id).status().role.state == GroupState::Leader)
-        .unwrap();
+    assert!(!cluster.is_leader(1));
+    let leader = (2..=3).find(|&id| cluster.is_leader(id)).unwrap();
     cluster.propose(leader, "kept");
     cluster.cut.clear();
     cluster.tick(5);
@@ -275,8 +291,7 @@ fn a_leader_without_a_quorum_steps_down_and_its_entries_are_replaced() {
 
 #[test]
 fn new_member_receives_snapshot_with_current_membership() {
-    let mut cluster = Cluster::new(&[1]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_first(&[1]);
     for text in ["a", "b", "c", "d", "e", "f", "g"] {
         cluster.propose(1, text);
     }
@@ -289,13 +304,8 @@ fn new_member_receives_snapshot_with_current_membership() {
     node.log
         .append(group_id(1), write, Box::new(|result| result.unwrap()));
 
-    cluster
-        .group(1)
-        .propose_membership(MembershipChange::Add(RaftId(2)), Bytes::new())
-        .unwrap();
-    let second = cluster
-        .group(1)
-        .propose_membership(MembershipChange::Add(RaftId(3)), Bytes::new());
+    cluster.change_members(1, Add(RaftId(2))).unwrap();
+    let second = cluster.change_members(1, Add(RaftId(3)));
     assert!(matches!(second, Err(GroupError::MembershipPending)));
     cluster.settle();
     cluster.join(2);
@@ -306,16 +316,11 @@ fn new_member_receives_snapshot_with_current_membership() {
     assert_eq!(cluster.texts(2), ["h"]);
 
     cluster.transfer_leadership(1, 2);
-    cluster
-        .group(2)
-        .propose_membership(MembershipChange::Remove(RaftId(1)), Bytes::new())
-        .unwrap();
+    cluster.change_members(2, Remove(RaftId(1))).unwrap();
     cluster.settle();
     assert_eq!(cluster.nodes[&2].members, [2].map(RaftId));
     assert!(matches!(
-        cluster
-            .group(2)
-            .propose_membership(MembershipChange::Remove(RaftId(2)), Bytes::new()),
+        cluster.change_members(2, Remove(RaftId(2))),
         Err(GroupError::LastMember(RaftId(2)))
     ));
     cluster.propose(2, "i");
@@ -324,34 +329,26 @@ fn new_member_receives_snapshot_with_current_membership() {
 
 #[test]
 fn a_leader_that_removes_itself_steps_down() {
-    let mut cluster = Cluster::new(&[1, 2, 3]);
-    cluster.elect(1);
-    cluster
-        .group(1)
-        .propose_membership(MembershipChange::Remove(RaftId(1)), Bytes::new())
-        .unwrap();
+    let mut cluster = Cluster::led_by_first(&[1, 2, 3]);
+    cluster.change_members(1, Remove(RaftId(1))).unwrap();
     cluster.settle();
     assert_eq!(cluster.group(1).status().role.state, GroupState::Follower);
     cluster.tick(60);
     assert_eq!(cluster.nodes[&2].members, [2, 3].map(RaftId));
-    assert!((2..=3).any(|id| cluster.group(id).status().role.state == GroupState::Leader));
+    assert!((2..=3).any(|id| cluster.is_leader(id)));
 }
 
 #[test]
 fn recovering_member_does_not_vote() {
-    let mut cluster = Cluster::new(&[1, 2, 3]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_first(&[1, 2, 3]);
     cluster.propose(1, "a");
     cluster.wipe(2);
     cluster.tick(1);
-    let mut heartbeat = Message {
-        from: 1,
-        to: 2,
-        term: cluster.group(1).status().term.0,
+    let Term(term) = cluster.group(1).status().term;
+    let heartbeat = Message {
         commit: 4,
-        ..Default::default()
+        ..message(MessageType::MsgHeartbeat, 1, 2, term)
     };
-    heartbeat.set_msg_type(MessageType::MsgHeartbeat);
     assert!(matches!(
         cluster.group(2).step(heartbeat),
         Err(GroupError::WalLost {
@@ -369,13 +366,13 @@ fn recovering_member_does_not_vote() {
     assert_eq!(cluster.group(2).status().role.leader, RaftId::NONE);
     cluster.group(3).campaign();
     cluster.settle();
-    assert_ne!(cluster.group(3).status().role.state, GroupState::Leader);
+    assert!(!cluster.is_leader(3));
     // The other members elect a leader, which restores the member's log.
     cluster.cut = vec![];
     cluster.tick(60);
     let leader = [1, 3]
         .into_iter()
-        .find(|&id| cluster.group(id).status().role.state == GroupState::Leader)
+        .find(|&id| cluster.is_leader(id))
         .unwrap();
     cluster.propose(leader, "b");
     assert_eq!(cluster.texts(2), ["a", "b"]);
@@ -384,30 +381,18 @@ fn recovering_member_does_not_vote() {
 
 #[test]
 fn current_leader_restores_lost_log() {
-    let mut cluster = Cluster::new(&[1, 2, 3]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_first(&[1, 2, 3]);
     let term = cluster.group(1).status().term;
     for text in ["a", "b", "c"] {
         cluster.propose(1, text);
     }
     // One member restarts in the recovering state. The other restarts as if the group were new.
-    let log = Wal::in_memory();
-    let group =
-        Group::rejoin_after_wal_loss(group_id(2), options(2), Arc::new(log.clone())).unwrap();
-    assert!(group.is_recovering());
-    cluster.add(2, group, log);
+    cluster.wipe(2);
+    assert!(cluster.group(2).is_recovering());
     cluster.tick(5);
     assert_eq!(cluster.texts(2), ["a", "b", "c"]);
     assert!(!cluster.group(2).is_recovering());
-    let log = Wal::in_memory();
-    let group = Group::create(
-        group_id(3),
-        options(3),
-        &[1, 2, 3].map(RaftId),
-        Arc::new(log.clone()),
-    )
-    .unwrap();
-    cluster.add(3, group, log);
+    cluster.create(3, &[1, 2, 3]);
     cluster.tick(5);
     assert_eq!(cluster.texts(3), ["a", "b", "c"]);
     let status = cluster.group(1).status();
@@ -420,9 +405,8 @@ fn current_leader_restores_lost_log() {
 
 #[test]
 fn partly_recovered_member_does_not_vote() {
-    for (knows, restarts) in [(true, false), (true, true), (false, false)] {
-        let mut cluster = Cluster::new(&[1, 2, 3]);
-        cluster.elect(1);
+    for (knows_of_loss, restarts) in [(true, false), (true, true), (false, false)] {
+        let mut cluster = Cluster::led_by_first(&[1, 2, 3]);
         // Each entry is large enough to need its own message.
         let long = "x".repeat(600_000);
         cluster.propose(1, &long);
@@ -433,14 +417,11 @@ fn partly_recovered_member_does_not_vote() {
         cluster.drop_filter =
             Box::new(move |message| message.entries.iter().any(|entry| entry.index == second.0));
 
-        let log = Wal::in_memory();
-        let constructor = if knows {
-            Group::rejoin_after_wal_loss
+        if knows_of_loss {
+            cluster.wipe(2);
         } else {
-            Group::join
-        };
-        let group = constructor(group_id(2), options(2), Arc::new(log.clone())).unwrap();
-        cluster.add(2, group, log);
+            cluster.join(2);
+        }
         // As under load, entries arrive before the first heartbeat.
         cluster.propose(1, &long);
         cluster.tick(5);
@@ -465,8 +446,7 @@ fn partly_recovered_member_does_not_vote() {
 
 #[test]
 fn recovery_completes_after_restart_in_idle_group() {
-    let mut cluster = Cluster::new(&[1, 2, 3]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_first(&[1, 2, 3]);
     cluster.cut = vec![2, 3];
     cluster.propose(1, "a");
     cluster.wipe(2);
@@ -488,8 +468,7 @@ fn recovery_completes_after_restart_in_idle_group() {
 
 #[test]
 fn recovering_member_does_not_commit_with_stale_leader() {
-    let mut cluster = Cluster::new(&[1, 2, 3]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_first(&[1, 2, 3]);
     let asleep = cluster.nodes.remove(&1).unwrap();
     cluster.group(2).clear_leader();
     cluster.elect(3);
@@ -522,8 +501,7 @@ fn recovery_needs_a_response_from_every_quorum() {
         (5, 1, true),
         (5, 2, false),
     ] {
-        let mut cluster = Cluster::new(&Vec::from_iter(1..=size));
-        cluster.elect(1);
+        let mut cluster = Cluster::led_by_first(&Vec::from_iter(1..=size));
         cluster.cut = (3..3 + away).collect();
         cluster.wipe(2);
         cluster.tick(5);
@@ -533,8 +511,7 @@ fn recovery_needs_a_response_from_every_quorum() {
 
 #[test]
 fn leader_restores_all_recovering_followers() {
-    let mut cluster = Cluster::new(&[1, 2, 3]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_first(&[1, 2, 3]);
     cluster.propose(1, "a");
     cluster.wipe(2);
     cluster.wipe(3);
@@ -550,8 +527,7 @@ fn leader_restores_all_recovering_followers() {
 
 #[test]
 fn leader_steps_down_if_recovery_stalls() {
-    let mut cluster = Cluster::new(&[1, 2, 3]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_first(&[1, 2, 3]);
     cluster.wipe(2);
     cluster.cut = vec![3];
     cluster.tick(150);
@@ -560,8 +536,7 @@ fn leader_steps_down_if_recovery_stalls() {
 
 #[test]
 fn log_is_not_restored_before_loss_is_detected() {
-    let mut cluster = Cluster::new(&[1, 2, 3]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_first(&[1, 2, 3]);
     cluster.join(2);
     cluster.drop_filter = Box::new(|message| message.msg_type == MessageType::MsgHeartbeat);
     cluster.propose(1, "a");
@@ -574,8 +549,7 @@ fn log_is_not_restored_before_loss_is_detected() {
 
 #[test]
 fn invalid_messages_are_rejected() {
-    let mut cluster = Cluster::new(&[1, 2]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_first(&[1, 2]);
     let Term(term) = cluster.group(2).status().term;
     let kinds = [
         MessageType::MsgHup,
@@ -590,30 +564,17 @@ fn invalid_messages_are_rejected() {
     ];
     for to in 1..=2 {
         for kind in kinds {
-            let mut message = Message {
-                from: 3 - to,
-                to,
-                term: term + 1,
-                ..Default::default()
-            };
-            message.set_msg_type(kind);
+            let result = cluster.group(to).step(message(kind, 3 - to, to, term + 1));
             assert!(
-                matches!(
-                    cluster.group(to).step(message),
-                    Err(GroupError::InvalidMessage { .. })
-                ),
+                matches!(result, Err(GroupError::InvalidMessage { .. })),
                 "{kind:?}"
             );
         }
     }
-    let mut confirmation = Message {
-        from: 2,
-        to: 1,
-        term,
+    let confirmation = Message {
         index: 1000,
-        ..Default::default()
+        ..message(MessageType::MsgAppendResponse, 2, 1, term)
     };
-    confirmation.set_msg_type(MessageType::MsgAppendResponse);
     assert!(matches!(
         cluster.group(1).step(confirmation),
         Err(GroupError::InvalidMessage { .. })
@@ -716,8 +677,9 @@ fn forged(rng: &mut Xoshiro256PlusPlus, to: u64) -> Message {
 fn forged_messages_do_not_panic() {
     for seed in tier::seeds(300, 3000) {
         assert!(
-            std::panic::catch_unwind(|| send_forged_messages(seed)).is_ok(),
-            "to replay: TEST_SEED={seed} ./scripts/test -p quorate-consensus --run-ignored only group::replay_seed"
+            catch_unwind(|| send_forged_messages(seed)).is_ok(),
+            "to replay: TEST_SEED={seed} ./scripts/test -p quorate-consensus \
+             --run-ignored only group::replay_seed"
         );
     }
 }
@@ -758,29 +720,21 @@ fn send_forged_messages(seed: u64) {
                     .probe_term(&Vec::from_iter((1..=size).map(RaftId)));
             }
             1 => drop(node.group.propose(Bytes::from_static(b"b"))),
-            2 => drop(node.group.propose_membership(
-                MembershipChange::Add(RaftId(1 + rng.random_range(0..4))),
-                Bytes::new(),
-            )),
+            2 => drop(cluster.change_members(to, Add(RaftId(1 + rng.random_range(0..4))))),
             3 => node.group.campaign(),
             _ => {
                 let message = forged(&mut rng, to);
                 let text = format!("{message:?}");
                 let status = node.group.status();
-                let stepped = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-                    drop(node.group.step(message))
-                }));
+                let stepped = catch_unwind(AssertUnwindSafe(|| drop(node.group.step(message))));
                 assert!(stepped.is_ok(), "seed {seed}: {text} at {status:?}");
             }
         }
         if rng.random_bool(0.6) {
             // Forged messages may break consensus, but must not cause a panic.
-            let id = to;
-            if let Err(panic) =
-                std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| cluster.settle()))
-            {
-                println!("seed {seed}, member {id}");
-                std::panic::resume_unwind(panic);
+            if let Err(panic) = catch_unwind(AssertUnwindSafe(|| cluster.settle())) {
+                println!("seed {seed}, member {to}");
+                resume_unwind(panic);
             }
         }
     }
@@ -788,8 +742,7 @@ fn send_forged_messages(seed: u64) {
 
 #[test]
 fn lagging_follower_receives_entries_evicted_from_cache() {
-    let mut cluster = Cluster::new(&[1, 2, 3]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_first(&[1, 2, 3]);
     cluster.cut = vec![3];
     let large = "x".repeat(MAX_CACHED_BYTES as usize / 8);
     for _ in 0..40 {

@@ -1,37 +1,37 @@
 //! Fuzzes WAL recovery with corrupt segments and with forged segments that have valid checksums.
 //! Recovery must either fail or produce groups that run without panicking.
 
+use std::error::Error;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_consensus::disk::DirectoryDisk;
-use quorate_consensus::eraftpb::{Message, MessageType};
+use quorate_consensus::eraftpb::MessageType;
 use quorate_consensus::snapshots::SnapshotFiles;
 use quorate_consensus::{
-    CommittedKind, Group, GroupId, LogIndex, MembershipChange, Options, RaftId, Snapshot, Term,
-    Wal, WalOptions,
+    CommittedKind, Group, GroupId, LogIndex, MembershipChange, Options, RaftId, RecoveredGroup,
+    Snapshot, Term, Wal, WalOptions,
 };
 use quorate_testkit::hostile::{InputFormat, Mutator, fuzz};
 use quorate_testkit::tier;
+
+use crate::group::message;
 
 const GROUP: GroupId = GroupId([7; 16]);
 
 fn options() -> Options {
     Options {
-        id: RaftId(1),
-        name: "testchannel".to_owned(),
         election_tick: 5,
-        heartbeat_tick: 1,
         max_inflight: 3,
-        max_size_per_message: 1 << 20,
+        ..crate::group::options(1)
     }
 }
 
-fn open(dir: &Path) -> Result<(Wal, Vec<quorate_consensus::RecoveredGroup>), String> {
-    let disk = DirectoryDisk::open(dir).map_err(|error| error.to_string())?;
-    Wal::open_inline(Arc::new(disk), WalOptions::default()).map_err(|error| error.to_string())
+fn open(dir: &Path) -> Result<(Wal, Vec<RecoveredGroup>), Box<dyn Error>> {
+    let disk = Arc::new(DirectoryDisk::open(dir)?);
+    Ok(Wal::open_inline(disk, WalOptions::default())?)
 }
 
 /// Processes the group's pending writes and committed entries, discarding outgoing messages.
@@ -79,12 +79,13 @@ fn sample() -> Vec<u8> {
         .propose_membership(MembershipChange::Add(RaftId(2)), Bytes::new())
         .unwrap();
     settle(&mut group, &log);
+    let removed = GroupId([9; 16]);
     log.append(
-        GroupId([9; 16]),
+        removed,
         Default::default(),
         Box::new(|result| result.unwrap()),
     );
-    log.remove(GroupId([9; 16]), Box::new(|result| result.unwrap()));
+    log.remove(removed, Box::new(|result| result.unwrap()));
     // Add the initial records of a joining member.
     let other = GroupId([8; 16]);
     let mut joining = Group::join(other, options(), Arc::new(log.clone())).unwrap();
@@ -137,8 +138,7 @@ fn exercise_wal(dir: &Path, name: &str, bytes: &[u8]) {
         return;
     };
     for found in found {
-        let again = log.recover(found.group());
-        if let Ok(again) = again {
+        if let Ok(again) = log.recover(found.group()) {
             assert_eq!(again.as_ref(), Some(&found));
         }
         let applied = found.last_index();
@@ -154,14 +154,7 @@ fn exercise_wal(dir: &Path, name: &str, bytes: &[u8]) {
                 MessageType::MsgRequestVote,
                 MessageType::MsgAppend,
             ] {
-                let mut message = Message {
-                    from: 2,
-                    to: 1,
-                    term: term.0,
-                    ..Message::default()
-                };
-                message.set_msg_type(kind);
-                let _ = group.step(message);
+                let _ = group.step(message(kind, 2, 1, term.0));
                 settle(&mut group, &log);
             }
             for _ in 0..30 {
@@ -193,7 +186,7 @@ fn other_format_versions_are_rejected() {
                 "{} has log format version {version}, but this program reads only version 3",
                 path.display()
             );
-            assert_eq!(open(dir.path()).err(), Some(expected));
+            assert_eq!(open(dir.path()).err().unwrap().to_string(), expected);
             assert_eq!(fs::read(&path).unwrap(), bytes);
         }
     }
@@ -280,12 +273,8 @@ fn damaged_snapshots() {
         data: Bytes::from_static(b"a block"),
     };
     files.save(&snapshot).unwrap();
-    let name = fs::read_dir(dir.path())
-        .unwrap()
-        .next()
-        .unwrap()
-        .unwrap()
-        .path();
+    let mut entries = fs::read_dir(dir.path()).unwrap();
+    let name = entries.next().unwrap().unwrap().path();
     let sample = fs::read(&name).unwrap();
     fuzz("snapshot", InputFormat::Plain, &[sample], 2_000, |bytes| {
         fs::write(&name, bytes).unwrap();

@@ -2,8 +2,12 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::{Group, GroupId, LOG_TARGET, Options, RaftId, Wal};
+use quorate_consensus::{
+    CommittedKind, Group, GroupId, LOG_TARGET, MembershipChange, Options, RaftId, Wal,
+};
 use quorate_testkit::log_capture::LogCapture;
+
+use crate::group::options;
 
 fn drive(group: &mut Group, log: &Wal) {
     while let Some(ready) = group.ready().unwrap() {
@@ -12,7 +16,7 @@ fn drive(group: &mut Group, log: &Wal) {
             group.persisted(ready.number);
         }
         for entry in ready.committed {
-            if let quorate_consensus::CommittedKind::MembershipChange { change, .. } = entry.kind {
+            if let CommittedKind::MembershipChange { change, .. } = entry.kind {
                 group.apply_membership(change);
             }
             group.applied(entry.index);
@@ -25,28 +29,16 @@ fn quorum_loss_is_logged_with_node_and_channel() {
     let capture = LogCapture::start(|metadata| metadata.target() == LOG_TARGET);
     let log = Wal::in_memory();
     let options = Options {
-        id: RaftId(1),
-        name: "testchannel".to_owned(),
-        election_tick: 10,
-        heartbeat_tick: 1,
-        max_inflight: 5,
         max_size_per_message: 1024,
+        ..options(1)
     };
-    let mut group = Group::create(
-        GroupId([1; 16]),
-        options,
-        &[RaftId(1)],
-        Arc::new(log.clone()),
-    )
-    .unwrap();
+    let entries = Arc::new(log.clone());
+    let mut group = Group::create(GroupId([1; 16]), options, &[RaftId(1)], entries).unwrap();
     drive(&mut group, &log);
     group.campaign();
     drive(&mut group, &log);
     group
-        .propose_membership(
-            quorate_consensus::MembershipChange::Add(RaftId(2)),
-            Default::default(),
-        )
+        .propose_membership(MembershipChange::Add(RaftId(2)), Default::default())
         .unwrap();
     drive(&mut group, &log);
     for _ in 0..30 {

@@ -59,6 +59,21 @@ struct GroupHistory {
     max_id: u64,
 }
 
+impl GroupHistory {
+    /// Returns the members whose addition has been committed.
+    fn added_members(&self) -> impl Iterator<Item = u64> {
+        self.committed
+            .values()
+            .filter_map(|entry| match entry.kind {
+                CommittedKind::MembershipChange {
+                    change: MembershipChange::Add(id),
+                    ..
+                } => Some(id.0),
+                _ => None,
+            })
+    }
+}
+
 struct Replica {
     group: Group,
     /// The entries that the application has applied and stored.
@@ -139,7 +154,7 @@ impl Simulation {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let size = [1, 3, 5][rng.random_range(0..3)];
         let initial_members: Vec<RaftId> = (1..=size).map(RaftId).collect();
-        let mut world = Self {
+        let mut simulation = Self {
             seed,
             rng,
             round: 0,
@@ -160,9 +175,9 @@ impl Simulation {
             events: BTreeSet::new(),
         };
         for id in 1..=size {
-            world.add(id);
+            simulation.add(id);
         }
-        world
+        simulation
     }
 
     fn add(&mut self, id: u64) {
@@ -184,11 +199,11 @@ impl Simulation {
     fn start(&mut self, id: u64) {
         let (seed, history, initial_members) = (self.seed, &self.history, &self.initial_members);
         let node = self.nodes.get_mut(&id).unwrap();
-        let options_of_log = WalOptions {
+        let wal_options = WalOptions {
             segment_bytes: 4000,
             ..WalOptions::default()
         };
-        let (log, recovered) = match Wal::open_inline(Arc::new(node.disk.clone()), options_of_log) {
+        let (log, recovered) = match Wal::open_inline(Arc::new(node.disk.clone()), wal_options) {
             Ok(opened) => opened,
             // The disk failed while the WAL was being opened.
             Err(WalError::Io { .. }) => return,
@@ -219,11 +234,7 @@ impl Simulation {
                     assert!(store.is_empty(), "seed {seed}, node {id}: a group is gone");
                     if initial_members.contains(&RaftId(id)) {
                         Group::create(gid, options, initial_members, entries)
-                    } else if history[group]
-                        .committed
-                        .values()
-                        .any(|entry| matches!(entry.kind, CommittedKind::MembershipChange { change, .. } if change == MembershipChange::Add(RaftId(id))))
-                    {
+                    } else if history[group].added_members().any(|added| added == id) {
                         Group::join(gid, options, entries)
                     } else {
                         continue;
@@ -267,13 +278,10 @@ impl Simulation {
     /// remains intact.
     fn wipe(&mut self, id: u64) {
         let is_intact = |node: &&Node| {
-            let whole = |replica: &Option<Replica>| {
-                replica
-                    .as_ref()
-                    .is_some_and(|replica| replica.group.can_vote())
-            };
-            let durably = node.pending.is_empty() && node.replicas.iter().all(whole);
-            node.id != id && (!node.wiped || durably)
+            let can_vote =
+                |slot: &Option<Replica>| matches!(slot, Some(replica) if replica.group.can_vote());
+            let is_restored = node.pending.is_empty() && node.replicas.iter().all(can_vote);
+            node.id != id && (!node.wiped || is_restored)
         };
         if 2 * self.nodes.values().filter(is_intact).count() <= self.nodes.len() {
             return;
@@ -288,12 +296,17 @@ impl Simulation {
         self.start(id);
     }
 
+    fn replica(&mut self, id: u64, group: usize) -> Option<&mut Replica> {
+        self.nodes.get_mut(&id).unwrap().replicas[group].as_mut()
+    }
+
     fn is_up(&self, id: u64) -> bool {
         self.nodes.get(&id).is_some_and(|node| node.log.is_some())
     }
 
     /// Processes the pending output of a node's groups until they are idle.
     fn settle(&mut self, id: u64) {
+        let seed = self.seed;
         for group in 0..GROUPS {
             loop {
                 let node = self.nodes.get_mut(&id).unwrap();
@@ -307,7 +320,7 @@ impl Simulation {
                         self.stop(id, false);
                         break;
                     }
-                    Err(error) => panic!("seed {}, node {id}: {error}", self.seed),
+                    Err(error) => panic!("seed {seed}, node {id}: {error}"),
                 };
                 let history = &mut self.history[group];
                 if let Some(role) = ready.role {
@@ -315,11 +328,11 @@ impl Simulation {
                     if role.state == GroupState::Leader {
                         let term = replica.group.status().term;
                         let leader = *history.leaders.entry(term).or_insert(id);
-                        assert_eq!(leader, id, "seed {}: two leaders in term {term}", self.seed);
+                        assert_eq!(leader, id, "seed {seed}: two leaders in term {term}");
                     }
                 }
                 if let Some(snapshot) = &ready.snapshot {
-                    catch_up(&mut replica.store, snapshot.index, history, self.seed);
+                    catch_up(&mut replica.store, snapshot.index, history, seed);
                     replica.synced = snapshot.index;
                     replica.group.applied(snapshot.index);
                     self.events.insert("snapshot installed");
@@ -340,17 +353,12 @@ impl Simulation {
                         .or_insert_with(|| entry.clone());
                     assert_eq!(
                         *known, entry,
-                        "seed {}: conflicting commits at index {index}",
-                        self.seed
+                        "seed {seed}: conflicting commits at index {index}"
                     );
                     // An entry may be delivered again after a restart.
                     if index > last(&replica.store) {
-                        assert_eq!(
-                            index,
-                            last(&replica.store) + 1,
-                            "seed {}: gap in the applied entries",
-                            self.seed
-                        );
+                        let next = last(&replica.store) + 1;
+                        assert_eq!(index, next, "seed {seed}: gap in the applied entries");
                         replica.store.push(entry);
                     }
                     replica.group.applied(index);
@@ -391,8 +399,7 @@ impl Simulation {
                 self.stop(id, machine);
                 return;
             }
-            if let Some(replica) = self.nodes.get_mut(&id).unwrap().replicas[pending.group].as_mut()
-            {
+            if let Some(replica) = self.replica(id, pending.group) {
                 replica.group.persisted(pending.number);
             }
             self.send(pending.group, pending.after);
@@ -407,25 +414,20 @@ impl Simulation {
                 || (!self.faults_stopped && self.rng.random_bool(0.1));
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 let reported = !(lost && self.rng.random_bool(0.5));
-                let sender = self.nodes.get_mut(&message.from).unwrap();
-                if let Some(replica) = sender.replicas[group].as_mut() {
+                if let Some(replica) = self.replica(message.from, group) {
                     replica.group.report_snapshot(RaftId(message.to), reported);
                 }
             }
             if lost {
-                if self.rng.random_bool(0.2) {
-                    let sender = self.nodes.get_mut(&message.from).unwrap();
-                    if let Some(replica) = sender.replicas[group].as_mut() {
-                        replica.group.report_unreachable(RaftId(message.to));
-                    }
+                if self.rng.random_bool(0.2)
+                    && let Some(replica) = self.replica(message.from, group)
+                {
+                    replica.group.report_unreachable(RaftId(message.to));
                 }
                 continue;
             }
-            let copies = if !self.faults_stopped && self.rng.random_bool(0.05) {
-                2
-            } else {
-                1
-            };
+            let is_duplicated = !self.faults_stopped && self.rng.random_bool(0.05);
+            let copies = if is_duplicated { 2 } else { 1 };
             for _ in 0..copies {
                 let delay = match self.rng.random_range(0..20) {
                     _ if self.faults_stopped => 0,
@@ -500,15 +502,10 @@ impl Simulation {
             if roll < 8 && last(&replica.store) > LogIndex::ZERO {
                 // The application state must be durable before the WAL discards the entries that
                 // produced it.
-                let index = last(&replica.store).0
-                    - self
-                        .rng
-                        .random_range(0..3_u64)
-                        .min(last(&replica.store).0 - 1);
-                if let Ok(write) = replica
-                    .group
-                    .take_snapshot(LogIndex(index), Bytes::from(index.to_string()))
-                {
+                let newest = last(&replica.store).0;
+                let index = newest - self.rng.random_range(0..3_u64).min(newest - 1);
+                let data = Bytes::from(index.to_string());
+                if let Ok(write) = replica.group.take_snapshot(LogIndex(index), data) {
                     replica.synced = replica.synced.max(LogIndex(index));
                     node.pending.push_back(PendingWrite {
                         group,
@@ -523,11 +520,8 @@ impl Simulation {
             }
             if roll < 40 {
                 *proposals += 1;
-                let data = format!(
-                    "{group}/{}/{}",
-                    proposals,
-                    "x".repeat(self.rng.random_range(0..90))
-                );
+                let padding = "x".repeat(self.rng.random_range(0..90));
+                let data = format!("{group}/{proposals}/{padding}");
                 let _ = replica.group.propose(data.into());
             } else if roll < 44 && !self.faults_stopped && !self.wipes {
                 let members: Vec<RaftId> = status.members.iter().map(|member| member.id).collect();
@@ -538,10 +532,8 @@ impl Simulation {
                 } else {
                     continue;
                 };
-                if replica
-                    .group
-                    .propose_membership(change, Bytes::new())
-                    .is_ok()
+                let proposed = replica.group.propose_membership(change, Bytes::new());
+                if proposed.is_ok()
                     && let MembershipChange::Add(added) = change
                 {
                     history.max_id = added.0;
@@ -556,27 +548,14 @@ impl Simulation {
 
     /// Starts the members whose addition has been committed.
     fn start_added_members(&mut self) {
-        let added: BTreeSet<u64> = self
-            .history
-            .iter()
-            .flat_map(|history| history.committed.values())
-            .filter_map(|entry| match entry.kind {
-                CommittedKind::MembershipChange {
-                    change: MembershipChange::Add(id),
-                    ..
-                } => Some(id.0),
-                _ => None,
-            })
-            .collect();
-        for id in added {
+        let added = self.history.iter().flat_map(GroupHistory::added_members);
+        for id in added.collect::<BTreeSet<u64>>() {
             if !self.nodes.contains_key(&id) {
                 self.add(id);
                 self.settle(id);
             } else if let Some(log) = self.nodes[&id].log.clone() {
                 for group in 0..GROUPS {
-                    let is_added = self.history[group].committed.values().any(|entry| {
-                        matches!(entry.kind, CommittedKind::MembershipChange { change, .. } if change == MembershipChange::Add(RaftId(id)))
-                    });
+                    let is_added = self.history[group].added_members().any(|added| added == id);
                     let node = self.nodes.get_mut(&id).unwrap();
                     if is_added && node.replicas[group].is_none() {
                         let created =
@@ -619,11 +598,8 @@ impl Simulation {
             6..9 => {
                 // Split the nodes into two sides. Some links fail in one direction only.
                 self.cut.clear();
-                let side: BTreeSet<u64> = ids
-                    .iter()
-                    .copied()
-                    .filter(|_| self.rng.random_bool(0.5))
-                    .collect();
+                let mut side = ids.clone();
+                side.retain(|_| self.rng.random_bool(0.5));
                 for &a in &ids {
                     for &b in &ids {
                         if side.contains(&a) && !side.contains(&b) {
@@ -694,11 +670,7 @@ impl Simulation {
     /// caught up.
     fn has_converged(&self) -> bool {
         (0..GROUPS).all(|group| {
-            let replica = |id: &u64| {
-                self.nodes
-                    .get(id)
-                    .and_then(|node| node.replicas[group].as_ref())
-            };
+            let replica = |id: &u64| self.nodes.get(id)?.replicas[group].as_ref();
             let leader = self
                 .nodes
                 .keys()
@@ -707,22 +679,14 @@ impl Simulation {
                 .filter(|status| status.role.state == GroupState::Leader)
                 .max_by_key(|status| status.term);
             let Some(leader) = leader else { return false };
-            let all = self.history[group]
-                .committed
-                .keys()
-                .next_back()
-                .copied()
-                .unwrap_or(LogIndex::ZERO);
-            let recent = self.history[group]
-                .committed
-                .values()
-                .next_back()
-                .is_some_and(|entry| entry.term == leader.term);
-            recent
+            let Some(newest) = self.history[group].committed.values().next_back() else {
+                return false;
+            };
+            newest.term == leader.term
                 && leader.members.iter().all(|member| {
                     replica(&member.id.0).is_some_and(|replica| {
                         // Proposals keep arriving, so allow a small lag.
-                        last(&replica.store) + 5 > all
+                        last(&replica.store) + 5 > newest.index
                             && replica.group.can_vote()
                             && replica.group.status().role.leader == leader.id
                     })
@@ -758,12 +722,8 @@ impl Simulation {
         }
         for node in self.nodes.values() {
             for replica in node.replicas.iter().flatten() {
-                println!(
-                    "{} {:?} {}",
-                    node.id,
-                    replica.group.status(),
-                    last(&replica.store)
-                );
+                let (status, applied) = (replica.group.status(), last(&replica.store));
+                println!("{} {status:?} {applied}", node.id);
             }
         }
         panic!(
@@ -790,12 +750,15 @@ fn safe_under_faults_and_live_afterwards() {
     let mut events = BTreeSet::new();
     for seed in tier::seeds(300, 2000) {
         let result = std::panic::catch_unwind(|| {
-            let mut world = Simulation::new(seed);
-            world.run();
-            world.events
+            let mut simulation = Simulation::new(seed);
+            simulation.run();
+            simulation.events
         });
         events.extend(result.unwrap_or_else(|_| {
-            panic!("to replay: TEST_SEED={seed} ./scripts/test -p quorate-consensus --run-ignored only simulation::replay_seed")
+            panic!(
+                "to replay: TEST_SEED={seed} ./scripts/test -p quorate-consensus \
+                 --run-ignored only simulation::replay_seed"
+            )
         }));
     }
     assert_eq!(events, BTreeSet::from(EVENTS));
