@@ -3,7 +3,8 @@
 //! A [`Transport`] knows the consenters of every channel. It sends consensus messages and forwards
 //! transactions. Its server ([`Transport::service`]) authenticates callers by the public key of
 //! their TLS certificate and passes their messages to a [`Dispatch`]. The channel interprets
-//! consensus messages, the registrar tracks which channels exist, and the listener accepts connections.
+//! consensus messages, the registrar tracks which channels exist, and the listener accepts
+//! connections.
 //!
 //! Fabric's protocol has no response to a forwarded transaction: a Fabric follower validates before
 //! forwarding, and the leader trusts it. A Quorate leader validates the transaction itself and
@@ -26,7 +27,7 @@ pub(crate) mod tests;
 mod wire;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockWriteGuard, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -442,20 +443,14 @@ impl Transport {
                 core.drain_removed(removed.clone());
             }
         }
-        core.channels
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
+        core.channels_mut()
             .insert(channel.to_owned(), Arc::new(updated));
     }
 
     /// Removes a channel. Its streams end, and callers get an error that the channel does not
     /// exist.
     pub(crate) fn remove(&self, channel: &str) {
-        self.core
-            .channels
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(channel);
+        self.core.channels_mut().remove(channel);
     }
 
     /// Returns the Raft IDs of the consenters whose certificates were rotated and that have not yet
@@ -583,6 +578,12 @@ impl Transport {
 }
 
 impl TransportState {
+    fn channels_mut(&self) -> RwLockWriteGuard<'_, HashMap<String, Arc<ChannelMembers>>> {
+        self.channels
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn consenters(&self, channel: &str) -> Option<Arc<ChannelMembers>> {
         self.channels
             .read()
@@ -640,10 +641,7 @@ impl TransportState {
 
     /// Stops accepting the previous certificates of consenter `id`.
     fn end_overlap(&self, channel: &str, id: RaftId) {
-        let mut channels = self
-            .channels
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.channels_mut();
         let Some(current) = channels.get(channel) else {
             return;
         };
@@ -713,14 +711,8 @@ impl TransportState {
         routes.retain(|_, route| route.strong_count() > 0);
         let dialler = self.context.dialler.clone();
         let connection = Arc::new(Connection::new(destination.clone(), dialler));
-        let context = self.context.clone();
-        let heartbeats = SendQueue::new(
-            context,
-            "",
-            RaftId::NONE,
-            StreamKind::Heartbeats,
-            connection.clone(),
-        );
+        let (context, kind) = (self.context.clone(), StreamKind::Heartbeats);
+        let heartbeats = SendQueue::new(context, "", RaftId::NONE, kind, connection.clone());
         let new = Arc::new(Route {
             connection,
             heartbeats,

@@ -358,13 +358,9 @@ struct MetricsBuilder {
 impl MetricsBuilder {
     fn name<const N: usize>(&mut self, name: &'static str, labels: [&'static str; N]) -> String {
         let prometheus = name.replace('.', "_");
-        self.names.insert(
-            prometheus.clone(),
-            StatsdName {
-                name,
-                labels: labels.to_vec(),
-            },
-        );
+        let labels = labels.to_vec();
+        self.names
+            .insert(prometheus.clone(), StatsdName { name, labels });
         prometheus
     }
 
@@ -430,11 +426,6 @@ impl OrdererMetrics {
                 ["channel"],
             ),
         };
-        let broadcast = broadcast(&mut builder);
-        let cluster = cluster(&mut builder);
-        let etcdraft = etcdraft(&mut builder);
-        let deliver = deliver(&mut builder);
-        let grpc = grpc(&mut builder);
         let ledger = Ledger {
             blockchain_height: builder.gauges(
                 "ledger.blockchain_height",
@@ -495,66 +486,42 @@ impl OrdererMetrics {
         for name in ["logging.entries_checked", "logging.entries_written"] {
             builder.name(name, ["level"]);
         }
+        builder.name("fabric_version", ["version"]);
         let etcd = etcd(registry);
         registry.register(Box::new(process::ProcessCollector::new()));
-        // The Prometheus handler for Go counts its own responses, so export the same metric.
-        let scrapes = registry.counter_family(
-            "promhttp_metric_handler_requests_total",
-            "Total number of scrapes by HTTP status code.",
-            &["code"],
-        );
         for code in ["200", "500", "503"] {
-            scrapes.with_label_values(&[code]);
+            scrapes(registry).with_label_values(&[code]);
         }
         Self {
             blockcutter,
-            broadcast,
-            cluster,
-            etcdraft,
-            deliver,
-            grpc,
+            broadcast: broadcast(&mut builder),
+            cluster: cluster(&mut builder),
+            etcdraft: etcdraft(&mut builder),
+            deliver: deliver(&mut builder),
+            grpc: grpc(&mut builder),
             ledger,
             participation,
             replication,
             maintenance,
             etcd,
             registry: builder.registry,
-            names: Arc::new({
-                builder.names.insert(
-                    "fabric_version".to_owned(),
-                    StatsdName {
-                        name: "fabric_version",
-                        labels: vec!["version"],
-                    },
-                );
-                builder.names
-            }),
+            names: Arc::new(builder.names),
             samples: builder.samples,
         }
     }
 
     /// Exports `version` as the label of the `fabric_version` metric.
     pub fn set_version(&self, version: &str) {
-        self.registry
-            .gauge_family(
-                "fabric_version",
-                "The active version of Fabric.",
-                &["version"],
-            )
-            .with_label_values(&[version])
-            .set(1);
+        let help = "The active version of Fabric.";
+        let family = self
+            .registry
+            .gauge_family("fabric_version", help, &["version"]);
+        family.with_label_values(&[version]).set(1);
     }
 
     /// Counts one successful scrape of `/metrics`.
     pub(crate) fn count_scrape(&self) {
-        self.registry
-            .counter_family(
-                "promhttp_metric_handler_requests_total",
-                "Total number of scrapes by HTTP status code.",
-                &["code"],
-            )
-            .with_label_values(&["200"])
-            .inc();
+        scrapes(&self.registry).with_label_values(&["200"]).inc();
     }
 
     /// Returns the underlying metrics registry.
@@ -581,6 +548,15 @@ impl OrdererMetrics {
             .map(|samples| samples.take())
             .unwrap_or_default()
     }
+}
+
+/// The Prometheus handler for Go counts its own responses, so the orderer exports the same metric.
+fn scrapes(registry: &Metrics) -> IntCounterVec {
+    registry.counter_family(
+        "promhttp_metric_handler_requests_total",
+        "Total number of scrapes by HTTP status code.",
+        &["code"],
+    )
 }
 
 fn broadcast(builder: &mut MetricsBuilder) -> Broadcast {

@@ -174,6 +174,18 @@ enum ChannelRole {
     },
 }
 
+impl ChannelRole {
+    /// Returns the channel's block store, unless the channel has failed or is being removed.
+    fn store(&self) -> Option<&BlockStore> {
+        match self {
+            Self::Consenter(consenter) => Some(consenter.handle.store()),
+            Self::Follower(follower) => Some(follower.store()),
+            Self::Inactive(inactive) => Some(inactive.store()),
+            Self::Removing(_) | Self::Failed { .. } => None,
+        }
+    }
+}
+
 /// A running channel of which this orderer is a consenter.
 struct Consenter {
     handle: ChannelHandle,
@@ -295,14 +307,8 @@ impl Registrar {
         join_all(consenters.map(|channel| async move { channel.prepare_shutdown().await })).await;
     }
 
-    /// Returns a channel's block store, unless the channel has failed or is being removed.
     fn store(&self, channel: &str) -> Option<BlockStore> {
-        match self.role(channel)? {
-            ChannelRole::Consenter(consenter) => Some(consenter.handle.store().clone()),
-            ChannelRole::Follower(follower) => Some(follower.store().clone()),
-            ChannelRole::Inactive(inactive) => Some(inactive.store().clone()),
-            ChannelRole::Removing(_) | ChannelRole::Failed { .. } => None,
-        }
+        self.role(channel)?.store().cloned()
     }
 
     /// Joins the channel to which the encoded configuration block belongs.
@@ -342,12 +348,8 @@ impl Registrar {
 }
 
 fn channel_info(channel: &str, role: &ChannelRole) -> ChannelInfo {
-    let (consensus_relation, status, height) = match role {
-        ChannelRole::Consenter(consenter) => (
-            ConsensusRelation::Consenter,
-            ChannelStatus::Active,
-            consenter.handle.store().height(),
-        ),
+    let (consensus_relation, status) = match role {
+        ChannelRole::Consenter(_) => (ConsensusRelation::Consenter, ChannelStatus::Active),
         ChannelRole::Follower(follower) => {
             let state = follower.state();
             let relation = if state.is_member {
@@ -362,19 +364,15 @@ fn channel_info(channel: &str, role: &ChannelRole) -> ChannelInfo {
             } else {
                 ChannelStatus::Active
             };
-            (relation, status, follower.store().height())
+            (relation, status)
         }
-        ChannelRole::Inactive(inactive) => (
-            inactive.relation(),
-            ChannelStatus::Inactive,
-            inactive.store().height(),
-        ),
+        ChannelRole::Inactive(inactive) => (inactive.relation(), ChannelStatus::Inactive),
         ChannelRole::Removing(info) | ChannelRole::Failed { info, .. } => return info.clone(),
     };
     ChannelInfo {
         name: channel.to_owned(),
         consensus_relation,
         status,
-        height,
+        height: role.store().map(BlockStore::height).unwrap_or_default(),
     }
 }

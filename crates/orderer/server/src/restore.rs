@@ -90,12 +90,8 @@ pub fn restore(
     // Write the marker before any block. Without the marker, the orderer would mistake a short
     // chain for a new channel.
     let recovering = Incarnations::open(location)?.mark_lost(channel, entropy)?;
-    let copied = copy(
-        &chain_dir(from, channel),
-        &chain_dir(location, channel),
-        channel,
-        CopyExtent::All,
-    )?;
+    let (source, destination) = (chain_dir(from, channel), chain_dir(location, channel));
+    let copied = copy(&source, &destination, channel, CopyExtent::All)?;
     // Opening the chain builds the index and checks that all block files are readable.
     drop(ledgers.get(channel)?);
     Ok(RestoreOutcome { copied, recovering })

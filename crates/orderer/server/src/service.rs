@@ -359,19 +359,11 @@ impl OrdererContext {
         tls: &TlsConfigs,
         state: Arc<ArcSwap<OverviewState>>,
     ) -> (Health, Readiness) {
-        let Self {
-            options,
-            version,
-            metrics,
-            clock,
-            entropy,
-            tasks,
-            ..
-        } = self;
+        let (version, metrics, clock) = (&self.version, &self.metrics, &self.clock);
         let health = Health::new();
         let readiness = Readiness::new();
         metrics.set_version(&version.version);
-        let serve_prometheus = options.metrics.provider == MetricsProvider::Prometheus;
+        let serve_prometheus = self.options.metrics.provider == MetricsProvider::Prometheus;
         let operations = OperationsApi {
             overview: overview_provider(
                 state,
@@ -389,9 +381,10 @@ impl OrdererContext {
                 clock: clock.clone(),
             },
             metrics: serve_prometheus.then(|| metrics.clone()),
-            entropy: entropy.clone(),
+            entropy: self.entropy.clone(),
         };
-        https::serve(port, tasks, tls.operations.clone(), operations.router());
+        let router = operations.router();
+        https::serve(port, &self.tasks, tls.operations.clone(), router);
         (health, readiness)
     }
 
@@ -455,13 +448,8 @@ impl OrdererContext {
         channels: &Arc<Registrar>,
         checker: MessageValidator,
     ) -> AtomicBroadcastServer {
-        let Self {
-            options,
-            metrics,
-            clock,
-            tasks,
-            ..
-        } = self;
+        let (options, metrics) = (&self.options, &self.metrics);
+        let (clock, tasks) = (&self.clock, &self.tasks);
         let general = &options.general;
         let ack = match options.quorate.ack {
             config::Ack::Enqueued => Ack::Enqueued,
@@ -479,23 +467,13 @@ impl OrdererContext {
             clock.clone(),
             &metrics.deliver,
         );
-        AtomicBroadcastServer::new(
-            trace::broadcast(
-                broadcast,
-                options.debug.broadcast_trace_dir.as_deref(),
-                clock,
-                tasks,
-            ),
-            trace::deliver(
-                Arc::new(deliver),
-                options.debug.deliver_trace_dir.as_deref(),
-                clock,
-                tasks,
-            ),
-            usize::try_from(general.max_recv_msg_size).unwrap_or(usize::MAX),
-            &metrics.grpc,
-        )
-        .max_response_bytes(usize::try_from(general.max_send_msg_size).unwrap_or(usize::MAX))
+        let trace_dir = options.debug.broadcast_trace_dir.as_deref();
+        let broadcast = trace::broadcast(broadcast, trace_dir, clock, tasks);
+        let trace_dir = options.debug.deliver_trace_dir.as_deref();
+        let deliver = trace::deliver(Arc::new(deliver), trace_dir, clock, tasks);
+        let max_request_bytes = usize::try_from(general.max_recv_msg_size).unwrap_or(usize::MAX);
+        AtomicBroadcastServer::new(broadcast, deliver, max_request_bytes, &metrics.grpc)
+            .max_response_bytes(usize::try_from(general.max_send_msg_size).unwrap_or(usize::MAX))
     }
 }
 
@@ -582,14 +560,8 @@ pub fn puller_context(
 ) -> Result<PullerContext, OrdererError> {
     let tls = TlsConfigs::load(options, clock)?;
     let signer = Arc::new(load_identity(&options.general)?);
-    Ok(new_puller_context(
-        &options.general,
-        &tls,
-        signer,
-        clock,
-        entropy,
-        tasks,
-    ))
+    let context = new_puller_context(&options.general, &tls, signer, clock, entropy, tasks);
+    Ok(context)
 }
 
 fn new_puller_context(
@@ -613,15 +585,10 @@ fn new_puller_context(
 }
 
 fn load_identity(general: &config::General) -> Result<LocalMsp, MspDirError> {
-    LocalMsp::load_with_key_store(
-        &general.local_msp_dir,
-        &general.local_msp_id,
-        &general
-            .bccsp
-            .key_store
-            .clone()
-            .unwrap_or_else(|| general.local_msp_dir.join("keystore")),
-    )
+    let dir = &general.local_msp_dir;
+    let key_store = general.bccsp.key_store.clone();
+    let key_store = key_store.unwrap_or_else(|| dir.join("keystore"));
+    LocalMsp::load_with_key_store(dir, &general.local_msp_id, &key_store)
 }
 
 /// The state that `/healthz/detailed` reports in addition to the health checks.

@@ -56,6 +56,23 @@ pub enum JoinOutcome {
     Active(Outcome),
 }
 
+/// When the orderer that is being added must be running.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Startup {
+    /// It is joined to the channel as part of the addition, so it must be running now.
+    AlreadyRunning,
+    /// It may be started after the addition.
+    MayStartLater,
+}
+
+/// The current role in the channel of the orderer that is being added.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// It only copies blocks, because the configuration does not list it yet.
+    Follower,
+    Consenter,
+}
+
 impl Reconfiguration<'_> {
     /// Adds a consenter and its client endpoint in one update. It counts towards the quorum at
     /// once, so the caller must then join it to the channel.
@@ -63,7 +80,7 @@ impl Reconfiguration<'_> {
     /// # Errors
     /// As [`Reconfiguration::apply`].
     pub async fn add_consenter(&self, new: &NewConsenter) -> Result<Outcome> {
-        self.check_reachable(new, false).await?;
+        self.check_reachable(new, Startup::MayStartLater).await?;
         let current = CurrentConfig::fetch(self.session).await?;
         let mut desired = self.addition(&current.config, new)?;
         new.add_endpoint(&current.config, &mut desired)?;
@@ -88,13 +105,13 @@ impl Reconfiguration<'_> {
         // Check the admin endpoint first: an orderer that cannot join must not count towards the
         // quorum.
         admin.list().await?;
-        self.check_reachable(new, true).await?;
+        self.check_reachable(new, Startup::AlreadyRunning).await?;
         let is_new = self.check_addition(new).await?;
         // A consenter counts towards the quorum as soon as it is added, so copy the blocks first if
         // possible.
-        let is_following = is_new && self.join(&new.address, admin, false).await?;
+        let is_following = is_new && self.join(&new.address, admin, Role::Follower).await?;
         if is_following {
-            self.wait_for_catch_up(new, admin, false).await?;
+            self.wait_for_catch_up(new, admin, Role::Follower).await?;
         }
         let current = CurrentConfig::fetch(self.session).await?;
         let outcome = self
@@ -104,9 +121,9 @@ impl Reconfiguration<'_> {
             return Ok(JoinOutcome::Pending(outcome));
         }
         if !is_following {
-            self.join(&new.address, admin, true).await?;
+            self.join(&new.address, admin, Role::Consenter).await?;
         }
-        self.wait_for_catch_up(new, admin, true).await?;
+        self.wait_for_catch_up(new, admin, Role::Consenter).await?;
         if new.endpoint.is_none() {
             return Ok(JoinOutcome::Active(Outcome::Unchanged));
         }
@@ -233,7 +250,8 @@ impl Reconfiguration<'_> {
     /// Checks that the new consenter is reachable at its cluster address and presents the given TLS
     /// certificate. Adding a consenter with a wrong address or certificate reduces the channel's
     /// fault tolerance.
-    async fn check_reachable(&self, new: &NewConsenter, must_be_running: bool) -> Result<()> {
+    async fn check_reachable(&self, new: &NewConsenter, startup: Startup) -> Result<()> {
+        let must_be_running = startup == Startup::AlreadyRunning;
         // Fetching the configuration also makes the session trust the channel's TLS CAs.
         let current = CurrentConfig::fetch(self.session).await?;
         // A channel with two consenters needs both for a quorum. If the second is unreachable,
@@ -291,10 +309,10 @@ impl Reconfiguration<'_> {
     /// Joins the orderer to the channel with the latest configuration block. Returns `false` if the
     /// network has a system channel, in which case the orderer receives the channel only after it
     /// has become a consenter.
-    async fn join(&self, address: &str, admin: &AdminClient, is_consenter: bool) -> Result<bool> {
+    async fn join(&self, address: &str, admin: &AdminClient, role: Role) -> Result<bool> {
         let block = self.fetch_block(BlockSelector::Config).await?;
         let is_system = is_system_channel(&block.block());
-        if is_system && !is_consenter {
+        if is_system && role == Role::Follower {
             return Ok(false);
         }
         match admin.join(block.encoded()).await {
@@ -314,17 +332,16 @@ impl Reconfiguration<'_> {
                 status: 405,
                 reason,
             }) if reason.ends_with(SYSTEM_CHANNEL_EXISTS) => {
-                if is_consenter {
+                if role == Role::Consenter {
                     self.emit(Event::JoinsThroughSystemChannel { address });
                 }
                 return Ok(false);
             }
             Err(source) => {
                 let address = address.to_owned();
-                return Err(if is_consenter {
-                    ReconfigureError::ConsenterJoinFailed { address, source }
-                } else {
-                    ReconfigureError::JoinFailed { address, source }
+                return Err(match role {
+                    Role::Consenter => ReconfigureError::ConsenterJoinFailed { address, source },
+                    Role::Follower => ReconfigureError::JoinFailed { address, source },
                 });
             }
         }
@@ -340,13 +357,13 @@ impl Reconfiguration<'_> {
         Ok(true)
     }
 
-    /// Waits until the orderer has all current blocks. If `is_consenter` is set, also waits until
-    /// it is active and knows the leader.
+    /// Waits until the orderer has all current blocks. For a consenter, also waits until it is
+    /// active and knows the leader.
     async fn wait_for_catch_up(
         &self,
         new: &NewConsenter,
         admin: &AdminClient,
-        is_consenter: bool,
+        role: Role,
     ) -> Result<()> {
         let address = &*new.address;
         let last = self.fetch_block(BlockSelector::Newest).await?.number();
@@ -357,7 +374,7 @@ impl Reconfiguration<'_> {
             let info = admin.info(&self.session.channel).await?;
             let height = BlockNumber(info.height);
             let caught_up = height > last;
-            if caught_up && !is_consenter {
+            if caught_up && role == Role::Follower {
                 self.emit(Event::CaughtUp { address, height });
                 return Ok(());
             }
@@ -382,7 +399,7 @@ impl Reconfiguration<'_> {
                 } else {
                     ReconfigureError::CatchingUp {
                         address,
-                        is_consenter,
+                        is_consenter: role == Role::Consenter,
                         timeout,
                         height,
                         target: last + 1,

@@ -66,7 +66,8 @@ pub enum HealthState {
 }
 
 impl HealthState {
-    /// Returns whether the consenter counts towards the quorum.
+    /// Returns whether the consenter responds, knows the leader, is up to date and has the
+    /// configured certificate.
     pub fn is_healthy(&self) -> bool {
         matches!(self, Self::Healthy(_))
     }
@@ -326,7 +327,7 @@ mod tests {
     use super::*;
 
     /// Checks `change` against consenters 1, 2, and so on. Each letter of `states` describes one
-    /// consenter: `w` healthy, `s` unreachable, `l` leaderless, `b` behind, `r` certificate
+    /// consenter: `h` healthy, `u` unreachable, `l` leaderless, `b` behind, `c` certificate
     /// mismatch.
     fn check_states(states: &str, change: ConsenterChange, total: u64) -> Option<UnsafeChange> {
         let members: Vec<ConsenterHealth> = (1..)
@@ -335,10 +336,10 @@ mod tests {
                 name: format!("o{number}:1"),
                 endpoint: format!("o{number}:1"),
                 state: match state {
-                    'w' => HealthState::Healthy(BlockNumber(9)),
+                    'h' => HealthState::Healthy(BlockNumber(9)),
                     'b' => HealthState::Behind(5000),
                     'l' => HealthState::Leaderless,
-                    'r' => HealthState::CertificateMismatch,
+                    'c' => HealthState::CertificateMismatch,
                     _ => HealthState::Unreachable("away".to_owned()),
                 },
             })
@@ -396,14 +397,14 @@ mod tests {
     fn quorum_loss_lists_unhealthy_consenters() {
         use ConsenterChange::{Added, Removed, Rotated};
         for (states, change, total) in [
-            ("wws", Added(4), 4),
-            ("wwl", Added(4), 4),
-            ("wwb", Added(4), 4),
-            ("wws", Removed(1), 2),
-            ("wws", Rotated(1), 3),
-            ("wwr", Rotated(1), 3),
-            ("wwr", Added(4), 4),
-            ("wss", Removed(2), 2),
+            ("hhu", Added(4), 4),
+            ("hhl", Added(4), 4),
+            ("hhb", Added(4), 4),
+            ("hhu", Removed(1), 2),
+            ("hhu", Rotated(1), 3),
+            ("hhc", Rotated(1), 3),
+            ("hhc", Added(4), 4),
+            ("huu", Removed(2), 2),
         ] {
             match check_states(states, change, total) {
                 Some(UnsafeChange::QuorumLoss(reason)) => {
@@ -418,16 +419,16 @@ mod tests {
     fn unhealthy_consenter_can_be_removed_or_rotated() {
         use ConsenterChange::{Added, None, Removed, Rotated};
         for (states, change, total) in [
-            ("wws", Removed(3), 2),
-            ("wws", Rotated(3), 3),
-            ("www", Added(4), 4),
-            ("www", Removed(1), 2),
-            ("sss", None, 3),
-            ("w", Added(2), 2),
-            ("w", Rotated(1), 1),
+            ("hhu", Removed(3), 2),
+            ("hhu", Rotated(3), 3),
+            ("hhh", Added(4), 4),
+            ("hhh", Removed(1), 2),
+            ("uuu", None, 3),
+            ("h", Added(2), 2),
+            ("h", Rotated(1), 1),
             // Rotating again undoes an unfinished rotation.
-            ("wwr", Rotated(3), 3),
-            ("r", Rotated(1), 1),
+            ("hhc", Rotated(3), 3),
+            ("c", Rotated(1), 1),
         ] {
             let found = check_states(states, change, total);
             assert_eq!(found, Option::None, "{states} {change:?}");
@@ -435,7 +436,7 @@ mod tests {
         // Five consenters tolerate one failure, but the failed consenter should still be repaired
         // first.
         for (change, total) in [(Added(6), 6), (Removed(1), 4)] {
-            let found = check_states("wwwws", change, total);
+            let found = check_states("hhhhu", change, total);
             let Some(UnsafeChange::UnhealthyConsenters(reason)) = &found else {
                 panic!("{found:?}");
             };

@@ -136,14 +136,10 @@ impl MessageValidator {
     }
 
     /// Runs `work` on a blocking thread once a permit is available.
-    async fn run<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Self) -> T + Send + 'static,
-    ) -> Option<T> {
+    async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let permit = self.threads.clone().acquire_owned().await.ok()?;
-        let validator = self.clone();
         quorate_runtime::tasks::blocking("validate messages", move || {
-            let result = work(&validator);
+            let result = work();
             drop(permit);
             result
         })
@@ -265,7 +261,7 @@ impl MessageValidator {
         validate: impl Fn(R) -> J + Send + 'static,
     ) -> Vec<Result<J, tonic::Status>> {
         let validated = self
-            .run(move |_| {
+            .run(move || {
                 let validated = batch.into_iter().map(|received| received.map(&validate));
                 validated.collect()
             })
@@ -424,7 +420,8 @@ struct Labels {
 /// An envelope that has been received and routed, but not yet validated.
 struct Received {
     envelope: RawEnvelope,
-    found: Result<(Labels, Route), (Labels, Rejection)>,
+    labels: Labels,
+    route: Result<Route, Rejection>,
     started: Duration,
     permit: OwnedSemaphorePermit,
 }
@@ -511,10 +508,11 @@ impl Broadcast {
                 async move { this.respond(&peer, queued).await }
             },
         );
-        Box::pin(take_until_inclusive(
-            responses,
-            |response: &Result<BroadcastResponse, tonic::Status>| !matches!(response, Ok(response) if response.status() == Status::Success),
-        ))
+        let is_last = |response: &Result<BroadcastResponse, tonic::Status>| match response {
+            Ok(response) => response.status() != Status::Success,
+            Err(_) => true,
+        };
+        Box::pin(take_until_inclusive(responses, is_last))
     }
 
     async fn receive(
@@ -525,46 +523,37 @@ impl Broadcast {
     ) -> Result<Received, tonic::Status> {
         let permit = reserve(budget, &envelope).await?;
         let started = self.validator.clock.monotonic();
-        let found = self.find(peer, &envelope);
+        let (labels, route) = self.find(peer, &envelope);
         Ok(Received {
             envelope,
-            found,
+            labels,
+            route,
             started,
             permit,
         })
     }
 
     /// Determines the envelope's metric labels and its route.
-    fn find(
-        &self,
-        peer: &str,
-        envelope: &RawEnvelope,
-    ) -> Result<(Labels, Route), (Labels, Rejection)> {
-        let header = checks::channel_header(envelope).map_err(|rejection| {
-            let labels = Labels {
-                channel: UNKNOWN.to_owned(),
-                kind: UNKNOWN.to_owned(),
-            };
-            (labels, rejection)
-        });
-        let found = header.and_then(|header| {
-            let mut labels = labels(&header);
-            match self.resolve_route(&header) {
-                Ok(route) => {
-                    if !matches!(route, Route::Channel(..)) {
-                        labels.channel = UNKNOWN.to_owned();
-                    }
-                    Ok((labels, route))
+    fn find(&self, peer: &str, envelope: &RawEnvelope) -> (Labels, Result<Route, Rejection>) {
+        let found = match checks::channel_header(envelope) {
+            Ok(header) => {
+                let mut labels = labels(&header);
+                let route = self.resolve_route(&header);
+                let is_unserved = match &route {
+                    Ok(route) => !matches!(route, Route::Channel(..)),
+                    Err(_) => self.is_unserved(&header),
+                };
+                if is_unserved {
+                    labels.channel = UNKNOWN.to_owned();
                 }
-                Err(rejection) => {
-                    if self.is_unserved(&header) {
-                        labels.channel = UNKNOWN.to_owned();
-                    }
-                    Err((labels, rejection))
-                }
+                (labels, route)
             }
-        });
-        if let Err((labels, rejection)) = &found {
+            Err(rejection) => {
+                let (channel, kind) = (UNKNOWN.to_owned(), UNKNOWN.to_owned());
+                (Labels { channel, kind }, Err(rejection))
+            }
+        };
+        if let (labels, Err(rejection)) = &found {
             // Fabric v3 and v2.5 log different texts, and scripts match either, so include both.
             let missing = if rejection.info == NO_SYSTEM_CHANNEL {
                 "channel does not exist: "
@@ -617,14 +606,12 @@ impl Broadcast {
     fn validate_received(&self, received: Received) -> Validated {
         let Received {
             envelope,
-            found,
+            labels,
+            route,
             started,
             permit,
         } = received;
-        let (labels, outcome) = match found {
-            Err((labels, rejection)) => (labels, Err(rejection)),
-            Ok((labels, route)) => (labels, self.validate_routed(route, envelope)),
-        };
+        let outcome = route.and_then(|route| self.validate_routed(route, envelope));
         let status = outcome
             .as_ref()
             .map_or_else(|rejection| rejection.status, |_| Status::Success);
@@ -731,11 +718,8 @@ impl Broadcast {
         }
         let labels = queued.labels.with(status);
         if queued.enqueued {
-            let elapsed = self
-                .validator
-                .clock
-                .monotonic()
-                .saturating_sub(queued.since);
+            let now = self.validator.clock.monotonic();
+            let elapsed = now.saturating_sub(queued.since);
             self.metrics.enqueue_duration.with(labels).observe(elapsed);
         }
         self.metrics.processed_count.with(labels).inc();

@@ -155,48 +155,39 @@ impl Drop for DeliverStream {
 impl DeliverStream {
     /// Produces the next response of the call. Dropping the future terminates the call.
     async fn next_response(mut self) -> Option<(Result<DeliverResponse, tonic::Status>, Self)> {
-        loop {
-            if self.finished {
-                return None;
-            }
-            let final_status = if let Some(active) = &mut self.active {
+        if self.finished {
+            return None;
+        }
+        let status = loop {
+            if let Some(mut active) = self.active.take() {
                 match active.next_block(&self.service, &self.caller).await {
                     Ok(block) => {
+                        self.active = Some(active);
                         let response = DeliverResponse::Block(block.encoded().clone());
                         return Some((Ok(response), self));
                     }
-                    Err(status) => Some(status),
-                }
-            } else {
-                None
-            };
-            let status = if let Some(status) = final_status {
-                if let Some(active) = self.active.take() {
-                    active.complete(status == Status::Success);
-                }
-                status
-            } else {
-                match self.requests.next().await {
-                    None => return None,
-                    Some(Err(status)) => {
-                        tracing::warn!(target: LOG_TARGET, "Error reading from {}: {status}", self.caller.address);
-                        self.finished = true;
-                        return Some((Err(status), self));
+                    Err(status) => {
+                        active.request_metrics.completed(status == Status::Success);
+                        break status;
                     }
-                    Some(Ok(envelope)) => match self.service.start_request(&self.caller, &envelope)
-                    {
-                        Ok(active) => {
-                            self.active = Some(active);
-                            continue;
-                        }
-                        Err(status) => status,
-                    },
+                }
+            }
+            let envelope = match self.requests.next().await? {
+                Ok(envelope) => envelope,
+                Err(status) => {
+                    tracing::warn!(target: LOG_TARGET, "Error reading from {}: {status}", self.caller.address);
+                    self.finished = true;
+                    return Some((Err(status), self));
                 }
             };
-            // Like Fabric, close the stream after any status other than `SUCCESS`.
-            self.finished = status != Status::Success;
-            return Some((Ok(DeliverResponse::Status(status)), self));
-        }
+            match self.service.start_request(&self.caller, &envelope) {
+                Ok(active) => self.active = Some(active),
+                Err(status) => break status,
+            }
+        };
+        // Like Fabric, close the stream after any status other than `SUCCESS`.
+        self.finished = status != Status::Success;
+        Some((Ok(DeliverResponse::Status(status)), self))
     }
 }
 
@@ -232,31 +223,7 @@ impl Inner {
             // be created.
             tracing::debug!(target: LOG_TARGET, "Rejecting deliver for {from} because channel {id} not found: {}", status.as_str_name());
         })?;
-        let request_metrics = RequestMetrics::new(&self.metrics, &id);
-        let admitted = self.admit(caller, &id, &*channel, &request, now);
-        match admitted {
-            Ok(AdmittedRequest {
-                cursor: admitted,
-                stop,
-                session,
-                outage,
-                best_effort,
-            }) => Ok(ActiveRequest {
-                height: channel.store().watch_height(),
-                channel,
-                id,
-                cursor: admitted,
-                stop,
-                session,
-                outage,
-                best_effort,
-                request_metrics,
-            }),
-            Err(status) => {
-                request_metrics.completed(false);
-                Err(status)
-            }
-        }
+        self.admit(caller, id, channel, &request, now)
     }
 
     /// Returns `true` if the request is a best-effort request from an authorised orderer. See
@@ -292,11 +259,13 @@ impl Inner {
     fn admit(
         &self,
         caller: &Caller,
-        id: &str,
-        channel: &dyn Channel,
+        id: String,
+        channel: Arc<dyn Channel>,
         request: &DeliverRequest,
         now: i64,
-    ) -> Result<AdmittedRequest, Status> {
+    ) -> Result<ActiveRequest, Status> {
+        // An early return drops this, which counts the request as failed.
+        let request_metrics = RequestMetrics::new(&self.metrics, &id);
         let from = caller.address;
         let seek = request.seek_info().map_err(|error| {
             tracing::warn!(target: LOG_TARGET, "[channel: {id}] Received a signed deliver request from {from} with malformed seekInfo payload: {error}");
@@ -308,7 +277,7 @@ impl Inner {
             return Err(Status::ServiceUnavailable);
         }
         let config = channel.config();
-        let mut session = self.session(channel, request, &config);
+        let mut session = self.session(&*channel, request, &config);
         session.evaluate(&config, now).map_err(|error| {
             tracing::warn!(target: LOG_TARGET, "[channel: {id}] Client {from} is not authorized: {error}");
             Status::Forbidden
@@ -317,7 +286,8 @@ impl Inner {
             tracing::warn!(target: LOG_TARGET, "[channel: {id}] Received seekInfo message from {from} with missing start or stop");
             return Err(Status::BadRequest);
         };
-        let (cursor, stop) = seek::resolve(start, stop, channel.store().first_block(), channel.store().height()).map_err(|error| {
+        let (oldest, height) = (channel.store().first_block(), channel.store().height());
+        let (cursor, stop) = seek::resolve(start, stop, oldest, height).map_err(|error| {
             if error.status != Status::NotFound {
                 tracing::warn!(target: LOG_TARGET, "[channel: {id}] Received invalid seekInfo message from {from}: {}", error.reason);
             }
@@ -327,23 +297,18 @@ impl Inner {
             fail_if_not_ready: seek::fails_if_not_ready(&seek),
             ..cursor
         };
-        Ok(AdmittedRequest {
+        Ok(ActiveRequest {
+            height: channel.store().watch_height(),
+            channel,
+            id,
             cursor,
             stop,
             session,
             outage,
             best_effort,
+            request_metrics,
         })
     }
-}
-
-/// The block range and authorisation state of a request that has passed all checks.
-struct AdmittedRequest {
-    cursor: SeekCursor,
-    stop: StopBlock,
-    session: AccessSession,
-    outage: watch::Receiver<bool>,
-    best_effort: bool,
 }
 
 /// A Deliver request whose blocks are being streamed.
@@ -361,10 +326,6 @@ struct ActiveRequest {
 }
 
 impl ActiveRequest {
-    fn complete(self, success: bool) {
-        self.request_metrics.completed(success);
-    }
-
     /// Returns the next block, or the final status of the request as the error value.
     /// Cancellation-safe.
     async fn next_block(
@@ -394,7 +355,7 @@ impl ActiveRequest {
         } else {
             number.checked_next()
         };
-        self.request_metrics.sent();
+        self.request_metrics.sent.inc();
         tracing::debug!(target: LOG_TARGET, "[channel: {id}] Delivering block [{number}] for {from}");
         Ok(block)
     }
@@ -407,15 +368,10 @@ impl ActiveRequest {
             return Err(Status::NotFound);
         }
         let best_effort = self.best_effort;
-        let outage = async {
-            // This also completes when the watch is closed, which means that this orderer no longer
-            // serves the channel.
-            drop(
-                self.outage
-                    .wait_for(|in_outage| *in_outage && !best_effort)
-                    .await,
-            );
-        };
+        // This also completes when the watch is closed, which means that this orderer no longer
+        // serves the channel.
+        let ends_request = |in_outage: &bool| *in_outage && !best_effort;
+        let outage = async { drop(self.outage.wait_for(ends_request).await) };
         tokio::select! {
             biased;
             () = outage => Err(log_abort(id, from)),
@@ -487,10 +443,6 @@ impl RequestMetrics {
             completed: Some([completed("false"), completed("true")]),
             sent: metrics.blocks_sent.with(labels),
         }
-    }
-
-    fn sent(&self) {
-        self.sent.inc();
     }
 
     fn completed(mut self, success: bool) {

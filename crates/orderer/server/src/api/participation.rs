@@ -226,6 +226,8 @@ pub enum PruneError {
     Failed(String),
 }
 
+const DISABLED: &str = "channel participation API is disabled";
+
 /// The query string that adds replication progress to the channel info response. Progress is opt-in
 /// because Fabric's tools compare the whole response.
 const DETAILED_QUERY: &str = "detailed";
@@ -288,10 +290,7 @@ impl ParticipationApi {
         };
         let id = request.headers().get(REQUEST_ID_HEADER).cloned();
         let mut response = if !self.enabled {
-            error_response(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "channel participation API is disabled",
-            )
+            error_response(StatusCode::SERVICE_UNAVAILABLE, DISABLED)
         } else if rest.is_empty() {
             if request.method() == Method::GET {
                 redirect(request.method(), StatusCode::FOUND, CHANNELS_PATH)
@@ -324,19 +323,13 @@ impl ParticipationApi {
             return not_found();
         };
         if !self.enabled {
-            return error_response(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "channel participation API is disabled",
-            );
+            return error_response(StatusCode::SERVICE_UNAVAILABLE, DISABLED);
         }
         if *method != Method::POST {
-            return method_not_allowed(format_args!("invalid request method: {method}"), "POST");
+            return invalid_method(method, "POST");
         }
         if let Err(error) = ChannelId::new(name) {
-            return error_response(
-                StatusCode::BAD_REQUEST,
-                format_args!("invalid channel ID: {error}"),
-            );
+            return invalid_channel_id(error);
         }
         let below = query.and_then(|query| {
             let value = query
@@ -366,9 +359,7 @@ impl ParticipationApi {
                 reject_unless_json_accepted(request.headers()).unwrap_or_else(|| self.list())
             }
             Method::POST => self.join(request).await,
-            ref other => {
-                method_not_allowed(format_args!("invalid request method: {other}"), "GET, POST")
-            }
+            ref other => invalid_method(other, "GET, POST"),
         }
     }
 
@@ -382,40 +373,29 @@ impl ParticipationApi {
         let remove = match *method {
             Method::GET => false,
             Method::DELETE => true,
-            ref other => {
-                return method_not_allowed(
-                    format_args!("invalid request method: {other}"),
-                    "GET, DELETE",
-                );
-            }
+            ref other => return invalid_method(other, "GET, DELETE"),
         };
         if let Some(rejection) = reject_unless_json_accepted(headers) {
             return rejection;
         }
         if let Err(error) = ChannelId::new(name) {
-            return error_response(
-                StatusCode::BAD_REQUEST,
-                format_args!("invalid channel ID: {error}"),
-            );
+            return invalid_channel_id(error);
         }
         if remove {
-            match self.participation.remove(name).await {
+            return match self.participation.remove(name).await {
                 Ok(()) => StatusCode::NO_CONTENT.into_response(),
                 Err(error) => remove_error_response(&error),
-            }
-        } else {
-            match self.participation.info(name) {
-                Some(info) => {
-                    let progress = if detailed {
-                        self.participation.progress(name).await
-                    } else {
-                        None
-                    };
-                    with_no_store(info_response(StatusCode::OK, &info, progress))
-                }
-                None => error_response(StatusCode::NOT_FOUND, "channel does not exist"),
-            }
+            };
         }
+        let Some(info) = self.participation.info(name) else {
+            return error_response(StatusCode::NOT_FOUND, "channel does not exist");
+        };
+        let progress = if detailed {
+            self.participation.progress(name).await
+        } else {
+            None
+        };
+        with_no_store(info_response(StatusCode::OK, &info, progress))
     }
 
     fn list(&self) -> Response {
@@ -503,12 +483,17 @@ fn reject_unless_json_accepted(headers: &HeaderMap) -> Option<Response> {
         || ["application/json", "application/*", "*/*"]
             .iter()
             .any(|media_type| accepted.contains(media_type));
-    (!accepts_json).then(|| {
-        error_response(
-            StatusCode::NOT_ACCEPTABLE,
-            "response Content-Type is application/json only",
-        )
-    })
+    let message = "response Content-Type is application/json only";
+    (!accepts_json).then(|| error_response(StatusCode::NOT_ACCEPTABLE, message))
+}
+
+fn invalid_channel_id(error: impl fmt::Display) -> Response {
+    let message = format!("invalid channel ID: {error}");
+    error_response(StatusCode::BAD_REQUEST, message)
+}
+
+fn invalid_method(method: &Method, allowed: &'static str) -> Response {
+    method_not_allowed(format_args!("invalid request method: {method}"), allowed)
 }
 
 fn method_not_allowed(error: impl fmt::Display, allowed: &'static str) -> Response {
@@ -526,12 +511,9 @@ fn with_no_store(mut response: Response) -> Response {
 fn redirect(method: &Method, status: StatusCode, location: &str) -> Response {
     let reason = status.canonical_reason().unwrap_or_default();
     let mut response = if method == Method::GET {
-        (
-            status,
-            [(header::CONTENT_TYPE, "text/html; charset=utf-8")],
-            format!("<a href=\"{location}\">{reason}</a>.\n\n"),
-        )
-            .into_response()
+        let headers = [(header::CONTENT_TYPE, "text/html; charset=utf-8")];
+        let body = format!("<a href=\"{location}\">{reason}</a>.\n\n");
+        (status, headers, body).into_response()
     } else {
         status.into_response()
     };

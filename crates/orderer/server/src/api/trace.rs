@@ -45,13 +45,9 @@ pub(crate) fn broadcast(
     clock: &Clock,
     tasks: &Tasks,
 ) -> Arc<dyn Broadcast> {
-    match dir {
-        None => service,
-        Some(dir) => Arc::new(Traced {
-            service,
-            tracer: Tracer::start(dir, "Broadcast", clock, tasks),
-        }),
-    }
+    let Some(dir) = dir else { return service };
+    let tracer = Tracer::start(dir, "Broadcast", clock, tasks);
+    Arc::new(Traced { tracer, service })
 }
 
 /// Wraps a Deliver service so that its requests are written to `dir`. Returns the service unchanged
@@ -62,13 +58,9 @@ pub(crate) fn deliver(
     clock: &Clock,
     tasks: &Tasks,
 ) -> Arc<dyn Deliver> {
-    match dir {
-        None => service,
-        Some(dir) => Arc::new(Traced {
-            service,
-            tracer: Tracer::start(dir, "Deliver", clock, tasks),
-        }),
-    }
+    let Some(dir) = dir else { return service };
+    let tracer = Tracer::start(dir, "Deliver", clock, tasks);
+    Arc::new(Traced { tracer, service })
 }
 
 struct Traced<S: ?Sized> {
@@ -255,16 +247,9 @@ mod tests {
                 })
                 .collect::<Vec<_>>()
         };
-        let expected = vec![
-            (
-                "7000_0x0.Broadcast".to_owned(),
-                envelopes[0].encoded().to_vec(),
-            ),
-            (
-                "7000_0x1.Broadcast".to_owned(),
-                envelopes[1].encoded().to_vec(),
-            ),
-        ];
+        let expected = [("7000_0x0.Broadcast", 0), ("7000_0x1.Broadcast", 1)].map(
+            |(name, index): (&str, usize)| (name.to_owned(), envelopes[index].encoded().to_vec()),
+        );
         let all_written = async {
             while traced() != expected {
                 tokio::time::sleep(Duration::from_millis(5)).await;

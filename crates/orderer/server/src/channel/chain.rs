@@ -192,7 +192,7 @@ impl Chain {
 
     /// Publishes the configuration and the consenters, of which those in `active` are active.
     pub(super) fn publish_view(&self, active: &[RaftId], outbox: &mut Outbox) {
-        outbox.push(Action::View(View {
+        outbox.push(Action::PublishView(View {
             config: self.config.clone(),
             consenters: self.consenters.ids().into(),
             active: active.into(),

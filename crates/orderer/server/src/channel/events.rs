@@ -52,8 +52,8 @@ pub enum Event {
     /// The result of [`Action::Forward`]. Success means that the leader accepted the transaction
     /// or, if the leader sends no responses, that the connection took it.
     Forwarded(ForwardId, Result<(), ForwardError>),
-    /// Some or all of the blocks requested by [`Action::CatchUp`], verified and in order.
-    Pulled(Vec<StoredBlock>),
+    /// Some or all of the blocks requested by [`Action::FetchBlocks`], verified and in order.
+    BlocksFetched(Vec<StoredBlock>),
     /// The other orderers have a configuration block, with this number, that does not list this
     /// orderer as a consenter.
     Evicted(BlockNumber),
@@ -63,7 +63,7 @@ pub enum Event {
     /// The shared WAL is too large and this channel uses more than its share. Carries the newest
     /// block, from which the channel takes a snapshot.
     WalTooLarge(Arc<StoredBlock>),
-    /// The result of [`Action::Watch`]: the consenter with this Raft ID is disconnected and
+    /// The result of [`Action::WatchLeader`]: the consenter with this Raft ID is disconnected and
     /// reconnecting failed.
     PeerUnreachable(RaftId),
     /// Another consenter rejected this orderer as a non-member of the channel. Either of the two
@@ -71,7 +71,7 @@ pub enum Event {
     RejectedAsNonMember,
     /// The complete list of consenters that still present their certificates from before a
     /// rotation.
-    Rotated(Vec<RaftId>),
+    StaleCertificates(Vec<RaftId>),
     /// The result of [`Action::Compare`] if the ledger's block differs from the committed block.
     Forked {
         /// The block number.
@@ -137,11 +137,11 @@ pub enum Action {
     },
     /// Send the response to a submission.
     Reply(Ticket, Result<(), SubmitError>),
-    /// Publish the Raft ID of the new leader, or 0 if there is no leader.
-    Leader(RaftId),
+    /// Publish the Raft ID of the new leader, or [`RaftId::NONE`] if there is no leader.
+    PublishLeader(RaftId),
     /// Keep a connection to the leader, and send [`Event::PeerUnreachable`] once if connecting
     /// fails for the whole `timeout`. Replaces any earlier watch.
-    Watch {
+    WatchLeader {
         /// The leader's Raft ID, or `None` if there is no leader or this orderer is the leader.
         leader: Option<RaftId>,
         /// How long connection attempts must fail before the leader counts as unreachable.
@@ -149,12 +149,12 @@ pub enum Action {
     },
     /// Publish the new state against which messages and readers are validated. This action precedes
     /// the block that changes the state.
-    View(View),
+    PublishView(View),
     /// Replace the channel's members in the cluster transport.
-    Connect(Vec<Member>),
+    SetMembers(Vec<Member>),
     /// Fetch the blocks `first..=last` from other orderers, verify them, and deliver them with
-    /// [`Event::Pulled`]. Retry until this succeeds.
-    CatchUp {
+    /// [`Event::BlocksFetched`]. Retry until this succeeds.
+    FetchBlocks {
         /// The number of the first block that the ledger lacks.
         first: BlockNumber,
         /// The number of the last block to fetch.

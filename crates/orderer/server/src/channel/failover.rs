@@ -3,9 +3,9 @@
 //! Followers detect a crashed leader. Raft alone notices only the leader's silence, after one to
 //! two times `ElectionTick` ticks, which is five to ten seconds with Fabric's defaults. But when a
 //! process dies, its connections break and new connections fail. Each follower watches for this
-//! ([`Action::Watch`]), waits until a heartbeat is overdue, and then forgets the leader. PreVote
-//! still applies, so an election starts only when a majority has done the same. Safety does not
-//! depend on this mechanism.
+//! ([`Action::WatchLeader`]), waits until a heartbeat is overdue, and then forgets the leader.
+//! PreVote still applies, so an election starts only when a majority has done the same. Safety does
+//! not depend on this mechanism.
 //!
 //! Fast failover is not triggered by a slow leader (its connections stay open), a connection reset
 //! (reconnecting succeeds), or a restarted listener (the leader's outgoing connections still
@@ -40,7 +40,7 @@ const ELECTION_HEARTBEATS: u32 = 3;
 pub(super) struct FastFailover {
     label: Label,
     heartbeat_interval: Duration,
-    /// The leader's Raft ID, or 0 if there is no leader.
+    /// The leader's Raft ID, or [`RaftId::NONE`] if there is no leader.
     leader: RaftId,
     /// The time of the last message from the leader.
     last_leader_contact: Duration,
@@ -90,14 +90,14 @@ impl FastFailover {
     /// Asks the driver to watch the connection to the leader, if another orderer leads.
     pub(super) fn watch_leader(&mut self, outbox: &mut Outbox) {
         self.leader_deadline = None;
-        outbox.push(Action::Watch {
+        outbox.push(Action::WatchLeader {
             leader: Some(self.leader)
                 .filter(|id| *id != RaftId::NONE && *id != self.label.raft_id()),
             timeout: self.heartbeat_interval,
         });
     }
 
-    /// Starts over with a new leader, which is 0 if the leader was lost.
+    /// Starts over with a new leader, which is [`RaftId::NONE`] if the leader was lost.
     pub(super) fn on_leader_changed(&mut self, now: Duration, leader: RaftId, outbox: &mut Outbox) {
         self.leader = leader;
         self.last_leader_contact = now;

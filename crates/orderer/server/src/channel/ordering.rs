@@ -60,7 +60,7 @@ const OUTCOME_UNKNOWN: &str = "the message was submitted for ordering but has no
 pub(super) struct Context<'a> {
     pub label: &'a Label,
     pub now: Now,
-    /// The leader's Raft ID, or 0 if there is no leader.
+    /// The leader's Raft ID, or [`RaftId::NONE`] if there is no leader.
     pub leader: RaftId,
     /// Whether a failover or leadership transfer is in progress.
     pub expects_leader_soon: bool,

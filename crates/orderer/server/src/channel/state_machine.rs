@@ -126,7 +126,7 @@ impl Channel {
             label,
         };
         let members = channel.chain.consenters().members();
-        channel.outbox.push(Action::Connect(members));
+        channel.outbox.push(Action::SetMembers(members));
         channel.publish_view();
         // The WAL may hold a snapshot whose blocks were not fetched before the last shutdown.
         if let Some(snapshot) = channel.group.snapshot().cloned() {
@@ -135,7 +135,7 @@ impl Channel {
         Ok(channel)
     }
 
-    /// Returns the leader's Raft ID, or 0 if no leader is known.
+    /// Returns the leader's Raft ID, or [`RaftId::NONE`] if no leader is known.
     pub fn leader(&self) -> RaftId {
         self.role.leader
     }
@@ -258,7 +258,7 @@ impl Channel {
             Event::Forwarded(id, result) => {
                 self.with_pipeline(|pipeline, cx| pipeline.on_forward_result(id, result, cx));
             }
-            Event::Pulled(blocks) => self.on_blocks_pulled(blocks),
+            Event::BlocksFetched(blocks) => self.on_blocks_fetched(blocks),
             // A leader replicates all changes, so these reports do not matter while there is one.
             Event::Evicted(_) | Event::StillMember(_) | Event::RejectedAsNonMember
                 if self.role.leader != RaftId::NONE => {}
@@ -274,7 +274,7 @@ impl Channel {
             Event::RejectedAsNonMember => self.on_rejected_as_non_member(),
             Event::WalTooLarge(newest) => self.force_snapshot(&newest),
             Event::PeerUnreachable(consenter) => self.failover.on_unreachable(consenter),
-            Event::Rotated(ids) => self.activity.set_excluded(ids),
+            Event::StaleCertificates(ids) => self.activity.set_excluded(ids),
             Event::Forked {
                 number,
                 stored,
@@ -517,7 +517,7 @@ impl Channel {
                 role.leader
             );
             self.counters.leader_changes += 1;
-            self.outbox.push(Action::Leader(role.leader));
+            self.outbox.push(Action::PublishLeader(role.leader));
             self.failover
                 .on_leader_changed(now, role.leader, &mut self.outbox);
             self.pipeline.on_leader_changed(now, role.leader);
@@ -598,7 +598,7 @@ impl Channel {
         self.pipeline
             .on_block_committed(self.chain.tip(), &block.envelopes, &mut self.outbox);
         if let Some(members) = block.members {
-            self.outbox.push(Action::Connect(members));
+            self.outbox.push(Action::SetMembers(members));
             self.failover.watch_leader(&mut self.outbox);
         }
         if let Some(update) = block.update {
@@ -621,7 +621,7 @@ impl Channel {
         );
         let consenters = self.chain.consenters();
         if change == MembershipChange::Remove(id) && !consenters.contains(id) {
-            self.outbox.push(Action::Connect(consenters.members()));
+            self.outbox.push(Action::SetMembers(consenters.members()));
             self.failover.watch_leader(&mut self.outbox);
         }
         self.pipeline.on_membership_applied(change);
@@ -662,10 +662,10 @@ impl Channel {
             self.label,
             "Catching up with snapshot taken at block [{last}], starting from block [{first}]"
         );
-        self.outbox.push(Action::CatchUp { first, last });
+        self.outbox.push(Action::FetchBlocks { first, last });
     }
 
-    fn on_blocks_pulled(&mut self, blocks: Vec<StoredBlock>) {
+    fn on_blocks_fetched(&mut self, blocks: Vec<StoredBlock>) {
         let Some(last) = self.committed.catch_up_target() else {
             return;
         };

@@ -94,7 +94,7 @@ impl StreamingService<Bytes> for StepService {
         let requested = request.metadata().get(super::EXTENSION_HEADER);
         let negotiated = [super::TRANSACTIONS, super::HEARTBEATS]
             .into_iter()
-            .find(|is_member| requested.is_some_and(|requested| requested == is_member));
+            .find(|known| requested.is_some_and(|requested| requested == known));
         let call = StepCall {
             core: self.core.clone(),
             peer: request.extensions().get::<Peer>().cloned(),
@@ -164,34 +164,25 @@ impl StepCall {
         let outcomes = dispatch.submit(forwarded.boxed(), self.sends_responses);
         let responses = stream::unfold(Some((self, outcomes)), |open| async move {
             let (mut call, mut outcomes) = open?;
-            loop {
-                match outcomes.next().await {
-                    None => return call.finish(Ok(())).err().map(|status| (Err(status), None)),
-                    Some(Err(status)) => {
-                        return call
-                            .finish(Err(status))
-                            .err()
-                            .map(|status| (Err(status), None));
-                    }
-                    Some(Ok(outcome)) => {
-                        if let Err(rejection) = &outcome {
-                            tracing::warn!(target: LOG, "Handling of Submit() from {} failed: {rejection}", call.address());
-                        }
-                        if call.sends_responses {
-                            call.metrics.record_sent();
-                            let response = wire::encode_response(&outcome);
-                            return Some((Ok(response), Some((call, outcomes))));
-                        }
-                        if let Err(rejection) = outcome {
-                            let status = rejection_status(StepError(rejection.to_string()));
-                            return call
-                                .finish(Err(status))
-                                .err()
-                                .map(|status| (Err(status), None));
-                        }
-                    }
+            let end = loop {
+                let outcome = match outcomes.next().await {
+                    None => break Ok(()),
+                    Some(Err(status)) => break Err(status),
+                    Some(Ok(outcome)) => outcome,
+                };
+                if let Err(rejection) = &outcome {
+                    tracing::warn!(target: LOG, "Handling of Submit() from {} failed: {rejection}", call.address());
                 }
-            }
+                if call.sends_responses {
+                    call.metrics.record_sent();
+                    let response = wire::encode_response(&outcome);
+                    return Some((Ok(response), Some((call, outcomes))));
+                }
+                if let Err(rejection) = outcome {
+                    break Err(Status::unknown(rejection.to_string()));
+                }
+            };
+            call.finish(end).err().map(|status| (Err(status), None))
         });
         responses.boxed()
     }
@@ -202,10 +193,8 @@ impl StepCall {
     }
 
     fn name(&self) -> &str {
-        let certificate = self
-            .peer
-            .as_ref()
-            .and_then(|peer| peer.certificate.as_ref());
+        let peer = self.peer.as_ref();
+        let certificate = peer.and_then(|peer| peer.certificate.as_deref());
         certificate.map_or("", |certificate| &certificate.info.common_name)
     }
 
@@ -251,10 +240,8 @@ struct StepReader {
 impl StepReader {
     fn new(call: &StepCall, dispatch: Arc<dyn Dispatch>, requests: Streaming<Bytes>) -> Self {
         let (core, address) = (call.core.clone(), call.address());
-        let certificate = call
-            .peer
-            .as_ref()
-            .and_then(|peer| peer.certificate.as_deref());
+        let peer = call.peer.as_ref();
+        let certificate = peer.and_then(|peer| peer.certificate.as_deref());
         let expiry = certificate.map(|certificate| {
             let threshold = core.context.options.certificate_warning;
             ExpiryWatch::new(&certificate.info, address.clone(), threshold)
@@ -327,19 +314,16 @@ impl StepReader {
                     }));
                 }
                 Step::Neither => {
-                    return Err(rejection_status(StepError(
-                        "message is neither a Submit nor a Consensus request".to_owned(),
-                    )));
+                    let text = "message is neither a Submit nor a Consensus request";
+                    return Err(Status::unknown(text));
                 }
             }
         }
     }
 
     fn authenticate(&self, channel: &str) -> Result<RaftId, StepError> {
-        let certificate = self
-            .peer
-            .as_ref()
-            .and_then(|peer| peer.certificate.as_deref());
+        let peer = self.peer.as_ref();
+        let certificate = peer.and_then(|peer| peer.certificate.as_deref());
         let key = certificate.map(|certificate| certificate.info.public_key.as_slice());
         self.core.authenticate(channel, key)
     }

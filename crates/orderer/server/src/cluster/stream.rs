@@ -112,7 +112,7 @@ pub(super) struct SendQueue {
 }
 
 /// Identifies a stream in logs and metrics. For the shared heartbeat stream, `channel` is empty and
-/// `id` is 0.
+/// `id` is [`RaftId::NONE`].
 struct StreamLabel {
     channel: String,
     id: RaftId,
@@ -350,11 +350,8 @@ impl SendQueue {
         };
         if requires_response && !stream.responses.is_supported() {
             let negotiation_deadline = deadline.min(stream.opened_at + NEGOTIATION_TIMEOUT);
-            let _ = timeout_at(
-                negotiation_deadline,
-                stream.responses.negotiated.cancelled(),
-            )
-            .await;
+            let negotiated = stream.responses.negotiated.cancelled();
+            let _ = timeout_at(negotiation_deadline, negotiated).await;
             if !stream.responses.is_supported() {
                 return Err(match stream.queue.is_closed() {
                     true => closed_error(),
@@ -427,12 +424,8 @@ impl SendQueue {
             responses: responses.clone(),
             aborted: aborted.clone(),
         };
-        let name = format!(
-            "{} stream to {} for {}",
-            self.label.kind.name(),
-            self.label.endpoint,
-            self.label.channel
-        );
+        let (label, kind) = (&self.label, self.label.kind.name());
+        let name = format!("{kind} stream to {} for {}", label.endpoint, label.channel);
         self.context.dialler.tasks.spawn(name, worker.run(receiver));
         OpenStream {
             queue,
@@ -570,36 +563,27 @@ impl Worker {
                     .insert(super::EXTENSION_HEADER, value);
             }
             // A Fabric orderer sends its response headers only when the stream ends.
-            match client
-                .max_decoding_message_size(MAX_RESPONSE_BYTES)
-                .streaming(request, path, RawCodec)
-                .await
+            let mut client = client.max_decoding_message_size(MAX_RESPONSE_BYTES);
+            let responses = match client.streaming(request, path, RawCodec).await {
+                Ok(responses) => responses,
+                Err(status) => return status_text(&status),
+            };
+            let confirmation = responses.metadata().get(super::EXTENSION_HEADER);
+            if let (Some(requested), Some(confirmation)) = (requested, confirmation)
+                && confirmation == requested
             {
-                Err(status) => status_text(&status),
-                Ok(responses) => {
-                    let confirmation = responses.metadata().get(super::EXTENSION_HEADER);
-                    if requested.is_some_and(|requested| {
-                        confirmation.is_some_and(|confirmation| confirmation == requested)
-                    }) {
-                        self.responses.mark_supported();
-                    }
-                    self.responses.negotiated.cancel();
-                    let mut responses = responses.into_inner();
-                    loop {
-                        match responses.message().await {
-                            Ok(Some(response)) => {
-                                let expected = match wire::decode_response(response) {
-                                    Some(response) => self.responses.on_response(response),
-                                    None => false,
-                                };
-                                if !expected {
-                                    return "the peer sent an unexpected response".into();
-                                }
-                            }
-                            Ok(None) => return "closed by the peer".into(),
-                            Err(status) => return status_text(&status),
-                        }
-                    }
+                self.responses.mark_supported();
+            }
+            self.responses.negotiated.cancel();
+            let mut responses = responses.into_inner();
+            loop {
+                let response = match responses.message().await {
+                    Ok(Some(response)) => wire::decode_response(response),
+                    Ok(None) => return "closed by the peer".into(),
+                    Err(status) => return status_text(&status),
+                };
+                if !response.is_some_and(|response| self.responses.on_response(response)) {
+                    return "the peer sent an unexpected response".into();
                 }
             }
         };
@@ -620,11 +604,8 @@ impl Worker {
     /// Resolves when messages have been queued for a whole `rpc_timeout` without any being
     /// dequeued.
     async fn wait_stalled(&self, dequeued: &AtomicU64) {
-        let period = self
-            .context
-            .options
-            .rpc_timeout
-            .max(Duration::from_millis(1));
+        let timeout = self.context.options.rpc_timeout;
+        let period = timeout.max(Duration::from_millis(1));
         let mut ticks = interval_at(Instant::now() + period, period);
         let mut previous = None;
         loop {
@@ -641,12 +622,8 @@ impl Worker {
 
 /// Formats the gRPC status that ended a stream, including the peer's message.
 fn status_text(status: &tonic::Status) -> Arc<str> {
-    format!(
-        "rpc error: code = {:?} desc = {}",
-        status.code(),
-        status.message()
-    )
-    .into()
+    let (code, message) = (status.code(), status.message());
+    format!("rpc error: code = {code:?} desc = {message}").into()
 }
 
 /// The request stream, which passes queued messages to the connection.

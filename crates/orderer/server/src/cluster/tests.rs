@@ -35,9 +35,22 @@ pub(crate) const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../..
 const NOW: i64 = 1_795_183_200;
 /// A timeout that no passing test reaches.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
+/// The directory of orderer2's certificate with a new key.
+const NEW_KEY: &str = "special/orderer2-tls-new-key";
 
 pub(crate) fn read_fixture(name: &str) -> Vec<u8> {
     std::fs::read(format!("{FIXTURES}/{name}")).unwrap_or_else(|error| panic!("{name}: {error}"))
+}
+
+/// Returns the Step requests captured from Fabric, in order.
+pub(super) fn captured_requests() -> Vec<Vec<u8>> {
+    let entries = std::fs::read_dir(format!("{FIXTURES}/raftpb/captured")).unwrap();
+    let mut paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
+    paths.sort();
+    paths
+        .iter()
+        .map(|path| std::fs::read(path).unwrap())
+        .collect()
 }
 
 pub(crate) fn load_credentials(name: &str, base: &str) -> Credentials {
@@ -56,11 +69,18 @@ pub(crate) fn orderer(index: u64) -> Credentials {
     load_credentials(&tls_dir(index), "server")
 }
 
-fn roots() -> Roots {
-    let ca = read_fixture(
+fn orderer_ca() -> Vec<u8> {
+    read_fixture(
         "crypto/ordererOrganizations/orderer.test/msp/tlscacerts/tlsca.orderer.test-cert.pem",
-    );
-    Roots::from_pem([ca.as_slice()]).unwrap()
+    )
+}
+
+fn certificate(dir: &str) -> Bytes {
+    read_fixture(&format!("crypto/{dir}/server.crt")).into()
+}
+
+fn roots() -> Roots {
+    Roots::from_pem([orderer_ca().as_slice()]).unwrap()
 }
 
 fn now() -> TlsClock {
@@ -117,12 +137,8 @@ impl Dispatch for Recorder {
         payload: Bytes,
         metadata: Bytes,
     ) -> Result<(), StepError> {
-        let _ = self.received.send(Received::Consensus(
-            channel.to_owned(),
-            from,
-            payload,
-            metadata,
-        ));
+        let received = Received::Consensus(channel.to_owned(), from, payload, metadata);
+        let _ = self.received.send(received);
         Ok(())
     }
 
@@ -210,6 +226,13 @@ impl NodeSetup {
         }
     }
 
+    fn fabric_like(index: u64) -> Self {
+        Self {
+            fabric_like: true,
+            ..Self::new(index)
+        }
+    }
+
     async fn start(self) -> Node {
         let (tasks, metrics) = (Tasks::new("node"), Metrics::new());
         let orderer_metrics = OrdererMetrics::new(&metrics, false);
@@ -249,10 +272,44 @@ impl NodeSetup {
 
 impl Node {
     async fn next(&mut self) -> Received {
-        timeout(TIMEOUT, self.received.recv())
+        let received = timeout(TIMEOUT, self.received.recv()).await;
+        received.unwrap().unwrap()
+    }
+
+    /// Asserts that the next message is the consensus message `text` from Raft ID 1.
+    async fn expect_consensus(&mut self, text: &str) {
+        let received = self.next().await;
+        assert!(is_consensus(&received, text), "{received:?}");
+    }
+
+    fn send(&self, channel: &str, to: u64, text: &str) -> SendOutcome {
+        let payloads = [raft_payload(text)];
+        self.transport
+            .send(channel, RaftId(to), &payloads, &Bytes::new())
+    }
+
+    /// Forwards a transaction in the `fixture` channel.
+    async fn submit(
+        &self,
+        to: u64,
+        validated_at: Option<u64>,
+        envelope: &Bytes,
+    ) -> Result<(), ForwardError> {
+        let transaction = transaction(validated_at, envelope);
+        self.transport
+            .submit("fixture", RaftId(to), &transaction)
             .await
-            .unwrap()
-            .unwrap()
+    }
+
+    /// Forwards an empty transaction, which must fail, and returns the error text.
+    async fn submit_error(&self, channel: &str, to: u64) -> String {
+        let empty = transaction(Some(0), &Bytes::new());
+        let result = self.transport.submit(channel, RaftId(to), &empty).await;
+        result.unwrap_err().to_string()
+    }
+
+    fn has_metric(&self, line: &str) -> bool {
+        self.metrics.render().contains(line)
     }
 
     async fn stop(self) {
@@ -261,12 +318,17 @@ impl Node {
     }
 }
 
+fn is_consensus(received: &Received, text: &str) -> bool {
+    matches!(received, Received::Consensus(_, RaftId(1), payload, _) if &payload[..] == text.as_bytes())
+}
+
+async fn start(index: u64) -> Node {
+    NodeSetup::new(index).start().await
+}
+
 /// Returns the fixture orderer `index` as a member with Raft ID `index + 1`, as Fabric numbers it.
 fn member(index: u64, address: SocketAddr) -> Member {
-    let certificate = Bytes::from(read_fixture(&format!(
-        "crypto/{}/server.crt",
-        tls_dir(index)
-    )));
+    let certificate = certificate(&tls_dir(index));
     Member {
         id: RaftId(index + 1),
         host: address.ip().to_string(),
@@ -319,44 +381,24 @@ async fn send_until(node: &Node, to: RaftId, payload: &Bytes, expected: SendOutc
 #[tokio::test]
 async fn captured_requests_arrive_unchanged_and_in_order() {
     // With a Quorate peer, heartbeats would use a separate stream and could be reordered.
-    let silent = NodeSetup {
-        fabric_like: true,
-        ..NodeSetup::new(1)
-    };
-    let (left, mut right) = pair(NodeSetup::new(0), silent).await;
-    let dir = format!("{FIXTURES}/raftpb/captured");
-    let mut names: Vec<_> = std::fs::read_dir(dir)
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .collect();
-    names.sort();
+    let (left, mut right) = pair(NodeSetup::new(0), NodeSetup::fabric_like(1)).await;
     let mut consensus = Vec::new();
-    for name in names {
-        match wire::Step::decode(std::fs::read(name).unwrap().into()).unwrap() {
+    for request in captured_requests() {
+        match wire::Step::decode(request.into()).unwrap() {
             wire::Step::Consensus {
                 payload, metadata, ..
             } => {
-                let sent = left.transport.send(
-                    "fixture",
-                    RaftId(2),
-                    std::slice::from_ref(&payload),
-                    &metadata,
-                );
+                let payloads = std::slice::from_ref(&payload);
+                let sent = left
+                    .transport
+                    .send("fixture", RaftId(2), payloads, &metadata);
                 assert_eq!(sent, SendOutcome::Queued);
-                consensus.push(Received::Consensus(
-                    "fixture".to_owned(),
-                    RaftId(1),
-                    payload,
-                    metadata,
-                ));
+                let channel = "fixture".to_owned();
+                consensus.push(Received::Consensus(channel, RaftId(1), payload, metadata));
             }
             wire::Step::Submit { envelope, .. } => {
                 let raw = RawEnvelope::decode(envelope.clone()).unwrap();
-                let submitted = left
-                    .transport
-                    .submit("fixture", RaftId(2), &transaction(Some(7), raw.encoded()))
-                    .await;
-                assert_eq!(submitted, Ok(()));
+                assert_eq!(left.submit(2, Some(7), raw.encoded()).await, Ok(()));
                 let expected = Received::Submit("fixture".to_owned(), RaftId(1), 7, envelope);
                 loop {
                     match right.next().await {
@@ -371,19 +413,10 @@ async fn captured_requests_arrive_unchanged_and_in_order() {
     for expected in consensus {
         assert_eq!(right.next().await, expected);
     }
-    let text = left.metrics.render();
-    assert!(
-        text.contains("cluster_comm_egress_tls_connection_count 1"),
-        "{text}"
-    );
-    assert!(text.contains("cluster_comm_egress_stream_count{channel=\"fixture\"} 2"));
+    assert!(left.has_metric("cluster_comm_egress_tls_connection_count 1"));
+    assert!(left.has_metric("cluster_comm_egress_stream_count{channel=\"fixture\"} 2"));
     // The third stream is the heartbeat stream, which the peer did not confirm.
-    assert!(
-        right
-            .metrics
-            .render()
-            .contains("cluster_comm_ingress_stream_count 3")
-    );
+    assert!(right.has_metric("cluster_comm_ingress_stream_count 3"));
     left.stop().await;
     right.stop().await;
 }
@@ -392,18 +425,10 @@ async fn captured_requests_arrive_unchanged_and_in_order() {
 async fn each_transaction_gets_its_response_after_negotiation() {
     let (left, mut right) = pair(NodeSetup::new(0), NodeSetup::new(1)).await;
     let good = Bytes::from_static(&[0x0a, 1, b'x']);
-    let submit = |validated_at, envelope: &Bytes| {
-        let (transport, envelope) = (left.transport.clone(), envelope.clone());
-        async move {
-            transport
-                .submit("fixture", RaftId(2), &transaction(validated_at, &envelope))
-                .await
-        }
-    };
     assert!(!left.transport.validates_forwarded("fixture", RaftId(2)));
     let negotiated = async {
         while !left.transport.validates_forwarded("fixture", RaftId(2)) {
-            assert_eq!(submit(Some(3), &good).await, Ok(()));
+            assert_eq!(left.submit(2, Some(3), &good).await, Ok(()));
             right.next().await;
         }
     };
@@ -414,8 +439,8 @@ async fn each_transaction_gets_its_response_after_negotiation() {
             0 => Bytes::new(),
             _ => good.clone(),
         };
-        let call = submit(None, &envelope);
-        async move { (number, call.await) }
+        let left = &left;
+        async move { (number, left.submit(2, None, &envelope).await) }
     });
     for (number, outcome) in futures::future::join_all(calls).await {
         match (number % 3, outcome) {
@@ -431,29 +456,20 @@ async fn each_transaction_gets_its_response_after_negotiation() {
     })
     .await
     .unwrap();
-    assert!(submit(None, &good).await.is_err());
+    assert!(left.submit(2, None, &good).await.is_err());
     left.stop().await;
 }
 
 #[tokio::test]
 async fn unvalidated_transaction_is_not_sent_to_fabric_orderer() {
-    let mut right = NodeSetup::new(1);
-    right.fabric_like = true;
-    let (left, mut right) = pair(NodeSetup::new(0), right).await;
+    let (left, mut right) = pair(NodeSetup::new(0), NodeSetup::fabric_like(1)).await;
     let envelope = Bytes::from_static(&[0x0a, 1, b'x']);
     for _ in 0..20 {
-        let sent = left
-            .transport
-            .submit("fixture", RaftId(2), &transaction(Some(3), &envelope))
-            .await;
-        assert_eq!(sent, Ok(()));
+        assert_eq!(left.submit(2, Some(3), &envelope).await, Ok(()));
         right.next().await;
     }
     assert!(!left.transport.validates_forwarded("fixture", RaftId(2)));
-    let rejected = left
-        .transport
-        .submit("fixture", RaftId(2), &transaction(None, &envelope))
-        .await;
+    let rejected = left.submit(2, None, &envelope).await;
     assert_eq!(rejected, Err(ForwardError::Unsupported));
     assert!(right.received.try_recv().is_err());
     left.stop().await;
@@ -468,42 +484,28 @@ async fn channels_share_a_connection_that_closes_when_unused() {
         let channel = format!("channel{index}");
         left.transport.configure(&channel, &members);
         right.transport.configure(&channel, &members);
-        left.transport
-            .send(&channel, RaftId(2), &[raft_payload("x")], &Bytes::new());
+        left.send(&channel, 2, "x");
     }
     for _ in 0..200 {
         right.next().await;
     }
-    assert!(
-        left.metrics
-            .render()
-            .contains("cluster_comm_egress_tls_connection_count 1")
-    );
+    assert!(left.has_metric("cluster_comm_egress_tls_connection_count 1"));
     for index in 0..200 {
         left.transport.remove(&format!("channel{index}"));
     }
     left.transport.configure("fixture", &[]);
     within(TIMEOUT, "the streams are closed", async || {
-        right
-            .metrics
-            .render()
-            .contains("cluster_comm_ingress_stream_count 0")
+        right.has_metric("cluster_comm_ingress_stream_count 0")
     })
     .await
     .unwrap();
     // The connection closes once no channel uses it.
     within(TIMEOUT, "the connection is closed", async || {
-        left.metrics
-            .render()
-            .contains("cluster_comm_egress_tls_connection_count 0")
+        left.has_metric("cluster_comm_egress_tls_connection_count 0")
     })
     .await
     .unwrap();
-    assert_eq!(
-        left.transport
-            .send("channel7", RaftId(2), &[raft_payload("x")], &Bytes::new()),
-        SendOutcome::Lost
-    );
+    assert_eq!(left.send("channel7", 2, "x"), SendOutcome::Lost);
 }
 
 #[tokio::test]
@@ -541,11 +543,7 @@ async fn shared_heartbeat_stream_survives_rejections() {
 
     // A Fabric orderer does not confirm the shared stream, so heartbeats use the channel's own
     // stream.
-    let silent = NodeSetup {
-        fabric_like: true,
-        ..NodeSetup::new(1)
-    };
-    let (left, mut right) = pair(NodeSetup::new(0), silent).await;
+    let (left, mut right) = pair(NodeSetup::new(0), NodeSetup::fabric_like(1)).await;
     for _ in 0..3 {
         send_until_queued(&left, RaftId(2), &heartbeat).await;
         assert_eq!(right.next().await, expected("fixture"));
@@ -558,10 +556,7 @@ async fn shared_heartbeat_stream_survives_rejections() {
 
 #[tokio::test]
 async fn idle_channels_spawn_no_tasks() {
-    let (left, right) = (
-        NodeSetup::new(0).start().await,
-        NodeSetup::new(1).start().await,
-    );
+    let (left, right) = (start(0).await, start(1).await);
     let before = left.tasks.running();
     let members = members([left.address, right.address, unreachable_address()]);
     for index in 0..1000 {
@@ -571,21 +566,9 @@ async fn idle_channels_spawn_no_tasks() {
     assert_eq!(left.tasks.running(), before);
     assert_eq!(left.transport.core.routes.lock().unwrap().len(), 3);
     // All channels share one failed connection attempt and its backoff.
-    let envelope = RawEnvelope::decode(Bytes::new()).unwrap();
-    assert!(
-        left.transport
-            .submit(
-                "channel0",
-                RaftId(3),
-                &transaction(Some(0), envelope.encoded())
-            )
-            .await
-            .is_err()
-    );
+    left.submit_error("channel0", 3).await;
     for index in 0..1000 {
-        let channel = format!("channel{index}");
-        left.transport
-            .send(&channel, RaftId(3), &[raft_payload("x")], &Bytes::new());
+        left.send(&format!("channel{index}"), 3, "x");
     }
     within(TIMEOUT, "the tasks end", async || {
         left.tasks.running().len() <= before.len()
@@ -609,7 +592,7 @@ async fn consenter_sending_garbage_is_disconnected() {
             }
         }
     });
-    let mut left = NodeSetup::new(0).start().await;
+    let mut left = start(0).await;
     let members = members([left.address, address, unreachable_address()]);
     left.transport.configure("fixture", &members);
     send_until(&left, RaftId(2), &raft_payload("x"), SendOutcome::Lost).await;
@@ -660,25 +643,14 @@ async fn step(
 async fn removed_consenter_gets_queued_messages_then_is_rejected() {
     let (left, mut right) = pair(NodeSetup::new(0), NodeSetup::new(1)).await;
     send_until_queued(&left, RaftId(2), &raft_payload("before")).await;
-    assert!(
-        matches!(right.next().await, Received::Consensus(_, RaftId(1), payload, _) if payload == "before")
-    );
-    let rest: Vec<Member> = members([left.address, right.address, unreachable_address()])
-        .into_iter()
-        .filter(|member| member.id != RaftId(2))
-        .collect();
+    right.expect_consensus("before").await;
+    let mut rest = members([left.address, right.address, unreachable_address()]);
+    rest.retain(|member| member.id != RaftId(2));
     send_until_queued(&left, RaftId(2), &raft_payload("the last")).await;
     left.transport.configure("fixture", &rest);
-    assert!(
-        matches!(right.next().await, Received::Consensus(_, RaftId(1), payload, _) if payload == "the last")
-    );
-    send_until(
-        &right,
-        RaftId(1),
-        &raft_payload("x"),
-        SendOutcome::RejectedAsNonMember,
-    )
-    .await;
+    right.expect_consensus("the last").await;
+    let rejected = SendOutcome::RejectedAsNonMember;
+    send_until(&right, RaftId(1), &raft_payload("x"), rejected).await;
 }
 
 #[tokio::test]
@@ -746,7 +718,7 @@ async fn invalid_callers_and_requests_get_fabric_errors() {
 
 #[tokio::test]
 async fn non_member_message_size_is_limited() {
-    let node = NodeSetup::new(0).start().await;
+    let node = start(0).await;
     node.transport
         .configure("fixture", &members([unreachable_address(); 3]));
     let long = consensus_request("fixture", &Bytes::from(vec![7; 100_000]), &Bytes::new());
@@ -759,9 +731,7 @@ async fn non_member_message_size_is_limited() {
 async fn transport_reconnects_to_restarted_orderer() {
     let (left, mut right) = pair(NodeSetup::new(0), NodeSetup::new(1)).await;
     send_until_queued(&left, RaftId(2), &raft_payload("before")).await;
-    assert!(
-        matches!(right.next().await, Received::Consensus(_, RaftId(1), payload, _) if payload == "before")
-    );
+    right.expect_consensus("before").await;
     let members = members([left.address, right.address, unreachable_address()]);
     let address = right.address.to_string();
     right.stop().await;
@@ -772,14 +742,9 @@ async fn transport_reconnects_to_restarted_orderer() {
     let mut right = setup.start().await;
     right.transport.configure("fixture", &members);
     until("the transport reconnects", async || {
-        left.transport.send(
-            "fixture",
-            RaftId(2),
-            &[raft_payload("after")],
-            &Bytes::new(),
-        );
+        left.send("fixture", 2, "after");
         let received = right.received.try_recv();
-        matches!(received, Ok(Received::Consensus(_, RaftId(1), payload, _)) if payload == "after")
+        received.is_ok_and(|received| is_consensus(&received, "after"))
     })
     .await;
 }
@@ -788,10 +753,7 @@ async fn transport_reconnects_to_restarted_orderer() {
 async fn consenter_is_unreachable_only_when_reconnecting_fails() {
     pace_clock();
     let unreachable_after = Duration::from_millis(1500);
-    let (left, right) = (
-        NodeSetup::new(0).start().await,
-        NodeSetup::new(1).start().await,
-    );
+    let (left, right) = (start(0).await, start(1).await);
     let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let relay_address = relay.local_addr().unwrap();
     let members = members([left.address, relay_address, unreachable_address()]);
@@ -844,25 +806,17 @@ async fn queue_overflow_drops_the_stream() {
     let mut setup = NodeSetup::new(0);
     setup.options.send_buffer_size = 5;
     let left = setup.start().await;
-    let members = members([
-        left.address,
-        silent.local_addr().unwrap(),
-        unreachable_address(),
-    ]);
+    let address = silent.local_addr().unwrap();
+    let members = members([left.address, address, unreachable_address()]);
     left.transport.configure("fixture", &members);
-    let send = || {
-        left.transport
-            .send("fixture", RaftId(2), &[raft_payload("x")], &Bytes::new())
-    };
+    let send = || left.send("fixture", 2, "x");
     for _ in 0..5 {
         assert_eq!(send(), SendOutcome::Queued);
     }
     assert_eq!(send(), SendOutcome::Lost);
     let text = left.metrics.render();
-    let dropped = format!(
-        "cluster_comm_msg_dropped_count{{channel=\"fixture\",host=\"{}\"}} 1",
-        silent.local_addr().unwrap()
-    );
+    let dropped =
+        format!("cluster_comm_msg_dropped_count{{channel=\"fixture\",host=\"{address}\"}} 1");
     assert!(text.contains(&dropped), "{text}");
     // The next send opens a new stream with an empty queue.
     assert_eq!(send(), SendOutcome::Queued);
@@ -888,57 +842,14 @@ async fn forwarding_to_bad_destinations_fails_with_specific_errors() {
     let left = setup.start().await;
     let members = members([left.address, addresses.0, addresses.1]);
     left.transport.configure("fixture", &members);
-    let envelope = RawEnvelope::decode(Bytes::new()).unwrap();
-    let failed = left
-        .transport
-        .submit(
-            "fixture",
-            RaftId(2),
-            &transaction(Some(0), envelope.encoded()),
-        )
-        .await;
-    assert_eq!(
-        failed.unwrap_err().to_string(),
-        "no connection within 100ms"
-    );
-    let failed = left
-        .transport
-        .submit(
-            "fixture",
-            RaftId(3),
-            &transaction(Some(0), envelope.encoded()),
-        )
-        .await;
-    assert!(
-        failed
-            .unwrap_err()
-            .to_string()
-            .starts_with("authentication handshake failed")
-    );
-    assert_eq!(
-        left.transport
-            .submit(
-                "fixture",
-                RaftId(9),
-                &transaction(Some(0), envelope.encoded())
-            )
-            .await
-            .unwrap_err()
-            .to_string(),
-        "node 9 doesn't exist in channel fixture's membership"
-    );
-    assert_eq!(
-        left.transport
-            .submit(
-                "nowhere",
-                RaftId(1),
-                &transaction(Some(0), envelope.encoded())
-            )
-            .await
-            .unwrap_err()
-            .to_string(),
-        "channel nowhere doesn't exist"
-    );
+    let text = left.submit_error("fixture", 2).await;
+    assert_eq!(text, "no connection within 100ms");
+    let text = left.submit_error("fixture", 3).await;
+    assert!(text.starts_with("authentication handshake failed"));
+    let text = left.submit_error("fixture", 9).await;
+    assert_eq!(text, "node 9 doesn't exist in channel fixture's membership");
+    let text = left.submit_error("nowhere", 1).await;
+    assert_eq!(text, "channel nowhere doesn't exist");
 }
 
 #[tokio::test(start_paused = true)]
@@ -957,11 +868,7 @@ async fn stalled_transaction_stream_times_out_without_blocking_consensus() {
     let large = RawEnvelope::decode(large.into()).unwrap();
     let mut rejected = None;
     for _ in 0..64 {
-        if let Err(error) = left
-            .transport
-            .submit("fixture", RaftId(2), &transaction(Some(0), large.encoded()))
-            .await
-        {
+        if let Err(error) = left.submit(2, Some(0), large.encoded()).await {
             rejected = Some(error.to_string());
             break;
         }
@@ -974,23 +881,14 @@ async fn stalled_transaction_stream_times_out_without_blocking_consensus() {
     );
     // Consensus messages use a separate stream.
     send_until_queued(&left, RaftId(2), &raft_payload("alive")).await;
-    let found = async {
-        loop {
-            if matches!(right.next().await, Received::Consensus(_, RaftId(1), payload, _) if payload == "alive")
-            {
-                break;
-            }
-        }
-    };
+    let found = async { while !is_consensus(&right.next().await, "alive") {} };
     timeout(TIMEOUT, found).await.unwrap();
 }
 
 #[tokio::test]
 async fn expired_certificate_is_accepted_within_grace_period() {
     let expired = load_credentials("special/orderer4-tls-expired", "server");
-    let certificate = Bytes::from(read_fixture(
-        "crypto/special/orderer4-tls-expired/server.crt",
-    ));
+    let certificate = certificate("special/orderer4-tls-expired");
     for (grace, connects) in [(0, false), (51 * 60 + 30, true)] {
         let grace = Duration::from_secs(grace);
         let (mut left, mut right) = (NodeSetup::new(0), NodeSetup::new(4));
@@ -1006,21 +904,11 @@ async fn expired_certificate_is_accepted_within_grace_period() {
         });
         left.transport.configure("fixture", &members);
         right.transport.configure("fixture", &members);
-        let envelope = RawEnvelope::decode(Bytes::new()).unwrap();
-        let submitted = left
-            .transport
-            .submit(
-                "fixture",
-                RaftId(5),
-                &transaction(Some(3), envelope.encoded()),
-            )
-            .await;
+        let submitted = left.submit(5, Some(3), &Bytes::new()).await;
         if connects {
             assert_eq!(submitted, Ok(()));
-            assert!(matches!(
-                right.next().await,
-                Received::Submit(_, RaftId(1), 3, _)
-            ));
+            let received = right.next().await;
+            assert!(matches!(received, Received::Submit(_, RaftId(1), 3, _)));
         } else {
             let text = submitted.unwrap_err().to_string();
             assert!(text.contains("x509: certificate has expired"), "{text}");
@@ -1036,25 +924,13 @@ async fn connection_succeeds_once_certificate_becomes_valid() {
     left.client.clock =
         Arc::new(move || UnixTime(source.load(std::sync::atomic::Ordering::Relaxed)));
     let (left, mut right) = pair(left, right).await;
-    let envelope = RawEnvelope::decode(Bytes::new()).unwrap();
     for _ in 0..20 {
-        let rejected = left
-            .transport
-            .submit(
-                "fixture",
-                RaftId(2),
-                &transaction(Some(0), envelope.encoded()),
-            )
-            .await;
-        let text = rejected.unwrap_err().to_string();
+        let text = left.submit_error("fixture", 2).await;
         assert!(text.contains("not yet valid"), "{text}");
     }
     time.store(NOW, std::sync::atomic::Ordering::Relaxed);
     send_until_queued(&left, RaftId(2), &raft_payload("at last")).await;
-    assert!(matches!(
-        right.next().await,
-        Received::Consensus(_, RaftId(1), ..)
-    ));
+    right.expect_consensus("at last").await;
 }
 
 #[tokio::test]
@@ -1065,26 +941,15 @@ async fn new_root_ca_is_trusted_without_restart() {
         read_fixture("crypto/peerOrganizations/org1.test/msp/tlscacerts/tlsca.org1.test-cert.pem");
     known.replace([org1.as_slice()]).unwrap();
     let (left, mut right) = pair(left, right).await;
-    let envelope = RawEnvelope::decode(Bytes::new()).unwrap();
     // In TLS 1.3 the rejection may arrive after the first message was sent.
     until("the client is rejected", async || {
-        left.transport
-            .submit(
-                "fixture",
-                RaftId(2),
-                &transaction(Some(0), envelope.encoded()),
-            )
-            .await
-            .is_err()
+        left.submit(2, Some(0), &Bytes::new()).await.is_err()
     })
     .await;
-    let orderers = read_fixture(
-        "crypto/ordererOrganizations/orderer.test/msp/tlscacerts/tlsca.orderer.test-cert.pem",
-    );
+    let orderers = orderer_ca();
     known.replace([org1.as_slice(), &orderers]).unwrap();
     until("the transport connects", async || {
-        left.transport
-            .send("fixture", RaftId(2), &[raft_payload("new")], &Bytes::new());
+        left.send("fixture", 2, "new");
         right.received.try_recv().is_ok()
     })
     .await;
@@ -1092,24 +957,10 @@ async fn new_root_ca_is_trusted_without_restart() {
 
 #[tokio::test]
 async fn server_with_wrong_key_is_rejected() {
-    let (left, right) = (
-        NodeSetup::new(0).start().await,
-        NodeSetup::new(2).start().await,
-    );
-    left.transport.configure(
-        "fixture",
-        &members([left.address, right.address, unreachable_address()]),
-    );
-    let envelope = RawEnvelope::decode(Bytes::new()).unwrap();
-    let rejected = left
-        .transport
-        .submit(
-            "fixture",
-            RaftId(2),
-            &transaction(Some(0), envelope.encoded()),
-        )
-        .await;
-    let text = rejected.unwrap_err().to_string();
+    let (left, right) = (start(0).await, start(2).await);
+    let members = members([left.address, right.address, unreachable_address()]);
+    left.transport.configure("fixture", &members);
+    let text = left.submit_error("fixture", 2).await;
     assert!(text.contains("doesn't match"), "{text}");
 }
 
@@ -1118,21 +969,15 @@ async fn server_with_wrong_key_is_rejected() {
 fn rotation_members(left: SocketAddr, right: SocketAddr, rotated: bool) -> Vec<Member> {
     let mut members = vec![member(0, left), member(2, right)];
     if rotated {
-        let new = Bytes::from(read_fixture(
-            "crypto/special/orderer2-tls-new-key/server.crt",
-        ));
-        members[1].client_cert = new.clone();
-        members[1].server_cert = new;
+        members[1].client_cert = certificate(NEW_KEY);
+        members[1].server_cert = certificate(NEW_KEY);
     }
     members
 }
 
 #[tokio::test]
 async fn both_keys_are_accepted_until_the_new_key_is_presented() {
-    let (left, mut right) = (
-        NodeSetup::new(0).start().await,
-        NodeSetup::new(2).start().await,
-    );
+    let (mut left, mut right) = (start(0).await, start(2).await);
     let original = rotation_members(left.address, right.address, false);
     right.transport.configure("fixture", &original);
     left.transport.configure("fixture", &original);
@@ -1142,29 +987,18 @@ async fn both_keys_are_accepted_until_the_new_key_is_presented() {
     // The rotated consenter has not restarted, so it presents its previous certificate as server
     // and as client.
     send_until_queued(&left, RaftId(3), &raft_payload("to it")).await;
-    let arrived = Received::Consensus(
-        "fixture".to_owned(),
-        RaftId(1),
-        raft_payload("to it"),
-        Bytes::new(),
-    );
-    assert_eq!(right.next().await, arrived);
-    let request = || {
-        vec![consensus_request(
-            "fixture",
-            &raft_payload("from it"),
-            &Bytes::new(),
-        )]
+    let consensus = |from: u64, text: &str| {
+        let channel = "fixture".to_owned();
+        Received::Consensus(channel, RaftId(from), raft_payload(text), Bytes::new())
     };
-    let new = || load_credentials("special/orderer2-tls-new-key", "server");
-    let mut left = left;
-    for (caller, from) in [(orderer(2), 3), (new(), 3)] {
+    assert_eq!(right.next().await, consensus(1, "to it"));
+    let payload = raft_payload("from it");
+    let request = || vec![consensus_request("fixture", &payload, &Bytes::new())];
+    for caller in [orderer(2), load_credentials(NEW_KEY, "server")] {
         let call = step(left.address, Some(caller), request());
         tokio::select! {
             ended = call => panic!("{ended:?}"),
-            received = left.next() => {
-                assert_eq!(received, Received::Consensus("fixture".to_owned(), RaftId(from), raft_payload("from it"), Bytes::new()));
-            }
+            received = left.next() => assert_eq!(received, consensus(3, "from it")),
         }
     }
 
@@ -1172,16 +1006,7 @@ async fn both_keys_are_accepted_until_the_new_key_is_presented() {
     let rejected = step(left.address, Some(orderer(2)), request()).await;
     let text = rejected.unwrap_err().message().to_owned();
     assert!(text.contains("isn't authorized"), "{text}");
-    let envelope = RawEnvelope::decode(Bytes::new()).unwrap();
-    let rejected = left
-        .transport
-        .submit(
-            "fixture",
-            RaftId(3),
-            &transaction(Some(0), envelope.encoded()),
-        )
-        .await;
-    let text = rejected.unwrap_err().to_string();
+    let text = left.submit_error("fixture", 3).await;
     assert!(text.contains("doesn't match"), "{text}");
     // It stays rejected after the next configuration change.
     left.transport.configure("fixture", &rotated);
@@ -1193,10 +1018,7 @@ async fn both_keys_are_accepted_until_the_new_key_is_presented() {
 /// restarted.
 #[tokio::test]
 async fn server_only_rotation_is_pending_until_the_new_key_is_presented() {
-    let (left, mut right) = (
-        NodeSetup::new(0).start().await,
-        NodeSetup::new(2).start().await,
-    );
+    let (left, mut right) = (start(0).await, start(2).await);
     let original = rotation_members(left.address, right.address, false);
     right.transport.configure("fixture", &original);
     left.transport.configure("fixture", &original);
@@ -1210,19 +1032,14 @@ async fn server_only_rotation_is_pending_until_the_new_key_is_presented() {
     let address = right.address.to_string();
     right.stop().await;
     let new = NodeSetup {
-        server: server_tls(load_credentials("special/orderer2-tls-new-key", "server")),
+        server: server_tls(load_credentials(NEW_KEY, "server")),
         address,
         ..NodeSetup::new(2)
     };
     let mut right = new.start().await;
     right.transport.configure("fixture", &original);
     until("the transport reconnects", async || {
-        left.transport.send(
-            "fixture",
-            RaftId(3),
-            &[raft_payload("to it")],
-            &Bytes::new(),
-        );
+        left.send("fixture", 3, "to it");
         right.received.try_recv().is_ok()
     })
     .await;
@@ -1265,11 +1082,8 @@ async fn previous_key_is_dropped_when_another_consenter_uses_it() {
 #[tokio::test]
 async fn previous_key_expires_after_rotation_overlap() {
     let node = isolated_transport();
-    let previous = public_key(&read_fixture(&format!("crypto/{}/server.crt", tls_dir(2)))).unwrap();
-    let new = public_key(&read_fixture(
-        "crypto/special/orderer2-tls-new-key/server.crt",
-    ))
-    .unwrap();
+    let previous = public_key(&certificate(&tls_dir(2))).unwrap();
+    let new = public_key(&certificate(NEW_KEY)).unwrap();
     let start = Instant::now();
     let configure = |rotated, after| {
         let members = rotation_members(unreachable_address(), unreachable_address(), rotated);
@@ -1292,16 +1106,14 @@ async fn previous_key_expires_after_rotation_overlap() {
 
 #[tokio::test]
 async fn previous_key_is_rejected_after_address_change() {
-    let previous = public_key(&read_fixture(&format!("crypto/{}/server.crt", tls_dir(2)))).unwrap();
+    let previous = public_key(&certificate(&tls_dir(2))).unwrap();
     let elsewhere = SocketAddr::from(([127, 0, 0, 1], 2));
     // The address changes either together with the certificate or in a later update.
     for rotates_first in [false, true] {
         let node = isolated_transport();
         let configure = |at, rotated| {
-            node.configure(
-                "fixture",
-                &rotation_members(unreachable_address(), at, rotated),
-            );
+            let members = rotation_members(unreachable_address(), at, rotated);
+            node.configure("fixture", &members);
             node.core.authenticate("fixture", Some(&previous))
         };
         assert_eq!(configure(unreachable_address(), false), Ok(RaftId(3)));
@@ -1330,9 +1142,7 @@ async fn garbage_and_idle_connections_do_not_affect_consenters() {
         }
     }
     send_until_queued(&left, RaftId(2), &raft_payload("served")).await;
-    assert!(
-        matches!(right.next().await, Received::Consensus(_, RaftId(1), payload, _) if payload == "served")
-    );
+    right.expect_consensus("served").await;
 }
 
 fn consensus_request(channel: &str, payload: &Bytes, metadata: &Bytes) -> Bytes {

@@ -125,10 +125,7 @@ impl Step {
 }
 
 fn decode_string(bytes: &[u8]) -> Result<String, StepDecodeError> {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => Ok(text.to_owned()),
-        Err(_) => Err(StepDecodeError::Utf8),
-    }
+    String::from_utf8(bytes.to_vec()).map_err(|_| StepDecodeError::Utf8)
 }
 
 /// Encodes a consensus request. The payload and the result are lists of chunks, so that blocks are
@@ -219,6 +216,7 @@ mod tests {
     use quorate_testkit::hostile::{InputFormat, fuzz};
 
     use super::*;
+    use crate::cluster::tests::captured_requests;
 
     fn transaction(sequence: u64, term: Option<Term>, envelope: Bytes) -> Transaction {
         Transaction {
@@ -230,14 +228,10 @@ mod tests {
 
     #[test]
     fn captured_requests_round_trip_exactly() {
-        let dir = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../../../fixtures/fabric/raftpb/captured"
-        );
-        let mut seen = 0;
-        for file in std::fs::read_dir(dir).unwrap() {
-            let path = file.unwrap().path();
-            let bytes = Bytes::from(std::fs::read(&path).unwrap());
+        let requests = captured_requests();
+        assert!(requests.len() > 40);
+        for (index, request) in requests.into_iter().enumerate() {
+            let bytes = Bytes::from(request);
             let reencoded = match Step::decode(bytes.clone()).unwrap() {
                 Step::Consensus {
                     channel,
@@ -252,13 +246,10 @@ mod tests {
                     term: None,
                     envelope,
                 } => encode_submit(&channel, &transaction(last_validation_seq, None, envelope)),
-                Step::Submit { .. } => panic!("{}: unexpected term field", path.display()),
-                Step::Neither => panic!("{}", path.display()),
+                other => panic!("request {index}: {other:?}"),
             };
-            assert_eq!(reencoded, bytes, "{}", path.display());
-            seen += 1;
+            assert_eq!(reencoded, bytes, "request {index}");
         }
-        assert!(seen > 40);
     }
 
     #[test]
@@ -273,28 +264,11 @@ mod tests {
 
     #[test]
     fn mutated_requests_do_not_panic() {
-        let dir = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../../../fixtures/fabric/raftpb/captured"
-        );
-        let mut files: Vec<_> = std::fs::read_dir(dir)
-            .unwrap()
-            .map(|file| file.unwrap().path())
-            .collect();
-        files.sort();
-        let samples: Vec<Vec<u8>> = files
-            .iter()
-            .map(|file| std::fs::read(file).unwrap())
-            .collect();
-        fuzz(
-            "step request",
-            InputFormat::Protobuf,
-            &samples,
-            10_000,
-            |bytes| {
-                let _ = Step::decode(Bytes::copy_from_slice(bytes));
-            },
-        );
+        let samples = captured_requests();
+        let name = "step request";
+        fuzz(name, InputFormat::Protobuf, &samples, 10_000, |bytes| {
+            let _ = Step::decode(Bytes::copy_from_slice(bytes));
+        });
     }
 
     #[test]
@@ -312,15 +286,10 @@ mod tests {
             assert_eq!(decode_response(written.clone()), Some(expected));
             written.to_vec()
         });
-        fuzz(
-            "step answer",
-            InputFormat::Protobuf,
-            &samples,
-            10_000,
-            |bytes| {
-                let _ = decode_response(Bytes::copy_from_slice(bytes));
-            },
-        );
+        let name = "step answer";
+        fuzz(name, InputFormat::Protobuf, &samples, 10_000, |bytes| {
+            let _ = decode_response(Bytes::copy_from_slice(bytes));
+        });
     }
 
     proptest! {

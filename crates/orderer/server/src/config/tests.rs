@@ -17,30 +17,25 @@ fn environment(variables: &[(&str, &str)]) -> BTreeMap<String, String> {
         .collect()
 }
 
-fn options_with(text: &str, variables: &[(&str, &str)]) -> Options {
+fn parse_with(text: &str, variables: &[(&str, &str)]) -> Result<LoadedConfig, OptionsError> {
     parse(text, Path::new(CONFIG_DIR), &environment(variables))
-        .unwrap()
-        .options
 }
 
 fn options(text: &str) -> Options {
-    options_with(text, &[])
+    parse_with(text, &[]).unwrap().options
 }
 
-fn notices(text: &str, variables: &[(&str, &str)]) -> Vec<ConfigNotice> {
-    parse(text, Path::new(CONFIG_DIR), &environment(variables))
-        .unwrap()
-        .notices
+fn warnings(notices: &[ConfigNotice]) -> Vec<&str> {
+    let texts = notices.iter().filter_map(|notice| match notice {
+        ConfigNotice::Warning(text) => Some(text.as_str()),
+        ConfigNotice::Info(_) => None,
+    });
+    texts.collect()
 }
 
 fn error_message(text: &str) -> String {
-    match parse(text, Path::new(CONFIG_DIR), &BTreeMap::new()) {
-        Ok(loaded) => panic!(
-            "the configuration was unexpectedly accepted: {:?}",
-            loaded.options
-        ),
-        Err(error) => error.to_string(),
-    }
+    let options = parse_with(text, &[]).map(|loaded| loaded.options);
+    options.unwrap_err().to_string()
 }
 
 fn path(text: &str) -> PathBuf {
@@ -249,7 +244,7 @@ fn every_key_sets_its_option() {
             max_wal_bytes: 100 << 20,
         },
     };
-    let loaded = parse(FULL_CONFIG, Path::new(CONFIG_DIR), &BTreeMap::new()).unwrap();
+    let loaded = parse_with(FULL_CONFIG, &[]).unwrap();
     assert_eq!(loaded.options, expected);
     assert_eq!(loaded.notices, []);
 }
@@ -262,7 +257,7 @@ fn empty_config_yields_defaults_and_fabric_notices() {
         "General:\n",
         "General: {}\nConsensus:\nAdmin:\n",
     ] {
-        let loaded = parse(text, Path::new(CONFIG_DIR), &BTreeMap::new()).unwrap();
+        let loaded = parse_with(text, &[]).unwrap();
         let mut expected = Options::default();
         expected.general.bootstrap_file = path("/etc/orderer/genesisblock");
         expected.general.local_msp_dir = path("/etc/orderer/msp");
@@ -273,13 +268,8 @@ fn empty_config_yields_defaults_and_fabric_notices() {
             "General.LocalMSPID unset, setting to SampleOrg",
             "General.Authentication.TimeWindow unset, setting to 15m0s",
         ] {
-            assert!(
-                loaded
-                    .notices
-                    .contains(&ConfigNotice::Info(notice.to_owned())),
-                "{notice}: {:?}",
-                loaded.notices
-            );
+            let (notice, notices) = (ConfigNotice::Info(notice.to_owned()), &loaded.notices);
+            assert!(notices.contains(&notice), "{notice:?}: {notices:?}");
         }
     }
 }
@@ -358,25 +348,24 @@ fn zero_timeout_and_size_select_defaults() {
 
 #[test]
 fn environment_overrides_file() {
-    let options = options_with(
-        "General:\n  listenport: 1\n  TLS: {Enabled: false}\n",
-        &[
-            ("ORDERER_GENERAL_LISTENPORT", "7777"),
-            ("ORDERER_GENERAL_LISTENADDRESS", ""),
-            ("ORDERER_GENERAL_TLS_ENABLED", "true"),
-            ("ORDERER_GENERAL_TLS_CERTIFICATE", "/x/cert"),
-            ("ORDERER_GENERAL_TLS_PRIVATEKEY", "key"),
-            ("ORDERER_GENERAL_TLS_ROOTCAS", "[/x/ca1, ca2]"),
-            ("ORDERER_GENERAL_TLS_CLIENTROOTCAS", "/x/ca3"),
-            ("ORDERER_GENERAL_CLUSTER_SENDBUFFERSIZE", "7"),
-            ("ORDERER_GENERAL_AUTHENTICATION_NOEXPIRATIONCHECKS", "true"),
-            ("ORDERER_GENERAL_AUTHENTICATION_TIMEWINDOW", "200000h"),
-            ("ORDERER_CONSENSUS_WALDIR", "/x/wal"),
-            ("ORDERER_CHANNELPARTICIPATION_MAXREQUESTBODYSIZE", "3 MB"),
-            ("ORDERER_METRICS_STATSD_NETWORK", "tcp"),
-            ("ORDERER_QUORATE_LOG_FORMAT", "json"),
-        ],
-    );
+    let text = "General:\n  listenport: 1\n  TLS: {Enabled: false}\n";
+    let variables = [
+        ("ORDERER_GENERAL_LISTENPORT", "7777"),
+        ("ORDERER_GENERAL_LISTENADDRESS", ""),
+        ("ORDERER_GENERAL_TLS_ENABLED", "true"),
+        ("ORDERER_GENERAL_TLS_CERTIFICATE", "/x/cert"),
+        ("ORDERER_GENERAL_TLS_PRIVATEKEY", "key"),
+        ("ORDERER_GENERAL_TLS_ROOTCAS", "[/x/ca1, ca2]"),
+        ("ORDERER_GENERAL_TLS_CLIENTROOTCAS", "/x/ca3"),
+        ("ORDERER_GENERAL_CLUSTER_SENDBUFFERSIZE", "7"),
+        ("ORDERER_GENERAL_AUTHENTICATION_NOEXPIRATIONCHECKS", "true"),
+        ("ORDERER_GENERAL_AUTHENTICATION_TIMEWINDOW", "200000h"),
+        ("ORDERER_CONSENSUS_WALDIR", "/x/wal"),
+        ("ORDERER_CHANNELPARTICIPATION_MAXREQUESTBODYSIZE", "3 MB"),
+        ("ORDERER_METRICS_STATSD_NETWORK", "tcp"),
+        ("ORDERER_QUORATE_LOG_FORMAT", "json"),
+    ];
+    let options = parse_with(text, &variables).unwrap().options;
     assert_eq!(options.general.listen_port, 7777);
     assert_eq!(options.general.listen_address, "127.0.0.1");
     let tls = &options.general.tls;
@@ -399,26 +388,15 @@ fn environment_overrides_file() {
 
 #[test]
 fn unknown_variables_warn_except_platform_ones() {
-    let notices = notices(
-        "",
-        &[
-            ("ORDERER_GENERAL_LISTNPORT", "7050"),
-            ("ORDERER_PORT", "tcp://10.0.0.1:7050"),
-            ("ORDERER_SERVICE_HOST", "10.0.0.1"),
-        ],
-    );
-    let warnings: Vec<&ConfigNotice> = notices
-        .iter()
-        .filter(|notice| matches!(notice, ConfigNotice::Warning(_)))
-        .collect();
-    assert_eq!(
-        warnings,
-        [&ConfigNotice::Warning(
-            "the environment variable ORDERER_GENERAL_LISTNPORT is ignored: it matches no \
-             configuration key; did you mean ORDERER_GENERAL_LISTENPORT?"
-                .to_owned()
-        )]
-    );
+    let variables = [
+        ("ORDERER_GENERAL_LISTNPORT", "7050"),
+        ("ORDERER_PORT", "tcp://10.0.0.1:7050"),
+        ("ORDERER_SERVICE_HOST", "10.0.0.1"),
+    ];
+    let notices = parse_with("", &variables).unwrap().notices;
+    let expected = "the environment variable ORDERER_GENERAL_LISTNPORT is ignored: it matches no \
+                    configuration key; did you mean ORDERER_GENERAL_LISTENPORT?";
+    assert_eq!(warnings(&notices), [expected]);
 }
 
 #[test]
@@ -429,21 +407,11 @@ fn fabric_v3_keys_are_accepted() {
   Cluster:
     ReplicationPolicy: consensus
 ";
-    let loaded = parse(text, Path::new(CONFIG_DIR), &BTreeMap::new()).unwrap();
-    assert_eq!(
-        loaded.options.general.throttling,
-        Options::default().general.throttling
-    );
-    assert_eq!(
-        loaded.options.general.cluster,
-        Options::default().general.cluster
-    );
-    let is_warning = |notice: &ConfigNotice| matches!(notice, ConfigNotice::Warning(_));
-    assert!(
-        !loaded.notices.iter().any(is_warning),
-        "{:?}",
-        loaded.notices
-    );
+    let loaded = parse_with(text, &[]).unwrap();
+    let (general, defaults) = (loaded.options.general, Options::default().general);
+    assert_eq!(general.throttling, defaults.throttling);
+    assert_eq!(general.cluster, defaults.cluster);
+    assert_eq!(warnings(&loaded.notices), Vec::<&str>::new());
 }
 
 #[test]
@@ -520,19 +488,12 @@ FileLedger: {Prefix: x}
 Kafka: {Version: 0.10.2.0, Whatever: {x: 1}}
 Consensus: {WALDirr: /x}
 ";
-    let loaded = parse(text, Path::new(CONFIG_DIR), &BTreeMap::new()).unwrap();
+    let loaded = parse_with(text, &[]).unwrap();
     assert_eq!(
         loaded.options.general.bootstrap_file,
         path("/etc/orderer/old.block")
     );
-    let warnings: Vec<&str> = loaded
-        .notices
-        .iter()
-        .filter_map(|notice| match notice {
-            ConfigNotice::Warning(text) => Some(text.as_str()),
-            ConfigNotice::Info(_) => None,
-        })
-        .collect();
+    let warnings = warnings(&loaded.notices);
     for expected in [
         "General.GenesisMethod should be replaced by General.BootstrapMethod",
         "General.GenesisFile should be replaced by General.BootstrapFile",
@@ -559,12 +520,8 @@ fn cluster_listener_requires_all_settings_or_none() {
     };
     let tls = "Enabled: true, Certificate: c, PrivateKey: k";
     assert_eq!(listener_for("", tls).unwrap(), None);
-    assert!(
-        listener_for("", "")
-            .unwrap_err()
-            .to_string()
-            .starts_with("TLS is required")
-    );
+    let error = listener_for("", "").unwrap_err().to_string();
+    assert!(error.starts_with("TLS is required"), "{error}");
     let complete = "ListenAddress: h, ListenPort: 1, ServerCertificate: c, ServerPrivateKey: k";
     assert_eq!(
         listener_for(complete, "").unwrap(),
@@ -631,7 +588,7 @@ fn fuzzed_config_does_not_panic() {
     let sample = [FULL_CONFIG.as_bytes().to_vec()];
     fuzz("orderer.yaml", InputFormat::Text, &sample, 250, |bytes| {
         if let Ok(text) = std::str::from_utf8(bytes) {
-            let _ = parse(text, Path::new(CONFIG_DIR), &environment(&[]));
+            let _ = parse_with(text, &[]);
         }
     });
 }

@@ -219,10 +219,8 @@ impl<'a> Section<'a> {
         let text = self.env_override(key).or_else(|| {
             let value = value?;
             if value.text().is_none() {
-                self.reject(
-                    key,
-                    &format!("must be a scalar value, but is {}", describe(value)),
-                );
+                let reason = format!("must be a scalar value, but is {}", describe(value));
+                self.reject(key, &reason);
             }
             value.text()
         });
@@ -330,14 +328,8 @@ impl<'a> Section<'a> {
         }
         if !text.is_empty() {
             let known: Vec<&str> = choices.iter().map(|(label, _)| *label).collect();
-            self.reject(
-                key,
-                &format!(
-                    "is `{}`, but must be one of {}",
-                    text.escape_debug(),
-                    known.join(", ")
-                ),
-            );
+            let (text, known) = (text.escape_debug(), known.join(", "));
+            self.reject(key, &format!("is `{text}`, but must be one of {known}"));
         }
         choices[0].1
     }

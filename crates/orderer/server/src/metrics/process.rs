@@ -224,20 +224,14 @@ pub(super) struct ProcessCollector {
 
 impl ProcessCollector {
     pub(super) fn new() -> Self {
-        Self {
-            descriptors: families(&ProcessStats::default())
-                .iter()
-                .map(|family| {
-                    Desc::new(
-                        family.name().to_owned(),
-                        family.help().to_owned(),
-                        Vec::new(),
-                        std::collections::HashMap::new(),
-                    )
-                    .expect("the hard-coded metric names are valid")
-                })
-                .collect(),
-        }
+        let describe = |family: &MetricFamily| {
+            let (name, help) = (family.name().to_owned(), family.help().to_owned());
+            Desc::new(name, help, Vec::new(), std::collections::HashMap::new())
+                .expect("the hard-coded metric names are valid")
+        };
+        let families = families(&ProcessStats::default());
+        let descriptors = families.iter().map(describe).collect();
+        Self { descriptors }
     }
 }
 
@@ -266,16 +260,12 @@ fn families(process: &ProcessStats) -> Vec<MetricFamily> {
         families.push(family(name, MetricType::COUNTER, metric));
     }
     let mut summary = Summary::default();
-    summary.set_quantile(
-        [0.0, 0.25, 0.5, 0.75, 1.0]
-            .into_iter()
-            .map(|quantile| {
-                let mut entry = Quantile::default();
-                entry.set_quantile(quantile);
-                entry
-            })
-            .collect(),
-    );
+    let quantiles = [0.0, 0.25, 0.5, 0.75, 1.0].map(|quantile| {
+        let mut entry = Quantile::default();
+        entry.set_quantile(quantile);
+        entry
+    });
+    summary.set_quantile(quantiles.to_vec());
     let mut metric = Metric::default();
     metric.set_summary(summary);
     families.push(family(

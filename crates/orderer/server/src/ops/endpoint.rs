@@ -143,14 +143,8 @@ enum LogSpecError {
 
 fn metrics_response(metrics: &OrdererMetrics) -> Response {
     metrics.count_scrape();
-    (
-        [(
-            header::CONTENT_TYPE,
-            "text/plain; version=0.0.4; charset=utf-8; escaping=underscores",
-        )],
-        metrics.render(),
-    )
-        .into_response()
+    let content_type = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
+    ([(header::CONTENT_TYPE, content_type)], metrics.render()).into_response()
 }
 
 /// Extracts the log specification from a JSON request body, with the leniency and error messages of
@@ -164,10 +158,8 @@ fn parse_log_spec(body: &[u8]) -> Result<String, LogSpecError> {
         Value::Array(_) => "array",
         Value::Null | Value::Object(_) => "object",
     };
-    let value = match serde_json::Deserializer::from_slice(body)
-        .into_iter::<Value>()
-        .next()
-    {
+    let mut values = serde_json::Deserializer::from_slice(body).into_iter::<Value>();
+    let value = match values.next() {
         None => return Err(LogSpecError::Empty),
         Some(Ok(value)) => value,
         Some(Err(error)) if error.is_eof() => return Err(BodyError::Incomplete.into()),
@@ -176,9 +168,7 @@ fn parse_log_spec(body: &[u8]) -> Result<String, LogSpecError> {
     let members = match value {
         Value::Object(members) => members,
         Value::Null => return Ok(String::new()),
-        other => {
-            return Err(LogSpecError::NotAnObject(go_type_name(&other)));
-        }
+        other => return Err(LogSpecError::NotAnObject(go_type_name(&other))),
     };
     match members
         .into_iter()

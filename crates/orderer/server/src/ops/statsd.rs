@@ -14,7 +14,6 @@
 //! is unreachable, the values of that interval are lost and a warning is logged.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::io;
 use std::time::Duration;
 
@@ -151,13 +150,8 @@ impl LineEncoder {
                     MetricType::HISTOGRAM => {
                         let histogram = metric.get_histogram();
                         let samples = sampled.remove(&name);
-                        encode_durations(
-                            &mut self.previous_histograms,
-                            &name,
-                            histogram,
-                            samples,
-                            &mut lines,
-                        );
+                        let previous = &mut self.previous_histograms;
+                        encode_durations(previous, &name, histogram, samples, &mut lines);
                     }
                     _ => {}
                 }
@@ -234,14 +228,11 @@ fn encode_durations(
 }
 
 fn full_name<'a>(prefix: &str, name: &str, labels: impl Iterator<Item = &'a str>) -> String {
+    let is_reserved = |c: char| matches!(c, '.' | '|' | ':') || c.is_whitespace();
     let mut full = format!("{prefix}{name}");
     for label in labels {
         full.push('.');
-        for character in label.chars() {
-            let is_reserved = matches!(character, '.' | '|' | ':') || character.is_whitespace();
-            // Writing to a string cannot fail.
-            let _ = full.write_char(if is_reserved { '_' } else { character });
-        }
+        full.push_str(&label.replace(is_reserved, "_"));
     }
     full
 }

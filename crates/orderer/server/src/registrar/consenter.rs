@@ -173,26 +173,19 @@ impl StoredChain {
             }
         }
         // An unreadable incarnation file must not prevent the orderer from following the channel.
-        let incarnation = context.incarnations.read(self.config.channel_id()).ok();
-        if !incarnation
-            .flatten()
-            .is_some_and(|incarnation| incarnation.has_started())
-        {
+        let incarnation = context.incarnations.read(self.config.channel_id());
+        if !matches!(incarnation, Ok(Some(incarnation)) if incarnation.has_started()) {
             return Ok(None);
         }
-        let mut same_name = self
-            .config
-            .raft_metadata()
-            .consenters
-            .iter()
-            .filter(|consenter| {
-                let name = CertificateSummary::parse(&consenter.server_tls_cert)
-                    .map(|certificate| certificate.common_name);
-                let own = context.own_certificate.as_ref();
-                name.is_ok_and(|name| {
-                    !name.is_empty() && own.is_some_and(|own| own.common_name == name)
-                })
-            });
+        let Some(own) = &context.own_certificate else {
+            return Ok(None);
+        };
+        let consenters = self.config.raft_metadata().consenters.iter();
+        let mut same_name = consenters.filter(|consenter| {
+            let theirs = CertificateSummary::parse(&consenter.server_tls_cert);
+            !own.common_name.is_empty()
+                && theirs.is_ok_and(|theirs| theirs.common_name == own.common_name)
+        });
         Ok(match (same_name.next(), same_name.next()) {
             (Some(only), None) => Some(format!("{}:{}", only.host, only.port)),
             _ => None,
@@ -389,11 +382,9 @@ impl StoredChain {
         let id = incarnation.group();
         let entries: Arc<dyn EntryReader> = Arc::new(context.log.clone());
         let continues = incarnation.continues_after(self.newest.number());
-        let (group, is_new_group) = if let Some(recovered) = context.claim_group(id)? {
-            (
-                Group::recover(recovered, options, raft_index, entries)?,
-                false,
-            )
+        let mut is_new_group = false;
+        let group = if let Some(recovered) = context.claim_group(id)? {
+            Group::recover(recovered, options, raft_index, entries)?
         } else if incarnation.has_started() {
             tracing::error!(target: LOG, channel = name,
                 "The WAL of channel {name} in Consensus.WALDir ({}) is lost: this orderer \
@@ -403,7 +394,7 @@ impl StoredChain {
                  too many consenters have lost their WALs to elect a leader, start a new Raft \
                  group on all of them with `quorate orderer restore --begin-at`",
                 context.consensus.wal_dir.display());
-            (Group::rejoin_after_wal_loss(id, options, entries)?, false)
+            Group::rejoin_after_wal_loss(id, options, entries)?
         } else if continues && raft_index > LogIndex::ZERO {
             tracing::warn!(target: LOG, channel = name,
                 "Channel {name} continues from block [{}] with a new Raft group, because it \
@@ -415,7 +406,7 @@ impl StoredChain {
                 members: members.to_vec(),
                 data: self.newest.encoded().clone(),
             };
-            (Group::from_snapshot(id, options, snapshot, entries)?, false)
+            Group::from_snapshot(id, options, snapshot, entries)?
         } else if !continues && context.consensus.wal_dir.join(name).is_dir() {
             // Only Fabric creates this directory. Its WAL is not read, but may record votes and
             // acknowledgements.
@@ -424,11 +415,12 @@ impl StoredChain {
                  not read its WAL in {}: this orderer takes no part in elections until a \
                  leader has restored the entries that it may have acknowledged",
                 context.consensus.wal_dir.join(name).display());
-            (Group::rejoin_after_wal_loss(id, options, entries)?, false)
+            Group::rejoin_after_wal_loss(id, options, entries)?
         } else if self.store.height() == BlockNumber(1) {
-            (Group::create(id, options, members, entries)?, true)
+            is_new_group = true;
+            Group::create(id, options, members, entries)?
         } else {
-            (Group::join(id, options, entries)?, false)
+            Group::join(id, options, entries)?
         };
         Ok((incarnation, group, is_new_group))
     }
@@ -440,11 +432,10 @@ mod tests {
     use quorate_blockstore::Ledgers;
 
     use super::*;
+    use crate::cluster::tests::read_fixture;
 
     fn fixture(path: &str) -> StoredBlock {
-        let dir = env!("CARGO_MANIFEST_DIR");
-        let path = format!("{dir}/../../../fixtures/fabric/{path}.block");
-        StoredBlock::decode(std::fs::read(path).unwrap().into()).unwrap()
+        StoredBlock::decode(read_fixture(&format!("{path}.block")).into()).unwrap()
     }
 
     fn consenters(block: &StoredBlock) -> Consenters {

@@ -339,11 +339,8 @@ impl FollowerTask {
             info!(target: LOG, channel = %start.name, "Replicating: {}", sample.progress);
         }
         start.metrics.set_progress(&start.name, progress.as_ref());
-        self.state.send_if_modified(|state| {
-            let changed = state.progress != progress;
-            state.progress = progress;
-            changed
-        });
+        self.state
+            .send_if_modified(|state| std::mem::replace(&mut state.progress, progress) != progress);
     }
 
     /// Returns the greatest ledger height among the other orderers, retrying until one responds.
@@ -372,13 +369,8 @@ impl FollowerTask {
         if let FollowTarget::Block(block) = &start.target {
             verifier = verifier.expect(block.number(), *block.header_hash());
         }
-        let sources = start.config.orderer_endpoints();
-        Ok(Puller::new(
-            start.puller.clone(),
-            &start.name,
-            sources,
-            Some(verifier),
-        ))
+        let (context, sources) = (start.puller.clone(), start.config.orderer_endpoints());
+        Ok(Puller::new(context, &start.name, sources, Some(verifier)))
     }
 
     /// Returns the configuration in a verified configuration block, unless a newer one is already

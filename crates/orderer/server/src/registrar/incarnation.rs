@@ -266,13 +266,8 @@ mod tests {
             .mark_continued("two", BlockNumber(7), &entropy)
             .unwrap();
         assert!(!incarnations.mark_lost("two", &entropy).unwrap());
-        assert!(
-            incarnations
-                .read("two")
-                .unwrap()
-                .unwrap()
-                .continues_after(BlockNumber(7))
-        );
+        let read = incarnations.read("two").unwrap().unwrap();
+        assert!(read.continues_after(BlockNumber(7)));
     }
 
     #[test]

@@ -81,6 +81,11 @@ pub enum OnboardingError {
     Panicked(#[from] TaskFailure),
 }
 
+fn store_error(channel: &str, source: StoreError) -> OnboardingError {
+    let channel = channel.to_owned();
+    OnboardingError::Store { channel, source }
+}
+
 /// Pulls the system channel up to its join block, then all blocks of the channels that list this
 /// orderer as a consenter.
 pub(super) async fn onboard(
@@ -95,7 +100,12 @@ pub(super) async fn onboard(
         .await?
         .expect(number, *join.block.header_hash())
         .newer_config(join.config.clone());
-    let mut puller = puller(context, &name, sources.clone(), Some(verifier));
+    let mut puller = Puller::new(
+        context.puller.clone(),
+        &name,
+        sources.clone(),
+        Some(verifier),
+    );
     copy_blocks(&name, &store, &mut puller, number + 1)
         .await?
         .map_err(|(number, source)| OnboardingError::Pull {
@@ -123,7 +133,7 @@ pub(super) async fn probe(
     sources: Vec<OrdererEndpoint>,
 ) -> bool {
     info!(target: LOG, "Probing whether I should pull channel {channel}");
-    let config_block = puller(context, channel, sources, None)
+    let config_block = Puller::new(context.puller.clone(), channel, sources, None)
         .last_config_block(None)
         .await;
     should_pull(channel, config_block, |config| context.is_member(config))
@@ -174,7 +184,7 @@ async fn replicate(
     info!(target: LOG, "Pulling channel {channel}");
     let store = open_ledger(context, channel).await?;
     let verifier = verifier(channel, &store).await?;
-    let mut puller = puller(context, channel, sources, Some(verifier));
+    let mut puller = Puller::new(context.puller.clone(), channel, sources, Some(verifier));
     let pulled = match puller.heights().await {
         Ok(heights) => {
             let height = heights.into_values().max().unwrap_or_default();
@@ -197,10 +207,7 @@ async fn copy_blocks(
     puller: &mut Puller,
     height: BlockNumber,
 ) -> Result<Result<(), (BlockNumber, PullError)>, OnboardingError> {
-    let failed = |source| OnboardingError::Store {
-        channel: channel.to_owned(),
-        source,
-    };
+    let failed = |source| store_error(channel, source);
     let mut outcome = Ok(());
     for number in store.height().until(height) {
         match puller.pull(number).await {
@@ -231,10 +238,7 @@ async fn open_ledger(
     let (ledgers, name) = (context.ledgers.clone(), channel.to_owned());
     blocking("open ledger", move || ledgers.get_or_create(&name))
         .await?
-        .map_err(|source| OnboardingError::Store {
-            channel: channel.to_owned(),
-            source,
-        })
+        .map_err(|source| store_error(channel, source))
 }
 
 /// Creates a verifier that continues from the end of the local ledger.
@@ -254,15 +258,6 @@ async fn verifier(channel: &str, store: &BlockStore) -> Result<ChainVerifier, On
     })
 }
 
-fn puller(
-    context: &RegistrarContext,
-    channel: &str,
-    sources: Vec<OrdererEndpoint>,
-    verifier: Option<ChainVerifier>,
-) -> Puller {
-    Puller::new(context.puller.clone(), channel, sources, verifier)
-}
-
 /// Writes the genesis block of every channel that the system channel created up to block `last`,
 /// and returns the channels' names.
 async fn created(
@@ -276,10 +271,7 @@ async fn created(
         let mut channels = BTreeMap::new();
         for number in BlockNumber::ZERO.through(last) {
             let read = store.read(number);
-            let block = read.map_err(|source| OnboardingError::Store {
-                channel: system.clone(),
-                source,
-            })?;
+            let block = read.map_err(|source| store_error(&system, source))?;
             let Some(block) = block else { break };
             let created = CreatedChannel::from_block(&block.block());
             let created = created.map_err(|source| OnboardingError::Creation {
@@ -296,12 +288,8 @@ async fn created(
             }
         }
         for (channel, created) in &channels {
-            system::write_genesis_block(&ledgers, created).map_err(|source| {
-                OnboardingError::Store {
-                    channel: channel.clone(),
-                    source,
-                }
-            })?;
+            system::write_genesis_block(&ledgers, created)
+                .map_err(|source| store_error(channel, source))?;
         }
         Ok(channels.into_keys().collect())
     })
@@ -319,14 +307,11 @@ mod tests {
     use quorate_testkit::log_capture::LogCapture;
 
     use super::*;
+    use crate::cluster::tests::read_fixture;
 
     #[test]
     fn skipped_channel_logs_the_reason() {
-        let path = format!(
-            "{}/../../../fixtures/fabric/genesis/fixture.block",
-            env!("CARGO_MANIFEST_DIR")
-        );
-        let genesis = StoredBlock::decode(std::fs::read(path).unwrap().into()).unwrap();
+        let genesis = StoredBlock::decode(read_fixture("genesis/fixture.block").into()).unwrap();
         let log = LogCapture::start(|metadata| metadata.target() == LOG);
         // Scripts match both reasons.
         for (config_block, reason) in [

@@ -79,7 +79,7 @@ fn raft_overview(
     let is_leader = status.role.state == GroupState::Leader;
     let lag = |id: RaftId| {
         let member = status.members.iter().find(|member| member.id == id)?;
-        is_leader.then(|| status.commit.entries_since(member.matched))
+        (is_leader && id != status.id).then(|| status.commit.entries_since(member.matched))
     };
     RaftOverview {
         id: status.id.0,
@@ -104,11 +104,7 @@ fn raft_overview(
             .map(|member| ConsenterOverview {
                 id: member.id.0,
                 address: member.address(),
-                lag: if member.id == status.id {
-                    None
-                } else {
-                    lag(member.id)
-                },
+                lag: lag(member.id),
                 certificate_expires: certificate_expiry(member.id).map(|UnixTime(end)| end),
                 // Only the leader exchanges messages with every consenter, so only it can report
                 // this reliably.

@@ -5,6 +5,7 @@
 //! `General.BootstrapFile` or the participation API. Like any join block, it stays on disk until
 //! onboarding is complete, so onboarding can resume after a crash.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -19,6 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::{error, info};
 
 use super::error::{ChannelError, try_blocking};
+use super::follower::FollowTarget;
 use super::inactive::Inactive;
 use super::join::JoinBlock;
 use super::task::{RegistrarRequest, RegistrarTask, STOP_TIMEOUT, erase_channel};
@@ -139,16 +141,12 @@ impl RegistrarTask {
             Ok::<_, StoreError>((system_channels(&ledgers, &joins)?, joins))
         })
         .await??;
-        let mut found = found.into_iter();
-        let Some(name) = found.next() else {
+        if found.len() > 1 {
+            return Err(RegistrarError::SystemChannels(found.into_iter().collect()));
+        }
+        let Some(name) = found.into_iter().next() else {
             return Ok(());
         };
-        let others: Vec<String> = found.collect();
-        if !others.is_empty() {
-            return Err(RegistrarError::SystemChannels(
-                std::iter::once(name).chain(others).collect(),
-            ));
-        }
         if let Some(bytes) = joins.remove(&name) {
             let unusable = |reason: String| RegistrarError::SystemChannel {
                 channel: name.clone(),
@@ -256,8 +254,7 @@ impl RegistrarTask {
     pub(super) async fn on_maybe_member(&mut self, name: &str) {
         let role = self.entries.get(name).map(|entry| &entry.role);
         if matches!(role, Some(ChannelRole::Inactive(inactive)) if inactive.is_tracked()) {
-            self.change_role(name, crate::registrar::follower::FollowTarget::Newest)
-                .await;
+            self.change_role(name, FollowTarget::Newest).await;
         }
     }
 
@@ -308,23 +305,18 @@ impl RegistrarTask {
 /// skipped here and reported when the channel is opened.
 fn system_channels(
     ledgers: &Ledgers,
-    joins: &std::collections::BTreeMap<String, Bytes>,
-) -> Result<std::collections::BTreeSet<String>, StoreError> {
-    let mut found = std::collections::BTreeSet::new();
+    joins: &BTreeMap<String, Bytes>,
+) -> Result<BTreeSet<String>, StoreError> {
+    let mut found = BTreeSet::new();
     for (name, bytes) in joins {
         if Block::decode(bytes.clone()).is_ok_and(|block| config::is_system_channel(&block)) {
             found.insert(name.clone());
         }
     }
     for name in ledgers.channels()? {
-        let newest = ledgers.get(&name).and_then(|store| {
-            let Some(store) = store else { return Ok(None) };
-            match store.last_config_number() {
-                Some(number) => store.read(number),
-                None => Ok(None),
-            }
-        });
-        if let Ok(Some(block)) = newest
+        if let Ok(Some(store)) = ledgers.get(&name)
+            && let Some(number) = store.last_config_number()
+            && let Ok(Some(block)) = store.read(number)
             && config::is_system_channel(&block.block())
         {
             found.insert(name);

@@ -25,7 +25,6 @@ use super::{
     ChannelRole, ChannelTable, Consenter, Inactive, LOG, RegistrarContext, RegistrarError,
     channel_info, overview,
 };
-use crate::api::deliver::Channel as _;
 use crate::api::participation::{
     ChannelInfo, ChannelStatus, ConsensusRelation, JoinError, RemoveError,
 };
@@ -214,11 +213,7 @@ impl RegistrarTask {
                 warn!(target: LOG, channel = %name, "Channel {name} has neither blocks nor a join block, ignoring it");
                 return;
             }
-            Err(error) => {
-                let reason = error_chain(&error);
-                error!(target: LOG, channel = %name, "Channel {name} cannot be served: {reason}");
-                failed_role(name, reason)
-            }
+            Err(error) => failed_to_start(name, &error),
         };
         self.entries
             .insert(name.to_owned(), ChannelEntry { role, epoch, tasks });
@@ -263,16 +258,13 @@ impl RegistrarTask {
         epoch: RoleEpoch,
         tasks: &Tasks,
     ) -> Result<Option<ChannelRole>, ChannelError> {
-        let join = match join {
-            None => None,
-            Some(bytes) => match JoinBlock::validate(bytes.clone(), &self.context) {
-                Ok(join) if join.channel == name => Some(join),
-                Ok(join) => {
-                    return Err(ChannelError::ForeignJoinBlock(join.channel));
-                }
-                Err(reason) => return Err(ChannelError::InvalidJoinBlock(reason)),
-            },
-        };
+        let join = join.map(|bytes| JoinBlock::validate(bytes.clone(), &self.context));
+        let join = join.transpose().map_err(ChannelError::InvalidJoinBlock)?;
+        if let Some(join) = &join
+            && join.channel != name
+        {
+            return Err(ChannelError::ForeignJoinBlock(join.channel.clone()));
+        }
         let ledgers = self.context.ledgers.clone();
         let (channel, has_join_block) = (name.to_owned(), join.is_some());
         let opened = try_blocking("open ledger", move || {
@@ -570,10 +562,8 @@ impl RegistrarTask {
         if is_system && !self.entries.is_empty() {
             return Err(JoinError::ApplicationChannelsExist);
         }
-        let (epoch, tasks) = (
-            self.next_epoch(),
-            self.tasks.child(&format!("channel {name}")),
-        );
+        let epoch = self.next_epoch();
+        let tasks = self.tasks.child(&format!("channel {name}"));
         let (ledgers, channel) = (self.context.ledgers.clone(), name.clone());
         let saved = try_blocking("save join block", move || {
             ledgers.save_join_block(&channel, &block)?;
@@ -647,24 +637,16 @@ impl RegistrarTask {
     fn start_removal(&mut self, name: &str) -> Result<RemovalWaiter, RemoveError> {
         let epoch = self.next_epoch();
         let has_system = self.system.is_some();
-        let entry = match self.entries.get_mut(name) {
-            Some(entry) if matches!(entry.role, ChannelRole::Removing(_)) => {
-                return Err(RemoveError::PendingRemoval);
-            }
+        let entry = self.entries.get_mut(name);
+        match entry.as_ref().map(|entry| &entry.role) {
+            Some(ChannelRole::Removing(_)) => return Err(RemoveError::PendingRemoval),
             _ if has_system => return Err(RemoveError::SystemChannelExists),
-            Some(entry)
-                if !matches!(
-                    entry.role,
-                    ChannelRole::Failed {
-                        during_removal: true,
-                        ..
-                    }
-                ) =>
-            {
-                entry
+            Some(ChannelRole::Failed { during_removal, .. }) if *during_removal => {
+                return Err(RemoveError::ChannelNotExist);
             }
-            _ => return Err(RemoveError::ChannelNotExist),
-        };
+            _ => {}
+        }
+        let entry = entry.ok_or(RemoveError::ChannelNotExist)?;
         let consensus_relation = channel_info(name, &entry.role).consensus_relation;
         entry.role = ChannelRole::Removing(ChannelInfo {
             name: name.to_owned(),
@@ -673,11 +655,8 @@ impl RegistrarTask {
             height: BlockNumber::ZERO,
         });
         entry.epoch = epoch;
-        let (tasks, context, requests) = (
-            entry.tasks.clone(),
-            self.context.clone(),
-            self.requests.clone(),
-        );
+        let tasks = entry.tasks.clone();
+        let (context, requests) = (self.context.clone(), self.requests.clone());
         let name = name.to_owned();
         let (completion, waiter) = oneshot::channel();
         info!(target: LOG, channel = %name, "Removing channel {name}");
@@ -698,12 +677,9 @@ impl RegistrarTask {
                     marked.and_then(|()| erase_channel(&context, &channel))
                 });
                 let erased = erased.await;
+                let finished = RegistrarRequest::RemovalFinished(name, epoch, erased, completion);
                 // The receiver is gone if the process is shutting down.
-                let _ = requests
-                    .send(RegistrarRequest::RemovalFinished(
-                        name, epoch, erased, completion,
-                    ))
-                    .await;
+                let _ = requests.send(finished).await;
             });
         Ok(waiter)
     }
@@ -823,18 +799,13 @@ impl RegistrarTask {
 
     /// Changes the role like [`Self::change_role`], but does not log the start of a follower.
     async fn replace_role(&mut self, name: &str, target: FollowTarget) {
-        let (epoch, tasks) = (
-            self.next_epoch(),
-            self.tasks.child(&format!("channel {name}")),
-        );
+        let epoch = self.next_epoch();
+        let tasks = self.tasks.child(&format!("channel {name}"));
         let Some(entry) = self.entries.get(name) else {
             return;
         };
-        let store = match &entry.role {
-            ChannelRole::Consenter(consenter) => consenter.handle.store().clone(),
-            ChannelRole::Follower(follower) => follower.store().clone(),
-            ChannelRole::Inactive(inactive) => inactive.store().clone(),
-            ChannelRole::Removing(_) | ChannelRole::Failed { .. } => return,
+        let Some(store) = entry.role.store().cloned() else {
+            return;
         };
         entry.tasks.stop(STOP_TIMEOUT).await;
         let role = match self.start_role(name, store, target, epoch, &tasks).await {
@@ -843,11 +814,7 @@ impl RegistrarTask {
                 error!(target: LOG, channel = %name, "The ledger of channel {name} is unexpectedly empty");
                 failed_role(name, "the ledger is unexpectedly empty".to_owned())
             }
-            Err(error) => {
-                let reason = error_chain(&error);
-                error!(target: LOG, channel = %name, "Channel {name} cannot be served: {reason}");
-                failed_role(name, reason)
-            }
+            Err(error) => failed_to_start(name, &error),
         };
         self.entries
             .insert(name.to_owned(), ChannelEntry { role, epoch, tasks });
@@ -907,6 +874,13 @@ enum StartedRole {
     /// The last field is the address of the consenter that this orderer would be with the right TLS
     /// certificate, if any.
     Follower(BlockStore, Arc<ChannelConfig>, Option<String>),
+}
+
+/// Logs why a channel cannot be served, and returns its role.
+fn failed_to_start(name: &str, error: &ChannelError) -> ChannelRole {
+    let reason = error_chain(error);
+    error!(target: LOG, channel = %name, "Channel {name} cannot be served: {reason}");
+    failed_role(name, reason)
 }
 
 fn failed_role(name: &str, reason: String) -> ChannelRole {

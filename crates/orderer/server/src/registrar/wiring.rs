@@ -71,6 +71,7 @@ impl Peers for ChannelPeers {
 }
 
 /// Fetches the blocks of one channel from other orderers.
+#[derive(Clone)]
 pub(super) struct ChannelReplication {
     pub(super) channel: String,
     pub(super) store: BlockStore,
@@ -88,28 +89,17 @@ impl ChannelReplication {
 
     fn puller(&self) -> Option<(Puller, Arc<ChannelConfig>)> {
         let (config, newest) = self.ledger_tip()?;
-        let verifier = ChainVerifier::new(
-            &self.channel,
-            Some(config.clone()),
-            Some(newest.header().clone()),
-        );
-        let puller = Puller::new(
-            self.context.puller.clone(),
-            &self.channel,
-            config.orderer_endpoints(),
-            Some(verifier),
-        );
+        let header = newest.header().clone();
+        let verifier = ChainVerifier::new(&self.channel, Some(config.clone()), Some(header));
+        let (context, sources) = (self.context.puller.clone(), config.orderer_endpoints());
+        let puller = Puller::new(context, &self.channel, sources, Some(verifier));
         Some((puller, config))
     }
 }
 
 impl BlockFetcher for ChannelReplication {
     fn fetch(&self, first: BlockNumber, last: BlockNumber) -> BoxFuture<'static, Vec<StoredBlock>> {
-        let this = Self {
-            channel: self.channel.clone(),
-            store: self.store.clone(),
-            context: self.context.clone(),
-        };
+        let this = self.clone();
         let clock = self.context.clock.clone();
         let retry = self.context.puller.options.retry_timeout;
         let channel = self.channel.clone();
@@ -189,15 +179,13 @@ fn membership_status(
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+    use crate::cluster::tests::read_fixture;
 
     #[test]
     fn only_newer_config_of_same_channel_evicts() {
         let block = |number: u64| {
-            let path = format!(
-                "{}/../../../fixtures/fabric/chain/{number:02}.block",
-                env!("CARGO_MANIFEST_DIR")
-            );
-            StoredBlock::decode(std::fs::read(path).unwrap().into()).unwrap()
+            let bytes = read_fixture(&format!("chain/{number:02}.block"));
+            StoredBlock::decode(bytes.into()).unwrap()
         };
         let ours = ChannelConfig::from_block(&block(0).block()).unwrap();
         let another = ChannelConfig::new("another", ours.proto().clone()).unwrap();

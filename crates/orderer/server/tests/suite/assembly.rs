@@ -1,8 +1,6 @@
 //! Checks that block assembly reproduces a recorded Fabric chain byte for byte, given the same
 //! nonces and signatures.
 
-use std::path::Path;
-
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_blockstore::StoredBlock;
@@ -10,6 +8,8 @@ use quorate_fabric::block;
 use quorate_fabric::msp::{SignError, Signer};
 use quorate_fabric::proto::common::{Block, BlockMetadataIndex, SignatureHeader};
 use quorate_orderer::channel::assembly::{self, Tip};
+
+use crate::fixtures::read;
 
 /// A signer that returns a recorded signature and asserts that the message is the recorded one.
 struct RecordedSigner {
@@ -31,17 +31,12 @@ impl Signer for RecordedSigner {
 
 #[test]
 fn assembled_blocks_match_fabric() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../fixtures/fabric/chain");
-    let read = |number: u64| -> Bytes {
-        std::fs::read(dir.join(format!("{number:02}.block")))
-            .unwrap()
-            .into()
-    };
-    let genesis = StoredBlock::decode(read(0)).unwrap();
+    let read_block = |number: u64| read(format!("chain/{number:02}.block"));
+    let genesis = StoredBlock::decode(read_block(0)).unwrap();
     let mut tip = Tip::from_block(&genesis);
     let mut signed = 0;
     for number in 1..32 {
-        let encoded = read(number);
+        let encoded = read_block(number);
         let recorded = Block::decode(encoded.clone()).unwrap();
         let envelopes = recorded.data.clone().unwrap().data;
 

@@ -2,7 +2,7 @@
 //! and acknowledgement modes.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,9 +11,9 @@ use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 use quorate_blockstore::{BlockStore, Ledgers, StoredBlock};
 use quorate_consensus::snapshots::SnapshotFiles;
-use quorate_consensus::{Group, GroupId, Options, RaftId, Wal};
+use quorate_consensus::{Group, GroupId, RaftId, Wal};
 use quorate_fabric::BlockNumber;
-use quorate_fabric::config::{ChannelConfig, raft_config};
+use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::envelope::{self, RawEnvelope};
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{ChannelHeader, HeaderType, Status};
@@ -27,18 +27,12 @@ use quorate_orderer::channel::{
 use quorate_orderer::config::ChannelOptions;
 use quorate_orderer::metrics::OrdererMetrics;
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
-use serde_json::Value;
+use tokio::time::timeout;
 
-fn fixtures() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../fixtures/fabric")
-}
+use crate::fixtures::{client_msp, json, orderer_msp, read, read_named};
+use crate::simulated::raft_options;
 
-fn read(path: impl AsRef<Path>) -> Bytes {
-    let path = fixtures().join(path);
-    std::fs::read(&path)
-        .unwrap_or_else(|error| panic!("{}: {error}", path.display()))
-        .into()
-}
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A stub transport for a single-consenter channel, which has no peers.
 struct NoPeers;
@@ -99,15 +93,7 @@ impl Orderer {
         let clock = Clock::system();
         let entropy = Entropy::system();
         let metrics = OrdererMetrics::new(&Metrics::new(), false);
-        let signer = Arc::new(
-            LocalMsp::load(
-                &fixtures().join(
-                    "crypto/ordererOrganizations/orderer.test/orderers/orderer0.orderer.test/msp",
-                ),
-                "OrdererOrgMSP",
-            )
-            .unwrap(),
-        );
+        let signer = Arc::new(orderer_msp(0));
         let ledgers = Ledgers::open(&dir.path().join("ledgers")).unwrap();
         let log = Wal::in_memory();
         let mut channels = Vec::new();
@@ -116,7 +102,7 @@ impl Orderer {
             let store: BlockStore = ledgers.get_or_create(name).unwrap();
             store.append(&genesis).unwrap();
             let config = Arc::new(ChannelConfig::from_block(&genesis.block()).unwrap());
-            let options = raft_config::options(config.raft_metadata()).unwrap();
+            let options = raft_options(1, &config);
             let group = GroupId([u8::try_from(at).unwrap(); 16]);
             let setup = ChannelSetup {
                 raft_id: RaftId(1),
@@ -125,20 +111,7 @@ impl Orderer {
                 last_config: BlockNumber::ZERO,
                 bytes_since_snapshot: 0,
                 snapshot_block: BlockNumber::ZERO,
-                group: Group::create(
-                    group,
-                    Options {
-                        id: RaftId(1),
-                        name: (*name).to_owned(),
-                        election_tick: options.election_tick as usize,
-                        heartbeat_tick: options.heartbeat_tick as usize,
-                        max_inflight: options.max_inflight_blocks as usize,
-                        max_size_per_message: 1 << 20,
-                    },
-                    &[RaftId(1)],
-                    Arc::new(log.clone()),
-                )
-                .unwrap(),
+                group: Group::create(group, options, &[RaftId(1)], Arc::new(log.clone())).unwrap(),
                 is_new_group: true,
                 signer: signer.clone(),
                 entropy: entropy.clone(),
@@ -184,15 +157,10 @@ impl Orderer {
             ack,
             &metrics.broadcast,
         );
-        let client = LocalMsp::load(
-            &fixtures().join("crypto/peerOrganizations/org1.test/users/User1@org1.test/msp"),
-            "Org1MSP",
-        )
-        .unwrap();
         Self {
             broadcast,
             channels,
-            client,
+            client: client_msp(),
             entropy,
             metrics,
             _dir: dir,
@@ -205,7 +173,7 @@ impl Orderer {
         // Keep the client side open, so that only the server can close the stream.
         let requests = decoded(requests).chain(stream::pending());
         let responses = self.broadcast.serve("client".to_owned(), requests);
-        tokio::time::timeout(Duration::from_secs(20), responses.collect())
+        timeout(TIMEOUT, responses.collect())
             .await
             .expect("the stream closes after a response other than SUCCESS")
     }
@@ -216,24 +184,20 @@ impl Orderer {
             channel_id: "fixture1".to_owned(),
             ..ChannelHeader::default()
         };
-        envelope::sign(
-            &header,
-            data.to_vec(),
-            &self.entropy.bytes::<24>(),
-            &self.client,
-        )
-        .unwrap()
+        let nonce = self.entropy.bytes::<24>();
+        envelope::sign(&header, data.to_vec(), &nonce, &self.client).unwrap()
     }
 
     async fn wait_for_height(&self, count: u64) {
-        let mut wait_for_height = self.channels[0].store().watch_height();
-        tokio::time::timeout(
-            Duration::from_secs(20),
-            wait_for_height.wait_for(|wait_for_height| *wait_for_height >= BlockNumber(count)),
-        )
-        .await
-        .unwrap()
-        .unwrap();
+        let mut heights = self.channels[0].store().watch_height();
+        let reached = heights.wait_for(|height| *height >= BlockNumber(count));
+        timeout(TIMEOUT, reached).await.unwrap().unwrap();
+    }
+
+    /// Returns the envelopes in a block of the first channel.
+    fn envelopes(&self, number: u64) -> Vec<Bytes> {
+        let stored = self.channels[0].store().read(BlockNumber(number));
+        stored.unwrap().unwrap().block().data.unwrap().data
     }
 
     async fn stop(self) {
@@ -281,20 +245,8 @@ async fn responses_keep_order_and_rejection_ends_stream() {
     assert_eq!(statuses(&responses), expected);
 
     // In committed mode, acknowledged messages are already in the chain, in stream order.
-    let store = orderer.channels[0].store();
-    let mut ordered = Vec::new();
-    for number in 1..store.height().0 {
-        ordered.extend(
-            store
-                .read(BlockNumber(number))
-                .unwrap()
-                .unwrap()
-                .block()
-                .data
-                .unwrap()
-                .data,
-        );
-    }
+    let height = orderer.channels[0].store().height().0;
+    let ordered: Vec<Bytes> = (1..height).flat_map(|at| orderer.envelopes(at)).collect();
     assert_eq!(ordered, good);
     let text = orderer.metrics.render();
     assert!(text.contains("broadcast_processed_count"), "{text}");
@@ -305,13 +257,8 @@ async fn responses_keep_order_and_rejection_ends_stream() {
 async fn malformed_request_ends_stream_after_earlier_responses() {
     let orderer = Orderer::start(&["fixture1"], Ack::Enqueued).await;
     let good = orderer.message(b"good").encoded().clone();
-    let responses = orderer
-        .send(vec![
-            good.clone(),
-            Bytes::from_static(b"\xff\xff\xff"),
-            good,
-        ])
-        .await;
+    let malformed = Bytes::from_static(b"\xff\xff\xff");
+    let responses = orderer.send(vec![good.clone(), malformed, good]).await;
     assert_eq!(responses.len(), 2);
     assert_eq!(responses[0].as_ref().unwrap().status(), Status::Success);
     let broken = responses[1].as_ref().unwrap_err();
@@ -324,7 +271,7 @@ async fn malformed_request_ends_stream_after_earlier_responses() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn responses_and_blocks_match_fabric() {
     let orderer = Orderer::start(&["fixture1", "fixturecrl"], Ack::Committed).await;
-    let recorded: Value = serde_json::from_slice(&read("statuses/statuses.json")).unwrap();
+    let recorded = json("statuses/statuses.json");
     let mut checked = 0;
     for case in recorded["broadcast"].as_array().unwrap() {
         if case["setup"] != "single" || case["replay"] != "yes" {
@@ -335,7 +282,7 @@ async fn responses_and_blocks_match_fabric() {
             .as_array()
             .unwrap()
             .iter()
-            .map(|path| read(Path::new("statuses").join(path.as_str().unwrap())))
+            .map(|path| read_named("statuses", path))
             .collect();
         if requests.is_empty() {
             // The request was too large to keep as a fixture.
@@ -346,12 +293,9 @@ async fn responses_and_blocks_match_fabric() {
         let requests = decoded(requests).chain(stream::pending());
         let responses = orderer.broadcast.serve("client".to_owned(), requests);
         let count = expected.len().max(1);
-        let responses: Vec<_> = tokio::time::timeout(
-            Duration::from_secs(20),
-            responses.take(count).collect::<Vec<_>>(),
-        )
-        .await
-        .unwrap_or_else(|_| panic!("{name}: no response"));
+        let responses: Vec<_> = timeout(TIMEOUT, responses.take(count).collect::<Vec<_>>())
+            .await
+            .unwrap_or_else(|_| panic!("{name}: no response"));
         if expected.is_empty() {
             assert!(responses[0].is_err(), "{name}");
             continue;
@@ -374,19 +318,13 @@ async fn responses_and_blocks_match_fabric() {
         if case["channel"] == "fixture1"
             && let Some(block) = case["block"].as_u64()
         {
-            let stored = orderer.channels[0]
-                .store()
-                .read(BlockNumber(block))
-                .unwrap()
-                .unwrap();
-            let envelopes = stored.block().data.unwrap().data;
             let theirs = match case["stored_envelope"].as_str() {
                 Some(text) if text.starts_with("re-encoded: ") => {
                     read(Path::new("statuses").join(text.trim_start_matches("re-encoded: ")))
                 }
-                _ => read(Path::new("statuses").join(case["requests"][0].as_str().unwrap())),
+                _ => read_named("statuses", &case["requests"][0]),
             };
-            assert_eq!(envelopes[0], theirs, "{name}");
+            assert_eq!(orderer.envelopes(block)[0], theirs, "{name}");
         }
     }
     assert!(checked > 90, "only {checked} responses were compared");
@@ -404,11 +342,6 @@ async fn enqueued_message_is_acknowledged_and_ordered() {
         .await;
     assert_eq!(statuses(&responses), [Status::Success]);
     orderer.wait_for_height(2).await;
-    let stored = orderer.channels[0]
-        .store()
-        .read(BlockNumber(1))
-        .unwrap()
-        .unwrap();
-    assert_eq!(stored.block().data.unwrap().data, [message]);
+    assert_eq!(orderer.envelopes(1), [message]);
     orderer.stop().await;
 }

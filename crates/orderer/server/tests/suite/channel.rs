@@ -1,7 +1,6 @@
 //! Tests ordering, failover and reconfiguration of a channel in a simulated cluster.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::Duration;
 
 use quorate_blockstore::StoredBlock;
@@ -12,10 +11,10 @@ use quorate_fabric::{BlockNumber, block};
 use quorate_orderer::channel::{Ack, Halt};
 use quorate_testkit::tier;
 use rand::RngExt as _;
-use serde_json::Value;
 
+use crate::fixtures::{json, read_named, recorded_update};
 use crate::simulated::{
-    Outcome, Simulation, genesis_with, genesis_with_snapshots_every, options_update, read,
+    Outcome, Sent, Simulation, genesis_with, genesis_with_snapshots_every, options_update,
 };
 
 /// The heartbeat interval of the `fixture` channel.
@@ -33,12 +32,61 @@ fn elected(world: &Simulation) -> bool {
     })
 }
 
+/// Waits for the first election and returns the leader.
+fn elect(world: &mut Simulation) -> u64 {
+    world.run_until("a leader", 2, elected);
+    world.leader().unwrap()
+}
+
+fn converged(world: &Simulation) -> bool {
+    elected(world) && world.heights().len() == 1
+}
+
+fn all_answered(world: &Simulation) -> bool {
+    !world.outcomes.contains(&Outcome::Pending)
+}
+
+fn all_acknowledged(world: &Simulation) -> bool {
+    (0..world.outcomes.len()).all(|outcome| world.is_acknowledged(outcome))
+}
+
+/// Returns `Ack::Enqueued` for every `period`-th message, and `Ack::Committed` for the others.
+fn enqueued_every(period: u64, number: u64) -> Ack {
+    match number % period {
+        0 => Ack::Enqueued,
+        _ => Ack::Committed,
+    }
+}
+
+fn with_bad_signature(signed: &RawEnvelope) -> RawEnvelope {
+    let mut signature = signed.signature().to_vec();
+    *signature.last_mut().unwrap() ^= 1;
+    RawEnvelope::new(signed.payload(), &signature)
+}
+
+#[track_caller]
+fn assert_denied(outcome: &Outcome) {
+    let denied = matches!(outcome, Outcome::Rejected(text) if text.contains("permission denied"));
+    assert!(denied, "{outcome:?}");
+}
+
+/// Asserts that no message is ordered twice and that every acknowledged message is ordered.
+#[track_caller]
+fn assert_none_lost_or_duplicated(world: &Simulation, sent: &[Sent], seed: u64) {
+    let ordered = world.ordered();
+    for message in sent {
+        let times = ordered.get(&message.envelope).copied().unwrap_or(0);
+        assert!(times <= 1, "seed {seed}: ordered {times} times");
+        if world.is_acknowledged(message.outcome) {
+            assert_eq!(times, 1, "seed {seed}: acknowledged and lost");
+        }
+    }
+}
+
 #[test]
 fn channel_name_selects_first_leader() {
     for seed in 0..5 {
-        let mut world = Simulation::new(seed);
-        world.run_until("a leader", 2, elected);
-        assert_eq!(world.leader(), Some(2));
+        assert_eq!(elect(&mut Simulation::new(seed)), 2);
     }
 }
 
@@ -48,30 +96,15 @@ fn messages_of_all_members_are_ordered_once_and_acknowledged() {
     world.run_until("a leader", 2, elected);
     let mut sent = Vec::new();
     for number in 0_u64..95 {
-        let node = number % 3 + 1;
-        let ack = if number % 2 == 0 {
-            Ack::Enqueued
-        } else {
-            Ack::Committed
-        };
-        let envelope = world.envelope(&number.to_be_bytes());
-        sent.push(envelope.encoded().clone());
-        world.submit(node, envelope, ack);
+        let ack = enqueued_every(2, number);
+        sent.push(world.send(number % 3 + 1, &number.to_be_bytes(), ack));
     }
-    world.run_until("all responses", 5, |world| {
-        world
-            .outcomes
-            .iter()
-            .all(|outcome| *outcome == Outcome::Acknowledged)
-    });
+    world.run_until("all responses", 5, all_acknowledged);
     // Wait for the last batch timeout and for replication to the followers.
     world.advance(1000);
     assert_eq!(world.heights().len(), 1);
     world.check_chains();
-    let ordered = world.ordered();
-    for envelope in &sent {
-        assert_eq!(ordered.get(envelope), Some(&1));
-    }
+    assert_none_lost_or_duplicated(&world, &sent, 1);
     let chain = &world.nodes[&1].chain;
     // The channel allows at most ten messages per block, and no block is empty.
     for block in &chain[1..] {
@@ -84,12 +117,9 @@ fn messages_of_all_members_are_ordered_once_and_acknowledged() {
 #[test]
 fn submission_without_leader_is_rejected() {
     let mut world = Simulation::new(2);
-    let envelope = world.envelope(b"early");
-    let outcome = world.submit(1, envelope, Ack::Enqueued);
-    assert_eq!(
-        world.outcomes[outcome],
-        Outcome::Rejected("no Raft leader".to_owned())
-    );
+    let sent = world.send(1, b"early", Ack::Enqueued);
+    let expected = Outcome::Rejected("no Raft leader".to_owned());
+    assert_eq!(world.outcomes[sent.outcome], expected);
 }
 
 /// Replaying Fabric's recorded updates produces the same configurations, consenter ids and Raft
@@ -98,8 +128,7 @@ fn submission_without_leader_is_rejected() {
 fn config_block_metadata_matches_fabric() {
     let mut world = Simulation::new(3);
     world.run_until("a leader", 2, elected);
-    let updates: Value = serde_json::from_slice(&read("config-updates/updates.json")).unwrap();
-    for case in updates.as_array().unwrap() {
+    for case in json("config-updates/updates.json").as_array().unwrap() {
         if case["accepted"] != true {
             continue;
         }
@@ -116,10 +145,7 @@ fn config_block_metadata_matches_fabric() {
             Some((id, _)) if case["block_number"].as_u64().unwrap() % 2 == 1 => *id,
             _ => leader,
         };
-        let update = RawEnvelope::decode(read(
-            Path::new("config-updates").join(case["file"].as_str().unwrap()),
-        ))
-        .unwrap();
+        let update = RawEnvelope::decode(read_named("config-updates", &case["file"])).unwrap();
         let outcome = world
             .update(receiver, &update)
             .unwrap_or_else(|rejection| panic!("{name}: {rejection}"));
@@ -137,10 +163,8 @@ fn config_block_metadata_matches_fabric() {
                 .values()
                 .all(|node| node.halted.is_some() || node.chain.len() as u64 > number)
         });
-        let recorded: Block = prost::Message::decode(read(
-            Path::new("config-updates").join(case["block"].as_str().unwrap()),
-        ))
-        .unwrap();
+        let recorded = read_named("config-updates", &case["block"]);
+        let recorded: Block = prost::Message::decode(recorded).unwrap();
         let leader = world.leader().unwrap_or(leader);
         let ours = world.nodes[&leader].chain[number as usize].block();
         assert_eq!(
@@ -165,12 +189,10 @@ fn failover_takes_at_most_three_heartbeats() {
     for seed in 0..200 {
         let mut world = Simulation::new(800 + seed);
         world.delay = 3 + seed % 20;
-        world.run_until("a leader", 2, elected);
-        let first = world.leader().unwrap();
+        let first = elect(&mut world);
         // Keep messages in flight, so that one follower may lag.
         for number in 0_u64..seed % 30 {
-            let envelope = world.envelope(&number.to_be_bytes());
-            world.submit(first, envelope, Ack::Enqueued);
+            world.send(first, &number.to_be_bytes(), Ack::Enqueued);
         }
         world.advance(seed * 7 % 400);
         world.crash(first);
@@ -233,29 +255,15 @@ fn forwarded_messages_survive_leader_crash() {
         let through = first % 3 + 1;
         let mut sent = Vec::new();
         for number in 0_u64..200 {
-            let envelope = world.envelope(&number.to_be_bytes());
-            sent.push(envelope.encoded().clone());
-            world.submit(through, envelope, Ack::Committed);
+            sent.push(world.send(through, &number.to_be_bytes(), Ack::Committed));
             if number == 60 + seed {
                 world.crash(first);
             }
             world.advance(2 + seed % 3);
         }
-        world.run_until("all responses", 5, |world| {
-            world
-                .outcomes
-                .iter()
-                .all(|outcome| *outcome != Outcome::Pending)
-        });
-        let unanswered = world
-            .outcomes
-            .iter()
-            .filter(|outcome| **outcome != Outcome::Acknowledged);
-        assert_eq!(unanswered.count(), 0, "seed {seed}");
-        let ordered = world.ordered();
-        for envelope in &sent {
-            assert_eq!(ordered.get(envelope), Some(&1), "seed {seed}");
-        }
+        world.run_until("all responses", 5, all_answered);
+        assert!(all_acknowledged(&world), "seed {seed}");
+        assert_none_lost_or_duplicated(&world, &sent, seed);
     }
 }
 
@@ -265,18 +273,13 @@ fn forwarded_messages_survive_leader_crash() {
 fn leader_crash_loses_no_acknowledged_message() {
     for seed in 0..20 {
         let mut world = Simulation::new(100 + seed);
-        world.run_until("a leader", 2, elected);
-        let first = world.leader().unwrap();
+        let first = elect(&mut world);
         let mut sent = Vec::new();
         for number in 0_u64..60 {
             if let Some(node) = world.nodes.keys().nth((number % 3) as usize).copied() {
-                let envelope = world.envelope(&number.to_be_bytes());
-                sent.push((
-                    envelope.encoded().clone(),
-                    world.submit(node, envelope, Ack::Committed),
-                ));
+                sent.push(world.send(node, &number.to_be_bytes(), Ack::Committed));
             }
-            world.advance(submit_interval_ms(seed));
+            world.advance(1 + seed * 3);
             if number == 30 {
                 world.crash(first);
             }
@@ -284,31 +287,13 @@ fn leader_crash_loses_no_acknowledged_message() {
         // Failover is guaranteed within two election timeouts.
         world.run_until("another leader", 2 * 10 * 200 / 1000 + 1, elected);
         assert_ne!(world.leader(), Some(first));
-        let envelope = world.envelope(b"after");
-        let leader = world.leader().unwrap();
-        let after = world.submit(leader, envelope, Ack::Committed);
-        world.run_until("a response after the election", 5, |world| {
-            world.outcomes[after] == Outcome::Acknowledged
-        });
+        world.commit(world.leader().unwrap(), "after", 5);
         world.restart(first);
-        world.run_until("the former leader's return", 20, |world| {
-            elected(world) && world.heights().len() == 1
-        });
+        world.run_until("the former leader's return", 20, converged);
         world.advance(2000);
         world.check_chains();
-        let ordered = world.ordered();
-        for (envelope, outcome) in &sent {
-            let times = ordered.get(envelope).copied().unwrap_or(0);
-            assert!(times <= 1, "seed {seed}: ordered {times} times");
-            if world.outcomes[*outcome] == Outcome::Acknowledged {
-                assert_eq!(times, 1, "seed {seed}: acknowledged and lost");
-            }
-        }
+        assert_none_lost_or_duplicated(&world, &sent, seed);
     }
-}
-
-fn submit_interval_ms(seed: u64) -> u64 {
-    1 + seed * 3
 }
 
 /// A partitioned leader steps down. After it reconnects, the next leader orders the messages that
@@ -317,20 +302,10 @@ fn submit_interval_ms(seed: u64) -> u64 {
 fn deposed_leader_forwards_accepted_messages() {
     for seed in 0..20 {
         let mut world = Simulation::new(200 + seed);
-        world.run_until("a leader", 2, elected);
-        let first = world.leader().unwrap();
+        let first = elect(&mut world);
         let mut sent = Vec::new();
         for number in 0_u64..40 {
-            let ack = if number % 2 == 0 {
-                Ack::Enqueued
-            } else {
-                Ack::Committed
-            };
-            let envelope = world.envelope(&number.to_be_bytes());
-            sent.push((
-                envelope.encoded().clone(),
-                world.submit(first, envelope, ack),
-            ));
+            sent.push(world.send(first, &number.to_be_bytes(), enqueued_every(2, number)));
             if number == 20 {
                 world.cut_off(first);
             }
@@ -342,31 +317,17 @@ fn deposed_leader_forwards_accepted_messages() {
         // A block from the new leader settles the outcome of the old leader's proposals. Test with
         // and without one.
         if seed % 2 == 0 {
-            let leader = world.leader().unwrap();
-            let envelope = world.envelope(b"meanwhile");
-            world.submit(leader, envelope, Ack::Committed);
+            world.send(world.leader().unwrap(), b"meanwhile", Ack::Committed);
         }
         world.advance(1000);
         world.cut.clear();
         world.run_until("all outcomes", 80, |world| {
-            elected(world)
-                && world.heights().len() == 1
-                && world
-                    .outcomes
-                    .iter()
-                    .all(|outcome| *outcome != Outcome::Pending)
+            converged(world) && all_answered(world)
         });
         world.advance(2000);
         world.check_chains();
-        let ordered = world.ordered();
-        for (envelope, outcome) in &sent {
-            let times = ordered.get(envelope).copied().unwrap_or(0);
-            match &world.outcomes[*outcome] {
-                Outcome::Acknowledged => assert_eq!(times, 1, "seed {seed}"),
-                Outcome::Rejected(_) => assert!(times <= 1, "seed {seed}"),
-                Outcome::Pending => panic!("seed {seed}: no response"),
-            }
-        }
+        assert!(all_answered(&world), "seed {seed}");
+        assert_none_lost_or_duplicated(&world, &sent, seed);
     }
 }
 
@@ -424,12 +385,6 @@ const UPDATES: [&str; 4] = [
     "04-add-consenter-orderer3",
 ];
 
-struct Sent {
-    envelope: bytes::Bytes,
-    outcome: usize,
-    ack: Ack,
-}
-
 struct FaultRun {
     world: Simulation,
     sent: Vec<Sent>,
@@ -459,35 +414,27 @@ impl FaultRun {
         }
     }
 
+    fn random_node(&mut self) -> Option<u64> {
+        let ids: Vec<u64> = self.world.nodes.keys().copied().collect();
+        (!ids.is_empty()).then(|| ids[self.world.rng.random_range(0..ids.len())])
+    }
+
     fn send(&mut self, count: u64) {
         for _ in 0..count {
-            let ids: Vec<u64> = self.world.nodes.keys().copied().collect();
-            if ids.is_empty() {
+            let Some(node) = self.random_node() else {
                 return;
-            }
-            self.number += 1;
-            let node = ids[self.world.rng.random_range(0..ids.len())];
-            let ack = if self.number.is_multiple_of(3) {
-                Ack::Enqueued
-            } else {
-                Ack::Committed
             };
-            let envelope = self.world.envelope(&self.number.to_be_bytes());
-            self.sent.push(Sent {
-                envelope: envelope.encoded().clone(),
-                outcome: self.world.submit(node, envelope, ack),
-                ack,
-            });
+            self.number += 1;
+            let (data, ack) = (self.number.to_be_bytes(), enqueued_every(3, self.number));
+            self.sent.push(self.world.send(node, &data, ack));
         }
     }
 
     /// Sends the next configuration update to a random node.
     fn update(&mut self) {
-        let ids: Vec<u64> = self.world.nodes.keys().copied().collect();
-        if ids.is_empty() {
+        let Some(node) = self.random_node() else {
             return;
-        }
-        let node = ids[self.world.rng.random_range(0..ids.len())];
+        };
         let Some(view) = &self.world.nodes[&node].view else {
             return;
         };
@@ -579,55 +526,28 @@ fn run_schedule(seed: u64) -> BTreeSet<Fault> {
     for _ in 0..60 {
         run.start_new_consenter();
         run.world.advance(1_000);
-        let world = &run.world;
-        if elected(world) && world.heights().len() == 1 {
+        if converged(&run.world) {
             break;
         }
     }
-    let FaultRun {
-        mut world,
-        sent,
-        updates,
-        mut faults,
-        ..
-    } = run;
-    world.run_until("recovery", 1, |world| {
-        elected(world) && world.heights().len() == 1
-    });
+    let (mut world, mut faults) = (run.world, run.faults);
+    world.run_until("recovery", 1, converged);
     let leader = world.leader().unwrap();
-    let envelope = world.envelope(b"last");
-    let last = world.submit(leader, envelope, Ack::Committed);
-    world.run_until("a response after recovery", 20, |world| {
-        world.outcomes[last] == Outcome::Acknowledged
-    });
+    world.commit(leader, "last", 20);
     world.run_until("all followers", 20, |world| world.heights().len() == 1);
     world.check_chains();
     let ordered = world.ordered();
-    for Sent {
-        envelope,
-        outcome,
-        ack,
-    } in &sent
-    {
-        let times = ordered.get(envelope).copied().unwrap_or(0);
+    for sent in &run.sent {
+        let times = ordered.get(&sent.envelope).copied().unwrap_or(0);
         assert!(times <= 1, "seed {seed}: ordered {times} times");
-        if *ack == Ack::Committed && world.outcomes[*outcome] == Outcome::Acknowledged {
+        if sent.ack == Ack::Committed && world.is_acknowledged(sent.outcome) {
             assert_eq!(times, 1, "seed {seed}: acknowledged and lost");
         }
     }
-    let sequence = world.nodes[&leader]
-        .view
-        .as_ref()
-        .unwrap()
-        .config
-        .sequence();
-    for (outcome, update) in updates {
-        if world.outcomes[outcome] == Outcome::Acknowledged {
-            assert!(
-                sequence > update as u64,
-                "seed {seed}: an acknowledged update is lost"
-            );
-        }
+    let sequence = world.view(leader).config.sequence();
+    for (outcome, update) in run.updates {
+        let lost = world.is_acknowledged(outcome) && sequence <= update as u64;
+        assert!(!lost, "seed {seed}: an acknowledged update is lost");
     }
     if world.nodes.values().any(|node| node.catch_up_requests > 0) {
         faults.insert(Fault::SnapshotCatchUp);
@@ -639,8 +559,7 @@ fn run_schedule(seed: u64) -> BTreeSet<Fault> {
 fn order_a_block(world: &mut Simulation, leader: u64) {
     let first = world.outcomes.len();
     for number in 0_u64..10 {
-        let envelope = world.envelope(&[&number.to_be_bytes()[..], &[7; 300]].concat());
-        world.submit(leader, envelope, Ack::Committed);
+        world.send(leader, &padded(number, 300), Ack::Committed);
     }
     world.run_until("a block", 20, |world| {
         let mut outcomes = world.outcomes[first..].iter();
@@ -648,8 +567,8 @@ fn order_a_block(world: &mut Simulation, leader: u64) {
     });
 }
 
-fn recorded_update(name: &str) -> RawEnvelope {
-    RawEnvelope::decode(read(format!("config-updates/{name}.pb"))).unwrap()
+fn padded(number: u64, padding: usize) -> Vec<u8> {
+    [number.to_be_bytes().to_vec(), vec![7; padding]].concat()
 }
 
 /// A member that falls behind the compacted WAL receives a snapshot and fetches the missing blocks
@@ -658,8 +577,7 @@ fn recorded_update(name: &str) -> RawEnvelope {
 fn lagging_member_catches_up_by_snapshot() {
     for seed in 0..tier::scale(4, 10) {
         let mut world = Simulation::with_genesis(300 + seed, genesis_with_snapshots_every(10_000));
-        world.run_until("a leader", 2, elected);
-        let leader = world.leader().unwrap();
+        let leader = elect(&mut world);
         let away = leader % 3 + 1;
         // Crash the member for even seeds, and partition it for odd seeds.
         if seed % 2 == 0 {
@@ -668,16 +586,10 @@ fn lagging_member_catches_up_by_snapshot() {
             world.cut_off(away);
         }
         for number in 0_u64..120 {
-            let envelope = world.envelope(&[&number.to_be_bytes()[..], &[7; 900]].concat());
-            world.submit(leader, envelope, Ack::Committed);
+            world.send(leader, &padded(number, 900), Ack::Committed);
             world.advance(20);
         }
-        world.run_until("all responses", 5, |world| {
-            world
-                .outcomes
-                .iter()
-                .all(|outcome| *outcome == Outcome::Acknowledged)
-        });
+        world.run_until("all responses", 5, all_acknowledged);
         assert!(world.nodes[&leader].snapshots > 5);
         if seed % 2 == 0 {
             world.restart(away);
@@ -686,14 +598,11 @@ fn lagging_member_catches_up_by_snapshot() {
         }
         // Ordering continues while the member catches up.
         for number in 200_u64..230 {
-            let envelope = world.envelope(&[&number.to_be_bytes()[..], &[7; 900]].concat());
             let leader = world.leader().unwrap_or(leader);
-            world.submit(leader, envelope, Ack::Committed);
+            world.send(leader, &padded(number, 900), Ack::Committed);
             world.advance(30);
         }
-        world.run_until("catch-up", 30, |world| {
-            elected(world) && world.heights().len() == 1
-        });
+        world.run_until("catch-up", 30, converged);
         world.advance(1000);
         assert_eq!(world.heights().len(), 1);
         world.check_chains();
@@ -708,8 +617,7 @@ fn new_snapshot_interval_applies_to_its_own_block() {
     let genesis = genesis_with_snapshots_every(4_000);
     for (bytes, snapshots) in [(5_000, 1), (1 << 20, 0)] {
         let mut world = Simulation::with_genesis(1_600, genesis.clone());
-        world.run_until("a leader", 2, elected);
-        let leader = world.leader().unwrap();
+        let leader = elect(&mut world);
         let update = options_update(&genesis, |options| options.snapshot_interval_size = bytes);
         world.update(leader, &update).unwrap();
         world.run_until("the block everywhere", 5, |world| {
@@ -721,23 +629,22 @@ fn new_snapshot_interval_applies_to_its_own_block() {
     }
 }
 
+/// Applies a recorded update once all consenters are known to be active, and returns the leader
+/// that received it.
+fn apply_update(world: &mut Simulation, name: &str) -> u64 {
+    world.advance(4000);
+    let leader = world.leader().unwrap();
+    let outcome = world.update(leader, &recorded_update(name)).unwrap();
+    world.run_until_acknowledged(name, 20, outcome);
+    leader
+}
+
 /// Grows the channel to Raft ids 1 to 4 by applying the recorded updates that precede the removal
 /// of id 1.
 fn grow_to_four(world: &mut Simulation) {
     world.run_until("a leader", 2, elected);
-    for name in [
-        "01-batch-size",
-        "02-batch-timeout-by-org1-client",
-        "03-orderer-addresses",
-        "04-add-consenter-orderer3",
-        "05-orderer-endpoints",
-    ] {
-        world.advance(4000);
-        let leader = world.leader().unwrap();
-        let outcome = world.update(leader, &recorded_update(name)).unwrap();
-        world.run_until(name, 20, |world| {
-            world.outcomes[outcome] == Outcome::Acknowledged
-        });
+    for name in UPDATES.into_iter().chain(["05-orderer-endpoints"]) {
+        let leader = apply_update(world, name);
         if name.contains("add") {
             world.join(4, leader);
         }
@@ -788,8 +695,7 @@ fn member_removed_during_catch_up_is_evicted() {
 fn forked_ledger_is_detected() {
     for has_snapshot in [false, true] {
         let mut world = Simulation::new(1_400);
-        world.run_until("a leader", 2, elected);
-        let leader = world.leader().unwrap();
+        let leader = elect(&mut world);
         let victim = leader % 3 + 1;
         order_a_block(&mut world, leader);
         order_a_block(&mut world, leader);
@@ -857,24 +763,13 @@ fn an_update_that_removes_the_leader_is_not_lost() {
         world.run_until("the removal", 60, |world| {
             world.outcomes[outcome] != Outcome::Pending
         });
-        assert_eq!(
-            world.outcomes[outcome],
-            Outcome::Acknowledged,
-            "seed {seed}"
-        );
+        assert!(world.is_acknowledged(outcome), "seed {seed}");
         world.run_until("another leader", 30, |world| {
             world.leader().is_some_and(|leader| leader != 1)
         });
         let leader = world.leader().unwrap();
-        assert_eq!(
-            world.nodes[&leader].view.as_ref().unwrap().consenters[..],
-            [2, 3, 4].map(RaftId)
-        );
-        let envelope = world.envelope(b"after");
-        let after = world.submit(leader, envelope, Ack::Committed);
-        world.run_until("a response from the new leader", 20, |world| {
-            world.outcomes[after] == Outcome::Acknowledged
-        });
+        assert_eq!(world.view(leader).consenters[..], [2, 3, 4].map(RaftId));
+        world.commit(leader, "after", 20);
         world.check_chains();
     }
 }
@@ -895,13 +790,11 @@ fn resigning_leader_transfers_promptly() {
         let (follower, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
         let mut sent = Vec::new();
         for number in 0_u64..100 {
-            let envelope = world.envelope(&number.to_be_bytes());
-            let encoded = envelope.encoded().clone();
             let (node, ack) = match number % 2 {
                 0 => (leader, Ack::Enqueued),
                 _ => (follower, Ack::Committed),
             };
-            sent.push((world.submit(node, envelope, ack), encoded));
+            sent.push(world.send(node, &number.to_be_bytes(), ack));
             world.advance(1);
         }
         if seed % 2 == 1 {
@@ -922,18 +815,11 @@ fn resigning_leader_transfers_promptly() {
             world.restart(other);
         }
         world.run_until("all responses", 5, |world| {
-            let of_follower = sent.iter().skip(1).step_by(2);
-            of_follower
-                .map(|(outcome, _)| &world.outcomes[*outcome])
-                .all(|outcome| *outcome == Outcome::Acknowledged)
+            let mut of_follower = sent.iter().skip(1).step_by(2);
+            of_follower.all(|message| world.is_acknowledged(message.outcome))
         });
         world.advance(1000);
-        let ordered = world.ordered();
-        for (outcome, envelope) in &sent {
-            if world.outcomes[*outcome] == Outcome::Acknowledged {
-                assert_eq!(ordered.get(envelope), Some(&1), "seed {seed}");
-            }
-        }
+        assert_none_lost_or_duplicated(&world, &sent, seed);
         world.check_chains();
     }
 }
@@ -949,27 +835,21 @@ fn failed_leader_transfer_creates_no_duplicates() {
     let leader = world.leader().unwrap();
     world.loss = 100;
     for number in 0_u64..10 {
-        let envelope = world.envelope(&number.to_be_bytes());
-        world.submit(leader, envelope, Ack::Committed);
+        world.send(leader, &number.to_be_bytes(), Ack::Committed);
     }
     world.resign_with(leader, &recorded_update("01-batch-size"));
     // The leader tries each follower in turn and remains the leader, because no election timeout
     // has expired.
     world.advance(1_000);
     assert_eq!(world.leader(), Some(leader));
-    assert!(
-        world
-            .outcomes
-            .iter()
-            .all(|outcome| *outcome == Outcome::Pending)
-    );
+    let mut outcomes = world.outcomes.iter();
+    assert!(outcomes.all(|outcome| *outcome == Outcome::Pending));
 
     world.loss = 0;
     world.run_until("the resignation", 20, |world| {
         world.nodes[&leader].core.is_ready_for_shutdown()
     });
-    let mut outcomes = world.outcomes.iter();
-    assert!(outcomes.all(|outcome| *outcome == Outcome::Acknowledged));
+    assert!(all_acknowledged(&world));
     assert!(world.ordered().values().all(|times| *times == 1));
     // The genesis block, the messages and the update.
     assert_eq!(world.nodes[&leader].chain.len(), 3);
@@ -986,16 +866,13 @@ fn leader_verifies_unverified_messages() {
     let mut expected = Vec::new();
     for round in 0..20 {
         for node in 1..=3 {
-            let signed = world.envelope(format!("{round} at {node}").as_bytes());
-            let mut signature = signed.signature().to_vec();
+            let mut envelope = world.envelope(format!("{round} at {node}").as_bytes());
             let good = round % 2 == 0;
             if !good {
-                let last = signature.len() - 1;
-                signature[last] ^= 1;
+                envelope = with_bad_signature(&envelope);
             }
-            let envelope = RawEnvelope::new(signed.payload(), &signature);
             let encoded = envelope.encoded().clone();
-            let outcome = world.submit_unverified(node, envelope, Ack::Committed);
+            let outcome = world.submit_validated_at(node, envelope, None, Ack::Committed);
             // A simulated follower only learns that its message was forwarded, not whether the
             // leader accepted it.
             expected.push((outcome, encoded, good, node == leader));
@@ -1010,11 +887,7 @@ fn leader_verifies_unverified_messages() {
     for (outcome, encoded, good, here) in expected {
         assert_eq!(ordered.get(&encoded).copied(), good.then_some(1));
         if !good && here {
-            assert!(
-                matches!(&world.outcomes[outcome], Outcome::Rejected(reason) if reason.contains("permission denied")),
-                "{:?}",
-                world.outcomes[outcome]
-            );
+            assert_denied(&world.outcomes[outcome]);
         }
     }
     world.check_chains();
@@ -1046,9 +919,7 @@ fn tick_override_restores_leader() {
     let follower = world.leader().unwrap() % 3 + 1;
     let update = recorded_update("01-batch-size");
     let outcome = world.update(follower, &update).unwrap();
-    world.run_until("the update", 60, |world| {
-        world.outcomes[outcome] == Outcome::Acknowledged
-    });
+    world.run_until_acknowledged("the update", 60, outcome);
     let forwards = world.nodes[&follower].forwards;
     assert!(forwards <= 5, "{forwards}");
 }
@@ -1063,8 +934,7 @@ fn max_inflight_blocks_is_enforced() {
         world.advance(1_000);
         let leader = world.leader().unwrap();
         for number in 0_u64..100 {
-            let envelope = world.envelope(&number.to_be_bytes());
-            world.submit(leader, envelope, Ack::Committed);
+            world.send(leader, &number.to_be_bytes(), Ack::Committed);
         }
         let mut undecided = 0;
         while world.outcomes.contains(&Outcome::Pending) {
@@ -1102,27 +972,13 @@ fn queued_messages_are_revalidated_after_update() {
         .unwrap();
     // The message was accepted under the old configuration, so its signature is verified again
     // under the new one.
-    let good = world.envelope(b"good");
-    let good = world.submit(leader, good, Ack::Committed);
-    let signed = world.envelope(b"bad");
-    let mut signature = signed.signature().to_vec();
-    let last = signature.len() - 1;
-    signature[last] ^= 1;
-    let bad = RawEnvelope::new(signed.payload(), &signature);
+    let good = world.send(leader, b"good", Ack::Committed);
+    let bad = with_bad_signature(&world.envelope(b"bad"));
     let bad = world.submit(leader, bad, Ack::Committed);
-    world.run_until("all responses", 5, |world| {
-        world
-            .outcomes
-            .iter()
-            .all(|outcome| *outcome != Outcome::Pending)
-    });
+    world.run_until("all responses", 5, all_answered);
     assert_eq!(world.outcomes[update], Outcome::Acknowledged);
-    assert_eq!(world.outcomes[good], Outcome::Acknowledged);
-    assert!(
-        matches!(&world.outcomes[bad], Outcome::Rejected(reason) if reason.contains("permission denied")),
-        "{:?}",
-        world.outcomes[bad]
-    );
+    assert_eq!(world.outcomes[good.outcome], Outcome::Acknowledged);
+    assert_denied(&world.outcomes[bad]);
     // The configuration update has a block of its own.
     let chain = &world.nodes[&leader].chain;
     assert_eq!(chain[1].block().data.unwrap().data.len(), 1);
@@ -1138,17 +994,8 @@ fn next_leader_completes_membership_change() {
     for seed in 0..20 {
         let mut world = Simulation::new(600 + seed);
         world.run_until("a leader", 2, elected);
-        for name in [
-            "01-batch-size",
-            "02-batch-timeout-by-org1-client",
-            "03-orderer-addresses",
-        ] {
-            world.advance(4000);
-            let leader = world.leader().unwrap();
-            let outcome = world.update(leader, &recorded_update(name)).unwrap();
-            world.run_until(name, 20, |world| {
-                world.outcomes[outcome] == Outcome::Acknowledged
-            });
+        for name in &UPDATES[..3] {
+            apply_update(&mut world, name);
         }
         world.advance(4000);
         let leader = world.leader().unwrap();
@@ -1165,28 +1012,16 @@ fn next_leader_completes_membership_change() {
         if world.nodes[&next].chain.len() < 5 {
             // The update was neither committed nor acknowledged.
             let again = world.update(next, &update);
-            assert!(again.is_err_and(|reason| reason.contains("quorum loss")));
+            assert!(again.is_err_and(|rejection| rejection.info.contains("quorum loss")));
             continue;
         }
         world.join(4, next);
-        world.run_until("catch-up of the new consenter", 60, |world| {
-            elected(world) && world.heights().len() == 1
-        });
-        let next = world.leader().unwrap();
-        let envelope = world.envelope(b"with the newcomer's vote");
-        let outcome = world.submit(next, envelope, Ack::Committed);
-        world.run_until("a response", 20, |world| {
-            world.outcomes[outcome] == Outcome::Acknowledged
-        });
+        world.run_until("catch-up of the new consenter", 60, converged);
+        world.commit(world.leader().unwrap(), "with the newcomer's vote", 20);
         world.restart(leader);
-        world.run_until("catch-up of all members", 20, |world| {
-            elected(world) && world.heights().len() == 1
-        });
+        world.run_until("catch-up of all members", 20, converged);
         world.check_chains();
-        assert_eq!(
-            world.nodes[&leader].view.as_ref().unwrap().consenters[..],
-            [1, 2, 3, 4].map(RaftId)
-        );
+        assert_eq!(world.view(leader).consenters[..], [1, 2, 3, 4].map(RaftId));
     }
 }
 
@@ -1198,8 +1033,7 @@ fn leader_elected_during_catch_up_serves_afterwards() {
     const KEPT: u64 = 64;
 
     let mut world = Simulation::with_genesis(1_200, genesis_with_snapshots_every(10_000));
-    world.run_until("a leader", 2, elected);
-    let leader = world.leader().unwrap();
+    let leader = elect(&mut world);
     // The lower id is chosen as successor if both followers are equally up to date.
     let candidate = if leader == 1 { 2 } else { 1 };
     let status = |world: &Simulation, id: u64| world.nodes[&id].core.raft_status().status;
@@ -1231,11 +1065,7 @@ fn leader_elected_during_catch_up_serves_afterwards() {
     world.run_until("the candidate's election", 5, |world| {
         world.leader() == Some(candidate)
     });
-    let envelope = world.envelope(b"to the new leader");
-    let outcome = world.submit(candidate, envelope, Ack::Committed);
-    world.run_until("a response from the new leader", 20, |world| {
-        world.outcomes[outcome] == Outcome::Acknowledged
-    });
+    world.commit(candidate, "to the new leader", 20);
     world.check_chains();
 }
 
@@ -1246,8 +1076,7 @@ fn slow_member_eventually_catches_up() {
     for seed in 0..tier::scale(1, 4) {
         let mut world = Simulation::with_genesis(700 + seed, genesis_with_snapshots_every(10_000));
         world.pull_delay = 6000;
-        world.run_until("a leader", 2, elected);
-        let leader = world.leader().unwrap();
+        let leader = elect(&mut world);
         let away = leader % 3 + 1;
         world.crash(away);
         for round in 0_u64..300 {
@@ -1256,8 +1085,7 @@ fn slow_member_eventually_catches_up() {
             }
             for number in 0_u64..10 {
                 let data = [&round.to_be_bytes()[..], &number.to_be_bytes(), &[7; 300]].concat();
-                let envelope = world.envelope(&data);
-                world.submit(leader, envelope, Ack::Committed);
+                world.send(leader, &data, Ack::Committed);
             }
             world.advance(20);
         }
@@ -1268,11 +1096,8 @@ fn slow_member_eventually_catches_up() {
             world.describe()
         );
         world.run_until("the slow member", 900, |world| world.heights().len() == 1);
-        assert!(
-            world.nodes[&away].catch_up_requests > 1,
-            "{}",
-            world.describe()
-        );
+        let requests = world.nodes[&away].catch_up_requests;
+        assert!(requests > 1, "{}", world.describe());
         world.check_chains();
     }
 }

@@ -1,7 +1,6 @@
 //! Compares message validation with the responses of Fabric's orderer to the same requests.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -12,42 +11,15 @@ use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{Block, Payload, SignatureHeader, Status};
 use quorate_fabric::proto::msp::SerializedIdentity;
-use quorate_identity::UnixTime;
 use quorate_orderer::channel::checks::{
     self, Rejection, RequestClass, UpdateContext, ValidationRules,
 };
 use quorate_runtime::Entropy;
-use serde_json::Value;
 
-/// 2026-11-20, a few hours after the fixtures were recorded.
-const NOW: UnixTime = UnixTime(1_795_200_000);
+use crate::fixtures::{NOW, json, orderer_msp, read, read_named, recorded_update};
 
-fn fixtures() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../fixtures/fabric")
-}
-
-fn read(path: impl AsRef<Path>) -> Bytes {
-    let path = fixtures().join(path);
-    std::fs::read(&path)
-        .unwrap_or_else(|error| panic!("{}: {error}", path.display()))
-        .into()
-}
-
-fn json(path: &str) -> Value {
-    serde_json::from_slice(&read(path)).unwrap()
-}
-
-fn block(path: impl AsRef<Path>) -> Block {
-    Block::decode(read(path)).unwrap()
-}
-
-fn signer() -> LocalMsp {
-    LocalMsp::load(
-        &fixtures()
-            .join("crypto/ordererOrganizations/orderer.test/orderers/orderer0.orderer.test/msp"),
-        "OrdererOrgMSP",
-    )
-    .unwrap()
+fn config_in(path: &str) -> ChannelConfig {
+    ChannelConfig::from_block(&Block::decode(read(path)).unwrap()).unwrap()
 }
 
 /// Strips the part of an error text that comes from Go's libraries.
@@ -91,20 +63,12 @@ fn validate(
     }
 }
 
-fn configs(names: &[&'static str]) -> BTreeMap<&'static str, ChannelConfig> {
-    names
-        .iter()
-        .map(|name| {
-            let block = block(format!("genesis/{name}.block"));
-            (*name, ChannelConfig::from_block(&block).unwrap())
-        })
-        .collect()
-}
-
 #[test]
 fn broadcast_responses_match_fabric() {
-    let configs = configs(&["fixture1", "fixturecrl", "fixture"]);
-    let signer = signer();
+    let configs = ["fixture1", "fixturecrl", "fixture"]
+        .map(|name| (name, config_in(&format!("genesis/{name}.block"))));
+    let configs = BTreeMap::from(configs);
+    let signer = orderer_msp(0);
     let statuses = json("statuses/statuses.json");
     let mut replayed = 0;
     for case in statuses["broadcast"].as_array().unwrap() {
@@ -123,16 +87,12 @@ fn broadcast_responses_match_fabric() {
             continue;
         }
         for (request, response) in case["requests"].as_array().unwrap().iter().zip(responses) {
-            let request = read(Path::new("statuses").join(request.as_str().unwrap()));
+            let request = read_named("statuses", request);
             let (status, info) = match validate(&configs, &signer, request) {
                 Ok(()) => (Status::Success, String::new()),
                 Err(rejection) => (rejection.status, rejection.info),
             };
-            assert_eq!(
-                status as i64,
-                response["status"].as_i64().unwrap(),
-                "{name}: {info}"
-            );
+            assert_eq!(response["status"], status as i64, "{name}: {info}");
             // The reported size includes the orderer's own signature, whose length varies.
             let expected = response["info"].as_str().unwrap();
             if name == "config-update-grows-too-large" {
@@ -150,14 +110,14 @@ fn broadcast_responses_match_fabric() {
 
 #[test]
 fn expiration_checks_can_be_disabled() {
-    let configs = configs(&["fixture1"]);
+    let config = config_in("genesis/fixture1.block");
     let request = read("statuses/requests/b-identity-org1-expired.pb");
     let envelope = RawEnvelope::decode(request).unwrap();
     let rules = ValidationRules {
         no_expiration_checks: true,
     };
     assert_eq!(
-        checks::validate_normal(&configs["fixture1"], &envelope, &rules, NOW),
+        checks::validate_normal(&config, &envelope, &rules, NOW),
         Ok(())
     );
 }
@@ -166,7 +126,7 @@ fn expiration_checks_can_be_disabled() {
 /// its MSP.
 #[test]
 fn expired_non_member_is_reported_as_expired() {
-    let configs = configs(&["fixture1"]);
+    let config = config_in("genesis/fixture1.block");
     let expired =
         RawEnvelope::decode(read("statuses/requests/b-identity-org1-expired.pb")).unwrap();
     let mut payload = Payload::decode(expired.payload().as_ref()).unwrap();
@@ -177,9 +137,7 @@ fn expired_non_member_is_reported_as_expired() {
     signed.creator = creator.encode_to_vec();
     header.signature_header = signed.encode_to_vec();
     let non_member = RawEnvelope::new(&payload.encode_to_vec(), expired.signature());
-    let validate = |rules| {
-        checks::validate_normal(&configs["fixture1"], &non_member, &rules, NOW).unwrap_err()
-    };
+    let validate = |rules| checks::validate_normal(&config, &non_member, &rules, NOW).unwrap_err();
     let rejection = validate(ValidationRules::default());
     assert_eq!(rejection.status, Status::BadRequest);
     assert_eq!(rejection.info, "broadcast client identity expired");
@@ -191,13 +149,13 @@ fn expired_non_member_is_reported_as_expired() {
 
 #[test]
 fn config_update_responses_match_fabric() {
-    let signer = signer();
+    let signer = orderer_msp(0);
     let entropy = Entropy::seeded(7);
     let rules = ValidationRules::default();
     let mut accepted = 0;
     for case in json("config-updates/updates.json").as_array().unwrap() {
         let name = case["name"].as_str().unwrap();
-        let base = block(Path::new("config-updates").join(case["base"].as_str().unwrap()));
+        let base = Block::decode(read_named("config-updates", &case["base"])).unwrap();
         let config = ChannelConfig::from_block(&base).unwrap();
         let consenters = block::consenter_metadata(&base)
             .unwrap()
@@ -207,7 +165,7 @@ fn config_update_responses_match_fabric() {
             name if name.contains("quorum-loss") => &consenters[..2],
             _ => &consenters[..],
         };
-        let request = read(Path::new("config-updates").join(case["file"].as_str().unwrap()));
+        let request = read_named("config-updates", &case["file"]);
         let envelope = RawEnvelope::decode(request).unwrap();
         let context = UpdateContext {
             config: &config,
@@ -226,8 +184,7 @@ fn config_update_responses_match_fabric() {
                     response["status"], 200,
                     "{name} was accepted, Fabric: {expected}"
                 );
-                let stored =
-                    block(Path::new("config-updates").join(case["block"].as_str().unwrap()));
+                let stored = Block::decode(read_named("config-updates", &case["block"])).unwrap();
                 let built = checks::config_envelope(&built).unwrap();
                 let theirs = RawEnvelope::decode(stored.data.unwrap().data[0].clone()).unwrap();
                 let theirs = checks::config_envelope(&theirs).unwrap();
@@ -236,8 +193,7 @@ fn config_update_responses_match_fabric() {
             }
             Err(rejection) => {
                 assert_eq!(
-                    rejection.status as i64,
-                    response["status"].as_i64().unwrap(),
+                    response["status"], rejection.status as i64,
                     "{name}: {rejection}"
                 );
                 assert_eq!(
@@ -253,10 +209,10 @@ fn config_update_responses_match_fabric() {
 
 #[test]
 fn update_is_revalidated_against_current_config() {
-    let signer = signer();
+    let signer = orderer_msp(0);
     let entropy = Entropy::seeded(7);
     let rules = ValidationRules::default();
-    let base = ChannelConfig::from_block(&block("genesis/fixture.block")).unwrap();
+    let base = config_in("genesis/fixture.block");
     let ids = [1, 2, 3].map(RaftId);
     let context = |config| UpdateContext {
         config,
@@ -265,7 +221,7 @@ fn update_is_revalidated_against_current_config() {
         signer: &signer,
         entropy: &entropy,
     };
-    let envelope = RawEnvelope::decode(read("config-updates/01-batch-size.pb")).unwrap();
+    let envelope = recorded_update("01-batch-size");
     let built = checks::validate_update(&context(&base), &envelope, &rules, NOW).unwrap();
     // The configuration is unchanged, so revalidation gives the same result.
     let again = checks::revalidate_config(&context(&base), &built, &rules, NOW).unwrap();
@@ -274,28 +230,24 @@ fn update_is_revalidated_against_current_config() {
         checks::config_envelope(&built).unwrap()
     );
     // The same update has been applied in the meantime.
-    let next = ChannelConfig::from_block(&block("config-updates/01-batch-size.block")).unwrap();
+    let next = config_in("config-updates/01-batch-size.block");
     let rejection = checks::revalidate_config(&context(&next), &built, &rules, NOW).unwrap_err();
     assert_eq!(rejection.status, Status::BadRequest);
 }
 
 #[test]
 fn maintenance_mode_is_checked_before_sender() {
-    let config =
-        ChannelConfig::from_block(&block("config-updates/11-maintenance-on.block")).unwrap();
+    let config = config_in("config-updates/11-maintenance-on.block");
     for case in json("config-updates/maintenance.json").as_array().unwrap() {
         let Some(response) = case.get("broadcast_answer") else {
             continue;
         };
-        let request = read(Path::new("config-updates").join(case["request"].as_str().unwrap()));
+        let request = read_named("config-updates", &case["request"]);
         let envelope = RawEnvelope::decode(request).unwrap();
         let rejection =
             checks::validate_normal(&config, &envelope, &ValidationRules::default(), NOW)
                 .unwrap_err();
-        assert_eq!(
-            rejection.status as i64,
-            response["status"].as_i64().unwrap()
-        );
+        assert_eq!(response["status"], rejection.status as i64);
         assert_eq!(rejection.info, response["info"].as_str().unwrap());
     }
 }

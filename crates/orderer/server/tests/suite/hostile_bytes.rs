@@ -4,7 +4,7 @@
 //! A failure prints the mutated input and the seed that reproduces it.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use axum::body::Body;
@@ -17,10 +17,8 @@ use quorate_blockstore::{Ledgers, PruneSummary, StoredBlock};
 use quorate_consensus::RaftId;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::envelope::RawEnvelope;
-use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::Block;
 use quorate_fabric::{BlockNumber, block};
-use quorate_identity::UnixTime;
 use quorate_orderer::api::participation::{
     ChannelInfo, ChannelList, JoinError, Participation, PruneError, RemoveError,
 };
@@ -31,24 +29,13 @@ use quorate_testkit::hostile::{InputFormat, fuzz};
 use quorate_testkit::tier;
 use tower::ServiceExt as _;
 
+use crate::fixtures::{NOW, fixtures, orderer_msp, read};
+
 const CHANNEL: &str = "fixture";
-const NOW: UnixTime = UnixTime(1_795_200_000);
-
-fn fixture(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../../../fixtures/fabric")
-        .join(path)
-}
-
-fn read(path: &str) -> Vec<u8> {
-    fs::read(fixture(path)).unwrap()
-}
 
 fn chain() -> Vec<StoredBlock> {
     (0..32)
-        .map(|number| {
-            StoredBlock::decode(read(&format!("chain/{number:02}.block")).into()).unwrap()
-        })
+        .map(|number| StoredBlock::decode(read(format!("chain/{number:02}.block"))).unwrap())
         .collect()
 }
 
@@ -57,7 +44,7 @@ fn config() -> ChannelConfig {
 }
 
 fn requests(dir: &str) -> Vec<Vec<u8>> {
-    let mut paths: Vec<_> = fs::read_dir(fixture(dir))
+    let mut paths: Vec<_> = fs::read_dir(fixtures().join(dir))
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "pb"))
@@ -177,11 +164,8 @@ fn client_messages() {
     let mut samples = requests("statuses/requests");
     samples.extend(requests("config-updates"));
     let config = config();
-    let signer = LocalMsp::load(
-        &fixture("crypto/ordererOrganizations/orderer.test/orderers/orderer0.orderer.test/msp"),
-        "OrdererOrgMSP",
-    )
-    .unwrap();
+    let signer = orderer_msp(0);
+    let rules = ValidationRules::default();
     let entropy = Entropy::seeded(7);
     let context = UpdateContext {
         config: &config,
@@ -204,34 +188,17 @@ fn client_messages() {
             };
             match checks::classify(&header) {
                 Ok(RequestClass::ConfigUpdate) => {
-                    let built = checks::validate_update(
-                        &context,
-                        &envelope,
-                        &ValidationRules::default(),
-                        NOW,
-                    );
+                    let built = checks::validate_update(&context, &envelope, &rules, NOW);
                     if let Ok(built) = built {
-                        checks::revalidate_config(
-                            &context,
-                            &built,
-                            &ValidationRules::default(),
-                            NOW,
-                        )
-                        .unwrap();
+                        checks::revalidate_config(&context, &built, &rules, NOW).unwrap();
                     }
                 }
                 Ok(RequestClass::Normal) => {
-                    let _ = checks::validate_normal(
-                        &config,
-                        &envelope,
-                        &ValidationRules::default(),
-                        NOW,
-                    );
+                    let _ = checks::validate_normal(&config, &envelope, &rules, NOW);
                 }
                 Err(_) => {}
             }
-            let _ =
-                checks::revalidate_config(&context, &envelope, &ValidationRules::default(), NOW);
+            let _ = checks::revalidate_config(&context, &envelope, &rules, NOW);
         },
     );
 }
@@ -292,15 +259,10 @@ fn join_requests() {
             runtime.block_on(router.clone().oneshot(request)).unwrap();
         }
     };
-    fuzz(
-        "form",
-        InputFormat::Plain,
-        &[form.to_vec()],
-        4_000,
-        |bytes| {
-            send(kind.as_bytes(), bytes);
-        },
-    );
+    let forms = [form.to_vec()];
+    fuzz("form", InputFormat::Plain, &forms, 4_000, |bytes| {
+        send(kind.as_bytes(), bytes);
+    });
     assert!(*counter.joined.lock().unwrap() > tier::scale(10, 100));
     let kinds = [
         kind.as_bytes().to_vec(),

@@ -11,5 +11,6 @@ mod assembly;
 mod broadcast;
 mod channel;
 mod checks;
+mod fixtures;
 mod hostile_bytes;
 mod simulated;

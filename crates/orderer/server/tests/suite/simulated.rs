@@ -6,7 +6,6 @@
 //! queued submissions, unsynced blocks and unconfirmed WAL writes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -25,8 +24,9 @@ use quorate_fabric::proto::common::{
 use quorate_fabric::proto::etcdraft::{self, BlockMetadata, ConfigMetadata};
 use quorate_fabric::proto::orderer::ConsensusType;
 use quorate_fabric::{BlockNumber, block};
-use quorate_identity::UnixTime;
-use quorate_orderer::channel::checks::{self, MessageKind, UpdateContext, ValidationRules};
+use quorate_orderer::channel::checks::{
+    self, MessageKind, Rejection, UpdateContext, ValidationRules,
+};
 use quorate_orderer::channel::{
     Ack, Action, Channel, ChannelSetup, Event, ForwardError, ForwardId, Halt, Now, Submission,
     SubmitError, Ticket, Transaction, View, applied_index,
@@ -36,8 +36,7 @@ use quorate_runtime::Entropy;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
 
-/// 2026-11-20, a few hours after the fixtures were recorded.
-pub(crate) const WALL: UnixTime = UnixTime(1_795_200_000);
+use crate::fixtures::{NOW, client_msp, fixtures, orderer_msp, read};
 
 const GROUP: GroupId = GroupId([7; 16]);
 
@@ -47,23 +46,20 @@ const BATCH: usize = 8;
 /// The percentage of messages that reach the state machine unverified.
 const UNVERIFIED: u64 = 20;
 
-pub(crate) fn fixtures() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../fixtures/fabric")
-}
-
-pub(crate) fn read(path: impl AsRef<Path>) -> Bytes {
-    let path = fixtures().join(path);
-    std::fs::read(&path)
-        .unwrap_or_else(|error| panic!("{}: {error}", path.display()))
-        .into()
-}
-
 /// The outcome of a submission.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Pending,
     Acknowledged,
     Rejected(String),
+}
+
+/// A message that a test has submitted.
+pub(crate) struct Sent {
+    pub(crate) envelope: Bytes,
+    /// The index in [`Simulation::outcomes`].
+    pub(crate) outcome: usize,
+    pub(crate) ack: Ack,
 }
 
 pub(crate) struct Node {
@@ -151,12 +147,12 @@ type Decided = (BlockHeader, Option<BlockMetadata>, BlockNumber);
 
 /// Loaded once for all seeds, because parsing keys and certificates takes longer than a simulated
 /// election.
-static SIGNERS: LazyLock<BTreeMap<u64, Arc<LocalMsp>>> =
-    LazyLock::new(|| (1..=4).map(|id| (id, Arc::new(signer(id - 1)))).collect());
-static CLIENT: LazyLock<LocalMsp> = LazyLock::new(|| {
-    let dir = "crypto/peerOrganizations/org1.test/users/User1@org1.test/msp";
-    LocalMsp::load(&fixtures().join(dir), "Org1MSP").unwrap()
+static SIGNERS: LazyLock<BTreeMap<u64, Arc<LocalMsp>>> = LazyLock::new(|| {
+    (1..=4)
+        .map(|id| (id, Arc::new(orderer_msp(id - 1))))
+        .collect()
 });
+static CLIENT: LazyLock<LocalMsp> = LazyLock::new(client_msp);
 /// Caches parsed genesis configurations across seeds, keyed by block hash.
 static GENESIS_CONFIGS: Mutex<BTreeMap<[u8; 32], Arc<ChannelConfig>>> = Mutex::new(BTreeMap::new());
 
@@ -220,20 +216,23 @@ pub(crate) fn options_update(
     envelope::sign(&header, data.encode_to_vec(), b"nonce", &admin).unwrap()
 }
 
-fn signer(number: u64) -> LocalMsp {
-    let path = format!(
-        "crypto/ordererOrganizations/orderer.test/orderers/orderer{number}.orderer.test/msp"
-    );
-    LocalMsp::load(&fixtures().join(path), "OrdererOrgMSP").unwrap()
+pub(crate) fn raft_options(id: u64, config: &ChannelConfig) -> Options {
+    let options = quorate_fabric::config::raft_config::options(config.raft_metadata()).unwrap();
+    Options {
+        id: RaftId(id),
+        name: config.channel_id().to_owned(),
+        election_tick: options.election_tick as usize,
+        heartbeat_tick: options.heartbeat_tick as usize,
+        max_inflight: options.max_inflight_blocks as usize,
+        max_size_per_message: 1 << 20,
+    }
 }
 
 impl Simulation {
     /// Creates a cluster for the `fixture` channel with three consenters, Raft ids 1 to 3.
     pub(crate) fn new(seed: u64) -> Self {
-        Self::with_genesis(
-            seed,
-            StoredBlock::decode(read("genesis/fixture.block")).unwrap(),
-        )
+        let genesis = StoredBlock::decode(read("genesis/fixture.block")).unwrap();
+        Self::with_genesis(seed, genesis)
     }
 
     pub(crate) fn with_genesis(seed: u64, genesis: StoredBlock) -> Self {
@@ -261,32 +260,18 @@ impl Simulation {
         };
         for id in 1..=3 {
             let disk = Arc::new(SimDisk::new(seed ^ id));
-            let log = Wal::open_inline(disk.clone(), WalOptions::default())
-                .unwrap()
-                .0;
+            let (log, _) = Wal::open_inline(disk.clone(), WalOptions::default()).unwrap();
+            let chain = vec![genesis.clone()];
+            let options = raft_options(id, &config_of(&chain).0);
             let group = Group::create(
                 GROUP,
-                world.options(id, std::slice::from_ref(&genesis)),
+                options,
                 &[1, 2, 3].map(RaftId),
                 Arc::new(log.clone()),
-            )
-            .unwrap();
-            world.add(id, vec![genesis.clone()], group, true, log, disk);
+            );
+            world.add(id, chain, group.unwrap(), true, log, disk);
         }
         world
-    }
-
-    fn options(&self, id: u64, chain: &[StoredBlock]) -> Options {
-        let (config, _) = config_of(chain);
-        let options = quorate_fabric::config::raft_config::options(config.raft_metadata()).unwrap();
-        Options {
-            id: RaftId(id),
-            name: config.channel_id().to_owned(),
-            election_tick: options.election_tick as usize,
-            heartbeat_tick: options.heartbeat_tick as usize,
-            max_inflight: options.max_inflight_blocks as usize,
-            max_size_per_message: 1 << 20,
-        }
     }
 
     fn add(
@@ -339,7 +324,7 @@ impl Simulation {
     fn time(&self) -> Now {
         Now {
             monotonic: self.now,
-            wall: WALL,
+            wall: NOW,
         }
     }
 
@@ -396,7 +381,7 @@ impl Simulation {
     pub(crate) fn restart(&mut self, id: u64) {
         let (chain, disk) = self.down.remove(&id).unwrap();
         let (log, recovered) = Wal::open_inline(disk.clone(), WalOptions::default()).unwrap();
-        let options = self.options(id, &chain);
+        let options = raft_options(id, &config_of(&chain).0);
         let entries = Arc::new(log.clone());
         let applied = applied_index(chain.last().unwrap()).unwrap();
         let found = recovered.into_iter().find(|found| found.group() == GROUP);
@@ -413,10 +398,9 @@ impl Simulation {
     pub(crate) fn join(&mut self, id: u64, from: u64) {
         let chain = self.nodes[&from].chain.clone();
         let disk = Arc::new(SimDisk::new(self.seed ^ id));
-        let log = Wal::open_inline(disk.clone(), WalOptions::default())
-            .unwrap()
-            .0;
-        let group = Group::join(GROUP, self.options(id, &chain), Arc::new(log.clone())).unwrap();
+        let (log, _) = Wal::open_inline(disk.clone(), WalOptions::default()).unwrap();
+        let options = raft_options(id, &config_of(&chain).0);
+        let group = Group::join(GROUP, options, Arc::new(log.clone())).unwrap();
         self.add(id, chain, group, false, log, disk);
     }
 
@@ -431,52 +415,68 @@ impl Simulation {
         envelope::sign(&header, data.to_vec(), &nonce, &*CLIENT).unwrap()
     }
 
+    /// Signs `data` and submits it to a node.
+    pub(crate) fn send(&mut self, node: u64, data: &[u8], ack: Ack) -> Sent {
+        let envelope = self.envelope(data);
+        Sent {
+            envelope: envelope.encoded().clone(),
+            outcome: self.submit(node, envelope, ack),
+            ack,
+        }
+    }
+
+    /// Sends `data` to a node and waits up to `timeout` seconds until it is committed.
+    pub(crate) fn commit(&mut self, node: u64, data: &str, timeout: u64) {
+        let sent = self.send(node, data.as_bytes(), Ack::Committed);
+        self.run_until_acknowledged(data, timeout, sent.outcome);
+    }
+
     /// Submits a message to a node, randomly marked as verified or unverified, and returns its
     /// index in `outcomes`.
     pub(crate) fn submit(&mut self, node: u64, envelope: RawEnvelope, ack: Ack) -> usize {
-        if self.rng.random_range(0..100) < UNVERIFIED {
-            return self.submit_unverified(node, envelope, ack);
-        }
-        let validated_at = self.nodes[&node].view.as_ref().unwrap().config.sequence();
-        self.enqueue(
-            node,
-            Submission {
-                envelope,
-                kind: MessageKind::Normal,
-                validated_at: Some(validated_at),
-                term: None,
-                ack,
-            },
-        )
+        let verified = self.rng.random_range(0..100) >= UNVERIFIED;
+        let validated_at = verified.then(|| self.view(node).config.sequence());
+        self.submit_validated_at(node, envelope, validated_at, ack)
     }
 
-    /// Submits an unverified message to a node.
-    pub(crate) fn submit_unverified(
+    /// Submits a message that was verified at the given configuration sequence, or not at all.
+    pub(crate) fn submit_validated_at(
         &mut self,
         node: u64,
         envelope: RawEnvelope,
+        validated_at: Option<u64>,
         ack: Ack,
     ) -> usize {
-        self.enqueue(
-            node,
-            Submission {
-                envelope,
-                kind: MessageKind::Normal,
-                validated_at: None,
-                term: None,
-                ack,
-            },
-        )
+        let submission = Submission {
+            envelope,
+            kind: MessageKind::Normal,
+            validated_at,
+            term: None,
+            ack,
+        };
+        self.enqueue(node, submission)
+    }
+
+    pub(crate) fn view(&self, node: u64) -> &View {
+        self.nodes[&node].view.as_ref().unwrap()
+    }
+
+    fn node_mut(&mut self, id: u64) -> &mut Node {
+        self.nodes.get_mut(&id).unwrap()
     }
 
     /// Validates a configuration update on a node and submits it there.
-    pub(crate) fn update(&mut self, node: u64, update: &RawEnvelope) -> Result<usize, String> {
+    pub(crate) fn update(&mut self, node: u64, update: &RawEnvelope) -> Result<usize, Rejection> {
         let submission = self.validate_update(node, update)?;
         Ok(self.enqueue(node, submission))
     }
 
-    fn validate_update(&mut self, node: u64, update: &RawEnvelope) -> Result<Submission, String> {
-        let view = self.nodes[&node].view.clone().unwrap();
+    fn validate_update(
+        &mut self,
+        node: u64,
+        update: &RawEnvelope,
+    ) -> Result<Submission, Rejection> {
+        let view = self.view(node).clone();
         let entropy = Entropy::seeded(self.rng.random());
         let context = UpdateContext {
             config: &view.config,
@@ -485,8 +485,7 @@ impl Simulation {
             signer: SIGNERS[&node].as_ref(),
             entropy: &entropy,
         };
-        let envelope = checks::validate_update(&context, update, &ValidationRules::default(), WALL)
-            .map_err(|rejection| rejection.info)?;
+        let envelope = checks::validate_update(&context, update, &ValidationRules::default(), NOW)?;
         Ok(Submission {
             envelope,
             kind: MessageKind::Config,
@@ -502,11 +501,7 @@ impl Simulation {
         self.next_ticket += 1;
         let ticket = Ticket(self.next_ticket);
         self.tickets.insert((node, ticket), outcome);
-        self.nodes
-            .get_mut(&node)
-            .unwrap()
-            .waiting
-            .push_back((ticket, submission));
+        self.node_mut(node).waiting.push_back((ticket, submission));
         self.drive(node);
         outcome
     }
@@ -543,20 +538,16 @@ impl Simulation {
         };
         let delay = Duration::from_micros(500 + self.rng.random_range(0..longest * 1000));
         self.next_due += 1;
-        self.due.insert(
-            (self.now + delay, self.next_due),
-            (to, incarnation, delivery),
-        );
+        let key = (self.now + delay, self.next_due);
+        self.due.insert(key, (to, incarnation, delivery));
     }
 
     fn schedule_probe(&mut self, to: u64, leader: u64, timeout: Duration) {
         let node = &self.nodes[&to];
         let probe = Delivery::Probe(leader, timeout, node.watch_requests);
         self.next_due += 1;
-        self.due.insert(
-            (self.now + timeout, self.next_due),
-            (to, node.incarnation, probe),
-        );
+        let key = (self.now + timeout, self.next_due);
+        self.due.insert(key, (to, node.incarnation, probe));
     }
 
     /// Advances the clock to the next event and processes it.
@@ -568,23 +559,16 @@ impl Simulation {
             .filter(|node| node.halted.is_none())
             .map(|node| node.core.deadline())
             .min();
-        let next = match (delivery, deadline) {
-            (Some(a), Some(b)) => a.min(b),
-            (Some(a), None) | (None, Some(a)) => a,
+        let Some(next) = delivery.into_iter().chain(deadline).min() else {
             // No node is running.
-            (None, None) => {
-                self.now += Duration::from_millis(10);
-                return;
-            }
+            self.now += Duration::from_millis(10);
+            return;
         };
         self.now = self.now.max(next);
         if delivery == Some(next) {
             let (_, (to, incarnation, delivery)) = self.due.pop_first().unwrap();
-            if self
-                .nodes
-                .get(&to)
-                .is_some_and(|node| node.incarnation == incarnation)
-            {
+            let node = self.nodes.get(&to);
+            if node.is_some_and(|node| node.incarnation == incarnation) {
                 self.deliver(to, delivery);
                 self.drive(to);
             }
@@ -643,8 +627,7 @@ impl Simulation {
             Delivery::Submit(submission) => {
                 self.next_ticket += 1;
                 let ticket = Ticket(self.next_ticket);
-                let node = self.nodes.get_mut(&to).unwrap();
-                node.waiting.push_back((ticket, submission));
+                self.node_mut(to).waiting.push_back((ticket, submission));
                 return;
             }
             Delivery::Forwarded(id, result) => Event::Forwarded(id, result),
@@ -672,34 +655,24 @@ impl Simulation {
                 return;
             }
             Delivery::Pull(first, last, catch_up_requests) => {
-                let source = self
-                    .nodes
-                    .iter()
-                    .filter(|(id, node)| {
-                        **id != to && !self.is_cut(**id, to) && node.chain.len() as u64 > first
-                    })
-                    .map(|(id, _)| *id)
-                    .next();
-                let Some(source) = source else {
+                let source = self.nodes.iter().find(|(id, node)| {
+                    **id != to && !self.is_cut(**id, to) && node.chain.len() as u64 > first
+                });
+                let Some((_, source)) = source else {
                     self.schedule(to, Delivery::Pull(first, last, catch_up_requests));
                     return;
                 };
-                let chain = &self.nodes[&source].chain;
-                let blocks: Vec<StoredBlock> = chain
-                    .iter()
-                    .skip(first as usize)
-                    .take((last - first + 1) as usize)
-                    .take(3)
-                    .cloned()
-                    .collect();
+                let count = (last - first + 1).min(3) as usize;
+                let missing = &source.chain[first as usize..];
+                let blocks: Vec<StoredBlock> = missing.iter().take(count).cloned().collect();
                 let next = first + blocks.len() as u64;
                 if next <= last {
                     self.schedule(to, Delivery::Pull(next, last, catch_up_requests));
                 }
-                Event::Pulled(blocks)
+                Event::BlocksFetched(blocks)
             }
         };
-        self.nodes.get_mut(&to).unwrap().core.handle(now, event);
+        self.node_mut(to).core.handle(now, event);
     }
 
     /// Performs a node's pending actions and passes it the queued submissions.
@@ -713,17 +686,12 @@ impl Simulation {
             if node.waiting.is_empty() || !node.core.accepts_submissions() {
                 return;
             }
-            let batch: Vec<_> = node
-                .waiting
-                .drain(..node.waiting.len().min(BATCH))
-                .collect();
+            let count = node.waiting.len().min(BATCH);
+            let batch: Vec<_> = node.waiting.drain(..count).collect();
             if node.halted.is_some() {
                 for (ticket, _) in batch {
-                    self.settle(
-                        id,
-                        ticket,
-                        Err(SubmitError::Unavailable("stopped".to_owned())),
-                    );
+                    let error = SubmitError::Unavailable("stopped".to_owned());
+                    self.settle(id, ticket, Err(error));
                 }
                 continue;
             }
@@ -740,23 +708,15 @@ impl Simulation {
             block::consenter_metadata(&block).unwrap(),
             block::last_config(&block).unwrap(),
         );
-        let number = stored.number();
+        let (number, seed) = (stored.number(), self.seed);
         // The genesis block is not decided by consensus, so it is not recorded.
-        match self.decided_blocks.get(number.0 as usize - 1) {
-            Some(decided_blocks) => assert_eq!(
-                *decided_blocks, decided,
-                "seed {}: node {id}, block {number}",
-                self.seed
-            ),
-            None => {
-                assert_eq!(
-                    self.decided_blocks.len() as u64,
-                    number.0 - 1,
-                    "seed {}: gap in the chain",
-                    self.seed
-                );
-                self.decided_blocks.push(decided);
-            }
+        let index = number.0 as usize - 1;
+        if let Some(earlier) = self.decided_blocks.get(index) {
+            assert_eq!(*earlier, decided, "seed {seed}: node {id}, block {number}");
+        } else {
+            let recorded = self.decided_blocks.len();
+            assert_eq!(recorded, index, "seed {seed}: gap in the chain");
+            self.decided_blocks.push(decided);
         }
     }
 
@@ -781,11 +741,8 @@ impl Simulation {
             let node = self.nodes.get_mut(&id).unwrap();
             match action {
                 Action::Append(block) => {
-                    assert_eq!(
-                        block.number(),
-                        BlockNumber(node.chain.len() as u64),
-                        "node {id}"
-                    );
+                    let height = BlockNumber(node.chain.len() as u64);
+                    assert_eq!(block.number(), height, "node {id}");
                     if block.last_config() == Some(block.number()) {
                         // The new configuration must be published before its block, so that a
                         // client whose access it revokes cannot read the block.
@@ -858,36 +815,34 @@ impl Simulation {
                         } else {
                             MessageKind::Normal
                         };
-                        self.schedule(
-                            to,
-                            Delivery::Submit(Submission {
-                                envelope,
-                                kind,
-                                validated_at,
-                                term,
-                                ack: Ack::Enqueued,
-                            }),
-                        );
+                        let submission = Submission {
+                            envelope,
+                            kind,
+                            validated_at,
+                            term,
+                            ack: Ack::Enqueued,
+                        };
+                        self.schedule(to, Delivery::Submit(submission));
                         Ok(())
                     };
                     self.schedule(id, Delivery::Forwarded(forward, result));
                 }
                 Action::Reply(ticket, result) => self.settle(id, ticket, result),
-                Action::View(view) => node.view = Some(view),
-                Action::CatchUp { first, last } => {
+                Action::PublishView(view) => node.view = Some(view),
+                Action::FetchBlocks { first, last } => {
                     node.catch_up_requests += 1;
                     let catch_up_requests = node.catch_up_requests;
                     self.schedule(id, Delivery::Pull(first.0, last.0, catch_up_requests));
                 }
                 Action::Halt(halt) => node.halted = Some(halt),
-                Action::Watch { leader, timeout } => {
+                Action::WatchLeader { leader, timeout } => {
                     node.watch_requests += 1;
                     if let Some(leader) = leader {
                         self.schedule_probe(id, leader.0, timeout);
                     }
                 }
-                Action::Leader(_)
-                | Action::Connect(_)
+                Action::PublishLeader(_)
+                | Action::SetMembers(_)
                 | Action::SuspectEviction(_)
                 | Action::CreateChannel(_) => {}
             }
@@ -912,6 +867,19 @@ impl Simulation {
             );
             self.step();
         }
+    }
+
+    pub(crate) fn run_until_acknowledged(
+        &mut self,
+        description: &str,
+        timeout: u64,
+        outcome: usize,
+    ) {
+        self.run_until(description, timeout, |world| world.is_acknowledged(outcome));
+    }
+
+    pub(crate) fn is_acknowledged(&self, outcome: usize) -> bool {
+        self.outcomes[outcome] == Outcome::Acknowledged
     }
 
     /// Runs the simulation for `millis` milliseconds.
@@ -944,27 +912,19 @@ impl Simulation {
     /// Asserts that every node's chain is a prefix of the decided chain.
     pub(crate) fn check_chains(&self) {
         for (id, node) in &self.nodes {
-            assert!(
-                node.chain.len() <= self.decided_blocks.len() + 1,
-                "node {id}"
-            );
-            for (block, (header, ..)) in node.chain[1..].iter().zip(&self.decided_blocks) {
-                assert_eq!(
-                    block.header(),
-                    header,
-                    "node {id}, block {}",
-                    block.number()
-                );
+            let decided = &self.decided_blocks;
+            assert!(node.chain.len() <= decided.len() + 1, "node {id}");
+            for (block, (header, ..)) in node.chain[1..].iter().zip(decided) {
+                let number = block.number();
+                assert_eq!(block.header(), header, "node {id}, block {number}");
             }
         }
     }
 
     /// Schedules a disk failure after a random number of operations. The failure crashes the node.
     pub(crate) fn break_disk(&mut self, id: u64) {
-        let (after, fault) = (
-            self.rng.random_range(0..20),
-            [Fault::Broken, Fault::Full, Fault::Stop][self.rng.random_range(0..3)],
-        );
+        let after = self.rng.random_range(0..20);
+        let fault = [Fault::Broken, Fault::Full, Fault::Stop][self.rng.random_range(0..3)];
         if let Some(node) = self.nodes.get(&id) {
             node.disk.fail_after(after, fault);
         }
@@ -972,12 +932,8 @@ impl Simulation {
 
     /// Counts the occurrences of each envelope in the longest chain.
     pub(crate) fn ordered(&self) -> BTreeMap<Bytes, usize> {
-        let longest = self
-            .nodes
-            .values()
-            .map(|node| &node.chain)
-            .max_by_key(|chain| chain.len())
-            .unwrap();
+        let chains = self.nodes.values().map(|node| &node.chain);
+        let longest = chains.max_by_key(|chain| chain.len()).unwrap();
         let mut counts = BTreeMap::new();
         for block in longest {
             for envelope in block.block().data.unwrap().data {

@@ -4,9 +4,7 @@
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -24,6 +22,7 @@ use quorate_fabric::proto::orderer::{
 };
 use quorate_identity::mutual_tls::CertificateSummary;
 use quorate_identity::x509::Certificate;
+use quorate_orderer_admin::grpc::SeekTarget::{Newest, NextCommit, Oldest};
 use quorate_orderer_admin::grpc::{SeekRequest, SeekTarget};
 use quorate_runtime::metrics::Metrics;
 use tempfile::TempDir;
@@ -31,22 +30,18 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::*;
+use crate::cluster::tests::read_fixture;
 use crate::metrics::OrdererMetrics;
 use crate::transport::listener::{Peer, PeerCertificate};
 
 /// How long a test waits for an expected response before it fails.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn fixture(path: &str) -> PathBuf {
-    Path::new(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../../fixtures/fabric"
-    ))
-    .join(path)
-}
+/// The time of the requests that the tests sign, in microseconds since the Unix epoch.
+const NOW: i64 = 1_800_000_000_123_456;
 
 fn read(path: &str) -> Bytes {
-    fs::read(fixture(path)).unwrap().into()
+    read_fixture(path).into()
 }
 
 /// A fake channel with a real genesis block followed by dummy blocks.
@@ -120,16 +115,20 @@ struct TestNode {
 }
 
 impl TestNode {
-    fn new(genesis: &[(&str, &str)]) -> Self {
-        Self::with_max_file_bytes(64 << 20, genesis)
+    fn new(ids: &[&str]) -> Self {
+        Self::with_max_file_bytes(64 << 20, ids)
     }
 
-    fn with_max_file_bytes(bytes: u64, genesis: &[(&str, &str)]) -> Self {
+    fn with_max_file_bytes(bytes: u64, ids: &[&str]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let ledgers = Ledgers::open_with_file_size(dir.path(), bytes).unwrap();
         let mut channels = FakeChannels::default();
-        for (id, path) in genesis {
-            let block = Block::decode(read(path)).unwrap();
+        for id in ids {
+            let path = match *id {
+                "fixturetx" => "statuses/system-channel/fixturetx-genesis.block".to_owned(),
+                _ => format!("genesis/{id}.block"),
+            };
+            let block = Block::decode(read(&path)).unwrap();
             let store = ledgers.get_or_create(id).unwrap();
             store.append(&StoredBlock::new(&block).unwrap()).unwrap();
             let channel = FakeChannel {
@@ -151,6 +150,18 @@ impl TestNode {
         &self.channels.0[id]
     }
 
+    /// Opens a call with the default options at time `now`, and sends `request`.
+    fn request(&self, request: RawEnvelope, now: i64) -> TestCall {
+        let call = self.call(options(), Clock::manual(now).0, None);
+        call.send(request);
+        call
+    }
+
+    fn service(&self, options: DeliverOptions, clock: Clock, metrics: &Metrics) -> DeliverService {
+        let metrics = OrdererMetrics::new(metrics, false);
+        DeliverService::new(self.channels.clone(), options, clock, &metrics.deliver)
+    }
+
     fn call(&self, options: DeliverOptions, clock: Clock, certificate: Option<&str>) -> TestCall {
         self.call_with_metrics(options, clock, certificate, &Metrics::new())
     }
@@ -162,12 +173,7 @@ impl TestNode {
         certificate: Option<&str>,
         metrics: &Metrics,
     ) -> TestCall {
-        let service = DeliverService::new(
-            self.channels.clone(),
-            options,
-            clock,
-            &OrdererMetrics::new(metrics, false).deliver,
-        );
+        let service = self.service(options, clock, metrics);
         let certificate = certificate.map(|path| {
             let der = Certificate::from_pem(&read(path)).unwrap();
             Arc::new(PeerCertificate {
@@ -175,16 +181,19 @@ impl TestNode {
                 info: CertificateSummary::parse(der.der()).unwrap(),
             })
         });
-        let caller = Peer {
-            address: SocketAddr::from((Ipv4Addr::LOCALHOST, 7000)),
-            certificate,
-        };
         let (requests, incoming) = mpsc::unbounded_channel();
         let incoming = UnboundedReceiverStream::new(incoming).boxed();
         TestCall {
             requests: Some(requests),
-            responses: service.deliver(caller, incoming),
+            responses: service.deliver(local_peer(certificate), incoming),
         }
+    }
+}
+
+fn local_peer(certificate: Option<Arc<PeerCertificate>>) -> Peer {
+    Peer {
+        address: SocketAddr::from((Ipv4Addr::LOCALHOST, 7000)),
+        certificate,
     }
 }
 
@@ -260,38 +269,17 @@ fn request_time(envelope: &Bytes) -> Option<i64> {
 async fn responses_match_fabric_recordings() {
     let recorded: serde_json::Value =
         serde_json::from_slice(&read("statuses/statuses.json")).unwrap();
-    let mut nodes = BTreeMap::from([
-        (
-            "single",
-            TestNode::new(&[
-                ("fixture1", "genesis/fixture1.block"),
-                ("fixturecrl", "genesis/fixturecrl.block"),
-            ]),
-        ),
+    let nodes = BTreeMap::from([
+        ("single", TestNode::new(&["fixture1", "fixturecrl"])),
         ("follower", TestNode::new(&[])),
-        (
-            "three",
-            TestNode::new(&[("fixture", "genesis/fixture.block")]),
-        ),
-        (
-            "no-leader",
-            TestNode::new(&[("fixture", "genesis/fixture.block")]),
-        ),
+        ("three", TestNode::new(&["fixture"])),
+        ("no-leader", TestNode::new(&["fixture"])),
         (
             "system-channel",
-            TestNode::new(&[
-                ("syschannel", "genesis/syschannel.block"),
-                (
-                    "fixturetx",
-                    "statuses/system-channel/fixturetx-genesis.block",
-                ),
-            ]),
+            TestNode::new(&["syschannel", "fixturetx"]),
         ),
+        ("mutual-tls", TestNode::new(&["fixture1"])),
     ]);
-    nodes.insert(
-        "mutual-tls",
-        TestNode::new(&[("fixture1", "genesis/fixture1.block")]),
-    );
 
     let mut now = 0;
     let mut failures = Vec::new();
@@ -365,13 +353,8 @@ async fn responses_match_fabric_recordings() {
                     assert_eq!(call.try_recv(), Received::Pending, "{name}");
                     let update = read("statuses/requests/d-access-withdrawn-config-update.pb");
                     let update = RawEnvelope::decode(update).unwrap();
-                    let current = channel.config();
-                    let next = current
-                        .propose_update(&update)
-                        .unwrap()
-                        .envelope
-                        .config
-                        .unwrap();
+                    let proposed = channel.config().propose_update(&update).unwrap().envelope;
+                    let next = proposed.config.unwrap();
                     channel.set_config(ChannelConfig::new("fixturecrl", next).unwrap());
                     channel.grow_to(height + 1);
                 }
@@ -406,26 +389,18 @@ async fn responses_match_fabric_recordings() {
 async fn maintenance_mode_allows_only_orderer_readers() {
     let recorded: serde_json::Value =
         serde_json::from_slice(&read("config-updates/maintenance.json")).unwrap();
-    let node = TestNode::new(&[("fixture", "genesis/fixture.block")]);
+    let node = TestNode::new(&["fixture"]);
     let block = Block::decode(read("config-updates/11-maintenance-on.block")).unwrap();
     let channel = node.channel("fixture");
     channel.set_config(ChannelConfig::from_block(&block).unwrap());
-    let mut checked = 0;
+    let recorded = recorded.to_string();
     for (signer, status) in [("orderer-admin", 200), ("org1-user1", 403)] {
-        let path = format!("config-updates/maintenance-deliver-by-{signer}.pb");
-        assert!(
-            recorded
-                .to_string()
-                .contains(&format!("maintenance-deliver-by-{signer}"))
-        );
-        let request = read(&path);
+        let name = format!("maintenance-deliver-by-{signer}");
+        assert!(recorded.contains(&name));
+        let request = read(&format!("config-updates/{name}.pb"));
         channel.grow_to(40);
-        let mut call = node.call(
-            options(),
-            Clock::manual(request_time(&request).unwrap()).0,
-            None,
-        );
-        call.send(RawEnvelope::decode(request).unwrap());
+        let created_at = request_time(&request).unwrap();
+        let mut call = node.request(RawEnvelope::decode(request).unwrap(), created_at);
         let response = loop {
             match call.try_recv() {
                 Received::Block(_) => {}
@@ -433,9 +408,7 @@ async fn maintenance_mode_allows_only_orderer_readers() {
             }
         };
         assert_eq!(response, Received::Status(status), "{signer}");
-        checked += 1;
     }
-    assert_eq!(checked, 2);
 }
 
 /// Returns a recorded request for blocks 0 to 2^64-1, as peers send it, and the request's
@@ -448,7 +421,7 @@ fn follow_from_zero_request() -> (RawEnvelope, i64) {
 
 #[tokio::test]
 async fn expired_identity_loses_access() {
-    let node = TestNode::new(&[("fixture", "genesis/fixture.block")]);
+    let node = TestNode::new(&["fixture"]);
     let (request, created_at) = follow_from_zero_request();
     let (clock, time) = Clock::manual(created_at);
     let mut call = node.call(options(), clock, None);
@@ -477,24 +450,17 @@ async fn expired_identity_loses_access() {
 }
 
 fn creator_certificate(envelope: &RawEnvelope) -> Certificate {
-    let creator = EnvelopeParts::parse(envelope)
-        .unwrap()
-        .signature_header()
-        .unwrap()
-        .creator;
+    let parts = EnvelopeParts::parse(envelope).unwrap();
+    let creator = parts.signature_header().unwrap().creator;
     let identity = quorate_fabric::proto::msp::SerializedIdentity::decode(creator).unwrap();
     Certificate::from_pem(&identity.id_bytes).unwrap()
 }
 
 #[tokio::test]
 async fn channel_removal_closes_streams() {
-    let node = TestNode::new(&[
-        ("fixture", "genesis/fixture.block"),
-        ("fixture1", "genesis/fixture1.block"),
-    ]);
+    let node = TestNode::new(&["fixture", "fixture1"]);
     let (request, created_at) = follow_from_zero_request();
-    let mut call = node.call(options(), Clock::manual(created_at).0, None);
-    call.send(request);
+    let mut call = node.request(request, created_at);
     assert_eq!(call.recv().await, Received::Block(0));
     assert_eq!(call.try_recv(), Received::Pending);
     node.ledgers.remove("fixture").unwrap();
@@ -516,45 +482,48 @@ fn identity(msp_id: &str, dir: &str, name: &str) -> SigningIdentity {
     .unwrap()
 }
 
+fn at_block(number: u64) -> SeekTarget {
+    SeekTarget::Number(BlockNumber(number))
+}
+
+fn seek_request(from: SeekTarget, to: SeekTarget) -> SeekRequest {
+    SeekRequest::new("fixture", from, to)
+}
+
+/// Returns a request for all present and future blocks.
+fn follow_request(best_effort: bool) -> SeekRequest {
+    SeekRequest {
+        best_effort,
+        ..seek_request(Oldest, SeekTarget::Number(BlockNumber::MAX))
+    }
+}
+
+fn signed(request: &SeekRequest, signer: &SigningIdentity) -> RawEnvelope {
+    request.sign(signer, b"a nonce", NOW).unwrap()
+}
+
 /// A follower serves blocks only to best-effort requests from orderers. All other requests get
 /// `NOT_FOUND`.
 #[tokio::test]
 async fn orderers_only_channel_is_hidden_from_other_clients() {
-    let node = TestNode::new(&[("fixture", "genesis/fixture.block")]);
+    let node = TestNode::new(&["fixture"]);
     let channel = node.channel("fixture");
     channel.orderers_only.store(true, Ordering::Relaxed);
     channel.set_outage(true);
-    let now = 1_800_000_000_123_456;
-    let strict = SeekRequest::new(
-        "fixture",
-        SeekTarget::Oldest,
-        SeekTarget::Number(BlockNumber::MAX),
-    );
-    let lenient = SeekRequest {
-        best_effort: true,
-        ..strict.clone()
-    };
+    let (strict, lenient) = (follow_request(false), follow_request(true));
     let dir = "crypto/ordererOrganizations/orderer.test/orderers/orderer3.orderer.test/msp";
     let orderer = identity("OrdererOrgMSP", dir, "orderer3.orderer.test");
-    let signed = |request: &SeekRequest, signer: &SigningIdentity| {
-        request.sign(signer, b"a nonce", now).unwrap()
-    };
-    let send_request = |request: RawEnvelope| {
-        let call = node.call(options(), Clock::manual(now).0, None);
-        call.send(request);
-        call
-    };
     let forged = RawEnvelope::new(signed(&lenient, &orderer).payload(), b"forged");
     for request in [
         signed(&lenient, &client()),
         signed(&strict, &orderer),
         forged,
     ] {
-        let mut call = send_request(request);
+        let mut call = node.request(request, NOW);
         assert_eq!(call.recv().await, Received::Status(404));
         assert_eq!(call.recv().await, Received::End);
     }
-    let mut call = send_request(signed(&lenient, &orderer));
+    let mut call = node.request(signed(&lenient, &orderer), NOW);
     assert_eq!(call.recv().await, Received::Block(0));
     channel.grow_to(2);
     assert_eq!(call.recv().await, Received::Block(1));
@@ -568,7 +537,7 @@ async fn orderers_only_channel_is_hidden_from_other_clients() {
     let orderers = groups.get_mut("Orderer").unwrap();
     orderers.groups.insert("Org1".to_owned(), org1);
     channel.set_config(ChannelConfig::new("fixture", with).unwrap());
-    let mut call = send_request(signed(&lenient, &client()));
+    let mut call = node.request(signed(&lenient, &client()), NOW);
     assert_eq!(call.recv().await, Received::Block(0));
     assert_eq!(call.recv().await, Received::Block(1));
     without.sequence += 1;
@@ -581,20 +550,10 @@ async fn orderers_only_channel_is_hidden_from_other_clients() {
 /// updates. They must be closed, because a later block might revoke their access.
 #[tokio::test]
 async fn best_effort_stream_survives_outage_until_role_change() {
-    let node = TestNode::new(&[("fixture", "genesis/fixture.block")]);
+    let node = TestNode::new(&["fixture"]);
     let channel = node.channel("fixture");
-    let now = 1_800_000_000_123_456;
-    let request = SeekRequest {
-        best_effort: true,
-        ..SeekRequest::new(
-            "fixture",
-            SeekTarget::Oldest,
-            SeekTarget::Number(BlockNumber::MAX),
-        )
-    };
     channel.set_outage(true);
-    let mut call = node.call(options(), Clock::manual(now).0, None);
-    call.send(request.sign(&client(), b"a nonce", now).unwrap());
+    let mut call = node.request(signed(&follow_request(true), &client()), NOW);
     assert_eq!(call.recv().await, Received::Block(0));
     channel.grow_to(2);
     assert_eq!(call.recv().await, Received::Block(1));
@@ -607,7 +566,7 @@ async fn best_effort_stream_survives_outage_until_role_change() {
 
 #[tokio::test]
 async fn old_blocks_are_read_from_disk_and_counted() {
-    let node = TestNode::new(&[("fixture", "genesis/fixture.block")]);
+    let node = TestNode::new(&["fixture"]);
     let channel = node.channel("fixture");
     channel.grow_to(600);
     assert!(channel.store.read_recent(BlockNumber::ZERO).is_none());
@@ -636,21 +595,13 @@ async fn old_blocks_are_read_from_disk_and_counted() {
 #[tokio::test]
 async fn seek_respects_pruned_blocks() {
     let signer = client();
-    let now = 1_800_000_000_123_456;
-    let node = TestNode::with_max_file_bytes(2000, &[("fixture", "genesis/fixture.block")]);
+    let node = TestNode::with_max_file_bytes(2000, &["fixture"]);
     let channel = node.channel("fixture");
     channel.grow_to(100);
     channel.store.sync().unwrap();
     // Prune old blocks while a client is reading them.
-    let request = |from: SeekTarget, to: SeekTarget| {
-        let request = SeekRequest::new("fixture", from, to);
-        request.sign(&signer, b"a nonce", now).unwrap()
-    };
-    let mut reader_call = node.call(options(), Clock::manual(now).0, None);
-    reader_call.send(request(
-        SeekTarget::Number(BlockNumber::ZERO),
-        SeekTarget::Number(BlockNumber(99)),
-    ));
+    let request = |from, to| node.request(signed(&seek_request(from, to), &signer), NOW);
+    let mut reader_call = request(at_block(0), at_block(99));
     assert_eq!(reader_call.recv().await, Received::Block(0));
 
     let first = channel.store.prune(BlockNumber(60)).unwrap().first;
@@ -658,35 +609,16 @@ async fn seek_respects_pruned_blocks() {
     assert_eq!(reader_call.recv().await, Received::Status(404));
     assert_eq!(reader_call.recv().await, Received::End);
 
+    let found = |number| [Received::Block(number), Received::Status(200)];
+    let not_found = || [Received::Status(404), Received::End];
     for (from, to, expected) in [
-        (
-            SeekTarget::Oldest,
-            SeekTarget::Oldest,
-            vec![Received::Block(first), Received::Status(200)],
-        ),
-        (
-            SeekTarget::Number(BlockNumber::ZERO),
-            SeekTarget::Number(BlockNumber::ZERO),
-            vec![Received::Block(0), Received::Status(200)],
-        ),
-        (
-            SeekTarget::Number(BlockNumber(7)),
-            SeekTarget::Newest,
-            vec![Received::Status(404), Received::End],
-        ),
-        (
-            SeekTarget::Number(BlockNumber(first - 1)),
-            SeekTarget::Newest,
-            vec![Received::Status(404), Received::End],
-        ),
-        (
-            SeekTarget::Number(BlockNumber(99)),
-            SeekTarget::Newest,
-            vec![Received::Block(99), Received::Status(200)],
-        ),
+        (Oldest, Oldest, found(first)),
+        (at_block(0), at_block(0), found(0)),
+        (at_block(7), Newest, not_found()),
+        (at_block(first - 1), Newest, not_found()),
+        (at_block(99), Newest, found(99)),
     ] {
-        let mut call = node.call(options(), Clock::manual(now).0, None);
-        call.send(request(from, to));
+        let mut call = request(from, to);
         for expected in expected {
             assert_eq!(call.recv().await, expected, "{from:?} to {to:?}");
         }
@@ -782,25 +714,16 @@ fn resolved_start_never_exceeds_height() {
     }
     // An empty ledger has no newest block.
     let newest = position(Some(Type::Newest(SeekNewest {})));
-    assert_eq!(
-        seek::resolve(&newest, &newest, BlockNumber::ZERO, BlockNumber::ZERO)
-            .unwrap_err()
-            .status,
-        Status::NotFound
-    );
+    let resolved = seek::resolve(&newest, &newest, BlockNumber::ZERO, BlockNumber::ZERO);
+    assert_eq!(resolved.unwrap_err().status, Status::NotFound);
 }
 
 #[tokio::test]
 async fn corrupted_request_gets_error_status() {
-    let node = TestNode::new(&[("fixture", "genesis/fixture.block")]);
+    let node = TestNode::new(&["fixture"]);
     let (valid, created_at) = follow_from_zero_request();
     let valid = valid.encoded().clone();
-    let service = DeliverService::new(
-        node.channels.clone(),
-        options(),
-        Clock::manual(created_at).0,
-        &OrdererMetrics::new(&Metrics::new(), false).deliver,
-    );
+    let service = node.service(options(), Clock::manual(created_at).0, &Metrics::new());
     for at in 0..valid.len() {
         let mut bytes = valid.to_vec();
         bytes[at] ^= 0x15;
@@ -808,12 +731,8 @@ async fn corrupted_request_gets_error_status() {
             let Ok(envelope) = RawEnvelope::decode(bytes) else {
                 continue;
             };
-            let caller = Peer {
-                address: SocketAddr::from((Ipv4Addr::LOCALHOST, 7000)),
-                certificate: None,
-            };
             let requests = stream::iter([Ok(envelope)]).boxed();
-            let first = service.deliver(caller, requests).next().await;
+            let first = service.deliver(local_peer(None), requests).next().await;
             let Some(Ok(DeliverResponse::Status(status))) = first else {
                 panic!("byte {at}: {first:?}");
             };
@@ -825,33 +744,24 @@ async fn corrupted_request_gets_error_status() {
 /// Sends requests built with `SeekRequest` through the gRPC client and server.
 #[tokio::test]
 async fn seek_requests_round_trip_over_grpc() {
+    use quorate_fabric::proto::orderer::BroadcastResponse;
     use quorate_orderer_admin::grpc::AtomicBroadcastClient;
 
     use crate::transport::grpc::AtomicBroadcastServer;
 
     struct NoBroadcast;
     impl crate::transport::grpc::Broadcast for NoBroadcast {
-        fn broadcast(
-            &self,
-            _: Caller,
-            _: Requests,
-        ) -> Responses<quorate_fabric::proto::orderer::BroadcastResponse> {
+        fn broadcast(&self, _: Caller, _: Requests) -> Responses<BroadcastResponse> {
             stream::empty().boxed()
         }
     }
 
-    let node = TestNode::new(&[("fixture", "genesis/fixture.block")]);
+    let node = TestNode::new(&["fixture"]);
     let channel = node.channel("fixture");
     channel.grow_to(5);
     let signer = client();
-    let now = 1_800_000_000_123_456;
     let metrics = OrdererMetrics::new(&Metrics::new(), false);
-    let deliver = DeliverService::new(
-        node.channels.clone(),
-        options(),
-        Clock::manual(now).0,
-        &metrics.deliver,
-    );
+    let deliver = node.service(options(), Clock::manual(NOW).0, &Metrics::new());
     let server = AtomicBroadcastServer::new(
         Arc::new(NoBroadcast),
         Arc::new(deliver),
@@ -861,24 +771,11 @@ async fn seek_requests_round_trip_over_grpc() {
     let mut client = AtomicBroadcastClient::new(server, 1_000_000);
 
     for (request, expected) in [
-        (
-            SeekRequest::new(
-                "fixture",
-                SeekTarget::Number(BlockNumber(1)),
-                SeekTarget::Newest,
-            ),
-            vec![1, 2, 3, 4],
-        ),
-        (
-            SeekRequest::new("fixture", SeekTarget::Newest, SeekTarget::Newest),
-            vec![4],
-        ),
-        (
-            SeekRequest::new("fixture", SeekTarget::Oldest, SeekTarget::Oldest),
-            vec![0],
-        ),
+        (seek_request(at_block(1), Newest), vec![1, 2, 3, 4]),
+        (seek_request(Newest, Newest), vec![4]),
+        (seek_request(Oldest, Oldest), vec![0]),
     ] {
-        let envelope = request.sign(&signer, b"a nonce", now).unwrap();
+        let envelope = signed(&request, &signer);
         let mut responses = client.deliver(stream::iter([envelope])).await.unwrap();
         for number in expected {
             let stored = channel.store.read(BlockNumber(number)).unwrap().unwrap();
@@ -895,13 +792,9 @@ async fn seek_requests_round_trip_over_grpc() {
     }
     let beyond = SeekRequest {
         fail_if_not_ready: true,
-        ..SeekRequest::new(
-            "fixture",
-            SeekTarget::NextCommit,
-            SeekTarget::Number(BlockNumber::MAX),
-        )
+        ..seek_request(NextCommit, SeekTarget::Number(BlockNumber::MAX))
     };
-    let envelope = beyond.sign(&signer, b"a nonce", now).unwrap();
+    let envelope = signed(&beyond, &signer);
     let mut responses = client.deliver(stream::iter([envelope])).await.unwrap();
     assert_eq!(
         responses.message().await.unwrap(),

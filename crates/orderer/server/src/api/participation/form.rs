@@ -146,32 +146,19 @@ mod tests {
 
     #[test]
     fn boundary_is_parsed_from_content_type() {
-        for (content_type, expected) in [
-            ("multipart/form-data", Ok("")),
-            ("multipart/form-data; boundary=abc", Ok("abc")),
-            (
-                "multipart/form-data; charset=utf-8; Boundary=\"a b\"; x=y",
-                Ok("a b"),
-            ),
-            (
-                "multipart/form-data; boundary",
-                Err("invalid media parameter"),
-            ),
-            (
-                "multipart/form-data; boundary=",
-                Err("invalid media parameter"),
-            ),
-            (
-                "multipart/form-data; boundary=\"abc",
-                Err("invalid media parameter"),
-            ),
-            (
-                "multipart/form-data; boundary=a; boundary=b",
-                Err("duplicate parameter name"),
-            ),
+        let invalid = Err("invalid media parameter");
+        for (parameters, expected) in [
+            ("", Ok("")),
+            ("; boundary=abc", Ok("abc")),
+            ("; charset=utf-8; Boundary=\"a b\"; x=y", Ok("a b")),
+            ("; boundary", invalid),
+            ("; boundary=", invalid),
+            ("; boundary=\"abc", invalid),
+            ("; boundary=a; boundary=b", Err("duplicate parameter name")),
         ] {
+            let content_type = format!("multipart/form-data{parameters}");
             assert_eq!(
-                boundary(content_type),
+                boundary(&content_type),
                 expected.map(str::to_owned).map_err(FormError::MediaType),
                 "{content_type}"
             );

@@ -211,12 +211,10 @@ async fn responses_match_fabric_recordings() {
             ..crate::config::Options::default().channel_participation
         };
         let router = router(&options, registrar.clone(), Entropy::seeded(1));
-        let response = router
-            .oneshot(request.body(Body::from(body)).unwrap())
-            .await
-            .unwrap();
+        let request = request.body(Body::from(body)).unwrap();
+        let response = router.oneshot(request).await.unwrap();
         assert_eq!(u64::from(response.status().as_u16()), status, "{name}");
-        let headers: BTreeMap<String, String> = response
+        let mut headers: BTreeMap<String, String> = response
             .headers()
             .iter()
             .map(|(header, value)| (header.to_string(), value.to_str().unwrap().to_owned()))
@@ -230,7 +228,6 @@ async fn responses_match_fabric_recordings() {
         // The HTTP server adds `Content-Length` when it writes the body. Only a response to HEAD,
         // which has no body, needs the header from the router.
         let length = expected.remove("content-length");
-        let mut headers = headers;
         let declared_length = headers.remove("content-length");
         // The request ID is random.
         if let Some(id) = expected.get_mut("x-request-id") {
@@ -263,31 +260,32 @@ async fn responses_match_fabric_recordings() {
     assert!(replayed > 80, "{replayed} of {}", cases.len());
 }
 
+fn enabled_router(max_request_body_size: u32) -> axum::Router {
+    let options = ChannelParticipation {
+        enabled: true,
+        max_request_body_size,
+    };
+    router(
+        &options,
+        Arc::new(ScriptedRegistrar::default()),
+        Entropy::seeded(1),
+    )
+}
+
 #[tokio::test]
 async fn truncated_form_is_rejected() {
-    let full_body = {
-        let case = serde_json::json!({
-            "request_body": "config-block: ff ff ff",
-            "request_headers": {"Content-Type": format!("multipart/form-data; boundary={BOUNDARY}")},
-        });
-        body(&case).0
-    };
+    let content_type = format!("multipart/form-data; boundary={BOUNDARY}");
+    let (full_body, _) = body(&serde_json::json!({
+        "request_body": "config-block: ff ff ff",
+        "request_headers": {"Content-Type": content_type},
+    }));
+    let defaults = crate::config::Options::default().channel_participation;
     for length in 0..full_body.len() - 4 {
-        let router = router(
-            &ChannelParticipation {
-                enabled: true,
-                ..crate::config::Options::default().channel_participation
-            },
-            Arc::new(ScriptedRegistrar::default()),
-            Entropy::seeded(1),
-        );
+        let router = enabled_router(defaults.max_request_body_size);
         let request = Request::builder()
             .method("POST")
             .uri(CHANNELS_PATH)
-            .header(
-                "Content-Type",
-                format!("multipart/form-data; boundary={BOUNDARY}"),
-            )
+            .header("Content-Type", content_type.as_str())
             .body(Body::from(full_body[..length].to_vec()))
             .unwrap();
         let response = router.oneshot(request).await.unwrap();
@@ -297,71 +295,27 @@ async fn truncated_form_is_rejected() {
 
 #[tokio::test]
 async fn prune_endpoint_validates_requests() {
-    let router = router(
-        &ChannelParticipation {
-            enabled: true,
-            max_request_body_size: 1 << 20,
-        },
-        Arc::new(ScriptedRegistrar::default()),
-        Entropy::seeded(1),
-    );
+    let router = enabled_router(1 << 20);
+    let summary = r#"{"first":17,"files":2,"bytes":1000}"#;
+    let wrong_method = "invalid request method: GET";
     for (method, path, status, body) in [
-        (
-            Method::POST,
-            "/quorate/v1/channels/books/prune?below=17",
-            200,
-            r#"{"first":17,"files":2,"bytes":1000}"#,
-        ),
-        (
-            Method::POST,
-            "/quorate/v1/channels/other/prune?below=17",
-            404,
-            "does not exist",
-        ),
-        (
-            Method::POST,
-            "/quorate/v1/channels/broken/prune?below=17",
-            500,
-            "disk failure",
-        ),
-        (
-            Method::POST,
-            "/quorate/v1/channels/books/prune?below=-1",
-            400,
-            "below=NUMBER",
-        ),
-        (
-            Method::POST,
-            "/quorate/v1/channels/books/prune",
-            400,
-            "below=NUMBER",
-        ),
-        (
-            Method::POST,
-            "/quorate/v1/channels/BOOKS/prune?below=1",
-            400,
-            "invalid channel ID",
-        ),
-        (
-            Method::GET,
-            "/quorate/v1/channels/books/prune?below=17",
-            405,
-            "invalid request method: GET",
-        ),
-        (Method::POST, "/quorate/v1/channels/books", 404, ""),
+        ("POST", "books/prune?below=17", 200, summary),
+        ("POST", "other/prune?below=17", 404, "does not exist"),
+        ("POST", "broken/prune?below=17", 500, "disk failure"),
+        ("POST", "books/prune?below=-1", 400, "below=NUMBER"),
+        ("POST", "books/prune", 400, "below=NUMBER"),
+        ("POST", "BOOKS/prune?below=1", 400, "invalid channel ID"),
+        ("GET", "books/prune?below=17", 405, wrong_method),
+        ("POST", "books", 404, ""),
     ] {
         let request = Request::builder()
             .method(method)
-            .uri(path)
+            .uri(format!("/quorate/v1/channels/{path}"))
             .body(Body::empty())
             .unwrap();
-        let response = tower::ServiceExt::oneshot(router.clone(), request)
-            .await
-            .unwrap();
+        let response = router.clone().oneshot(request).await.unwrap();
         assert_eq!(response.status().as_u16(), status, "{path}");
-        let text = axum::body::to_bytes(response.into_body(), 10_000)
-            .await
-            .unwrap();
+        let text = to_bytes(response.into_body(), 10_000).await.unwrap();
         let text = String::from_utf8(text.to_vec()).unwrap();
         assert!(text.contains(body), "{path}: {text}");
     }

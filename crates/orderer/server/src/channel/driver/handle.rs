@@ -96,7 +96,7 @@ impl ChannelHandle {
         &self.shared.store
     }
 
-    /// Subscribes to the leader's Raft ID, which is 0 while there is no leader.
+    /// Subscribes to the leader's Raft ID, which is [`RaftId::NONE`] while there is no leader.
     pub fn leader(&self) -> watch::Receiver<RaftId> {
         self.shared.leader.clone()
     }

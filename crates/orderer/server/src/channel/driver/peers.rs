@@ -129,7 +129,7 @@ impl PeerLink {
         let rotated = self.peers.rotated();
         if rotated != self.rotated {
             self.rotated.clone_from(&rotated);
-            events.push(Event::Rotated(rotated));
+            events.push(Event::StaleCertificates(rotated));
         }
         events
     }

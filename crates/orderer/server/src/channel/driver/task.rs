@@ -292,7 +292,7 @@ impl Driver {
     fn on_fetched(&mut self, fetched: Fetched) {
         match fetched {
             Fetched::Blocks { blocks, last } => {
-                self.handle_event(Event::Pulled(blocks));
+                self.handle_event(Event::BlocksFetched(blocks));
                 self.update_progress();
                 let next = self.core.tip().number + 1;
                 if next <= last && !self.core.is_halted() {
@@ -372,11 +372,11 @@ impl Driver {
                     transaction,
                 } => self.peers.forward(id, to, transaction),
                 Action::Reply(ticket, result) => self.submissions.reply(ticket, result),
-                Action::Leader(leader) => self.publisher.set_leader(leader),
-                Action::Watch { leader, timeout } => self.peers.watch(leader, timeout),
-                Action::View(view) => self.publisher.set_view(view),
-                Action::Connect(members) => self.peers.transport().connect(members),
-                Action::CatchUp { first, last } => self.fetcher.fetch(first, last),
+                Action::PublishLeader(leader) => self.publisher.set_leader(leader),
+                Action::WatchLeader { leader, timeout } => self.peers.watch(leader, timeout),
+                Action::PublishView(view) => self.publisher.set_view(view),
+                Action::SetMembers(members) => self.peers.transport().connect(members),
+                Action::FetchBlocks { first, last } => self.fetcher.fetch(first, last),
                 Action::SuspectEviction(_) => self.fetcher.check_membership(),
                 Action::Halt(reason) => halt = Some(reason),
             }

@@ -205,7 +205,7 @@ impl Pipeline {
         }
     }
 
-    /// Handles a new leader, which is 0 if the leader was lost.
+    /// Handles a new leader, which is [`RaftId::NONE`] if the leader was lost.
     pub(in crate::channel) fn on_leader_changed(&mut self, now: Duration, leader: RaftId) {
         if leader != RaftId::NONE {
             self.forwarder.on_leader_elected(now);

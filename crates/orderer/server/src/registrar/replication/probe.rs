@@ -136,14 +136,9 @@ impl Puller {
                 let mut sources = self.sources.iter();
                 sources.any(|source| source.address == candidate.address)
             };
-            let previous = self
-                .previous_source
-                .clone()
-                .filter(|previous| !is_source(previous));
-            results.extend(
-                self.probe_all(previous.into_iter().collect(), requested)
-                    .await,
-            );
+            let previous = self.previous_source.clone();
+            let previous = Vec::from_iter(previous.filter(|previous| !is_source(previous)));
+            results.extend(self.probe_all(previous, requested).await);
         }
         let (mut found, mut failures) = (Vec::<ProbedOrderer>::new(), Vec::new());
         for (source, response) in results {
@@ -219,14 +214,9 @@ impl Puller {
     ) -> Result<ProbedOrderer, PullError> {
         let link = self.dial(source).await?;
         let newest = seek_position::Type::Newest(SeekNewest {});
-        let mut session = self
-            .seek(
-                &source.address,
-                link.clone(),
-                (newest, BlockNumber::MAX),
-                BlockNumber::ZERO,
-            )
-            .await?;
+        let range = (newest, BlockNumber::MAX);
+        let seeking = self.seek(&source.address, link.clone(), range, BlockNumber::ZERO);
+        let mut session = seeking.await?;
         let newest = self.next_block(&mut session).await?.into_stored()?;
         let last = newest.number();
         if last < requested {
@@ -319,24 +309,20 @@ impl Puller {
     }
 
     async fn dial(&self, source: &OrdererEndpoint) -> Result<Link, PullError> {
-        let connection_error = |text: String| PullError::Connection(text);
         let destination = Destination::parse(&source.address).ok_or_else(|| {
-            connection_error(format!(
+            PullError::Connection(format!(
                 "the address {} does not have the form host:port",
                 source.address
             ))
         })?;
-        let tls = match &self.tls {
-            None => None,
-            Some(tls) => {
-                let cas = source.tls_cas.iter().chain(&self.extra_roots);
-                let pool: Pool = cas.cloned().collect();
-                Some(ClientTls {
-                    roots: Roots::from(pool),
-                    ..tls.clone()
-                })
+        let tls = self.tls.as_ref().map(|tls| {
+            let cas = source.tls_cas.iter().chain(&self.extra_roots);
+            let pool: Pool = cas.cloned().collect();
+            ClientTls {
+                roots: Roots::from(pool),
+                ..tls.clone()
             }
-        };
+        });
         let limit = self.options.dial_timeout;
         let dialling = async {
             match dial(&destination, tls.as_ref(), &self.tasks).await {
@@ -348,9 +334,9 @@ impl Puller {
         };
         let (link, driver) = match timeout(limit, dialling).await {
             Ok(Ok(dialled)) => dialled,
-            Ok(Err(ConnectError(reason))) => return Err(connection_error(reason.to_string())),
+            Ok(Err(ConnectError(reason))) => return Err(PullError::Connection(reason.to_string())),
             Err(_) => {
-                return Err(connection_error(format!(
+                return Err(PullError::Connection(format!(
                     "no connection within {}",
                     GoDuration::from(limit)
                 )));

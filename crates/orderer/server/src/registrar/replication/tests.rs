@@ -175,11 +175,53 @@ async fn serve(index: u64, behaviour: Behaviour, tasks: &Tasks) -> (String, Arc<
     (address.to_string(), behaviour)
 }
 
-fn honest() -> Behaviour {
+fn serving(blocks: Vec<Bytes>) -> Behaviour {
     Behaviour {
-        blocks: chain(),
+        blocks,
         ..Behaviour::default()
     }
+}
+
+fn honest() -> Behaviour {
+    serving(chain())
+}
+
+/// Returns an orderer that has only the first `height` blocks.
+fn lagging(height: usize) -> Behaviour {
+    serving(chain()[..height].to_vec())
+}
+
+/// Returns an orderer that has pruned the first 20 blocks.
+fn pruned() -> Behaviour {
+    Behaviour {
+        first: 20,
+        ..honest()
+    }
+}
+
+fn rejecting(status: Status) -> Behaviour {
+    Behaviour {
+        status: Some(status),
+        ..Behaviour::default()
+    }
+}
+
+impl Behaviour {
+    fn tampered(mut self, number: usize, change: impl FnOnce(&mut Block)) -> Self {
+        let mut block = Block::decode(self.blocks[number].clone()).unwrap();
+        change(&mut block);
+        self.blocks[number] = block.encode_to_vec().into();
+        self
+    }
+
+    fn streams(&self) -> usize {
+        self.streams.load(Ordering::Relaxed)
+    }
+}
+
+fn clear_metadata(block: &mut Block) {
+    let metadata = vec![Bytes::new(); 5];
+    block.metadata = Some(BlockMetadata { metadata });
 }
 
 fn sources(addresses: &[&str]) -> Vec<OrdererEndpoint> {
@@ -228,34 +270,33 @@ fn new_verifier() -> ChainVerifier {
 }
 
 fn puller(tasks: &Tasks, addresses: &[&str]) -> Puller {
-    Puller::new(
-        context(tasks),
-        CHANNEL,
-        sources(addresses),
-        Some(new_verifier()),
-    )
+    let verifier = Some(new_verifier());
+    Puller::new(context(tasks), CHANNEL, sources(addresses), verifier)
+}
+
+/// Pulls the blocks `0..until`.
+async fn pull_until(mut puller: Puller, until: u64) -> Vec<StoredBlock> {
+    let pulling = async move {
+        let mut blocks = Vec::new();
+        for number in 0..until {
+            blocks.push(puller.pull(BlockNumber(number)).await.unwrap());
+        }
+        blocks
+    };
+    timeout(TIMEOUT, pulling).await.unwrap()
 }
 
 async fn pull_all(puller: Puller) -> Vec<StoredBlock> {
-    let pulling = blocks(puller, HEIGHT).collect();
-    timeout(TIMEOUT, pulling).await.unwrap()
+    pull_until(puller, HEIGHT).await
 }
 
 #[tokio::test]
 async fn puller_skips_orderer_that_pruned_the_block() {
     let tasks = Tasks::new("");
-    let pruned = || Behaviour {
-        first: 20,
-        ..honest()
-    };
     let (without, _) = serve(0, pruned(), &tasks).await;
     let mut alone = puller(&tasks, &[&without]);
-    let Err(error) = timeout(TIMEOUT, alone.pull(BlockNumber::ZERO))
-        .await
-        .unwrap()
-    else {
-        panic!("a pruned block was delivered");
-    };
+    let pulled = timeout(TIMEOUT, alone.pull(BlockNumber::ZERO)).await;
+    let error = pulled.unwrap().unwrap_err();
     assert!(
         matches!(
             &error,
@@ -314,8 +355,7 @@ async fn puller_switches_away_from_slow_orderer() {
     // has elapsed would hide it.
     puller.options.buffer_bytes = MAX_VERIFY_BATCH_BYTES;
     assert_complete_chain(&pull_all(puller).await);
-    let streams = |behaviour: &Behaviour| behaviour.streams.load(Ordering::Relaxed);
-    assert_eq!((streams(&slow_server), streams(&fast_server)), (1, 1));
+    assert_eq!((slow_server.streams(), fast_server.streams()), (1, 1));
 }
 
 /// A follower probes repeatedly for its whole lifetime, so a leak would accumulate.
@@ -384,18 +424,10 @@ fn modified_missing_and_unsigned_blocks_are_rejected() {
         last.header.as_mut().unwrap().data_hash = hash.to_vec().into();
     });
     assert!(matches!(error, VerifyError::Block(_)), "{error}");
-    let error = verify_tampered(&|blocks| {
-        blocks.last_mut().unwrap().metadata = Some(BlockMetadata {
-            metadata: vec![Bytes::new(); 5],
-        });
-    });
+    let error = verify_tampered(&|blocks| clear_metadata(blocks.last_mut().unwrap()));
     assert!(matches!(error, VerifyError::Block(_)), "{error}");
     // Signatures of configuration blocks are verified in the middle of a batch too.
-    let error = verify_tampered(&|blocks| {
-        blocks[6].metadata = Some(BlockMetadata {
-            metadata: vec![Bytes::new(); 5],
-        });
-    });
+    let error = verify_tampered(&|blocks| clear_metadata(&mut blocks[6]));
     assert!(matches!(error, VerifyError::Block(_)), "{error}");
     assert!(matches!(
         new_verifier().verify(&decoded()[5..]).unwrap_err(),
@@ -409,16 +441,12 @@ fn modified_missing_and_unsigned_blocks_are_rejected() {
 fn chain_must_contain_expected_block() {
     let blocks = decoded();
     let hash = block::header_hash(blocks[13].header.as_ref().unwrap());
-    assert!(
-        new_verifier()
-            .expect(BlockNumber(13), hash)
-            .verify(&blocks)
-            .is_ok()
-    );
-    let error = new_verifier()
-        .expect(BlockNumber(14), hash)
-        .verify(&blocks)
-        .unwrap_err();
+    let verify = |number| {
+        let mut verifier = new_verifier().expect(BlockNumber(number), hash);
+        verifier.verify(&blocks)
+    };
+    assert!(verify(13).is_ok());
+    let error = verify(14).unwrap_err();
     assert!(matches!(error, VerifyError::Unexpected { number: 14, .. }));
 }
 
@@ -433,7 +461,7 @@ async fn whole_chain_is_pulled_over_one_stream() {
         BTreeMap::from([(address.clone(), BlockNumber(HEIGHT))])
     );
     assert_complete_chain(&pull_all(puller).await);
-    assert_eq!(behaviour.streams.load(Ordering::Relaxed), 1);
+    assert_eq!(behaviour.streams(), 1);
     // Dropping the puller closes its connections.
     within(TIMEOUT, "the stream ends", async || {
         !tasks
@@ -449,10 +477,6 @@ async fn whole_chain_is_pulled_over_one_stream() {
 async fn puller_fails_over_past_faulty_orderers() {
     pace_clock();
     let tasks = Tasks::new("test");
-    let short = Behaviour {
-        blocks: chain()[..3].to_vec(),
-        ..Behaviour::default()
-    };
     let breaking = Behaviour {
         close_after: 2,
         ..honest()
@@ -461,18 +485,10 @@ async fn puller_fails_over_past_faulty_orderers() {
         stall_after: 3,
         ..honest()
     };
-    let mut forged = chain();
-    let mut block = Block::decode(forged[20].clone()).unwrap();
-    block.data.as_mut().unwrap().data[0] = Bytes::from_static(b"forged");
-    forged[20] = block.encode_to_vec().into();
-    let lying = Behaviour {
-        blocks: forged,
-        ..Behaviour::default()
-    };
-    let rejecting = Behaviour {
-        status: Some(Status::Forbidden),
-        ..Behaviour::default()
-    };
+    let lying = honest().tampered(20, |block| {
+        block.data.as_mut().unwrap().data[0] = Bytes::from_static(b"forged");
+    });
+    let forbidding = rejecting(Status::Forbidden);
     let silent = Behaviour {
         silent: AtomicBool::new(true),
         ..Behaviour::default()
@@ -489,10 +505,8 @@ async fn puller_fails_over_past_faulty_orderers() {
         "nonsense".to_owned(),
         garbage_address,
     ];
-    for (index, behaviour) in [0, 1, 2, 3, 4, 0]
-        .into_iter()
-        .zip([short, breaking, lying, rejecting, silent, stalling])
-    {
+    let faulty = [lagging(3), breaking, lying, forbidding, silent, stalling];
+    for (index, behaviour) in [0, 1, 2, 3, 4, 0].into_iter().zip(faulty) {
         addresses.push(serve(index, behaviour, &tasks).await.0);
     }
     addresses.push(serve(1, honest(), &tasks).await.0);
@@ -540,11 +554,7 @@ async fn deliver_statuses_map_to_errors() {
             PullError::Status("BAD_REQUEST".to_owned()),
         ),
     ] {
-        let rejecting = Behaviour {
-            status: Some(status),
-            ..Behaviour::default()
-        };
-        let (address, _) = serve(1, rejecting, &tasks).await;
+        let (address, _) = serve(1, rejecting(status), &tasks).await;
         // An unreachable orderer must not mask the status that the other one returns.
         let mut puller = puller(&tasks, &[&address, "127.0.0.1:1"]);
         puller.options.max_retries = 2;
@@ -584,11 +594,7 @@ async fn deliver_statuses_map_to_errors() {
 async fn last_config_block_is_fetched_and_verified() {
     let tasks = Tasks::new("test");
     let (address, _) = serve(1, honest(), &tasks).await;
-    let behind = Behaviour {
-        blocks: chain()[..10].to_vec(),
-        ..Behaviour::default()
-    };
-    let (other, _) = serve(2, behind, &tasks).await;
+    let (other, _) = serve(2, lagging(10), &tasks).await;
     let puller = puller(&tasks, &[&other, &address]);
     let genesis = ChannelConfig::from_block(&decoded()[0]).unwrap();
     for trusted in [None, Some(&genesis)] {
@@ -597,14 +603,9 @@ async fn last_config_block_is_fetched_and_verified() {
         let config = ChannelConfig::from_block(&block.block()).unwrap();
         assert_eq!(config.raft_metadata().consenters.len(), 2);
     }
-    let mut unsigned = chain();
-    let mut block = Block::decode(unsigned[28].clone()).unwrap();
-    block.metadata.as_mut().unwrap().metadata[0] = Bytes::new();
-    unsigned[28] = block.encode_to_vec().into();
-    let lying = Behaviour {
-        blocks: unsigned,
-        ..Behaviour::default()
-    };
+    let lying = honest().tampered(28, |block| {
+        block.metadata.as_mut().unwrap().metadata[0] = Bytes::new();
+    });
     let (address, _) = serve(1, lying, &tasks).await;
     let puller = self::puller(&tasks, &[&address]);
     let error = puller.last_config_block(Some(&genesis)).await.unwrap_err();
@@ -652,10 +653,7 @@ async fn new_signer_is_verified_through_earlier_config() {
         ("OrdererOrgMSP", known("another", 0), false),
         ("OrdererOrgMSP", known(CHANNEL, 25), false),
     ] {
-        let new_consenters = Behaviour {
-            blocks: signed_by([first, "OrdererOrg2MSP"]),
-            ..Behaviour::default()
-        };
+        let new_consenters = serving(signed_by([first, "OrdererOrg2MSP"]));
         let (address, _) = serve(1, new_consenters, &tasks).await;
         let puller = puller(&tasks, &[&address]);
         let found = puller.last_config_block(Some(&trusted)).await;
@@ -677,23 +675,14 @@ fn forked(first: u64) -> Behaviour {
         let previous = block::header_hash(blocks.last().unwrap().header.as_ref().unwrap());
         let data = vec![Bytes::from_static(b"another")];
         let mut forged = block::new_block(BlockNumber(number), &previous, data);
-        block::sign(
-            &mut forged,
-            BlockNumber(LAST_CONFIG),
-            &Default::default(),
-            &[7; 24],
-            &msp(1),
-        )
-        .unwrap();
+        let (last_config, consenters) = (BlockNumber(LAST_CONFIG), Default::default());
+        block::sign(&mut forged, last_config, &consenters, &[7; 24], &msp(1)).unwrap();
         blocks.push(forged);
     }
-    Behaviour {
-        blocks: blocks
-            .iter()
-            .map(|block| block.encode_to_vec().into())
-            .collect(),
-        ..Behaviour::default()
-    }
+    let encoded = blocks
+        .iter()
+        .map(|block| Bytes::from(block.encode_to_vec()));
+    serving(encoded.collect())
 }
 
 fn last_config() -> Arc<ChannelConfig> {
@@ -712,18 +701,13 @@ async fn majority_chain_is_preferred_over_fork() {
     let tasks = Tasks::new("");
     let log = LogCapture::start(|metadata| metadata.target() == LOG);
     // The fork is longer than the majority's chain.
-    let majority = || Behaviour {
-        blocks: chain()[..31].to_vec(),
-        ..Behaviour::default()
-    };
-    let (server1, _) = serve(1, majority(), &tasks).await;
-    let (server2, _) = serve(2, majority(), &tasks).await;
+    let (server1, _) = serve(1, lagging(31), &tasks).await;
+    let (server2, _) = serve(2, lagging(31), &tasks).await;
     let (fork, _) = serve(0, forked(29), &tasks).await;
     let mut puller = joining_puller(&tasks, &[&server1, &server2, &fork]);
     // Mark the others as slow, so that the forked orderer is chosen first.
     puller.rates = BTreeMap::from([(server1, 1), (server2, 1)]);
-    let pulling = blocks(puller, 31);
-    let pulled: Vec<_> = timeout(TIMEOUT, pulling.collect()).await.unwrap();
+    let pulled = pull_until(puller, 31).await;
     let pulled: Vec<Block> = pulled.iter().map(StoredBlock::block).collect();
     assert_eq!(pulled, decoded()[..31]);
     let logged = log.take();
@@ -788,12 +772,7 @@ async fn fork_without_majority_is_not_pulled() {
 async fn unsigned_block_is_ignored_in_fork_check() {
     let tasks = Tasks::new("");
     let log = LogCapture::start(|metadata| metadata.target() == LOG);
-    let mut lying = forked(31);
-    let mut last = Block::decode(lying.blocks[31].clone()).unwrap();
-    last.metadata = Some(BlockMetadata {
-        metadata: vec![Bytes::new(); 5],
-    });
-    lying.blocks[31] = last.encode_to_vec().into();
+    let lying = forked(31).tampered(31, clear_metadata);
     let (liar, _) = serve(0, lying, &tasks).await;
     let (server1, _) = serve(1, honest(), &tasks).await;
     let mut puller = joining_puller(&tasks, &[&liar, &server1]);
@@ -812,16 +791,8 @@ async fn unsigned_block_is_ignored_in_fork_check() {
 async fn impossible_fork_check_logs_no_errors() {
     let tasks = Tasks::new("");
     let log = LogCapture::start(|metadata| metadata.target() == LOG);
-    let pruned = Behaviour {
-        first: 20,
-        ..honest()
-    };
-    let late = Behaviour {
-        blocks: chain()[..10].to_vec(),
-        ..Behaviour::default()
-    };
-    let (pruned, _) = serve(1, pruned, &tasks).await;
-    let (late, _) = serve(2, late, &tasks).await;
+    let (pruned, _) = serve(1, pruned(), &tasks).await;
+    let (late, _) = serve(2, lagging(10), &tasks).await;
     let mut puller = puller(&tasks, &[&pruned, &late]);
     puller.tried = BTreeSet::from([pruned]);
     puller.pull(BlockNumber::ZERO).await.unwrap();
@@ -843,8 +814,8 @@ async fn puller_rotates_sources() {
     time.advance(SOURCE_ROTATION_INTERVAL);
     puller.pull(BlockNumber(1)).await.unwrap();
     puller.pull(BlockNumber(2)).await.unwrap();
-    assert_eq!(server1.streams.load(Ordering::Relaxed), 1);
-    assert_eq!(server2.streams.load(Ordering::Relaxed), 1);
+    assert_eq!(server1.streams(), 1);
+    assert_eq!(server2.streams(), 1);
 }
 
 #[tokio::test]
@@ -860,7 +831,7 @@ async fn previous_source_is_used_while_new_sources_are_down() {
     let (second, second_server) = serve(2, honest(), &tasks).await;
     puller.update_sources(sources(&[&second]));
     puller.pull(BlockNumber(2)).await.unwrap();
-    assert_eq!(second_server.streams.load(Ordering::Relaxed), 1);
+    assert_eq!(second_server.streams(), 1);
 }
 
 #[tokio::test]
@@ -877,8 +848,8 @@ async fn updated_sources_take_effect() {
     puller.pull(BlockNumber(1)).await.unwrap();
     puller.update_sources(sources(&[&second]));
     puller.pull(BlockNumber(2)).await.unwrap();
-    assert_eq!(server1.streams.load(Ordering::Relaxed), 1);
-    assert_eq!(server2.streams.load(Ordering::Relaxed), 1);
+    assert_eq!(server1.streams(), 1);
+    assert_eq!(server2.streams(), 1);
 }
 
 #[tokio::test]
@@ -919,7 +890,7 @@ async fn stalled_follower_reports_progress() {
         on_finished: Box::new(|| ()),
     };
     let follower = follower::start(start, &tasks);
-    let progress_result = async {
+    let reported = async {
         loop {
             if let Some(progress) = follower.state().progress {
                 return progress;
@@ -928,28 +899,9 @@ async fn stalled_follower_reports_progress() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    let progress_result = timeout(TIMEOUT, progress_result).await.unwrap();
-    assert_eq!(
-        (
-            progress_result.height,
-            progress_result.target,
-            progress_result.seconds_left
-        ),
-        (0, 1, None)
-    );
+    let progress = timeout(TIMEOUT, reported).await.unwrap();
+    assert_eq!((progress.height, progress.target), (0, 1));
+    assert_eq!(progress.seconds_left, None);
     let metric = format!("quorate_replication_seconds_left{{channel=\"{CHANNEL}\"}} -1\n");
     assert!(metrics.render().contains(&metric), "{}", metrics.render());
-}
-
-/// Pulls the blocks `0..until`.
-fn blocks(puller: Puller, until: u64) -> impl futures::Stream<Item = StoredBlock> {
-    futures::stream::unfold((puller, 0), move |(mut puller, number)| async move {
-        if number == until {
-            return None;
-        }
-        Some((
-            puller.pull(BlockNumber(number)).await.unwrap(),
-            (puller, number + 1),
-        ))
-    })
 }

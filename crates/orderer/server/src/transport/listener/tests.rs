@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::panic)]
 
-use quorate_identity::mutual_tls::ClientTls;
+use quorate_identity::mutual_tls::{ClientTls, Credentials};
 use quorate_orderer_admin::grpc::{ConnectError, Destination, Link, dial};
 use quorate_runtime::Metrics;
 use quorate_testkit::log_capture::LogCapture;
@@ -24,6 +24,10 @@ async fn start(options: ListenerOptions) -> (SocketAddr, Tasks, Metrics) {
         &tasks,
     );
     (address, tasks, metrics)
+}
+
+fn expired_credentials() -> Credentials {
+    load_credentials("special/orderer4-tls-expired", "server")
 }
 
 fn tls_options() -> ListenerOptions {
@@ -86,10 +90,7 @@ async fn failed_handshakes_are_logged_in_fabric_format() {
         "{line}"
     );
     // A client presents an expired certificate.
-    let expired = client_tls(Some(load_credentials(
-        "special/orderer4-tls-expired",
-        "server",
-    )));
+    let expired = client_tls(Some(expired_credentials()));
     let _link = connect(address, Some(&expired), &tasks).await;
     log.wait_for("tls: failed to verify certificate: x509: certificate has expired")
         .await;
@@ -106,10 +107,7 @@ async fn failed_handshakes_are_logged_in_fabric_format() {
 async fn rejected_server_certificate_is_logged() {
     let log = LogCapture::start(|metadata| metadata.target() == LOG_TARGET);
     let options = ListenerOptions {
-        tls: Some(server_tls(load_credentials(
-            "special/orderer4-tls-expired",
-            "server",
-        ))),
+        tls: Some(server_tls(expired_credentials())),
         ..ListenerOptions::default()
     };
     let (address, tasks, _) = start(options).await;
@@ -162,16 +160,9 @@ async fn connections_are_counted_and_limited() {
     };
     let (address, tasks, metrics) = start(options).await;
     let client = client_tls(Some(orderer(0)));
-    let opened = |count: u32| {
-        metrics
-            .render()
-            .contains(&format!("grpc_comm_conn_opened {count}\n"))
-    };
-    let closed = |count: u32| {
-        metrics
-            .render()
-            .contains(&format!("grpc_comm_conn_closed {count}\n"))
-    };
+    let exports = |line: String| metrics.render().contains(&line);
+    let opened = |count: u32| exports(format!("grpc_comm_conn_opened {count}\n"));
+    let closed = |count: u32| exports(format!("grpc_comm_conn_closed {count}\n"));
     let first = connect(address, Some(&client), &tasks).await.unwrap();
     let second = connect(address, Some(&client), &tasks).await.unwrap();
     wait_until(|| opened(2)).await;
