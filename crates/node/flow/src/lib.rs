@@ -15,7 +15,6 @@
 //! compose the flows in [`standard`]. To understand how flows are executed, start with [`Machine`].
 
 mod arguments;
-mod budget;
 mod commit;
 mod context;
 mod error;
@@ -26,6 +25,7 @@ mod machine;
 mod mailbox;
 mod message;
 mod network;
+mod quota;
 mod registry;
 mod session;
 pub mod standard;

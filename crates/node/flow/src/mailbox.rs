@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
-use crate::budget::{MemoryBudget, Permit};
 use crate::commit::InboxId;
 use crate::header::SessionState;
 use crate::ids::SessionId;
 use crate::message::{SessionMessage, truncate_reason};
+use crate::quota::{Permit, Quota};
 
 /// The result of adding a message to a queue.
 pub(crate) enum EnqueueResult {
@@ -195,7 +195,7 @@ impl PendingMessage {
         sequence: u64,
         body: SessionMessage,
         permits: Option<(Permit, Permit)>,
-        budget: &MemoryBudget,
+        budget: &Quota,
     ) -> Self {
         // Truncate text from the peer before keeping it.
         let body = match body {
@@ -316,7 +316,7 @@ impl PendingMessage {
 
     /// Stores the body that was fetched from the inbox. If `body` is `None`, the message stays
     /// evicted and can be requested again.
-    pub(crate) fn complete_fetch(&mut self, body: Option<SessionMessage>, budget: &MemoryBudget) {
+    pub(crate) fn complete_fetch(&mut self, body: Option<SessionMessage>, budget: &Quota) {
         if let Content::Evicted { last, .. } = self.content {
             self.content = match body {
                 Some(body) => {

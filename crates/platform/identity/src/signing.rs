@@ -41,7 +41,10 @@ pub enum SigningError {
         reason: String,
     },
     /// The HSM rejected the signing request. Retries will fail until an operator intervenes.
-    #[error("cannot sign with the key {key}: {reason}")]
+    #[error(
+        "the HSM refused to sign with the key {key}, and retries will fail until the cause is \
+         fixed: {reason}"
+    )]
     Rejected {
         /// The short form of the public key.
         key: String,

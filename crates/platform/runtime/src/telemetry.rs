@@ -3,8 +3,8 @@
 //! The default layout matches Corda's logs: `[INFO ] 2019-05-23T07:15:11,450Z [thread]
 //! messaging.peers - connected {peer=…}`. Control characters in messages and values are escaped to
 //! prevent log injection. Levels are set by a [`LogSpec`] in Fabric's notation, such as
-//! `messaging,node.vault=debug:info`. A logger's name is its module path with dots and without the
-//! `quorate_` prefix, so `quorate_node::vault` becomes `node.vault`.
+//! `messaging,node.flows=debug:info`. A logger's name is its module path with dots and without the
+//! `quorate_` prefix, so `quorate_node::flows` becomes `node.flows`.
 //!
 //! The orderer uses [Fabric's layout](FabricFormat) instead, sets Fabric's logger names as explicit
 //! targets (`orderer.consensus.etcdraft`), and parses specifications [as Fabric
@@ -399,13 +399,13 @@ mod tests {
         };
         let (dispatch, control) = build(&options).unwrap();
         let log_both = || {
-            tracing::debug!(target: "quorate_node::vault", "a");
+            tracing::debug!(target: "quorate_node::flows", "a");
             tracing::debug!(target: "quorate_messaging", "b");
         };
         tracing::dispatcher::with_default(&dispatch, || {
             log_both();
             assert!(lines(&path).is_empty());
-            control.set("node.vault=debug:info".parse().unwrap());
+            control.set("node.flows=debug:info".parse().unwrap());
             log_both();
             assert_eq!(lines(&path).len(), 1);
             control.set("node=error:debug".parse().unwrap());

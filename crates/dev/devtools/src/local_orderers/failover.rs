@@ -51,7 +51,7 @@ pub(crate) struct FailoverOutcome {
 
 impl FailoverLoad {
     /// Sends all messages through a follower, so that the connection survives the leader. After
-    /// killing the leader, calls `on_kill` with the leader's index and the number of
+    /// killing the leader, calls `on_kill` with the cluster, the leader's index and the number of
     /// acknowledgements so far.
     pub(crate) async fn run(
         &self,

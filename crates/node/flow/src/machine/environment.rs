@@ -6,11 +6,11 @@ use std::sync::Arc;
 use quorate_ledger::Timestamp;
 
 use super::interface::{Action, Limits, RetryPolicy};
-use crate::budget::MemoryBudget;
 use crate::commit::InboxId;
 use crate::header::SessionEndpoint;
 use crate::ids::FlowId;
 use crate::network::NetworkView;
+use crate::quota::Quota;
 use crate::registry::FlowRegistry;
 use crate::session::SenderInfo;
 
@@ -22,10 +22,10 @@ pub(super) struct Environment {
     pub(super) limits: Limits,
     pub(super) retries: RetryPolicy,
     /// The memory used by pending messages and suspended flows, in bytes.
-    pub(super) memory_budget: MemoryBudget,
+    pub(super) memory_budget: Quota,
     /// The bytes stored on behalf of each peer's flows. There is a quota per peer but no overall
     /// limit.
-    pub(super) storage_usage: MemoryBudget,
+    pub(super) storage_usage: Quota,
     /// The flow that receives the messages for each local side of a session.
     pub(super) routes: BTreeMap<SessionEndpoint, FlowId>,
     /// True until all messages that were in the inbox at start-up have been delivered.

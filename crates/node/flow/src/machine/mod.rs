@@ -39,13 +39,13 @@ use std::sync::Arc;
 
 use quorate_ledger::Timestamp;
 
-use crate::budget::MemoryBudget;
 use crate::commit::{Checkpoint, FlowStatus};
 use crate::header::FlowHeader;
 use crate::ids::FlowId;
 use crate::mailbox::Mailboxes;
 use crate::message::Owner;
 use crate::network::NetworkView;
+use crate::quota::Quota;
 use crate::registry::{BodyError, FlowRegistry};
 use crate::session::{SenderInfo, SessionTable};
 use crate::standard;
@@ -70,7 +70,7 @@ pub struct Machine {
     flows: FlowTable,
     held: HeldSessions,
     /// The budget for the number of pending messages.
-    message_budget: MemoryBudget,
+    message_budget: Quota,
     draining: bool,
 }
 
@@ -85,10 +85,10 @@ impl Machine {
     ) -> Self {
         let app_versions = registry.app_versions();
         Self {
-            message_budget: MemoryBudget::new(limits.waiting_messages),
+            message_budget: Quota::new(limits.waiting_messages),
             env: Environment {
-                memory_budget: MemoryBudget::new(limits.waiting_bytes),
-                storage_usage: MemoryBudget::new(usize::MAX),
+                memory_budget: Quota::new(limits.waiting_bytes),
+                storage_usage: Quota::new(usize::MAX),
                 sender: Arc::new(SenderInfo {
                     owner,
                     app_versions,

@@ -179,7 +179,7 @@ impl Machine {
         let mailboxes = Mailboxes::with_first(id, delivery.message);
         let (seed, env) = (delivery.seed, &mut self.env);
         let mut instance = FlowInstance::start(flow, start, header, mailboxes, seed, env);
-        instance.park_message(id, &inbox);
+        instance.evict_message_if_needed(id, &inbox);
         self.flows.insert(flow, instance);
     }
 

@@ -400,8 +400,8 @@ async fn with_timeout<T>(
     })
 }
 
-/// Returns the error that closes a stream or long poll when this instance stops.
-fn stopping_error() -> RpcError {
+/// Returns the error that ends a call, stream or long poll when this instance stops.
+pub(super) fn stopping_error() -> RpcError {
     RpcError::new(ErrorCode::NotReady, "this instance is stopping")
         .with_remedy("retry at the node's other addresses")
 }

@@ -16,7 +16,6 @@ const SCHEMAS_PATH: &str = "#/components/schemas/";
 
 /// The body of an error response.
 #[derive(Serialize, JsonSchema)]
-#[schemars(rename = "Refusal")]
 pub(super) struct ErrorBody {
     pub(super) error: RpcError,
 }

@@ -18,6 +18,7 @@ use quorate_storage::{CommitError, NewAttachment, UnitOfWork, Writer};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
+use super::dispatcher::stopping_error;
 use super::queries::{
     DRAINING_SETTING, Queries, client_id, flow_id, flow_not_found, status_from_record,
     to_api_flow_state,
@@ -286,10 +287,6 @@ pub(crate) fn hospital_record(view: FlowView) -> Option<api::HospitalRecord> {
         treatment: "retry".to_owned(),
         next_attempt_at: failure.next_attempt,
     })
-}
-
-fn stopping_error() -> RpcError {
-    RpcError::new(ErrorCode::NotReady, "this instance is stopping")
 }
 
 fn start_error(error: StartError) -> RpcError {

@@ -150,7 +150,7 @@ async fn requests_and_responses_conform_to_their_schemas() {
 
     let schema = |name: &str| &document["components"]["schemas"][name];
     let (_, error) = send("GET /api/v1/nothing", "").await;
-    assert!(conforms(&document, schema("Refusal"), &error), "{error}");
+    assert!(conforms(&document, schema("ErrorBody"), &error), "{error}");
     for (name, wrong) in [
         ("FlowHandle", json!({ "flowId": flow })),
         (

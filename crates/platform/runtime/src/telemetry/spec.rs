@@ -257,7 +257,7 @@ impl FromStr for LogSpec {
                 if logger.is_empty() || !logger.chars().all(is_allowed) {
                     return Err(SpecError::new(format!(
                         "`{}` in `{}` is not a valid logger name; a valid specification is \
-                         `messaging,node.vault=debug:info`",
+                         `messaging,node.flows=debug:info`",
                         logger.escape_debug(),
                         segment.escape_debug()
                     )));

@@ -10,7 +10,6 @@ use std::task::{Context, Poll, Waker};
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
 
-use crate::budget::{MemoryBudget, Permit};
 use crate::commit::{FlowStart, Origin};
 use crate::error::FlowError;
 use crate::header::FlowHeader;
@@ -18,6 +17,7 @@ use crate::ids::FlowId;
 use crate::journal::Entry;
 use crate::machine::environment::Environment;
 use crate::mailbox::Mailboxes;
+use crate::quota::{Permit, Quota};
 use crate::registry::{Body, BodyError, panic_text};
 use crate::session::SessionTable;
 use crate::state::{FlowState, SharedState};
@@ -153,7 +153,7 @@ impl FlowBody {
     /// it does not fit.
     pub(super) fn reserve_memory_or_evict(
         &mut self,
-        budget: &MemoryBudget,
+        budget: &Quota,
         party: &X500Name,
         journal_bytes: usize,
     ) {

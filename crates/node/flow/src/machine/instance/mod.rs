@@ -22,7 +22,6 @@ use quorate_ledger::Timestamp;
 use super::environment::Environment;
 use super::held::{self, Delivery, DeliveryQueue};
 use super::interface::{Action, FlowView, TransientFailure};
-use crate::budget::Permit;
 use crate::commit::{Checkpoint, FlowOutcome, FlowStart, FlowStatus, InboxId, Origin, StepCommit};
 use crate::error::{FlowError, HostError};
 use crate::header::{FlowHeader, HospitalRecord};
@@ -31,6 +30,7 @@ use crate::journal::{Entry, Reply, decode_journal};
 use crate::mailbox::{EnqueueResult, Mailboxes};
 use crate::message::{Envelope, SessionMessage, truncate_reason};
 use crate::network::NetworkView;
+use crate::quota::Permit;
 use crate::session::SessionTable;
 use crate::standard;
 use crate::state::{Readiness, Suspension};
@@ -496,7 +496,7 @@ impl FlowInstance {
         match result {
             EnqueueResult::Queued => {
                 self.resume_if_due(env);
-                self.park_message(id, &inbox);
+                self.evict_message_if_needed(id, &inbox);
             }
             EnqueueResult::Duplicate => {}
             EnqueueResult::Rejected(inbox) => env.discard(inbox),
@@ -505,7 +505,7 @@ impl FlowInstance {
 
     /// Evicts the body of an unconsumed message from memory if only an operator can resume the
     /// flow, or if the memory budget is exhausted.
-    pub(super) fn park_message(&mut self, session: SessionId, inbox: &InboxId) {
+    pub(super) fn evict_message_if_needed(&mut self, session: SessionId, inbox: &InboxId) {
         let is_stopped =
             !(self.body.is_loaded() || self.body.is_evicted() || self.loads.is_wanted());
         self.body
@@ -546,7 +546,7 @@ impl FlowInstance {
             return self.hospitalise(&reason, env);
         }
         self.resume_if_due(env);
-        self.park_message(session, inbox);
+        self.evict_message_if_needed(session, inbox);
     }
 
     fn consume_all_messages(&mut self) -> Vec<InboxId> {

@@ -1,7 +1,7 @@
-//! A budget for pending messages and suspended flows, shared fairly between parties.
+//! Quotas for memory, pending messages and storage, shared fairly between parties.
 //!
 //! Messages and flows are durable in the store, so anything that exceeds the memory budget can be
-//! evicted and reloaded on demand. A party may use no more of the budget than remains free. A
+//! evicted and reloaded on demand. A party may use no more of a quota than remains free. A
 //! single party therefore gets at most about half, and capacity is left for other parties.
 
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use quorate_identity::X500Name;
 
 /// A limited resource, measured in bytes or messages, whose usage is tracked per party.
-pub(crate) struct MemoryBudget {
+pub(crate) struct Quota {
     limit: usize,
     used: Arc<Mutex<Usage>>,
 }
@@ -21,7 +21,7 @@ struct Usage {
     by_party: BTreeMap<X500Name, usize>,
 }
 
-/// A share of a [`MemoryBudget`], released on drop.
+/// A share of a [`Quota`], released on drop.
 pub(crate) struct Permit {
     used: Arc<Mutex<Usage>>,
     party: X500Name,
@@ -32,7 +32,7 @@ fn lock(usage: &Mutex<Usage>) -> MutexGuard<'_, Usage> {
     usage.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl MemoryBudget {
+impl Quota {
     pub(crate) fn new(limit: usize) -> Self {
         Self {
             limit,
