@@ -7,6 +7,7 @@
 #![allow(
     clippy::panic,
     clippy::print_stdout,
+    clippy::unwrap_used,
     reason = "tests report failures by panicking and printing"
 )]
 
