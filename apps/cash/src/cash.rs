@@ -228,22 +228,22 @@ impl fmt::Display for Token {
     }
 }
 
-/// The versioned data of an [`ISSUE`] command.
+/// The payload of an [`ISSUE`] command, which names the kind of cash being issued.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum IssueData {
-    /// Version 1 of the command data.
+    /// The first format of the `cash.Issue` command's payload.
     V1 {
-        /// The token being issued.
+        /// The currency, issuer and issuance reference of the cash being issued.
         token: Token,
     },
 }
 
-/// The versioned data of an [`EXIT`] command.
+/// The payload of an [`EXIT`] command, which states the cash being removed from circulation.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum ExitData {
-    /// Version 1 of the command data.
+    /// The first format of the `cash.Exit` command's payload.
     V1 {
-        /// The token being removed from circulation.
+        /// The currency, issuer and issuance reference of the cash being removed from circulation.
         token: Token,
         /// The quantity being removed, in minor units.
         quantity: i64,

@@ -31,7 +31,7 @@ pub(crate) struct Coins {
 pub(crate) struct Split {
     pub(crate) spent: BTreeMap<Token, i64>,
     pub(crate) remainder: BTreeMap<Token, i64>,
-    /// The total of the remainder, or `None` if there is no change.
+    /// The total change that goes back to the payer, or `None` if the coins are spent exactly.
     pub(crate) change: Option<Amount>,
 }
 
@@ -105,7 +105,7 @@ impl Coins {
         Ok(Self { notary, states })
     }
 
-    /// Divides the coins into `amount` and change.
+    /// Divides the value of the selected cash states into `amount`, which is spent, and the change.
     pub(crate) fn split(&self, amount: Amount) -> Result<Split, FlowError> {
         let too_large =
             || failed("the total of the selected cash is larger than the ledger can represent");

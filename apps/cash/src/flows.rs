@@ -27,7 +27,7 @@ pub struct Issue {
     pub amount: Decimal,
     /// The currency to issue.
     pub currency: Currency,
-    /// The issuance reference. Defaults to `01`.
+    /// The reference, in hexadecimal, by which the issuer tells issuances apart. Defaults to `01`.
     #[serde(default)]
     pub reference: IssuanceReference,
     /// The legal name of the notary. Defaults to the network's first notary.
@@ -288,9 +288,9 @@ impl Flow for IssueAndPay {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Exit {
-    /// The amount to remove, in major units.
+    /// The amount of cash to remove from circulation, in major units such as pounds.
     pub amount: Decimal,
-    /// The currency to remove.
+    /// The currency of the cash to remove from circulation.
     pub currency: Currency,
 }
 

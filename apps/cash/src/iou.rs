@@ -159,10 +159,10 @@ impl Iou {
     }
 }
 
-/// The versioned data of every IOU command.
+/// The payload of every IOU command (issue, transfer and settle), which identifies the IOU.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum IouData {
-    /// Version 1 of the command data.
+    /// The first format of an IOU command's payload, which holds only the IOU's linear ID.
     V1 {
         /// The linear ID of the IOU to which the command applies.
         id: UniqueId,

@@ -98,11 +98,11 @@ pub struct FlowStart {
 /// Selects which output states of a recorded transaction are added to the vault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum StatesToRecord {
-    /// No states. The transaction is stored only as part of a backchain.
+    /// Adds no outputs to the vault. The transaction is stored only as part of a backchain.
     None,
-    /// The states that have one of this node's keys as a participant.
+    /// Adds to the vault only the outputs that have one of this node's keys as a participant.
     OnlyRelevant,
-    /// All states, as on an observer node.
+    /// Adds all outputs to the vault, even those of other parties, as on an observer node.
     AllVisible,
 }
 
@@ -125,9 +125,9 @@ pub enum Finality {
 pub struct Recording {
     /// The transaction to record.
     pub transaction: SignedTransaction,
-    /// The output states to add to the vault.
+    /// Selects which of the transaction's outputs are added to the vault.
     pub states: StatesToRecord,
-    /// The finality status to record.
+    /// Whether the transaction is recorded as in flight or final, or is deleted as void.
     pub finality: Finality,
 }
 

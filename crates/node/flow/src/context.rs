@@ -65,7 +65,7 @@ pub trait Responder: 'static {
 #[derive(Clone)]
 pub struct Context {
     state: SharedState,
-    /// The flow name under which this context initiates sessions.
+    /// The flow name sent when this context opens a session. The peer selects its responder by it.
     flow: &'static str,
 }
 
@@ -251,7 +251,7 @@ impl Context {
         expect_reply!(reply, Reply::RequestSignature, "a signature")
     }
 
-    /// Validates a notarisation request and commits its input states. Available only on a notary.
+    /// Validates a notarisation request and records its inputs as spent. Only a notary can do this.
     pub(crate) async fn commit_as_notary(
         &self,
         requester: Party,
@@ -585,7 +585,7 @@ impl Session {
         self.receive().await
     }
 
-    /// Closes the session without waiting for the flow to finish.
+    /// Ends the session now. Otherwise it stays open until this flow finishes.
     pub async fn close(&self) -> Result<(), FlowError> {
         self.ctx.perform(Request::Close { session: self.id }).await
     }

@@ -18,7 +18,7 @@ use crate::ids::FlowId;
 /// those, the peer receives only the flow ID, which the operator can look up in the log.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]
 pub enum FlowError {
-    /// An application error. Its text is sent to counterparties.
+    /// The application failed the flow deliberately. The text is sent to counterparties.
     #[error("{0}")]
     Failed(String),
     /// A failure local to this node. Its text is not sent to counterparties.
@@ -171,15 +171,15 @@ fn insufficient_message(requested: i64, available: i64) -> String {
 /// The reason why the node could not complete a [`HostRequest`](crate::HostRequest).
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum HostError {
-    /// A transient failure. The request is retried with backoff, and the flow is hospitalised if
-    /// all attempts fail.
+    /// The host request failed temporarily. It is retried with backoff, and the flow is
+    /// hospitalised if all attempts fail.
     #[error("{0}")]
     Transient(String),
     /// The HSM that holds a private key is unreachable. The request is retried according to
     /// [`SigningRetries`](crate::SigningRetries).
     #[error("{0}")]
     KeyUnavailable(String),
-    /// A permanent failure. The error is returned to the flow body.
+    /// The host request failed permanently. It is not retried, and the flow body gets the error.
     #[error(transparent)]
     Failed(#[from] FlowError),
 }

@@ -52,7 +52,7 @@ pub enum LockTarget {
     },
     /// Locks exactly the listed states.
     References(Vec<StateRef>),
-    /// Locks the given number of states.
+    /// Locks the given number of vault states that match the request's criteria.
     Count(u32),
 }
 
@@ -73,7 +73,7 @@ pub enum HostRequest {
         /// The notarisation request to sign.
         request: NotarisationRequest,
     },
-    /// Validates a notarisation request and commits its input states. Available only on a notary.
+    /// Validates a notarisation request and records its inputs as spent. Only a notary can do this.
     /// The reply is [`Reply::NotaryAnswer`].
     Notarise {
         /// The party that requests notarisation.
@@ -190,8 +190,8 @@ impl HostRequest {
         }
     }
 
-    /// Returns true if the request may read data written by the current step, in which case the
-    /// step must be committed first.
+    /// Returns true if the host request may read data that the flow's current step wrote, in which
+    /// case the step must be committed first.
     pub(crate) fn reads_store(&self) -> bool {
         !matches!(self, Self::Sign { .. } | Self::SignNotarisation { .. })
     }
@@ -217,7 +217,7 @@ pub enum Reply {
     Payload(#[serde(with = "base64_bytes")] Vec<u8>),
     /// The node's current time.
     Time(Timestamp),
-    /// 32 unpredictable bytes.
+    /// 32 unpredictable bytes that the flow requested, journalled so that a replay gets the same.
     Entropy(SecureHash),
     /// A party from the network map.
     Party(Party),

@@ -16,7 +16,7 @@ use crate::quota::{Permit, Quota};
 /// The result of adding a message to a queue.
 pub(crate) enum EnqueueResult {
     Queued,
-    /// The message is already queued.
+    /// The same message is already in the flow's queue, so it is not added again.
     Duplicate,
     /// The message is not accepted, and must be deleted from the inbox.
     Rejected(InboxId),

@@ -38,15 +38,15 @@ pub enum SessionMessage {
         /// The first payload of the session, if any.
         first: Option<Vec<u8>>,
     },
-    /// Confirms that the responder has started. Sent only if the responder's first step sends no
-    /// other message.
+    /// Confirms to the initiator that the responder flow has started. Sent only if the responder's
+    /// first step sends no other message.
     Confirm,
     /// Reports that no responder will be started for the session.
     Reject {
         /// The reason for the rejection, for the initiator's operator.
         reason: String,
     },
-    /// Carries a payload.
+    /// Carries a payload from one flow of the session to the other.
     Data {
         /// The bytes that the other flow receives.
         payload: Vec<u8>,
@@ -117,7 +117,7 @@ pub enum MessageError {
 #[derive(BorshSerialize, BorshDeserialize)]
 enum Versioned {
     V1(Envelope),
-    /// Adds a trace context. Used only when tracing is enabled.
+    /// Version 2 of the envelope format, which adds a trace context. Used only when tracing is on.
     V2(Envelope, TraceContext),
 }
 

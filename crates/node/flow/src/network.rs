@@ -8,7 +8,7 @@ use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::limits::ENVELOPE_OVERHEAD_BYTES;
 use quorate_ledger::network::NotaryInfo;
 
-/// Limit on a backoff exponent. By this many steps, any delay has reached its maximum.
+/// Maximum exponent in an exponential backoff. By this many retries, any delay is at its cap.
 pub(crate) const MAX_BACKOFF_STEPS: u32 = 64;
 
 /// A snapshot of the network information that flows can look up without I/O.

@@ -40,8 +40,8 @@ impl Quota {
         }
     }
 
-    /// Acquires `size` units on behalf of `party`. Returns `None` if the party's total would exceed
-    /// the capacity that is currently free.
+    /// Reserves `size` units of the budget for `party`. Returns `None` if the party would then hold
+    /// more than is free now, which limits one party to about half of the budget.
     pub(crate) fn try_acquire(&self, party: &X500Name, size: usize) -> Option<Permit> {
         let mut usage = lock(&self.used);
         let free = self.limit.saturating_sub(usage.total);

@@ -131,7 +131,7 @@ impl FlowRegistry {
         self.conflict.take().map_or(Ok(()), Err)
     }
 
-    /// Registers a flow of the application being installed.
+    /// Registers the flow `F`, so that it can be started by name. Call it in `App::register_flows`.
     pub fn flow<F: Flow>(&mut self) -> &mut Self {
         let factory: FlowFactory = |ctx, arguments| {
             let flow: F = serde_json::from_str(arguments)?;
@@ -154,7 +154,7 @@ impl FlowRegistry {
         self
     }
 
-    /// Registers a responder of the application being installed.
+    /// Registers `R` to run when a peer opens a session from the flow `R::INITIATED_BY`.
     pub fn responder<R: Responder>(&mut self) -> &mut Self {
         let factory: ResponderFactory = |ctx, session| {
             Box::pin(async move {
@@ -203,7 +203,7 @@ impl FlowRegistry {
             .collect()
     }
 
-    /// Creates the body of the flow `class`.
+    /// Creates the body (the future) of the flow named `class` from its JSON arguments.
     pub(crate) fn start(
         &self,
         class: &str,
@@ -218,7 +218,7 @@ impl FlowRegistry {
         Ok(result.map_err(|panic| ArgumentError::Panicked(panic_text(&*panic).to_owned()))??)
     }
 
-    /// Creates the body of the responder for the flow `class` of `peer`.
+    /// Creates the body of the responder to a session that `peer` opened from the flow `class`.
     pub(crate) fn respond(
         &self,
         class: &str,

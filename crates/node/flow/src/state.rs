@@ -138,11 +138,11 @@ pub(crate) enum Readiness {
     Fetch(InboxId),
     /// The flow keeps waiting, until the deadline if there is one.
     Waiting(Option<Timestamp>),
-    /// The flow waits for the host or for a fetch that has already been requested.
+    /// The flow waits for a host request, or for a message that is being loaded from the inbox.
     Busy,
 }
 
-/// The output of the current step, apart from its messages.
+/// What the flow's current step has produced for its commit, apart from its messages.
 #[derive(Default)]
 struct StepOutput {
     entries: Vec<(u32, Vec<u8>)>,
@@ -166,9 +166,9 @@ pub(crate) struct FlowState {
     received_attachments: BTreeMap<AttachmentId, Attachment>,
     pending: Option<PendingOperation>,
     reply: Option<Reply>,
-    /// See [`Suspension::Misuse`].
+    /// The error message, if the flow body broke a rule of flow execution such as determinism.
     misuse: Option<String>,
-    /// See [`Suspension::StepFull`].
+    /// True if the step has reached its size limit and must be committed before the flow continues.
     yield_requested: bool,
     output: StepOutput,
 }
@@ -202,7 +202,7 @@ impl FlowState {
         }
     }
 
-    /// Must be called before each poll of the flow body.
+    /// Prepares the flow's state for polling the body at time `now`. Call it before every poll.
     pub(crate) fn prepare_poll(&mut self, now: Timestamp) {
         self.now = self.now.max(now);
         self.yield_requested = false;

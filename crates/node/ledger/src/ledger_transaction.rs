@@ -430,7 +430,7 @@ impl LedgerTransaction {
         self.wire.id()
     }
 
-    /// Returns the underlying unresolved transaction.
+    /// Returns the wire transaction, which has only references to its inputs and attachments.
     pub fn wire(&self) -> &Arc<WireTransaction> {
         &self.wire
     }

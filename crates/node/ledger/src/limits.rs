@@ -116,7 +116,7 @@ pub const MAX_NETWORK_FILE_BYTES: usize = 2 * 1024 * 1024;
 /// Maximum length of a host name, in bytes.
 pub const MAX_HOST_BYTES: usize = 253;
 
-/// Maximum number of components in a transaction. The final 3 are the notary, the time window and
+/// Maximum number of components in a transaction. The `+ 3` counts the notary, the time window and
 /// the network parameters hash.
 pub(crate) const MAX_COMPONENTS: usize =
     MAX_INPUTS + MAX_REFERENCES + MAX_OUTPUTS + 2 * MAX_COMMANDS + MAX_ATTACHMENTS + 3;

@@ -169,7 +169,7 @@ impl MerkleProof {
         &self.positions
     }
 
-    /// Returns the number of tree levels above the leaves.
+    /// Returns the depth of the proof's Merkle tree: the number of levels above the leaves.
     pub fn depth(&self) -> u8 {
         self.depth
     }

@@ -263,28 +263,28 @@ pub struct SignedNodeInfo {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FieldError {
-    /// A list is empty or too long. Holds its length, its name and the limit.
+    /// A list in a node info is empty or too long. Holds its length, its name and the limit.
     #[error("{0} {1} are listed; expected 1 to {2}")]
     Count(usize, &'static str, usize),
-    /// Two identities of a node have this name.
+    /// A node info lists two identities with the same legal name. Holds that name.
     #[error("{0} appears twice")]
     DuplicateIdentity(X500Name),
-    /// A version number is zero.
+    /// The epoch or the minimum platform version of the network parameters is zero.
     #[error("the epoch and the minimum platform version must be at least 1")]
     ZeroVersion,
     /// There are too many current or former notaries. Holds the length and name of the list.
     #[error("{0} {1} exceed the limit of {MAX_NOTARIES}")]
     TooManyNotaries(usize, &'static str),
-    /// Another notary has the same name as this one.
+    /// The network parameters list two notaries with the same legal name.
     #[error("notary {0} appears twice")]
     DuplicateNotary(Party),
-    /// A former notary is also a current one.
+    /// The network parameters list the same party as both a current and a former notary.
     #[error("{0} is listed as both a current and a former notary")]
     CurrentAndFormer(Party),
-    /// A size limit is out of range. Holds its name, its value, the minimum and the maximum.
+    /// A size limit in the network parameters is out of range. Holds its name, value and bounds.
     #[error("{0} is {1} bytes; expected {2} to {3}")]
     Size(&'static str, u64, usize, usize),
-    /// The description of an update is too long.
+    /// The description of a parameters update is too long. Holds its length in bytes.
     #[error("the description has {0} bytes, but the limit is {MAX_DESCRIPTION_BYTES}")]
     Description(usize),
 }
@@ -293,7 +293,7 @@ pub enum FieldError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NetworkError {
-    /// The signed content cannot be decoded.
+    /// The signed bytes of a node info, network parameters or parameters update cannot be decoded.
     #[error("cannot decode the signed content")]
     Content(#[from] DecodeError),
     /// The node info to be signed is invalid.
@@ -321,7 +321,7 @@ pub enum NetworkError {
     /// The HSM that holds a key failed to sign.
     #[error("cannot create a signature")]
     Signing(#[source] SigningError),
-    /// A signature is invalid.
+    /// The signature on a node info, network parameters or parameters update does not verify.
     #[error("the signature of {name} is not valid")]
     Signature {
         /// The legal name of the signer.
@@ -330,7 +330,7 @@ pub enum NetworkError {
         #[source]
         source: SignatureError,
     },
-    /// A certificate path failed validation.
+    /// The signer's certificate path failed validation against the network's trust root.
     #[error("the certificate path of {name} is not valid")]
     Path {
         /// The subject of the leaf certificate.
@@ -529,7 +529,7 @@ impl NetworkParameters {
         self.is_notary(party) || self.former_notaries.contains(party)
     }
 
-    /// Returns `event_horizon_days` as a duration.
+    /// Returns the extra time for which nodes detect duplicates from a peer that reset its queues.
     pub fn event_horizon(&self) -> Duration {
         Duration::from_secs(u64::from(self.event_horizon_days) * 86_400)
     }

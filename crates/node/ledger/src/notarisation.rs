@@ -177,7 +177,7 @@ impl NotarisationPayload {
         FilteredTransaction::build(wire, keep).map(Self::Filtered)
     }
 
-    /// Returns the notarisation request that corresponds to this payload.
+    /// Builds the statement that the requester signs: the transaction ID, inputs and references.
     pub fn request(&self) -> NotarisationRequest {
         match self {
             Self::Filtered(filtered) => {
@@ -241,12 +241,12 @@ const VISIBLE_TO_NOTARY: [ComponentGroup; 5] = [
 pub struct NotarisationMessage {
     /// The transaction or tear-off that is disclosed to the notary.
     pub payload: NotarisationPayload,
-    /// The requester's signature over [`NotarisationPayload::request`].
+    /// The requester's signature over the transaction ID, inputs and reference states in `payload`.
     pub request_signature: RequestSignature,
 }
 
 impl NotarisationMessage {
-    /// Creates a message by signing the payload's request with the `requester` key.
+    /// Creates a message with `payload` and the signature of `requester` over its ID and states.
     pub fn new(payload: NotarisationPayload, requester: &KeyPair) -> Self {
         let request_signature = payload.request().sign(requester);
         Self {
@@ -282,7 +282,7 @@ impl NotarisationMessage {
 
 serde_as_base64!(NotarisationMessage);
 
-/// Identifies the transaction that consumed a state in a notarisation conflict.
+/// The cause of a notarisation conflict on one state: the transaction that already consumed it.
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize,
 )]
@@ -400,7 +400,7 @@ pub enum NotaryError {
         /// The suggested delay before a retry, in milliseconds.
         retry_after_millis: u64,
     },
-    /// Any other failure. A retry may succeed.
+    /// A notary failure that no other variant covers. Retrying the request may succeed.
     #[error("the notary cannot process the request: {0}")]
     General(String),
 }

@@ -456,7 +456,7 @@ impl MappedSchema {
     }
 }
 
-/// PostgreSQL's `NAMEDATALEN` − 1.
+/// Maximum length of a PostgreSQL table or index name, in bytes (`NAMEDATALEN` − 1).
 const POSTGRES_IDENTIFIER_BYTES: usize = 63;
 
 /// The columns that the storage layer adds to every application table.

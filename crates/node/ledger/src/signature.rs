@@ -79,7 +79,7 @@ impl SignatureMetadata {
 pub struct TransactionSignature {
     /// The public key of the signer.
     pub by: PublicKey,
-    /// The signature over the transaction ID or batch root, and the metadata.
+    /// The signature, which covers both the transaction ID (or batch root) and `metadata`.
     pub signature: Signature,
     /// The signer's platform version and signature scheme.
     pub metadata: SignatureMetadata,

@@ -124,16 +124,16 @@ pub enum StateError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ComponentError {
-    /// A contract name, state type or command kind is invalid. Holds its start and its role.
+    /// A contract name, state type or command kind is invalid. Holds a prefix and which one it is.
     #[error(
         "{0:?} is not a {1} name: use 1 to {MAX_TYPE_NAME_BYTES} printable ASCII characters \
          without spaces"
     )]
     InvalidName(String, &'static str),
-    /// A state of this type has no participants.
+    /// A state has no participants. Holds the name of the state type.
     #[error("a {0} has no participants; a state must have at least one")]
     NoParticipants(String),
-    /// A state of this type has too many participants.
+    /// A state has too many participants. Holds the state type and the number of participants.
     #[error("a {0} has {1} participants, but the limit is {MAX_PARTICIPANTS}")]
     TooManyParticipants(String, usize),
 }

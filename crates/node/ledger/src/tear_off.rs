@@ -83,7 +83,7 @@ pub enum TearOffError {
     /// A group that must be fully visible has hidden components.
     #[error("not all components of group {0:?} are visible")]
     Hidden(ComponentGroup),
-    /// A command that this key must sign is hidden.
+    /// The tear-off hides a command that a signer must see before signing. Holds the signer's key.
     #[error("not all commands that {} must sign are visible", .0.to_string_short())]
     HiddenCommand(PublicKey),
 }

@@ -196,25 +196,25 @@ pub enum BuildError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotaryChangeError {
-    /// The transaction has more than one command.
+    /// The transaction has another command besides the notary change command.
     #[error("a notary change must have no other command")]
     OtherCommand,
-    /// The command's data is not a party. Holds the text of the decoding error.
+    /// The notary change command's data cannot be decoded as the new notary. Holds the error text.
     #[error("{0}")]
     InvalidData(String),
     /// The new notary is the same as the old one.
     #[error("the states already have notary {0}")]
     SameNotary(Party),
-    /// The notary of a state differs from that of the first state, which is listed last.
+    /// The states to move have different notaries. Holds a state, its notary and the first state's.
     #[error("state {0} has notary {1}, but the first state has notary {2}")]
     MixedNotaries(StateRef, Party, Party),
-    /// The inputs and outputs do not correspond.
+    /// The notary change has no inputs, or its numbers of inputs and outputs differ.
     #[error("a notary change must have at least one input and as many outputs as inputs")]
     StateCount,
-    /// The transaction has reference states or attachments.
+    /// The notary change has reference states or attachments, which it must not have.
     #[error("a notary change must have no reference states or attachments")]
     OtherComponents,
-    /// The output with this index does not have the new notary.
+    /// An output of the notary change lacks the new notary. Holds its index and the new notary.
     #[error("output {0} of a notary change does not name the new notary {1}")]
     OutputNotary(usize, Party),
 }

@@ -392,8 +392,8 @@ pub enum QueryError {
         /// The reason why the value is invalid.
         reason: String,
     },
-    /// No installed application declares the schema or column. Only code with access to the schemas
-    /// returns this error.
+    /// No installed application declares the schema or column. `VaultQuery::validate` cannot detect
+    /// this, so the error comes from code that has the schemas, such as the store.
     #[error("no installed application has a column {schema}.{column}")]
     UnknownColumn {
         /// The name of the schema.
@@ -458,7 +458,7 @@ pub struct Page {
 pub struct Cursor(pub u64);
 
 impl Cursor {
-    /// The position before the first update.
+    /// The cursor before the first vault update. Reading from it returns every update.
     pub const START: Self = Self(0);
 }
 

@@ -23,7 +23,7 @@ pub(crate) struct Context {
     pub(crate) entropy: Entropy,
     pub(crate) address: SocketAddr,
     pub(crate) peers: Peers,
-    /// The permits for outbound connection attempts.
+    /// Limits concurrent outbound connection attempts, across all peers.
     pub(crate) dialing: Semaphore,
     /// The inbound connections whose TLS handshake is in progress.
     pub(crate) pending: Slots,

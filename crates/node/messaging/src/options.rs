@@ -37,7 +37,7 @@ pub struct Options {
     /// Maximum number of inbound connections with an incomplete handshake. A further connection
     /// evicts the oldest, so that idle connections cannot lock out a peer.
     pub max_pending_handshakes: usize,
-    /// Maximum number of authenticated inbound connections. One organisation may use a quarter.
+    /// Maximum number of authenticated inbound connections. Each organisation may use a quarter.
     pub max_connections: usize,
     /// Timeout for the TLS handshake of an inbound connection, and then for opening its AMQP link.
     pub handshake_timeout: Duration,

@@ -95,8 +95,8 @@ pub(crate) struct Peer {
     pub(crate) wake: Notify,
     /// Notified when the peer's addresses change.
     pub(crate) addresses_changed: Notify,
-    /// Notified when the peer connects to this node while it is unreachable. A stale notification
-    /// from an earlier outage costs one extra connection attempt.
+    /// Notified when the peer connects to this node while this node cannot reach the peer. A stale
+    /// notification from an earlier outage costs one extra connection attempt.
     pub(crate) reconnected: Notify,
     pub(crate) sender_started: AtomicBool,
     pub(crate) sent: AtomicU64,

@@ -61,9 +61,9 @@ pub trait Inbound: Send + Sync + 'static {
 pub struct DeliveryError {
     /// The explanation that is sent to the peer. It must not contain secrets.
     pub reason: String,
-    /// Whether the failure is temporary, such as a database outage, so that the sender retries
-    /// soon. If false, the message itself is at fault, and the sender reports that in its status
-    /// and retries only rarely.
+    /// Whether the failure is temporary, such as a database outage, so that the sending node
+    /// retries soon. If false, the message itself is at fault: the sending node retries only
+    /// rarely, and its later messages to this node stay blocked.
     pub retry: bool,
 }
 

@@ -16,8 +16,7 @@ pub struct Status {
     pub pending_handshakes: usize,
     /// The number of inbound connections from authenticated peers.
     pub inbound_connections: usize,
-    /// The status of every peer that this node sends to or has received from, ordered by legal
-    /// name.
+    /// The status of each peer that this node sends to or has received from, sorted by legal name.
     pub peers: Vec<PeerStatus>,
 }
 

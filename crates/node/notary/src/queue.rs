@@ -37,10 +37,10 @@ const SMOOTHING_FACTOR: f64 = 0.2;
 pub(crate) struct QueueLimits {
     /// The maximum number of queued requests.
     pub(crate) requests: usize,
-    /// The number of requests in one batch. This many requests are admitted regardless of
-    /// `max_eta`.
+    /// The maximum number of requests in a batch. This many requests may be queued even if the
+    /// expected wait exceeds `max_eta`.
     pub(crate) batch_size: usize,
-    /// The maximum expected wait at which a request is still admitted.
+    /// The limit on the expected wait in the queue. Beyond it, new requests are rejected.
     pub(crate) max_eta: Duration,
 }
 

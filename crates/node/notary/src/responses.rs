@@ -26,7 +26,7 @@ pub struct Identity {
 
 /// Records whether a request was included in a batch or rejected beforehand.
 pub(crate) enum RequestStatus {
-    /// The request is the batch entry with this index.
+    /// The notarisation request was included in the batch. Holds the index of its entry.
     InBatch(usize),
     /// The request was rejected before it reached the batch.
     Rejected(NotaryError),

@@ -17,7 +17,7 @@ use crate::queue::{DeclinedRequest, Job, NotaryHandle, Queue, QueueLimits, Retur
 use crate::responses::{BatchResponder, Identity, RequestStatus};
 use crate::uniqueness::{Batch, UniquenessError, UniquenessProvider};
 
-/// The default maximum number of requests in a batch (`notary.jpa.maxBatchSize`).
+/// The default maximum number of requests in a notary batch (Corda's `notary.jpa.maxBatchSize`).
 pub const BATCH_SIZE: usize = 500;
 
 /// The default maximum number of states in a batch (`notary.jpa.maxBatchInputStates`). A request
@@ -28,8 +28,8 @@ pub const BATCH_INPUT_STATES: usize = 10_000;
 /// rejected with a retry delay.
 pub const QUEUE_SIZE: usize = 100_000;
 
-/// The default maximum expected wait at which requests are still queued
-/// (`etaMessageThresholdSeconds`).
+/// The default limit on the expected wait in the notary's queue (Corda's
+/// `etaMessageThresholdSeconds`). Beyond it, new requests are rejected with a retry delay.
 pub const ETA_THRESHOLD: Duration = Duration::from_secs(30);
 
 /// Maximum number of overload responses that are sent in one commit.
@@ -38,7 +38,7 @@ const DECLINED_PER_BATCH: usize = 1_000;
 /// The delay before a batch is retried after a transient failure.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Maximum number of retries of a batch (somewhat more than
+/// Maximum number of retries of a batch's commit (somewhat more than Corda's
 /// `notary.jpa.maxDBTransactionRetryCount`). After that, this instance stops so that another
 /// instance can take over.
 const MAX_RETRIES: u32 = 40;

@@ -16,7 +16,7 @@ pub use calls::{FlowWatcher, NetworkMapWatcher, RunningFlow, TrackFrom, VaultTra
 pub use client::{Client, ClientError, Event, Events, Options, OptionsError, Password, Tls};
 pub use error::{ErrorCode, RpcError, RpcResult};
 pub use methods::{Method, UnknownMethodError};
-/// The attribute that an implementation of [`methods::Operations`] needs.
+/// The attribute macro to put on each implementation of [`methods::Operations`].
 pub use tonic::async_trait;
 
 /// The version of the RPC API. The client and the server exchange their versions when connecting.

@@ -211,7 +211,7 @@ impl NodeConfiguration {
         }
     }
 
-    /// Returns the inputs of the node info of this node, which holds `keys`.
+    /// Returns the keys and settings from which this node builds its own node info.
     pub fn local_node_info<'a>(&'a self, keys: &'a NodeKeys) -> LocalNodeInfo<'a> {
         LocalNodeInfo {
             keys,

@@ -68,9 +68,9 @@ pub enum NodeError {
          dataSourceProperties"
     )]
     IdentityMismatch {
-        /// The identity recorded in the database.
+        /// The name and short key of the identity that the database belongs to.
         database: String,
-        /// The identity of this instance's keys.
+        /// The name and short key of the identity in this instance's certificates directory.
         ours: String,
     },
     /// The database shared by the notary's workers cannot be used.
@@ -96,9 +96,9 @@ pub enum NodeError {
          no longer exists"
     )]
     NotaryDatabaseNotShared {
-        /// The name of the notary service.
+        /// The legal name of the notary that both nodes provide.
         notary: X500Name,
-        /// The other node that provides the service.
+        /// The legal name of the other node that provides the notary.
         other: X500Name,
     },
     /// Another instance holds the lease, and this instance is configured to exit instead of
@@ -150,7 +150,7 @@ pub enum NodeError {
     /// was edited.
     #[error("the lease could not be renewed")]
     Renewal(#[source] StoreError),
-    /// An essential service has stopped.
+    /// An essential service of the active instance has stopped, so the instance stops serving.
     #[error("{0}")]
     ServiceStopped(String),
 }
@@ -160,7 +160,7 @@ pub enum NodeError {
 pub struct FailureReason {
     /// The error code, which names a section of the troubleshooting guide.
     pub code: &'static str,
-    /// Whether retrying is pointless until an operator changes something.
+    /// Whether the failure will recur on every retry until an operator changes something.
     pub permanent: bool,
 }
 

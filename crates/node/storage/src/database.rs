@@ -53,7 +53,7 @@ pub(crate) enum ConnectionPurpose {
     Write,
     /// Lease operations and server status checks.
     Control,
-    /// A lease takeover.
+    /// A connection on which a candidate instance takes over a lease from its holder.
     Candidate,
     /// Schema migrations.
     Migrate,

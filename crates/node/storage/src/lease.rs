@@ -165,7 +165,7 @@ pub struct Lease {
     pub renewed_at: Timestamp,
     /// Whether the holder has released the lease.
     pub released: bool,
-    /// The time at which this lease was read from the database.
+    /// The database's time when this lease was read, from which the heartbeat's age is computed.
     pub database_now: Timestamp,
     /// The number of heartbeats in this lease generation.
     renewals: i64,
@@ -585,7 +585,7 @@ pub async fn current(store: &Store, resource: &str) -> Result<Option<Lease>, Err
     Ok(Some(lease))
 }
 
-/// Decodes the holder from columns 1 to 5.
+/// Decodes the lease holder (machine, base directory and process) from columns 1 to 5 of `row`.
 fn holder(row: &Row) -> Result<Holder, Error> {
     Ok(Holder {
         machine: row.text(1)?,

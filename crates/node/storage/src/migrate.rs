@@ -51,7 +51,7 @@ pub(crate) fn core_sql() -> String {
     CORE_VERSIONS.map(|(_, sql)| sql).concat()
 }
 
-/// A lease holder whose last heartbeat is within this many microseconds may still be active.
+/// Maximum heartbeat age, in microseconds, at which a migration treats a lease holder as active.
 const ACTIVE_HEARTBEAT_MICROS: i64 = 600_000_000;
 
 /// The first half of the PostgreSQL advisory lock key for migrations. The second half is the hash
@@ -95,7 +95,7 @@ pub enum MigrationState {
     BackfillPending(Timestamp),
     /// The migration has not been applied yet.
     Pending,
-    /// The database has a different migration under the same version number.
+    /// The migration applied under this version number has a different checksum from this binary's.
     Changed,
     /// The migration was applied at this time, but this binary does not contain it. It belongs to a
     /// newer release or to a removed application.

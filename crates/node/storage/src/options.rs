@@ -25,7 +25,7 @@ pub enum Engine {
 /// The TLS mode of connections to PostgreSQL.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Tls {
-    /// Never uses TLS.
+    /// Connects to PostgreSQL without TLS, so the traffic is not encrypted.
     Off,
     /// Uses TLS if the server offers it, without verifying the server's certificate.
     #[default]

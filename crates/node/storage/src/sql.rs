@@ -157,8 +157,8 @@ pub(crate) fn int(value: u64) -> Result<i64, Error> {
     i64::try_from(value).map_err(|_| Error::NumberTooLarge { value })
 }
 
-/// A SQL statement that processes many input rows at once. The SQL reads them from `{rows}`, and
-/// `$1`, `$2`, … are scalar parameters.
+/// A SQL statement that processes many input rows at once. Its text reads the rows from the
+/// placeholder `{rows}`, and `$1`, `$2`, … are scalar parameters.
 ///
 /// The statement must find rows by key, and must not repeat the condition of a partial index.
 /// Planners prefer such an index while it is small, and then scan all of it on every run. For
@@ -860,7 +860,7 @@ impl<'a> Chunks<'a> {
 /// A result row from either database engine. Column indexes start at 0.
 pub(crate) struct Row {
     row: DriverRow,
-    /// The operation that read the row. Errors from decoding a column name it.
+    /// The name of the operation that read the row, which is included in column decoding errors.
     operation: &'static str,
 }
 

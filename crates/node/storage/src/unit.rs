@@ -194,7 +194,7 @@ pub struct Received {
     pub envelope: Arc<[u8]>,
 }
 
-/// The result of adding a received message to the inbox.
+/// The result of adding a peer's message to the inbox: stored, or ignored as a duplicate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReceiveOutcome {
     /// The message is in the inbox under this id. The id's sequence number is the sender's, plus an
@@ -262,7 +262,7 @@ impl Cleanup {
 pub(crate) enum Outdated {
     RpcAudit(Vec<(Timestamp, InvocationId)>),
     Epochs {
-        /// The queue epochs that their peers have replaced with newer ones.
+        /// The peers' old queue epochs, each with its peer's name, that a newer epoch has replaced.
         superseded: Vec<(String, Epoch)>,
         /// An epoch is deleted only if its successor started before this time.
         before: Timestamp,
@@ -274,7 +274,7 @@ pub(crate) enum Outdated {
     Mapped(BackfillPage),
 }
 
-/// A notarisation request to commit a transaction's inputs as spent.
+/// A request that the notary record a transaction's inputs as spent.
 #[derive(Debug, Clone)]
 pub struct NotaryEntry {
     /// The id of the transaction to notarise.
@@ -285,10 +285,10 @@ pub struct NotaryEntry {
     pub references: Vec<StateRef>,
     /// The party that requests notarisation.
     pub requester: X500Name,
-    /// The requester's signature over the request, kept as evidence.
+    /// The requester's signature over the notarisation request, kept to prove who made it.
     pub request_signature: Vec<u8>,
-    /// Whether the current time is within the transaction's time window. A transaction that is
-    /// already committed succeeds regardless.
+    /// Whether the current time is within the transaction's time window. If not, the request fails,
+    /// unless the notary has already committed the same transaction.
     pub within_time_window: bool,
 }
 
@@ -379,8 +379,8 @@ pub struct LockRequest {
 /// An error from soft-locking vault states.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum LockError {
-    /// Not enough matching states are available. If the available amount is sufficient, it is
-    /// spread over more states than the request allows.
+    /// Too few matching states are available to lock. If `available` is at least `requested`, the
+    /// amount is spread over more states than the request may lock.
     #[error(
         "{requested} requested but {available} available in the vault: the rest is consumed \
          or locked by other flows, or the amount is spread over more states than the request \
@@ -427,7 +427,7 @@ pub enum CommitError {
 /// The reason why a unit of work was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum RejectionError {
-    /// Another flow already has this client id.
+    /// A new flow cannot start, because another flow already has its client id (idempotency key).
     #[error("the client id '{0}' belongs to another flow")]
     ClientIdTaken(ClientId),
     /// A received message skips one or more sequence numbers.

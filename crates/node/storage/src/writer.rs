@@ -153,8 +153,8 @@ impl Writer {
         self.jobs.send(job).await.map_err(|_| self.stopped_error())
     }
 
-    /// Returns the reason why the writer service has stopped. Late callers also get the fencing
-    /// error, because one of them may be the caller that logs it.
+    /// Returns the reason why the writer service has stopped. Callers that arrive after the lease
+    /// was lost also get the fencing error, because one of them may be the caller that logs it.
     fn stopped_error(&self) -> CommitError {
         match self.fenced.get() {
             Some(error) => CommitError::Fenced(error.clone()),
@@ -285,7 +285,7 @@ enum AttemptError {
 
 struct InDoubtCommit {
     batch: i64,
-    /// Valid only if the commit turns out to have succeeded.
+    /// The results of the batch, which are valid only if the commit turns out to have succeeded.
     results: BatchResults,
     error: Error,
 }

@@ -12,10 +12,10 @@ use std::path::Path;
 
 use tempfile::NamedTempFile;
 
-/// The end of the name of every temporary file, as in Fabric. The name starts with a dot.
+/// The suffix of every temporary file's name, as in Fabric. The name also starts with a dot.
 pub const TEMPORARY_SUFFIX: &str = "~";
 
-/// The mode of a file that only its owner can read.
+/// The Unix permissions for a file that only its owner can read and write.
 pub const SECRET_MODE: u32 = 0o600;
 
 /// Creates or replaces the file at `path`, with the Unix permissions `mode` minus the umask.

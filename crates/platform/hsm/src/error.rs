@@ -100,7 +100,7 @@ pub enum HsmError {
         .after.as_millis()
     )]
     TimedOut {
-        /// The timeout that expired.
+        /// How long the caller waited for the HSM before the request timed out.
         after: Duration,
     },
     /// The queue of HSM requests is full.

@@ -84,7 +84,7 @@ impl Hsm {
         Ok(hsm)
     }
 
-    /// Returns the label of the token.
+    /// Returns the label of the PKCS#11 token that this handle is logged in to.
     #[must_use]
     pub fn token(&self) -> &str {
         &self.token

@@ -72,8 +72,8 @@ pub enum IssueError {
         /// The requested certificate role.
         role: CertRole,
     },
-    /// The CA's name does not form a valid legal name when the common names of the root, doorman
-    /// and network map signer are added.
+    /// The CA's name is not a valid legal name once it is given the common name of the root, the
+    /// doorman or the network map signer.
     #[error("cannot derive CA names from {name}")]
     Name {
         /// The name that was given for the CA.
@@ -116,8 +116,8 @@ pub enum IssueError {
 }
 
 impl Identity {
-    /// Issues a certificate for `subject` and returns this identity's path with the new certificate
-    /// prepended.
+    /// Issues a certificate for `subject`, signed by this identity. Returns the new certificate
+    /// followed by this identity's certificate path.
     fn issue(&self, subject: &CertificateSpec<'_>) -> Result<CertificatePath, IssueError> {
         let leaf = issue(subject, self.name(), self.key())?;
         let mut certificates = vec![leaf];

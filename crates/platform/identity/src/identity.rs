@@ -26,7 +26,7 @@ pub struct KeyMismatch {
     pub subject: X500Name,
     /// The short form of the public key in the certificate.
     pub certified: String,
-    /// The short form of the public key that belongs to the private key.
+    /// The short form of the public key derived from the private key that was supplied.
     pub held: String,
 }
 

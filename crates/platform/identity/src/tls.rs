@@ -38,7 +38,7 @@ use crate::name::X500Name;
 use crate::node_keys::NodeKeys;
 use crate::path::{PathError, validate_path};
 
-/// The source of the current time for validating certificates during TLS handshakes.
+/// A function that returns the current time, for validating certificates during TLS handshakes.
 pub type Clock = Arc<dyn Fn() -> UnixTime + Send + Sync>;
 
 /// The reason why a TLS peer was rejected. `rustls` wraps it in [`OtherError`], and
@@ -151,7 +151,7 @@ impl TlsParty {
         &self.trust_root
     }
 
-    /// Returns the legal names that this endpoint serves. An empty list means all names.
+    /// Returns the legal names that clients may request by SNI. An empty list allows any name.
     #[must_use]
     pub fn served_names(&self) -> &[X500Name] {
         &self.served_names

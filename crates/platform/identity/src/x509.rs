@@ -42,7 +42,7 @@ pub enum X509Error {
     /// The input contains no PEM block.
     #[error("no PEM block found")]
     NoPem,
-    /// The named part of the input is not valid DER of the expected structure.
+    /// Part of the input is not valid DER of the expected structure. Holds that part's name.
     #[error("x509: malformed {0}")]
     Malformed(&'static str),
     /// The input has trailing bytes after the DER value.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
 
-/// After this many doublings, even one nanosecond has grown to centuries.
+/// The cap on how often the delay is doubled. By then, even one nanosecond has grown to centuries.
 const MAX_DOUBLINGS: u32 = 64;
 
 /// A delay that doubles with each retry, up to a maximum.

@@ -97,7 +97,7 @@ impl Listener {
         })
     }
 
-    /// Returns the name that was given when binding.
+    /// Returns the server's name for logs and errors, such as `operations endpoint`.
     pub fn endpoint(&self) -> &'static str {
         self.endpoint
     }
@@ -208,7 +208,7 @@ pub struct Slot<T = ()> {
 pub struct Evicted;
 
 impl<T> Slots<T> {
-    /// Creates `limit` slots, and at least one.
+    /// Creates a connection limit of `limit` slots. A `limit` of 0 is treated as 1.
     pub fn new(limit: usize) -> Self {
         let occupied = Occupied {
             next_id: 0,

@@ -254,7 +254,7 @@ struct Exporter {
     endpoint: Endpoint,
     client: SpanExporter,
     spans: mpsc::Receiver<Span>,
-    /// The number of spans in the request in progress.
+    /// The number of spans in the export request that is being sent to the collector.
     in_flight: u64,
     sent: IntCounter,
     dropped: IntCounter,
@@ -276,7 +276,7 @@ impl Exporter {
             .inc_by(self.in_flight + self.spans.len() as u64);
     }
 
-    /// Returns when the queue is empty after shutdown was requested.
+    /// Exports spans in batches, until shutdown has been requested and the queue is empty.
     async fn export_batches(&mut self, shutdown: &Shutdown) {
         let mut outage_logged = false;
         loop {

@@ -37,7 +37,7 @@ pub(super) struct Environment {
 }
 
 impl Environment {
-    /// Deletes a message from the inbox without a reply.
+    /// Emits the action that deletes a message from the inbox without replying to its sender.
     pub(super) fn discard(&mut self, inbox: InboxId) {
         self.actions.push(Action::Discard { inbox, reply: None });
     }

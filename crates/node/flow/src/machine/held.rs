@@ -63,8 +63,8 @@ impl HeldSessions {
         result
     }
 
-    /// Returns true if another session of `peer` can be held. A peer may hold no more sessions than
-    /// there are free slots.
+    /// Returns true if another session of `peer` can be held. For fairness, a peer may hold no more
+    /// sessions than there are free slots left, so at most about half of all slots.
     pub(super) fn has_capacity_for(&self, peer: &X500Name) -> bool {
         let held = self.peers.get(peer).map_or(0, BTreeMap::len);
         held + self.arrival_by_session.len() < MAX_HELD_SESSIONS

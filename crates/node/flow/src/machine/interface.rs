@@ -26,7 +26,7 @@ pub struct RetryPolicy {
     pub growth_percent: u32,
     /// The maximum delay between attempts.
     pub max_backoff: Duration,
-    /// The policy that applies instead when the HSM that holds a private key is unreachable.
+    /// The retry policy for signing requests that fail because the key's HSM is unreachable.
     pub signing: SigningRetries,
 }
 
@@ -188,7 +188,7 @@ pub enum Event {
         /// The reason for the rejection.
         reason: String,
     },
-    /// Fires the timers that are due.
+    /// Fires the flow timers that are due: sleeps, receive timeouts and retries of host requests.
     Tick,
     /// Kills a flow at an operator's request.
     Kill {
@@ -273,7 +273,7 @@ pub enum FlowStartError {
          mode is disabled"
     )]
     Draining,
-    /// The limit on concurrent flows is reached.
+    /// The node already runs the maximum number of flows, so the client must retry later.
     #[error("the node has reached its limit of {limit} running flows; try again later")]
     Busy {
         /// The maximum number of concurrent flows.

@@ -137,7 +137,7 @@ impl Machine {
         self.env.replaying_inbox = replaying_inbox;
     }
 
-    /// Checks that a client may start the flow `class` with these JSON arguments now.
+    /// Checks that a client may now start the flow named `class` with these JSON arguments.
     pub fn check_start(&self, class: &str, arguments: &str) -> Result<(), FlowStartError> {
         if self.draining {
             return Err(FlowStartError::Draining);

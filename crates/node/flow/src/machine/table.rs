@@ -12,8 +12,8 @@ use crate::commit::FlowStatus;
 use crate::ids::FlowId;
 use crate::standard;
 
-/// Maximum number of tombstones. A load may fail without a result, so some tombstones are never
-/// consumed.
+/// Maximum number of tombstones (finished flows with a load from the store still outstanding). A
+/// load may fail without a result, so some tombstones are never consumed.
 const MAX_TOMBSTONES: usize = 1_000;
 
 /// A category of flows. Each category has its own limit, so that it cannot starve the others.

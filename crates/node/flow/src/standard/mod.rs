@@ -48,7 +48,7 @@ pub use self_check::SelfCheck;
 pub use signatures::{collect_signatures, sign_transaction, sign_transaction_if};
 
 /// Returns true if `flow` names one of the node's system flows (health checks and finality
-/// recovery), which have reserved slots.
+/// recovery). They have a separate limit on concurrent flows, so they run even under overload.
 pub fn is_system(flow: &str) -> bool {
     [SelfCheck::NAME, RecoverFinality::NAME, CheckNotary::NAME].contains(&flow)
 }

@@ -209,7 +209,7 @@ async fn await_response(
 }
 
 /// The responder flow of a validating notary. It verifies the transaction and its backchain, and
-/// then commits the inputs.
+/// then records the inputs as spent.
 pub(super) struct ValidatingNotarise;
 
 impl Responder for ValidatingNotarise {

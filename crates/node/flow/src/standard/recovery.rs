@@ -193,8 +193,8 @@ pub struct RecoverFinality {
     /// flight for at least ten minutes.
     #[serde(default)]
     pub transaction: Option<TxId>,
-    /// Also notarises transactions that were never submitted to the notary. All other parties have
-    /// signed such a transaction, but its initiator may have abandoned it deliberately.
+    /// If true, recovery also notarises transactions never submitted to the notary. All other
+    /// parties have signed them, but the initiator may have abandoned them deliberately.
     #[serde(default)]
     pub force: bool,
 }

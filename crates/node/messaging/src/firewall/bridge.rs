@@ -54,7 +54,7 @@ enum BridgeError {
     NodeUnreachable(#[source] io::Error),
     #[error("the node did not respond in time")]
     NodeTimeout,
-    /// The text that the node sent.
+    /// The node rejected the forwarded peer connection. Holds the reason that the node sent.
     #[error("{0}")]
     NodeRejected(String),
     #[error(transparent)]

@@ -50,7 +50,7 @@ use crate::transport::{BoxStream, HostAndPort};
 const MAX_BATCH: usize = 256;
 /// The total body size in bytes at which a batch takes no further messages.
 const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
-/// Link credit is replenished once this many messages have been accepted.
+/// Number of accepted messages after which the peer is granted new AMQP link credit.
 const CREDIT_STEP: u32 = 128;
 
 // The peer must have credit for a full window however its messages are batched. The credit has to

@@ -13,7 +13,7 @@ use crate::options::Options;
 pub(super) struct ReconnectBackoff {
     since: Option<Instant>,
     doublings: u32,
-    /// The time at which the peer last connected to this node while it was unreachable.
+    /// The time at which the peer last connected to this node while this node could not reach it.
     last_inbound: Option<Instant>,
 }
 

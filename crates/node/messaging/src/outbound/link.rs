@@ -54,7 +54,7 @@ const NO_CREDIT: &str = "timed out waiting for link credit from the peer";
 /// The reason why an outbound connection was closed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CloseReason {
-    /// There was nothing to send for a long time.
+    /// There was nothing to send for `Options::idle_close`. The next message reconnects.
     #[error("the connection was idle")]
     Idle,
     /// The node is shutting down, and no messages are in flight.

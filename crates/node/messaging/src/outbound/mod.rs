@@ -36,8 +36,8 @@ use backoff::ReconnectBackoff;
 use dial::{DialError, Link, dial};
 use link::{CloseReason, RejectedMessage, SenderLink};
 
-/// How long a connection attempt holds its dial permit and delays the attempt on the peer's next
-/// address.
+/// The head start of a connection attempt. After it, the peer's next address is dialled too, and
+/// the attempt no longer counts against `Options::max_dialing`.
 const DIAL_STAGGER: Duration = Duration::from_millis(500);
 
 /// The task that delivers one peer's queue, across any number of connections.

@@ -56,7 +56,7 @@ pub(crate) enum SignError {
     NotServerHandshake,
     #[error(transparent)]
     Key(Box<dyn Error + Send + Sync>),
-    /// The text that the other end of the connection sent.
+    /// The other end of the control connection did not sign. Holds the reason that it sent.
     #[error("{0}")]
     Remote(String),
 }
@@ -101,7 +101,7 @@ impl Control {
         (Arc::new(control), queue)
     }
 
-    /// Announces the identities that this end of the connection serves.
+    /// Sends the other end the list of node identities that this end serves.
     pub(crate) async fn announce(&self, mut services: Vec<Service>) {
         if services.len() > MAX_SERVICES {
             tracing::error!(

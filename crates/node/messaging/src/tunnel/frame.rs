@@ -53,7 +53,7 @@ pub(crate) struct InboundPeer {
     pub(crate) certificates: Vec<Vec<u8>>,
     /// The peer's IP address and port.
     pub(crate) from: String,
-    /// The identity that the peer requested, given as the key of a [`Service`].
+    /// The node identity that the peer requested, as the fingerprint of its TLS certificate.
     pub(crate) requested: SecureHash,
 }
 
@@ -103,7 +103,7 @@ impl OpenResponse {
 pub(crate) enum ControlFrame {
     /// Keeps an otherwise idle control connection alive.
     Heartbeat,
-    /// Lists all identities that the sender serves, replacing any previous list.
+    /// Lists all node identities that the sending end serves, replacing its previous list.
     Announce(Vec<Service>),
     /// Requests a TLS handshake signature.
     Sign {
@@ -111,7 +111,7 @@ pub(crate) enum ControlFrame {
         key: SecureHash,
         message: Vec<u8>,
     },
-    /// The response to the signing request with the same id: a signature, or an error text.
+    /// The response to the `Sign` frame with the same `id`: a signature, or an error text.
     Signed {
         id: u64,
         outcome: Result<Vec<u8>, String>,

@@ -65,7 +65,7 @@ pub(crate) enum OpenError {
 
 impl Hub {
     /// Creates a hub that announces `own_services` to bridges and serves their signing requests
-    /// with `signer`. A float has neither.
+    /// with `signer`. A float holds no node identity, so it passes no services and no signer.
     pub(crate) fn new(own_services: Vec<Service>, signer: Option<Box<dyn Signer>>) -> Arc<Self> {
         Arc::new(Self {
             links: Mutex::default(),
@@ -76,7 +76,7 @@ impl Hub {
         })
     }
 
-    /// Subscribes to the identities that the linked bridges serve.
+    /// Subscribes to the list of node identities that the linked bridges serve.
     pub(crate) fn services(&self) -> watch::Receiver<Vec<Service>> {
         self.services.subscribe()
     }

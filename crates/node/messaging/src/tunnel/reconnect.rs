@@ -95,7 +95,7 @@ pub(crate) trait LinkHandler: ControlHandler + 'static {
     /// Called when the link is established.
     fn on_link_up(&self, control: Arc<Control>);
 
-    /// Sends announcements to the other end for as long as the link is up.
+    /// Announces the served node identities to the other end, for as long as the link is up.
     fn announce(&self, _control: &Control) -> impl Future<Output = ()> + Send {
         async {}
     }

@@ -11,8 +11,8 @@ use crate::transport::Stream;
 
 /// Minimum buffer space in bytes for one read.
 const CHUNK_BYTES: usize = 16 * 1024;
-/// How long one direction may continue after the other has closed, so that a graceful close can
-/// finish.
+/// How long the relay keeps copying in one direction after the other direction has closed, so that
+/// a graceful close can finish.
 const LINGER: Duration = Duration::from_secs(3);
 /// Timeout for a read or write on a relayed connection. AMQP peers send heartbeats every few
 /// seconds, so a connection that is idle for this long is dead or malicious.

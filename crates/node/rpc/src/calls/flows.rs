@@ -249,7 +249,7 @@ impl Client {
         .await
     }
 
-    /// Applies a bulk operation to flows, and returns the number of flows affected.
+    /// Pauses or resumes flows in bulk, and returns the number of flows affected.
     pub async fn control_flows(&self, action: api::FlowControl) -> Result<u64, ClientError> {
         let method = match action {
             api::FlowControl::PauseAll => Method::PauseAllFlows,

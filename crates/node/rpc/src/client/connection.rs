@@ -34,7 +34,7 @@ use crate::error::RpcError;
 use crate::wire::proto::{self, node_rpc_client::NodeRpcClient};
 use crate::{API_VERSION, MAX_MESSAGE_BYTES};
 
-/// A connection that closes sooner than this counts as a failed attempt. This prevents a tight
+/// The minimum lifetime of a connection that counts as a successful attempt. This prevents a tight
 /// reconnect loop against a server that accepts and then drops connections.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// The delay before logging in again after the node has rejected the credentials. It is long

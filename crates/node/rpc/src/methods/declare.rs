@@ -10,18 +10,18 @@ use crate::client::{Client, ClientError};
 use crate::error::RpcResult;
 use crate::wire::Wire;
 
-/// Links a request struct to its method, its response and its function of [`Operations`].
+/// Links a request struct to its RPC method, its response type and its handler in [`Operations`].
 pub trait Signature:
     Clone + Serialize + DeserializeOwned + JsonSchema + Send + Sync + 'static
 {
-    /// The method that this is a request for.
+    /// The RPC method that this request calls.
     const METHOD: Method;
-    /// The number of the request's fields.
+    /// The number of fields in the request struct, which are the RPC method's arguments.
     const FIELD_COUNT: usize;
     /// The result of a successful call.
     type Response: Serialize + JsonSchema + Send + 'static;
 
-    /// Calls the method's function of `node`.
+    /// Executes this request on the server, by calling the RPC method's handler on `node`.
     fn execute<'a, Caller: Sync + 'static>(
         self,
         node: &'a dyn Operations<Caller>,
@@ -31,14 +31,14 @@ pub trait Signature:
 
 /// A request for a method that has its own unary `rpc` line in `node.proto`.
 pub trait GrpcCall: Call<Response: Wire<Self::ProtoResponse>> + Wire<Self::ProtoRequest> {
-    /// The name in the `rpc` line.
+    /// The name of the gRPC method, as written in its `rpc` line in `node.proto`.
     const RPC: &'static str;
-    /// The request message.
+    /// The protobuf message that carries the request.
     type ProtoRequest: prost::Message + Default + 'static;
-    /// The response message.
+    /// The protobuf message that carries the response.
     type ProtoResponse: prost::Message + 'static;
 
-    /// Calls the method's function of `client`.
+    /// Sends this request to the node through `client`, and returns the response.
     fn send(
         self,
         client: &Client,
@@ -47,10 +47,10 @@ pub trait GrpcCall: Call<Response: Wire<Self::ProtoResponse>> + Wire<Self::Proto
 
 /// Code that [`visit_all`](super::visit_all) runs with the request type of each method.
 pub trait Visitor {
-    /// Visits any method.
+    /// Called once for every RPC method. `C` is the method's request type.
     fn visit<C: Call>(&mut self) {}
 
-    /// Visits a method whose table entry does not say `grpc: custom`.
+    /// Called for each RPC method whose table entry does not say `grpc: custom`.
     fn visit_grpc<C: GrpcCall>(&mut self) {}
 }
 
@@ -93,8 +93,8 @@ macro_rules! methods {
         /// point. The operation must then take effect either completely or not at all.
         #[tonic::async_trait]
         pub trait Operations<Caller: Sync + 'static>: Send + Sync {
-            /// Returns the implementation that serves a method which this one does not override,
-            /// or the error for such a method.
+            /// Returns the `Operations` to delegate `method` to if this implementation does not
+            /// override it. The default returns an `UNIMPLEMENTED` error.
             fn fallback(&self, method: Method) -> RpcResult<&dyn Operations<Caller>> {
                 let message = format!("this node does not implement {method}");
                 Err(RpcError::new(ErrorCode::Unimplemented, message))

@@ -19,11 +19,11 @@ const MAX_UPDATES_PER_POLL: usize = 1000;
 /// The permission that a call needs.
 #[derive(Debug)]
 pub enum Access<'a> {
-    /// The permission for the method.
+    /// The user needs the permission to invoke the RPC method, `InvokeRpc.<name>`.
     Method,
-    /// The permission to start flows of this class.
+    /// The user needs the permission to start flows of this class, `StartFlow.<class>`.
     FlowClass(&'a str),
-    /// The permission for the method, or else the permission to start the class of this flow.
+    /// The user needs the permission either to invoke the method or to start this flow's class.
     MethodOrFlowClass(FlowKey),
 }
 
@@ -50,13 +50,13 @@ pub trait Call: Signature {
         None
     }
 
-    /// Returns the object of the call, for the log line and the trace span.
+    /// Returns what the call acts on, such as a flow id, for the log line and the trace span.
     fn log_subject(&self) -> Option<String> {
         None
     }
 
-    /// Returns the parameters for the audit record. The default lists all arguments except the wait
-    /// in shell syntax. A request that may contain secrets must override it.
+    /// Returns the parameters for the audit record: by default, all arguments in shell syntax,
+    /// except the long-poll wait. A request that may contain secrets must override this.
     fn audit_parameters(&self) -> String {
         let request = serde_json::to_value(self).unwrap_or_default();
         let fields = request.as_object().into_iter().flatten();

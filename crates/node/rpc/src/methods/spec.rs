@@ -29,7 +29,7 @@ pub enum HttpVerb {
 /// The properties of an RPC method.
 #[derive(Debug, Clone, Copy)]
 pub struct MethodSpec {
-    /// The name in the permission `InvokeRpc.<name>`, the shell and the audit log.
+    /// The method's name in the permission `InvokeRpc.<name>`, in the shell and in the audit log.
     pub name: &'static str,
     /// A one-line description for the shell's help and the OpenAPI document.
     pub help: &'static str,
@@ -52,7 +52,7 @@ pub struct MethodSpec {
     /// Whether the method can access the client ids of all users. A `*` wildcard never grants such
     /// a method.
     pub admin_only: bool,
-    /// Whether the client may retry the call after its response was lost, which is the default.
+    /// Whether the client may retry the call after its response was lost. The default is `true`.
     pub idempotent: bool,
     /// Whether the method is served even if the instance is not ready or is overloaded.
     pub always_available: bool,

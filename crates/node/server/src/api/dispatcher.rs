@@ -146,7 +146,7 @@ impl RpcDispatcher {
         result
     }
 
-    /// Handles the `hello` call of a client that has just connected.
+    /// Logs the `hello` call of a newly connected client. Fails if this instance is not serving.
     pub(super) fn hello(&self, caller: &Caller) -> RpcResult<()> {
         let outcome = self.ready();
         log_call(caller, "hello", None, &outcome);
@@ -171,7 +171,7 @@ impl RpcDispatcher {
         .await
     }
 
-    /// Executes a request that has already been admitted.
+    /// Executes a request that has already passed the permission and concurrency checks.
     pub(super) async fn execute<C: Call>(
         &self,
         caller: &Caller,
@@ -181,8 +181,8 @@ impl RpcDispatcher {
         with_timeout(limit, request.execute(&*self.node, caller)).await
     }
 
-    /// Admits a stream, whose starting position `start` determines. Returns that position and a
-    /// permit that the stream must hold until it is closed.
+    /// Audits and authorises a stream, then awaits `start` for its starting position. Returns that
+    /// position and a concurrency permit that the stream must hold until it is closed.
     pub(super) async fn open_stream<T>(
         &self,
         caller: &Caller,
@@ -215,8 +215,8 @@ impl RpcDispatcher {
         admitted
     }
 
-    /// Records the call and checks the permission that it needs. Returns the response if the check
-    /// has already determined it.
+    /// Records the call for auditing and checks its permission. Returns the call's response if the
+    /// flow lookup made for that check already gives it, so that the call need not be executed.
     async fn authorise<C: Call>(
         &self,
         caller: &Caller,
@@ -250,7 +250,7 @@ impl RpcDispatcher {
         Ok(None)
     }
 
-    /// Records the call and checks the permission for its method.
+    /// Records the call for auditing, and fails unless the caller may invoke `method`.
     async fn require(
         &self,
         caller: &Caller,

@@ -18,8 +18,8 @@ use super::dispatcher::ServerState;
 /// A stream of updates. An error is always the last item.
 pub(super) type Feed<T> = BoxStream<'static, RpcResult<T>>;
 
-/// Repeats a long poll until it fails. `advance` moves the request past a response, and returns
-/// whether the client should receive that response.
+/// Repeats a long poll until it fails. `advance` updates the request to continue after a response,
+/// and returns whether the client should receive that response.
 fn repeat_poll<C: Call>(
     server: ServerState,
     caller: Caller,

@@ -65,8 +65,8 @@ pub struct AuditedCall {
     pub interface: &'static str,
     /// The name of the RPC operation.
     pub action: &'static str,
-    /// The call's parameters in shell syntax. For a flow start, these are only the class and the
-    /// client id.
+    /// The call's parameters in shell syntax. For a flow start, these are only the flow class and
+    /// the client id.
     pub parameters: String,
     /// Whether the user has the permission for the call.
     pub allowed: bool,

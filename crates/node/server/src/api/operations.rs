@@ -51,7 +51,7 @@ pub(crate) struct ActiveOperations {
     pub(crate) draining: Arc<tokio::sync::Mutex<watch::Sender<bool>>>,
     /// The audit recorder, if RPC calls are audited.
     pub(crate) audit: Option<Arc<RpcAudit>>,
-    /// Shuts down the whole process.
+    /// The signal through which an RPC call shuts down the whole process.
     pub(crate) shutdown: Shutdown,
 }
 
@@ -173,7 +173,7 @@ impl ActiveOperations {
         }
     }
 
-    /// Deletes a client id that belongs to `user`, or to any user.
+    /// Deletes a client id that belongs to `user`, or to any user if `user` is `None`.
     async fn forget_client_id(&self, user: Option<&str>, id: api::ClientId) -> RpcResult<bool> {
         let flow = match self.find_by_client_id(user, &id).await? {
             None => return Ok(false),

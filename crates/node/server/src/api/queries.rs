@@ -111,7 +111,7 @@ impl Queries {
         Ok(cursor.map(|cursor| api::VaultUpdates { cursor, updates }))
     }
 
-    /// Lists the finished flows of `user`, or of all users.
+    /// Lists the finished flows that have a client id, for `user` or, if `None`, for all users.
     async fn finished_flows_of(
         &self,
         user: Option<&str>,
@@ -146,7 +146,7 @@ impl Queries {
         Ok(finished.collect())
     }
 
-    /// Returns `cursor`, or else the cursor of the latest vault update.
+    /// Returns `cursor` if it is given, and otherwise the cursor of the latest vault update.
     pub(crate) async fn cursor_or_latest(&self, cursor: Option<Cursor>) -> RpcResult<Cursor> {
         match cursor {
             Some(cursor) => Ok(cursor),

@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) struct ReadOnlyOperations {
     pub(crate) queries: Queries,
-    /// Shuts down the whole process.
+    /// The signal through which an RPC call shuts down the whole process.
     pub(crate) shutdown: Shutdown,
 }
 

@@ -98,7 +98,7 @@ pub enum BootstrapError {
          validating; set notary.validating to the same value on both"
     )]
     NotaryValidationMismatch {
-        /// The name of the notary service.
+        /// The legal name of the notary that both workers provide.
         service: X500Name,
         /// The name of the first worker.
         first: X500Name,
@@ -112,7 +112,7 @@ pub enum BootstrapError {
          notary.jpa.dataSourceProperties"
     )]
     NotaryDatabaseNotShared {
-        /// The name of the notary service.
+        /// The legal name of the notary that both workers provide.
         service: X500Name,
         /// The name of the first worker.
         first: X500Name,
@@ -125,9 +125,9 @@ pub enum BootstrapError {
          a unique serviceLegalName"
     )]
     ServiceNamedLikeNode {
-        /// The name that the notary service shares with a node.
+        /// The legal name that both the notary service and a node use.
         service: X500Name,
-        /// The node that provides the service.
+        /// The legal name of the node that provides the notary service.
         provider: X500Name,
     },
     /// Two workers of one notary service hold different service keys.
@@ -137,7 +137,7 @@ pub enum BootstrapError {
          that it gets new keys and the other node's service key"
     )]
     ServiceKeyMismatch {
-        /// The name of the notary service.
+        /// The legal name of the notary that both workers provide.
         service: X500Name,
         /// The name of the first worker.
         first: X500Name,

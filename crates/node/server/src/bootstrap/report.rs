@@ -16,7 +16,7 @@ pub struct BootstrapReport {
     pub nodes: Vec<BootstrappedNode>,
     /// The root certificate that all nodes trust.
     pub root: Certificate,
-    /// Whether the root certificate is the insecure development root.
+    /// Whether the network's root is the development root, whose private key anyone can derive.
     pub development: bool,
     /// The network parameters currently in effect.
     pub parameters: NetworkParameters,

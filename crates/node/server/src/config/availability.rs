@@ -32,7 +32,7 @@ pub struct MutualExclusion {
     pub machine_name: String,
     /// How often the lease is renewed.
     pub update_interval: Duration,
-    /// How long after the last renewal another instance may take over. Always greater than
+    /// How long after the last lease renewal another instance may take over. Always greater than
     /// `update_interval`.
     pub wait_interval: Duration,
     /// What an instance does when another instance holds the lease.

@@ -28,7 +28,7 @@ pub struct DatabaseConfiguration {
     /// Whether an outdated schema is migrated at startup. If not, the node fails to start. Defaults
     /// to `true` in development mode.
     pub run_migration: bool,
-    /// The number of read connections, from `maximumPoolSize`.
+    /// The number of database connections for reading, from `maximumPoolSize`.
     pub readers: Option<u32>,
     /// The timeout for opening a connection, from `connectionTimeout`.
     pub connect_timeout: Option<Duration>,

@@ -19,7 +19,7 @@ pub enum AppError {
     /// Two applications provide the same contract.
     #[error("application '{app}' provides a contract that is already installed")]
     Contract {
-        /// The application being installed.
+        /// The name of the application whose contract is already provided by another one.
         app: String,
         /// Identifies the duplicate contract.
         #[source]
@@ -28,7 +28,7 @@ pub enum AppError {
     /// Two applications provide the same side effect.
     #[error("application '{app}' provides the side effect '{name}', which is already installed")]
     SideEffect {
-        /// The application being installed.
+        /// The name of the application whose side effect is already provided by another one.
         app: String,
         /// The name of the duplicate side effect.
         name: String,
@@ -36,7 +36,7 @@ pub enum AppError {
     /// Two applications provide a schema with the same name.
     #[error("application '{app}' provides the schema '{name}', which is already installed")]
     Schema {
-        /// The application being installed.
+        /// The name of the application whose schema name is already used by another one.
         app: String,
         /// The name of the duplicate schema.
         name: String,

@@ -37,9 +37,9 @@ const NOTIFY_SHARDS: usize = 32;
 /// process is lower than the numbers of this process.
 pub(crate) struct FlowChangeLog {
     log: Mutex<LogState>,
-    /// The number of the latest change.
+    /// The sequence number of the latest change.
     latest: watch::Sender<u64>,
-    /// For each shard, the number of the latest change that finished one of the shard's flows.
+    /// For each shard, the sequence number of the latest change that finished one of its flows.
     finish_shards: [watch::Sender<u64>; NOTIFY_SHARDS],
 }
 
@@ -148,7 +148,7 @@ impl FlowChangeLog {
         }
     }
 
-    /// Returns the number of the latest change.
+    /// Returns the sequence number of the latest flow change.
     pub(crate) fn latest(&self) -> u64 {
         self.log().latest
     }

@@ -105,7 +105,7 @@ pub(crate) struct FlowHost {
     updates: broadcast::Sender<VaultUpdate>,
     /// The last in-flight transaction returned to a flow. The next page starts after it.
     in_flight_cursor: tokio::sync::Mutex<Option<InFlightTransaction>>,
-    /// The network parameter hashes seen in transactions so far.
+    /// The network parameter hashes seen in transactions, so that a mismatch is logged only once.
     parameters: Mutex<SeenParameters>,
 }
 

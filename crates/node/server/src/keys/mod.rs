@@ -131,9 +131,9 @@ pub enum NodeKeysError {
     LegalNameMismatch {
         /// The node's certificates directory.
         directory: PathBuf,
-        /// The name in the configuration.
+        /// The node's legal name in the configuration (`myLegalName`).
         configured: X500Name,
-        /// The name in the certificate.
+        /// The legal name in the node's certificate.
         found: X500Name,
     },
     /// The keys were issued under the insecure development root, but the node is not in development
@@ -171,9 +171,9 @@ pub enum NodeKeysError {
     ServiceNameMismatch {
         /// The node's certificates directory.
         directory: PathBuf,
-        /// The name in the configuration.
+        /// The notary's legal name in the configuration (`notary.serviceLegalName`).
         configured: X500Name,
-        /// The name in the certificate.
+        /// The legal name in the certificate of the stored notary service key.
         found: X500Name,
     },
     /// The certificates fail the validation that peers would apply.
@@ -204,7 +204,7 @@ pub enum NodeKeysError {
     ServiceKeyNotShared {
         /// The legal name of the worker that lacks the key.
         name: X500Name,
-        /// The name of the notary service.
+        /// The legal name of the notary service whose key the worker lacks.
         service: X500Name,
         /// The error from the HSM, if the key was looked up in one.
         source: Option<RemoteError>,

@@ -48,7 +48,7 @@ pub(crate) struct ServiceTasks {
     core: Tasks,
     /// The database writers.
     writers: Tasks,
-    /// The start time of the writer's last successful commit. Set once the writer exists.
+    /// The time at which the last successful commit began. Set once the database writer exists.
     last_commit: Arc<OnceLock<watch::Receiver<Option<Instant>>>>,
 }
 
@@ -64,7 +64,7 @@ impl ServiceTasks {
         }
     }
 
-    /// Returns the start time of the last successful commit. Every commit also renews the lease.
+    /// Returns when the last successful database commit began. Every commit also renews the lease.
     pub(crate) fn last_commit_at(&self) -> Option<Instant> {
         *self.last_commit.get()?.borrow()
     }

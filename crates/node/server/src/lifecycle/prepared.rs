@@ -1,4 +1,4 @@
-//! The parts of a node that outlive its roles, and the check that the database belongs to it.
+//! The parts of a node that last across role changes, and the check that it owns its database.
 
 use std::net::ToSocketAddrs;
 use std::sync::Arc;

@@ -50,8 +50,8 @@ const LEASE_POLL_GRACE: Duration = Duration::from_secs(1);
 /// The longest delay between two attempts to renew the lease.
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The minimum number of renewal attempts that fit into the grace period, even if each attempt
-/// times out.
+/// The minimum number of lease renewal attempts before the holder steps down. Each attempt's
+/// timeout is the grace period divided by this number.
 const RENEWAL_ATTEMPTS: u32 = 3;
 
 /// The timeout for releasing the lease and for closing the store.

@@ -39,7 +39,7 @@ use crate::network::router::{MessageRouter, RouterContext};
 /// The number of flows read per database query when flows are restored.
 const FLOWS_PAGE_SIZE: u32 = 1_000;
 
-/// What all steps share.
+/// The node, task groups and database writer that all startup steps of an active node use.
 pub(super) struct Startup<'a> {
     prepared: &'a PreparedNode,
     core: &'a Tasks,
@@ -99,7 +99,7 @@ impl<'a> Startup<'a> {
         self.prepared.keys.served_names().into_iter().collect()
     }
 
-    /// Records the node's identities and completes pending backfills.
+    /// Records the node's identities in the database, and backfills the applications' tables.
     pub(super) async fn update_database(&self) -> Result<(), NodeError> {
         let PreparedNode { store, keys, .. } = self.prepared;
         for (setting, identity) in unrecorded_identities(store, keys).await? {

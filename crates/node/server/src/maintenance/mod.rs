@@ -38,7 +38,7 @@ const MAX_MISSED_LOGGED: usize = 5;
 /// The maximum number of missed windows that are counted at once.
 const MAX_MISSED_COUNTED: usize = 100_000;
 
-/// The maximum number of days that the network's event horizon adds to the default retention.
+/// The cap on the event horizon, in days, in the default retention of deduplication records.
 const MAX_EVENT_HORIZON_DAYS: u64 = 365;
 
 const SECONDS_PER_DAY: u64 = 86_400;

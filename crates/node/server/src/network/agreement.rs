@@ -136,7 +136,7 @@ pub(crate) struct AgreementFollower {
     pub(crate) trust_root: Certificate,
     pub(crate) clock: Clock,
     pub(crate) network: watch::Receiver<Arc<NetworkSnapshot>>,
-    /// Sends the network map the accepted parameters that have taken effect.
+    /// Notifies the network map when parameters that the operator accepted take effect.
     pub(crate) agreed: AcceptedParametersSender,
 }
 
@@ -280,7 +280,7 @@ const MAX_REPORTS_PER_PARTY: usize = 10;
 #[derive(Default)]
 pub(crate) struct SeenParameters {
     parameters: BTreeSet<SecureHash>,
-    /// The number of hashes that each party was the first to use.
+    /// For each party, the number of unknown network parameter hashes first seen from it.
     reported: BTreeMap<X500Name, usize>,
 }
 

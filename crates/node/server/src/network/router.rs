@@ -55,7 +55,7 @@ const LOOPBACK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Processes messages that are durable in the inbox.
 pub(crate) trait InboxConsumer: Send + Sync {
-    /// Takes over `messages` in order. The future stays pending to apply backpressure.
+    /// Takes ownership of `messages`, in order. The future stays pending to apply backpressure.
     fn consume(&self, messages: Vec<(InboxId, Envelope)>) -> BoxFuture<'_, ()>;
 }
 
@@ -80,7 +80,7 @@ pub(crate) struct MessageRouter {
     messaging: RwLock<Option<Handle>>,
     tails: Mutex<TailCache>,
     loopback: mpsc::Sender<()>,
-    /// Stops all services of the active instance.
+    /// The signal through which the router stops all services of the active instance.
     shutdown: Shutdown,
 }
 

@@ -211,7 +211,7 @@ async fn write_flows(
     })
 }
 
-/// Converts an error from inserting flows into a failure, recognising a duplicate client id.
+/// Converts an error from inserting flows into a `BatchError`, detecting a duplicate client id.
 fn classify_insert_error(error: Error, changes: &BTreeMap<FlowId, FlowChange<'_>>) -> BatchError {
     let Error::Database { source, .. } = &error else {
         return error.into();

@@ -18,15 +18,15 @@ use crate::prepare::PreparedLock;
 use crate::sql::{Row, batch, int, values};
 use crate::unit::LockError;
 
-/// Maximum number of unconsumed states that the index walk examines for one condition in one batch,
-/// before falling back to a search.
+/// Maximum number of unconsumed states that one batch scans in production order for one soft lock
+/// condition. After that, it uses a query for which the database chooses the index.
 const MAX_WALKED: usize = 4_096;
 
-/// Maximum number of matching states that are considered for one condition in one batch.
+/// Maximum number of matching states that one batch considers for one soft lock condition.
 const MAX_SCANNED: usize = 20_000;
 
-/// Lower and upper limit of the number of states per read. Within these limits, the page size grows
-/// with the number of requests.
+/// Minimum and maximum number of candidate states that one read fetches for soft locking. Within
+/// this range, the page size grows with the number of lock requests.
 const PAGE_SIZE_RANGE: std::ops::RangeInclusive<usize> = 32..=1_024;
 const PAGE_PER_REQUEST: usize = 4;
 

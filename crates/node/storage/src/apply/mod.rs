@@ -33,7 +33,7 @@ use crate::unit::{Committed, LockError, RejectionError};
 /// The reason why a batch of units of work was not written.
 #[derive(Debug)]
 pub(crate) enum BatchError {
-    /// The unit at this index was rejected. The other units may be valid.
+    /// The unit of work at this index in the batch was rejected. The other units may be valid.
     Unit(usize, RejectionError),
     /// A unit was rejected, but it is not known which one.
     UnidentifiedUnit(RejectionError),

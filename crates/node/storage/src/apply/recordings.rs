@@ -343,8 +343,8 @@ async fn update_vault(
     Ok(())
 }
 
-/// Returns the consumptions that were recorded before the transactions that created `produced`,
-/// with the consuming transaction of each state.
+/// Returns the outputs of the transactions in `produced` that were recorded as consumed before
+/// those transactions arrived, each with its consuming transaction.
 async fn read_consumptions(
     batch: &mut Batch<'_>,
     produced: &BTreeSet<StateRef>,

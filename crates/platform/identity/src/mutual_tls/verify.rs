@@ -47,10 +47,10 @@ pub enum ServerNameError {
     /// A DNS name is expected, but the subject alternative names include none.
     #[error("x509: certificate is not valid for any names, but wanted to match {0}")]
     NoDnsNames(String),
-    /// The certificate lists only other names.
+    /// None of the certificate's subject alternative names matches the expected server name.
     #[error("x509: certificate is valid for {}, not {expected}", .listed.join(", "))]
     Mismatch {
-        /// The certificate's names of the expected kind.
+        /// The certificate's DNS names or its IP addresses, whichever kind was expected.
         listed: Vec<String>,
         /// The expected DNS name or IP address.
         expected: String,

@@ -89,7 +89,7 @@ impl<'a> Section<'a> {
         })
     }
 
-    /// Returns the members that have not been requested so far, sorted by name.
+    /// Returns the keys that are set but that no getter has read so far, with their values, sorted.
     pub fn unknown_members(&self) -> impl Iterator<Item = (&'a String, &'a Value)> + use<'a> {
         let known = self.known.borrow();
         let used: BTreeSet<&String> = known
@@ -100,7 +100,7 @@ impl<'a> Section<'a> {
         members.filter(move |(name, _)| !used.contains(name))
     }
 
-    /// Returns the requested key that is most similar to `name`, if any is close.
+    /// Returns the known key that is most similar to `name`, as a "did you mean" suggestion.
     pub fn similar_key(&self, name: &str) -> Option<String> {
         nearest(name, self.known.borrow().iter().map(String::as_str)).map(str::to_owned)
     }
@@ -407,7 +407,7 @@ impl<'a> Section<'a> {
     }
 
     fn unknown_key_message(&self, key: &str) -> String {
-        /// If no known key is similar, the message lists the known keys, up to this many.
+        /// An unknown-key error without a suggestion lists the known keys if at most this many.
         const MAX_LISTED_KEYS: usize = 12;
         if let Some(suggestion) = self.similar_key(key) {
             return format!("is not a known key; did you mean `{suggestion}`?");

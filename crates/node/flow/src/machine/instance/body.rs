@@ -29,7 +29,7 @@ const BODY_OVERHEAD_BYTES: usize = 2_048;
 pub(super) enum Polled {
     Suspended,
     Finished(Result<String, FlowError>),
-    /// The flow must be hospitalised for this reason.
+    /// The flow must be sent to the flow hospital. Holds the reason that the operator sees.
     NeedsOperator(String),
 }
 
@@ -66,7 +66,7 @@ impl FlowBody {
         matches!(&self.0, Residency::Unloaded { evicted_wait, .. } if evicted_wait.is_some())
     }
 
-    /// Returns the operation state, if the body is loaded.
+    /// Locks and returns the flow's `FlowState`, or `None` if the body is not in memory.
     pub(super) fn state(&self) -> Option<MutexGuard<'_, FlowState>> {
         match &self.0 {
             Residency::Loaded { state, .. } => Some(state.lock()),

@@ -58,7 +58,7 @@ pub(super) struct Commits {
 }
 
 impl Commits {
-    /// Creates the state of a flow that has committed nothing yet.
+    /// Creates the commit tracker for a flow that has committed nothing yet.
     pub(super) fn new(header: DurableHeader) -> Self {
         Self {
             is_stored: false,

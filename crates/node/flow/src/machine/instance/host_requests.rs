@@ -40,7 +40,7 @@ impl HostRequests {
         self.failure.as_ref()
     }
 
-    /// Starts an attempt. Returns false if an earlier request is still outstanding.
+    /// Marks a host request as in flight. Returns false if an earlier one is still outstanding.
     pub(super) fn try_begin(&mut self) -> bool {
         if self.state != RequestState::Idle {
             return false;

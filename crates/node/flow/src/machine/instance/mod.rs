@@ -41,7 +41,7 @@ use commits::{AfterCommit, Commits, DurableHeader};
 use host_requests::{HostRequests, RequestState, Verdict};
 use loads::Loads;
 
-/// A command from an operator.
+/// An operator's command to kill, pause or retry a flow.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Command {
     Kill,
@@ -62,7 +62,7 @@ pub(super) struct FlowInstance {
     start: FlowStart,
     /// The entropy seed, kept to restart the body of a flow that has no durable state yet.
     seed: [u8; 32],
-    /// Never a terminal status, because a flow is removed as soon as its final commit is durable.
+    /// The flow's status. Never terminal, as a flow is removed once its final commit is durable.
     status: FlowStatus,
     since: Timestamp,
     progress: Option<String>,
@@ -172,14 +172,14 @@ impl FlowInstance {
         instance
     }
 
-    /// Accounts for a completed load. Returns false if `checkpoint` must be ignored, because the
-    /// load was cancelled or is stale.
+    /// Records that a load of the flow from the store completed. Returns false if `checkpoint` must
+    /// be ignored, because the load was cancelled or is stale.
     pub(super) fn accept_reload(&mut self, checkpoint: &Checkpoint) -> bool {
         self.loads.complete();
         self.awaits_load() && !self.commits.is_stale(checkpoint)
     }
 
-    /// Accounts for a failed load, and hospitalises the flow if no other load can succeed.
+    /// Records that a load from the store failed. Hospitalises the flow if no other load remains.
     pub(super) fn on_not_restored(&mut self, cause: &str, env: &mut Environment) {
         self.loads.complete();
         if self.awaits_load() && self.loads.outstanding() == 0 {
@@ -188,7 +188,7 @@ impl FlowInstance {
         }
     }
 
-    /// Removes the routes to this instance, and returns the messages that must be routed again.
+    /// Stops routing messages to this flow, and returns its unrouted messages for routing again.
     pub(super) fn unroute(&mut self, env: &mut Environment) -> DeliveryQueue {
         for endpoint in self.commits.endpoints() {
             env.routes.remove(&endpoint);
@@ -575,7 +575,7 @@ impl FlowInstance {
             .map_or(0, |record| record.visits)
     }
 
-    /// Unloads the flow's body and commits `status`.
+    /// Pauses or hospitalises the flow: drops its body from memory and commits `status`.
     fn stop(&mut self, status: FlowStatus, env: &mut Environment) {
         self.unload();
         self.set_status(status, env);
@@ -645,7 +645,7 @@ impl FlowInstance {
         self.status
     }
 
-    /// Returns the time at which [`Self::on_timer`] is due.
+    /// Returns the flow's next wake-up time, at which the machine must call [`Self::on_timer`].
     pub(super) fn timer(&self) -> Option<Timestamp> {
         self.timer
     }

@@ -185,13 +185,13 @@ impl DriverHandle {
         self.snapshot().await.unwrap_or_default().1
     }
 
-    /// Returns the views of the given flows, omitting those that have finished.
+    /// Returns the current status of each of `flows`, omitting those that have finished.
     pub(crate) async fn views_of(&self, flows: Vec<FlowId>) -> Vec<FlowView> {
         let command = |reply| DriverCommand::Views(flows, reply);
         self.request(command).await.unwrap_or_default()
     }
 
-    /// Returns the view of a flow, or `None` if it is unknown or has finished.
+    /// Returns the current status of a flow, or `None` if it is unknown or has finished.
     pub(crate) async fn view(&self, flow: FlowId) -> Option<FlowView> {
         self.views_of(vec![flow]).await.pop()
     }
@@ -230,7 +230,7 @@ impl DriverHandle {
         &self.tasks
     }
 
-    /// Returns a receiver for the number of unfinished flows.
+    /// Returns a watch channel that holds the current number of unfinished flows.
     pub(crate) fn running(&self) -> watch::Receiver<usize> {
         self.running.clone()
     }

@@ -76,7 +76,7 @@ struct TrackedFlow {
 /// The result of looking up a client id in the database.
 pub(super) type LookupResult = Result<Option<FlowRecord>, quorate_storage::Error>;
 
-/// The unfinished flows, excluding responder flows.
+/// Tracks the unfinished flows that were started on this node, by flow id and by client id.
 pub(super) struct StartRegistry {
     store: Store,
     flows: HashMap<FlowId, TrackedFlow>,
@@ -146,10 +146,10 @@ impl StartRegistry {
         }
     }
 
-    /// Returns the request if a new flow can be started immediately.
+    /// Hands `request` back if the driver can start a new flow for it immediately.
     ///
-    /// A request with a client id is never returned. It is reattached to a running flow, or queued
-    /// until the client id has been looked up in the database.
+    /// A request with a client id is never handed back. It is reattached to a running flow, or
+    /// queued until the client id has been looked up in the database.
     pub(super) fn admit(&mut self, request: StartRequest) -> Option<StartRequest> {
         let request = self.reattach(request)?;
         let Some(client_id) = request.start.client_id.clone() else {

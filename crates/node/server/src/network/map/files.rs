@@ -61,7 +61,7 @@ pub enum NetworkFileError {
     TooLarge {
         /// The path of the oversized file.
         path: PathBuf,
-        /// A description of the expected content.
+        /// What the file should contain, such as `signed node info`.
         expected: &'static str,
         /// The size of the file in bytes.
         size: u64,
@@ -72,7 +72,7 @@ pub enum NetworkFileError {
     Malformed {
         /// The path of the malformed file.
         path: PathBuf,
-        /// A description of the expected content.
+        /// What the file should contain, such as `signed node info`.
         expected: &'static str,
         /// The underlying decoding error.
         source: DecodeError,
@@ -82,7 +82,7 @@ pub enum NetworkFileError {
     Rejected {
         /// The path of the rejected file.
         path: PathBuf,
-        /// A description of the expected content.
+        /// What the file should contain, such as `signed node info`.
         expected: &'static str,
         /// The reason why verification failed.
         source: NetworkError,

@@ -20,7 +20,7 @@ pub struct LocalNodeInfo<'a> {
     pub keys: &'a NodeKeys,
     /// The advertised addresses: `p2pAddress`, then `additionalP2PAddresses`.
     pub addresses: &'a [NetworkHostAndPort],
-    /// Whether the node provides the notary service whose key it holds.
+    /// Whether the node info lists the notary service identity, if the node holds its key.
     pub provides_notary_service: bool,
 }
 

@@ -129,7 +129,7 @@ impl ParametersWatcher {
         &self.known
     }
 
-    /// Waits until the accepted parameters change.
+    /// Waits until other network parameters that the node operator has accepted take effect.
     pub(super) async fn agreed(&mut self) {
         if self.agreed.changed().await.is_err() {
             std::future::pending().await

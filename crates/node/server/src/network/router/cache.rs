@@ -77,7 +77,7 @@ impl QueueDepth {
 }
 
 impl TailCache {
-    /// Accounts for messages that were in the database before this cache existed.
+    /// Adds the messages that were queued before this cache existed to the peer's queue length.
     pub(super) fn count_stored(&mut self, queue: &OutboxPeer) {
         let depth = &mut self.by_peer.entry(queue.peer.clone()).or_default().depth;
         depth.queued(queue.last_sequence);
