@@ -1,6 +1,6 @@
 //! Backups of chains, and fork detection between copies of a chain.
 //!
-//! A backup has the layout of `FileLedger.RecordLocation` but contains only `chains`. An archive of
+//! A backup has the layout of `FileLedger.Location` but contains only `chains`. An archive of
 //! pruned blocks has the same layout, so the same tools verify both. Restoring is left to the
 //! orderer, because it also affects the Raft state. Start reading at [`backup`].
 
@@ -70,13 +70,13 @@ pub struct ForkError {
 }
 
 /// Returns the directory of a channel's chain within `location`, which is a
-/// `FileLedger.RecordLocation` or a backup.
+/// `FileLedger.Location` or a backup.
 #[must_use]
 pub fn chain_dir(location: &Path, channel: &str) -> PathBuf {
     location.join("chains").join(channel)
 }
 
-/// Returns the sorted names of the channels in `location`, which is a `FileLedger.RecordLocation`
+/// Returns the sorted names of the channels in `location`, which is a `FileLedger.Location`
 /// or a backup.
 ///
 /// # Errors

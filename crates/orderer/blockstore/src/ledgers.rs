@@ -29,7 +29,7 @@ use super::{BlockStore, ChainMetrics, StoreError};
 /// The maximum length of a channel name in Fabric, in bytes.
 const MAX_NAME_BYTES: usize = 249;
 
-/// The ledgers of all channels in the `FileLedger.RecordLocation` directory. Cheap to clone.
+/// The ledgers of all channels in the `FileLedger.Location` directory. Cheap to clone.
 #[derive(Clone)]
 pub struct Ledgers {
     inner: Arc<Inner>,

@@ -1,7 +1,7 @@
 //! The block storage of the ordering service: one chain of blocks per channel, in Fabric's block
 //! file format.
 //!
-//! * [`Ledgers`] owns the `FileLedger.RecordLocation` directory. It creates and removes channels in
+//! * [`Ledgers`] owns the `FileLedger.Location` directory. It creates and removes channels in
 //!   a crash-safe way, and keeps the join blocks of channels that are still onboarding.
 //! * [`BlockStore`] is one channel's chain, and supports appending, syncing, reading, waiting for
 //!   new blocks and pruning.
