@@ -59,7 +59,7 @@ pub(super) fn spawn(control: NodeControl, clock: Clock, tasks: &Tasks) {
 /// Decides which health check results permit a watchdog heartbeat.
 #[derive(Debug, Default)]
 struct HeartbeatPolicy {
-    /// When the node was first seen to be starting or stopping, if it still is.
+    /// When the node began its current start or stop, as first observed. `None` at other times.
     transitioning_since: Option<Instant>,
 }
 

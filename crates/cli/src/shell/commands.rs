@@ -129,8 +129,8 @@ pub(super) struct ShellSession {
     /// Whether the user is at a terminal. If so, the shell resolves abbreviated names and shows
     /// flow progress.
     pub(super) interactive: bool,
-    /// The RPC methods that the shell called for the user's convenience and was denied. They are
-    /// not called again, because the node audits every denial.
+    /// The RPC methods that the shell called on its own, such as for hints, and that the node
+    /// denied. They are not called again, because the node audits every denial.
     pub(super) denied_methods: Vec<Method>,
     /// The flow whose result the current command is waiting for.
     awaited_flow: Option<FlowId>,

@@ -22,8 +22,8 @@ use serde_json::{Map, Value, json};
 
 use super::commands::{CommandError, Sink};
 
-/// The name of a Corda operation that the shell implements on top of a more general RPC method. The
-/// same applies to the next three constants.
+/// The Corda operation that finds a notary by name. The shell implements it, and the operations in
+/// the next three constants, on top of more general RPC methods.
 const NOTARY_BY_NAME: &str = "notaryPartyFromX500Name";
 const PARTIES_BY_TEXT: &str = "partiesFromName";
 const PARTY_BY_KEY: &str = "partyFromKey";
@@ -158,7 +158,7 @@ impl OperationArguments {
         Ok(value)
     }
 
-    /// Accepts Corda's name for the argument `name`.
+    /// Lets the user write the argument `name` as `corda_name`, its name in Corda's shell.
     fn accept_alias(&mut self, name: &str, corda_name: &str) {
         if !self.fields.contains_key(name)
             && let Some(value) = self.fields.remove(corda_name)
@@ -389,7 +389,7 @@ pub(super) async fn invoke(
     }
 }
 
-/// Finds the request type of `method` in the method table and prepares the call.
+/// A visitor of the RPC method table that prepares a call of `method` with the shell's arguments.
 struct TableCall<'a> {
     client: &'a Client,
     method: Method,

@@ -1,4 +1,4 @@
-//! Shares the machine between tests that start real processes.
+//! Schedules the tests that start real processes, so that timing-sensitive ones run alone.
 //!
 //! Most of these tests wait for conditions and can run beside each other. A test that asserts a
 //! tight upper bound on a real duration needs the CPUs to itself: it holds [`exclusive`], and the
@@ -27,8 +27,8 @@ pub struct Exclusive {
     _guard: RwLockWriteGuard<'static, ()>,
 }
 
-/// Blocks while an exclusive test runs. Call it once, at the start of the test: the lock is not
-/// reentrant.
+/// Waits until no exclusive test runs, and keeps them out until the guard is dropped. Call it once,
+/// at the start of the test: the lock is not reentrant.
 pub fn shared() -> Shared {
     let guard = MACHINE.read().unwrap_or_else(PoisonError::into_inner);
     Shared { _guard: guard }

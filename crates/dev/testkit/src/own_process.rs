@@ -9,8 +9,8 @@ use std::process::Command;
 /// the parent.
 const DIRECTORY_VARIABLE: &str = "TEST_CHILD_DIRECTORY";
 
-/// The child creates this file after the test. Its exit status is not enough: a run that selects no
-/// test also succeeds.
+/// The file that the child process creates once the test has passed. The exit status is not enough,
+/// because a run that selects no test also succeeds.
 const PASSED_MARKER: &str = "passed";
 
 /// Starts the calling test again in a child process, and calls `test` there. Must be the only

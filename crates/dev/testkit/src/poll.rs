@@ -13,7 +13,7 @@ const MAX_INTERVAL: Duration = Duration::from_millis(400);
 /// The result of checking a condition once: a `bool`, an `Option`, or a `Result` whose error
 /// describes the current state.
 pub trait Outcome {
-    /// The value that the wait returns.
+    /// The value that the polling function returns once the condition holds.
     type Value;
 
     /// Returns the value if the condition holds, or else a description of the state, if any.
@@ -44,7 +44,7 @@ impl<T, E: std::fmt::Display> Outcome for Result<T, E> {
     }
 }
 
-/// A condition did not hold in time.
+/// The error returned when a polled condition does not become true before its timeout.
 #[derive(Debug, thiserror::Error)]
 #[error("timed out after {timeout:?} waiting until {description}")]
 pub struct TimedOut {

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
 
-/// Names the directory in which logs are saved. `./scripts/test` sets it, and deletes it if every
-/// test passes.
+/// The environment variable that names the directory for saved logs. `./scripts/test` sets it, and
+/// deletes the directory if every test passes.
 const LOGS_VARIABLE: &str = "TEST_LOGS";
 
 /// The number of lines from the end of each log that are printed in the test's output.

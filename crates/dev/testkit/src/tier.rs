@@ -31,7 +31,7 @@ pub fn is_full() -> bool {
     tier == "full"
 }
 
-/// Selects a test parameter by tier.
+/// Returns `full` if this run is in the full test tier, and `default` otherwise.
 #[must_use]
 pub fn scale<T>(default: T, full: T) -> T {
     if is_full() { full } else { default }

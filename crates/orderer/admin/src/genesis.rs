@@ -28,7 +28,7 @@ use self::yaml::{Application, Consenter, Orderer, Organization, Policies, Scalar
 
 type Result<T, E = GenesisError> = std::result::Result<T, E>;
 
-/// The mod policy of nearly all elements: the `Admins` policy of the same group.
+/// The mod policy of nearly all configuration elements: the `Admins` policy of their own group.
 pub(crate) const ADMINS: &str = "Admins";
 /// The mod policy of elements that affect the whole ordering service.
 pub(crate) const ORDERER_ADMINS: &str = "/Channel/Orderer/Admins";

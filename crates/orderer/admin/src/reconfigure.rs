@@ -37,7 +37,7 @@ use crate::genesis::ProfileFiles;
 
 type Result<T, E = ReconfigureError> = std::result::Result<T, E>;
 
-/// The channel to change, and how to change it.
+/// A client that changes one channel's configuration, with its signers and safety settings.
 pub struct Reconfiguration<'a> {
     /// The channel, and the identity that signs and submits updates.
     pub session: &'a ChannelSession,
@@ -50,25 +50,25 @@ pub struct Reconfiguration<'a> {
     pub force: bool,
     /// Loads the certificates and MSP directories that a change names.
     pub files: &'a (dyn ProfileFiles + Sync),
-    /// Receives the progress. It must not block.
+    /// The callback that receives each progress event of an operation. It must not block.
     pub on_event: &'a (dyn Fn(Event<'_>) + Sync),
 }
 
 /// What to do with an update that has passed all checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UpdateMode {
-    /// Neither sign nor submit it.
+    /// Only check the update, without signing or submitting it.
     DryRun,
-    /// Sign it and return it, so that others can add their signatures.
+    /// Sign the update and return it unsubmitted, so that others can add their signatures.
     Prepare,
-    /// Sign it, submit it, and wait until it is committed.
+    /// Sign the update, submit it to an orderer, and wait until it is committed.
     Submit {
-        /// Whether to also wait until all remaining consenters have applied it.
+        /// Whether to also wait until all remaining consenters have applied the update.
         wait_for_all: bool,
     },
 }
 
-/// The result of a successful operation.
+/// The result of a channel reconfiguration that succeeded.
 pub enum Outcome {
     /// The channel already has the requested configuration.
     Unchanged,
@@ -83,12 +83,12 @@ pub enum Outcome {
     },
     /// The update is in effect.
     Committed {
-        /// The number of its configuration block.
+        /// The number of the configuration block in which the update took effect.
         block: BlockNumber,
     },
 }
 
-/// The progress of an operation. An `address` is the cluster address of the joining orderer.
+/// A progress event of a reconfiguration. An `address` is the joining orderer's cluster address.
 #[derive(Clone, Copy)]
 #[allow(
     missing_docs,
@@ -97,7 +97,7 @@ pub enum Outcome {
 pub enum Event<'a> {
     /// No update is needed, because the channel already has the configuration.
     Unchanged,
-    /// An update of `current` was computed and is about to be checked.
+    /// An update to the `current` configuration was computed. The safety checks come next.
     Proposed {
         current: &'a ChannelConfig,
         review: &'a UpdateReview,
@@ -125,7 +125,7 @@ pub enum Event<'a> {
     AlreadyJoined { address: &'a str },
     /// The orderer will receive the channel through its system channel.
     JoinsThroughSystemChannel { address: &'a str },
-    /// The orderer is copying blocks, and needs those up to number `last`.
+    /// The joining orderer is still copying blocks, and must reach block number `last`.
     CatchingUp {
         address: &'a str,
         info: &'a ChannelInfoResponse,
@@ -144,7 +144,7 @@ pub enum Event<'a> {
 }
 
 impl Reconfiguration<'_> {
-    /// Changes the settings that `desired` lists.
+    /// Changes the channel settings that `desired` lists. All other settings keep their values.
     ///
     /// # Errors
     /// Returns an error if the change is invalid, unsafe or unauthorised, or is not seen to take

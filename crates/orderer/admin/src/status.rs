@@ -94,7 +94,7 @@ pub struct RaftOverview {
     /// Whether this member takes part in elections. A member that is recovering from WAL loss does
     /// not.
     pub votes: bool,
-    /// The Raft IDs of the members that the leader reports as active.
+    /// The Raft IDs of the members that have recently responded to the leader.
     pub active: Vec<u64>,
     /// All members of the Raft group.
     pub consenters: Vec<ConsenterOverview>,

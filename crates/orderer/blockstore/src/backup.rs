@@ -162,8 +162,8 @@ impl ChainOnDisk {
         })
     }
 
-    /// Returns the error for block `number`, which has the hash `ours` in this chain and the hash
-    /// `theirs` at `other`.
+    /// Builds the error that reports a fork at block `number`, whose hash is `ours` in this chain
+    /// and `theirs` in the chain at `other`, an orderer's address or a directory.
     pub fn fork_error(
         &self,
         number: u64,

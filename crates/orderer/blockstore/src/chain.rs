@@ -46,7 +46,7 @@ struct Inner {
     dir: PathBuf,
     index: BlockIndex,
     readers: BlockFileReader,
-    /// The start of the chain. Replaced when old blocks are pruned.
+    /// The chain's first block and the pruned blocks that it retains. Replaced by each prune.
     base: ArcSwap<ChainBase>,
     /// Serialises prune operations.
     prune_lock: Mutex<()>,
@@ -64,13 +64,13 @@ struct Inner {
 
 /// Receives the measurements of one chain.
 pub trait ChainMetrics: Send + Sync {
-    /// Records the height, when the chain is opened and after each append.
+    /// Records the chain's height in blocks. Called when it is opened and after each append.
     fn set_height(&self, height: u64);
 
     /// Records the time from the start of a block's append until the block became durable.
     fn observe_commit(&self, duration: Duration);
 
-    /// Stops exporting the height, because the channel was removed.
+    /// Stops exporting the chain's height metric. Called when the channel is removed.
     fn remove(&self);
 }
 

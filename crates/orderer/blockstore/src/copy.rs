@@ -58,7 +58,7 @@ pub enum CopyError {
         .path.display()
     )]
     Damaged {
-        /// The number of the block expected at this position.
+        /// The number of the block that the corrupt record should contain.
         block: u64,
         /// The path of the corrupt block file.
         path: PathBuf,

@@ -81,7 +81,6 @@ impl MarkerFiles {
         Ok(names)
     }
 
-    /// Returns the path of a channel's marker file.
     /// Returns the path of a channel's marker file, which need not exist.
     pub fn path(&self, channel: &str) -> PathBuf {
         self.dir.join(format!("{channel}.{}", self.kind))

@@ -182,7 +182,7 @@ impl ChainReader {
 pub enum IndexCheck {
     /// The index entry matches the record.
     Match,
-    /// There is no index, or the block is above the index's durable height.
+    /// Nothing was compared: there is no index, or the block is above the index's durable height.
     NotCovered,
     /// The index should have an entry for the block, but has no valid one.
     MissingEntry,

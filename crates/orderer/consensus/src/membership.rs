@@ -22,13 +22,13 @@ pub enum MembershipChange {
 /// The reason why a log entry cannot be interpreted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EntryError {
-    /// The entry changes several members at once.
+    /// The entry changes several members at once (joint consensus), which is not supported.
     #[error("joint consensus changes (ConfChangeV2) are not supported")]
     JointConsensus,
     /// The membership change ends in the middle of a field.
     #[error("the membership change is truncated")]
     Truncated,
-    /// The membership change has an invalid field, which the text describes.
+    /// The membership change has an invalid field. The string describes the defect.
     #[error("{0}")]
     Malformed(&'static str),
 }

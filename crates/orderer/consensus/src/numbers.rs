@@ -41,12 +41,12 @@ number! {
 }
 
 impl RaftId {
-    /// The id that no member has. As a leader's id, it means that no leader is known.
+    /// The Raft id that no member has. As a leader's id, it means that no leader is known.
     pub const NONE: Self = Self(0);
 }
 
 impl Term {
-    /// The term before the first one.
+    /// Term 0, in which a member is before it has learned of any Raft term.
     pub const ZERO: Self = Self(0);
 }
 

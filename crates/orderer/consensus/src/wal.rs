@@ -92,12 +92,12 @@ impl WalWrite {
     }
 }
 
-/// Whether a member still has all the votes and acknowledgements that it has sent.
+/// Whether a member's WAL still records every vote and acknowledgement that the member has sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RecoveryState {
     /// The member's WAL is complete, and the member takes part in elections.
     Normal,
-    /// The member is new, or has lost all its data and cannot detect that.
+    /// The member started with an empty log. It cannot detect whether it is new or lost its data.
     Joining(CatchUpTarget),
     /// The member is known to have lost its WAL and has not caught up yet.
     Recovering(CatchUpTarget),
@@ -313,7 +313,7 @@ pub enum WalError {
     },
 }
 
-/// What is wrong with stored data. The text names the part that is affected.
+/// A defect in the WAL or a snapshot file. A variant's string names the affected part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WalDefect {
     /// A record is incomplete or fails its checksum, as after a torn write.
@@ -381,7 +381,7 @@ enum WriterHandle {
         sender: Option<SyncSender<Box<WriteRequest>>>,
         thread: Option<JoinHandle<()>>,
     },
-    /// Writes synchronously on the caller's thread.
+    /// Writes to the WAL on the caller's thread instead of a writer thread, for simulations.
     Inline(Mutex<WalWriter>),
 }
 

@@ -304,7 +304,7 @@ pub struct OrdererEndpoint {
     pub tls_cas: Arc<[Certificate]>,
 }
 
-/// Omits the policies and the MSPs, which are of no use in a log.
+/// Omits the policies and the MSPs from the `Debug` output, because they are of no use in a log.
 impl fmt::Debug for ChannelConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ChannelConfig")

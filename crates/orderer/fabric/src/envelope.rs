@@ -208,7 +208,7 @@ pub struct ChannelHeader {
     pub channel_id: String,
     /// The transaction ID.
     pub tx_id: String,
-    /// The epoch, always 0 in practice.
+    /// Fabric's `epoch` header field, which is always 0 in practice.
     pub epoch: u64,
     /// Additional data whose format depends on the header type.
     pub extension: Bytes,

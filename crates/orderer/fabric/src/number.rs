@@ -14,7 +14,7 @@ impl BlockNumber {
     /// The number of the genesis block, and the height of an empty chain.
     pub const ZERO: Self = Self(0);
 
-    /// The highest number. As the end of a deliver request, it means that there is no end.
+    /// The highest block number. As the stop of a Deliver request, it makes the request endless.
     pub const MAX: Self = Self(u64::MAX);
 
     /// Returns the number of the preceding block, or `None` for the genesis block.
@@ -27,7 +27,7 @@ impl BlockNumber {
         self.0.checked_add(1).map(Self)
     }
 
-    /// Returns the number that is `blocks` later, but at most [`Self::MAX`].
+    /// Returns this block number plus `blocks`, but at most [`Self::MAX`].
     #[must_use]
     pub fn saturating_add(self, blocks: u64) -> Self {
         Self(self.0.saturating_add(blocks))

@@ -191,7 +191,7 @@ enum LookupError {
 /// The outcome of sending a consensus message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SendOutcome {
-    /// The message is queued behind the messages sent before it.
+    /// The message is in the send queue, behind earlier messages. It may still be lost.
     Queued,
     /// This message or earlier messages to the same consenter were lost. The consenter should be
     /// reported to Raft as unreachable.

@@ -61,7 +61,7 @@ const PAID: i64 = 1_000;
 const PAID_DURING_FAILOVER: i64 = 500;
 const PAID_BACK: i64 = 200;
 
-/// Adds PartyB to `plan` and runs the demo. `balanced` puts PartyB's instances behind HAProxy.
+/// Adds PartyB to the network `plan` and runs the demo, behind HAProxy if `balanced` is set.
 pub(super) async fn run(
     mut plan: NetworkSpec,
     balanced: bool,

@@ -40,7 +40,7 @@ pub struct LocalNode {
     pub ports: Ports,
     /// The base directory.
     pub directory: PathBuf,
-    /// The original text of `node.conf`.
+    /// The text of `node.conf` as first generated, before any call of `configure`.
     pub configuration: String,
     /// The database that all instances of the node share.
     pub database: DatabaseLocation,
@@ -161,7 +161,7 @@ impl LocalNode {
         status.with_context(|| format!("node {} was not started", self.label))
     }
 
-    /// Waits until the process exits, if it is running.
+    /// Waits until the process exits. Returns at once if it is not running.
     pub(super) async fn reap(&mut self) -> Result<()> {
         if self.is_running()? {
             self.process.exit_status = self.process.child.wait_or_kill(TIMEOUT).await?;

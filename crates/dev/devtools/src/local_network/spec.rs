@@ -69,7 +69,7 @@ pub enum Role {
 pub struct NodeSpec {
     /// The organisation in the node's legal name.
     pub organisation: &'static str,
-    /// By default, only the organisation `Notary` is a notary.
+    /// Whether the node is a notary. By default, only the organisation `Notary` is one.
     pub role: Role,
     /// Extra `mutualExclusionConfiguration` settings, one entry per instance. A node with a single
     /// instance does not use mutual exclusion.
@@ -212,13 +212,13 @@ database {{ runMigration = true }}
 /// The ports on which an instance or a load balancer listens, on 127.0.0.1.
 #[derive(Debug, Clone)]
 pub struct Ports {
-    /// For peers.
+    /// The port on which other nodes connect.
     pub p2p: u16,
-    /// For RPC clients.
+    /// The port on which RPC clients connect.
     pub rpc: u16,
-    /// For the HTTP API.
+    /// The port of the HTTP API.
     pub web: u16,
-    /// For health checks and metrics. A load balancer does not use it.
+    /// The port for health checks and metrics. A load balancer does not listen on it.
     pub operations: u16,
 }
 

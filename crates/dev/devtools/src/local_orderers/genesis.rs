@@ -18,7 +18,7 @@ use super::orderer::{LocalOrderer, ORDERER_MSP};
 /// The Raft and batch settings of a channel.
 #[derive(Debug, Clone, Copy)]
 pub struct ChannelSpec {
-    /// `TickInterval`, in milliseconds.
+    /// The duration of one Raft tick (`TickInterval`), in milliseconds.
     pub tick: u64,
     /// The election timeout, in ticks.
     pub election_tick: u64,
@@ -28,9 +28,9 @@ pub struct ChannelSpec {
     pub batch_timeout: u64,
     /// Maximum number of messages per block.
     pub max_message_count: u32,
-    /// Maximum size of a message.
+    /// Maximum size of a message, in bytes.
     pub absolute_max_bytes: u32,
-    /// The block size above which the block cutter cuts a block.
+    /// The block size, in bytes, above which the block cutter cuts a block.
     pub preferred_max_bytes: u32,
 }
 

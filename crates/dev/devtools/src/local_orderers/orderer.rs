@@ -32,11 +32,11 @@ const LOG_FILE: &str = "orderer.log";
 /// The ports of an orderer on 127.0.0.1.
 #[derive(Debug, Clone, Copy)]
 pub struct Ports {
-    /// Broadcast, Deliver and the cluster service.
+    /// The gRPC port, which serves Broadcast, Deliver and the cluster service.
     pub general: u16,
-    /// The channel participation API.
+    /// The admin port, which serves the channel participation API.
     pub admin: u16,
-    /// Health checks and metrics.
+    /// The operations port, which serves health checks and metrics.
     pub operations: u16,
 }
 
@@ -54,7 +54,7 @@ impl Ports {
 /// An orderer that can be started several times. Dropping it kills its process.
 #[derive(Debug)]
 pub struct LocalOrderer {
-    /// `orderer0`, `orderer1` and so on.
+    /// The orderer's name: `orderer0`, `orderer1` and so on.
     pub label: String,
     /// The ports that the initial configuration names.
     pub ports: Ports,
@@ -63,7 +63,7 @@ pub struct LocalOrderer {
     pub advertised_port: u16,
     /// The contents of `orderer.yaml`, which is written at every start.
     pub configuration: Value,
-    /// Additional environment variables for later starts.
+    /// Additional environment variables for the orderer's process, applied from its next start.
     pub environment: BTreeMap<String, String>,
     /// The directory of the orderer organisation's keys and certificates.
     organisation: PathBuf,
@@ -150,7 +150,7 @@ impl LocalOrderer {
         self.directory.join("data").join(part)
     }
 
-    /// Returns the output since the last start. Earlier output is in `orderer.1.log` and so on.
+    /// Returns the process output since its last start. Older output is in `orderer.1.log` etc.
     pub fn log(&self) -> String {
         fs::read_to_string(self.directory.join(LOG_FILE)).unwrap_or_default()
     }

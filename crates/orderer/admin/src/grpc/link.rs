@@ -104,7 +104,7 @@ impl tower::Service<http::Request<Body>> for Link {
 }
 
 impl Link {
-    /// Returns whether the connection has closed.
+    /// Returns whether the HTTP/2 connection has closed, so that no more calls can be made on it.
     pub fn is_closed(&self) -> bool {
         self.requests.is_closed()
     }

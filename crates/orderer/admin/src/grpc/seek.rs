@@ -14,11 +14,11 @@ use quorate_fabric::proto::orderer::{
 /// The start or stop position of a Deliver request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SeekTarget {
-    /// The oldest available block. As a stop position, it means the start block.
+    /// The oldest available block. As a stop position, it ends the request after the start block.
     Oldest,
     /// The newest block at the time of the request.
     Newest,
-    /// The block with this number. A stop position of [`BlockNumber::MAX`] never stops.
+    /// The block with this number. With [`BlockNumber::MAX`] as the stop, the request never ends.
     Number(BlockNumber),
     /// The next block to be written. Useful only as a start position.
     NextCommit,

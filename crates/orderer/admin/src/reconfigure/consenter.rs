@@ -37,9 +37,9 @@ pub struct ConsenterCertificates {
 /// An orderer to add to a channel's consenters.
 #[derive(Debug, Clone)]
 pub struct NewConsenter {
-    /// The `host:port` at which other orderers reach it.
+    /// The `host:port` at which other orderers reach the new orderer's cluster service.
     pub address: String,
-    /// Its TLS certificates.
+    /// The new orderer's TLS certificates, which the channel configuration will list.
     pub certificates: ConsenterCertificates,
     /// The client endpoint to publish, or `None` to leave the channel's endpoints unchanged.
     pub endpoint: Option<String>,
@@ -49,8 +49,8 @@ pub struct NewConsenter {
 
 /// The result of [`Reconfiguration::join_and_add_consenter`].
 pub enum JoinOutcome {
-    /// The update that adds the consenter was not submitted, as the [`UpdateMode`] requires. Repeat
-    /// the call once it is in effect.
+    /// The update that adds the consenter was not submitted, as the [`UpdateMode`] requires. Once
+    /// the update is in effect, call `join_and_add_consenter` again to finish.
     Pending(Outcome),
     /// The orderer is an active consenter. Holds the outcome of publishing its client endpoint.
     Active(Outcome),
@@ -74,8 +74,8 @@ enum Role {
 }
 
 impl Reconfiguration<'_> {
-    /// Adds a consenter and its client endpoint in one update. It counts towards the quorum at
-    /// once, so the caller must then join it to the channel.
+    /// Adds a consenter and its client endpoint in one update. The new consenter counts towards the
+    /// quorum at once, so the caller must then join that orderer to the channel.
     ///
     /// # Errors
     /// As [`Reconfiguration::apply`].
@@ -135,8 +135,8 @@ impl Reconfiguration<'_> {
             .map(JoinOutcome::Active)
     }
 
-    /// Removes the consenter with the cluster address `address`, and its client endpoint. Without
-    /// `endpoint`, that is derived from the address or from the endpoints' TLS certificates.
+    /// Removes the consenter with the cluster address `address`, and its client endpoint. If
+    /// `endpoint` is `None`, it is derived from `address` or from the endpoints' TLS certificates.
     ///
     /// # Errors
     /// As [`Reconfiguration::apply`].
@@ -152,8 +152,8 @@ impl Reconfiguration<'_> {
         self.change(&current, &desired).await
     }
 
-    /// Replaces the TLS certificates of the consenter with the cluster address `address`. It must
-    /// then be restarted with them.
+    /// Replaces the TLS certificates that the channel lists for the consenter with the cluster
+    /// address `address`. The operator must then restart that orderer with the new certificates.
     ///
     /// # Errors
     /// As [`Reconfiguration::apply`].

@@ -1,4 +1,4 @@
-//! The errors of a reconfiguration. A front end appends the remedies that name its own options.
+//! The errors of a channel reconfiguration. The CLI appends advice that names its own options.
 
 use std::io;
 use std::time::Duration;
@@ -64,7 +64,7 @@ pub enum ReconfigureError {
     },
     #[error("{address} is already a consenter with different certificates")]
     AlreadyAConsenter { address: String },
-    /// A rotation must name the client certificate too.
+    /// The consenter has a separate client certificate, but the rotation gives only a server one.
     #[error("{address} has different client and server certificates")]
     ClientCertificateRequired { address: String },
     #[error("unknown orderer organisation {name}; the channel has {}", .known.join(", "))]
@@ -148,7 +148,7 @@ pub enum ReconfigureError {
          it at that address"
     )]
     Isolated { address: String },
-    /// The new orderer's client endpoint is not published yet. Repeat the call to continue.
+    /// The new orderer is still copying blocks, so its endpoint is unpublished. Repeat the call.
     #[error("{address} is still catching up after {timeout:?}: {height} of {target} blocks")]
     CatchingUp {
         address: String,

@@ -35,7 +35,7 @@ pub struct ConsenterHealth {
     pub name: String,
     /// The consenter's client endpoint, or its cluster address if the endpoint is unknown.
     pub endpoint: String,
-    /// What the probe found.
+    /// Whether the probe found the consenter healthy, and if not, why.
     pub state: HealthState,
 }
 

@@ -134,7 +134,7 @@ impl ChannelSession {
     }
 }
 
-/// Selects the block to fetch and the Deliver behaviour.
+/// The block to fetch, and what the orderer does if it lacks that block or knows no leader.
 #[derive(Clone, Copy)]
 pub struct BlockRequest {
     /// The block to fetch.

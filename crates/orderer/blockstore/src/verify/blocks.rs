@@ -1,4 +1,4 @@
-//! Verifies pulled blocks.
+//! Verifies the hashes and signatures of blocks that were pulled from another orderer.
 //!
 //! Because of the hash chain, the signature of the last block in a batch authenticates all earlier
 //! blocks. A configuration block is verified against the preceding configuration and then governs

@@ -37,7 +37,7 @@ pub enum Severity {
 pub struct Finding {
     /// Whether the finding is damage or only informational.
     pub severity: Severity,
-    /// The number of the block expected at this position.
+    /// The number of the block that the chain should contain where the finding was made.
     pub block: u64,
     /// The path of the affected block file.
     pub path: PathBuf,

@@ -34,7 +34,7 @@ const WAL_LOSS_CONTEXT: Bytes = Bytes::from_static(b"LogLost");
 pub(super) struct TermProbe {
     responded: Vec<RaftId>,
     pending: Vec<RaftId>,
-    /// The pending members that are themselves probing for the term.
+    /// The members that have not reported a term because they are probing for it too.
     also_probing: Vec<RaftId>,
     ticks: usize,
 }

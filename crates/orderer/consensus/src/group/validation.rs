@@ -21,10 +21,10 @@ const MAX_INDEX_OR_TERM: u64 = 1 << 62;
 /// The reason why a Raft message was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
-    /// The message breaks the rule of the Raft protocol that the text describes.
+    /// The message breaks a rule of the Raft protocol. The string describes the violation.
     #[error("{0}")]
     Invalid(&'static str),
-    /// The message uses an optional Raft feature that this crate does not implement.
+    /// The message uses a Raft feature, named by the string, that this crate does not implement.
     #[error("{0}")]
     Unsupported(&'static str),
     /// An entry in the message cannot be interpreted.

@@ -176,7 +176,7 @@ pub enum GroupError {
         /// The leader's id, or [`RaftId::NONE`] if no leader is known.
         leader: RaftId,
     },
-    /// A leadership transfer is in progress. Retry the proposal once there is a new leader.
+    /// The leader rejects proposals while it transfers leadership. Retry once a new one leads.
     #[error("a leadership transfer is in progress; retry the proposal when it has finished")]
     Transferring,
     /// An earlier membership change has not been applied yet. Retry once it has been applied.

@@ -129,7 +129,7 @@ impl WalIndex {
         }
     }
 
-    /// Adds a durable record to the index, and marks the records that it supersedes as dead.
+    /// Adds a durable record to the index, and marks the records that it replaces as not needed.
     pub(super) fn apply(&mut self, group: GroupId, location: RecordLocation, change: IndexChange) {
         let mut index = self.groups.remove(&group).unwrap_or_else(GroupIndex::new);
         let mut released = Vec::new();

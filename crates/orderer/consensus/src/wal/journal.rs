@@ -28,7 +28,7 @@ const SLACK_SEGMENTS: u64 = 4;
 /// Extra buffer capacity for a batch's record headers, in bytes.
 const BATCH_OVERHEAD_BYTES: usize = 1024;
 
-/// The group quota value that means that live data is within its limit.
+/// The value of the per-group quota while the WAL is within its size limit: no quota applies.
 pub(super) const NO_QUOTA: u64 = u64::MAX;
 
 pub(super) struct WalWriter {

@@ -11,13 +11,13 @@ const SUPPORTED_CHANNEL_CAPABILITIES: [&str; 5] = ["V1_1", "V1_3", "V1_4_2", "V1
 /// The orderer capabilities that this orderer supports.
 const SUPPORTED_ORDERER_CAPABILITIES: [&str; 3] = ["V1_1", "V1_4_2", "V2_0"];
 
-/// The capabilities of the channel group.
+/// The Fabric feature levels, such as `V2_0`, that both orderers and peers must support.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChannelCapabilities {
     required: BTreeSet<String>,
 }
 
-/// The capabilities of the orderer group.
+/// The Fabric feature levels, such as `V2_0`, that orderers must support to serve the channel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OrdererCapabilities {
     required: BTreeSet<String>,

@@ -76,7 +76,7 @@ pub(super) struct Entry<'a> {
     pub(super) name: &'a str,
 }
 
-/// All elements of a configuration, keyed by kind and path.
+/// All elements of a configuration, under keys such as `[Value]  /Channel/Orderer/BatchSize`.
 pub(super) type Elements<'a> = BTreeMap<String, Entry<'a>>;
 
 /// The maximum total size of the element keys of one configuration, in bytes. A channel with ten

@@ -39,8 +39,8 @@ pub struct RaftOptions {
     pub snapshot_interval_size: u32,
 }
 
-/// The shortest recommended election timeout. A slow disk, a busy machine or one lost packet can
-/// trigger a shorter one.
+/// The shortest recommended election timeout. With a shorter one, a slow disk, a busy machine or
+/// one lost packet can trigger an election.
 const MIN_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest recommended election timeout. With a longer one, clients give up long before a new
 /// leader is elected.
@@ -364,10 +364,10 @@ pub fn membership_change(
     })
 }
 
-/// Returns whether a consenter change would leave the Raft group without a quorum that starting
-/// more nodes could have preserved. `consenters` is the size of the new set, and `active` lists the
-/// Raft IDs of the active nodes. A set of one or two consenters tolerates no failure anyway, so
-/// growing to that size and rotating certificates at that size are always allowed.
+/// Returns whether a consenter change would leave too few active consenters for a quorum.
+/// `consenters` is the size of the new set, and `active` lists the Raft IDs of the active nodes. A
+/// set of one or two consenters tolerates no failure anyway, so growing to that size and rotating
+/// certificates at that size are always allowed.
 #[must_use]
 pub fn loses_quorum(change: ConsenterChange, consenters: usize, active: &[u64]) -> bool {
     let quorum = consenters / 2 + 1;

@@ -102,7 +102,7 @@ pub(super) struct NodeOus {
 
 pub(super) struct NodeOu {
     pub(super) name: String,
-    /// The identifier of the CA chain that may certify this OU. If empty, any CA of the MSP may.
+    /// The hash of the CA chain that may certify this OU. If empty, any CA of the MSP may.
     pub(super) certifiers: Vec<u8>,
 }
 
@@ -110,8 +110,7 @@ pub(super) struct NodeOu {
 /// be cached.
 pub(super) struct CertValidation {
     pub(super) result: Result<(), IdentityError>,
-    /// The identifier of the CA chain that issued the certificate, or `None` if there is no valid
-    /// chain.
+    /// The hash of the CA chain that issued the certificate, or `None` if there is no valid chain.
     pub(super) certifiers: Option<Vec<u8>>,
 }
 

@@ -79,7 +79,7 @@ pub struct Unserved {
     /// The configuration against which messages are validated before they are rejected, or `None`
     /// if it is unavailable.
     pub config: Option<Arc<ChannelConfig>>,
-    /// The error text for valid messages.
+    /// The error text with which even a valid message to this channel is rejected.
     pub reason: String,
 }
 

@@ -52,8 +52,8 @@ pub trait Channel: Send + Sync {
     /// Returns the channel's block store.
     fn store(&self) -> &BlockStore;
 
-    /// Returns a watch that is `true` while the channel's ledger may be stale, which means that a
-    /// cluster of more than two consenters has no leader.
+    /// Returns a watch that is `true` while the channel's ledger may be stale, because a cluster of
+    /// more than two consenters has no leader.
     ///
     /// The watch is closed when this orderer stops serving the channel, before any other task
     /// writes to the ledger. From then on, [`Channel::config`] is no longer current.

@@ -21,8 +21,8 @@ use quorate_runtime::Clock;
 use crate::config::Throttling;
 use crate::transport::grpc::{Broadcast, Caller, Requests, Responses};
 
-/// How much unused time a client may make up in a burst, because timers are inexact and networks
-/// deliver in bursts.
+/// How much of its unused rate a client may spend in one burst, as a duration. Bursts are allowed
+/// because timers are inexact and networks deliver messages in groups.
 const BURST_ALLOWANCE: Duration = Duration::from_millis(100);
 
 /// Maximum number of clients, and of organisations, that are tracked individually. Any further ones

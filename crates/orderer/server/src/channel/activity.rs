@@ -1,4 +1,4 @@
-//! Tracks which consenters of a channel are active.
+//! Tracks which consenters of a channel are active, that is, have recently responded to the leader.
 //!
 //! The leader computes the active set and sends it to the followers. Configuration validation uses
 //! the set to reject updates that would leave the cluster without a quorum.

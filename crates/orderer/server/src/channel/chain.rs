@@ -102,7 +102,7 @@ pub(super) struct AppendedBlock {
     pub update: Option<Vec<u8>>,
     /// The new members of the cluster transport, if the block writes `ConsensusType`.
     pub members: Option<Vec<Member>>,
-    /// The change that the Raft group must commit next.
+    /// The addition or removal of a member that the block requires Raft to commit next, if any.
     pub membership: Option<MembershipChange>,
 }
 
@@ -190,7 +190,7 @@ impl Chain {
         self.tip
     }
 
-    /// Publishes the configuration and the consenters, of which those in `active` are active.
+    /// Publishes the configuration, the consenters and the `active` ones for message validation.
     pub(super) fn publish_view(&self, active: &[RaftId], outbox: &mut Outbox) {
         outbox.push(Action::PublishView(View {
             config: self.config.clone(),

@@ -50,7 +50,7 @@ impl CommittedEntries {
         }
     }
 
-    /// Skips all entries up to `index`, which a snapshot replaces.
+    /// Treats all entries up to `index` as applied, because a snapshot replaces them.
     pub(super) fn skip_to(&mut self, index: LogIndex, group: &mut Group) {
         self.buffered.retain(|buffered| buffered.index > index);
         self.advance(index, group);

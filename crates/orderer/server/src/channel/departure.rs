@@ -32,7 +32,7 @@ enum ShutdownPhase {
         /// The time at which the next consenter is asked.
         next_attempt: Duration,
     },
-    /// The channel only waits for its pending messages to complete.
+    /// The shutdown needs no leadership transfer, and waits only for pending messages.
     Draining,
 }
 

@@ -47,7 +47,7 @@ pub enum Event {
         /// The encoded `ClusterMetadata` attached to the message. May be empty.
         metadata: Bytes,
     },
-    /// The WAL write with this number and all earlier writes are durable.
+    /// The WAL write with this number, and all earlier writes, have become durable.
     Written(u64),
     /// The result of [`Action::Forward`]. Success means that the leader accepted the transaction
     /// or, if the leader sends no responses, that the connection took it.

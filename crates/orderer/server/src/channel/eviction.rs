@@ -25,7 +25,7 @@ const ADMISSION_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct EvictionSuspicion {
     label: Label,
-    /// How long the channel may be leaderless before the first check.
+    /// How long the channel may be leaderless before this orderer first asks if it was removed.
     timeout: Duration,
     vote_timeout: Duration,
     leaderless_since: Option<Duration>,
@@ -70,7 +70,7 @@ impl EvictionSuspicion {
         }
     }
 
-    /// Brings the check forward because another consenter rejected this orderer as a non-member.
+    /// Makes the eviction check due sooner, because a consenter rejected this one as a non-member.
     pub(super) fn on_rejected(&mut self, now: Duration) {
         if self.next_check > now + SUSPICION_INTERVAL {
             self.next_check = now;
@@ -117,7 +117,7 @@ impl EvictionSuspicion {
         );
     }
 
-    /// Starts an eviction check if one is due.
+    /// Asks the other orderers whether this one was removed from the channel, if a check is due.
     pub(super) fn tick(&mut self, now: Duration, group: &mut Group, outbox: &mut Outbox) {
         let Some(since) = self.leaderless_since else {
             return;

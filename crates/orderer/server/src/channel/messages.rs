@@ -17,7 +17,7 @@ use super::outbox::Outbox;
 /// Interval between error logs about a lost WAL, until a leader has restored the entries.
 const WAL_LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The state of the message exchange.
+/// Decodes, sends and holds back the Raft messages of one channel.
 #[derive(Debug)]
 pub(super) struct RaftMessages {
     label: Label,
@@ -89,7 +89,7 @@ impl RaftMessages {
         self.held.push_back((number, messages));
     }
 
-    /// Takes the oldest held messages if they depend on no WAL write after `durable`.
+    /// Takes the oldest held-back messages if they wait for WAL write `durable` or an earlier one.
     pub(super) fn release(&mut self, durable: u64) -> Option<Vec<Message>> {
         let (_, messages) = self.held.pop_front_if(|(number, _)| *number <= durable)?;
         Some(messages)

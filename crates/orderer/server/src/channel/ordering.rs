@@ -78,7 +78,7 @@ pub(super) struct Context<'a> {
 /// Limits the number of blocks that a leader has in flight.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ProposalLimit {
-    /// `MaxInflightBlocks`, or 0 while a leader that shuts down transfers leadership.
+    /// The channel's `MaxInflightBlocks`, or 0 while the leader transfers leadership to shut down.
     pub max_uncommitted: usize,
     /// The number of blocks that are committed but not yet applied.
     pub committed: usize,

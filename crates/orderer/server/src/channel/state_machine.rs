@@ -52,10 +52,10 @@ pub struct Channel {
     label: Label,
     now: Now,
     group: Group,
-    /// The role in the newest `Ready`. The group may already have a newer one.
+    /// The leader and Raft state that the last `Ready` reported. The group may be ahead of them.
     role: Role,
     halted: bool,
-    /// Only the counters are current. [`Channel::gauges`] adds the other values.
+    /// The counter metrics. The other fields are not kept current: [`Channel::gauges`] fills them.
     counters: Gauges,
     outbox: Outbox,
 
@@ -173,7 +173,7 @@ impl Channel {
         }
     }
 
-    /// Takes the fill durations of the batches that were cut since the last call.
+    /// Takes the times that batches took to fill, for the batches cut since the last call.
     pub(super) fn fill_durations(&mut self) -> Vec<Duration> {
         self.pipeline.take_fill_durations()
     }

@@ -11,9 +11,9 @@ use super::peer::Member;
 pub struct Gauges {
     /// The number of consenters.
     pub cluster_size: u64,
-    /// Whether this orderer is the leader.
+    /// Whether this orderer is the channel's Raft leader.
     pub is_leader: bool,
-    /// The number of active consenters.
+    /// The number of consenters that have recently responded to the leader.
     pub active_nodes: u64,
     /// The number of the newest block.
     pub committed_block_number: u64,
@@ -38,7 +38,7 @@ pub struct RaftStatus {
     /// Whether this member takes part in elections. A member that is recovering from WAL loss does
     /// not.
     pub can_vote: bool,
-    /// The Raft IDs of the active consenters.
+    /// The Raft IDs of the consenters that have recently responded to the leader.
     pub active: Vec<RaftId>,
     /// All consenters of the channel.
     pub consenters: Vec<Member>,

@@ -48,7 +48,7 @@ const REOPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration
 /// How long to wait for the response headers that confirm support for responses. Fabric's orderers
 /// send no headers until the stream ends.
 const NEGOTIATION_TIMEOUT: Duration = Duration::from_millis(300);
-/// A stream that stayed open this long counts as accepted, which resets the backoff.
+/// A stream that stays open this long was not rejected by the peer, so the reopen backoff resets.
 const ACCEPTED_AFTER: Duration = Duration::from_secs(1);
 
 /// Capacity of the shared heartbeat queue. It is large because all channels of a process send
@@ -154,13 +154,13 @@ struct OpenStream {
 #[derive(Default)]
 struct ResponseTracker {
     state: Mutex<ResponseState>,
-    /// Cancelled when the peer's response headers have arrived or the stream has ended.
+    /// Signals, by being cancelled, that the peer's response headers arrived or the stream ended.
     negotiated: CancellationToken,
 }
 
 #[derive(Default)]
 struct ResponseState {
-    /// Whether the peer has confirmed the requested extension.
+    /// Whether the peer has confirmed that it supports the protocol extension for this stream.
     supported: bool,
     /// The number of transactions sent before the confirmation. No caller waits for their
     /// responses.

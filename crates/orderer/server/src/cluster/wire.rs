@@ -35,7 +35,7 @@ pub(super) enum Step {
     Neither,
 }
 
-/// The bytes are not a valid `StepRequest`. The messages match those of Fabric's protobuf library.
+/// The reason why bytes are not a valid `StepRequest`, worded as in Fabric's protobuf library.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum StepDecodeError {
     #[error("proto:\u{a0}cannot parse invalid wire-format data")]

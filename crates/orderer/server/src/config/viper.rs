@@ -334,7 +334,7 @@ impl<'a> Section<'a> {
         choices[0].1
     }
 
-    /// Returns the zero value if `key` is unset or invalid.
+    /// Parses the value of `key`. Returns `T::default()` if it is unset or, with an error, invalid.
     fn parsed<T: Default>(
         &self,
         key: &str,

@@ -146,8 +146,8 @@ impl StoredChain {
         Ok(consenters.find(|consenter| context.is_own_certificate(&consenter.server_tls_cert)))
     }
 
-    /// Returns the address of the consenter that this orderer would be if it had the TLS
-    /// certificate that the channel lists. Call this only if the orderer is not a consenter.
+    /// Returns the address of the consenter entry that belongs to this orderer but lists a
+    /// different TLS certificate, if any. Call this only if the orderer is not a consenter.
     ///
     /// There are two cases. If the channel was updated but the orderer's files were not, a previous
     /// configuration lists the orderer. If the files were updated but the channel was not, the

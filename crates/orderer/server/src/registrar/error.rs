@@ -19,7 +19,7 @@ pub(super) enum ChannelError {
     Start(#[from] StartError),
     #[error(transparent)]
     Incarnation(#[from] IncarnationError),
-    /// Blocking work panicked or never ran, so it must not count as done.
+    /// A blocking task panicked or never ran, so its work must not be treated as done.
     #[error(transparent)]
     Task(#[from] TaskFailure),
     #[error("its join block is invalid")]

@@ -36,12 +36,12 @@ const BLOCKS_PER_SYNC: u64 = 100;
 /// The point that a follower must reach before it checks whether this orderer is a consenter.
 #[derive(Debug, Clone)]
 pub(crate) enum FollowTarget {
-    /// The current end of the ledger.
+    /// No blocks need to be pulled first: the target is the current end of the local ledger.
     CurrentHeight,
     /// The current end of the ledger, for an orderer that has just halted as a consenter and may
     /// become one again at once.
     CurrentHeightAfterHalt,
-    /// This block, which is the join block.
+    /// The block with which the channel was joined. The follower pulls the chain up to it.
     Block(StoredBlock),
     /// The block with this number, which removed this orderer from the consenters.
     Eviction(BlockNumber),
@@ -63,7 +63,7 @@ pub(crate) struct FollowerStart {
     /// The configuration at the end of the ledger, against which the next blocks are verified.
     /// `None` if the ledger is empty.
     pub chain_config: Option<Arc<ChannelConfig>>,
-    /// The point to reach before checking membership.
+    /// The block up to which the follower pulls before it checks whether it is a consenter.
     pub target: FollowTarget,
     /// The settings for pulling blocks.
     pub puller: PullerContext,
@@ -101,8 +101,8 @@ pub(crate) struct Follower {
     store: BlockStore,
     state: watch::Receiver<FollowerState>,
     config: watch::Receiver<Arc<ChannelConfig>>,
-    /// Always `true`, because a follower has no leader. The sender is dropped when the follower
-    /// exits.
+    /// The no-leader flag for Deliver. Always `true`, because a follower is not in the Raft group.
+    /// The sender is dropped when the follower exits.
     outage: watch::Receiver<bool>,
     rotated_address: Option<Arc<str>>,
 }
@@ -128,8 +128,8 @@ impl Follower {
         }
     }
 
-    /// Returns the address of the consenter that this orderer would be with the right TLS
-    /// certificate, if any.
+    /// Returns the address of the consenter entry that belongs to this orderer but lists a
+    /// different TLS certificate, if any.
     pub(crate) fn rotated_address(&self) -> Option<&str> {
         self.rotated_address.as_deref()
     }

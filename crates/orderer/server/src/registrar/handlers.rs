@@ -92,9 +92,9 @@ impl Registrar {
     }
 }
 
-/// Returns whether this orderer should be a consenter in this role but cannot order now. Clients
-/// must then try another consenter, so they must not get `BAD_REQUEST`, the status for unknown
-/// channels, which Fabric's gateway treats as final.
+/// Returns whether `role` means that this orderer should be a consenter but cannot order now.
+/// Clients must then try another consenter, so they must not get `BAD_REQUEST`, the status for
+/// unknown channels, which Fabric's gateway treats as final.
 fn is_degraded(role: &ChannelRole) -> bool {
     match role {
         ChannelRole::Failed { .. } => true,

@@ -25,7 +25,7 @@ pub(super) struct Inactive {
     cached: ArcSwap<CachedConfig>,
     status: InactiveStatus,
     reason: String,
-    /// Always `true`, because a channel that becomes active gets a new role object.
+    /// The no-leader flag for Deliver. Always `true`: an activated channel gets a new role object.
     outage: watch::Sender<bool>,
     rotated_address: Option<String>,
 }
@@ -97,8 +97,8 @@ impl Inactive {
         }
     }
 
-    /// Returns the address of the consenter that this orderer would be with the right TLS
-    /// certificate, if any.
+    /// Returns the address of the consenter entry that belongs to this orderer but lists a
+    /// different TLS certificate, if any.
     pub(super) fn rotated_address(&self) -> Option<&str> {
         self.rotated_address.as_deref()
     }

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 /// The name of the directory in `FileLedger.Location`, and the extension of its files.
 const KIND: &str = "incarnation";
 const VERSION: u32 = 1;
-/// Larger files are rejected as corrupt.
+/// The maximum size of an incarnation file, in bytes. A larger file is rejected as corrupt.
 const MAX_FILE_BYTES: usize = 4096;
 
 /// An error in reading or writing an incarnation file, which stores the ID of a channel's Raft
@@ -127,8 +127,8 @@ impl Incarnations {
         Ok(incarnation)
     }
 
-    /// Marks a channel's Raft group as started, so that the member does not vote unless the WAL
-    /// contains the group. Returns `false` if the file was already marked as started or continued.
+    /// Records that this orderer lost the channel's Raft state and must catch up before it votes.
+    /// Returns `false` if the file already records a started group or a reset to a new group.
     ///
     /// # Errors
     /// Returns an error if the file is corrupt or cannot be read or written.
@@ -209,8 +209,8 @@ impl Incarnation {
         Some(bytes)
     }
 
-    /// Returns whether a new Raft group should be started on a ledger that ends with block
-    /// `newest`.
+    /// Returns whether an operator reset the channel to start a new Raft group after block
+    /// `newest`, and that group has not started yet.
     pub(super) fn continues_after(&self, newest: BlockNumber) -> bool {
         !self.state.begun && self.state.continues_after == Some(newest.0)
     }

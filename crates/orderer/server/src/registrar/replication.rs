@@ -143,10 +143,10 @@ pub enum PullError {
     /// The received blocks failed hash or signature verification.
     #[error("Failed verifying received blocks: {0}")]
     Unverified(String),
-    /// The orderers have different chains, and the chosen source's chain has no majority.
+    /// The orderers' chains have forked, and the one chosen to pull from is not in the majority.
     #[error("{0}")]
     Fork(String),
-    /// The seek request could not be signed.
+    /// This orderer could not sign its Deliver request.
     #[error("Failed creating seek envelope: {0}")]
     Signing(String),
     /// There are no orderer addresses to pull from.
@@ -170,8 +170,8 @@ pub(crate) struct Puller {
     session: Option<PullSession>,
     /// Verified blocks that have not been returned yet, in order.
     ready: VecDeque<StoredBlock>,
-    /// The block that was returned last. A caller that failed to store it requests it again, but
-    /// the verifier has already advanced.
+    /// The block that `pull` returned last. It is kept because a caller that failed to store it
+    /// requests it again, and the verifier has already moved past it.
     last_returned: Option<StoredBlock>,
     /// The orderers already chosen in this round. They are chosen again only when all others have
     /// been tried, so that a fast but failing orderer cannot starve the rest.

@@ -46,15 +46,15 @@ const MAX_SMALL_CLUSTER_SIZE: usize = 2;
 /// that cycle until the channel is removed, and scripts that check for it wait for five cycles.
 const MAX_WRONG_ID_HALTS: u32 = 5;
 
-/// Wrong-ID halts that are further apart than this are unrelated, because a leader that really uses
-/// another ID retries within moments.
+/// Halts over a wrong Raft ID that are further apart than this do not count as consecutive. A
+/// leader that really addresses this orderer by another ID retries within moments.
 const WRONG_ID_WINDOW: Duration = Duration::from_secs(3600);
 
 /// A command or a channel notification for the registrar task.
 pub(super) enum RegistrarRequest {
     /// Join the channel of this configuration block.
     Join(Bytes, oneshot::Sender<Result<ChannelInfo, JoinError>>),
-    /// Remove a channel. The response resolves when the removal has finished.
+    /// Remove the named channel. The reply is a waiter that resolves when the removal has ended.
     Remove(String, oneshot::Sender<Result<RemovalWaiter, RemoveError>>),
     /// A consenter has halted.
     Halted(String, RoleEpoch, Halt),
@@ -871,8 +871,8 @@ impl RegistrarTask {
 
 enum StartedRole {
     Consenter(ChannelHandle),
-    /// The last field is the address of the consenter that this orderer would be with the right TLS
-    /// certificate, if any.
+    /// The orderer only pulls blocks. The last field is the address of the consenter entry that
+    /// belongs to this orderer but lists a different TLS certificate, if any.
     Follower(BlockStore, Arc<ChannelConfig>, Option<String>),
 }
 

@@ -42,7 +42,7 @@ pub(super) enum Fetched {
         blocks: Vec<StoredBlock>,
         last: BlockNumber,
     },
-    /// The result of a membership check, or `None` if no orderer knows.
+    /// Whether this orderer is still a consenter, or `None` if no up-to-date orderer responded.
     Membership(Option<Event>),
 }
 
@@ -50,7 +50,7 @@ pub(super) enum Fetched {
 pub(super) struct Fetcher {
     source: Arc<dyn BlockFetcher>,
     blocks: Option<BoxFuture<'static, Vec<StoredBlock>>>,
-    /// The number of the last block that `blocks` was asked for.
+    /// The number of the last block that the fetch in progress (the `blocks` field) requests.
     last: BlockNumber,
     membership: Option<BoxFuture<'static, Option<MembershipStatus>>>,
     /// Estimates the rate of a catch-up across all of its fetches.

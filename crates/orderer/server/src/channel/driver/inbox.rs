@@ -1,4 +1,4 @@
-//! Queues a channel's incoming consensus messages, and defers heartbeats while it is quiescent.
+//! Queues a channel's incoming consensus messages. An idle channel defers heartbeats to its tick.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -75,7 +75,7 @@ impl Shared {
     }
 }
 
-/// The transport's end of the queue.
+/// The sending end of a channel's consensus message queue, which the cluster transport uses.
 pub(super) struct InboxSender {
     sender: mpsc::Sender<Message>,
     shared: Arc<Shared>,
@@ -132,7 +132,7 @@ impl InboxSender {
     }
 }
 
-/// The driver's end of the queue.
+/// The receiving end of a channel's consensus message queue, which the driver task reads.
 pub(super) struct Inbox {
     receiver: mpsc::Receiver<Message>,
     shared: Arc<Shared>,

@@ -50,7 +50,7 @@ pub(super) fn submissions() -> (SubmissionSender, Submissions) {
     (SubmissionSender(sender), submissions)
 }
 
-/// The submitters' end of the queue.
+/// The sending end of a channel's queue of messages to order.
 pub(super) struct SubmissionSender(mpsc::Sender<(Submission, oneshot::Sender<SubmitResult>)>);
 
 impl SubmissionSender {
@@ -67,7 +67,7 @@ impl SubmissionSender {
     }
 }
 
-/// The driver's end of the queue. Dropping it fails all submissions that are still waiting.
+/// The receiving end of a channel's submission queue. Dropping it fails all waiting submissions.
 pub(super) struct Submissions {
     receiver: mpsc::Receiver<(Submission, oneshot::Sender<SubmitResult>)>,
     received: Vec<(Submission, oneshot::Sender<SubmitResult>)>,

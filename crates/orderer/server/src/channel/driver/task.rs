@@ -45,7 +45,7 @@ pub enum CreateChannelError {
     /// The task that writes the genesis block panicked.
     #[error(transparent)]
     Task(#[from] TaskFailure),
-    /// The orderer starts no more channels.
+    /// The orderer is shutting down and starts no more channels.
     #[error("the orderer is stopping")]
     Stopping,
     /// The requesting channel has no [`ChannelCreator`].
@@ -178,7 +178,7 @@ impl Driver {
         self.metrics.remove(self.label.channel());
     }
 
-    /// Logs a failure, and returns the reason to publish.
+    /// Logs the cause if the driver failed, and returns the halt reason for the channel's handle.
     fn report(&self, stop: Stop) -> Option<Halt> {
         let reason = match stop {
             Stop::Requested => return None,

@@ -43,12 +43,12 @@ impl RaftStateWriter {
         }
     }
 
-    /// Returns a channel's share of the WAL in bytes, if the WAL is too large.
+    /// Returns the WAL bytes that each channel may keep, or `None` if the WAL is within its limit.
     pub(super) fn quota(&self) -> Option<u64> {
         self.wal.group_quota()
     }
 
-    /// Starts a write. [`Self::written`] reports its failure, and its success if it has a `number`.
+    /// Starts a WAL write. [`Self::written`] reports any failure, but success only with a `number`.
     pub(super) fn persist(
         &self,
         number: Option<u64>,

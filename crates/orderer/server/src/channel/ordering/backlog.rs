@@ -7,7 +7,7 @@ use crate::channel::Submission;
 use crate::channel::events::Ticket;
 use crate::channel::label::log;
 
-/// The parked submissions and the messages to retry, each in arrival order.
+/// The new submissions and the retries that wait to be ordered or forwarded, each in arrival order.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     /// Submissions that were already dequeued when the channel had to pause.
@@ -70,7 +70,7 @@ impl Backlog {
         }
     }
 
-    /// Drops the parked submissions and returns their tickets.
+    /// Drops the submissions that were waiting to be accepted, and returns their tickets.
     pub(super) fn drain_parked(&mut self) -> impl Iterator<Item = Ticket> {
         self.parked.drain(..).map(|(ticket, _)| ticket)
     }

@@ -86,7 +86,7 @@ impl Batcher {
         Some(batch)
     }
 
-    /// Returns the pending messages without counting them as a batch.
+    /// Removes and returns the pending batch's messages without recording a batch fill duration.
     pub(super) fn abandon(&mut self) -> Vec<AcceptedMessage> {
         self.deadline = None;
         self.is_overdue = false;

@@ -45,9 +45,9 @@ pub(super) struct Forwarder {
     forwards: BTreeMap<ForwardId, PendingForward>,
     last_id: u64,
     waiters: CommitWaiters,
-    /// Whether the leader is assumed not to support term restrictions.
+    /// Whether the leader is assumed unable to restrict a message to one Raft term, as in Fabric.
     leader_ignores_terms: bool,
-    /// No retained message belongs to a term before this one.
+    /// A lower bound on the Raft terms of the messages that this follower keeps for resending.
     oldest_retained_term: Term,
 }
 
@@ -68,7 +68,7 @@ impl Forwarder {
         self.forwards.len() < MAX_FORWARDS
     }
 
-    /// Returns whether there is room for both another forward and another waiting submitter.
+    /// Returns whether another message may be forwarded: `MAX_FORWARDS` and `MAX_WAITING` allow it.
     pub(super) fn has_room(&self) -> bool {
         self.can_forward() && self.waiters.by_ticket.len() < MAX_WAITING
     }
@@ -140,8 +140,8 @@ impl Forwarder {
         });
     }
 
-    /// Handles the result of a forward. If it failed for a configuration update, returns that
-    /// update.
+    /// Handles the result of forwarding a message to the leader. If a configuration update could
+    /// not be forwarded, returns its ID so that the caller can retry it.
     pub(super) fn on_result(
         &mut self,
         id: ForwardId,

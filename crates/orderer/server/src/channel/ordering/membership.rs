@@ -57,7 +57,7 @@ impl MembershipProposal {
         }
     }
 
-    /// Repeats the proposal, which Raft may have dropped.
+    /// Proposes the pending membership change again, because Raft may have dropped the proposal.
     pub(super) fn tick(&self, cx: &mut Context<'_>) {
         if let (Some(change), None) = (self.change, self.removal_deadline) {
             propose(change, cx);

@@ -87,7 +87,7 @@ impl Pipeline {
         self.batcher.take_fill_durations()
     }
 
-    /// Accepts, parks or rejects a submission.
+    /// Accepts a submission, queues it if it cannot proceed now, or rejects it if no leader exists.
     pub(in crate::channel) fn submit(
         &mut self,
         ticket: Ticket,

@@ -84,8 +84,8 @@ impl Proposer {
         self.in_flight.len().saturating_sub(limit.committed)
     }
 
-    /// Returns whether this leader does not accept requests yet, but no longer waits for the
-    /// outcome of any proposal.
+    /// Returns whether this leader may start to accept requests now: it has applied an entry of its
+    /// own term, has no proposal in flight, and is neither paused nor already accepting them.
     pub(super) fn can_start_serving(&self) -> bool {
         // Proposals of earlier terms are resolved by now. Proposals of this term that Raft accepted
         // before it dropped one will commit with their block numbers, so wait for them.

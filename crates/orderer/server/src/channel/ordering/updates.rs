@@ -62,7 +62,7 @@ enum Stage {
     /// The update removes this leader or rotates its certificate, so leadership is being
     /// transferred first.
     AwaitingTransfer,
-    /// This orderer has proposed the update.
+    /// This orderer has proposed the update's block to Raft, and waits for it to commit.
     InFlight,
 }
 
