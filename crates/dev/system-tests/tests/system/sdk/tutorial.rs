@@ -58,10 +58,10 @@ fn network_guide_commands_work() {
     let transcript = fs::read_to_string(log).unwrap();
     assert!(status.success(), "{status}: {transcript}");
     for seen in [
-        "amount: \"30.25 GBP\"",
+        "amount: 30.25 GBP\n",
         "\"reattached\":false",
         "\"result\":{\"amount\":\"9.75 GBP\"",
-        "amount: \"60.00 GBP\"",
+        "amount: 60.00 GBP\n",
     ] {
         assert!(transcript.contains(seen), "no {seen} in {transcript}");
     }
