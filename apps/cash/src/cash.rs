@@ -39,7 +39,7 @@ pub const EXIT: &str = "cash.Exit";
 /// contracts.
 const COMMAND_PREFIX: &str = "cash.";
 
-/// The name of the cash schema. The constants that follow are the columns used for coin selection.
+/// The name of the cash table's schema, by which vault queries for coin selection refer to it.
 pub(crate) const SCHEMA: &str = "cash";
 pub(crate) const CURRENCY: &str = "currency";
 pub(crate) const AMOUNT: &str = "amount";
@@ -114,7 +114,7 @@ impl ContractState for Cash {
 }
 
 impl Cash {
-    /// Returns the token of this cash. Cash with the same token is fungible.
+    /// Returns the currency, issuer and issuance reference, which fungible cash has in common.
     pub fn token(&self) -> Token {
         Token {
             currency: self.amount.currency,
@@ -207,7 +207,7 @@ pub struct Token {
 }
 
 impl Token {
-    /// Creates a cash state with `quantity` minor units of this token, owned by `owner`.
+    /// Creates a cash state for `owner` with `quantity` minor units of this kind of cash.
     pub fn held_by(&self, owner: &Party, quantity: i64) -> Cash {
         Cash {
             amount: Amount::new(quantity, self.currency),
@@ -231,7 +231,7 @@ impl fmt::Display for Token {
 /// The payload of an [`ISSUE`] command, which names the kind of cash being issued.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum IssueData {
-    /// The first format of the `cash.Issue` command's payload.
+    /// Version 1 of the `cash.Issue` command's data, which identifies the cash being issued.
     V1 {
         /// The currency, issuer and issuance reference of the cash being issued.
         token: Token,
@@ -241,7 +241,7 @@ pub enum IssueData {
 /// The payload of an [`EXIT`] command, which states the cash being removed from circulation.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum ExitData {
-    /// The first format of the `cash.Exit` command's payload.
+    /// Version 1 of the `cash.Exit` command's data, which states the cash leaving circulation.
     V1 {
         /// The currency, issuer and issuance reference of the cash being removed from circulation.
         token: Token,
@@ -250,7 +250,7 @@ pub enum ExitData {
     },
 }
 
-/// Creates the command that issues `token`. The issuer must sign it.
+/// Creates the command that issues cash of the kind `token`. The issuer must sign it.
 pub fn issue_command(token: &Token) -> Command {
     let data = IssueData::V1 {
         token: token.clone(),
@@ -380,7 +380,8 @@ impl CashCommands {
     }
 }
 
-/// The input owners and the input and output totals (in minor units) of one token in a transaction.
+/// The input owners and the input and output totals (in minor units) of one kind of fungible cash
+/// (same currency, issuer and issuance reference) in a transaction.
 #[derive(Default)]
 struct TokenGroup {
     owners: BTreeSet<PublicKey>,

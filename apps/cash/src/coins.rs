@@ -27,7 +27,7 @@ pub(crate) struct Coins {
     states: Vec<(StateRef, Cash)>,
 }
 
-/// The division of selected coins into a spent part and a remainder, per token and in minor units.
+/// The division of selected cash into a spent part and change, in minor units per kind of cash.
 pub(crate) struct Split {
     pub(crate) spent: BTreeMap<Token, i64>,
     pub(crate) remainder: BTreeMap<Token, i64>,
@@ -155,7 +155,7 @@ impl Coins {
         Ok((builder, split.change))
     }
 
-    /// Adds the coins to a transaction as inputs.
+    /// Adds the selected cash states to a transaction as inputs.
     pub(crate) fn add_inputs(&self, builder: TransactionBuilder) -> TransactionBuilder {
         let references = self.states.iter().map(|(reference, _)| *reference);
         references.fold(builder, TransactionBuilder::add_input)
@@ -186,7 +186,7 @@ impl CoinFilter<'_> {
     }
 }
 
-/// Adds one cash output per token in `sums` to a transaction, each owned by `owner`.
+/// Adds one output owned by `owner` for each kind of cash (currency and issuance) in `sums`.
 pub(crate) fn add_outputs(
     builder: TransactionBuilder,
     sums: &BTreeMap<Token, i64>,

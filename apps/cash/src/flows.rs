@@ -23,7 +23,7 @@ use crate::coins::{self, CoinFilter, Coins, failed};
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Issue {
-    /// The amount to issue, in major units.
+    /// The amount of cash to issue, in major units such as pounds.
     pub amount: Decimal,
     /// The currency to issue.
     pub currency: Currency,
@@ -76,7 +76,7 @@ impl Flow for Issue {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Payment {
-    /// The amount to pay, in major units.
+    /// The amount of cash to pay, in major units such as pounds.
     pub amount: Decimal,
     /// The currency of the payment.
     pub currency: Currency,
@@ -231,7 +231,7 @@ pub(crate) fn check_output_contracts(
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct IssueAndPay {
-    /// The amount to issue and pay, in major units.
+    /// The amount of cash to issue and pay, in major units such as pounds.
     pub amount: Decimal,
     /// The currency to issue and pay.
     pub currency: Currency,

@@ -35,8 +35,7 @@ pub const SETTLE: &str = "iou.Settle";
 /// The prefix of this contract's command kinds.
 const COMMAND_PREFIX: &str = "iou.";
 
-/// The name of the IOU schema. The constants that follow are the columns by which flows look up an
-/// IOU.
+/// The name of the IOU table's schema, by which vault queries that look up an IOU refer to it.
 pub(crate) const SCHEMA: &str = "iou";
 pub(crate) const ID: &str = "linear_id";
 pub(crate) const LENDER_KEY: &str = "lender_key";
@@ -162,7 +161,7 @@ impl Iou {
 /// The payload of every IOU command (issue, transfer and settle), which identifies the IOU.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum IouData {
-    /// The first format of an IOU command's payload, which holds only the IOU's linear ID.
+    /// Version 1 of the data in every IOU command, which identifies the IOU that it applies to.
     V1 {
         /// The linear ID of the IOU to which the command applies.
         id: UniqueId,

@@ -31,7 +31,7 @@ use crate::iou::{self, Iou, IouData};
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct IssueIou {
-    /// The amount owed, in major units.
+    /// The amount that the borrower owes, in major units such as pounds.
     pub amount: Decimal,
     /// The currency of the debt.
     pub currency: Currency,
@@ -128,7 +128,7 @@ impl Responder for IssueIouResponder {
 pub struct SettleIou {
     /// The linear ID of the IOU to settle.
     pub iou: UniqueId,
-    /// The amount to pay, in major units. Defaults to the whole outstanding amount.
+    /// The amount to repay, in major units such as pounds. Defaults to all that is still owed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub amount: Option<Decimal>,
 }
@@ -239,9 +239,9 @@ async fn check_settlement(
 pub struct Swap {
     /// The linear ID of the IOU to buy.
     pub iou: UniqueId,
-    /// The price, in major units.
+    /// The price that this node offers for the IOU, in major units such as pounds.
     pub amount: Decimal,
-    /// The currency of the price.
+    /// The currency of the price offered for the IOU.
     pub currency: Currency,
     /// The legal name of the current lender, which sells the IOU.
     pub seller: X500Name,
@@ -254,7 +254,7 @@ pub struct SwapResult {
     pub tx: TxId,
     /// The linear ID of the IOU, whose lender is now this node.
     pub iou: UniqueId,
-    /// The price paid.
+    /// The price paid for the IOU.
     pub price: Amount,
 }
 

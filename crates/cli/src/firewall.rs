@@ -237,7 +237,7 @@ fn spawn_status_reporter(handle: FirewallHandle, tasks: &Tasks) {
     });
 }
 
-/// The output directory and passwords for the key stores of one internal link.
+/// The output directory and passwords for the key stores of a bridge's link to a float or node.
 struct KeyFiles {
     dir: PathBuf,
     key_store_password: Zeroizing<String>,
@@ -262,7 +262,8 @@ impl KeyFiles {
         )
     }
 
-    /// Fails if any of the stores already exists. Mixing new and old stores would break the link.
+    /// Fails if a key store to be generated exists. Mixing new and old ones would break the TLS
+    /// link.
     fn check_not_existing(&self, names: &[&str]) -> Result<()> {
         for name in names {
             let (key_store, trust_store) = self.paths(name);

@@ -9,7 +9,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// The exit code of a misconfigured node or firewall. Restarting it will not help.
 pub(crate) const MISCONFIGURED: u8 = 78;
-/// The exit code of a node that found the lease held and is configured not to wait for it.
+/// The exit code of a node that is configured to exit because another instance is already active.
 pub(crate) const LEASE_HELD: u8 = 75;
 
 /// The environment variable for the configuration obfuscation seed. This and the passphrase

@@ -33,7 +33,7 @@ use self::output::{OutputFormat, escape_controls};
 /// Maximum length of a script line, in bytes.
 const MAX_LINE_BYTES: usize = 1024 * 1024;
 
-/// How long connecting may take before the shell prints why it is still waiting.
+/// How long connecting to the node may take before the shell prints why it is still waiting.
 const CONNECT_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 /// Connect to a running node to start flows, query the vault and administer it.

@@ -88,7 +88,7 @@ fn parse_seconds(text: &str) -> Result<Duration> {
     let seconds: f64 = text.parse().context("expected a number of seconds")?;
     match Duration::try_from_secs_f64(seconds) {
         Ok(duration) if !duration.is_zero() => Ok(duration),
-        _ => bail!("must be more than zero seconds"),
+        _ => bail!("the duration must be more than zero seconds"),
     }
 }
 
@@ -148,7 +148,7 @@ fn base_directory_from_command(parser: clap::Command, command: &[String]) -> Res
 type PendingCheck = std::pin::Pin<Box<dyn Future<Output = NodeHealth> + Send>>;
 
 /// Feeds events to the [`Supervisor`] and performs its actions until it finishes. Cancelling this
-/// future leaves the child running.
+/// future leaves the node process running.
 async fn supervise(
     limits: SupervisorLimits,
     base: &Path,
@@ -240,7 +240,7 @@ fn send_signal(child: Option<&Child>, signal: Signal) {
     }
 }
 
-/// Writes a timestamped line to standard error, which is shared with the child.
+/// Writes a timestamped line to standard error, which is shared with the supervised node process.
 fn log(text: &str) {
     let now = OffsetDateTime::now_utc()
         .format(&Rfc3339)

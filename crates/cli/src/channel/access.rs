@@ -112,7 +112,7 @@ impl ChannelAccess {
         Duration::from_secs(self.timeout)
     }
 
-    /// Returns how far back in time TLS certificates are verified.
+    /// Returns how far the clock is set back to verify TLS certificates, so that expired ones pass.
     pub(super) fn time_shift(&self) -> Duration {
         Duration::from_secs(self.tls_handshake_time_shift)
     }

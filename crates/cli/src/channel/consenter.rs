@@ -237,7 +237,7 @@ pub(super) async fn run(command: Command) -> Result<ExitCode> {
     }
     if !failed.is_empty() {
         bail!(
-            "succeeded in {} of {} channels; failed in {}",
+            "the consenter change succeeded in {} of {} channels; failed in {}",
             channels.len() - failed.len(),
             channels.len(),
             failed.join(",")

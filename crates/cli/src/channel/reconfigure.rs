@@ -50,19 +50,18 @@ pub(super) struct UpdateOptions {
 }
 
 impl UpdateOptions {
-    /// Returns whether the update is written to a file (`--output`).
+    /// Returns whether the channel configuration update is written to a file (`--output`).
     pub(super) fn writes_file(&self) -> bool {
         self.output.is_some()
     }
 
-    /// Returns whether the update is submitted to the channel, rather than only shown or written to
-    /// a file.
+    /// Returns whether the configuration update is submitted, rather than only shown or saved.
     pub(super) fn submits(&self) -> bool {
         !self.dry_run && self.output.is_none()
     }
 
-    /// Runs `change` on the channel and prints its progress and outcome. Files that the change
-    /// names are relative to `dir`.
+    /// Applies the configuration `change` to the channel and prints its progress and outcome. Files
+    /// that the change names are relative to `dir`.
     pub(super) async fn run(
         &self,
         access: &ChannelAccess,
@@ -266,7 +265,7 @@ fn explain(error: &ReconfigureError, access: &ChannelAccess, msp: &LocalMsp) -> 
     })
 }
 
-/// Prints the changes, the applicable policies and the signers so far.
+/// Prints a channel configuration update's changes, the policies it must satisfy and its signers.
 fn print_summary(current: &ChannelConfig, review: &UpdateReview) {
     let (before, after) = (current.proto(), review.next.proto());
     show!(
@@ -298,7 +297,7 @@ fn indent(text: &str) -> String {
     text.lines().map(|line| format!("  {line}\n")).collect()
 }
 
-/// Writes a signed update to a new file.
+/// Writes a signed channel configuration update to a new file.
 fn write_update(path: &Path, envelope: &RawEnvelope, review: &UpdateReview) -> Result<()> {
     match write_atomically(path, envelope.encoded(), IfExists::Fail) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => bail!(
@@ -317,7 +316,7 @@ fn write_update(path: &Path, envelope: &RawEnvelope, review: &UpdateReview) -> R
     Ok(())
 }
 
-/// Prints the commands for signing and submitting the update file.
+/// Prints the commands for signing and submitting a channel configuration update file.
 fn print_next_steps(path: &Path, review: &UpdateReview, access: &ChannelAccess) {
     let (file, access_flags) = (path.display(), access.to_command_line());
     if review.is_authorised() {

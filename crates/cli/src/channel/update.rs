@@ -180,9 +180,9 @@ fn load_config_block(path: &Path) -> Result<ChannelConfig> {
     ChannelConfig::from_block(&block).with_context(name)
 }
 
-/// Rejects a new signature that contributes to no policy, so that the signer learns of the problem
-/// immediately. If the channel configuration is unknown, only warns when the signer is not an
-/// administrator, which most policies require.
+/// Rejects a new signature on a configuration update if it contributes to no policy, so that the
+/// signer learns of the problem immediately. If the channel configuration is unknown, only warns
+/// when the signer is not an administrator, which most policies require.
 fn check_signature_counts(
     msp: &LocalMsp,
     signed: &ConfigUpdateEnvelope,
@@ -224,8 +224,9 @@ fn is_admin(msp: &LocalMsp) -> bool {
     msp.identity().satisfies(&principal).is_ok()
 }
 
-/// Prints the update before it is signed. If `config` is given, prints the differences and the
-/// policy evaluation and returns that evaluation. Otherwise prints the raw update.
+/// Prints a channel configuration update before it is signed. If `config` is given, prints the
+/// differences and the policy evaluation and returns that evaluation. Otherwise prints the raw
+/// update.
 fn print_update(
     arguments: &SignArguments,
     channel: &str,

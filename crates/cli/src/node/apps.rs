@@ -14,7 +14,7 @@ pub(super) fn built_in() -> Vec<Arc<dyn App>> {
     vec![Arc::new(quorate_cash::CashApp)]
 }
 
-/// Returns the built-in applications, except those that one of `apps` replaces by having its name.
+/// Returns the built-in applications, except those that have the same name as one of `apps`.
 pub(super) fn built_in_except(apps: &[Arc<dyn App>]) -> Vec<Arc<dyn App>> {
     let mut others = built_in();
     others.retain(|other| apps.iter().all(|app| app.name() != other.name()));

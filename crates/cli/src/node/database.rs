@@ -128,10 +128,10 @@ enum EngineName {
     Sqlite,
 }
 
-/// The exit code when migrations are pending.
+/// The exit code of `quorate database` when schema migrations are pending.
 const NOT_CURRENT: u8 = 2;
 
-/// The exit code when the requested state is not spent.
+/// The exit code of `quorate database` when the notary has no record that the given state is spent.
 const NOT_SPENT: u8 = 1;
 const CORRUPT: u8 = 3;
 
@@ -330,7 +330,7 @@ async fn mark_restored(arguments: &Arguments, store: &Store) -> Result<ExitCode>
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints the matching audit records, oldest first. Reads them in pages, because there may be
+/// Prints the matching RPC audit records, oldest first. Reads them in pages, because there may be
 /// millions. Returns whether any record matched.
 async fn print_rpc_audit(selection: &AuditSelection, store: &Store) -> Result<bool> {
     let filter = RpcAuditFilter {
@@ -369,8 +369,8 @@ async fn print_rpc_audit(selection: &AuditSelection, store: &Store) -> Result<bo
     }
 }
 
-/// Prints all spent states and their count. Returns a failure exit code if a consuming transaction
-/// is missing from the database.
+/// Prints all of a notary's spent states and their count. Returns a failure exit code if a
+/// consuming transaction is missing from the database.
 async fn print_spent_states(json: bool, store: &Store) -> Result<ExitCode> {
     let mut out = BufWriter::new(io::stdout());
     let (mut after, mut count, mut corrupt) = (None, 0_u64, 0_u64);
@@ -477,7 +477,7 @@ fn load_configuration(arguments: &Arguments) -> Result<NodeConfiguration> {
         .load_configuration(OnUnknownKeys::default())
 }
 
-/// Returns the configuration of the database that `mode` selects.
+/// Returns the configuration of the node's or the notary's shared database, as `mode` selects.
 fn select_database(
     configuration: &NodeConfiguration,
     mode: Mode,

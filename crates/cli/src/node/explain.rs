@@ -15,7 +15,7 @@ use crate::service::{LEASE_HELD, MISCONFIGURED};
 /// The user guide page that has one section per error code.
 const GUIDE_PAGE: &str = include_str!("../../../../docs/reference/error-codes.md");
 
-/// The exit code for an error that a restart may resolve.
+/// The node's exit code for an error that a restart may resolve.
 const FAILED: u8 = 1;
 
 /// Returns the error code of a node failure and whether the failure is permanent.
@@ -69,7 +69,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns each error code with its explanation, in the order of the guide page.
+/// Returns each node error code with its explanation, in the order of the user guide.
 fn sections() -> impl Iterator<Item = (&'static str, &'static str)> {
     GUIDE_PAGE
         .split("\n## ")

@@ -61,7 +61,8 @@ const CRITICAL: u8 = 2;
 const UNKNOWN: u8 = 3;
 
 /// Prints a one-line health report and returns a Nagios plugin exit code: 0 if healthy, 1 if
-/// starting, stopping, draining or handed over, 2 if unhealthy and 3 if unknown.
+/// starting, stopping, draining or left without a successor after handing over the active role, 2
+/// if unhealthy and 3 if unknown.
 pub(super) async fn run(location: &NodeLocation) -> ExitCode {
     let base = match location.base_dir() {
         Ok(base) => base,

@@ -248,8 +248,8 @@ async fn restore_channel(
     Ok(())
 }
 
-/// Compares the backup with each of the channel's orderers at the newest block that both have.
-/// Returns the greatest height among the orderers that responded.
+/// Compares the ledger backup with each of the channel's orderers at the newest block that both
+/// have. Returns the greatest height among the orderers that responded.
 async fn check_against_orderers(
     candidate: &ChainOnDisk,
     options: &config::Options,

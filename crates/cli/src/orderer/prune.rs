@@ -15,7 +15,7 @@ use quorate_blockstore::{
 use quorate_fabric::BlockNumber;
 use quorate_orderer::config;
 
-/// Timeout for a running orderer to remove the block files.
+/// Timeout for a running orderer to remove the block files that were archived by pruning.
 const PRUNE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Args)]

@@ -22,7 +22,7 @@ const EXPIRY_WARNING_SECONDS: i64 = 7 * 24 * 60 * 60;
 
 const DAY: i64 = 24 * 60 * 60;
 
-/// With more channels than this, only those that need attention are shown in full.
+/// With more channels than this, `orderer status` details only those that may need attention.
 const SUMMARY_THRESHOLD: usize = 20;
 
 #[derive(Args)]
@@ -49,8 +49,8 @@ pub(super) struct Arguments {
     json: bool,
 }
 
-/// Prints the status. The exit code is 0 if the orderer is healthy and ready, and 1 if it is not or
-/// does not respond.
+/// Prints an orderer's status. The exit code is 0 if the orderer is healthy and ready, and 1 if it
+/// is not or does not respond.
 pub(super) async fn run(
     arguments: &Arguments,
     environment: &BTreeMap<String, String>,

@@ -15,7 +15,7 @@ use quorate_runtime::tasks::error_chain;
 /// Interval between two progress updates on the terminal.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The exit code when a chain could not be read.
+/// The exit code of `quorate orderer verify` when a channel's blocks could not be read.
 const UNKNOWN: u8 = 2;
 
 #[derive(Args)]
@@ -27,8 +27,8 @@ pub(super) struct Arguments {
     json: bool,
 }
 
-/// Verifies the selected chains. The exit code is 0 if all are intact, 1 if one is damaged and 2 if
-/// one could not be read.
+/// Verifies the stored blocks of the selected channels. The exit code is 0 if all are intact, 1 if
+/// one is damaged and 2 if one could not be read.
 pub(super) fn run(
     arguments: &Arguments,
     environment: &BTreeMap<String, String>,
@@ -71,7 +71,7 @@ fn verify(arguments: &Arguments, environment: &BTreeMap<String, String>) -> Resu
     })
 }
 
-/// Verifies one chain, showing progress if standard error is a terminal.
+/// Verifies one channel's stored blocks, showing progress if standard error is a terminal.
 pub(super) fn audit_chain(location: &std::path::Path, channel: &str) -> Result<Report> {
     let is_terminal = std::io::stderr().is_terminal();
     let mut last_progress = Instant::now();
@@ -88,7 +88,7 @@ pub(super) fn audit_chain(location: &std::path::Path, channel: &str) -> Result<R
     report.with_context(|| format!("channel {channel}"))
 }
 
-/// Formats a verification report as human-readable text.
+/// Formats the result of verifying a channel's blocks as human-readable text.
 pub(super) fn format_report(report: &Report) -> String {
     let Report {
         channel,

@@ -20,9 +20,9 @@ use super::output::{OutputFormat, printable};
 /// The reason why a shell command failed. Each variant maps to an exit code.
 #[derive(Debug)]
 pub(super) enum CommandError {
-    /// The command or its arguments are invalid.
+    /// The shell command or its arguments are invalid.
     Usage(String),
-    /// The command was valid but failed.
+    /// The shell command was valid but failed.
     Failed(String),
     /// The node was unreachable, was not ready or did not respond in time.
     Unreachable(String),
@@ -124,7 +124,7 @@ pub(super) enum NextStep {
 pub(super) struct ShellSession {
     pub(super) client: Client,
     pub(super) format: OutputFormat,
-    /// Timeout for the result of a flow.
+    /// How long the shell waits for the result of a flow.
     flow_timeout: Duration,
     /// Whether the user is at a terminal. If so, the shell resolves abbreviated names and shows
     /// flow progress.
@@ -249,14 +249,14 @@ pub(super) const COMMANDS: [(&str, &str, &str); 29] = [
     ("bye", "", "End the session"),
 ];
 
-/// The output of `attachments trustInfo`. Corda needs that command because it loads contracts from
-/// attachments, which Quorate does not.
+/// The shell's explanation in response to `attachments trustInfo`. Corda needs that command because
+/// it loads contracts from attachments, which Quorate does not.
 const TRUST_INFO: &str = "\
 Attachments are never executed, so none needs to be trusted: contracts are compiled into the
 node's binary. 'run nodeDiagnosticInfo' lists the installed applications.";
 
-/// The output of `jdbc`. Corda's shell opens the database remotely, whereas Quorate requires read
-/// access to the node's files.
+/// The shell's explanation in response to the `jdbc` command. Corda's shell opens the database
+/// remotely, whereas Quorate requires read access to the node's files.
 const JDBC: &str = "\
 The shell has no SQL access to the database. On the node's machine, run as the node's user:
     quorate database query \"select status, count(*) from flows group by status\" -b DIR
@@ -316,7 +316,8 @@ fn single_argument<'a>(text: &'a str, description: &str) -> Result<&'a str, Comm
     }
 }
 
-/// Returns whether `text` starts with `--force-recover`, and the text after that flag.
+/// Returns whether the shell argument `text` starts with `--force-recover`, and the text after that
+/// flag.
 fn parse_force_flag(text: &str) -> (bool, &str) {
     match split_word(text) {
         ("--force-recover", rest) => (true, rest),
@@ -641,8 +642,8 @@ impl ShellSession {
         self.start_and_wait(request, sink).await
     }
 
-    /// Returns whether interactive conveniences are enabled. JSON output disables them, because it
-    /// implies that a program reads the output.
+    /// Returns whether conveniences such as name expansion and flow progress are on. JSON output
+    /// disables them, because it implies that a program reads the output.
     fn is_interactive(&self) -> bool {
         self.interactive && self.format != OutputFormat::Json
     }
@@ -764,8 +765,8 @@ impl ShellSession {
         }
     }
 
-    /// Returns a notice about the flow that an interrupted command was waiting for, if there is
-    /// one.
+    /// Returns a notice about the flow that an interrupted shell command was waiting for, if there
+    /// is one.
     pub(super) fn interrupted_flow_notice(&mut self) -> Option<String> {
         let flow = self.awaited_flow.take()?;
         Some(format!(

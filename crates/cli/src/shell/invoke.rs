@@ -22,8 +22,8 @@ use serde_json::{Map, Value, json};
 
 use super::commands::{CommandError, Sink};
 
-/// The Corda operation that finds a notary by name. The shell implements it, and the operations in
-/// the next three constants, on top of more general RPC methods.
+/// The Corda RPC operation that finds a notary by name. The shell implements it, like several other
+/// Corda operations, on top of more general RPC methods.
 const NOTARY_BY_NAME: &str = "notaryPartyFromX500Name";
 const PARTIES_BY_TEXT: &str = "partiesFromName";
 const PARTY_BY_KEY: &str = "partyFromKey";
@@ -73,7 +73,7 @@ static CORDA_VARIANTS: [(&str, &str, &str); 8] = [
     ("shutdown", "", "Stop the node"),
 ];
 
-/// Returns the name, argument syntax and description of each operation listed in help and
+/// Returns the name, argument syntax and description of each RPC operation in the shell's help and
 /// completion. Further Corda aliases are accepted but not listed.
 pub(super) fn operations() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
     Method::all().flat_map(|method| {
@@ -83,13 +83,13 @@ pub(super) fn operations() -> impl Iterator<Item = (&'static str, &'static str, 
     })
 }
 
-/// The named arguments of an operation. Reading an argument removes it, so that unknown arguments
-/// can be detected.
+/// The named arguments of an RPC operation typed in the shell. Reading an argument removes it, so
+/// that unknown arguments can be detected.
 struct OperationArguments {
     fields: Map<String, Value>,
-    /// The operation's name as the user typed it.
+    /// The RPC operation's name as the user typed it.
     operation: String,
-    /// The operation's argument syntax, shown in usage errors.
+    /// The RPC operation's argument syntax, shown in usage errors.
     syntax: &'static str,
 }
 
@@ -144,7 +144,7 @@ impl OperationArguments {
         Ok(())
     }
 
-    /// Fails if any argument has not been read, since that indicates a typing mistake.
+    /// Fails if the user gave an argument that the operation did not read, which suggests a typo.
     fn expect_no_more(&self) -> Result<(), CommandError> {
         match self.fields.keys().next() {
             None => Ok(()),
@@ -421,7 +421,7 @@ pub(super) fn parties(node: &NodeInfo) -> impl Iterator<Item = &Party> {
     node.legal_identities.iter().map(|identity| &identity.party)
 }
 
-/// Returns whether an attribute value of `name` equals `text`. Unless `exact` is set, a
+/// Returns whether an attribute value of the X.500 `name` equals `text`. Unless `exact` is set, a
 /// case-insensitive substring match is enough.
 pub(super) fn name_matches(name: &X500Name, text: &str, exact: bool) -> bool {
     name.attributes().any(|(_, part)| match exact {
@@ -439,7 +439,7 @@ async fn control_flows(
     to_result(client.control_flows(action).await?)
 }
 
-/// Reads the state types to filter by. `None` means all types.
+/// Reads the state types that a vault query filters by. `None` means all types.
 fn state_types(args: &mut OperationArguments) -> Result<Option<Vec<String>>, CommandError> {
     args.flatten_group("criteria")?;
     let single_type: Option<String> = args.optional("contractStateType")?;

@@ -13,74 +13,72 @@ use quorate_runtime::Backoff;
 use crate::node::health::NodeHealth;
 use crate::service::{LEASE_HELD, MISCONFIGURED};
 
-/// Number of consecutive configuration failures after which the watchdog gives up. It retries at
-/// first, because a file may still be being written.
+/// Number of consecutive node exits due to invalid configuration after which the watchdog gives up.
+/// It retries at first, because a file may still be being written.
 const MAX_MISCONFIGURED_STARTS: u32 = 3;
 
-/// The highest allowed value of `max_restarts`, and the maximum number of restart times that are
-/// stored.
+/// The highest restart limit that the watchdog accepts, and the most restart times that it stores.
 pub(super) const MAX_RESTARTS: u32 = 1_000;
 
 /// The watchdog's timeouts, backoff and restart limit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SupervisorLimits {
-    /// Interval between two health checks.
+    /// Interval between two of the watchdog's health checks of the node.
     pub(super) interval: Duration,
-    /// Number of consecutive failed health checks after which the child is restarted.
+    /// Number of consecutive failed health checks after which the watchdog restarts the node.
     pub(super) failures: u32,
-    /// How long the child may be starting or stopping, measured from its launch or from its first
-    /// report of that state.
+    /// How long the supervised node may be starting or stopping, measured from its launch or from
+    /// its first report of that state.
     pub(super) start_timeout: Duration,
-    /// Timeout for the child to exit after SIGTERM, before it is killed.
+    /// Timeout for the supervised node to exit after SIGTERM, before it is killed.
     pub(super) stop_timeout: Duration,
-    /// Delay before the first restart. It doubles with each further restart within the window.
+    /// Delay before the watchdog first restarts the node. It doubles with each recent restart.
     pub(super) backoff_min: Duration,
-    /// Maximum delay before a restart.
+    /// Maximum delay before the watchdog restarts the node.
     pub(super) backoff_max: Duration,
-    /// Maximum number of restarts within the window before the watchdog gives up, or 0 for no
-    /// limit.
+    /// Maximum number of node restarts within `window` before the watchdog gives up. 0 is no limit.
     pub(super) max_restarts: u32,
-    /// Length of the sliding window in which restarts are counted.
+    /// Length of the sliding window in which the watchdog counts node restarts.
     pub(super) window: Duration,
 }
 
-/// How the child process exited.
+/// How the node process that the watchdog supervises exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ChildExit {
-    /// The child exited with this exit code.
+    /// The supervised node process exited with this exit code.
     Code(u8),
-    /// The child was killed by this signal.
+    /// The supervised node process was killed by this signal.
     Signal(i32),
-    /// The child could not be started.
+    /// The supervised node process could not be started.
     NotStarted,
 }
 
-/// An input to the [`Supervisor`].
+/// An input to the watchdog's restart state machine, [`Supervisor`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Event {
     /// The deadline returned by [`Supervisor::next_deadline`] was reached.
     Timer,
     /// The requested health check has completed.
     HealthChecked(NodeHealth),
-    /// The child has exited.
+    /// The supervised node process has exited.
     Exited(ChildExit),
     /// The watchdog received a signal to stop.
     Stop,
 }
 
-/// An action that the [`Supervisor`] requests from its caller.
+/// An action that the watchdog must perform for its restart state machine, [`Supervisor`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Start the child.
+    /// Start the supervised node process.
     Start,
-    /// Run a health check and report the result as [`Event::HealthChecked`], unless the child exits
+    /// Check the node's health and report it as [`Event::HealthChecked`], unless the node exits
     /// first.
     Check,
-    /// Send SIGTERM to the child.
+    /// Send SIGTERM to the supervised node process.
     Terminate,
-    /// Send SIGKILL to the child.
+    /// Send SIGKILL to the supervised node process.
     Kill,
-    /// Log this message.
+    /// Write this message to the watchdog's log.
     Log(String),
     /// Exit the watchdog with this outcome.
     Finish(Outcome),
@@ -89,29 +87,30 @@ pub(super) enum Action {
 /// The reason why the watchdog exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// The child exited cleanly, because an operator stopped the node directly.
+    /// The supervised node exited cleanly, because an operator stopped it directly.
     Done,
-    /// The watchdog received a signal to stop, and the child exited with this status.
+    /// The watchdog received a signal to stop, and the node process exited with this status.
     Stopped(ChildExit),
-    /// The child exceeded the restart limit.
+    /// The watchdog gave up because the node needed more restarts than the limit allows.
     GaveUp,
-    /// The child repeatedly failed to start because of its configuration.
+    /// The supervised node repeatedly failed to start because of its configuration.
     Misconfigured,
-    /// Another instance holds the lease, and the child is configured to exit instead of waiting.
+    /// Another instance of the node is active, and this one is configured to exit instead of
+    /// waiting.
     LeaseHeld,
 }
 
 #[derive(Debug)]
 enum State {
-    /// No child is running. The next one starts at `until`.
+    /// No node process is running. The watchdog starts the next one at `until`.
     Waiting {
         until: Duration,
     },
     Running(Running),
-    /// The child has been sent SIGTERM.
+    /// The supervised node process has been sent SIGTERM.
     Stopping {
         kill_at: Option<Duration>,
-        /// Whether the watchdog exits afterwards instead of restarting the child.
+        /// Whether the watchdog exits once the node has stopped, instead of restarting it.
         is_final: bool,
     },
     Finished,
@@ -119,25 +118,25 @@ enum State {
 
 #[derive(Debug)]
 struct Running {
-    /// When the child entered the starting or stopping state, if it is in one.
+    /// When the supervised node entered the starting or stopping state, if it is in one.
     transitioning_since: Option<Duration>,
     failures: u32,
     /// When the next health check is due, or `None` while a check is in progress.
     check_at: Option<Duration>,
 }
 
-/// The state machine that decides when to check, stop and restart the child process.
+/// The state machine that decides when to check, stop and restart the watchdog's node process.
 #[derive(Debug)]
 pub(super) struct Supervisor {
     limits: SupervisorLimits,
     state: State,
-    /// The times at which the restarts within the window were scheduled.
+    /// The times at which the watchdog scheduled the restarts that count towards its limit.
     restarts: VecDeque<Duration>,
     misconfigured_starts: u32,
 }
 
 impl Supervisor {
-    /// Creates a supervisor that starts the child at the first [`Event::Timer`], which is due
+    /// Creates a supervisor that starts the node at the first [`Event::Timer`], which is due
     /// immediately.
     pub(super) fn new(limits: SupervisorLimits) -> Self {
         Self {

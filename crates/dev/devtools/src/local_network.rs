@@ -32,7 +32,7 @@ pub use spec::{DatabaseLocation, Engine, NetworkSpec, NodeSpec, Ports, Program, 
 pub struct LocalNetwork {
     // Field order matters: the processes are dropped first, then their database server, then their
     // files.
-    /// The instances of all nodes, in the order of the specification.
+    /// The instances of all nodes, in the order in which the network's description lists them.
     pub nodes: Vec<LocalNode>,
     /// The database that the notary's workers share, if it has workers.
     pub notary_database: Option<DatabaseLocation>,

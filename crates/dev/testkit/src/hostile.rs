@@ -39,8 +39,8 @@ pub enum InputFormat {
     Text,
 }
 
-/// Passes mutated samples to `decode`: `count` of them in the full tier, a tenth of that in the
-/// default tier.
+/// Passes mutated samples to `decode`: `count` of them in a full test run (`TEST_TIER=full`), and a
+/// tenth of that otherwise.
 ///
 /// # Panics
 /// Panics if `decode` panics or exceeds [`MAX_DECODE_CPU_TIME`], or if the process's memory exceeds

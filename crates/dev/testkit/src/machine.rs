@@ -13,29 +13,30 @@ use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 static MACHINE: RwLock<()> = RwLock::new(());
 
-/// A guard that keeps exclusive tests from running until it is dropped.
+/// A guard that keeps timing-sensitive tests, which need the CPUs to themselves, from running until
+/// it is dropped.
 #[derive(Debug)]
 #[must_use = "keep the guard alive for the whole test"]
 pub struct Shared {
     _guard: RwLockReadGuard<'static, ()>,
 }
 
-/// A guard that keeps other process tests from running until it is dropped.
+/// A guard that keeps other tests that start processes from running until it is dropped.
 #[derive(Debug)]
 #[must_use = "keep the guard alive for the whole test"]
 pub struct Exclusive {
     _guard: RwLockWriteGuard<'static, ()>,
 }
 
-/// Waits until no exclusive test runs, and keeps them out until the guard is dropped. Call it once,
-/// at the start of the test: the lock is not reentrant.
+/// Waits until no test that needs the CPUs to itself runs, and blocks such tests until the guard is
+/// dropped. Call it once, at the start of the test: the lock is not reentrant.
 pub fn shared() -> Shared {
     let guard = MACHINE.read().unwrap_or_else(PoisonError::into_inner);
     Shared { _guard: guard }
 }
 
-/// Blocks until no other process test runs. Call it once, at the start of the test: the lock is not
-/// reentrant.
+/// Blocks until no other test that starts processes is running. Call it once, at the start of the
+/// test: the lock is not reentrant.
 ///
 /// # Panics
 /// Panics under nextest if the test is not in the test group `exclusive`.

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-/// The largest jump of the paused clock.
+/// The largest step by which Tokio's paused test clock advances at once.
 const STEP: Duration = Duration::from_millis(5);
 
 /// The real time to sleep per clock step, so that the kernel can deliver data sent over loopback

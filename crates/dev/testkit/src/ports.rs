@@ -16,10 +16,11 @@ use std::time::Duration;
 /// `fixtures/fabric`.
 const PORTS: Range<u16> = 22_000..32_000;
 
-/// Ports per reservation. Each reservation costs one file descriptor.
+/// The number of TCP ports that a test process reserves at once. Each reservation costs one file
+/// descriptor.
 const BLOCK_SIZE: u16 = 20;
 
-/// The blocks that this process has reserved, and the unused ports of the newest one.
+/// The TCP port ranges that this test process has reserved, and the newest range's unused ports.
 struct Reserved {
     locks: Vec<UdpSocket>,
     unused: Range<u16>,

@@ -140,7 +140,7 @@ struct ServerProcess {
 }
 
 impl Postgres {
-    /// Creates a new cluster and starts its server.
+    /// Creates a new PostgreSQL data directory and starts a server on it.
     pub fn start(options: &PostgresOptions) -> Result<Self, PostgresError> {
         let bin_dir = find_binaries()?;
         let account = unprivileged_account()?;

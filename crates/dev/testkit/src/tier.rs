@@ -17,7 +17,8 @@ use rand::rngs::Xoshiro256PlusPlus;
 const TIER_VARIABLE: &str = "TEST_TIER";
 const SEED_VARIABLE: &str = "TEST_SEED";
 
-/// Returns whether this test run is in the full tier.
+/// Returns whether this test run uses the full tier (`TEST_TIER=full`): large parameters and fresh
+/// seeds.
 ///
 /// # Panics
 /// Panics if `TEST_TIER` is set to anything but `full` or `default`.
@@ -31,14 +32,14 @@ pub fn is_full() -> bool {
     tier == "full"
 }
 
-/// Returns `full` if this run is in the full test tier, and `default` otherwise.
+/// Returns `full` in a full test run (`TEST_TIER=full`), and `default` otherwise.
 #[must_use]
 pub fn scale<T>(default: T, full: T) -> T {
     if is_full() { full } else { default }
 }
 
-/// Returns the seed of this run: `TEST_SEED` if it is set, otherwise 0 in the default tier and a
-/// random number in the full tier.
+/// Returns the seed of this run: `TEST_SEED` if it is set, otherwise a random number in a full test
+/// run (`TEST_TIER=full`) and 0 in any other.
 ///
 /// Prints the variables that repeat the run. The test runner shows that line only if the test
 /// fails.
@@ -66,15 +67,15 @@ pub fn rng() -> Xoshiro256PlusPlus {
     Xoshiro256PlusPlus::seed_from_u64(seed())
 }
 
-/// Returns consecutive seeds starting at [`seed`]. The count is `default` in the default tier and
-/// `full` in the full tier.
+/// Returns consecutive seeds starting at [`seed`]. The count is `full` in a full test run
+/// (`TEST_TIER=full`), and `default` otherwise.
 #[must_use]
 pub fn seeds(default: u64, full: u64) -> Range<u64> {
     let first = seed();
     first..first + scale(default, full)
 }
 
-/// Returns the seed for a `replay_seed` test, which runs one schedule of a simulation.
+/// Returns the seed for a `replay_seed` test, which repeats a single run of a seeded simulation.
 ///
 /// # Panics
 /// Panics if `TEST_SEED` is not set to a number, so that such a test never passes without running.

@@ -1,4 +1,4 @@
-//! The durable output of a flow step, as plain data for the store.
+//! The changes that a flow makes between two checkpoints (one step), as plain data for the store.
 
 use quorate_identity::X500Name;
 use quorate_ledger::{Attachment, SignedTransaction, Timestamp};
@@ -127,7 +127,7 @@ pub struct Recording {
     pub transaction: SignedTransaction,
     /// Selects which of the transaction's outputs are added to the vault.
     pub states: StatesToRecord,
-    /// Whether the transaction is recorded as in flight or final, or is deleted as void.
+    /// Whether to record the transaction as in flight (not final yet) or final, or to delete it.
     pub finality: Finality,
 }
 
@@ -157,27 +157,27 @@ pub enum FlowOutcome {
     Killed,
 }
 
-/// All changes made by one step of a flow. The store commits them atomically.
+/// All changes that a flow made since its last checkpoint. The store commits them atomically.
 #[derive(Debug, Clone, PartialEq)]
 pub struct StepCommit {
     /// The ID of the flow.
     pub flow: FlowId,
-    /// The start parameters. Present only in the flow's first commit.
+    /// The parameters with which the flow was started. Present only in the flow's first commit.
     pub start: Option<FlowStart>,
     /// The status of the flow after this step.
     pub status: FlowStatus,
     /// The flow's versioned, encoded header (sessions and pending operation). It replaces the
     /// previous header.
     pub checkpoint: Vec<u8>,
-    /// The new progress step, if the flow reported one during this step.
+    /// The new progress label, if the flow reported one since its last checkpoint.
     pub progress: Option<String>,
-    /// The journal entries to append, each as a sequence number and versioned bytes.
+    /// The operation results to append to the flow's replay journal: numbers and versioned bytes.
     pub entries: Vec<(u32, Vec<u8>)>,
-    /// The inbox messages that this step consumed.
+    /// The messages that the flow processed in this step, which the commit deletes from the inbox.
     pub consumed: Vec<InboxId>,
-    /// The messages to send once the step is durable.
+    /// The messages that the flow sent in this step. They leave the node only after the commit.
     pub outgoing: Vec<Envelope>,
-    /// The transactions to record.
+    /// The ledger transactions that the flow recorded in this step.
     pub recordings: Vec<Recording>,
     /// The attachments that peers have sent and that the recorded transactions reference.
     pub attachments: Vec<Attachment>,
@@ -199,7 +199,7 @@ pub struct Checkpoint {
     pub header: Vec<u8>,
     /// The last progress step that the flow reported.
     pub progress: Option<String>,
-    /// The flow's journal entries, ordered by sequence number.
+    /// The recorded results of the flow's operations, for replay, ordered by sequence number.
     pub entries: Vec<(u32, Vec<u8>)>,
     /// Describes the corruption if part of the checkpoint is unreadable. The other fields then hold
     /// the readable parts. Such a flow waits for an operator, and its stored data is left

@@ -1,4 +1,4 @@
-//! The API for writing flows: the [`Flow`] and [`Responder`] traits, the operations that a body
+//! The API for writing flows: the [`Flow`] and [`Responder`] traits, the operations that a flow
 //! awaits, and sessions with other parties.
 //!
 //! This module only builds requests and decodes their replies. The flow's [`SharedState`] performs
@@ -23,7 +23,7 @@ use crate::ids::{FlowId, SessionId};
 use crate::journal::{FailoverWait, HostRequest, LockTarget, Reply, Request, SignaturePolicy};
 use crate::state::SharedState;
 
-/// Returns the value in a reply of the given variant, or an error that names the `expected` type.
+/// Extracts the value of a flow operation's reply, or fails naming the `expected` type.
 macro_rules! expect_reply {
     ($reply:expr, $variant:path, $expected:literal) => {
         match $reply {
@@ -47,7 +47,7 @@ pub trait Flow: Serialize + DeserializeOwned + Send + 'static {
     /// The type of the flow's result.
     type Output: Serialize + DeserializeOwned + Send;
 
-    /// Runs the flow body.
+    /// Runs the flow's logic and returns its result.
     fn call(self, ctx: Context) -> impl Future<Output = Result<Self::Output, FlowError>> + Send;
 }
 
@@ -56,7 +56,7 @@ pub trait Responder: 'static {
     /// The [`Flow::NAME`] of the initiating flow that this responder handles.
     const INITIATED_BY: &'static str;
 
-    /// Runs the responder body. `session` is connected to the initiating flow.
+    /// Runs the responder flow's logic. `session` is connected to the initiating flow.
     fn call(ctx: Context, session: Session) -> impl Future<Output = Result<(), FlowError>> + Send;
 }
 
@@ -77,11 +77,11 @@ pub struct Session {
     peer: X500Name,
     /// The failover state, if the peer is one of several nodes that provide a service.
     service: Option<ServiceFailover>,
-    /// The timeout for each receive. `None` waits indefinitely.
+    /// How long each receive on this session waits for a message. `None` waits indefinitely.
     timeout: Option<Duration>,
 }
 
-/// The failover state of a session with a service that several nodes provide.
+/// The state that lets a session fail over between the nodes of a service, such as a notary.
 #[derive(Clone)]
 struct ServiceFailover {
     name: X500Name,
@@ -201,7 +201,7 @@ impl Context {
     }
 
     /// Records transactions, along with the attachments that were received for them. They are
-    /// committed atomically with the rest of the current step.
+    /// committed atomically with the flow's next checkpoint.
     pub async fn record(
         &self,
         transactions: Vec<SignedTransaction>,
@@ -319,8 +319,8 @@ impl Context {
         expect_reply!(reply, Reply::Transactions, "transactions")
     }
 
-    /// Loads transactions that were recorded as in flight earlier than `before`: the one with the
-    /// given `id`, or the first batch if `id` is `None`.
+    /// Loads transactions that are not final yet and were recorded before `before`: the one with
+    /// the given `id`, or the first batch of them if `id` is `None`.
     pub(crate) async fn in_flight_transactions(
         &self,
         id: Option<TxId>,
@@ -409,7 +409,7 @@ impl Context {
             .await
     }
 
-    /// Runs the application side effect called `name` and records its result in the journal.
+    /// Runs the application's external action `name`, and records its result for the flow's replay.
     pub async fn side_effect<A: Serialize, R: DeserializeOwned>(
         &self,
         name: &str,
@@ -469,7 +469,7 @@ impl Session {
         &self.peer
     }
 
-    /// Sends raw bytes to the peer. The message leaves the node once the current step is durable.
+    /// Sends raw bytes to the peer. They leave the node once the flow's next checkpoint is durable.
     pub async fn send_bytes(&self, payload: Vec<u8>) -> Result<(), FlowError> {
         let session = self.id;
         self.ctx.perform(Request::Send { session, payload }).await
@@ -606,8 +606,8 @@ impl Session {
     }
 }
 
-/// Builds the error for a reply of the wrong type. The journal fingerprint has already matched, so
-/// the host is at fault.
+/// Builds the error for a flow operation's reply of the wrong type. The replay check has already
+/// matched the request, so the node is at fault and not the flow.
 fn unexpected_reply(expected: &str, reply: &Reply) -> FlowError {
     FlowError::NeedsOperator(format!(
         "the node returned the wrong type of reply: expected {expected}, got {}",

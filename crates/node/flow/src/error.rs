@@ -1,4 +1,4 @@
-//! Flow errors, as values that can be journalled and displayed.
+//! Flow errors, as values that can be stored for a flow's replay and displayed.
 
 use quorate_identity::X500Name;
 use quorate_ledger::{NotaryError, TxId};
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::FlowId;
 
-/// An error that a flow body receives from an operation, or returns as its result.
+/// An error that a flow's code receives from an operation, or returns as its result.
 ///
 /// Errors are recorded in the journal, so a replay receives the same error.
 ///
@@ -95,15 +95,15 @@ pub enum FlowError {
     /// different unit should convert this error into a [`FlowError::Internal`] in that unit.
     #[error("{}", insufficient_message(*wanted, *available))]
     Insufficient {
-        /// The amount that the flow requested.
+        /// The amount that the flow asked to soft-lock.
         wanted: i64,
-        /// The total of the unlocked states that were examined.
+        /// The total amount in the unlocked vault states that were examined.
         available: i64,
     },
     /// This node does not know a party, contract, transaction or state.
     #[error("{what} is not known to this node")]
     Unknown {
-        /// A description of the unknown item.
+        /// A description of the party, contract, transaction or state that this node does not know.
         what: String,
     },
     /// Sends the flow to the flow hospital for an operator to inspect, instead of failing it.
@@ -171,15 +171,15 @@ fn insufficient_message(requested: i64, available: i64) -> String {
 /// The reason why the node could not complete a [`HostRequest`](crate::HostRequest).
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum HostError {
-    /// The host request failed temporarily. It is retried with backoff, and the flow is
-    /// hospitalised if all attempts fail.
+    /// The node temporarily failed to perform a flow's request. It is retried with backoff, and the
+    /// flow is hospitalised if all attempts fail.
     #[error("{0}")]
     Transient(String),
     /// The HSM that holds a private key is unreachable. The request is retried according to
     /// [`SigningRetries`](crate::SigningRetries).
     #[error("{0}")]
     KeyUnavailable(String),
-    /// The host request failed permanently. It is not retried, and the flow body gets the error.
+    /// The node cannot perform a flow's request. It is not retried, and the flow gets the error.
     #[error(transparent)]
     Failed(#[from] FlowError),
 }

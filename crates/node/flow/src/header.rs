@@ -54,10 +54,10 @@ impl FlowHeader {
     }
 }
 
-/// One side of a session. The flag is true for the initiator's side.
+/// One end of a flow session: its ID, and a flag that is true for the initiator's end.
 pub(crate) type SessionEndpoint = (SessionId, bool);
 
-/// The local side of a session.
+/// The state of this flow's end of a session with another flow.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct SessionState {
     pub(crate) peer: X500Name,

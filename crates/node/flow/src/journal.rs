@@ -24,7 +24,7 @@ use crate::commit::{Finality, Recording, StatesToRecord};
 use crate::error::FlowError;
 use crate::ids::SessionId;
 
-/// The format version that is written into every journal entry and flow header.
+/// The format version that is written into a flow's checkpoint header and each journal entry.
 pub const ENTRY_VERSION: u32 = 1;
 
 /// Specifies which of a transaction's required signatures must be present for verification to pass.
@@ -47,7 +47,7 @@ pub enum LockTarget {
         schema: String,
         /// The name of the `BigInt` column to sum.
         column: String,
-        /// The minimum sum that the locked states must reach.
+        /// The minimum sum of the column over the soft-locked states.
         at_least: i64,
     },
     /// Locks exactly the listed states.
@@ -56,15 +56,15 @@ pub enum LockTarget {
     Count(u32),
 }
 
-/// A request from a flow that the host (the node around the flow machine) performs. A request may
-/// be performed more than once.
+/// A request from a flow for work that the node performs, such as signing or reading the store. A
+/// request may be performed more than once.
 #[derive(Debug, Clone, PartialEq)]
 pub enum HostRequest {
     /// Signs a transaction with this node's keys. The reply is [`Reply::Signatures`].
     Sign {
         /// The ID of the transaction to sign.
         id: TxId,
-        /// The keys to sign with. The host must hold all of them.
+        /// The keys to sign the transaction with. This node must hold all of them.
         by: Vec<PublicKey>,
     },
     /// Signs a notarisation request with this node's legal identity key. The reply is
@@ -111,12 +111,12 @@ pub enum HostRequest {
         /// request's fingerprint.
         max_bytes: usize,
     },
-    /// Loads in-flight transactions from the store: a specific one, or the first batch of those
-    /// recorded before a given time. The reply is [`Reply::Transactions`].
+    /// Loads stored transactions that are not final yet: a specific one, or the first batch of
+    /// those recorded before a given time. The reply is [`Reply::Transactions`].
     InFlight {
-        /// The ID of the transaction to load, or `None` to match any in-flight transaction.
+        /// The ID of the transaction to load, or `None` for any that is not final yet.
         id: Option<TxId>,
-        /// Only transactions that were already in flight at this time are returned.
+        /// Only transactions that were recorded before this time are returned.
         before: Timestamp,
     },
     /// Marks vault states as consumed by transactions that this node may never receive. The reply
@@ -136,7 +136,7 @@ pub enum HostRequest {
     /// Soft-locks vault states until the flow finishes. The reply is [`Reply::States`] or
     /// [`FlowError::Insufficient`].
     Lock {
-        /// The criteria that candidate states must match.
+        /// The criteria that vault states must match to be soft-locked.
         criteria: Criteria,
         /// The amount, number or exact set of states to lock.
         target: LockTarget,
@@ -159,11 +159,11 @@ pub enum HostRequest {
         /// The content of the attachment.
         data: Vec<u8>,
     },
-    /// Runs an application side effect. The reply is [`Reply::Json`].
+    /// Runs an application's action outside the ledger. The reply is [`Reply::Json`].
     SideEffect {
-        /// The registered name of the side effect.
+        /// The name under which the application registered the external action (side effect).
         name: String,
-        /// The arguments of the side effect, as JSON.
+        /// The arguments of the application's external action (side effect), as JSON.
         arguments: String,
     },
 }
@@ -190,14 +190,14 @@ impl HostRequest {
         }
     }
 
-    /// Returns true if the host request may read data that the flow's current step wrote, in which
-    /// case the step must be committed first.
+    /// Returns true if this request to the node may read data that the flow has not committed yet,
+    /// in which case the flow must checkpoint first.
     pub(crate) fn reads_store(&self) -> bool {
         !matches!(self, Self::Sign { .. } | Self::SignNotarisation { .. })
     }
 
-    /// Returns true if the request has an effect that is keyed by the flow ID and the operation's
-    /// sequence number.
+    /// Returns true if this request to the node has an effect whose idempotency key is the flow ID
+    /// and the operation's sequence number.
     ///
     /// The flow and all its earlier inputs (entropy, time and messages) must be durable first, so
     /// that a retry with the same key makes the same request.
@@ -206,7 +206,7 @@ impl HostRequest {
     }
 }
 
-/// The result of a flow operation, as recorded in the journal.
+/// The result of a flow operation. It is stored, so that a replay of the flow gets the same result.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
     /// The operation succeeded and has no return value.
@@ -245,7 +245,7 @@ pub enum Reply {
     Attachments(#[serde(with = "borsh_base64")] Vec<AttachmentId>),
     /// One page of a vault query result.
     Page(Page),
-    /// The result of a side effect, as JSON.
+    /// The result of an application's external action (side effect), as JSON.
     Json(String),
     /// The operation failed with this error.
     Failed(FlowError),
@@ -279,17 +279,17 @@ impl Reply {
     }
 }
 
-/// The failover state of a receive from a service that several nodes provide.
+/// The state that lets a flow waiting for a service, such as a notary, try another of its nodes.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct FailoverWait {
-    /// The number of earlier attempts that timed out.
+    /// The number of earlier requests to the service's nodes that timed out.
     pub(crate) attempt: u32,
-    /// Sessions with the nodes that were tried earlier. A late response from one of them is also
-    /// accepted.
+    /// Sessions with the service's nodes that were tried earlier. A late response from one of them
+    /// is also accepted.
     pub(crate) earlier: Vec<SessionId>,
 }
 
-/// An operation that a flow body requests.
+/// An operation that a flow's code asks the node to perform, such as a send, receive or sleep.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Request {
     OpenSession {
@@ -303,8 +303,8 @@ pub(crate) enum Request {
     Receive {
         session: SessionId,
         timeout: Option<Duration>,
-        /// Present if the flow can fail over to another node. It does not affect what is received,
-        /// so it is not part of the fingerprint.
+        /// Present if this receive can fail over to another node of a service. It does not affect
+        /// what is received, so the determinism check during replay ignores it.
         failover: Option<FailoverWait>,
     },
     Close {
@@ -366,8 +366,8 @@ impl Request {
         }
     }
 
-    /// Returns a fingerprint of the request's content. It covers the values that identify the
-    /// request (IDs, hashes and amounts), and nothing whose encoding may change between releases.
+    /// Returns a hash of the request, so that a replay can detect non-determinism. It covers IDs,
+    /// hashes and amounts, and nothing whose encoding may change between releases.
     pub(crate) fn tag(&self) -> u64 {
         let mut fingerprint = Fingerprint::new(self.kind());
         match self {
@@ -526,7 +526,7 @@ impl Fingerprint {
     }
 }
 
-/// A decoded journal entry: one operation and its reply.
+/// A decoded entry of a flow's replay journal: one operation and its result.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Entry {
     pub(crate) kind: String,
@@ -542,7 +542,7 @@ struct StoredEntry<R> {
     reply: R,
 }
 
-/// The reason why a stored journal or flow header cannot be read.
+/// The reason why a part of a flow's stored checkpoint (its journal or header) cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FormatError {
     #[error(transparent)]
@@ -551,13 +551,13 @@ pub(crate) enum FormatError {
     Fingerprint(#[from] ParseIntError),
     #[error("unsupported format version {0}; this release reads version {ENTRY_VERSION}")]
     Version(u32),
-    #[error("journal entry {0} is missing")]
+    #[error("journal entry {0} is missing from the flow's checkpoint")]
     MissingEntry(usize),
     #[error("cannot decode journal entry {0}: {1}")]
     Entry(usize, #[source] Box<FormatError>),
 }
 
-/// Encodes a journal entry as versioned JSON.
+/// Encodes one flow operation and its result as a versioned JSON entry of the replay journal.
 pub(crate) fn encode_entry(kind: &str, tag: u64, reply: &Reply) -> Vec<u8> {
     serde_json::to_vec(&StoredEntry {
         version: ENTRY_VERSION,

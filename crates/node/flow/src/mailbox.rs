@@ -13,7 +13,7 @@ use crate::ids::SessionId;
 use crate::message::{SessionMessage, truncate_reason};
 use crate::quota::{Permit, Quota};
 
-/// The result of adding a message to a queue.
+/// The result of adding an incoming message to a flow's queue.
 pub(crate) enum EnqueueResult {
     Queued,
     /// The same message is already in the flow's queue, so it is not added again.
@@ -34,7 +34,7 @@ pub(crate) struct Mailboxes {
 }
 
 impl Mailboxes {
-    /// Creates the mailboxes of a responder, with the message that opened its session.
+    /// Creates a responder flow's message queues, with the message that opened its session.
     pub(crate) fn with_first(id: SessionId, message: PendingMessage) -> Self {
         Self {
             queued: BTreeMap::from([(id, VecDeque::from([message]))]),
@@ -114,7 +114,7 @@ impl Mailboxes {
         sessions.find(|id| self.queued(*id).any(|message| message.inbox == *inbox))
     }
 
-    /// Marks the oldest message of a session as consumed by the current step.
+    /// Marks a session's oldest message as processed, so that the flow's next commit deletes it.
     pub(crate) fn consume_front(&mut self, id: SessionId) {
         let message = self.queued.get_mut(&id).and_then(VecDeque::pop_front);
         self.consumed.extend(message.map(|message| (id, message)));
@@ -132,7 +132,7 @@ impl Mailboxes {
         !self.consumed.is_empty()
     }
 
-    /// Returns the consumed messages, which the commit must delete from the inbox.
+    /// Returns the messages that the flow has processed, which its commit deletes from the inbox.
     pub(crate) fn begin_commit(&mut self) -> Vec<InboxId> {
         self.committing = mem::take(&mut self.consumed);
         self.committing
@@ -150,7 +150,7 @@ impl Mailboxes {
         self.requeue_consumed();
     }
 
-    /// Requeues the messages that the current step consumed, and evicts all payloads from memory.
+    /// Requeues the messages processed since the flow's last commit, and unloads all payloads.
     pub(crate) fn abandon_step(&mut self) {
         self.requeue_consumed();
         self.queued
@@ -171,25 +171,25 @@ pub(crate) struct PendingMessage {
     pub(crate) inbox: InboxId,
     pub(crate) sequence: u64,
     content: Content,
-    /// True if the content was replaced by a locally generated error, for example because the
-    /// sender exceeded a limit.
+    /// True if the message's content was replaced by a locally generated error, for example because
+    /// the sender exceeded a limit.
     local_error: bool,
-    /// The permits for the pending-message budget and for the sender's storage quota. `None` if
-    /// either is exhausted.
+    /// The message's reservations in the node's limit on waiting messages and in the sender's
+    /// storage quota. `None` if either is exhausted.
     permits: Option<(Permit, Permit)>,
 }
 
 enum Content {
-    /// The body is in memory. A payload without a memory permit is evicted unless the flow consumes
-    /// it immediately.
+    /// The message body is in memory. A payload with no reservation in the memory budget is evicted
+    /// unless the flow consumes it immediately.
     InMemory(SessionMessage, Option<Permit>),
-    /// The body is only in the inbox and must be loaded before the flow can consume it.
+    /// The message body is only in the database and must be loaded before the flow can use it.
     Evicted { last: bool, fetch_requested: bool },
 }
 
 impl PendingMessage {
-    /// Wraps a received message. `permits` are for the pending-message budget and for the sender's
-    /// storage quota.
+    /// Wraps a received message. `permits` are its reservations in the node's limit on waiting
+    /// messages and in the sender's storage quota.
     pub(crate) fn new(
         inbox: InboxId,
         sequence: u64,
@@ -232,8 +232,8 @@ impl PendingMessage {
         ));
     }
 
-    /// Returns true if the content is a locally generated error of which the sender has not been
-    /// notified.
+    /// Returns true if this node replaced the message with an error and has not yet notified the
+    /// sender.
     pub(crate) fn is_local_error(&self) -> bool {
         self.local_error
     }
@@ -283,14 +283,14 @@ impl PendingMessage {
         }
     }
 
-    /// Evicts the message's payload from memory unless it holds a memory permit.
+    /// Drops the message's payload from memory unless it has a reservation in the memory budget.
     pub(crate) fn evict_if_over_budget(&mut self) {
         if let Content::InMemory(_, None) = &self.content {
             self.evict();
         }
     }
 
-    /// Evicts the message's payload from memory, even if it holds a memory permit.
+    /// Drops the message's payload from memory, even if it has a reservation in the memory budget.
     pub(crate) fn evict(&mut self) {
         if let Content::InMemory(body, _) = &self.content
             && evictable_size(body) > 0
@@ -303,8 +303,8 @@ impl PendingMessage {
         }
     }
 
-    /// Marks an evicted body as requested from the inbox. Returns true only for the first request,
-    /// when the caller must start the fetch.
+    /// Marks a message body that was dropped from memory as requested from the inbox. Returns true
+    /// only for the first request, when the caller must start the fetch.
     pub(crate) fn request_fetch(&mut self) -> bool {
         match &mut self.content {
             Content::Evicted {
@@ -314,8 +314,8 @@ impl PendingMessage {
         }
     }
 
-    /// Stores the body that was fetched from the inbox. If `body` is `None`, the message stays
-    /// evicted and can be requested again.
+    /// Stores the message body that was fetched from the inbox. If `body` is `None`, the message
+    /// stays evicted and can be requested again.
     pub(crate) fn complete_fetch(&mut self, body: Option<SessionMessage>, budget: &Quota) {
         if let Content::Evicted { last, .. } = self.content {
             self.content = match body {

@@ -20,9 +20,9 @@ pub(crate) const MAX_REASON_CHARS: usize = 2_000;
 /// it held.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Owner {
-    /// The instance's host name and base directory.
+    /// The host name and base directory of the node instance that wrote the message.
     pub instance: String,
-    /// The instance's lease generation (the fencing token).
+    /// The generation (fencing token) of the database lease that the sending instance held.
     pub generation: u64,
 }
 
@@ -83,7 +83,7 @@ pub struct Envelope {
     pub owner: Owner,
     /// The session message that the envelope carries.
     pub body: SessionMessage,
-    /// The span that sent the message, if tracing is enabled.
+    /// The distributed tracing span that sent the message, if tracing is enabled.
     #[borsh(skip)]
     pub trace: Option<TraceContext>,
 }
@@ -100,7 +100,7 @@ impl SessionMessage {
     }
 }
 
-/// An error from decoding an envelope.
+/// An error from decoding a message between flows.
 #[derive(Debug, thiserror::Error)]
 pub enum MessageError {
     /// The encoded envelope exceeds the size limit.
@@ -109,8 +109,10 @@ pub enum MessageError {
         /// The size of the encoded envelope, in bytes.
         size: usize,
     },
-    /// The bytes are not an envelope, or have an unsupported version.
-    #[error("the message is not a valid envelope of a supported version (1 or 2)")]
+    /// The bytes are not an encoded flow message, or have an unsupported format version.
+    #[error(
+        "cannot decode a flow message: it is not a valid envelope of a supported version (1 or 2)"
+    )]
     Malformed(#[source] std::io::Error),
 }
 

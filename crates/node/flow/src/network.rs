@@ -36,7 +36,7 @@ pub struct NetworkView {
 }
 
 impl NetworkView {
-    /// Returns this node's own or service identity with the given name.
+    /// Returns the party with this name if it is this node or one of this node's services.
     pub(crate) fn local_identity(&self, name: &X500Name) -> Option<&Party> {
         std::iter::once(&self.me)
             .chain(&self.services)
@@ -83,12 +83,12 @@ impl NetworkView {
 /// of that service.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FlowTimeout {
-    /// The timeout of the first attempt, before jitter.
+    /// How long a flow first waits for a service's node before it tries another, before jitter.
     pub timeout: Duration,
-    /// The number of attempts after which the timeout stops growing. The request is never
+    /// The number of attempts after which the failover timeout stops growing. The request is never
     /// abandoned, because it may already have succeeded.
     pub max_restart_count: u32,
-    /// The factor by which the timeout grows with each attempt. Values below 1 are treated as 1.
+    /// The factor by which the failover timeout grows with each attempt. Values below 1 count as 1.
     pub backoff_base: f64,
 }
 
@@ -106,8 +106,8 @@ impl Default for FlowTimeout {
 const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 impl FlowTimeout {
-    /// Returns the timeout for the zero-based `attempt`. `jitter` adds up to 50 %, so that flows
-    /// that lost the same node do not all retry at once.
+    /// Returns the failover timeout for the zero-based `attempt`. `jitter` adds up to 50 %, so that
+    /// flows that lost the same node do not all retry at once.
     pub(crate) fn for_attempt(&self, attempt: u32, jitter: u8) -> Duration {
         let exponent = attempt.min(self.max_restart_count).min(MAX_BACKOFF_STEPS);
         let factor = self.backoff_base.max(1.0).powi(exponent as i32);

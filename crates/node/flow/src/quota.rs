@@ -58,8 +58,8 @@ impl Quota {
         })
     }
 
-    /// Replaces `permit` with one for `size` units, or with `None` if they do not fit. A permit
-    /// that already has this size is kept.
+    /// Replaces the reservation `permit` with one for `size` units of the quota, or with `None` if
+    /// they do not fit. A reservation that already has this size is kept.
     pub(crate) fn resize(&self, permit: &mut Option<Permit>, party: &X500Name, size: usize) {
         if permit.as_ref().is_none_or(|permit| permit.size != size) {
             // Release the old share first, so that it does not count against the new one.
@@ -68,12 +68,12 @@ impl Quota {
         }
     }
 
-    /// Returns the amount in use by all parties.
+    /// Returns the amount of the quota that all parties together are using.
     pub(crate) fn used(&self) -> usize {
         lock(&self.used).total
     }
 
-    /// Returns the amount in use by `party`.
+    /// Returns the amount of the quota that `party` is using.
     pub(crate) fn used_by(&self, party: &X500Name) -> usize {
         let usage = lock(&self.used);
         usage.by_party.get(party).copied().unwrap_or_default()

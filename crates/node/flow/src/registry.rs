@@ -1,5 +1,5 @@
-//! Applications, and the registry that creates the bodies of their flows and responders. Start
-//! with [`App`].
+//! Applications, and the registry that creates their flows and responders by name. Start with
+//! [`App`].
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ use crate::state::SharedState;
 /// If a flow fails with the side effect's error, counterparties see the text only if it is a
 /// [`FlowError::Failed`]. Prefer [`FlowError::Internal`] for errors from external systems.
 pub trait SideEffect: Send + Sync {
-    /// Performs the side effect and returns its result as JSON.
+    /// Performs the action outside the ledger and returns its result as JSON.
     fn perform(
         &self,
         idempotency_key: String,
@@ -54,7 +54,7 @@ pub trait App: Send + Sync {
     fn read_state(&self, _state: &TransactionState) -> Option<serde_json::Value> {
         None
     }
-    /// Returns the application's side effects with their names.
+    /// Returns the named actions outside the ledger that the application's flows can trigger.
     fn side_effects(&self) -> Vec<(&'static str, Arc<dyn SideEffect>)> {
         Vec::new()
     }
@@ -75,7 +75,7 @@ pub struct RegistryError {
     pub name: String,
 }
 
-/// The reason why the body of a flow cannot be created.
+/// The reason why a flow cannot be created from its registered name and its arguments.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BodyError {
     #[error(
@@ -119,7 +119,7 @@ pub struct FlowRegistry {
 }
 
 impl FlowRegistry {
-    /// Creates an empty registry.
+    /// Creates a registry that has no flows or responders yet.
     pub fn new() -> Self {
         Self::default()
     }
@@ -195,7 +195,7 @@ impl FlowRegistry {
         self.flows.get(name).is_some_and(|flow| flow.startable)
     }
 
-    /// Returns the version of the application of each flow, keyed by flow name.
+    /// Returns, for each flow name, the version of the application that contains the flow.
     pub(crate) fn app_versions(&self) -> BTreeMap<&'static str, u32> {
         self.flows
             .iter()
@@ -218,7 +218,7 @@ impl FlowRegistry {
         Ok(result.map_err(|panic| ArgumentError::Panicked(panic_text(&*panic).to_owned()))??)
     }
 
-    /// Creates the body of the responder to a session that `peer` opened from the flow `class`.
+    /// Creates the responder flow's future for a session that `peer` opened from the flow `class`.
     pub(crate) fn respond(
         &self,
         class: &str,

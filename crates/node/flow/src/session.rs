@@ -19,14 +19,14 @@ use crate::message::{Envelope, Owner, SessionMessage, truncate_reason};
 /// The information about this node that its outgoing messages carry.
 pub(crate) struct SenderInfo {
     pub(crate) owner: Owner,
-    /// The version of the application of each installed flow, keyed by flow name.
+    /// For each installed flow's name, the version of the application that contains the flow.
     pub(crate) app_versions: BTreeMap<&'static str, u32>,
 }
 
 /// The sessions of a flow, with their incoming messages and the current step's outgoing messages.
 pub(crate) struct SessionTable {
     sender: Arc<SenderInfo>,
-    /// The flow's header, including the session changes that are not committed yet.
+    /// The flow's checkpoint header, including the session changes that are not committed yet.
     header: FlowHeader,
     mailboxes: Mailboxes,
     outgoing: Vec<Envelope>,
@@ -54,7 +54,7 @@ impl SessionTable {
         Some(&self.header.sessions.get(&id)?.peer)
     }
 
-    /// Returns true if the current step has sent or consumed a message.
+    /// Returns true if the flow has sent or consumed a message since its last checkpoint.
     pub(crate) fn is_dirty(&self) -> bool {
         self.mailboxes.has_consumed() || !self.outgoing.is_empty()
     }
@@ -118,8 +118,8 @@ impl SessionTable {
         })
     }
 
-    /// Returns the first message at the head of one of these sessions' mailboxes whose body must be
-    /// loaded from the inbox.
+    /// Checks the oldest message of each of these sessions, and returns the first whose body is not
+    /// in memory and must be loaded from the inbox.
     pub(crate) fn first_evicted(
         &mut self,
         mut sessions: impl Iterator<Item = SessionId>,

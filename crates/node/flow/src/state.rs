@@ -24,12 +24,12 @@ use crate::message::SessionMessage;
 use crate::network::NetworkView;
 use crate::session::SessionTable;
 
-/// Maximum number of uncommitted journal entries. At this limit the flow yields, commits its step
-/// and then continues.
+/// Maximum number of operations that a flow performs between two checkpoints. At this limit the
+/// flow yields, commits and then continues.
 const MAX_ENTRIES_PER_STEP: usize = 1_000;
 
-/// Maximum number of journal entries per flow. A flow that exceeds the limit is sent to the flow
-/// hospital.
+/// Maximum number of operations that one flow may record for replay. A flow that exceeds the limit
+/// is sent to the flow hospital.
 const MAX_JOURNAL_ENTRIES: u32 = 100_000;
 
 /// The latest possible deadline: the end of the year 9999, the last time that a checkpoint can
@@ -43,7 +43,7 @@ const MAX_DEADLINE: Timestamp = Timestamp::from_seconds(253_402_300_799);
 pub(crate) struct SharedState(Arc<Mutex<FlowState>>);
 
 impl SharedState {
-    /// Creates the state for a body that first replays the journal entries in `replay`.
+    /// Creates the state of a running flow that first replays the operation results in `replay`.
     pub(crate) fn new(
         flow: FlowId,
         now: Timestamp,
@@ -74,7 +74,7 @@ impl SharedState {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Performs or replays one operation of the flow body.
+    /// Performs one operation of a flow or, during replay, returns its recorded result.
     pub(crate) async fn operation(&self, request: Request) -> Reply {
         let (mut request, mut sequence) = (Some(request), None);
         future::poll_fn(|_| match sequence {
@@ -98,7 +98,7 @@ enum WaitCondition {
         session: SessionId,
         timeout: Option<Duration>,
         until: Option<Timestamp>,
-        /// Earlier sessions whose payloads also complete this receive.
+        /// Sessions with the service nodes tried earlier, whose late replies are also accepted.
         earlier: Vec<SessionId>,
     },
     Time {
@@ -108,7 +108,7 @@ enum WaitCondition {
 }
 
 impl PendingOperation {
-    /// Returns the time at which the wait expires, if it has a deadline.
+    /// Returns the time at which the flow's sleep or receive expires, if it has a deadline.
     fn deadline(&self) -> Option<Timestamp> {
         match self.condition {
             WaitCondition::Message { until, .. } => until,
@@ -118,31 +118,31 @@ impl PendingOperation {
     }
 }
 
-/// The reason why a flow body has suspended.
+/// The reason why a flow's code has suspended.
 pub(crate) enum Suspension {
-    /// The body broke a rule of flow execution, such as determinism. Holds the error message.
+    /// The flow broke a rule of flow execution, such as determinism. Holds the error message.
     Misuse(String),
-    /// The step has reached its size limit and must be committed before the flow continues.
+    /// The flow has reached the limit on uncommitted operations and must checkpoint to continue.
     StepFull,
-    /// The body needs the reply to a host request.
+    /// The flow waits for the node to perform a request, such as signing or a vault query.
     Host { commit_first: bool },
-    /// The body waits for a message or a timer.
+    /// The flow waits for a message or a timer.
     Waiting { needs_commit: bool },
 }
 
 /// The result of checking whether a flow that waits for a message or a timer can continue.
 pub(crate) enum Readiness {
-    /// The operation has its reply, so the body can be polled.
+    /// The operation that the flow was waiting for has its result, so the flow can continue.
     Ready,
     /// The message has arrived, but its body must be loaded from the inbox.
     Fetch(InboxId),
     /// The flow keeps waiting, until the deadline if there is one.
     Waiting(Option<Timestamp>),
-    /// The flow waits for a host request, or for a message that is being loaded from the inbox.
+    /// The flow waits for the node to perform its request or to load a message from the inbox.
     Busy,
 }
 
-/// What the flow's current step has produced for its commit, apart from its messages.
+/// What a flow has produced since its last checkpoint, apart from its messages.
 #[derive(Default)]
 struct StepOutput {
     entries: Vec<(u32, Vec<u8>)>,
@@ -156,7 +156,7 @@ pub(crate) struct FlowState {
     flow: FlowId,
     network: Arc<NetworkView>,
     now: Timestamp,
-    /// A secret for this execution of the flow body, from which the flow's entropy is derived.
+    /// A secret for this run of the flow's code, from which the flow's random bytes are derived.
     seed: [u8; 32],
     replay: VecDeque<Entry>,
     next_sequence: u32,
@@ -166,9 +166,9 @@ pub(crate) struct FlowState {
     received_attachments: BTreeMap<AttachmentId, Attachment>,
     pending: Option<PendingOperation>,
     reply: Option<Reply>,
-    /// The error message, if the flow body broke a rule of flow execution such as determinism.
+    /// The error message, if the flow's code broke a rule of flow execution such as determinism.
     misuse: Option<String>,
-    /// True if the step has reached its size limit and must be committed before the flow continues.
+    /// True if the flow has reached the limit on uncommitted operations and must checkpoint first.
     yield_requested: bool,
     output: StepOutput,
 }
@@ -202,19 +202,19 @@ impl FlowState {
         }
     }
 
-    /// Prepares the flow's state for polling the body at time `now`. Call it before every poll.
+    /// Prepares the flow's state for polling its future at time `now`. Call it before every poll.
     pub(crate) fn prepare_poll(&mut self, now: Timestamp) {
         self.now = self.now.max(now);
         self.yield_requested = false;
     }
 
-    /// Returns the number of journal entries that the body has not replayed yet.
+    /// Returns the number of recorded operations that the flow has not replayed yet.
     pub(crate) fn unreplayed(&self) -> usize {
         self.replay.len()
     }
 
-    /// Returns the reason why the last poll of the body returned `Pending`. `is_stored` is false if
-    /// the flow has no durable state yet.
+    /// Returns the reason why the last poll of the flow's future returned `Pending`. `is_stored` is
+    /// false if the flow has no durable state yet.
     pub(crate) fn suspension(&self, is_stored: bool) -> Suspension {
         if let Some(misuse) = &self.misuse {
             return Suspension::Misuse(misuse.clone());
@@ -237,7 +237,7 @@ impl FlowState {
         }
     }
 
-    /// Returns the host request on which the body is suspended, with its sequence number.
+    /// Returns the request to the node that the flow is awaiting, with its sequence number.
     pub(crate) fn host_request(&self) -> Option<(u32, &HostRequest)> {
         let pending = self.pending.as_ref()?;
         match &pending.condition {
@@ -246,12 +246,12 @@ impl FlowState {
         }
     }
 
-    /// Supplies the reply to the pending operation, which the body receives at its next poll.
+    /// Supplies the result of the flow's pending operation, which it receives at its next poll.
     pub(crate) fn set_reply(&mut self, reply: Reply) {
         self.reply = Some(reply);
     }
 
-    /// Returns true if the body is waiting for a message on session `id`.
+    /// Returns true if the flow is waiting for a message on session `id`.
     pub(crate) fn awaits(&self, id: SessionId) -> bool {
         match self.pending.as_ref().map(|pending| &pending.condition) {
             Some(WaitCondition::Message {
@@ -261,7 +261,7 @@ impl FlowState {
         }
     }
 
-    /// Describes the event that the body is waiting for, for operators.
+    /// Describes the event that the flow is waiting for, for operators.
     pub(crate) fn waiting_for(&self) -> Option<String> {
         let pending = self.pending.as_ref()?;
         Some(match &pending.condition {
@@ -317,8 +317,8 @@ impl FlowState {
         Readiness::Ready
     }
 
-    /// Moves the output of the current step into `step`, and returns the header to commit with it.
-    /// A step with an outcome also consumes the flow's remaining messages.
+    /// Moves the flow's uncommitted changes into `step`, and returns the checkpoint header to
+    /// commit with it. If the flow has finished, `step` also consumes its remaining messages.
     pub(crate) fn end_step(&mut self, step: &mut StepCommit) -> FlowHeader {
         self.sessions.confirm_responder_sessions();
         if step.outcome.is_some() {
@@ -338,7 +338,7 @@ impl FlowState {
         header
     }
 
-    /// Handles the first poll of an operation by replaying it from the journal or performing it.
+    /// Handles the first poll of a flow operation: returns its recorded result or performs it.
     fn start_operation(
         &mut self,
         request: &mut Option<Request>,
@@ -415,7 +415,7 @@ impl FlowState {
         }
     }
 
-    /// Polls a suspended operation, and journals its reply if the reply has arrived.
+    /// Polls a suspended flow operation, and records its result for replay if it has arrived.
     fn poll_reply(&mut self, sequence: u32) -> Poll<Reply> {
         match (&self.pending, self.reply.take()) {
             (Some(pending), Some(reply)) if pending.sequence == sequence => {
@@ -437,8 +437,8 @@ impl FlowState {
         Poll::Pending
     }
 
-    /// Performs a request that can be completed locally. For any other request, returns the
-    /// condition to wait for.
+    /// Performs a flow's request if it needs no I/O or waiting. For any other request, returns the
+    /// condition that the flow must wait for.
     fn perform(&mut self, sequence: u32, request: Request) -> Result<Reply, WaitCondition> {
         let unknown = |what: String| Reply::Failed(FlowError::Unknown { what });
         let unknown_party =

@@ -78,10 +78,10 @@ impl TryFrom<String> for TraceContext {
     }
 }
 
-/// The span of a flow and its parent span.
+/// The distributed tracing span of a flow, and that span's parent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlowTrace {
-    /// The flow's own span.
+    /// The distributed tracing span that represents the flow itself.
     pub own: TraceContext,
     /// The span of the RPC call or flow that started this flow.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -123,7 +123,7 @@ enum Versioned<T> {
     V1(T),
 }
 
-/// Returns the canonical encoding of `value` with the tag of version 1.
+/// Returns the canonical encoding of `value`, prefixed with the tag of format version 1.
 pub(crate) fn encode_v1<T: BorshSerialize>(value: T) -> Vec<u8> {
     encode(&Versioned::V1(value))
 }

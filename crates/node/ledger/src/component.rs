@@ -54,9 +54,9 @@ pub enum ComponentGroup {
     Commands = 2,
     /// The IDs of the attachments.
     Attachments = 3,
-    /// The notary, if any.
+    /// The component group that holds the transaction's notary, if it has one.
     Notary = 4,
-    /// The time window, if any.
+    /// The component group that holds the transaction's time window, if it has one.
     TimeWindow = 5,
     /// The signers of each command, in the order of the commands.
     Signers = 6,
@@ -80,12 +80,12 @@ impl ComponentGroup {
         Self::Parameters,
     ];
 
-    /// Returns the number of the group.
+    /// Returns the component group's number, which is the same as in Corda.
     pub const fn number(self) -> usize {
         self as usize
     }
 
-    /// Returns the maximum number of components in the group.
+    /// Returns the maximum number of components that a transaction may have in this group.
     pub const fn limit(self) -> usize {
         match self {
             Self::Inputs => limits::MAX_INPUTS,
@@ -138,7 +138,7 @@ pub enum Component {
     Notary(Party),
     /// The transaction's time window.
     TimeWindow(TimeWindow),
-    /// The signers of the command with the same index.
+    /// The required signers of one command, at the same index as that command in its group.
     Signers(Vec<PublicKey>),
     /// A reference state, which is read but not consumed.
     Reference(StateRef),

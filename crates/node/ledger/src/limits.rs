@@ -18,8 +18,8 @@ pub const PLATFORM_VERSION: u32 = 1;
 /// Maximum size of a message between nodes, including its envelope, in bytes.
 pub const MAX_MESSAGE_BYTES: usize = 10_485_760;
 
-/// The part of [`MAX_MESSAGE_BYTES`] that is reserved for the envelope and the JSON around a value,
-/// in bytes.
+/// The bytes of [`MAX_MESSAGE_BYTES`] that are reserved for a message's routing metadata and for
+/// the JSON around its payload.
 pub const ENVELOPE_OVERHEAD_BYTES: usize = 64 * 1024;
 
 /// The smallest `max_message_size` that network parameters may specify. It leaves half of a message
@@ -66,7 +66,7 @@ pub const MAX_ATTACHMENT_BYTES: usize = MAX_VALUE_BYTES - ENVELOPE_OVERHEAD_BYTE
 /// Maximum length of a contract name, state type or command kind, in bytes.
 pub const MAX_TYPE_NAME_BYTES: usize = 128;
 
-/// Maximum number of transaction IDs covered by one batch signature.
+/// Maximum number of transactions that one signature over a Merkle root of their IDs can cover.
 pub const MAX_BATCH: usize = 1 << MAX_MERKLE_DEPTH;
 /// Maximum depth of a Merkle proof. A tree has at most `2^MAX_MERKLE_DEPTH` leaves.
 pub const MAX_MERKLE_DEPTH: u8 = 16;

@@ -68,24 +68,24 @@ struct UncheckedProof {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProofError {
     /// The proof exceeds the maximum tree depth.
-    #[error("the proof has {depth} levels, but the limit is {MAX_MERKLE_DEPTH}")]
+    #[error("the Merkle proof has {depth} levels, but the limit is {MAX_MERKLE_DEPTH}")]
     TooDeep {
-        /// The depth that the proof declares.
+        /// The tree depth that the Merkle proof declares.
         depth: u8,
     },
-    /// The leaf positions are missing, out of order or outside the tree.
-    #[error("the positions in the proof are missing, out of order or outside the tree")]
+    /// The Merkle proof's leaf positions are missing, out of order or outside the tree.
+    #[error("the leaf positions in the Merkle proof are missing, out of order or outside the tree")]
     InvalidPositions,
     /// The number of leaves differs from the number of positions in the proof.
-    #[error("the proof is for {expected} leaves, but {given} were given")]
+    #[error("the Merkle proof is for {expected} leaves, but {given} were given")]
     LeafCount {
-        /// The number of positions in the proof.
+        /// The number of leaf positions in the Merkle proof.
         expected: usize,
-        /// The number of leaves supplied.
+        /// The number of leaf hashes supplied to verify the Merkle proof.
         given: usize,
     },
     /// The proof has more or fewer sibling hashes than its positions require.
-    #[error("the proof has too many or too few hashes")]
+    #[error("the Merkle proof has too many or too few hashes")]
     HashCount,
 }
 

@@ -183,7 +183,7 @@ pub struct NodeInfo {
     pub serial: u64,
 }
 
-/// Verifies a signature by the subject of `signer`.
+/// Verifies a signature against the public key in the certificate `signer`.
 fn verify_signature(
     signer: &Certificate,
     message: &[u8],
@@ -272,7 +272,7 @@ pub enum FieldError {
     /// The epoch or the minimum platform version of the network parameters is zero.
     #[error("the epoch and the minimum platform version must be at least 1")]
     ZeroVersion,
-    /// There are too many current or former notaries. Holds the length and name of the list.
+    /// The network has too many current or former notaries. Holds the list's length and name.
     #[error("{0} {1} exceed the limit of {MAX_NOTARIES}")]
     TooManyNotaries(usize, &'static str),
     /// The network parameters list two notaries with the same legal name.
@@ -294,7 +294,9 @@ pub enum FieldError {
 #[non_exhaustive]
 pub enum NetworkError {
     /// The signed bytes of a node info, network parameters or parameters update cannot be decoded.
-    #[error("cannot decode the signed content")]
+    #[error(
+        "cannot decode the signed content of a node info, network parameters or parameters update"
+    )]
     Content(#[from] DecodeError),
     /// The node info to be signed is invalid.
     #[error("the node info cannot be signed: {0}")]
@@ -307,9 +309,9 @@ pub enum NetworkError {
     Signatures {
         /// The legal name of the node.
         name: X500Name,
-        /// The number of signatures.
+        /// The number of signatures on the node info.
         signatures: usize,
-        /// The number of identities.
+        /// The number of identities in the node info, each of which must sign it.
         identities: usize,
     },
     /// The signing keys do not match the identities in the node info.
@@ -319,7 +321,7 @@ pub enum NetworkError {
     )]
     Keys(X500Name),
     /// The HSM that holds a key failed to sign.
-    #[error("cannot create a signature")]
+    #[error("cannot sign the node info, network parameters or parameters update")]
     Signing(#[source] SigningError),
     /// The signature on a node info, network parameters or parameters update does not verify.
     #[error("the signature of {name} is not valid")]
@@ -333,7 +335,7 @@ pub enum NetworkError {
     /// The signer's certificate path failed validation against the network's trust root.
     #[error("the certificate path of {name} is not valid")]
     Path {
-        /// The subject of the leaf certificate.
+        /// The legal name in the signer's certificate.
         name: X500Name,
         /// The path validation error.
         #[source]
@@ -462,10 +464,9 @@ pub struct NetworkParameters {
     pub minimum_platform_version: u32,
     /// The current notaries of the network.
     pub notaries: Vec<NotaryInfo>,
-    /// The maximum message size in bytes, between [`MIN_MESSAGE_BYTES`] and [`MAX_MESSAGE_BYTES`].
+    /// The maximum message size in bytes, from 131,072 to 10,485,760.
     pub max_message_size: u64,
-    /// The maximum size of an encoded signed transaction in bytes, at most
-    /// [`MAX_TRANSACTION_BYTES`].
+    /// The maximum size of an encoded signed transaction in bytes, at most 7,274,496.
     pub max_transaction_size: u64,
     /// The time at which these parameters were created.
     pub modified_time: Timestamp,
@@ -529,7 +530,8 @@ impl NetworkParameters {
         self.is_notary(party) || self.former_notaries.contains(party)
     }
 
-    /// Returns the extra time for which nodes detect duplicates from a peer that reset its queues.
+    /// Returns the extra time for which nodes, by default, keep detecting duplicate messages from a
+    /// peer that has reset its message queues.
     pub fn event_horizon(&self) -> Duration {
         Duration::from_secs(u64::from(self.event_horizon_days) * 86_400)
     }

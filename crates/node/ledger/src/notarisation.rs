@@ -246,7 +246,7 @@ pub struct NotarisationMessage {
 }
 
 impl NotarisationMessage {
-    /// Creates a message with `payload` and the signature of `requester` over its ID and states.
+    /// Creates a notarisation request from `payload`, signed by `requester`.
     pub fn new(payload: NotarisationPayload, requester: &KeyPair) -> Self {
         let request_signature = payload.request().sign(requester);
         Self {
@@ -377,7 +377,7 @@ pub enum NotaryError {
         /// The notary's time when it checked the request.
         now: Timestamp,
     },
-    /// The transaction or its tear-off is invalid. This error is permanent.
+    /// The transaction or tear-off sent to the notary is invalid. This error is permanent.
     #[error("the notary found the transaction invalid: {0}")]
     TransactionInvalid(String),
     /// The request does not carry a valid signature from the requester. This error is permanent.

@@ -50,9 +50,9 @@ pub enum ColumnValue {
 /// The reason why a [`ColumnValue`] cannot be stored.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ValueError {
-    #[error("the text contains a NUL character")]
+    #[error("the text contains a NUL character, which a database column cannot store")]
     Nul,
-    #[error("{0} bytes exceed the limit of {MAX_COLUMN_VALUE_BYTES}")]
+    #[error("{0} bytes exceed the limit of {MAX_COLUMN_VALUE_BYTES} for a column value")]
     TooLarge(usize),
 }
 
@@ -147,12 +147,12 @@ impl Column {
 /// One version of a schema, expressed as a change to the previous version.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SchemaChange {
-    /// Creates the table. This must be the first version and cannot appear again.
+    /// Creates the application's table. This must be the schema's first version and cannot recur.
     AddTable {
         /// The initial columns of the table.
         columns: Vec<Column>,
     },
-    /// Adds a column. The column must be nullable, because existing rows have no value for it.
+    /// Adds a table column. It must be nullable, because existing rows have no value for it.
     AddColumn(Column),
     /// Adds an index, which is named `<table>_<name>` in the database.
     AddIndex {
@@ -171,7 +171,7 @@ pub struct MappedSchema {
     /// The name of the table. It must equal the schema name or start with the schema name and `_`,
     /// so that applications do not collide.
     pub table: &'static str,
-    /// The schema versions, where version n is at index n − 1. A released entry must never change.
+    /// The table's changes, with version n at index n − 1. A released entry must never change.
     pub versions: Vec<SchemaChange>,
     /// The state types that are mapped to the table.
     pub state_types: Vec<&'static str>,
@@ -244,9 +244,9 @@ pub enum SchemaError {
     Version {
         /// The name of the schema.
         schema: String,
-        /// The number of the invalid version, starting at 1.
+        /// The number of the schema version that cannot be applied, starting at 1.
         version: usize,
-        /// The reason why the version cannot be applied.
+        /// The reason why the schema version cannot be applied to the previous one.
         reason: String,
     },
     /// The schema's mapping function panicked or returned a row that does not match the table.
@@ -254,9 +254,9 @@ pub enum SchemaError {
     Row {
         /// The name of the schema.
         schema: String,
-        /// The type of the state being mapped.
+        /// The type of the state that could not be converted into a table row.
         state_type: String,
-        /// The reason why the mapping failed.
+        /// The reason why the state could not be converted into a table row.
         reason: String,
     },
 }

@@ -64,7 +64,7 @@ pub struct SignatureMetadata {
 }
 
 impl SignatureMetadata {
-    /// Returns the metadata for a signature that this build creates with `scheme`.
+    /// Returns the platform version and scheme code to declare when signing with `scheme`.
     pub const fn for_scheme(scheme: SignatureScheme) -> Self {
         Self {
             platform_version: PLATFORM_VERSION,
@@ -101,7 +101,7 @@ pub enum TransactionSignatureError {
     Scheme {
         /// The public key of the signer.
         by: PublicKey,
-        /// The scheme code in the metadata.
+        /// The numeric code of the signature scheme that the signature's metadata declares.
         scheme: u8,
     },
     /// The Merkle proof of a batch signature does not cover exactly one leaf.

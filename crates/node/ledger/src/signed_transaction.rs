@@ -17,11 +17,9 @@ use crate::{
     transaction::WireTransaction,
 };
 
-/// A transaction with signatures over its ID, at most one per key and sorted by key. Cheap to
-/// clone.
+/// A transaction with signatures over its ID, at most one per key and sorted by key.
 ///
-/// The signatures may be invalid or incomplete. Call
-/// [`verify_required_signatures`](Self::verify_required_signatures) to check them.
+/// The signatures may be invalid or incomplete. Verify them before you rely on the transaction.
 #[derive(Clone, PartialEq, Eq, Debug, JsonSchema)]
 #[schemars(with = "String", extend("contentEncoding" = "base64"))]
 pub struct SignedTransaction {
@@ -63,7 +61,7 @@ pub enum SignaturesError {
     TooMany {
         /// The ID of the transaction.
         tx: TxId,
-        /// The number of signatures.
+        /// The number of signatures on the transaction.
         count: usize,
     },
 }

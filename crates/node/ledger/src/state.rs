@@ -124,7 +124,7 @@ pub enum StateError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ComponentError {
-    /// A contract name, state type or command kind is invalid. Holds a prefix and which one it is.
+    /// A contract name, state type or command kind is invalid. Holds its start and which it is.
     #[error(
         "{0:?} is not a {1} name: use 1 to {MAX_TYPE_NAME_BYTES} printable ASCII characters \
          without spaces"

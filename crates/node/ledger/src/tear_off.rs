@@ -37,7 +37,7 @@ pub struct FilteredTransaction {
 struct TearOffContent {
     id: TxId,
     group_hashes: [SecureHash; GROUP_COUNT],
-    /// The groups that have visible components, in ascending order.
+    /// The component groups of which the tear-off reveals something, in ascending order.
     groups: Vec<FilteredGroup>,
 }
 
@@ -45,7 +45,7 @@ struct TearOffContent {
 struct FilteredGroup {
     group: ComponentGroup,
     proof: MerkleProof,
-    /// The visible components, one for each position in the proof.
+    /// The revealed components of this group, one per position in the Merkle proof.
     components: Vec<FilteredComponent>,
 }
 
@@ -65,11 +65,11 @@ pub enum TearOffError {
     /// The Merkle root of the group hashes differs from the transaction ID.
     #[error("the group hashes of the tear-off do not match transaction id {0}")]
     IdMismatch(TxId),
-    /// The component groups are duplicated or out of order.
-    #[error("the groups of the tear-off are repeated or out of order")]
+    /// The tear-off's component groups are duplicated or out of order.
+    #[error("the component groups of the tear-off are repeated or out of order")]
     GroupOrder,
     /// The Merkle proof of a component group is malformed.
-    #[error("the proof of group {group:?} is invalid")]
+    #[error("the Merkle proof of component group {group:?} in the tear-off is invalid")]
     Proof {
         /// The component group with the malformed proof.
         group: ComponentGroup,
@@ -78,13 +78,13 @@ pub enum TearOffError {
         source: ProofError,
     },
     /// The visible components of a group do not match the group's hash.
-    #[error("the visible components of group {0:?} do not belong to the transaction")]
+    #[error("the tear-off's visible components of group {0:?} do not belong to the transaction")]
     GroupHashMismatch(ComponentGroup),
-    /// A group that must be fully visible has hidden components.
-    #[error("not all components of group {0:?} are visible")]
+    /// The tear-off hides components of a group that must be fully visible.
+    #[error("not all components of group {0:?} are visible in the tear-off")]
     Hidden(ComponentGroup),
     /// The tear-off hides a command that a signer must see before signing. Holds the signer's key.
-    #[error("not all commands that {} must sign are visible", .0.to_string_short())]
+    #[error("not all commands that {} must sign are visible in the tear-off", .0.to_string_short())]
     HiddenCommand(PublicKey),
 }
 

@@ -168,11 +168,11 @@ pub enum BuildError {
     /// The number of components or signers exceeds a limit.
     #[error("{count} × {what} exceeds the limit of {max}; split the transaction")]
     TooMany {
-        /// The kind of item whose limit is exceeded.
+        /// The kind of transaction item, such as inputs or signers, whose limit is exceeded.
         what: &'static str,
         /// The number of items in the transaction.
         count: usize,
-        /// The maximum number of items.
+        /// The maximum number of items of this kind that a transaction may have.
         max: usize,
     },
     /// The encoded transaction exceeds the size limit.
@@ -203,9 +203,10 @@ pub enum NotaryChangeError {
     #[error("{0}")]
     InvalidData(String),
     /// The new notary is the same as the old one.
-    #[error("the states already have notary {0}")]
+    #[error("the states already have notary {0}, so there is no notary to change")]
     SameNotary(Party),
-    /// The states to move have different notaries. Holds a state, its notary and the first state's.
+    /// The states in a notary change have different notaries. Holds a state, its notary, and the
+    /// notary of the first state.
     #[error("state {0} has notary {1}, but the first state has notary {2}")]
     MixedNotaries(StateRef, Party, Party),
     /// The notary change has no inputs, or its numbers of inputs and outputs differ.

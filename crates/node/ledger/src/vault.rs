@@ -50,9 +50,9 @@ pub enum SoftLockFilter {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum Cmp {
-    /// The column equals the value. With [`ColumnValue::Null`], this means `IS NULL`.
+    /// The column equals the value. With a null value, this means `IS NULL`.
     Equal,
-    /// The column differs from the value. With [`ColumnValue::Null`], this means `IS NOT NULL`.
+    /// The column differs from the value. With a null value, this means `IS NOT NULL`.
     NotEqual,
     /// The column is less than the value.
     Less,
@@ -74,7 +74,7 @@ pub enum Criteria {
     All,
     /// Matches states with this consumption status.
     Status(StateStatus),
-    /// Matches states of any of these types ([`ContractState::TYPE`](crate::ContractState::TYPE)).
+    /// Matches states of any of these types, such as `cash.Cash.State`.
     StateTypes(Vec<String>),
     /// Matches exactly the states with these references.
     Refs(Vec<StateRef>),
@@ -263,7 +263,7 @@ pub struct Sort {
 pub struct PageRequest {
     /// The page number, starting at 1.
     pub number: u32,
-    /// The number of states per page, from 1 to [`MAX_PAGE_SIZE`].
+    /// The number of states per page, from 1 to 1000.
     pub size: u32,
 }
 
@@ -344,7 +344,7 @@ impl VaultQuery {
 #[non_exhaustive]
 pub enum QueryError {
     /// The page number is zero.
-    #[error("page numbers start at 1")]
+    #[error("vault query page numbers start at 1")]
     PageNumber,
     /// The page size is zero or exceeds the limit.
     #[error("invalid page size {size}; request 1 to {MAX_PAGE_SIZE} states")]
@@ -359,12 +359,12 @@ pub enum QueryError {
     #[error("the query has more than {MAX_CRITERIA} criteria")]
     TooManyCriteria,
     /// The criteria are nested too deeply.
-    #[error("the criteria are nested more than {MAX_CRITERIA_DEPTH} levels deep")]
+    #[error("the vault query's criteria are nested more than {MAX_CRITERIA_DEPTH} levels deep")]
     TooDeep,
     /// A criterion lists too many values.
     #[error(
-        "a criterion has {count} values, but the limit is {MAX_CRITERION_VALUES}; split the \
-         query"
+        "a vault query criterion has {count} values, but the limit is {MAX_CRITERION_VALUES}; \
+         split the query"
     )]
     TooManyValues {
         /// The number of values in the criterion.

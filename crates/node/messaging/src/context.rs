@@ -29,7 +29,7 @@ pub(crate) struct Context {
     pub(crate) pending: Slots,
     /// The authenticated inbound connections.
     pub(crate) connections: ConnectionLimiter,
-    /// The hub of connected firewall bridges, if the node is behind a firewall.
+    /// The registry of connected firewall bridges, if the node is behind a firewall.
     pub(crate) bridges: Option<Arc<Hub>>,
 }
 

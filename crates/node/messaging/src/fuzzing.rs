@@ -9,8 +9,8 @@ use crate::tunnel::frame::{
     ControlFrame, Greeting, OpenRequest, OpenResponse, read_frame, write_frame,
 };
 
-/// Returns the frame guard of a new connection. The closure returns the length of the complete
-/// frames at the start of its argument, or `None` if the guard rejects one.
+/// Returns the AMQP frame validator of a new connection, for fuzzing. The closure returns the
+/// length of the complete frames at the start of its argument, or `None` if one is invalid.
 pub fn guard(sender: bool, max_message: u64) -> impl FnMut(&mut [u8]) -> Option<usize> {
     let side = if sender { Side::Sender } else { Side::Receiver };
     let mut guard = FrameGuard::new(side, max_message, Default::default());
@@ -22,7 +22,7 @@ pub fn unpack(message: Message<Data>) -> bool {
     crate::amqp::message::unpack(message).is_ok()
 }
 
-/// Decodes `bytes` as each type of tunnel frame, and checks that a decoded frame round-trips.
+/// Decodes `bytes` as each type of firewall tunnel frame, and checks that each result round-trips.
 pub fn tunnel_frame(bytes: &[u8]) {
     let _ = block_on(Greeting::read(&mut &bytes[..]));
     round_trip::<OpenRequest>(bytes);

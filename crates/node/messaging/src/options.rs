@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use quorate_identity::X500Name;
 
-/// Maximum size in bytes of the parts of an encoded message other than its body: the header,
+/// Maximum size in bytes of the parts of an encoded AMQP message other than its body: the header,
 /// properties, and annotations that a broker may add.
 pub(crate) const MESSAGE_OVERHEAD_BYTES: usize = 16 * 1024;
-/// The default of [`Options::idle_timeout`].
+/// The default of [`Options::idle_timeout`], after which a silent connection is considered dead.
 pub const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of addresses that are kept for one peer.
 pub const MAX_ADDRESSES_PER_PEER: usize = 16;
-/// The largest configurable send window, in messages. Receivers grant somewhat more link credit.
+/// The largest configurable limit on unacknowledged messages per peer. Receivers grant somewhat
+/// more AMQP link credit.
 pub(crate) const MAX_WINDOW: usize = 256;
 
 // The firewall's float uses these defaults too.
@@ -43,12 +44,13 @@ pub struct Options {
     pub handshake_timeout: Duration,
     /// Timeout for one outbound connection attempt to one address, covering TCP, TLS and AMQP.
     pub connect_timeout: Duration,
-    /// The initial backoff after all addresses of a peer have failed.
+    /// The initial delay before reconnecting after all addresses of a peer have failed.
     pub retry_min: Duration,
-    /// The maximum backoff. The wait ends early if the peer connects to this node.
+    /// The maximum delay before reconnecting to a peer. It ends early if the peer connects first.
     pub retry_max: Duration,
-    /// How long a peer may be unreachable before the backoff starts to grow. It should exceed any
-    /// failover, so that a peer's standby is reached within about `retry_min` of becoming active.
+    /// How long a peer may be unreachable before the reconnect delay starts to grow. It should
+    /// exceed any failover, so that a peer's standby is reached within about `retry_min` of
+    /// becoming active.
     pub retry_grace_period: Duration,
     /// Maximum number of unacknowledged messages per peer.
     pub window: usize,
@@ -135,7 +137,7 @@ impl Options {
         (self.max_message_bytes + MESSAGE_OVERHEAD_BYTES) as u64
     }
 
-    /// Returns the idle timeout as AMQP announces it.
+    /// Returns the connection idle timeout in milliseconds, as announced to AMQP peers.
     pub(crate) fn idle_timeout_millis(&self) -> u32 {
         u32::try_from(self.idle_timeout.as_millis()).unwrap_or(u32::MAX)
     }

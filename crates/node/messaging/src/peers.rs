@@ -122,7 +122,8 @@ pub(crate) struct PeerState {
     pub(crate) unsettled: usize,
     pub(crate) accepted_up_to: u64,
     pub(crate) last_error: Option<String>,
-    /// The time at which the sender was last notified that the peer had connected to this node.
+    /// The time at which the task that sends to the peer was last notified that the peer had
+    /// connected to this node.
     pub(crate) reconnected_at: Option<Instant>,
 }
 
@@ -155,9 +156,9 @@ impl Peer {
         )
     }
 
-    /// Notifies the sender that the peer has connected to this node, at most once per `interval`.
-    /// Without this limit, an unreachable peer that connects frequently would be dialled in a tight
-    /// loop.
+    /// Notifies the task that sends to the peer that the peer has connected to this node, at most
+    /// once per `interval`. Without this limit, an unreachable peer that connects frequently would
+    /// be dialled in a tight loop.
     pub(crate) fn on_inbound_connection(&self, interval: Duration) {
         let now = Instant::now();
         let mut state = self.state();

@@ -23,7 +23,7 @@ pub type Epoch = [u8; 16];
 pub struct Outgoing {
     /// The message's sequence number in the queue to this peer. Numbers increase without gaps.
     pub sequence: u64,
-    /// The encoded envelope, which is opaque to messaging.
+    /// The encoded node-to-node message. The messaging layer sends it without interpreting it.
     pub body: Arc<[u8]>,
 }
 
@@ -32,7 +32,7 @@ pub struct Outgoing {
 pub struct Incoming {
     /// The message's sequence number in the sender's queue to this node.
     pub sequence: u64,
-    /// The encoded envelope, exactly as it was in the sender's queue.
+    /// The encoded node-to-node message, exactly as it was in the sender's queue.
     pub body: Vec<u8>,
 }
 
@@ -59,7 +59,8 @@ pub trait Inbound: Send + Sync + 'static {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct DeliveryError {
-    /// The explanation that is sent to the peer. It must not contain secrets.
+    /// The reason for rejecting the messages, which is sent to the peer. It must not contain
+    /// secrets.
     pub reason: String,
     /// Whether the failure is temporary, such as a database outage, so that the sending node
     /// retries soon. If false, the message itself is at fault: the sending node retries only
@@ -68,7 +69,7 @@ pub struct DeliveryError {
 }
 
 impl DeliveryError {
-    /// Creates a temporary rejection, after which the same message may be accepted on a retry.
+    /// Creates a temporary rejection of received messages, which may be accepted when resent.
     pub fn temporary(reason: impl Into<String>) -> Self {
         Self {
             reason: reason.into(),
@@ -76,7 +77,7 @@ impl DeliveryError {
         }
     }
 
-    /// Creates a permanent rejection, which needs an operator's attention.
+    /// Creates a permanent rejection of a received message, which needs an operator's attention.
     pub fn permanent(reason: impl Into<String>) -> Self {
         Self {
             reason: reason.into(),
@@ -109,9 +110,10 @@ pub trait OutboundQueue: Send + Sync + 'static {
     /// report lost in a crash only causes accepted messages to be sent again.
     fn settled(&self, peer: &X500Name, up_to: u64) -> BoxFuture<'_, Result<(), QueueError>>;
 
-    /// Replaces the message with this sequence number, which exceeds the local or the peer's size
-    /// limit as described by `reason`. Resolves once a smaller replacement can be fetched. After an
-    /// error, the message stays queued and blocks later messages, and the call is retried later.
+    /// Replaces the queued message with this sequence number by a smaller one, because it exceeds
+    /// the local or the peer's size limit as described by `reason`. Resolves once a smaller
+    /// replacement can be fetched. After an error, the message stays queued and blocks later
+    /// messages, and the call is retried later.
     fn replace_oversized(
         &self,
         peer: &X500Name,
@@ -130,7 +132,7 @@ pub struct QueueError {
 }
 
 impl QueueError {
-    /// Creates an error with a message and no source.
+    /// Creates an outbound queue error with a message and no source.
     pub fn new(message: impl Into<String>) -> Self {
         Self {
             message: message.into(),
@@ -138,7 +140,7 @@ impl QueueError {
         }
     }
 
-    /// Creates an error with a message and an underlying source error.
+    /// Creates an outbound queue error with a message and an underlying source error.
     pub fn with_source(
         message: impl Into<String>,
         source: impl Into<Box<dyn Error + Send + Sync>>,

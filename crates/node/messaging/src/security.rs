@@ -28,7 +28,7 @@ pub struct Security {
 pub(crate) struct BridgeAuth {
     party: TlsParty,
     /// The subject that a bridge's certificate must have. `None` accepts any certificate from the
-    /// link's CA.
+    /// CA that the node trusts for bridges.
     pub(crate) expected: Option<X500Name>,
 }
 

@@ -109,9 +109,9 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Signals that the queue for `peer` has messages, and starts the peer's sender if necessary.
-    /// This never blocks, and redundant calls are harmless. Call it after each commit that queues a
-    /// message, and once at startup for every peer whose queue is not empty.
+    /// Signals that the outbound queue for `peer` has messages, and starts the peer's sending task
+    /// if necessary. This never blocks, and redundant calls are harmless. Call it after each commit
+    /// that queues a message, and once at startup for every peer whose queue is not empty.
     pub fn notify(&self, peer: &X500Name) {
         let peer = self.context.peers.get_or_insert(peer);
         peer.wake.notify_one();
@@ -135,7 +135,7 @@ impl Handle {
         }
     }
 
-    /// Returns the address on which the service listens.
+    /// Returns the address on which the P2P messaging service listens.
     pub fn address(&self) -> SocketAddr {
         self.context.address
     }
@@ -146,7 +146,7 @@ impl Handle {
         self.context.bridges.as_ref().map(|bridges| bridges.count())
     }
 
-    /// Returns a snapshot of the state of the service and all its peers.
+    /// Returns a snapshot of the state of the P2P messaging service and all its peers.
     pub fn status(&self) -> Status {
         Status {
             listening: self.context.address,
@@ -168,9 +168,9 @@ impl Handle {
         self.context.peers.subscribe()
     }
 
-    /// Stops the service gracefully. No new connections or messages are accepted or sent. Messages
-    /// in flight are completed: sent messages are awaited and reported as settled, and received
-    /// messages are stored and acknowledged.
+    /// Stops the P2P messaging service gracefully. No new connections or messages are accepted or
+    /// sent. Messages in flight are completed: sent messages are awaited and reported as settled,
+    /// and received messages are stored and acknowledged.
     ///
     /// Tasks that do not finish within `timeout` are cancelled and listed in the report. This loses
     /// no messages, because unacknowledged messages are sent again.

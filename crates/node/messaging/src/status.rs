@@ -10,7 +10,7 @@ use crate::transport::HostAndPort;
 /// A snapshot of the state of the messaging service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
-    /// The address on which the service listens.
+    /// The address on which the P2P messaging service listens.
     pub listening: SocketAddr,
     /// The number of inbound connections with an incomplete TLS handshake.
     pub pending_handshakes: usize,
@@ -50,22 +50,22 @@ pub struct PeerStatus {
 /// The state of the task that sends to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum OutboundState {
-    /// There is nothing to send, and no connection is open.
+    /// There is nothing to send to the peer, and no connection is open.
     #[default]
     Idle,
     /// Messages are queued, but no address of the peer is known.
     NoAddress,
-    /// The sender is connecting to this address.
+    /// This node is connecting to the peer at this address, to send its queued messages.
     Connecting(HostAndPort),
-    /// The sender is connected to this address.
+    /// This node is connected to the peer at this address and can send messages.
     Connected(HostAndPort),
-    /// The last attempt failed, and the sender is waiting for its backoff to elapse.
+    /// The last attempt to send to the peer failed, and this node is waiting to retry.
     Waiting,
     /// The peer permanently rejected the message with this sequence number, or the message is too
     /// large and could not be replaced. It stays queued, is retried with backoff and blocks all
     /// later messages, so an operator must intervene.
     Rejected(u64),
-    /// The sender has stopped because the service shut down.
+    /// This node no longer sends to the peer, because its messaging service has shut down.
     Stopped,
 }
 
@@ -92,9 +92,9 @@ pub enum Direction {
 /// A change in the state of a peer connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// The connection was opened, with this remote address.
+    /// The peer connection was opened. Holds the remote address.
     Connected(HostAndPort),
-    /// The connection was closed, for this reason.
+    /// The peer connection was closed. Holds the reason.
     Disconnected(String),
 }
 

@@ -23,7 +23,7 @@ impl ValidatedRequest {
         self.entry.inputs.len() + self.entry.references.len()
     }
 
-    /// Returns the batch entry for this request, with its time window evaluated at `now`.
+    /// Returns the request in the form that the store commits, checking its time window at `now`.
     pub(crate) fn entry_at(&self, now: Timestamp) -> NotaryEntry {
         NotaryEntry {
             within_time_window: self.window.is_none_or(|window| window.contains(now)),

@@ -16,35 +16,35 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::metrics::NotaryMetrics;
 
-/// Maximum total size of the queued requests, in bytes. A request of any size is admitted if no
-/// other request holds part of this budget.
+/// Maximum total size of the notary's queued requests, in bytes. A request of any size is admitted
+/// if no other request holds part of this budget.
 const MAX_QUEUE_BYTES: usize = 64 * 1024 * 1024;
 
-/// Maximum number of overload responses that wait for the next commit. Beyond this limit,
-/// submitting a request blocks (backpressure), because the database is then so slow that rejecting
-/// a request is no cheaper than processing it.
+/// Maximum number of "notary overloaded" responses that wait for the next database commit. Beyond
+/// this limit, submitting a request blocks (backpressure), because the database is then so slow
+/// that rejecting a request is no cheaper than processing it.
 const MAX_DECLINED_REQUESTS: usize = 10_000;
 
-/// The range of the retry delay that is suggested to requesters under overload, before jitter.
+/// The range of the retry delay that an overloaded notary suggests to requesters, before jitter.
 const RETRY_AFTER: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(60);
 
-/// The weight of the newest batch in the exponential moving averages.
+/// The weight of the newest batch in the moving averages that estimate the notary's throughput.
 const SMOOTHING_FACTOR: f64 = 0.2;
 
 /// The admission limits of the notary's request queue.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct QueueLimits {
-    /// The maximum number of queued requests.
+    /// The maximum number of queued notarisation requests.
     pub(crate) requests: usize,
-    /// The maximum number of requests in a batch. This many requests may be queued even if the
-    /// expected wait exceeds `max_eta`.
+    /// The maximum number of notarisation requests in a batch. This many requests may be queued
+    /// even if the expected wait exceeds `max_eta`.
     pub(crate) batch_size: usize,
-    /// The limit on the expected wait in the queue. Beyond it, new requests are rejected.
+    /// The longest expected wait in the notary's queue at which new requests are still accepted.
     pub(crate) max_eta: Duration,
 }
 
-/// Identifies the session to which the response to a request is sent.
+/// Identifies the flow session to which the notary sends its response to a request.
 #[derive(Debug, Clone)]
 pub(crate) struct ReturnAddress {
     pub(crate) peer: X500Name,
@@ -55,15 +55,15 @@ pub(crate) struct ReturnAddress {
 
 /// A notarisation request that was admitted to the queue.
 pub(crate) enum Job {
-    /// A request in a message from a peer. The response is sent to the peer's session.
+    /// A notarisation request from a peer. The response is sent to the peer's flow session.
     Message {
         inbox: InboxId,
         return_address: ReturnAddress,
-        /// The encoded request, or `None` if the message has no payload.
+        /// The encoded notarisation request, or `None` if the peer's message has no payload.
         request: Option<Vec<u8>>,
         permit: Permit,
     },
-    /// A request from a local flow that has already verified the transaction.
+    /// A notarisation request from a local flow that has already verified the transaction.
     Call {
         requester: Party,
         message: Box<NotarisationMessage>,
@@ -71,15 +71,15 @@ pub(crate) enum Job {
     },
 }
 
-/// A request that was not admitted to the queue and is waiting for its overload response to be
-/// sent.
+/// A notarisation request that was rejected because of overload, and whose "retry later" response
+/// has not been sent yet.
 pub(crate) struct DeclinedRequest {
     pub(crate) inbox: InboxId,
     pub(crate) return_address: ReturnAddress,
     pub(crate) error: NotaryError,
 }
 
-/// A share of the queue's byte budget, released on drop.
+/// A reservation of bytes in the notary queue's memory budget, released on drop.
 pub(crate) struct Permit {
     shared: Arc<QueueState>,
     bytes: usize,
@@ -100,9 +100,9 @@ struct QueueState {
 
 /// Estimates the notary's throughput with exponential moving averages.
 struct RateEstimator {
-    /// The average duration of a batch, or `None` before the first batch.
+    /// The average time that the notary takes per batch, or `None` before the first batch.
     batch_duration: Option<Duration>,
-    /// The average number of requests in a full batch.
+    /// The average number of notarisation requests in a batch that reached a size limit.
     requests_per_batch: f64,
 }
 
@@ -226,8 +226,8 @@ impl NotaryHandle {
         self.shared.update_metrics(self.queued());
     }
 
-    /// Reserves `bytes` of the queue's byte budget. Returns `None` if the budget is exhausted or
-    /// the expected wait is too long.
+    /// Reserves `bytes` of the notary queue's memory budget. Returns `None` if the budget is
+    /// exhausted or the expected wait is too long.
     fn admit(&self, bytes: usize) -> Option<Permit> {
         let shared = &self.shared;
         let queued = self.queued();
@@ -243,8 +243,8 @@ impl NotaryHandle {
         (before == 0 || before + bytes <= MAX_QUEUE_BYTES).then_some(permit)
     }
 
-    /// Builds the overload error. `jitter` adds up to 50 % to the retry delay, so that rejected
-    /// requesters do not all retry at once.
+    /// Builds the "notary overloaded" error. `jitter` adds up to 50 % to the retry delay, so that
+    /// rejected requesters do not all retry at once.
     fn overloaded(&self, jitter: u8) -> NotaryError {
         self.shared.metrics.overloads.inc();
         let delay = self.eta().clamp(*RETRY_AFTER.start(), *RETRY_AFTER.end());
@@ -256,8 +256,8 @@ impl NotaryHandle {
 }
 
 impl Queue {
-    /// Updates the throughput estimate with a batch of `requests` that took `elapsed`. `full` is
-    /// true if the batch reached a size limit.
+    /// Updates the notary's throughput estimate with a batch of `requests` that took `elapsed`.
+    /// `full` is true if the batch reached a size limit.
     pub(crate) fn observe(&self, requests: usize, full: bool, elapsed: Duration) {
         if requests == 0 {
             return;
@@ -277,7 +277,7 @@ impl Queue {
         self.update_metrics();
     }
 
-    /// Updates the gauges for the queue length and the expected wait.
+    /// Updates the gauges for the length of the notary's queue and the expected wait in it.
     pub(crate) fn update_metrics(&self) {
         self.shared.update_metrics(self.jobs.len());
     }
@@ -298,7 +298,7 @@ impl QueueState {
 }
 
 impl RateEstimator {
-    /// Estimates the time to process a request that has `queued` requests ahead of it.
+    /// Estimates the wait for a notarisation request that has `queued` requests ahead of it.
     fn eta(&self, queued: usize) -> Duration {
         let batches = (queued as f64 / self.requests_per_batch).floor() + 1.0;
         self.batch_duration.unwrap_or_default().mul_f64(batches)

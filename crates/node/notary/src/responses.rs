@@ -20,27 +20,27 @@ pub struct Identity {
     pub party: Party,
     /// The key with which the notary signs transactions.
     pub key: SigningKey,
-    /// The node instance and lease generation that are recorded in response envelopes.
+    /// The node instance and its lease generation (fencing token), which each response carries.
     pub owner: Owner,
 }
 
-/// Records whether a request was included in a batch or rejected beforehand.
+/// Whether a notarisation request was included in the batch to commit or rejected beforehand.
 pub(crate) enum RequestStatus {
-    /// The notarisation request was included in the batch. Holds the index of its entry.
+    /// The notarisation request is in the batch to commit. Holds its index in that batch.
     InBatch(usize),
-    /// The request was rejected before it reached the batch.
+    /// The notarisation request was rejected with this error, without being committed.
     Rejected(NotaryError),
 }
 
-/// Builds the responses for a batch. It is prepared before the commit and invoked during the
-/// commit.
+/// Builds the notary's responses to a batch of requests. It is prepared before the database commit
+/// and invoked during it.
 pub(crate) struct BatchResponder {
     pub(crate) identity: Identity,
-    /// The transaction ID and time window of each batch entry.
+    /// The transaction ID and time window of each notarisation request in the batch.
     pub(crate) entries: Vec<(TxId, Option<TimeWindow>)>,
-    /// The return address and status of each request that came from a peer's session.
+    /// For each notarisation request from a peer: where to respond, and whether it is in the batch.
     pub(crate) sessions: Vec<(ReturnAddress, RequestStatus)>,
-    /// The time against which the batch's time windows are checked.
+    /// The time against which the notary checks the time windows of the batch's transactions.
     pub(crate) now: Timestamp,
     pub(crate) metrics: NotaryMetrics,
 }
@@ -110,7 +110,7 @@ impl BatchResponder {
         NotarisationResponse::Refused(error)
     }
 
-    /// Signs the batch and builds the response envelope for each session.
+    /// Signs the batch's notarised transactions and builds the response for each peer's session.
     ///
     /// # Errors
     /// Returns an error if [`BatchResponder::signatures`] fails.

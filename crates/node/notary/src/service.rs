@@ -20,25 +20,25 @@ use crate::uniqueness::{Batch, UniquenessError, UniquenessProvider};
 /// The default maximum number of requests in a notary batch (Corda's `notary.jpa.maxBatchSize`).
 pub const BATCH_SIZE: usize = 500;
 
-/// The default maximum number of states in a batch (`notary.jpa.maxBatchInputStates`). A request
-/// that exceeds the limit by itself gets its own batch.
+/// The default maximum number of states in a notary batch (`notary.jpa.maxBatchInputStates`). A
+/// request that exceeds the limit by itself gets its own batch.
 pub const BATCH_INPUT_STATES: usize = 10_000;
 
-/// The default maximum number of queued requests (`notary.jpa.maxQueueSize`). Further requests are
-/// rejected with a retry delay.
+/// The default maximum number of queued notarisation requests (`notary.jpa.maxQueueSize`). Further
+/// requests are rejected with a retry delay.
 pub const QUEUE_SIZE: usize = 100_000;
 
 /// The default limit on the expected wait in the notary's queue (Corda's
 /// `etaMessageThresholdSeconds`). Beyond it, new requests are rejected with a retry delay.
 pub const ETA_THRESHOLD: Duration = Duration::from_secs(30);
 
-/// Maximum number of overload responses that are sent in one commit.
+/// Maximum number of "notary overloaded" responses that are queued in one database commit.
 const DECLINED_PER_BATCH: usize = 1_000;
 
-/// The delay before a batch is retried after a transient failure.
+/// The delay before the notary retries the commit of a batch after a transient failure.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Maximum number of retries of a batch's commit (somewhat more than Corda's
+/// Maximum number of retries of a notary batch's commit (somewhat more than Corda's
 /// `notary.jpa.maxDBTransactionRetryCount`). After that, this instance stops so that another
 /// instance can take over.
 const MAX_RETRIES: u32 = 40;
@@ -53,14 +53,14 @@ pub struct Options {
     /// True for a validating notary, whose requests must contain the whole transaction and be
     /// verified by a flow first.
     pub validating: bool,
-    /// The maximum number of requests in a batch. See [`BATCH_SIZE`].
+    /// The maximum number of notarisation requests in a batch. See [`BATCH_SIZE`].
     pub batch_size: usize,
-    /// The maximum number of states in a batch. See [`BATCH_INPUT_STATES`].
+    /// The maximum number of states in a notary batch. See [`BATCH_INPUT_STATES`].
     pub batch_input_states: usize,
-    /// The maximum number of queued requests. See [`QUEUE_SIZE`].
+    /// The maximum number of queued notarisation requests. See [`QUEUE_SIZE`].
     pub queue_size: usize,
-    /// The maximum expected wait at which requests are still queued. Requests that fit in the next
-    /// batch are always queued. See [`ETA_THRESHOLD`].
+    /// The maximum expected wait at which notarisation requests are still queued. Requests that fit
+    /// in the next batch are always queued. See [`ETA_THRESHOLD`].
     pub eta_threshold: Duration,
 }
 
@@ -79,8 +79,8 @@ impl Default for Options {
 /// A callback that looks up a party in the network map by its legal name.
 pub type Directory = Arc<dyn Fn(&X500Name) -> Option<Party> + Send + Sync>;
 
-/// A callback that receives responses once they are durable in the outbox, so that they can be
-/// sent.
+/// A callback that receives the notary's responses once they are durable in the outbox, so that
+/// they can be sent.
 pub type Sink = Arc<dyn Fn(Vec<Queued>) + Send + Sync>;
 
 /// The notary service. Call [`start`](Self::start) to run it.
@@ -92,29 +92,29 @@ pub struct Service {
     clock: Clock,
     metrics: NotaryMetrics,
     queue: Queue,
-    /// A request that was dequeued but is not in a batch yet, for example because it did not fit in
-    /// the previous batch.
+    /// A notarisation request that was dequeued but is not in a batch yet, for example because it
+    /// did not fit in the previous batch.
     carried_over: Option<PendingRequest>,
 }
 
-/// A dequeued request with its validation result and, for a local flow, its reply channel.
+/// A dequeued notarisation request with its validation result and any local reply channel.
 struct PendingRequest {
     data: RequestData,
     reply: Option<oneshot::Sender<NotarisationResponse>>,
 }
 
-/// The cloneable part of a request, which can be resubmitted if its batch fails.
+/// The cloneable part of a notarisation request, which can be resubmitted if its batch fails.
 #[derive(Clone)]
 struct RequestData {
     validation: Result<ValidatedRequest, NotaryError>,
-    /// The inbox ID and return address of the request, if it came from a peer.
+    /// The inbox ID and reply address of the notarisation request, if it came from a peer.
     message: Option<(InboxId, ReturnAddress)>,
 }
 
 /// Signals that the notary service must stop.
 struct FatalError;
 
-/// The reason why one attempt to commit a batch failed.
+/// The reason why one attempt to commit a batch of notarisation requests failed.
 #[derive(Debug, thiserror::Error)]
 enum AttemptError {
     #[error(transparent)]
@@ -211,8 +211,7 @@ impl Service {
         }
     }
 
-    /// Fills a batch from the queue without waiting. Returns true if the batch reached a size
-    /// limit.
+    /// Adds queued notarisation requests to a batch without waiting. Returns true if it is full.
     fn fill_batch(&mut self, pending: &mut Vec<PendingRequest>) -> bool {
         let mut states = 0;
         let full = loop {
@@ -299,7 +298,7 @@ impl Service {
         validate_request(notary, self.options.validating, requester, message)
     }
 
-    /// Commits a batch of requests and sends the responses. If the store rejects the batch, the
+    /// Commits a batch of notarisation requests and responds. If the store rejects the batch, the
     /// requests are retried individually, so that one bad request does not affect the others.
     async fn process(
         &self,
@@ -352,8 +351,8 @@ impl Service {
         Ok(())
     }
 
-    /// Commits the requests and their responses as one batch. The inner error means that the store
-    /// rejected the batch.
+    /// Commits notarisation requests and their responses as one batch. The inner error means that
+    /// the store rejected the batch.
     async fn process_batch(
         &self,
         requests: &[RequestData],
@@ -429,7 +428,7 @@ impl Service {
         Ok(Ok(()))
     }
 
-    /// Makes one attempt to commit a batch.
+    /// Makes one attempt to commit a batch of notarisation requests.
     ///
     /// A key in an HSM is probed first. Responses are signed during the commit, where an
     /// unresponsive HSM would block all database writers and eventually cause the loss of the
@@ -446,8 +445,8 @@ impl Service {
         Ok(self.provider.commit(batch).await?)
     }
 
-    /// Commits a batch through the provider and retries transient failures. The inner error means
-    /// that the store rejected the batch.
+    /// Commits a batch through the uniqueness provider and retries transient failures. The inner
+    /// error means that the store rejected the batch.
     async fn commit_with_retries(
         &self,
         batch: impl Fn() -> Batch,

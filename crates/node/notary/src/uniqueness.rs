@@ -11,23 +11,23 @@ use quorate_storage::{
 
 /// Notarisation requests that are committed together and evaluated in order.
 pub struct Batch {
-    /// The validated requests of the batch.
+    /// The validated notarisation requests of the batch.
     pub entries: Vec<NotaryEntry>,
-    /// The inbox messages that carried the requests. They are deleted when the responses are
-    /// committed.
+    /// The inbox messages that carried the notarisation requests. They are deleted when the
+    /// responses are committed.
     pub consumed: Vec<InboxId>,
-    /// Builds the response messages from the commit results.
+    /// The callback that turns the notary's decisions into response messages for the requesters.
     pub respond: ResponseBuilder,
 }
 
-/// The error returned when a batch was not confirmed as committed. None of its results may be used.
+/// The error for a notary batch that was not confirmed as committed. No result of it may be used.
 #[derive(Debug, thiserror::Error)]
-#[error("the notary's batch was not committed")]
+#[error("the batch of notarisation requests was not committed to the database")]
 pub struct UniquenessError {
     /// The error from the store.
     #[source]
     pub source: CommitError,
-    /// True if retrying the same batch may succeed.
+    /// True if retrying the same batch of notarisation requests may succeed.
     pub transient: bool,
 }
 
@@ -54,8 +54,8 @@ fn is_signing_failure(error: &CommitError) -> bool {
 /// A provider can keep the consumed states in the node's own database. A replicated provider would
 /// order each batch first and then apply it on every member.
 pub trait UniquenessProvider: Send + Sync + 'static {
-    /// Commits a batch. Returns the results in request order and the responses that were added to
-    /// the outbox.
+    /// Commits a batch of notarisation requests. Returns the results in request order and the
+    /// responses that were added to the outbox.
     fn commit(&self, batch: Batch) -> Pin<Box<dyn Future<Output = BatchResult> + Send + '_>>;
 }
 
@@ -73,8 +73,8 @@ pub struct SharedDatabaseProvider {
 }
 
 impl SharedDatabaseProvider {
-    /// Creates a provider that writes consumed states through `shared_writer` and messages through
-    /// `writer`.
+    /// Creates a uniqueness provider that writes consumed states to the notary workers' shared
+    /// database through `shared_writer`, and messages to this worker's through `writer`.
     pub fn new(shared_writer: Writer, writer: Writer) -> Self {
         Self {
             shared_writer,
@@ -134,7 +134,7 @@ pub struct LocalDatabaseProvider {
 }
 
 impl LocalDatabaseProvider {
-    /// Creates a provider that writes consumed states and messages through `writer`.
+    /// Creates a uniqueness provider that writes consumed states and responses through `writer`.
     pub fn new(writer: Writer) -> Self {
         Self { writer }
     }

@@ -21,7 +21,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// The maximum length of a client id, in bytes.
+/// The maximum length of a client id (the idempotency key of a flow start), in bytes.
 pub const MAX_CLIENT_ID_BYTES: usize = 128;
 /// The maximum length of a flow class name, in bytes.
 pub const MAX_FLOW_NAME_BYTES: usize = 256;
@@ -29,7 +29,7 @@ pub const MAX_FLOW_NAME_BYTES: usize = 256;
 pub const MAX_JSON_BYTES: usize = 8 * 1024 * 1024;
 /// The maximum size of an attachment in the API, in bytes. It equals the ledger's limit.
 pub const MAX_ATTACHMENT_BYTES: usize = quorate_ledger::limits::MAX_ATTACHMENT_BYTES;
-/// The number of vault updates that a poll returns unless it sets a limit.
+/// The number of vault updates that one long poll of the vault returns unless it sets a limit.
 pub const DEFAULT_UPDATES_PER_POLL: usize = 100;
 /// The maximum size, in bytes, of each chunk in which an attachment is streamed.
 pub const ATTACHMENT_CHUNK_BYTES: usize = 256 * 1024;
@@ -248,7 +248,7 @@ pub enum FlowState {
     /// An operator killed the flow.
     Killed,
     /// The flow finished while the client was not receiving updates, and its outcome is no longer
-    /// known. Only a [`FlowWatcher`](crate::FlowWatcher) reports this state.
+    /// known. Only a client-side flow watcher reports this state.
     Gone,
 }
 
@@ -634,7 +634,7 @@ pub struct NetworkMap {
 
 impl NetworkMap {
     /// Creates a network map and computes its hash. The same entries in the same order give the
-    /// same hash on every instance.
+    /// same hash on every node instance.
     pub fn new(nodes: Vec<NodeInfo>) -> Self {
         let bytes = serde_json::to_vec(&nodes).unwrap_or_default();
         Self {

@@ -1,5 +1,5 @@
 //! The client functions that the method table cannot generate, because they stream, fetch several
-//! pages or share an `rpc` line of `node.proto`. Their table entries say `grpc: custom`.
+//! pages or share one gRPC method. Their entries in the table of RPC methods say `grpc: custom`.
 
 mod attachments;
 mod flows;

@@ -84,8 +84,8 @@ struct Inner {
     options: Arc<Options>,
     connection_state: watch::Receiver<ConnectionState>,
     events: broadcast::Sender<Event>,
-    /// Notifies the connection task that the current instance is not serving, so that it tries the
-    /// next address.
+    /// Notifies the connection task that the connected node instance is not serving, so that it
+    /// tries the next address.
     switch_address: Arc<Notify>,
     task: JoinHandle<()>,
 }
@@ -111,7 +111,7 @@ pub(crate) struct CallSpec {
     pub(crate) method: &'static str,
     pub(crate) started: Instant,
     pub(crate) deadline: Instant,
-    /// The timeout for a single attempt.
+    /// The timeout for a single attempt at the RPC call.
     pub(crate) attempt_timeout: Duration,
     pub(crate) idempotent: bool,
 }
@@ -183,7 +183,7 @@ impl Client {
         &self.inner.options
     }
 
-    /// Makes the connection task try the next address.
+    /// Makes the client's background connection task try the node's next address.
     pub(crate) fn switch_address(&self) {
         self.inner.switch_address.notify_one();
     }
@@ -306,14 +306,14 @@ impl Client {
     }
 }
 
-/// Waits before a retry, for longer as `retries` grows, and counts the retry.
+/// Waits with exponential backoff before an RPC call is retried, and increments `retries`.
 pub(crate) async fn back_off(retries: &mut usize) {
     let delay = connection::backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY, *retries);
     sleep(connection::with_jitter(delay)).await;
     *retries += 1;
 }
 
-/// The failure of one attempt at a call.
+/// The failure of one attempt at an RPC call.
 pub(crate) enum AttemptError {
     /// The node returned an error.
     Rejected(RpcError),

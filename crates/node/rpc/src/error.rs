@@ -155,7 +155,7 @@ fn remedy_suffix(remedy: &Option<String>) -> String {
     }
 }
 
-/// The gRPC trailer that carries the error code, the retryable flag and the remedy.
+/// The gRPC trailer that carries an RPC error's code, retryable flag and suggested fix.
 const ERROR_TRAILER: &str = "quorate-error-bin";
 
 /// Error messages are truncated to this many bytes, because they are sent in an HTTP header, whose
@@ -163,8 +163,8 @@ const ERROR_TRAILER: &str = "quorate-error-bin";
 const MAX_MESSAGE_BYTES: usize = 2048;
 
 impl RpcError {
-    /// Creates an error. It is marked as retryable if `code` indicates a temporary condition: too
-    /// many attempts, not ready, overloaded or timed out.
+    /// Creates an RPC error. It is marked as retryable if `code` indicates a temporary condition:
+    /// too many attempts, not ready, overloaded or timed out.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         let retryable = matches!(
             code,
@@ -187,18 +187,18 @@ impl RpcError {
         self
     }
 
-    /// Overrides whether the error is marked as retryable.
+    /// Overrides whether this RPC error indicates to the client that a retry may succeed.
     pub fn with_retryable(mut self, retryable: bool) -> Self {
         self.retryable = retryable;
         self
     }
 
-    /// Creates an error for a missing or malformed argument.
+    /// Creates an RPC error for a missing or malformed argument.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::InvalidArgument, message)
     }
 
-    /// Creates an error for an object that does not exist.
+    /// Creates an RPC error for an object that does not exist.
     pub fn not_found(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::NotFound, message)
     }

@@ -586,7 +586,7 @@ fn default_updates_per_poll() -> usize {
     api::DEFAULT_UPDATES_PER_POLL
 }
 
-/// The filter is the whole request message, so the table has no fields to list.
+/// The attachment filter is itself the gRPC request message, so it is converted as a whole.
 impl Wire<proto::AttachmentQuery> for QueryAttachments {
     fn into_proto(self) -> proto::AttachmentQuery {
         self.query.into_proto()

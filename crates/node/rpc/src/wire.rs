@@ -395,7 +395,7 @@ message!(api::Diagnostics => DiagnosticsReply {
     draining, stops_when_drained, started_at, apps,
 });
 
-/// Every instance role with its wire name.
+/// Every role of a node instance, such as active or standby, with its name in protobuf messages.
 const ROLES: [(api::Role, &str); 5] = [
     (api::Role::Starting, "STARTING"),
     (api::Role::Standby, "STANDBY"),

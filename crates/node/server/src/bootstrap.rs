@@ -46,7 +46,7 @@ pub use report::{
     BootstrapReport, BootstrappedNode, ConfigurationChange, KeysChange, ParametersChange,
 };
 
-/// The name of the directory in which the bootstrapper keeps its state between runs.
+/// The name of the directory in which the network bootstrapper keeps its state between runs.
 const BOOTSTRAPPER_DIRECTORY: &str = ".bootstrapper";
 
 /// Options for the network bootstrapper.
@@ -56,10 +56,10 @@ pub struct BootstrapOptions {
     pub directory: PathBuf,
     /// The lowest platform version that may join the network.
     pub minimum_platform_version: Option<u32>,
-    /// The maximum message size in bytes. If this or one of the following limits is `None`, an
-    /// existing network keeps its current value and a new network gets the default.
+    /// The network's maximum message size in bytes. If this or another network parameter option is
+    /// `None`, an existing network keeps its current value and a new network gets the default.
     pub max_message_size: Option<u64>,
-    /// The maximum transaction size in bytes.
+    /// The maximum transaction size in bytes, to set in the network parameters.
     pub max_transaction_size: Option<u64>,
     /// The number of days after which an inactive node may be dropped from the network.
     pub event_horizon_days: Option<u32>,
@@ -184,7 +184,7 @@ pub fn bootstrap(
     })
 }
 
-/// The contents of each node's certificates directory before this run.
+/// The contents of each node's certificates directory before this run of the network bootstrapper.
 type ExistingKeys<'a> = BTreeMap<&'a X500Name, DirectoryContents>;
 
 /// Reads and validates the existing keys of every node.
@@ -291,8 +291,9 @@ fn check_no_identity_lost(
     Ok(())
 }
 
-/// Fails if a node without keys already has a node info in the network. Its database may be on
-/// another host, and all nodes would trust the newer node info of a new identity.
+/// Fails if the bootstrapper would generate a new identity for a node that has no keys here but
+/// already has a node info. Its database may be on another host, and the newer node info would
+/// replace the old identity on all nodes.
 fn check_no_identity_replaced(
     plan: &NetworkPlan,
     existing: &ExistingKeys<'_>,
@@ -328,7 +329,7 @@ fn check_no_identity_replaced(
     Ok(())
 }
 
-/// Generates node keys, and tracks what the nodes of one run share.
+/// Generates node keys, and tracks the keys that must be shared or unique in one bootstrapper run.
 struct KeyGenerator<'a> {
     ca: &'a NetworkCa,
     services: BTreeMap<X500Name, Identity>,

@@ -115,7 +115,7 @@ pub struct NodeConfiguration {
     pub notary: Option<NotaryConfiguration>,
     /// The settings for hot-cold high availability.
     pub mutual_exclusion: MutualExclusion,
-    /// Whether this instance only serves queries.
+    /// Whether this node instance is read-only: it serves RPC queries and changes nothing.
     pub read_only: bool,
     /// The firewall between the node and its peers, if there is one.
     pub external_bridge: Option<ExternalBridge>,
@@ -139,7 +139,8 @@ pub struct NodeConfiguration {
     pub telemetry: Option<Endpoint>,
     /// The log levels, format and rotation limits.
     pub logging: LoggingConfiguration,
-    /// The warnings and notes produced while decoding, and the effective value of every key.
+    /// The warnings and notes produced while reading `node.conf`, and the effective value of every
+    /// key.
     pub findings: DecodeSummary,
 }
 
@@ -161,19 +162,20 @@ pub struct LoggingConfiguration {
 pub struct LoadOptions {
     /// The environment variables used for substitutions and for overriding keys.
     pub environment: Environment,
-    /// Quorate environment variables that must not be treated as overrides, such as those read by
-    /// the command-line parser.
+    /// Quorate environment variables that must not be treated as overrides of configuration keys,
+    /// such as those read by the command-line parser.
     pub reserved_variables: Vec<&'static str>,
     /// The names of the applications that `builtInApps` may select.
     pub built_in_apps: Vec<String>,
     /// The value of `--dev-mode`, which overrides `devMode` in the file.
     pub dev_mode: Option<bool>,
-    /// How unknown keys are handled (`--on-unknown-config-keys`).
+    /// How unknown configuration keys are handled (`--on-unknown-config-keys`).
     pub on_unknown_keys: OnUnknownKeys,
-    /// The default value of `machineName`. If `None`, the host name is the default.
+    /// The default value of `machineName`, which identifies this host in a hot-cold pair. If
+    /// `None`, the host name is the default.
     pub machine_name: Option<String>,
-    /// The key that decrypts obfuscated values, if the operator has supplied the seed and
-    /// passphrase.
+    /// The key that decrypts obfuscated configuration values, if the operator has supplied the seed
+    /// and passphrase.
     pub obfuscation: Option<Arc<ObfuscationKey>>,
 }
 
@@ -198,7 +200,7 @@ impl From<hocon::Error> for ConfigurationError {
 }
 
 impl NodeConfiguration {
-    /// Returns the settings that concern the node's keys.
+    /// Returns the settings that concern the node's private keys and certificates.
     pub fn key_options(&self) -> KeyOptions<'_> {
         KeyOptions {
             directory: &self.certificates_directory,
@@ -336,7 +338,8 @@ fn substitution_variables(environment: &Environment, base: &Path) -> Environment
     environment.iter().chain([directory]).collect()
 }
 
-/// Decrypts every obfuscated string in place and adds its key path to `obfuscated_keys`.
+/// Decrypts every obfuscated configuration string in place and adds its key path to
+/// `obfuscated_keys`.
 fn deobfuscate(
     value: &mut Value,
     path: &str,
@@ -387,7 +390,7 @@ fn deobfuscate(
     }
 }
 
-/// Decodes the whole configuration. Returns `None` only after reporting a problem.
+/// Decodes all of `node.conf`. Returns `None` only if it has recorded a configuration error.
 fn decode(
     root: &Section<'_>,
     report: &Report,

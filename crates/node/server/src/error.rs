@@ -29,7 +29,7 @@ pub enum NodeError {
     /// The database cannot be opened or read.
     #[error("cannot use the database")]
     Store(#[from] StoreError),
-    /// A database write failed while this instance held the lease.
+    /// A database write failed while this node instance was active (held the lease).
     #[error("cannot write to the database")]
     Commit(#[from] CommitError),
     /// The P2P port cannot be bound.
@@ -68,9 +68,9 @@ pub enum NodeError {
          dataSourceProperties"
     )]
     IdentityMismatch {
-        /// The name and short key of the identity that the database belongs to.
+        /// The legal name and abbreviated public key of the identity that the database belongs to.
         database: String,
-        /// The name and short key of the identity in this instance's certificates directory.
+        /// The legal name and abbreviated public key in this instance's certificates directory.
         ours: String,
     },
     /// The database shared by the notary's workers cannot be used.
@@ -83,7 +83,7 @@ pub enum NodeError {
          workers need copies of the same key"
     )]
     NotaryMismatch {
-        /// The notary recorded in the shared database.
+        /// The identity of the notary that the shared database of spent states belongs to.
         database: String,
         /// The notary that this node is a worker of.
         ours: String,
@@ -108,7 +108,7 @@ pub enum NodeError {
          enterpriseConfiguration.mutualExclusionConfiguration.whenHeld"
     )]
     LeaseHeld {
-        /// The instance that holds the lease.
+        /// The name of the node instance that holds the lease and is therefore active.
         holder: String,
     },
     /// Another process is running in the same base directory. The two would share a log file and a
@@ -119,13 +119,13 @@ pub enum NodeError {
         .base_directory.display()
     )]
     AlreadyRunning {
-        /// The base directory that is in use.
+        /// The base directory in which another node process is already running.
         base_directory: PathBuf,
     },
     /// The control socket for local operator commands cannot be opened.
-    #[error("cannot open the control socket in the base directory")]
+    #[error("cannot open the control socket for local operator commands in the base directory")]
     ControlSocket(#[source] std::io::Error),
-    /// A startup task panicked.
+    /// A task panicked while the node was starting.
     #[error(transparent)]
     Panicked(#[from] quorate_runtime::tasks::TaskFailure),
     /// The database did not respond in time to a standby's lease query.
@@ -134,9 +134,9 @@ pub enum NodeError {
     /// The active instance could not renew its lease in time.
     #[error("the lease could not be renewed for {elapsed:.1?}: {reason}")]
     LeaseNotRenewed {
-        /// The time since the last successful renewal.
+        /// The time since the active instance last renewed its lease.
         elapsed: Duration,
-        /// The reason why the last renewal attempt failed.
+        /// The reason why the last attempt to renew the lease failed.
         reason: String,
     },
     /// The active instance's process was suspended or starved of CPU for so long that its lease may
@@ -165,10 +165,10 @@ pub struct FailureReason {
 }
 
 impl FailureReason {
-    /// The reason reported for an invalid configuration.
+    /// The error code and classification of a failure caused by an invalid node configuration.
     pub const CONFIGURATION: Self = Self::permanent("configuration");
 
-    /// Creates the reason for a failure that may go away on a retry.
+    /// Classifies a node failure, with this error code, as one that may go away on a retry.
     pub const fn transient(code: &'static str) -> Self {
         let permanent = false;
         Self { code, permanent }

@@ -124,7 +124,7 @@ impl FlowMetrics {
     }
 }
 
-/// The metrics of transactions that have been in flight for too long.
+/// The metrics of transactions that have been in flight (not finalised) for too long.
 pub(crate) struct InFlightMetrics {
     pub(crate) overdue: IntGauge,
 }
@@ -352,7 +352,7 @@ impl MaintenanceMetrics {
     }
 }
 
-/// The metrics of the instance's role and lease.
+/// The metrics of a node instance's role (active or standby) and its lease.
 pub(crate) struct RoleMetrics {
     active: IntGauge,
     generation: IntGauge,

@@ -14,30 +14,30 @@ pub const MAX_CLEANUP_ROWS: u32 = 500;
 /// Selects records from the RPC audit log. The default filter matches all records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RpcAuditFilter {
-    /// Matches only calls recorded at or after this time.
+    /// Matches only RPC calls recorded in the audit log at or after this time.
     pub from: Option<Timestamp>,
-    /// Matches only calls recorded before this time.
+    /// Matches only RPC calls recorded in the audit log before this time.
     pub until: Option<Timestamp>,
-    /// Matches only calls made by this user.
+    /// Matches only the audit records of RPC calls made by this user.
     pub username: Option<String>,
-    /// Matches only calls of this action.
+    /// Matches only the audit records of RPC calls that requested this action.
     pub action: Option<String>,
 }
 
 /// The audit record of an RPC call, written before the call was executed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RpcAuditRecord {
-    /// The time at which the call was recorded, by the database's clock.
+    /// The time at which the RPC call was written to the audit log, by the database's clock.
     pub recorded_at: Timestamp,
-    /// The unique id of the call.
+    /// The unique id of the audited RPC call.
     pub id: InvocationId,
-    /// The user who made the call.
+    /// The user who made the RPC call.
     pub username: String,
-    /// The interface through which the call arrived.
+    /// The name of the node interface through which the RPC call arrived.
     pub interface: String,
-    /// The action that the user requested.
+    /// The action that the user requested in the RPC call.
     pub action: String,
-    /// The parameters of the call, possibly truncated.
+    /// The parameters of the RPC call, possibly truncated.
     pub parameters: String,
     /// Whether the user had permission for the call. The record does not show whether the call
     /// succeeded.
@@ -85,8 +85,8 @@ impl Store {
         Ok(Timestamp::from_micros(micros?))
     }
 
-    /// Returns a cleanup that deletes the oldest RPC audit records written before `before`, at most
-    /// [`MAX_CLEANUP_ROWS`].
+    /// Finds the oldest RPC audit records written before `before`, at most [`MAX_CLEANUP_ROWS`],
+    /// and returns a request to delete them.
     pub async fn outdated_rpc_audit(&self, before: Timestamp) -> Result<Cleanup, Error> {
         let operation = "finding expired RPC audit records";
         let sql = "SELECT recorded_at, invocation_id FROM rpc_audit WHERE recorded_at < $1
@@ -97,9 +97,9 @@ impl Store {
         Ok(Cleanup(Outdated::RpcAudit(found)))
     }
 
-    /// Returns a cleanup that deletes the deduplication state of up to [`MAX_CLEANUP_ROWS`] queue
-    /// epochs that peers replaced before `before`. It never includes a peer's current epoch, or an
-    /// epoch that received a message after the next one started.
+    /// Returns a request to delete the deduplication state of up to [`MAX_CLEANUP_ROWS`] epochs
+    /// (incarnations) of peers' message queues that were replaced before `before`. It omits current
+    /// epochs, and any epoch that received a message after the next one started.
     pub async fn outdated_epochs(&self, before: Timestamp) -> Result<Cleanup, Error> {
         let operation = "finding superseded epochs of peers' queues";
         let sql = "SELECT m.peer, m.epoch FROM inbound_marks m WHERE EXISTS

@@ -14,26 +14,26 @@ use crate::error::Error;
 use crate::schemas::{Schemas, component_name};
 use crate::sql::{Connection, Value, values};
 
-/// Number of vault states that are mapped per page.
+/// Number of vault states that are read at a time to fill an application's table with their rows.
 const PAGE_SIZE: u32 = 500;
 
 const OPERATION: &str = "backfilling an application table";
 
-/// A page of vault states, mapped to rows of one application table.
+/// The rows of one application table that were derived from one page of existing vault states.
 #[derive(Debug)]
 pub(crate) struct BackfillPage {
-    /// The index of the application's schema.
+    /// The position, among the installed application schemas, of the schema whose table is filled.
     schema: usize,
-    /// The keys of the states in this page. Their existing rows are replaced.
+    /// The keys of this page's vault states, whose existing application table rows are replaced.
     state_keys: Vec<Value>,
     rows: Vec<Value>,
-    /// Whether this page reaches the end of the vault.
+    /// Whether this is the last page of vault states from which the application table is filled.
     pub(crate) is_last: bool,
 }
 
 impl BackfillPage {
-    /// Replaces the rows of this page's states, and marks the table as backfilled after the last
-    /// page. Returns the number of old rows deleted.
+    /// Replaces the application table's rows for this page of vault states, and marks the table as
+    /// complete after the last page. Returns the number of old rows deleted.
     pub(crate) async fn write(
         &self,
         schemas: &Schemas,
@@ -57,11 +57,11 @@ impl BackfillPage {
     }
 }
 
-/// The progress of the scan through the vault that backfills one table.
+/// The progress of a scan that fills one application table from the states already in the vault.
 #[derive(Debug)]
 pub(crate) struct TableScan {
     schema: usize,
-    /// The key of the last state that was mapped.
+    /// The key of the last vault state that the scan converted into an application table row.
     after: (Vec<u8>, i64),
     mapping_error_count: u64,
     first_mapping_error: Option<SchemaError>,
@@ -77,7 +77,7 @@ impl TableScan {
         }
     }
 
-    /// Reads the next page of vault states and maps them to rows.
+    /// Reads the next page of vault states and converts them into rows of the application's table.
     pub(crate) async fn next_page(
         &mut self,
         schemas: &Schemas,
@@ -125,7 +125,8 @@ impl TableScan {
     }
 }
 
-/// Backfills the table of the schema at index `schema`, within the open database transaction.
+/// Fills the table of the application schema at index `schema` from the existing vault states,
+/// within the open database transaction.
 pub(crate) async fn backfill_table(
     schemas: &Schemas,
     connection: &mut Connection,

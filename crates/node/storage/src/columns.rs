@@ -25,7 +25,7 @@ impl From<&X500Name> for Value {
     }
 }
 
-/// Builds the input rows of a batch statement whose only column is an id.
+/// Builds the input rows of a multi-row SQL statement whose only input column is an id.
 pub(crate) fn id_rows(ids: impl IntoIterator<Item = impl Into<Value>>) -> Vec<Value> {
     ids.into_iter().map(Into::into).collect()
 }
@@ -73,7 +73,7 @@ impl Row {
         Ok(TxId::new(SecureHash::from_bytes(hash)))
     }
 
-    /// Decodes the columns `tx_id` and `idx`, starting at column `first`.
+    /// Decodes a state reference from the columns `tx_id` and `idx`, starting at column `first`.
     pub(crate) fn state_ref(&self, first: usize) -> Result<StateRef, Error> {
         let index = self.count(first + 1)?;
         let index = u32::try_from(index).map_err(|_| {
@@ -83,7 +83,7 @@ impl Row {
         Ok(StateRef::new(self.tx_id(first)?, index))
     }
 
-    /// Decodes the columns `tx_id`, `idx` and `state`, starting at column `first`.
+    /// Decodes a state and its reference from `tx_id`, `idx` and `state`, from column `first`.
     pub(crate) fn state(&self, first: usize) -> Result<StateAndRef, Error> {
         decode_state(self.state_ref(first)?, &self.bytes(first + 2)?)
     }

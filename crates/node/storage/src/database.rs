@@ -32,8 +32,8 @@ const KEEPALIVE: [(&str, &str); 3] = [
     ("tcp_keepalives_count", "3"),
 ];
 
-/// The response timeout as a multiple of the statement timeout. A server that does not respond
-/// within it is considered unreachable.
+/// The client's timeout for a database response, as a multiple of the SQL statement timeout. A
+/// server that does not respond within it is considered unreachable.
 const RESPONSE_TIMEOUT_FACTOR: u32 = 2;
 
 /// The PostgreSQL `application_name` of Quorate's sessions. A lease takeover terminates only
@@ -47,15 +47,15 @@ pub(crate) const CANDIDATE_APPLICATION_NAME: &str = "candidate for a quorate lea
 /// The use of a database connection, which determines its session settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ConnectionPurpose {
-    /// Read-only queries.
+    /// A connection for read-only queries.
     Read,
-    /// The writer's group commits.
+    /// The connection on which the single writer task commits batches of changes.
     Write,
-    /// Lease operations and server status checks.
+    /// A connection for lease operations and for checking the database server's status.
     Control,
     /// A connection on which a candidate instance takes over a lease from its holder.
     Candidate,
-    /// Schema migrations.
+    /// A connection for schema migrations.
     Migrate,
 }
 
@@ -224,7 +224,7 @@ impl Database {
         }
     }
 
-    /// Acquires a connection from the reader pool.
+    /// Acquires a database connection from the pool for read-only queries.
     pub(crate) async fn reader(&self) -> Result<Connection, Error> {
         Ok(match &self.pools {
             Pools::Postgres { readers, .. } => Connection::Postgres(self.acquire(readers).await?),
@@ -240,8 +240,8 @@ impl Database {
         })
     }
 
-    /// Returns how long to wait for a response before the server is considered unreachable. A
-    /// reachable server would have cancelled the statement by then.
+    /// Returns how long to wait for a response before the database server is considered
+    /// unreachable. A reachable server would have cancelled the statement by then.
     pub(crate) fn response_timeout(&self) -> Duration {
         self.options.statement_timeout * RESPONSE_TIMEOUT_FACTOR
     }
@@ -478,7 +478,8 @@ mod tests {
     use super::*;
     use quorate_testkit::postgres::Postgres;
 
-    /// Also checks that the next query on the same connection uses generic plans again.
+    /// Checks that PostgreSQL plans only ad hoc queries from their parameter values, and that the
+    /// next query on the same connection uses a generic plan again.
     #[tokio::test]
     async fn only_ad_hoc_queries_get_custom_plans() {
         let server = Postgres::shared().unwrap();

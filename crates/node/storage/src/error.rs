@@ -79,7 +79,7 @@ pub enum Error {
     Connect {
         /// The database URL, without credentials.
         database: String,
-        /// The driver's error.
+        /// The connection error that the database driver returned.
         #[source]
         source: DbMessage,
     },
@@ -101,8 +101,8 @@ pub enum Error {
         #[source]
         source: DbMessage,
     },
-    /// This process's lease generation is no longer current, normally because another process took
-    /// over. This process must stop.
+    /// This process no longer holds the lease that lets it write to the database, normally because
+    /// another process took the lease over. This process must stop.
     #[error(
         "the lease '{resource}' has passed from generation {generation} to {current_holder}: \
          this process is fenced and can no longer write"
@@ -110,7 +110,7 @@ pub enum Error {
     Fenced {
         /// The name of the leased resource.
         resource: String,
-        /// The lease generation that this process held.
+        /// The generation (fencing token) of the lease that this process held and has lost.
         generation: u64,
         /// A description of the current lease holder, as far as it is known.
         current_holder: String,
@@ -120,13 +120,13 @@ pub enum Error {
     TakeoverBlocked {
         /// The name of the leased resource.
         resource: String,
-        /// The cause of the blockage and its remedy.
+        /// A description of what blocks the lease takeover and how the operator can resolve it.
         reason: String,
     },
-    /// The database schema does not match this binary.
+    /// The database schema is not the one that this Quorate binary requires.
     #[error(transparent)]
     Schema(#[from] SchemaError),
-    /// A vault query refers to something that does not exist, or exceeds a limit.
+    /// A vault query refers to an unknown schema or column, is invalid, or exceeds a limit.
     #[error(transparent)]
     Query(#[from] QueryError),
     /// A stored value cannot be decoded.
@@ -171,10 +171,10 @@ pub enum SchemaError {
         .pending.join(", ")
     )]
     NotCurrent {
-        /// The missing migrations, each as "component version".
+        /// The migrations that the database lacks, each as its component's name and a version.
         pending: Vec<String>,
-        /// The arguments that select this database in the suggested command. See
-        /// [`Options::command_args`](crate::Options::command_args).
+        /// The command-line arguments for this database, for the command that the error suggests.
+        /// See [`Options::command_args`](crate::Options::command_args).
         command_args: String,
     },
     /// The database was migrated by a newer release.
@@ -184,34 +184,34 @@ pub enum SchemaError {
          migration"
     )]
     Newer {
-        /// The affected component: the core schema or an application's schema.
+        /// The schema that is too new: the node's core schema or an application's schema.
         component: String,
         /// The schema version found in the database.
         found: u64,
         /// The newest schema version that this binary supports.
         known: u64,
     },
-    /// An applied migration differs from this binary's migration with the same version.
+    /// A migration applied to the database differs from this binary's migration of that version.
     #[error(
         "version {version} of '{component}' in the database was created by a different \
          migration than the one in this binary: the binary and the database are incompatible"
     )]
     Changed {
-        /// The affected component: the core schema or an application's schema.
+        /// The schema whose migration differs: the node's core schema or an application's schema.
         component: String,
-        /// The version whose checksum differs.
+        /// The migration version whose checksum in the database differs from this binary's.
         version: u64,
     },
-    /// Another migration holds the migration lock.
+    /// Another schema migration is running and holds the database's migration lock.
     #[error(
         "another migration is running ({holder}): wait for it, or run \
          `quorate database release-lock{command_args}` if it hangs"
     )]
     Locked {
-        /// A description of the session or process that holds the lock.
+        /// A description of the session or process that holds the migration lock.
         holder: String,
-        /// The arguments that select this database in the suggested command. See
-        /// [`Options::command_args`](crate::Options::command_args).
+        /// The command-line arguments for this database, for the command that the error suggests.
+        /// See [`Options::command_args`](crate::Options::command_args).
         command_args: String,
     },
     /// The database user lacks the privileges to change the schema.
@@ -223,8 +223,8 @@ pub enum SchemaError {
     NotAllowed {
         /// The database's error message.
         reason: String,
-        /// The arguments that select this database in the suggested command. See
-        /// [`Options::command_args`](crate::Options::command_args).
+        /// The command-line arguments for this database, for the command that the error suggests.
+        /// See [`Options::command_args`](crate::Options::command_args).
         command_args: String,
     },
     /// An application declares an invalid schema.

@@ -19,8 +19,8 @@ const MAX_QUERY_PARAMETERS: usize = 30_000;
 const TRUE: &str = "1 = 1";
 const FALSE: &str = "1 = 0";
 
-/// A SQL condition on vault states (alias `v`), their soft locks (`l`) and application tables
-/// (`s0`, `s1`, …).
+/// A SQL condition for a vault query. It refers to vault states by the alias `v`, to their soft
+/// locks by `l`, and to application tables by `s0`, `s1`, ….
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Filter {
     condition: String,
@@ -44,7 +44,7 @@ impl Filter {
         Ok(filter)
     }
 
-    /// Binds a value and returns its placeholder.
+    /// Adds a value to the query's bind parameters and returns its SQL placeholder.
     pub(crate) fn bind(&mut self, value: impl Into<Value>) -> String {
         self.values.push(value.into());
         format!("${}", self.values.len())
@@ -255,7 +255,7 @@ impl Filter {
     }
 }
 
-/// Combines conditions with `operator`. Returns `empty` if there are none.
+/// Joins SQL conditions with `operator`. Returns the SQL text `empty` if there are none.
 fn join(conditions: Vec<String>, operator: &str, empty: &str) -> String {
     if conditions.is_empty() {
         return empty.into();

@@ -25,16 +25,16 @@ use crate::error::{Error, ErrorClass, ErrorContext, classify};
 use crate::options::Engine;
 use crate::sql::{Connection, Row, Value, int, values};
 
-/// How long a takeover waits for the previous holder's transaction before it terminates that
-/// session or process. A healthy transaction takes milliseconds.
+/// How long a lease takeover waits for the old holder's database transaction before it terminates
+/// that session or process. A healthy transaction takes milliseconds.
 pub const TAKEOVER_GRACE: Duration = Duration::from_millis(300);
 
-/// How long a takeover waits in total for the SQLite write lock before it fails.
+/// How long a lease takeover waits in total for the SQLite write lock before it fails.
 pub const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 const TAKEOVER: &str = "taking over the lease";
 
-/// Poll interval while a takeover is blocked.
+/// Poll interval while a lease takeover is blocked by a database lock.
 const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Maximum poll interval of [`Candidate::acquire`] while another instance holds the lease. A
@@ -94,20 +94,20 @@ fn host_identity() -> String {
     }
 }
 
-/// An instance that can hold a lease. As in Corda, it is identified by its machine name and base
-/// directory.
+/// A node instance that can hold a lease. As in Corda, it is identified by its machine name and
+/// base directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holder {
     /// The name of the instance's host (`machineName`).
     pub machine: String,
-    /// The node's base directory on that host.
+    /// The node's base directory on the lease holder's host.
     pub base_directory: String,
-    /// The process that runs the instance.
+    /// The operating system process that runs the lease-holding node instance.
     pub process: ProcessIdentity,
 }
 
 impl Holder {
-    /// Creates a holder for the current process, which serves `base_directory` on `machine`.
+    /// Describes the current process as a lease holder that runs in `base_directory` on `machine`.
     pub fn this_process(machine: impl Into<String>, base_directory: impl Into<String>) -> Self {
         Self {
             machine: machine.into(),
@@ -122,8 +122,8 @@ impl Holder {
     }
 }
 
-/// A fencing token: the right to write under one generation of a resource's lease. A stale token is
-/// harmless, because writes that use it are rejected.
+/// A fencing token: the right to write to the database while one generation of a lease is current.
+/// After the lease changes holder, writes that use the old token are rejected.
 ///
 /// Each fence is used by one [`Writer`](crate::Writer).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -139,7 +139,7 @@ impl Fence {
         &self.resource
     }
 
-    /// Returns the lease generation that this fence belongs to.
+    /// Returns the token's lease generation, a number that increases with every change of holder.
     pub fn generation(&self) -> u64 {
         self.generation
     }
@@ -155,24 +155,24 @@ impl Fence {
 pub struct Lease {
     /// The name of the leased resource.
     pub resource: String,
-    /// The current holder, or the last holder if the lease was released.
+    /// The node instance that holds the lease, or that held it last if it was released.
     pub holder: Holder,
     /// The lease generation, which increases with every change of holder.
     pub generation: u64,
     /// The time at which the holder acquired the lease.
     pub acquired_at: Timestamp,
-    /// The time of the holder's last heartbeat.
+    /// The time at which the holder last renewed the lease with a heartbeat.
     pub renewed_at: Timestamp,
     /// Whether the holder has released the lease.
     pub released: bool,
     /// The database's time when this lease was read, from which the heartbeat's age is computed.
     pub database_now: Timestamp,
-    /// The number of heartbeats in this lease generation.
+    /// The number of times that the current holder has renewed the lease since acquiring it.
     renewals: i64,
 }
 
 impl Lease {
-    /// Returns the time since the holder's last heartbeat.
+    /// Returns the time since the holder last renewed the lease with a heartbeat.
     pub fn age(&self) -> Duration {
         let (now, renewed) = (self.database_now.as_micros(), self.renewed_at.as_micros());
         Duration::from_micros(now.saturating_sub(renewed).try_into().unwrap_or(0))
@@ -182,11 +182,11 @@ impl Lease {
 /// An entry in the lease history, which records one acquisition of the lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaseTerm {
-    /// The lease generation that started with this acquisition.
+    /// The lease generation (fencing token) that the holder received when it acquired the lease.
     pub generation: u64,
     /// The instance that acquired the lease.
     pub holder: Holder,
-    /// The time of the acquisition, by the database's clock.
+    /// The time at which the lease was acquired, by the database's clock.
     pub acquired_at: Timestamp,
 }
 
@@ -196,20 +196,20 @@ pub enum Policy {
     /// Mutual exclusion: the lease is taken only if it was released, the holder's process is known
     /// to have exited, or the holder has sent no heartbeat for `wait_interval`.
     Exclusive {
-        /// The interval between the holder's heartbeats.
+        /// The interval between the heartbeats with which the holder renews the lease.
         update_interval: Duration,
         /// The time without a heartbeat after which the lease expires. It must exceed
         /// `update_interval`, so that the lease does not expire between heartbeats.
         wait_interval: Duration,
     },
-    /// No mutual exclusion: the lease is taken immediately, and the previous holder is fenced.
+    /// The lease is taken at once, even from a live holder, whose later writes are rejected.
     Always,
 }
 
 /// The result of one attempt to acquire a lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AcquireOutcome {
-    /// The lease was acquired, with this fencing token.
+    /// The lease was acquired. Holds the fencing token that the new holder needs for writing.
     Acquired(Fence),
     /// Another instance holds the lease.
     Held {
@@ -229,7 +229,7 @@ pub struct Candidate {
     resource: Arc<str>,
     holder: Holder,
     policy: Policy,
-    /// The generation and renewal count of the last heartbeat, and when it was first observed.
+    /// The lease generation and renewal count last read, and when they were first seen.
     observed: Option<((u64, i64), Instant)>,
 }
 
@@ -358,8 +358,8 @@ impl Candidate {
             .await
     }
 
-    /// Takes over the lease from the observed holder. Returns `None` if the lease has been renewed
-    /// or taken over since it was observed.
+    /// Takes over the lease from the holder in `observed`, an earlier read of the lease. Returns
+    /// `None` if the lease has been renewed or taken over since that read.
     async fn take_over(&self, observed: &Lease) -> Result<Option<Fence>, Error> {
         let mut connection = self.begin_takeover(Some(observed)).await?;
         let previous = int(observed.generation)?;
@@ -407,8 +407,8 @@ impl Candidate {
         self.fence(generation).map(Some)
     }
 
-    /// Opens a connection and starts the takeover transaction. SQLite allows only one writer, so a
-    /// stalled holder that keeps the write lock is killed after the grace period.
+    /// Opens a connection and starts the lease takeover's transaction. SQLite allows only one
+    /// writer, so a stalled holder that keeps the write lock is killed after the grace period.
     async fn begin_takeover(&self, observed: Option<&Lease>) -> Result<Connection, Error> {
         let operation = "starting the lease takeover transaction";
         let database = self.store.database();
@@ -489,7 +489,7 @@ impl Candidate {
         pidfd_send_signal(handle, Signal::KILL).or_else(on_signal_error)
     }
 
-    /// Runs the takeover statement. On PostgreSQL, terminates the sessions that block it.
+    /// Runs the SQL that takes over the lease. On PostgreSQL, terminates sessions that block it.
     async fn run_takeover_statement(
         &self,
         connection: &mut Connection,

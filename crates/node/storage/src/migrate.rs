@@ -26,10 +26,10 @@ use crate::schemas::{Schemas, component_name};
 use crate::sql::{Connection, Value, values};
 use crate::unit::{Cleanup, Outdated, UnitOfWork};
 
-/// The component name of Quorate's core tables.
+/// The name under which migrations of the node's own (non-application) tables are recorded.
 const CORE: &str = "quorate";
 
-/// The description and SQL of each core migration, oldest first.
+/// The description and SQL of each migration of the node's own tables, oldest first.
 const CORE_VERSIONS: [(&str, &str); 4] = [
     ("core node tables", include_str!("migrations/0001-core.sql")),
     (
@@ -51,7 +51,8 @@ pub(crate) fn core_sql() -> String {
     CORE_VERSIONS.map(|(_, sql)| sql).concat()
 }
 
-/// Maximum heartbeat age, in microseconds, at which a migration treats a lease holder as active.
+/// A migration treats a node instance as running if it renewed its lease within this many
+/// microseconds.
 const ACTIVE_HEARTBEAT_MICROS: i64 = 600_000_000;
 
 /// The first half of the PostgreSQL advisory lock key for migrations. The second half is the hash
@@ -70,13 +71,13 @@ const MIGRATIONS_TABLE: &str = "CREATE TABLE IF NOT EXISTS quorate_migrations (
     PRIMARY KEY (component, version)
 );";
 
-/// A schema migration, which is one version of one component, and its state in a database.
+/// One version of the node's own tables or of an application's, and whether a database has it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Migration {
-    /// The component name: `quorate` for the core tables, or `app:` followed by the name of an
-    /// application's schema.
+    /// The schema being migrated: `quorate` for the core tables, or `app:` followed by the name of
+    /// an application's schema.
     pub component: String,
-    /// The version within the component, starting at 1.
+    /// The number of this migration among those of the same schema, starting at 1.
     pub version: u64,
     /// A short description of the schema change.
     pub description: String,
@@ -89,9 +90,9 @@ pub struct Migration {
 pub enum MigrationState {
     /// The migration was applied at this time.
     Applied(Timestamp),
-    /// The migration was applied at this time, but the application's table still needs a backfill
-    /// from the vault. This happens if the migration ran as a script or while an instance was
-    /// active.
+    /// The migration was applied at this time, but the application's table still lacks rows for the
+    /// existing vault states. This happens if the migration ran as a script or while an instance
+    /// was active.
     BackfillPending(Timestamp),
     /// The migration has not been applied yet.
     Pending,
@@ -103,21 +104,21 @@ pub enum MigrationState {
 }
 
 impl MigrationState {
-    /// Returns whether the migration or its backfill is still pending.
+    /// Returns whether the migration is unapplied, or its table is not yet filled from the vault.
     fn is_incomplete(self) -> bool {
         matches!(self, Self::Pending | Self::BackfillPending(_))
     }
 }
 
-/// A migration that this binary contains.
+/// A schema migration that is built into this binary, whether or not the database has it.
 struct KnownMigration {
     component: String,
     version: u64,
     description: String,
     checksum: String,
     sql: String,
-    /// The index of the application schema whose table needs a backfill after this migration, if
-    /// any.
+    /// The index of the application schema whose table must be filled from the existing vault
+    /// states after this migration, if any.
     backfill_schema: Option<usize>,
 }
 
@@ -320,7 +321,8 @@ pub async fn status(store: &Store) -> Result<Vec<Migration>, Error> {
     Ok(compare(&known(store), applied))
 }
 
-/// Returns the state of each `known` migration, in the same order, followed by the unknown ones.
+/// Returns the state in the database of each `known` (built-in) migration, in the same order,
+/// followed by the applied migrations that this binary does not contain.
 fn compare(known: &[KnownMigration], mut applied: Vec<AppliedMigration>) -> Vec<Migration> {
     let mut all = Vec::new();
     for migration in known {
@@ -441,8 +443,8 @@ fn select<'a>(
     selected.map(|(known, _)| known).collect()
 }
 
-/// Returns the indexes of the application schemas whose tables need a backfill after the given
-/// migrations.
+/// Returns the indexes of the application schemas whose tables must be filled from the existing
+/// vault states after the given migrations.
 fn schemas_to_backfill(versions: &[&KnownMigration]) -> Vec<usize> {
     let schemas = versions.iter().filter_map(|known| known.backfill_schema);
     let mut schemas: Vec<usize> = schemas.collect();
@@ -451,8 +453,8 @@ fn schemas_to_backfill(versions: &[&KnownMigration]) -> Vec<usize> {
     schemas
 }
 
-/// Backfills, page by page, the application tables that a migration left incomplete. It can be
-/// interrupted at any point, and the next backfill then starts again from the first state.
+/// Fills newly migrated application tables with rows for the existing vault states, page by page.
+/// It can be interrupted at any point, and the next run then starts again from the first state.
 #[derive(Debug)]
 pub struct Backfill {
     store: Store,
@@ -460,7 +462,7 @@ pub struct Backfill {
 }
 
 impl Backfill {
-    /// Finds the application tables that need a backfill. Usually there are none.
+    /// Finds the application tables that still lack rows for existing vault states (usually none).
     pub async fn new(store: &Store) -> Result<Self, Error> {
         let needs_backfill = |state| matches!(state, MigrationState::BackfillPending(_));
         let migrations = status(store).await?;
@@ -478,8 +480,8 @@ impl Backfill {
         })
     }
 
-    /// Returns the next unit of work of the backfill, or `None` when all tables are complete. The
-    /// caller must commit each unit before requesting the next.
+    /// Returns the next page of rows to write to the application tables being filled, or `None`
+    /// when all are complete. The caller must commit each result before requesting the next.
     pub async fn next_unit(&mut self) -> Result<Option<UnitOfWork>, Error> {
         let Some(scan) = self.remaining.last_mut() else {
             return Ok(None);

@@ -27,12 +27,12 @@ pub enum Engine {
 pub enum Tls {
     /// Connects to PostgreSQL without TLS, so the traffic is not encrypted.
     Off,
-    /// Uses TLS if the server offers it, without verifying the server's certificate.
+    /// Uses TLS if the PostgreSQL server offers it, without verifying the server's certificate.
     #[default]
     Prefer,
-    /// Requires TLS, without verifying the server's certificate.
+    /// Requires TLS to PostgreSQL, without verifying the server's certificate.
     Require,
-    /// Requires TLS, and verifies the server's certificate and host name.
+    /// Requires TLS to PostgreSQL, and verifies the server's certificate and host name.
     Verify {
         /// The PEM file of the CA that must have issued the server's certificate. If `None`, the
         /// system's CAs are trusted.
@@ -270,14 +270,15 @@ impl fmt::Display for DatabaseUrl {
 /// transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupCommit {
-    /// Maximum number of queued units of work. When the queue is full, callers wait (backpressure).
+    /// Maximum number of writes (units of work) queued for the database. When the queue is full,
+    /// callers wait (backpressure).
     pub queue_capacity: usize,
-    /// Maximum number of units of work in one database transaction.
+    /// Maximum number of callers' writes (units of work) that share one database transaction.
     pub max_units: usize,
-    /// The size in bytes at which a database transaction stops taking further units of work.
+    /// The size in bytes at which no further queued writes are added to a database transaction.
     pub max_bytes: usize,
-    /// How long the writer retries an unavailable database before it fails the waiting units of
-    /// work.
+    /// How long commits are retried while the database is unavailable, before the waiting callers
+    /// get an error.
     pub retry_timeout: Duration,
 }
 
@@ -306,7 +307,7 @@ pub struct Options {
     pub schema: Option<String>,
     /// The TLS mode of connections to PostgreSQL. Overrides the mode in the URL.
     pub tls: Option<Tls>,
-    /// Maximum number of connections in the reader pool.
+    /// Maximum number of database connections in the pool for read-only queries.
     pub readers: u32,
     /// Timeout for opening a connection or acquiring one from a pool.
     pub connect_timeout: Duration,

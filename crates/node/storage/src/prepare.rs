@@ -35,8 +35,8 @@ impl Outgoing {
     }
 }
 
-/// The parts of a flow step that go into the flow's row and journal. Its messages, recordings and
-/// attachments are held separately.
+/// The parts of a flow step's commit that go into the flow's database row and journal. The step's
+/// messages, ledger transactions and attachments are held separately.
 #[derive(Debug)]
 pub(crate) struct PreparedStep {
     pub(crate) flow: FlowId,
@@ -54,13 +54,13 @@ pub(crate) struct PreparedOutput {
     pub(crate) state: StateAndRef,
     pub(crate) relevant: bool,
     pub(crate) bytes: Vec<u8>,
-    /// The concatenated hashes of the participants' keys.
+    /// The concatenated hashes of the keys of the output state's participants.
     pub(crate) participants: Vec<u8>,
     /// The state's rows in application tables, each with the index of its schema.
     pub(crate) rows: Vec<(usize, Vec<Value>)>,
 }
 
-/// An encoded transaction that is ready to be recorded.
+/// A ledger transaction that is encoded and ready to be written to the database.
 #[derive(Debug)]
 pub(crate) struct PreparedRecording {
     pub(crate) tx: TxId,
@@ -74,8 +74,8 @@ pub(crate) struct PreparedRecording {
     pub(crate) outputs: Vec<PreparedOutput>,
 }
 
-/// A unit of work that is encoded and ready to be written. It can be reused if the database
-/// transaction is retried.
+/// An atomic set of changes (a unit of work), encoded and ready to be written. It can be reused if
+/// the database transaction is retried.
 #[derive(Debug, Default)]
 pub(crate) struct PreparedUnit {
     pub(crate) steps: Vec<PreparedStep>,
@@ -95,7 +95,7 @@ pub(crate) struct PreparedUnit {
     pub(crate) cleanup: Option<Cleanup>,
     pub(crate) restored: bool,
     pub(crate) paused: bool,
-    /// The approximate number of bytes that this unit writes.
+    /// The approximate number of bytes that this unit of work writes to the database.
     pub(crate) size: usize,
 }
 
@@ -227,14 +227,15 @@ pub(crate) struct PreparedLock {
     pub(crate) flow: FlowId,
     pub(crate) seq: u32,
     pub(crate) filter: Filter,
-    /// The SQL expression of the column that is summed, valid within `filter`.
+    /// The SQL expression for the column whose sum the soft-locked states must reach. It uses the
+    /// table aliases of `filter`.
     pub(crate) amount: Option<String>,
     pub(crate) target: LockTarget,
-    /// Whether the request lists state references and has no criteria other than that the states
-    /// are unconsumed.
+    /// Whether the soft lock request lists state references and has no criteria other than that the
+    /// states are unconsumed.
     pub(crate) by_reference_only: bool,
     pub(crate) max_states: usize,
-    /// The state types that can match the criteria. Empty if the criteria do not restrict the type.
+    /// The state types that the soft lock request can match, or empty for any type.
     pub(crate) types: Vec<String>,
 }
 

@@ -50,7 +50,7 @@ pub struct StoredTransaction {
     pub recorded_at: Timestamp,
 }
 
-/// A flow as stored in the database, without its journal.
+/// A flow's row in the database, without the journal of operation results used to replay it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FlowRecord {
     /// The id of the flow.
@@ -65,9 +65,9 @@ pub struct FlowRecord {
     pub outcome: Option<FlowOutcome>,
     /// The time at which the flow finished, by the database's clock.
     pub finished_at: Option<Timestamp>,
-    /// The instance that last wrote the flow.
+    /// The node instance that last wrote the flow to the database.
     pub owner: String,
-    /// The lease generation under which the flow was last written.
+    /// The lease generation (fencing token) of the node instance that last wrote the flow.
     pub generation: u64,
 }
 
@@ -75,28 +75,28 @@ pub struct FlowRecord {
 /// corruption in its checkpoint.
 #[derive(Debug, Default)]
 pub struct UnfinishedFlows {
-    /// The checkpoints of the flows, including their journals.
+    /// The flows' checkpoints, including the journals of operation results used to replay them.
     pub flows: Vec<Checkpoint>,
     /// The cursor for the next page, or `None` if this is the last page.
     pub next: Option<FlowId>,
 }
 
-/// A received message that no flow step has consumed yet.
+/// A message from a peer that is stored in the inbox and that no flow has processed yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InboxMessage {
     /// The sender and inbox sequence number of the message.
     pub id: InboxId,
-    /// The encoded envelope.
+    /// The encoded message, including its routing metadata (the envelope).
     pub envelope: Arc<[u8]>,
 }
 
 /// A page of the messages queued for one peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OutboxPage {
-    /// The queue epoch to which the sequence numbers belong, or `None` if no message was ever
-    /// queued for the peer.
+    /// The epoch (incarnation) of the outgoing queue to which the sequence numbers belong, or
+    /// `None` if no message was ever queued for the peer.
     pub epoch: Option<Epoch>,
-    /// The sequence numbers and encoded envelopes, in order.
+    /// The queued messages in order, each as its sequence number and encoded envelope.
     pub messages: Vec<(u64, Arc<[u8]>)>,
     /// Whether more messages follow even though the page is not full. Either the page reached its
     /// size limit, or the next messages belong to a later epoch. A later epoch is returned only
@@ -104,14 +104,14 @@ pub struct OutboxPage {
     pub truncated: bool,
 }
 
-/// A summary of the outbox of one peer.
+/// A summary of this node's queue of outgoing messages to one peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OutboxPeer {
     /// The legal name of the peer.
     pub peer: X500Name,
-    /// The current epoch of the peer's queue.
+    /// The id of the current incarnation of the queue, within which sequence numbers are unique.
     pub epoch: Epoch,
-    /// The last sequence number assigned in the peer's queue.
+    /// The sequence number of the last message that was queued for the peer.
     pub last_sequence: u64,
     /// The number of queued messages that the peer has not accepted yet.
     pub waiting: u64,
@@ -192,8 +192,8 @@ impl Store {
         stored_transactions(&rows.await?)
     }
 
-    /// Returns up to `limit` in-flight transactions recorded before `before`, oldest first,
-    /// starting after the transaction `after`.
+    /// Returns up to `limit` transactions that are not final yet and were recorded before `before`,
+    /// oldest first, starting after the transaction `after`.
     pub async fn transactions_in_flight(
         &self,
         before: Timestamp,
@@ -409,7 +409,7 @@ impl Store {
         .await
     }
 
-    /// Returns an outbox summary for every peer for which a message was ever queued.
+    /// Returns a summary of the outgoing queue of every peer for which a message was ever queued.
     pub async fn outbox_peers(&self) -> Result<Vec<OutboxPeer>, Error> {
         let operation = "reading the outboxes";
         let sql = "SELECT p.peer, p.epoch, p.last_sequence,
@@ -488,7 +488,7 @@ impl Store {
         Ok(missing)
     }
 
-    /// Returns the value of the named setting, if it is set.
+    /// Returns the value of the named node setting in the database, if it is set.
     pub async fn setting(&self, name: &str) -> Result<Option<String>, Error> {
         let operation = "reading a setting";
         let sql = "SELECT value FROM settings WHERE name = $1";
@@ -588,7 +588,7 @@ fn stored_transactions(rows: &[Row]) -> Result<BTreeMap<TxId, StoredTransaction>
     Ok(found)
 }
 
-/// Returns how many leading items of the given sizes fit into one page.
+/// Returns how many of the first items, with these sizes in bytes, fit into one page of results.
 fn count_within_page(sizes: impl IntoIterator<Item = u64>) -> usize {
     let mut sum = 0_u64;
     let fits = |size: &u64| {
@@ -642,7 +642,7 @@ fn checkpoint(flow: FlowId, row: &Row, journal: &[Row]) -> Checkpoint {
     }
 }
 
-/// Decodes the entries in a journal row, and returns them with their entry numbers.
+/// Decodes the entries in a row of a flow's journal, and returns them with their numbers.
 fn journal_entries(row: &Row) -> Result<Vec<(u32, Vec<u8>)>, Error> {
     let (Ok(first), Some(entries)) = (u32::try_from(row.int(1)?), unpack(&row.bytes(2)?)) else {
         let damaged = sqlx::Error::Decode("the journal entries of a step are corrupt".into());
@@ -687,7 +687,7 @@ fn flow_record(row: &Row) -> Result<FlowRecord, Error> {
     })
 }
 
-/// Returns this module's batch statements, for the query plan tests.
+/// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(crate) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![

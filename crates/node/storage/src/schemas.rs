@@ -44,9 +44,9 @@ const MAX_INDEXED_BYTES: usize = 2_560;
 pub(crate) struct MappedTable {
     pub(crate) schema: MappedSchema,
     pub(crate) table: TableDescription,
-    /// Inserts rows, given as `tx_id`, `idx` and the application's columns.
+    /// The SQL that inserts application table rows, given as `tx_id`, `idx` and the other columns.
     pub(crate) insert: BatchStatement,
-    /// Deletes the rows of states, given as `tx_id` and `idx`.
+    /// The SQL that deletes the application table rows of states, given as `tx_id` and `idx`.
     pub(crate) remove: BatchStatement,
 }
 
@@ -90,7 +90,7 @@ impl Schemas {
         })
     }
 
-    /// Returns the index of the named schema and its named column.
+    /// Returns the index of the named application schema, and its column of the given name.
     pub(crate) fn column(
         &self,
         schema: &str,
@@ -106,7 +106,7 @@ impl Schemas {
         })
     }
 
-    /// Returns the state types that the named application schema maps.
+    /// Returns the state types whose states get rows in the named application schema's table.
     pub(crate) fn state_types(&self, schema: &str) -> Vec<String> {
         let mut schemas = self.mapped.iter().map(|mapped| &mapped.schema);
         let found = schemas.find(|other| other.name == schema);

@@ -17,8 +17,8 @@ pub struct SpentState {
     pub state: StateRef,
     /// The transaction that spent the state.
     pub consumed_by: TxId,
-    /// The party that requested notarisation, and the commit time by the database's clock. Both
-    /// records are written together, so `None` means that the database is corrupt or was edited.
+    /// The party that requested notarisation, and the commit time by the database's clock. They are
+    /// written together with the spent state, so `None` means a corrupt or edited database.
     pub request: Option<(X500Name, Timestamp)>,
 }
 

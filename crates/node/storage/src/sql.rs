@@ -34,8 +34,8 @@ use tokio::runtime::Handle;
 use crate::error::{Error, ErrorClass, ErrorContext, classify, is_read_only};
 use crate::options::Engine;
 
-/// The numbers of rows per statement on SQLite. Using a few fixed sizes lets each statement be
-/// prepared once and cached.
+/// The allowed numbers of input rows in a multi-row SQLite statement. Using a few fixed sizes lets
+/// each statement be prepared once and cached.
 const SQLITE_CHUNKS: [usize; 5] = [256, 64, 16, 4, 1];
 
 /// Maximum number of rows per statement on PostgreSQL. It limits the size of one message to the
@@ -230,7 +230,7 @@ impl BatchStatement {
         ]
     }
 
-    /// Returns the expanded SQL for the engine, cached per statement and number of rows.
+    /// Returns the SQL with its placeholders expanded for `engine` and `count` rows. It is cached.
     fn expanded(&self, engine: Engine, count: usize) -> SqlStr {
         type Texts = HashMap<(Engine, Arc<str>, usize), Arc<str>>;
         // The cache size is limited to the number of core and application statements, times the
@@ -251,7 +251,7 @@ fn comma_separated(items: impl Iterator<Item = String>) -> String {
     items.collect::<Vec<_>>().join(", ")
 }
 
-/// A batch statement together with its parameters and input rows.
+/// A multi-row SQL write statement together with its parameters and input rows.
 pub(crate) struct Write {
     pub(crate) statement: BatchStatement,
     pub(crate) scalars: Vec<Value>,
@@ -322,17 +322,17 @@ pub(crate) enum Connection {
 /// A driver connection and its ownership. On drop, a dedicated connection is closed and a pooled
 /// one returns to its pool.
 pub(crate) enum ConnectionHandle<D: sqlx::Database> {
-    /// A dedicated connection. It has no response timeout, so the caller must apply one. Migrations
-    /// run without one.
+    /// A database connection outside any pool. It has no response timeout, so the caller must apply
+    /// one. Migrations run without one.
     Owned(Box<D::Connection>),
     Pooled(Pooled<D>),
 }
 
 /// A connection borrowed from a pool.
 pub(crate) struct Pooled<D: sqlx::Database> {
-    /// The connection. It is `None` only after it has been detached from the pool.
+    /// The database connection. It is `None` only after it has been detached from the pool.
     connection: Option<PoolConnection<D>>,
-    /// How long to wait for a response before the server is considered unreachable.
+    /// How long to wait for a response before the database server is considered unreachable.
     response_timeout: Duration,
     /// Whether the connection is broken or read-only, in which case it is closed instead of being
     /// reused.
@@ -579,7 +579,8 @@ impl Connection {
         }
     }
 
-    /// Runs `batch` over `rows`, given in row-major order, and returns the number of affected rows.
+    /// Runs the multi-row SQL statement `batch` on `rows`, a flat list of values, row after row.
+    /// Returns the number of affected rows.
     pub(crate) async fn execute_batch(
         &mut self,
         operation: &'static str,
@@ -627,7 +628,7 @@ impl Connection {
         (0..count).map(|column| changed.count(column)).collect()
     }
 
-    /// Runs `batch` over `rows` and returns the result rows in no particular order.
+    /// Runs the multi-row SQL query `batch` on the input `rows`, and returns its rows unordered.
     pub(crate) async fn fetch_batch(
         &mut self,
         operation: &'static str,
@@ -743,7 +744,7 @@ fn sqlite_arguments(values: Vec<Value>) -> SqlResult<SqliteArguments> {
     Ok(arguments)
 }
 
-/// Bind parameters in the driver format of one engine.
+/// The bind parameters of a SQL statement, in the format of the PostgreSQL or SQLite driver.
 enum Parameters {
     Postgres(PgArguments),
     Sqlite(SqliteArguments),
@@ -762,7 +763,7 @@ impl Parameters {
     }
 }
 
-/// Splits the input rows of a batch statement into chunks, each of which runs as one statement.
+/// Splits the input rows of a multi-row SQL statement into chunks that are executed separately.
 struct Chunks<'a> {
     engine: Engine,
     batch: &'a BatchStatement,

@@ -41,15 +41,15 @@ impl Relevance {
 /// database transaction (group commit), but each is committed or rejected on its own.
 #[derive(Default)]
 pub struct UnitOfWork {
-    /// The flow steps to commit.
+    /// The flow steps to commit, each with the changes that a flow made since its last checkpoint.
     pub steps: Vec<StepCommit>,
     /// Messages from peers to add to the inbox. Duplicates are ignored.
     pub received: Vec<Received>,
-    /// Inbox messages that were processed outside a flow step and are to be deleted.
+    /// Messages to delete from the inbox, because they were handled or discarded outside a flow.
     pub consumed: Vec<InboxId>,
-    /// Messages to queue for peers outside a flow step.
+    /// Messages to queue for peers, other than those that flows send.
     pub outgoing: Vec<Envelope>,
-    /// Transactions to record outside a flow step.
+    /// Ledger transactions to record, other than those that flows record.
     pub recordings: Vec<Recording>,
     /// States to mark as consumed, each with its consuming transaction, which this node may never
     /// receive.
@@ -68,7 +68,7 @@ pub struct UnitOfWork {
     pub attachments: Vec<NewAttachment>,
     /// The settings to write, by name. A value of `None` deletes the setting.
     pub settings: Vec<(String, Option<String>)>,
-    /// Notarisation requests for this notary to decide and commit.
+    /// Notarisation requests that this node, as a notary, decides and records in this commit.
     pub notary: Option<NotaryCommit>,
     /// RPC calls to record in the audit log before they are executed.
     pub rpc_audit: Vec<RpcInvocation>,
@@ -83,12 +83,12 @@ pub struct UnitOfWork {
 }
 
 impl UnitOfWork {
-    /// Creates an empty unit of work.
+    /// Creates a unit of work (a set of changes to commit atomically) that has no changes yet.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Creates a unit that commits one flow step.
+    /// Creates a unit of work that commits the changes that a flow made since its last checkpoint.
     pub fn step(step: StepCommit) -> Self {
         Self {
             steps: vec![step],
@@ -96,7 +96,7 @@ impl UnitOfWork {
         }
     }
 
-    /// Creates a unit that adds messages from peers to the inbox.
+    /// Creates a unit of work that adds messages from peers to the inbox.
     pub fn receive(received: Vec<Received>) -> Self {
         Self {
             received,
@@ -104,7 +104,7 @@ impl UnitOfWork {
         }
     }
 
-    /// Creates a unit that marks vault states as consumed, each by the given transaction.
+    /// Creates a unit of work that marks vault states as consumed, each by the given transaction.
     pub fn consumed_elsewhere(states: Vec<(StateRef, TxId)>) -> Self {
         Self {
             consumed_elsewhere: states,
@@ -112,8 +112,8 @@ impl UnitOfWork {
         }
     }
 
-    /// Creates a unit that deletes the messages that `peer` has accepted, up to and including
-    /// sequence number `up_to`.
+    /// Creates a unit of work that deletes the outbox messages that `peer` has accepted, up to and
+    /// including sequence number `up_to`.
     pub fn settle(peer: X500Name, up_to: u64) -> Self {
         Self {
             settled: vec![(peer, up_to)],
@@ -121,8 +121,8 @@ impl UnitOfWork {
         }
     }
 
-    /// Creates the unit that must be committed before a database restored from a backup is used
-    /// again. It has these effects:
+    /// Creates the unit of work that must be committed before a database restored from a backup is
+    /// used again. It has these effects:
     ///
     /// * Each outbox starts a new epoch, so that peers do not discard new messages as duplicates.
     ///   Messages that were already queued keep their epoch and sequence number, so that peers can
@@ -139,8 +139,8 @@ impl UnitOfWork {
         }
     }
 
-    /// Creates a unit that pauses all unfinished flows. Use it only while no flow is running,
-    /// because a running flow does not notice the change.
+    /// Creates a unit of work that pauses all unfinished flows. Use it only while no flow is
+    /// running, because a running flow does not notice the change.
     pub fn paused() -> Self {
         Self {
             paused: true,
@@ -148,7 +148,7 @@ impl UnitOfWork {
         }
     }
 
-    /// Creates a unit that writes a setting, or deletes it if `value` is `None`.
+    /// Creates a unit of work that writes a node setting, or deletes it if `value` is `None`.
     pub fn setting(name: impl Into<String>, value: Option<String>) -> Self {
         Self {
             settings: vec![(name.into(), value)],
@@ -156,7 +156,7 @@ impl UnitOfWork {
         }
     }
 
-    /// Creates a unit that records an RPC call in the audit log.
+    /// Creates a unit of work that records an RPC call in the audit log.
     pub fn rpc_invocation(invocation: RpcInvocation) -> Self {
         Self {
             rpc_audit: vec![invocation],
@@ -164,7 +164,7 @@ impl UnitOfWork {
         }
     }
 
-    /// Creates a unit that deletes or replaces the outdated rows in `cleanup`.
+    /// Creates a unit of work that deletes or replaces the outdated rows in `cleanup`.
     pub fn cleanup(cleanup: Cleanup) -> Self {
         Self {
             cleanup: Some(cleanup),
@@ -172,7 +172,7 @@ impl UnitOfWork {
         }
     }
 
-    /// Creates a unit that stores an attachment.
+    /// Creates a unit of work that stores an attachment.
     pub fn attachment(attachment: NewAttachment) -> Self {
         Self {
             attachments: vec![attachment],
@@ -186,11 +186,11 @@ impl UnitOfWork {
 pub struct Received {
     /// The sender, as authenticated by its connection.
     pub peer: X500Name,
-    /// The epoch of the sender's queue.
+    /// The id of the incarnation of the sender's queue, within which sequence numbers are unique.
     pub epoch: Epoch,
     /// The message's sequence number in the sender's queue, starting at 1.
     pub sequence: u64,
-    /// The encoded envelope.
+    /// The encoded message, including its routing metadata (the envelope).
     pub envelope: Arc<[u8]>,
 }
 
@@ -211,7 +211,7 @@ pub struct NewAttachment {
     pub id: AttachmentId,
     /// The content of the attachment.
     pub bytes: Arc<[u8]>,
-    /// The uploader: `user` followed by a user name, or `flow` followed by a flow id.
+    /// Who uploaded the attachment: `user` followed by a user name, or `flow` and a flow id.
     pub uploader: String,
 }
 
@@ -219,18 +219,18 @@ pub struct NewAttachment {
 /// must truncate them and remove secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RpcInvocation {
-    /// The unique id of the call. Increasing ids preserve the order of calls recorded at the same
-    /// time.
+    /// The unique id of the RPC call. Increasing ids preserve the order of calls recorded at the
+    /// same time.
     pub id: InvocationId,
-    /// The user who made the call.
+    /// The user who made the RPC call.
     pub username: String,
-    /// The interface through which the call arrived.
+    /// The name of the node interface through which the RPC call arrived.
     pub interface: &'static str,
-    /// The action that the user requested.
+    /// The action that the user requested in the RPC call.
     pub action: String,
-    /// The parameters of the call.
+    /// The parameters of the RPC call, as text for the audit log.
     pub parameters: String,
-    /// Whether the user has permission for the call.
+    /// Whether the user has permission for the RPC call.
     pub allowed: bool,
 }
 
@@ -243,7 +243,7 @@ pub type InvocationId = [u8; 16];
 pub struct Cleanup(pub(crate) Outdated);
 
 impl Cleanup {
-    /// Returns whether the cleanup has no rows to change.
+    /// Returns whether the search for outdated database rows found none to delete or replace.
     pub fn is_empty(&self) -> bool {
         match &self.0 {
             Outdated::RpcAudit(rows) => rows.is_empty(),
@@ -257,20 +257,22 @@ impl Cleanup {
     }
 }
 
-/// The rows that a cleanup deletes or replaces.
+/// The outdated database rows that one maintenance write deletes or replaces.
 #[derive(Debug)]
 pub(crate) enum Outdated {
     RpcAudit(Vec<(Timestamp, InvocationId)>),
     Epochs {
-        /// The peers' old queue epochs, each with its peer's name, that a newer epoch has replaced.
+        /// The replaced epochs (incarnations) of peers' message queues, each with its peer's name.
         superseded: Vec<(String, Epoch)>,
-        /// An epoch is deleted only if its successor started before this time.
+        /// The deduplication state of a queue epoch is deleted only if the next epoch started
+        /// before this time.
         before: Timestamp,
-        /// Epochs with no recorded start time. They get the current time as their start time and
-        /// are not deleted.
+        /// Epochs (incarnations) of peers' message queues that have no recorded start time. They
+        /// get the current time as their start time and are not deleted.
         undated: Vec<(String, Epoch)>,
     },
-    /// A backfill page that replaces rows of an application table.
+    /// Rows derived from one page of existing vault states, which replace those states' rows in an
+    /// application table.
     Mapped(BackfillPage),
 }
 
@@ -316,7 +318,7 @@ pub type ResponseBuilder =
 pub struct NotaryCommit {
     /// The notarisation requests, in the order in which they are decided.
     pub entries: Vec<NotaryEntry>,
-    /// The callback that builds the response messages from the decisions.
+    /// The callback that turns the notary's decisions into response messages for the requesters.
     pub build_responses: ResponseBuilder,
 }
 
@@ -335,25 +337,25 @@ pub struct Queued {
     pub peer: X500Name,
     /// The message's sequence number in the recipient's queue. Numbers start at 1 and have no gaps.
     pub sequence: u64,
-    /// The epoch of the recipient's queue.
+    /// The id of the incarnation of the outgoing queue, within which sequence numbers are unique.
     pub epoch: Epoch,
-    /// The encoded envelope.
+    /// The encoded message, including its routing metadata (the envelope).
     pub envelope: Arc<[u8]>,
 }
 
 /// The results of a committed unit of work.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Committed {
-    /// The messages that were queued, in order: first those of the flow steps, then the unit's own,
-    /// then the notary's responses.
+    /// The messages that the commit queued for peers, in order: those that flows sent, then the
+    /// unit of work's other outgoing messages, then the notary's responses.
     pub outgoing: Vec<Queued>,
-    /// The result for each received message, in input order.
+    /// Whether each received message was stored in the inbox or was a duplicate, in input order.
     pub received: Vec<ReceiveOutcome>,
-    /// The vault updates that the unit caused.
+    /// The vault updates that the committed unit of work caused.
     pub vault_updates: Vec<VaultUpdate>,
     /// The notary's decision on each request, in input order.
     pub notary: Vec<NotaryResult>,
-    /// The finished flows whose results existed and were deleted.
+    /// The finished flows whose stored results this commit deleted on request.
     pub forgotten: Vec<FlowId>,
     /// The number of outdated rows that were deleted.
     pub removed_rows: u64,
@@ -364,8 +366,8 @@ pub struct Committed {
 pub struct LockRequest {
     /// The requesting flow, which holds the soft locks until it finishes.
     pub flow: FlowId,
-    /// The sequence number of the request within the flow. A repeated request with the same number
-    /// returns the same states.
+    /// The position of this soft lock request among the flow's operations. A repeated request with
+    /// the same number returns the same states.
     pub seq: u32,
     /// The criteria that the states must match. Consumed states and states locked by other flows
     /// are always excluded.
@@ -379,20 +381,20 @@ pub struct LockRequest {
 /// An error from soft-locking vault states.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum LockError {
-    /// Too few matching states are available to lock. If `available` is at least `requested`, the
-    /// amount is spread over more states than the request may lock.
+    /// Too few matching vault states are available to soft-lock. If `available` is at least
+    /// `requested`, the amount is spread over more states than the request may lock.
     #[error(
         "{requested} requested but {available} available in the vault: the rest is consumed \
          or locked by other flows, or the amount is spread over more states than the request \
          allows"
     )]
     Insufficient {
-        /// The available amount, as a sum of the requested column or as a number of states.
+        /// The amount available to soft-lock: a column's sum or a number of states.
         available: i64,
-        /// The requested amount or number of states.
+        /// The amount or number of states that the flow asked to soft-lock.
         requested: i64,
     },
-    /// The requesting flow has already finished.
+    /// The flow that requests the soft locks has already finished.
     #[error("flow {0} has finished and cannot lock states")]
     FlowEnded(FlowId),
     /// The database transaction that would write the soft locks failed.
@@ -404,31 +406,31 @@ pub enum LockError {
 /// underlying error.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CommitError {
-    /// This process has lost the lease and must stop writing. Nothing in the unit was written.
-    #[error("this instance has lost the lease and can no longer write")]
+    /// This process has lost its database lease and must stop writing. Nothing was committed.
+    #[error("this instance has lost the lease and can no longer write to the database")]
     Fenced(#[source] Arc<Error>),
     /// The database was unreachable, busy or full. Nothing was written, and a retry may succeed.
     #[error("the database is temporarily unable to commit")]
     Transient(#[source] Arc<Error>),
     /// The connection broke during the commit, and the database did not recover in time to confirm
-    /// the result. The unit may or may not have been written, so the caller must reread the
+    /// the result. The changes may or may not have been written, so the caller must reread the
     /// database before it continues.
     #[error("the outcome of the database commit is unknown")]
     Unknown(#[source] Arc<Error>),
-    /// The unit is invalid or conflicts with the stored data. Nothing was written, and a retry
-    /// would fail again.
-    #[error("the database rejected this unit of work")]
+    /// The changes to commit are invalid or conflict with the stored data. Nothing was written, and
+    /// a retry would fail again.
+    #[error("the database rejected this unit of work (a set of writes that commit together)")]
     Rejected(#[source] Arc<RejectionError>),
-    /// The writer has stopped.
-    #[error("the store is closed")]
+    /// The background task that commits to the database has stopped.
+    #[error("cannot write to the database: the store is closed")]
     Closed,
 }
 
-/// The reason why a unit of work was rejected.
+/// The reason why the store rejected a unit of work (a set of changes to commit atomically).
 #[derive(Debug, thiserror::Error)]
 pub enum RejectionError {
     /// A new flow cannot start, because another flow already has its client id (idempotency key).
-    #[error("the client id '{0}' belongs to another flow")]
+    #[error("the client id '{0}' belongs to another flow, so the new flow cannot use it")]
     ClientIdTaken(ClientId),
     /// A received message skips one or more sequence numbers.
     #[error(
@@ -444,16 +446,16 @@ pub enum RejectionError {
         /// The sequence number of the rejected message.
         found: u64,
     },
-    /// The unit consumes inbox messages that were already consumed or never arrived.
+    /// The commit would delete inbox messages that were already processed or never arrived.
     #[error(
-        "{count} of the inbox messages that this unit consumes were already consumed or \
+        "{count} of the inbox messages that this unit of work consumes were already consumed or \
          never arrived"
     )]
     AlreadyConsumed {
-        /// The number of messages that are missing from the inbox.
+        /// The number of messages that the commit would delete but that are not in the inbox.
         count: u64,
     },
-    /// A step belongs to a flow that does not exist or has finished.
+    /// The commit updates the checkpoint of a flow that does not exist or has finished.
     #[error("flow {0} is not in the database or has finished")]
     NoSuchFlow(FlowId),
     /// A signed transaction cannot be merged with the stored transaction that has the same id.
@@ -461,17 +463,16 @@ pub enum RejectionError {
     Transaction {
         /// The id of the transaction.
         tx: TxId,
-        /// The reason why the merge failed.
+        /// The reason why the transaction could not be merged with its stored copy.
         reason: String,
     },
-    /// A soft lock request refers to something that does not exist, or exceeds a limit.
+    /// A soft lock request refers to an unknown schema or column, is invalid, or exceeds a limit.
     #[error("the query for the states to lock is invalid")]
     Query(#[source] quorate_ledger::vault::QueryError),
     /// The notary could not build its responses, so its decisions were not written either.
     #[error("cannot build the notary's responses")]
     ResponseFailed(#[source] SigningError),
-    /// The database rejected a statement of the unit, for example because of a constraint
-    /// violation.
+    /// The database rejected a SQL statement of the commit, for example for violating a constraint.
     #[error("the database rejected a statement")]
     Database(#[source] Error),
 }

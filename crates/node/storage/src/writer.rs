@@ -37,24 +37,24 @@ use crate::unit::{
 /// The backoff before reconnecting to the database.
 const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
-/// How long writes must fail before an outage is reported, so that brief failures are ignored.
+/// How long database writes must fail before an outage is reported. Brief failures are ignored.
 const OUTAGE_REPORT_DELAY: Duration = Duration::from_secs(2);
 
-/// How long after the last failed write an outage is still reported. After that, the database's
-/// state is unknown.
+/// How long after the last failed database write an outage is still reported. After that, the
+/// database's state is unknown.
 const OUTAGE_EXPIRY: Duration = Duration::from_secs(15);
 
-/// If writing a batch takes longer than this, the batch size limit is reduced.
+/// If a batch of database writes takes longer than this, later batches are made smaller.
 const SLOW_WRITE: Duration = Duration::from_millis(500);
 
-/// The initial and minimum batch size limit. Smaller batches would hardly be faster. An instance
-/// starts with this limit because it may take over a large backlog before it has measured the
-/// database.
+/// The initial and minimum limit on the units of work per database transaction. Smaller batches
+/// would hardly be faster. A node starts this low because it may take over a large backlog before
+/// it has measured the database's speed.
 const MIN_BATCH_UNITS: usize = 32;
 
 type Reply<T, E> = oneshot::Sender<Result<T, E>>;
 
-/// A queued request to the writer, with the channel for its result.
+/// A queued request to the database writer task, with the channel for its result.
 enum Job {
     Unit(Arc<PreparedUnit>, Reply<Committed, CommitError>),
     Lock(Arc<PreparedLock>, Reply<Vec<StateAndRef>, LockError>),
@@ -83,8 +83,8 @@ fn fail_all(jobs: impl IntoIterator<Item = Job>, error: &CommitError) {
     }
 }
 
-/// A handle for committing units of work under one fence. It is cheap to clone, and works only
-/// while its [`WriterService`] is running.
+/// A handle for committing changes to the database under one lease's fencing token. It is cheap to
+/// clone, and works only while its [`WriterService`] is running.
 #[derive(Clone)]
 pub struct Writer {
     store: Store,
@@ -93,7 +93,7 @@ pub struct Writer {
     jobs: mpsc::Sender<Job>,
     heartbeats: watch::Receiver<Option<Instant>>,
     health: WriteHealth,
-    /// The fencing error, which is set when the lease is lost.
+    /// The error that reports the loss of the database lease. It is set when the lease is lost.
     fenced: Arc<OnceLock<Arc<Error>>>,
 }
 
@@ -106,7 +106,7 @@ impl std::fmt::Debug for Writer {
 }
 
 impl Writer {
-    /// Returns the fencing token under which this writer commits.
+    /// Returns the fencing token of the lease that allows this writer to commit to the database.
     pub fn fence(&self) -> &Fence {
         &self.fence
     }
@@ -153,8 +153,8 @@ impl Writer {
         self.jobs.send(job).await.map_err(|_| self.stopped_error())
     }
 
-    /// Returns the reason why the writer service has stopped. Callers that arrive after the lease
-    /// was lost also get the fencing error, because one of them may be the caller that logs it.
+    /// Returns the reason why the database writer task has stopped. If the lease was lost, later
+    /// callers also get that error, because one of them may be the caller that logs it.
     fn stopped_error(&self) -> CommitError {
         match self.fenced.get() {
             Some(error) => CommitError::Fenced(error.clone()),
@@ -167,9 +167,9 @@ impl Writer {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("database writes have been failing for {:.0?}: {reason}", .since.elapsed())]
 pub struct Outage {
-    /// The time of the first failed write.
+    /// The time of the first failed write of this database outage.
     pub since: Instant,
-    /// The error message of the latest failed write.
+    /// The error message of the latest failed database write.
     pub reason: String,
     last_attempt: Instant,
 }
@@ -180,8 +180,8 @@ pub struct Outage {
 pub struct WriteHealth(watch::Receiver<Option<Outage>>);
 
 impl WriteHealth {
-    /// Returns the current outage, if writes have been failing for at least a few seconds and the
-    /// last failure is recent.
+    /// Returns the current database outage, if writes have been failing for at least a few seconds
+    /// and the last failure is recent.
     pub fn outage(&self) -> Option<Outage> {
         let outage = self.0.borrow();
         let ongoing = outage.as_ref().filter(|outage| {
@@ -192,7 +192,7 @@ impl WriteHealth {
     }
 }
 
-/// The reason why the writer service stopped.
+/// The reason why the background task that commits to the database stopped.
 #[derive(Debug, Clone)]
 pub enum WriterExit {
     /// Every [`Writer`] was dropped and all requests have been completed.
@@ -213,7 +213,7 @@ pub struct WriterService {
     outage: watch::Sender<Option<Outage>>,
     fenced: Arc<OnceLock<Arc<Error>>>,
     session: Option<Session>,
-    /// The previous PostgreSQL session, which may still hold the lock on the lease row.
+    /// The writer's previous PostgreSQL session, which may still hold the lock on the lease row.
     abandoned_backend: Option<Backend>,
     batch_sizer: BatchSizer,
     metrics: Option<WriterMetrics>,
@@ -260,8 +260,8 @@ impl BatchSizer {
         Self { units, max_units }
     }
 
-    /// Adjusts the limit after writing `units` units took `elapsed`. That time excludes the final
-    /// disk sync, which does not depend on the batch size.
+    /// Adjusts the batch size limit, given that `units` units of work took `elapsed` to write. That
+    /// time excludes the final disk sync, which does not depend on the batch size.
     fn record(&mut self, units: usize, elapsed: Duration) {
         if elapsed > SLOW_WRITE {
             self.units = (units / 2).max(MIN_BATCH_UNITS).min(self.max_units);
@@ -273,26 +273,26 @@ impl BatchSizer {
 
 /// The reason why an attempt to commit a batch did not succeed.
 enum AttemptError {
-    /// Applying the batch failed, usually because one of its units is invalid.
+    /// Writing the batch to the database failed, usually because one unit of work is invalid.
     Rejected(BatchError),
     /// The database was unavailable, and nothing was written.
     NotCommitted(Error),
-    /// The commit failed with an unknown outcome.
+    /// The database commit returned an error, and it is not known whether it took effect.
     InDoubt(Box<InDoubtCommit>),
-    /// The lease has been lost.
+    /// This process has lost the lease that allows it to write to the database.
     Fenced(Error),
 }
 
 struct InDoubtCommit {
     batch: i64,
-    /// The results of the batch, which are valid only if the commit turns out to have succeeded.
+    /// The results of the batch, valid only if its interrupted commit proves to have succeeded.
     results: BatchResults,
     error: Error,
 }
 
 impl Store {
-    /// Creates a group commit writer for `fence`, and returns its handle and the service that the
-    /// caller must run. Create at most one writer per fence.
+    /// Creates a database writer that commits under the fencing token `fence`. Returns its handle
+    /// and the service that the caller must run. Create at most one writer per token.
     pub fn writer(&self, fence: Fence, relevance: Relevance) -> (Writer, WriterService) {
         let limits = &self.database().options().group_commit;
         let (sender, jobs) = mpsc::channel(limits.queue_capacity.max(1));
@@ -380,8 +380,8 @@ impl WriterService {
         WriterExit::Fenced(error)
     }
 
-    /// Commits the jobs and sends each caller its result. Returns an error if the lease is lost,
-    /// after failing the remaining jobs.
+    /// Commits the queued write requests and sends each caller its result. Returns an error if the
+    /// lease is lost, after failing the remaining jobs.
     async fn write(&mut self, jobs: Vec<Job>) -> Result<(), Arc<Error>> {
         let mut groups = vec![jobs];
         while let Some(mut group) = groups.pop() {
@@ -431,8 +431,8 @@ impl WriterService {
         Ok(())
     }
 
-    /// Commits one group of jobs. Retries with backoff while the database is unavailable, until the
-    /// retry timeout expires.
+    /// Commits a group of write requests. Retries with backoff while the database is unavailable,
+    /// until the retry timeout expires.
     async fn persist(&mut self, group: &[Job]) -> Result<BatchResults, AttemptError> {
         let retry_timeout = self.store.database().options().group_commit.retry_timeout;
         let started = Instant::now();
@@ -499,7 +499,7 @@ impl WriterService {
         }
     }
 
-    /// Writes and commits a group of jobs in one database transaction.
+    /// Writes and commits a group of queued write requests in one database transaction.
     async fn attempt(&mut self, group: &[Job]) -> Result<BatchResults, AttemptError> {
         let (mut units, mut locks) = (Vec::new(), Vec::new());
         for job in group {
@@ -721,8 +721,8 @@ async fn with_timeout<T>(
         .context(operation)
 }
 
-/// Checks and locks the lease row under `fence`. Returns the new batch number and the database's
-/// time.
+/// Checks that `fence` is still the lease's current token and locks the lease row. Returns the
+/// incremented count of write batches and the database's time.
 async fn check_fence(
     connection: &mut Connection,
     fence: &Fence,

@@ -37,8 +37,8 @@ const CHANNELS_PATH: &str = "/participation/v1/channels";
 /// The maximum size of a response body, in bytes. This is enough to list thousands of channels.
 const MAX_RESPONSE_BYTES: usize = 4 * 1024 * 1024;
 
-/// The multipart boundary of a join request. A block that contained this text on a line of its own
-/// would be truncated, and the orderer would reject it.
+/// The HTTP multipart boundary in a request to join a channel. A block that contained this text on
+/// a line of its own would be truncated, and the orderer would reject it.
 const BOUNDARY: &str = "quorate-participation-boundary-5f1c3a9e7b2d";
 
 /// An error from a request to an orderer's admin or operations endpoint.
@@ -57,7 +57,7 @@ pub enum AdminError {
         #[source]
         source: io::Error,
     },
-    /// The request timed out.
+    /// The orderer did not complete the HTTP request within the timeout.
     #[error("the orderer endpoint {address} did not respond within {timeout:?}")]
     Timeout {
         /// The address of the endpoint.
@@ -65,7 +65,7 @@ pub enum AdminError {
         /// The timeout that expired.
         timeout: Duration,
     },
-    /// The server closed the connection or did not send valid HTTP.
+    /// The orderer closed the connection or did not send a valid HTTP response.
     #[error(
         "the HTTP request to the orderer endpoint {address} failed; check that the port is \
          correct"
@@ -77,7 +77,7 @@ pub enum AdminError {
         #[source]
         source: hyper::Error,
     },
-    /// The response does not have the format that the API defines.
+    /// The orderer's HTTP response does not have the format that the called API defines.
     #[error("unexpected response from the orderer endpoint {address} with status {status}: {body}")]
     UnexpectedResponse {
         /// The address of the endpoint.
@@ -111,7 +111,7 @@ pub struct ListedChannel {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ChannelListResponse {
-    /// The legacy system channel, if there is one.
+    /// The orderer's system channel, Fabric's legacy means of creating channels, if it has one.
     pub system_channel: Option<ListedChannel>,
     /// The application channels, or `None` if there are none.
     pub channels: Option<Vec<ListedChannel>>,
@@ -131,8 +131,8 @@ pub struct ChannelInfoResponse {
     pub status: String,
     /// The height of the orderer's ledger for the channel, in blocks.
     pub height: u64,
-    /// The block replication progress while the orderer is catching up. Fabric orderers do not
-    /// report it.
+    /// The orderer's progress in copying the channel's missing blocks from other orderers. Fabric
+    /// orderers do not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication: Option<Progress>,
 }
@@ -215,8 +215,8 @@ impl AdminClient {
         self.check_status(&response)
     }
 
-    /// Fetches the detailed status of a Quorate orderer. The client must point at the *operations*
-    /// endpoint.
+    /// Fetches the detailed status of a Quorate orderer. This client must have been created with
+    /// the address of the orderer's *operations* endpoint, not its admin endpoint.
     ///
     /// # Errors
     /// Returns an error if the request fails or is rejected. Fabric orderers do not support this

@@ -35,7 +35,7 @@ pub enum CryptoError {
     /// A setting in `crypto-config.yaml` is missing or has an invalid value.
     #[error("{section}: {problem}")]
     Setting {
-        /// The organisation or path that the invalid setting concerns.
+        /// The organisation or output path that the invalid setting concerns.
         section: String,
         /// A description of the problem and of how to fix it.
         problem: String,
@@ -48,14 +48,16 @@ pub enum CryptoError {
         /// The error message of the certificate library.
         reason: String,
     },
-    /// The output directory of an organisation already exists.
+    /// The output directory of an organisation already exists, and its keys must not be
+    /// overwritten.
     #[error(
         "{} already exists and its keys will not be replaced: run `quorate crypto extend` to \
          add missing material, or choose another output directory",
         .0.display()
     )]
     Exists(PathBuf),
-    /// A file of the existing key material that is being extended cannot be read.
+    /// A file in the existing key directory, to which nodes or users are being added, cannot be
+    /// read.
     #[error("cannot read {}", path.display())]
     Read {
         /// The path of the unreadable file.
@@ -86,7 +88,8 @@ fn setting_error(section: impl Into<String>, problem: impl Into<String>) -> Cryp
 /// drop.
 #[derive(Default)]
 pub struct CryptoMaterial {
-    /// The existing directory that is being extended, or `None` if all material is new.
+    /// The existing key directory to which organisations, nodes or users are being added, or `None`
+    /// if all keys are generated from scratch.
     base: Option<PathBuf>,
     organizations: Vec<PathBuf>,
     members: Vec<PathBuf>,
@@ -155,12 +158,12 @@ impl CryptoMaterial {
         })
     }
 
-    /// Returns the directories of the organisations, relative to the output directory.
+    /// Returns the key directory of each organisation, relative to the output directory.
     pub fn organizations(&self) -> impl Iterator<Item = &Path> {
         self.organizations.iter().map(PathBuf::as_path)
     }
 
-    /// Returns the directories of the generated nodes and users, relative to the output directory.
+    /// Returns the key directory of each generated node and user, relative to the output directory.
     pub fn members(&self) -> impl Iterator<Item = &Path> {
         self.members.iter().map(PathBuf::as_path)
     }
@@ -255,14 +258,14 @@ impl CryptoMaterial {
         Ok(())
     }
 
-    /// Returns whether `dir` exists in the directory that is being extended.
+    /// Returns whether `dir` exists under `base`, the directory of previously generated keys.
     fn exists_in_base(&self, dir: &Path) -> bool {
         self.base
             .as_ref()
             .is_some_and(|base| base.join(dir).exists())
     }
 
-    /// Reads a file from the directory that is being extended.
+    /// Reads a file under `base`, the directory of previously generated keys.
     fn read_from_base(&self, file: &Path) -> Result<Zeroizing<String>> {
         let path = self.base.iter().collect::<PathBuf>().join(file);
         match std::fs::read_to_string(&path) {
@@ -307,8 +310,8 @@ impl CryptoMaterial {
         Ok(())
     }
 
-    /// Adds the MSP and TLS directories of a node or user, unless they exist. Returns the member's
-    /// signing certificate.
+    /// Generates the MSP and TLS directories of a node or user, unless they exist. Returns the
+    /// member's signing certificate.
     fn add_member(
         &mut self,
         dir: &Path,
@@ -363,7 +366,7 @@ impl CryptoMaterial {
     }
 }
 
-/// Shows only the paths, because the contents include private keys.
+/// Shows only file paths in `Debug` output, because the files' contents include private keys.
 impl fmt::Debug for CryptoMaterial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.files.keys()).finish()
@@ -388,7 +391,8 @@ fn check_count(org: &Org, setting: &str, count: u32) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a name is safe to use as a directory name and cannot escape the output directory.
+/// Checks that a name from `crypto-config.yaml` is safe to use as a directory name and cannot
+/// escape the output directory.
 fn check_name(org: &str, name: &str) -> Result<()> {
     let is_safe = !name.is_empty()
         && name != "."

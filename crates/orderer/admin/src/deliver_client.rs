@@ -36,13 +36,13 @@ const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 /// Selects the block to fetch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BlockSelector {
-    /// The oldest block that the orderer has.
+    /// Selects the lowest-numbered block of the channel that the orderer still stores.
     Oldest,
-    /// The newest block at the time of the request.
+    /// Selects the channel's newest block at the time of the request.
     Newest,
-    /// The config block currently in effect.
+    /// Selects the block that contains the channel's current configuration.
     Config,
-    /// The block with this number.
+    /// Selects the block with the given block number.
     Number(BlockNumber),
 }
 
@@ -51,8 +51,8 @@ pub enum BlockSelector {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RejectionStatus {
-    /// The request is malformed, is too old, or lacks the hash of the connection's TLS client
-    /// certificate.
+    /// The Deliver request is malformed, is too old, or lacks the hash of the connection's TLS
+    /// client certificate.
     #[error("BAD_REQUEST")]
     BadRequest,
     /// The client is not authorised to read the channel.
@@ -64,7 +64,7 @@ pub enum RejectionStatus {
     /// The orderer has no known leader for the channel, or is still starting.
     #[error("SERVICE_UNAVAILABLE")]
     ServiceUnavailable,
-    /// Any other status, identified by its name.
+    /// A Fabric status without a variant of its own, identified by its name.
     #[error("{0}")]
     Other(&'static str),
 }
@@ -104,7 +104,7 @@ pub enum DeliverError {
         /// The timeout that expired, formatted as a Go duration.
         timeout: String,
     },
-    /// The connection was lost, or the orderer terminated the call.
+    /// The connection to the orderer was lost, or the orderer terminated the gRPC call.
     #[error("the call to the orderer {address} failed: {reason}")]
     CallFailed {
         /// The orderer's address.
@@ -130,16 +130,16 @@ pub enum DeliverError {
         /// The orderer's explanation of the rejection.
         info: String,
     },
-    /// The response is not a valid block, or is not the requested block.
+    /// The orderer's response is not a valid block, or is not the requested block.
     #[error("the orderer {address} did not send the requested block: {reason}")]
     InvalidBlock {
         /// The orderer's address.
         address: String,
-        /// What is wrong with the response.
+        /// The reason why the orderer's response is not accepted as the requested block.
         reason: String,
     },
-    /// The request could not be signed.
-    #[error("cannot sign the request")]
+    /// The client's identity could not sign the request to the orderer.
+    #[error("cannot sign the request to the orderer")]
     Sign(#[from] SignError),
 }
 
@@ -169,7 +169,7 @@ pub struct DeliverContext {
     pub clock: Clock,
     /// The source of randomness for nonces.
     pub entropy: Entropy,
-    /// The owner of the task that drives the connection.
+    /// The task group in which the connection's background I/O task runs.
     pub tasks: Tasks,
 }
 

@@ -31,13 +31,13 @@ type Result<T, E = DesiredConfigError> = std::result::Result<T, E>;
 #[derive(Debug, thiserror::Error)]
 pub enum DesiredConfigError {
     /// The file is not valid YAML, or contains a key that cannot be set.
-    #[error("cannot read the desired configuration: {0}")]
+    #[error("cannot read the desired channel configuration: {0}")]
     Yaml(quorate_fabric::yaml::YamlError),
-    /// A setting is invalid, or a file that it names cannot be used.
+    /// A setting of the desired channel configuration is invalid, or names an unusable file.
     #[error(transparent)]
     Setting(#[from] GenesisError),
-    /// A value of the current channel configuration cannot be decoded.
-    #[error("cannot apply the change to the current configuration")]
+    /// A value of the channel's current configuration cannot be decoded, so it cannot be changed.
+    #[error("cannot apply the change to the current channel configuration")]
     Current(#[from] ConfigError),
 }
 
@@ -46,9 +46,9 @@ pub enum DesiredConfigError {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields, default)]
 pub struct DesiredConfig {
-    /// The changes to the orderer group.
+    /// The desired changes to the `Orderer` group of the channel configuration.
     pub orderer: DesiredOrderer,
-    /// The changes to the application group.
+    /// The desired changes to the `Application` group of the channel configuration.
     pub application: DesiredApplication,
     /// The channel capabilities to enable (`true`) or disable (`false`).
     pub capabilities: BTreeMap<String, bool>,
@@ -61,7 +61,7 @@ pub struct DesiredConfig {
 #[serde(transparent)]
 pub struct DesiredPolicy(Policy);
 
-/// An unparsed number, size or duration, such as `10`, `64 KB` or `200ms`.
+/// A number, size or duration as written in YAML, such as `10`, `64 KB` or `200ms`, not yet parsed.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(transparent)]
 pub struct Scalar(ScalarText);
@@ -86,7 +86,7 @@ pub struct DesiredOrderer {
     pub batch_size: DesiredBatchSize,
     /// The maximum number of channels that a system channel may create.
     pub max_channels: Option<u64>,
-    /// The change to the channel-wide orderer addresses.
+    /// The entries to add, remove or replace in the channel-wide list of orderer addresses.
     pub addresses: Option<ListChange>,
     /// The changes to the consenter set and the Raft options.
     pub etcd_raft: DesiredRaft,
@@ -158,7 +158,7 @@ pub struct DesiredRaftOptions {
     pub heartbeat_tick: Option<Scalar>,
     /// The maximum number of blocks that are proposed but not yet committed.
     pub max_inflight_blocks: Option<Scalar>,
-    /// The number of block bytes after which a Raft snapshot is taken.
+    /// The total size of the blocks, in bytes, that are written between two Raft snapshots.
     pub snapshot_interval_size: Option<Scalar>,
 }
 
@@ -199,28 +199,28 @@ pub struct DesiredOrganization {
     pub anchor_peers: Option<ListChange>,
 }
 
-/// A change to a list of strings in the configuration.
+/// A change to a list of strings in a channel configuration, such as the orderer addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(untagged)]
 pub enum ListChange {
-    /// Replaces the whole list.
+    /// Replaces the whole list in the channel configuration with these elements.
     Replace(Vec<String>),
     /// Adds and removes individual elements of the list.
     Edit(ListEdit),
 }
 
-/// The elements to add to and remove from a list.
+/// The elements to add to and remove from a list in a channel configuration, such as its addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields, default)]
 pub struct ListEdit {
-    /// The elements to append to the list, unless they are already in it.
+    /// The elements to append to the configuration list, unless they are already in it.
     pub add: Vec<String>,
-    /// The elements to remove from the list, at any position.
+    /// The elements to remove from the configuration list, wherever they occur in it.
     pub remove: Vec<String>,
 }
 
 impl ListChange {
-    /// Creates a change that adds `element` to the list.
+    /// Creates a change that adds `element` to a list in the channel configuration.
     #[must_use]
     pub fn adding(element: String) -> Self {
         Self::Edit(ListEdit {
@@ -229,7 +229,7 @@ impl ListChange {
         })
     }
 
-    /// Creates a change that removes `element` from the list.
+    /// Creates a change that removes `element` from a list in the channel configuration.
     #[must_use]
     pub fn removing(element: String) -> Self {
         Self::Edit(ListEdit {
@@ -435,9 +435,9 @@ fn read_value<M: Message + Default>(group: &ConfigGroup, name: &str) -> Result<M
     Ok(decode(encoded.unwrap_or_default())?)
 }
 
-/// Stores `value` only if it differs from the current one. An unchanged value therefore keeps the
-/// encoding that another tool produced, and an absent value that stays empty is not created.
-/// `mod_policy` applies only to a new value.
+/// Stores `value` in a channel configuration group only if it differs from the current value. An
+/// unchanged value therefore keeps the encoding that another tool produced, and an absent value
+/// that stays empty is not created. `mod_policy` applies only to a new value.
 fn update_value<M: Message + Default + PartialEq>(
     group: &mut ConfigGroup,
     name: &str,

@@ -28,15 +28,17 @@ use self::yaml::{Application, Consenter, Orderer, Organization, Policies, Scalar
 
 type Result<T, E = GenesisError> = std::result::Result<T, E>;
 
-/// The mod policy of nearly all configuration elements: the `Admins` policy of their own group.
+/// The `mod_policy` of nearly all channel configuration elements, which lets them be changed by the
+/// `Admins` policy of their own group.
 pub(crate) const ADMINS: &str = "Admins";
-/// The mod policy of elements that affect the whole ordering service.
+/// The policy that must authorise changes to configuration elements that affect the whole ordering
+/// service (their `mod_policy`).
 pub(crate) const ORDERER_ADMINS: &str = "/Channel/Orderer/Admins";
 /// The policies that every configuration group must define.
 const REQUIRED_POLICIES: [&str; 3] = [ADMINS, "Readers", "Writers"];
 /// The name of the policy that block signatures must satisfy.
 const BLOCK_VALIDATION: &str = "BlockValidation";
-/// The orderer address that `configtxgen` writes if the profile has none.
+/// The orderer address that `configtxgen` puts in a genesis block if the profile omits `Addresses`.
 const DEFAULT_ADDRESS: &str = "127.0.0.1:7050";
 
 /// The reason why a genesis block cannot be created.
@@ -53,7 +55,7 @@ pub enum GenesisError {
         /// The names of the profiles in the file.
         known: Vec<String>,
     },
-    /// A setting in the profile is missing or has an invalid value.
+    /// A setting in the `configtx.yaml` profile is missing or has an invalid value.
     #[error("{section}: {problem}")]
     Setting {
         /// The profile section that contains the invalid setting.
@@ -150,7 +152,8 @@ fn check_no_private_key(pem: &[u8]) -> std::io::Result<()> {
     Ok(())
 }
 
-/// A channel profile from `configtx.yaml`.
+/// A named entry under `Profiles` in `configtx.yaml`, which defines a channel's first
+/// configuration.
 #[derive(Debug, Clone)]
 pub struct Profile(yaml::Profile);
 
@@ -613,7 +616,7 @@ pub(crate) fn put_capabilities(
     put_encoded(group, "Capabilities", ADMINS, value);
 }
 
-/// Returns the text of a setting, or `default` if it is absent or empty.
+/// Returns the text of a `configtx.yaml` setting, or `default` if it is absent or empty.
 fn text_or<'a>(text: Option<&'a ScalarText>, default: &'a str) -> &'a str {
     match text {
         Some(ScalarText(text)) if !text.is_empty() => text,
@@ -621,7 +624,7 @@ fn text_or<'a>(text: Option<&'a ScalarText>, default: &'a str) -> &'a str {
     }
 }
 
-/// Parses a numeric setting. Returns `default` if it is absent or 0.
+/// Parses a numeric `configtx.yaml` setting. Returns `default` if it is absent or 0.
 fn number_or(section: &str, name: &str, text: Option<ScalarText>, default: u32) -> Result<u32> {
     let value = text.map_or(Ok(0), |text| parse_number(section, name, &text))?;
     Ok(if value == 0 { default } else { value })

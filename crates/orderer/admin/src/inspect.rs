@@ -27,8 +27,9 @@ pub use self::text::{block_text, config_text};
 use quorate_fabric::proto::common::{self, HeaderType, policy::PolicyType};
 use quorate_fabric::proto::{etcdraft, msp, orderer, protos};
 
-/// The maximum nesting depth of envelopes that are decoded. Deeper ones stay base64. Real blocks
-/// nest two levels: a configuration envelope contains the envelope of the update that produced it.
+/// The maximum nesting depth of envelopes that are decoded when a block is rendered as JSON. Deeper
+/// ones stay base64. Real blocks nest two levels: a configuration envelope contains the envelope of
+/// the update that produced it.
 const MAX_ENVELOPE_DEPTH: usize = 8;
 
 /// The kind of a configuration group, given by its position in the tree. It determines the types of
@@ -452,7 +453,7 @@ fn principal(principal: &common::MspPrincipal) -> Value {
 }
 
 fn msp_config(config: msp::MspConfig) -> Value {
-    /// The type number of X.509 MSPs. Other types (Idemix) are rendered as base64.
+    /// The `MSPConfig.type` value of X.509 MSPs. Other types (Idemix) are rendered as base64.
     const FABRIC: i32 = 0;
     let inner = if config.r#type == FABRIC {
         decoded(&config.config, fabric_msp)

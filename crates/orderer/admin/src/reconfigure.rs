@@ -37,33 +37,37 @@ use crate::genesis::ProfileFiles;
 
 type Result<T, E = ReconfigureError> = std::result::Result<T, E>;
 
-/// A client that changes one channel's configuration, with its signers and safety settings.
+/// A client that changes one channel's configuration, with the identities that sign the updates and
+/// the options for the safety checks.
 pub struct Reconfiguration<'a> {
     /// The channel, and the identity that signs and submits updates.
     pub session: &'a ChannelSession,
-    /// What to do with an update that has passed all checks.
+    /// Whether a validated configuration update is only checked, also signed, or also submitted.
     pub mode: UpdateMode,
-    /// Further identities that sign each update.
+    /// The identities that sign each configuration update in addition to the session's identity.
     pub cosigners: Vec<Arc<LocalMsp>>,
-    /// Whether to proceed even if consenters are unhealthy or unreachable, or the Raft options are
-    /// dangerous. A change that would lose the quorum is still rejected.
+    /// Whether to update the channel even if consenters are unhealthy or unreachable, or the Raft
+    /// options are dangerous. A change that would lose the quorum is still rejected.
     pub force: bool,
-    /// Loads the certificates and MSP directories that a change names.
+    /// Loads the certificate files and MSP directories that the requested configuration refers to.
     pub files: &'a (dyn ProfileFiles + Sync),
     /// The callback that receives each progress event of an operation. It must not block.
     pub on_event: &'a (dyn Fn(Event<'_>) + Sync),
 }
 
-/// What to do with an update that has passed all checks.
+/// Whether a validated channel configuration update is only checked, also signed, or also
+/// submitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UpdateMode {
-    /// Only check the update, without signing or submitting it.
+    /// Only validate the configuration update, without signing or submitting it.
     DryRun,
-    /// Sign the update and return it unsubmitted, so that others can add their signatures.
+    /// Sign the configuration update and return it unsubmitted, so that others can add their
+    /// signatures.
     Prepare,
-    /// Sign the update, submit it to an orderer, and wait until it is committed.
+    /// Sign the configuration update, submit it to an orderer, and wait until it is committed.
     Submit {
-        /// Whether to also wait until all remaining consenters have applied the update.
+        /// Whether to also wait until every consenter that stays in the channel has applied the
+        /// update.
         wait_for_all: bool,
     },
 }
@@ -72,71 +76,80 @@ pub enum UpdateMode {
 pub enum Outcome {
     /// The channel already has the requested configuration.
     Unchanged,
-    /// The update passed all checks in [`UpdateMode::DryRun`].
+    /// The configuration update passed all checks, but was not submitted ([`UpdateMode::DryRun`]).
     Checked,
-    /// The update was signed in [`UpdateMode::Prepare`].
+    /// The configuration update was signed, but not submitted ([`UpdateMode::Prepare`]).
     Prepared {
         /// The `CONFIG_UPDATE` envelope, in the format that Fabric's tools exchange.
         envelope: RawEnvelope,
-        /// The resulting configuration, and which policies the signatures satisfy so far.
+        /// The configuration that the update would produce, and which of the required policies the
+        /// update's signatures satisfy so far.
         review: Box<UpdateReview>,
     },
-    /// The update is in effect.
+    /// The configuration update was committed to the channel and is in effect.
     Committed {
         /// The number of the configuration block in which the update took effect.
         block: BlockNumber,
     },
 }
 
-/// A progress event of a reconfiguration. An `address` is the joining orderer's cluster address.
+/// A progress event reported while a channel's configuration is changed. In the events about an
+/// orderer that joins the channel, `address` is the `host:port` of its cluster service.
 #[derive(Clone, Copy)]
 #[allow(
     missing_docs,
     reason = "the variants' documentation covers their fields"
 )]
 pub enum Event<'a> {
-    /// No update is needed, because the channel already has the configuration.
+    /// No update is needed, because the channel already has the requested configuration.
     Unchanged,
-    /// An update to the `current` configuration was computed. The safety checks come next.
+    /// An update to the channel's `current` configuration was computed, but has not been checked
+    /// for safety or submitted yet.
     Proposed {
         current: &'a ChannelConfig,
         review: &'a UpdateReview,
     },
-    /// The operation continues despite this problem.
+    /// A description of a problem that does not stop the channel reconfiguration.
     Warning(&'a str),
-    /// The current consenters were probed, because the update changes the consenter set.
+    /// The results of health checks on the channel's current consenters, which run before an update
+    /// changes the consenter set.
     Probed(&'a [ConsenterHealth]),
-    /// The update is retried, because the orderers do not see all consenters as active yet.
+    /// The orderers rejected the configuration update because they count too few active consenters
+    /// for a quorum. The update will be submitted again.
     WaitingForQuorum,
-    /// No orderer confirmed the update, but one may have accepted it.
+    /// The outcome of submitting the configuration update is unknown: every attempt failed with one
+    /// of these errors, but an orderer may still have accepted the update.
     InDoubt(&'a [DeliverError]),
-    /// Submitting the update again failed. An earlier submission may still be committed.
+    /// Resubmitting the configuration update failed. An earlier submission may still be committed.
     ResubmitFailed(&'a ReconfigureError),
-    /// The update is in effect since `block`.
+    /// The configuration update was committed in block number `block`.
     Committed { block: BlockNumber },
-    /// The update is in effect on the consenters with these addresses.
+    /// The consenters with these addresses have applied the committed configuration update.
     Propagated(&'a [&'a str]),
-    /// The orderer joined the channel with the configuration in `block`.
+    /// The new orderer joined the channel, using config block number `block` as its join block.
     Joined {
         address: &'a str,
         block: BlockNumber,
     },
-    /// The orderer had joined the channel before.
+    /// The orderer that is being added as a consenter had already joined the channel.
     AlreadyJoined { address: &'a str },
-    /// The orderer will receive the channel through its system channel.
+    /// The new consenter has a system channel, so it cannot join through the participation API. It
+    /// will receive the channel through its system channel.
     JoinsThroughSystemChannel { address: &'a str },
-    /// The joining orderer is still copying blocks, and must reach block number `last`.
+    /// The orderer that joined the channel is still copying its blocks, and must reach block number
+    /// `last`.
     CatchingUp {
         address: &'a str,
         info: &'a ChannelInfoResponse,
         last: BlockNumber,
     },
-    /// The orderer has copied the blocks and has reached `height`.
+    /// The joining orderer has copied the channel's existing blocks, and its ledger has `height`.
     CaughtUp {
         address: &'a str,
         height: BlockNumber,
     },
-    /// The orderer is an active consenter at `height`, and knows the leader.
+    /// The new orderer is now an active consenter: it knows the Raft leader and has `height`
+    /// blocks.
     Active {
         address: &'a str,
         height: BlockNumber,
@@ -154,7 +167,8 @@ impl Reconfiguration<'_> {
         self.change(&current, desired).await
     }
 
-    /// Applies an update that was computed earlier and may already carry signatures.
+    /// Applies a channel configuration update that was computed earlier and may already carry
+    /// signatures.
     ///
     /// # Errors
     /// As [`Reconfiguration::apply`].
@@ -208,7 +222,7 @@ impl Reconfiguration<'_> {
 mod tests {
     use super::*;
 
-    /// A server must be able to run the operations on a multi-threaded runtime.
+    /// Compiles only if the reconfiguration futures are `Send`, as multi-threaded runtimes require.
     #[expect(dead_code, reason = "it only has to compile")]
     fn futures_are_send(
         channel: &Reconfiguration<'_>,

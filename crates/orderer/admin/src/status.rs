@@ -1,8 +1,8 @@
 //! The status report of an orderer, which `/healthz/detailed` returns and `quorate orderer status`
 //! displays.
 //!
-//! This module defines only the serialisable data types. The registrar supplies the data about
-//! channels.
+//! This module defines only the serialisable data types. The orderer's channel registrar supplies
+//! the data about channels.
 
 use std::collections::BTreeMap;
 
@@ -60,10 +60,11 @@ pub struct ChannelOverview {
     /// The reason for the failure, if the channel has failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// An action that the operator needs to take even though the channel appears to work.
+    /// Advice to the operator about a problem that needs action even though the channel appears to
+    /// work.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advice: Option<String>,
-    /// The block replication progress, while the orderer is catching up.
+    /// The orderer's progress in copying the channel's missing blocks, while it is catching up.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replication: Option<Progress>,
     /// The state of the channel's Raft group, if this orderer is a consenter.
@@ -83,18 +84,18 @@ pub struct RaftOverview {
     pub role: String,
     /// The current Raft term.
     pub term: u64,
-    /// The index of the last entry known to be committed.
+    /// The index of the last Raft log entry that this orderer knows to be committed.
     pub commit: u64,
-    /// The index of the last entry that this member has applied.
+    /// The index of the last Raft log entry that this orderer has applied.
     pub applied: u64,
     /// The indexes of the first and last entries in this member's Raft log.
     pub log: (u64, u64),
-    /// The block number of the latest snapshot.
+    /// The number of the last block that this orderer's latest Raft snapshot covers.
     pub snapshot_block: u64,
-    /// Whether this member takes part in elections. A member that is recovering from WAL loss does
-    /// not.
+    /// Whether this orderer votes in Raft elections. It does not while it is recovering from the
+    /// loss of its write-ahead log (WAL).
     pub votes: bool,
-    /// The Raft IDs of the members that have recently responded to the leader.
+    /// The Raft IDs of the channel's consenters that have recently responded to the leader.
     pub active: Vec<u64>,
     /// All members of the Raft group.
     pub consenters: Vec<ConsenterOverview>,
@@ -108,8 +109,8 @@ pub struct ConsenterOverview {
     pub id: u64,
     /// The `host:port` of the member's cluster service.
     pub address: String,
-    /// The number of committed entries that the member is not known to have. Only the leader
-    /// reports this.
+    /// The number of committed Raft log entries that the member is not known to have. Only the
+    /// leader reports this.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lag: Option<u64>,
     /// The expiry time of the server certificate that the member presents, in seconds since the
@@ -117,24 +118,24 @@ pub struct ConsenterOverview {
     /// a follower to only a few.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate_expires: Option<i64>,
-    /// Whether the channel configuration has different TLS certificates for the member than those
-    /// it last presented. If so, the member must be restarted with the new certificates. Only the
-    /// leader reports this.
+    /// Whether the channel configuration has different TLS certificates for the consenter than
+    /// those it last presented. If so, the member must be restarted with the new certificates. Only
+    /// the leader reports this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rotated: bool,
 }
 
-/// The progress of a channel's block replication.
+/// An orderer's progress in copying a channel's missing blocks from other orderers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Progress {
     /// The number of blocks in the local ledger.
     pub height: u64,
-    /// The ledger height to reach.
+    /// The ledger height at which the orderer will have caught up with the other orderers.
     pub target: u64,
     /// The number of blocks received per second, averaged over the last few seconds.
     pub blocks_per_second: u64,
-    /// The estimated seconds until the target is reached, or `None` while no blocks arrive.
+    /// The estimated seconds until the orderer has caught up, or `None` while no blocks arrive.
     pub seconds_left: Option<u64>,
 }
 

@@ -12,8 +12,8 @@ use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::check_server_name;
 use quorate_identity::x509::Certificate;
 
-/// The message size above which Fabric warns. A block of larger messages may exceed the gRPC limit
-/// (`General.MaxRecvMsgSize`, 100 MiB by default).
+/// The largest `AbsoluteMaxBytes` that a channel can set without a warning, as in Fabric. A block
+/// of larger messages may exceed the gRPC limit (`General.MaxRecvMsgSize`, 100 MiB by default).
 const MAX_SAFE_MESSAGE_BYTES: u32 = 49 * 1024 * 1024;
 /// A certificate that expires within this many seconds causes a warning.
 const EXPIRY_WARNING_SECONDS: i64 = 30 * 24 * 3600;

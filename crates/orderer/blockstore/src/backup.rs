@@ -20,13 +20,13 @@ use crate::{
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
-    /// Copying the block files failed.
+    /// Copying a channel's block files to or from a backup failed.
     #[error(transparent)]
     Copy(#[from] CopyError),
     /// The ledgers could not be opened or read.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The two compared chains of the channel have diverged.
+    /// Two copies of the channel's chain have different blocks at the same height.
     #[error(transparent)]
     Fork(Box<ForkError>),
     /// The backup contains no valid config block.
@@ -38,7 +38,7 @@ pub enum BackupError {
         /// The channel name.
         channel: String,
     },
-    /// The directory has no `chains` subdirectory.
+    /// The directory is neither a ledger nor a backup, because it has no `chains` subdirectory.
     #[error("no ledgers found in {}: the `chains` subdirectory is missing", .path.display())]
     NoChains {
         /// The directory that was searched.
@@ -63,9 +63,9 @@ pub struct ForkError {
     pub from: PathBuf,
     /// The block's hash in the backup, in hexadecimal.
     pub ours: String,
-    /// The address of the orderer, or the directory, that holds the other chain.
+    /// The address of the orderer, or the directory, whose chain was compared with the backup.
     pub other: String,
-    /// The block's hash in the other chain, in hexadecimal.
+    /// The block's hash in the chain that was compared with the backup, in hexadecimal.
     pub theirs: String,
 }
 
@@ -124,7 +124,7 @@ pub fn backup(location: &Path, to: &Path, channel: &str) -> Result<CopySummary, 
     )
 }
 
-/// A chain on disk that is to be checked for forks.
+/// The location and block range of a channel's chain on disk, for comparing it with another copy.
 #[derive(Debug, Clone)]
 pub struct ChainOnDisk {
     /// The channel name.

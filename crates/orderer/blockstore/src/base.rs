@@ -21,15 +21,15 @@ use quorate_fabric::BlockNumber;
 
 use super::{StoreError, StoredBlock};
 
-/// The name of the base file in a channel's directory. Fabric ignores it because the name does not
-/// start with `blockfile_`.
+/// The name of the file in a channel's directory that records where its pruned chain starts. Fabric
+/// ignores it because the name does not start with `blockfile_`.
 pub(super) const FILE_NAME: &str = "base.quorate";
 
 const MAGIC: [u8; 8] = *b"QRTBAS\x00\x01";
 const FIXED_BYTES: usize = 8 + 4 + 8 + 4 + 32 + 4;
 
-/// The maximum number of pruned blocks retained in the base file: the genesis block and one config
-/// block.
+/// The maximum number of blocks that are kept from the pruned part of a chain: the genesis block
+/// and one config block.
 const MAX_RETAINED_BLOCKS: u32 = 2;
 
 /// The start of a chain, which moves forward when old blocks are pruned.
@@ -41,13 +41,14 @@ pub(super) struct ChainBase {
     pub(super) file: u32,
     /// The header hash of the last pruned block, or `None` if nothing was pruned.
     pub(super) previous_hash: Option<[u8; 32]>,
-    /// The blocks retained from the pruned range, in ascending order.
+    /// The genesis and config blocks that are kept although their block files were pruned, oldest
+    /// first.
     pub(super) retained: Vec<StoredBlock>,
 }
 
 impl ChainBase {
-    /// Reads the base file in `dir`. Returns the base of an unpruned chain if the file does not
-    /// exist.
+    /// Reads where the chain in `dir` starts from its `base.quorate` file. Without that file, the
+    /// chain was never pruned and starts at block 0.
     pub(super) fn read(dir: &Path, channel: &str) -> Result<Self, StoreError> {
         let path = dir.join(FILE_NAME);
         let bytes = match fs::read(&path) {
@@ -64,7 +65,7 @@ impl ChainBase {
         })
     }
 
-    /// Atomically and durably writes the base file in `dir`.
+    /// Atomically and durably records where the pruned chain starts, in `base.quorate` in `dir`.
     pub(super) fn write(&self, dir: &Path) -> Result<(), StoreError> {
         let path = dir.join(FILE_NAME);
         quorate_atomic_file::replace(&path, &self.encode(), 0o666)
@@ -141,8 +142,8 @@ mod tests {
     use super::*;
     use crate::tests::recorded_blocks;
 
-    /// Fuzzes the parser with inputs whose checksum is corrected, because other inputs are rejected
-    /// before parsing.
+    /// Fuzzes the `base.quorate` parser with inputs whose checksum is corrected, because other
+    /// inputs are rejected before parsing.
     #[test]
     fn fuzzed_base_file_is_rejected_or_consistent() {
         let blocks = recorded_blocks();

@@ -28,8 +28,8 @@ const MAX_RECENT_BYTES: usize = 2 * 1024 * 1024;
 /// The maximum number of blocks in a chain's in-memory cache of recent blocks.
 const MAX_RECENT_BLOCKS: usize = 256;
 
-/// The maximum number of unsynced blocks whose commit time is tracked. Further blocks are not
-/// timed.
+/// The maximum number of appended but unsynced blocks whose append time is kept for the commit
+/// duration metric. Further blocks are left out of the metric.
 const MAX_TIMED_APPENDS: usize = 256;
 
 /// The chain of blocks of one channel. Cheap to clone, and all clones share the same chain.
@@ -46,9 +46,10 @@ struct Inner {
     dir: PathBuf,
     index: BlockIndex,
     readers: BlockFileReader,
-    /// The chain's first block and the pruned blocks that it retains. Replaced by each prune.
+    /// The number of the chain's first unpruned block, and the genesis and config blocks kept from
+    /// before it. Replaced by each prune.
     base: ArcSwap<ChainBase>,
-    /// Serialises prune operations.
+    /// Ensures that only one prune of this chain's old block files runs at a time.
     prune_lock: Mutex<()>,
     recent: Mutex<RecentBlocks>,
     writer: Mutex<Writer>,
@@ -62,7 +63,7 @@ struct Inner {
     metrics: Option<Box<dyn ChainMetrics>>,
 }
 
-/// Receives the measurements of one chain.
+/// Receives the height and block commit durations of one channel's chain, for export as metrics.
 pub trait ChainMetrics: Send + Sync {
     /// Records the chain's height in blocks. Called when it is opened and after each append.
     fn set_height(&self, height: u64);
@@ -83,7 +84,7 @@ struct Writer {
     /// chain.
     newest_hash: Option<[u8; 32]>,
     newest_last_config: Option<BlockNumber>,
-    /// The times at which the appends of the unsynced blocks started.
+    /// The start time of each append that has not been synced yet, for the commit duration metric.
     append_times: Vec<Instant>,
 }
 
@@ -396,8 +397,8 @@ impl BlockStore {
         })
     }
 
-    /// Rejects all further writes and closes the height watch, before the channel's files are
-    /// deleted.
+    /// Rejects all further writes to the chain and wakes the tasks that wait for new blocks, before
+    /// the channel's files are deleted.
     pub(super) fn close(&self) {
         lock(&self.inner.writer).state = WriterState::Removed;
         *lock(&self.inner.recent) = RecentBlocks::default();
@@ -424,8 +425,8 @@ impl Inner {
         }
     }
 
-    /// Records the commit time of blocks that have just become durable, given the times at which
-    /// their appends started.
+    /// Reports to the metrics how long each newly synced block took from the start of its append,
+    /// which `append_times` gives, until it was durable.
     fn record_commit_times(&self, append_times: &[Instant]) {
         if let Some(metrics) = &self.metrics {
             for started in append_times {

@@ -26,22 +26,23 @@ const CHUNK_BYTES: u64 = 1 << 20;
 pub enum CopyExtent {
     /// Copy all blocks.
     All,
-    /// Copy only completed block files whose blocks are all numbered lower than this value.
+    /// Copy only the block files that no longer grow and whose block numbers are all lower than
+    /// this value.
     WholeFilesBelow(u64),
 }
 
 /// The result of copying a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CopySummary {
-    /// The number of the first block in the source.
+    /// The number of the first block in the chain that was copied.
     pub first: u64,
     /// The height of the copy, which is one more than the number of its last block.
     pub height: u64,
     /// The header hash of the last block in the copy, or `None` if the copy is empty.
     pub head: Option<[u8; 32]>,
-    /// The number of block files that the source and the copy now have in common.
+    /// The number of block files that both the source chain and its copy contain after copying.
     pub files: u32,
-    /// The number of bytes that this operation added to the copy.
+    /// The number of bytes that this operation appended to the copy of the chain.
     pub added: u64,
 }
 
@@ -51,7 +52,7 @@ pub enum CopyError {
     /// A file of the source or the destination could not be read or written.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The source chain is corrupt.
+    /// The chain that is being copied contains a corrupt block.
     #[error(
         "block {block} in {} at offset {offset} is corrupt: {reason}; no later blocks were \
          copied",
@@ -67,7 +68,7 @@ pub enum CopyError {
         /// A description of the corruption.
         reason: String,
     },
-    /// The source and the destination contain different blocks.
+    /// The source chain and the existing copy at the destination contain different blocks.
     #[error(
         "{} and {} differ from offset {offset}, at or before block {block}: either one of \
          them is corrupt (run `quorate orderer verify` to find out which) or the channel has \
@@ -84,7 +85,8 @@ pub enum CopyError {
         /// The offset of the first differing byte.
         offset: u64,
     },
-    /// The source and the destination contain the same blocks with different metadata.
+    /// The source chain and its existing copy contain the same blocks, but with different block
+    /// metadata, such as signatures.
     #[error(
         "{} and {} contain the same blocks with different signatures, usually because they \
          come from different orderers. Use a separate backup directory for each orderer. If \
@@ -98,7 +100,7 @@ pub enum CopyError {
         /// The corresponding block file in the destination.
         to: PathBuf,
     },
-    /// The destination matches the source but contains more blocks.
+    /// The existing copy at the destination matches the source chain, but contains more blocks.
     #[error(
         "the destination {} matches the source {} but contains more blocks; nothing was \
          changed",
@@ -110,7 +112,8 @@ pub enum CopyError {
         /// The corresponding block file in the destination.
         to: PathBuf,
     },
-    /// The source was pruned, and copying it would leave a gap in the destination's chain.
+    /// The source chain's old blocks were pruned, so copying it would leave a gap in the
+    /// destination.
     #[error(
         "{} starts at block {first} because older blocks were pruned, and the blocks in {} \
          do not connect to it; choose the directory that contains the older blocks, or an \
@@ -125,13 +128,13 @@ pub enum CopyError {
         /// The number of the first block in the source.
         first: u64,
     },
-    /// The destination is the same directory as the source.
+    /// The chain cannot be copied, because the destination is the same directory as the source.
     #[error("the destination {} is the source ledger itself; choose another directory", .path.display())]
     SameDirectory {
         /// The destination directory.
         path: PathBuf,
     },
-    /// The bytes read back from the destination differ from the bytes written.
+    /// The bytes read back from a copied block file differ from the bytes that were written to it.
     #[error("the data read back from {} differs from the data written; the disk may be faulty", .path.display())]
     ReadBackMismatch {
         /// The block file in the destination.
@@ -273,10 +276,10 @@ pub fn header_hashes(
     Ok(found)
 }
 
-/// A block file of the source whose block hashes have been verified.
+/// A block file of the chain that is being copied, whose block hashes have been verified.
 struct VerifiedFile {
     file: u32,
-    /// The number of verified bytes in the file.
+    /// The number of bytes at the start of the block file that hold verified blocks.
     length: u64,
     /// The chain height after the file's last block.
     height: u64,
@@ -288,7 +291,7 @@ struct VerifiedFile {
     record_offsets: Vec<u64>,
 }
 
-/// Reads and verifies the source chain one block file at a time.
+/// Reads and verifies the chain that is being copied, one block file at a time.
 struct SourceReader {
     walk: ChainReader,
     height: u64,

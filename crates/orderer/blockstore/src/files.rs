@@ -107,13 +107,13 @@ pub(super) fn sync_dir(dir: &Path) -> Result<(), StoreError> {
         .map_err(|error| StoreError::io("sync", dir, error))
 }
 
-/// The result of reading a record at an offset of a block file.
+/// The result of reading one record (a length prefix and an encoded block) from a block file.
 pub(super) enum RecordRead {
-    /// A complete record, with the location and the bytes of its body.
+    /// A complete block record, with the location and the bytes of the encoded block in it.
     Complete(RecordLocation, Bytes),
-    /// The record's length prefix is invalid or extends beyond the end of the file.
+    /// The block record's length prefix is invalid or extends beyond the end of the file.
     Truncated,
-    /// The offset is at the end of the file.
+    /// The read offset is at the end of the block file, so there is no further record.
     End,
 }
 

@@ -18,12 +18,12 @@ use quorate_fabric::proto::common::{Block, BlockData, BlockHeader, BlockMetadata
 /// The maximum length of a 64-bit varint, in bytes.
 pub(super) const MAX_VARINT_BYTES: usize = 10;
 
-/// An error from decoding a record body. Describes the part that could not be decoded.
+/// An error from decoding a block stored in a block file. Describes the part that is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct RecordFormatError(pub(super) &'static str);
 
-/// Encodes a block as a record: a length prefix followed by the body.
+/// Encodes a block as a block file record: a length prefix, then the block in Fabric's file layout.
 pub(super) fn encode_record(block: &Block) -> Vec<u8> {
     let body = body_length(block);
     let mut out = Vec::with_capacity(body + MAX_VARINT_BYTES);
@@ -74,8 +74,8 @@ fn body_length(block: &Block) -> usize {
     length
 }
 
-/// Decodes a record body, which must span all of `body`. The returned block shares the input's
-/// bytes.
+/// Decodes a block from the body of a block file record, which must span all of `body`. The
+/// returned block shares the input's bytes.
 pub(super) fn decode_body(body: &Bytes) -> Result<Block, RecordFormatError> {
     let (block, length) = decode_body_prefix(body)?;
     if length == body.len() {
@@ -87,8 +87,8 @@ pub(super) fn decode_body(body: &Bytes) -> Result<Block, RecordFormatError> {
     }
 }
 
-/// Decodes a record body at the start of `bytes`, ignoring trailing data. Returns the block and the
-/// length of the body.
+/// Decodes a block from the block file record body at the start of `bytes`, ignoring trailing data.
+/// Returns the block and the length of the body.
 pub(super) fn decode_body_prefix(bytes: &Bytes) -> Result<(Block, usize), RecordFormatError> {
     let mut reader = BodyReader { bytes, position: 0 };
     let header = BlockHeader {

@@ -26,26 +26,27 @@ const MAGIC: [u8; 8] = *b"QRTIDX\x00\x01";
 const HEADER_BYTES: u64 = 32;
 const ENTRY_BYTES: u64 = 24;
 
-/// The position and checksum of a block's record body in the block files.
+/// The position and checksum of one encoded block in the block files, without its length prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RecordLocation {
     pub(super) file: u32,
-    /// The byte offset of the record body in the block file.
+    /// The byte offset of the encoded block in the block file, after its length prefix.
     pub(super) offset: u64,
-    /// The length of the record body, in bytes.
+    /// The length of the encoded block in the block file, in bytes, without its length prefix.
     pub(super) length: u32,
-    /// The CRC-32C checksum of the record body.
+    /// The CRC-32C checksum of the encoded block, without its length prefix.
     pub(super) checksum: u32,
 }
 
 impl RecordLocation {
-    /// Returns the offset just after the record body, where the next record starts.
+    /// Returns the block file offset just after this block, where the next block's record starts.
     pub(super) fn end(&self) -> u64 {
         self.offset + u64::from(self.length)
     }
 }
 
-/// The durability watermarks stored in the index header.
+/// The chain heights up to which the blocks and their index entries are known to be synced to disk.
+/// They are stored in the header of the block index.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Watermarks {
     /// The height below which all blocks are durable.
@@ -61,8 +62,9 @@ pub(super) struct BlockIndex {
 }
 
 impl BlockIndex {
-    /// Opens the index in `dir`, creating an empty file if none exists. The returned watermarks are
-    /// `None` if the header is missing or invalid, in which case the caller must rebuild the index.
+    /// Opens the block index in `dir`, creating an empty file if none exists. Also returns the
+    /// durable heights from its header, or `None` if the header is missing or invalid, in which
+    /// case the caller must rebuild the index.
     pub(super) fn open(dir: &Path) -> Result<(Self, Option<Watermarks>), StoreError> {
         let path = dir.join(FILE_NAME);
         let file = OpenOptions::new()
@@ -109,15 +111,15 @@ impl BlockIndex {
         Ok(watermarks.map(|watermarks| (index(watermarks), watermarks)))
     }
 
-    /// Empties the index file. The file has no valid header until the watermarks are written again,
-    /// for example by [`BlockIndex::mark_blocks_synced`].
+    /// Empties the block index file. It has no valid header until the durable heights are written
+    /// again, for example by [`BlockIndex::mark_blocks_synced`].
     pub(super) fn clear(&self) -> Result<(), StoreError> {
         self.file
             .set_len(0)
             .map_err(|error| StoreError::io("truncate", &self.path, error))
     }
 
-    /// Returns the number of entries in the index file, including invalid ones.
+    /// Returns the number of entries in the block index file, including invalid ones.
     pub(super) fn entry_count(&self) -> Result<u64, StoreError> {
         let length = self
             .file
@@ -138,7 +140,8 @@ impl BlockIndex {
         }
     }
 
-    /// Returns `true` if all entries in `first..end` exist and have valid checksums.
+    /// Returns `true` if the index entries of all blocks in `first..end` exist and have valid
+    /// checksums.
     pub(super) fn are_valid(&self, first: u64, end: u64) -> Result<bool, StoreError> {
         const ENTRIES_PER_READ: u64 = 4096;
         let mut buffer = vec![0; (ENTRIES_PER_READ * ENTRY_BYTES) as usize];
@@ -172,20 +175,21 @@ impl BlockIndex {
             .map_err(|error| StoreError::io("write", &self.path, error))
     }
 
-    /// Removes the entries of all blocks numbered `height` or higher.
+    /// Removes the index entries of all blocks numbered `height` or higher.
     pub(super) fn truncate(&self, height: u64) -> Result<(), StoreError> {
         self.file
             .set_len(entry_offset(height))
             .map_err(|error| StoreError::io("truncate", &self.path, error))
     }
 
-    /// Records that the blocks below `height` are durable. The header is not synced: losing the
-    /// update only means that more blocks are scanned when the ledger is next opened.
+    /// Records in the block index header that the blocks below `height` are durable. The header is
+    /// not synced: losing the update only means that more blocks are scanned when the ledger is
+    /// next opened.
     pub(super) fn mark_blocks_synced(&self, height: u64) -> Result<(), StoreError> {
         self.watermarks(|watermarks| watermarks.synced = watermarks.synced.max(height))
     }
 
-    /// Syncs the index file and records that the entries below `height` are durable.
+    /// Syncs the block index file and records that the entries below `height` are durable.
     pub(super) fn sync_entries(&self, height: u64) -> Result<(), StoreError> {
         self.file
             .sync_data()
@@ -193,7 +197,8 @@ impl BlockIndex {
         self.watermarks(|watermarks| watermarks.indexed = watermarks.indexed.max(height))
     }
 
-    /// Overwrites the watermarks after recovery, which may have to lower them.
+    /// Overwrites the durable heights in the block index header. Crash recovery may have to lower
+    /// them.
     pub(super) fn reset_watermarks(&self, watermarks: Watermarks) -> Result<(), StoreError> {
         self.watermarks(|old| *old = watermarks)
     }

@@ -1,7 +1,8 @@
 //! A sequential, read-only scan of a chain's block files that does not rely on the index.
 //!
-//! Tools use it to verify and copy chains from outside the orderer. Another process may append to
-//! the chain during a scan, in which case the newest block may appear as a truncated record.
+//! Tools use the scan to verify and copy chains from outside the orderer. Another process may
+//! append to the chain during a scan, in which case the newest block may appear as a truncated
+//! record.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +13,7 @@ use super::files::{self, BlockFileReader, RecordRead};
 use super::index::{BlockIndex, Watermarks};
 use super::{StoreError, StoredBlock, format};
 
-/// A complete record read from a block file.
+/// One complete record of a block file, which holds a length prefix and one encoded block.
 #[derive(Debug, Clone)]
 pub struct BlockRecord {
     /// The number of the block file that contains the record.
@@ -23,7 +24,7 @@ pub struct BlockRecord {
     pub end: u64,
     /// The decoded block, or the reason why the record is not a valid block.
     pub block: Result<Block, format::RecordFormatError>,
-    /// The CRC-32C checksum of the record body.
+    /// The CRC-32C checksum of the encoded block, without its length prefix.
     checksum: u32,
     body_offset: u64,
 }
@@ -31,9 +32,9 @@ pub struct BlockRecord {
 /// The next item found while scanning a chain's block files.
 #[derive(Debug, Clone)]
 pub enum ScanItem {
-    /// A complete record.
+    /// A complete record of the block file: a length prefix and one encoded block.
     Record(BlockRecord),
-    /// The rest of the block file is not a complete record.
+    /// The remaining bytes of the block file do not form a complete block record.
     Truncated {
         /// The number of the block file.
         file: u32,
@@ -97,8 +98,8 @@ impl ChainReader {
         files::path(&self.dir, file)
     }
 
-    /// Returns the height below which all blocks were durable according to the index, or `None` if
-    /// there is no index.
+    /// Returns the height below which the block index marks all blocks as synced to disk, or `None`
+    /// if the chain has no index.
     #[must_use]
     pub fn durable_height(&self) -> Option<u64> {
         self.index.as_ref().map(|(_, watermarks)| watermarks.synced)
@@ -136,7 +137,8 @@ impl ChainReader {
         })
     }
 
-    /// Returns the next record or truncated tail, or `None` after the last block file.
+    /// Returns the next block record, or the incomplete record at the end of a file, or `None`
+    /// after the last block file.
     ///
     /// # Errors
     /// Returns an error if a block file cannot be read.
@@ -180,14 +182,17 @@ impl ChainReader {
 /// The result of comparing a record with its entry in the block index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IndexCheck {
-    /// The index entry matches the record.
+    /// The block index entry has the same location and checksum as the record in the block file.
     Match,
-    /// Nothing was compared: there is no index, or the block is above the index's durable height.
+    /// The block was not compared with the block index, because there is no index or the index does
+    /// not mark the block as durable.
     NotCovered,
-    /// The index should have an entry for the block, but has no valid one.
+    /// The block index should have an entry for the block, but has no valid one.
     MissingEntry,
-    /// The index entry points to a different location.
+    /// The block index entry points to a different location than the one at which the block was
+    /// found.
     LocationMismatch,
-    /// The checksum in the index differs, so the block's bytes changed after they were written.
+    /// The block's checksum differs from the one in the block index, so its bytes changed after
+    /// writing.
     ChecksumMismatch,
 }

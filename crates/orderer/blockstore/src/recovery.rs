@@ -1,5 +1,5 @@
-//! Crash recovery of a chain when it is opened. The index is trusted as far as its watermarks
-//! allow, and the remaining blocks are scanned.
+//! Crash recovery of a chain when it is opened. The index is trusted up to the durable heights in
+//! its header, and the remaining blocks are scanned.
 //!
 //! After the process exits or is killed, all index entries are valid, and scanning starts at the
 //! newest synced block. After a power failure, the blocks written since the last sync are scanned.
@@ -43,7 +43,8 @@ pub(super) struct RecoveredChain {
     pub(super) base: ChainBase,
 }
 
-/// The position of a recovery scan: at `offset` in block file `file`, after `height` blocks.
+/// The position of the block file scan during crash recovery: at `offset` in block file `file`,
+/// after `height` blocks.
 #[derive(Clone)]
 struct ScanPosition {
     file: u32,
@@ -187,7 +188,8 @@ struct ChainScanner<'a> {
     dir: &'a Path,
     channel: &'a str,
     last_file: u32,
-    /// The height below which blocks were durable, if the index records it.
+    /// The height below which the block index marks all blocks as synced to disk, if it has a valid
+    /// header.
     synced: Option<u64>,
     index: &'a BlockIndex,
     base: &'a ChainBase,
@@ -198,11 +200,12 @@ enum ScannedRecord {
         block: StoredBlock,
         location: RecordLocation,
     },
-    /// The end of the file was reached.
+    /// The recovery scan reached the end of the block file.
     End,
-    /// The record extends beyond the end of the file.
+    /// The block record extends beyond the end of the block file.
     Truncated { reason: String },
-    /// The record is complete, but is not the block expected at this position.
+    /// The block file record is complete, but is not the block expected at this position of the
+    /// chain.
     Invalid { reason: String, reaches_end: bool },
 }
 
@@ -472,7 +475,7 @@ fn is_zero_filled(file: &File, offset: u64) -> std::io::Result<bool> {
     }
 }
 
-/// The reason why a decoded record does not continue the chain.
+/// The reason why a block decoded from a block file is not the valid next block of the chain.
 #[derive(Debug, thiserror::Error)]
 enum SuccessorError {
     #[error(transparent)]

@@ -144,7 +144,7 @@ impl LedgerDir {
         dir
     }
 
-    /// Creates a ledger with these blocks, then syncs and closes it.
+    /// Creates a ledger that contains `blocks`, then syncs and closes it.
     fn with_blocks(blocks: &[StoredBlock]) -> Self {
         let dir = Self::new();
         let store = dir.open().get_or_create(CHANNEL).unwrap();
@@ -235,7 +235,7 @@ fn fabric_ledger_is_adopted() {
 }
 
 /// Returns the distance between the byte offsets that a test corrupts. Each offset costs several
-/// syncs, so only the full tier tests all of them.
+/// syncs, so all offsets are tested only in the full test suite.
 fn stride() -> usize {
     tier::scale(5, 1)
 }
@@ -425,8 +425,8 @@ fn sync_covers_all_ledgers() {
     }
 }
 
-/// The index's durability watermark applies even if its entries are corrupt, so durable blocks are
-/// never truncated.
+/// The durable height in the block index header applies even if the index entries are corrupt, so
+/// recovery never truncates durable blocks.
 #[test]
 fn watermark_applies_despite_corrupt_entries() {
     let blocks = small_blocks(4);

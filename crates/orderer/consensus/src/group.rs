@@ -31,8 +31,8 @@ use crate::membership::{self, EntryError, MembershipChange};
 use crate::wal::{Compaction, RecoveryState, Snapshot, WalError, WalWrite};
 use crate::{GroupId, LogIndex, RaftId, Term};
 
-/// The number of entries kept before a snapshot, so that slightly lagging followers can catch up
-/// without receiving the snapshot.
+/// The number of Raft log entries kept before a snapshot's index, so that slightly lagging
+/// followers can catch up without receiving the snapshot.
 pub const CATCH_UP_ENTRIES: u64 = 4;
 
 /// The number of election timeouts for which a joining member abstains from elections, unless it
@@ -83,19 +83,21 @@ pub struct Group {
     options: Options,
     node: RawNode<RaftStorage>,
     recovery_state: RecoveryState,
-    /// Whether the current recovery state still has to be written to the WAL.
+    /// Whether this member's status (normal, joining or recovering from WAL loss) has changed and
+    /// still has to be written to the WAL.
     recovery_state_changed: bool,
     /// The remaining ticks for which a joining member abstains from elections.
     abstain_ticks: usize,
-    /// The term probe of a recovering member. Set until the member has learned the current term.
+    /// The requests with which a member that lost its WAL asks the others for the current term. Set
+    /// until it has learned the term.
     term_probe: Option<TermProbe>,
     /// The group's initial state, which must be its first write to the WAL.
     bootstrap_write: Option<WalWrite>,
-    /// The sequence number of the most recent [`Ready`].
+    /// The sequence number of the most recent batch of work ([`Ready`]) returned to the caller.
     number: u64,
-    /// The writes that have been returned to the caller but are not yet durable.
+    /// The WAL writes that the caller was asked to make and that are not yet durable.
     pending_writes: VecDeque<PendingWrite>,
-    /// Whether to campaign as soon as the pending writes are durable.
+    /// Whether to start an election as soon as the pending WAL writes are durable.
     campaign_deferred: bool,
     /// The last index that the application had applied when the group was started.
     applied: LogIndex,
@@ -117,9 +119,10 @@ pub struct Group {
 
 struct PendingWrite {
     number: u64,
-    /// The `raft` crate's number for the same ready, or `None` for the bootstrap write.
+    /// The `raft` crate's number for the `Ready` that produced this WAL write, or `None` for the
+    /// write of the group's initial state.
     raft_ready_number: Option<u64>,
-    /// The index of the last entry in this write that no later write has replaced.
+    /// The index of the last log entry in this WAL write that no later write has replaced.
     last_index: LogIndex,
     /// The index of the snapshot that this write installs, if any.
     snapshot_index: Option<LogIndex>,
@@ -134,7 +137,7 @@ impl Group {
         self
     }
 
-    /// Returns the id of the group in the local WAL.
+    /// Returns the id under which this Raft group's state is stored in the shared WAL.
     pub fn id(&self) -> GroupId {
         self.id
     }
@@ -508,8 +511,8 @@ impl Group {
         Ok(Some(ready))
     }
 
-    /// Reports that the writes of the [`Ready`] with this number and of all earlier ones are
-    /// durable.
+    /// Reports that the WAL writes of the work batch ([`Ready`]) with this number and of all
+    /// earlier batches are durable.
     pub fn persisted(&mut self, number: u64) {
         let (mut raft, mut last, mut installed) = (None, LogIndex::ZERO, None);
         while let Some(write) = self

@@ -42,8 +42,8 @@ use std::fmt;
 
 /// The id of a Raft group in the local WAL.
 ///
-/// The id identifies an *incarnation*. A member that leaves a group and later rejoins uses a new
-/// id, so that old state cannot be mistaken for current state.
+/// The id is valid for one period of membership. A member that leaves a group and later rejoins
+/// uses a new id, so that old state cannot be mistaken for current state.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId(pub [u8; 16]);
 

@@ -26,7 +26,7 @@ pub enum EntryError {
     #[error("joint consensus changes (ConfChangeV2) are not supported")]
     JointConsensus,
     /// The membership change ends in the middle of a field.
-    #[error("the membership change is truncated")]
+    #[error("the Raft entry with the membership change is truncated")]
     Truncated,
     /// The membership change has an invalid field. The string describes the defect.
     #[error("{0}")]

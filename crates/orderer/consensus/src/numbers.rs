@@ -1,6 +1,6 @@
 //! Distinct types for Raft's member ids, terms and log indexes, so that they cannot be mixed up.
 //!
-//! The wrapped `u64` is for the edges: the `raft` crate, wire and stored formats, and reports.
+//! The wrapped `u64` is only for use with the `raft` crate, wire and stored formats, and reports.
 //! `Display` and `Debug` both print the bare number, as the log lines of Fabric's orderer do.
 
 use std::{fmt, ops};
@@ -46,7 +46,7 @@ impl RaftId {
 }
 
 impl Term {
-    /// Term 0, in which a member is before it has learned of any Raft term.
+    /// Term 0, the term of a member that has not learned of any Raft term yet.
     pub const ZERO: Self = Self(0);
 }
 

@@ -26,7 +26,7 @@ struct Inner {
     names: BTreeMap<String, usize>,
     durable_names: BTreeMap<String, usize>,
     files: Vec<FileState>,
-    /// The scheduled fault, and the number of operations that succeed before it.
+    /// The fault to inject into the simulated disk, and how many operations succeed before it.
     fault: Option<(u64, Fault)>,
     syncs: u64,
 }

@@ -63,8 +63,8 @@ pub struct Snapshot {
     pub data: Bytes,
 }
 
-/// An atomic update to a group's durable state: hard state, entries, a snapshot or a compaction.
-/// Only a [`Group`](crate::Group) creates these updates.
+/// An atomic update to a Raft group's durable state: hard state, entries, a snapshot or a
+/// compaction. Only a [`Group`](crate::Group) creates these updates.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[must_use = "a write is not durable until it is appended to the WAL"]
 pub struct WalWrite {
@@ -97,7 +97,8 @@ impl WalWrite {
 pub(crate) enum RecoveryState {
     /// The member's WAL is complete, and the member takes part in elections.
     Normal,
-    /// The member started with an empty log. It cannot detect whether it is new or lost its data.
+    /// The Raft member started with an empty log. It cannot detect whether it is new or lost its
+    /// data.
     Joining(CatchUpTarget),
     /// The member is known to have lost its WAL and has not caught up yet.
     Recovering(CatchUpTarget),
@@ -114,11 +115,11 @@ impl RecoveryState {
     }
 }
 
-/// The log index that a joining or recovering member must reach before it votes. A target from a
-/// later term takes precedence.
+/// The log index that a Raft member that is joining or has lost its WAL must reach before it votes.
+/// A target from a later term takes precedence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct CatchUpTarget {
-    /// The term of the leader that reported this target.
+    /// The term of the leader whose commit index this member must reach before it votes.
     pub(crate) term: u64,
     pub(crate) index: u64,
 }
@@ -128,7 +129,7 @@ pub(crate) struct CatchUpTarget {
 pub(crate) struct Compaction {
     pub(crate) snapshot: Snapshot,
     pub(crate) keep_from: u64,
-    /// The term of the entry before `keep_from`.
+    /// The term of the last Raft entry that the compaction discards.
     pub(crate) prev_term: u64,
 }
 
@@ -142,12 +143,12 @@ pub struct WalOptions {
     /// The size, in bytes, at which a segment is closed and a new one is started. Capped at
     /// [`MAX_SEGMENT_BYTES`].
     pub segment_bytes: u64,
-    /// The limit on the live data of all groups, in bytes. Above it, [`Wal::group_quota`] returns
-    /// how much each group may keep.
+    /// The limit, in bytes, on the WAL records that the Raft groups still need. Above it,
+    /// [`Wal::group_quota`] returns how much each group may keep.
     pub max_live_bytes: u64,
-    /// Random bytes that mark the batch records of new segments. Clients must not know them: a
-    /// batch record forged inside an entry would make a torn write look like corruption. The
-    /// default (zeros) is for tests.
+    /// Random bytes in the marker record that starts each synced batch of WAL writes. Clients must
+    /// not know them: a marker forged inside an entry would make a torn write look like corruption.
+    /// The default (zeros) is for tests.
     pub salt: [u8; 16],
 }
 
@@ -294,10 +295,10 @@ pub enum WalError {
     UnsupportedVersion {
         /// The path of the segment file.
         file: String,
-        /// The version in the file's start record.
+        /// The WAL format version that the segment file declares.
         version: u32,
     },
-    /// All WAL records are valid, but part of a group's state is missing.
+    /// All WAL records are valid, but part of a Raft group's state is missing.
     #[error(
         "group {group} is incomplete in the {segments} segments of the WAL: {reason}. \
          Restore the missing files, or restart with an empty WAL so that this member recovers \
@@ -313,7 +314,8 @@ pub enum WalError {
     },
 }
 
-/// A defect in the WAL or a snapshot file. A variant's string names the affected part.
+/// A defect in the WAL or a snapshot file. The string in a variant says which record or field is
+/// affected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WalDefect {
     /// A record is incomplete or fails its checksum, as after a torn write.
@@ -322,7 +324,7 @@ pub enum WalDefect {
     /// A record has invalid content, which a torn write cannot explain.
     #[error("{0}")]
     Malformed(&'static str),
-    /// A segment or a part of a group's state is absent.
+    /// A WAL segment file, or a part of a Raft group's stored state, is absent.
     #[error("{0}")]
     Missing(&'static str),
     /// A log entry cannot be interpreted.
@@ -387,7 +389,7 @@ enum WriterHandle {
 
 struct WriteRequest {
     group: GroupId,
-    /// The data to write, or `None` to remove the group.
+    /// The Raft state to write to the WAL, or `None` to delete the group from it.
     write: Option<WalWrite>,
     on_durable: OnDurable,
 }
@@ -529,7 +531,8 @@ impl Wal {
         Ok(Some(found))
     }
 
-    /// Returns the number of batches that have been synced since the WAL was opened.
+    /// Returns the number of write batches, one fsync each, that have been made durable since the
+    /// WAL was opened.
     pub fn syncs(&self) -> u64 {
         self.inner.syncs.load(Ordering::Relaxed)
     }
@@ -539,8 +542,9 @@ impl Wal {
         self.wal_index().usage()
     }
 
-    /// Returns how many bytes of entries each group may keep while the WAL's live data exceeds its
-    /// limit, or `None` while it does not. A group that exceeds the quota should take a snapshot.
+    /// Returns how many bytes of entries each Raft group may keep while the records that are still
+    /// needed exceed the WAL's size limit, or `None` while they do not. A group that exceeds the
+    /// quota should take a snapshot.
     pub fn group_quota(&self) -> Option<u64> {
         let group_quota = self.inner.group_quota.load(Ordering::Relaxed);
         (group_quota != journal::NO_QUOTA).then_some(group_quota)

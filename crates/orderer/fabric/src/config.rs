@@ -62,7 +62,7 @@ pub const ORDERER_GROUP: &str = "Orderer";
 /// The name of the group that configures the peer organisations.
 pub const APPLICATION_GROUP: &str = "Application";
 const CONSORTIUMS_GROUP: &str = "Consortiums";
-/// The name of the value that lists a group's required capabilities.
+/// The key of the channel configuration value that lists a group's required capabilities.
 pub const CAPABILITIES: &str = "Capabilities";
 
 /// A validated channel configuration at one sequence number. Every group is parsed and valid, the
@@ -299,8 +299,8 @@ impl ChannelConfig {
 pub struct OrdererEndpoint {
     /// The orderer's address, as `host:port`.
     pub address: String,
-    /// The TLS CA certificates of the orderer's organisation, or of all orderer organisations for a
-    /// channel-wide address.
+    /// The TLS CA certificates of the orderer's organisation, or of all orderer organisations if
+    /// the address comes from the channel-wide `OrdererAddresses` list.
     pub tls_cas: Arc<[Certificate]>,
 }
 
@@ -423,7 +423,7 @@ fn check_capabilities_order(group: &ConfigGroup) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// The parsed values and sub-groups of the channel group.
+/// The parsed values and sub-groups of `Channel`, the root group of a channel configuration.
 struct ChannelGroup {
     capabilities: ChannelCapabilities,
     orderer_addresses: Vec<String>,

@@ -198,19 +198,20 @@ pub enum EnvelopeError {
 /// The channel header of an envelope, decoded by the same rules as in Fabric.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ChannelHeader {
-    /// The numeric `HeaderType`. Unknown numbers denote ordinary messages.
+    /// The numeric `HeaderType`. The orderer treats an unknown number as a normal,
+    /// non-configuration message.
     pub header_type: i32,
-    /// The version of the message protocol.
+    /// The message protocol version that the sender put in the channel header.
     pub version: i32,
     /// The time at which the sender created the message.
     pub timestamp: Option<Timestamp>,
-    /// The channel name, which has not been validated yet.
+    /// The channel name as the sender wrote it, not yet checked against Fabric's naming rules.
     pub channel_id: String,
     /// The transaction ID.
     pub tx_id: String,
     /// Fabric's `epoch` header field, which is always 0 in practice.
     pub epoch: u64,
-    /// Additional data whose format depends on the header type.
+    /// The channel header's `extension` field, whose format depends on the header type.
     pub extension: Bytes,
     /// The hash of the sender's TLS certificate, which binds a request to its connection.
     pub tls_cert_hash: Bytes,
@@ -335,7 +336,7 @@ impl EnvelopeParts {
     }
 }
 
-/// The fields of a payload, still encoded.
+/// The fields of an envelope's `Payload` message, each still protobuf-encoded.
 #[derive(Default)]
 struct Payload {
     has_header: bool,

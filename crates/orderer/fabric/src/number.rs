@@ -5,7 +5,7 @@ use std::{fmt, ops};
 /// The position of a block in its chain. A chain's *height* is the number of its next block, so it
 /// has this type too.
 ///
-/// The wrapped `u64` is for the edges: wire and stored formats, metrics and reports. `Display` and
+/// The wrapped `u64` is meant only for wire and stored formats, metrics and reports. `Display` and
 /// `Debug` both print the bare number, as the log lines of Fabric's orderer do.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlockNumber(pub u64);
@@ -33,17 +33,17 @@ impl BlockNumber {
         Self(self.0.saturating_add(blocks))
     }
 
-    /// Returns the number of blocks after `earlier` up to this one, or 0 if there are none.
+    /// Returns this block number minus `earlier`, or 0 if `earlier` is not lower.
     pub fn blocks_since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// Returns the numbers from this one up to, but not including, `end`.
+    /// Returns the block numbers from `self` up to, but not including, `end`.
     pub fn until(self, end: Self) -> impl Iterator<Item = Self> {
         (self.0..end.0).map(Self)
     }
 
-    /// Returns the numbers from this one up to and including `last`.
+    /// Returns the block numbers from `self` up to and including `last`.
     pub fn through(self, last: Self) -> impl Iterator<Item = Self> {
         (self.0..=last.0).map(Self)
     }

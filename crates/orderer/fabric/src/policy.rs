@@ -50,9 +50,9 @@ pub enum PolicyError {
          policy requires {required} of the '{sub_policy}' sub-policies to be satisfied"
     )]
     TooFewSatisfied {
-        /// The number of satisfied sub-policies.
+        /// The number of the implicit meta policy's sub-policies that the signatures satisfy.
         satisfied: usize,
-        /// The number of sub-policies that must be satisfied.
+        /// The number of sub-policies that the implicit meta policy requires to be satisfied.
         required: usize,
         /// The name of the sub-policies, such as `Writers`.
         sub_policy: String,
@@ -132,8 +132,8 @@ enum PolicyNode {
 struct ImplicitPolicy {
     name: String,
     required: usize,
-    /// The path and the sub-policy of each sub-group. The policy is `None`, and never satisfied, if
-    /// the sub-group does not define it.
+    /// For each sub-group that an implicit meta policy covers, the path and definition of its
+    /// sub-policy. The policy is `None`, and never satisfied, if the sub-group does not define it.
     parts: Vec<(String, Option<Arc<PolicyNode>>)>,
 }
 
@@ -287,7 +287,8 @@ impl ImplicitPolicy {
         })
     }
 
-    /// Counts the satisfied sub-policies, stopping once the required number is reached.
+    /// Counts the satisfied sub-policies of an implicit meta policy, stopping once the required
+    /// number is reached.
     fn count_satisfied(&self, signers: &[Arc<Identity>]) -> usize {
         let mut count_satisfied = 0;
         for part in self.parts.iter().filter_map(|(_, part)| part.as_ref()) {

@@ -27,7 +27,7 @@ pub enum RaftpbError {
         /// The name of the malformed protobuf message type.
         message: &'static str,
     },
-    /// The message is well formed, but no correct orderer would send it.
+    /// The Raft message is well formed, but only a faulty or malicious orderer would send it.
     #[error("unacceptable raftpb.{message}: {reason}")]
     Unacceptable {
         /// The name of the rejected protobuf message type.
@@ -235,8 +235,8 @@ fn check_message(message: &Message) -> Result<(), RaftpbError> {
     }
 }
 
-/// Checks that the entries have consecutive indexes, and that their terms never decrease or exceed
-/// the message's term.
+/// Checks that the log entries in a Raft message have consecutive indexes, and that their terms
+/// never decrease or exceed the message's term.
 fn check_entries(message: &Message) -> Result<(), RaftpbError> {
     let mut index = message.index;
     let mut term = message.log_term;
@@ -318,7 +318,7 @@ fn decode_entry(encoded: &Bytes) -> Result<Entry, RaftpbError> {
     Ok(entry)
 }
 
-/// Encodes everything of an entry that precedes its data bytes.
+/// Encodes the part of a Raft log entry that precedes its data bytes.
 fn put_entry_header(out: &mut Vec<u8>, entry: &Entry) {
     wire::put_varint(out, 1, entry.entry_type as u64);
     wire::put_varint(out, 2, entry.term);
@@ -475,7 +475,8 @@ impl FieldValue<'_> {
         }
     }
 
-    /// Appends one element of a repeated integer field. etcd never uses the packed encoding.
+    /// Decodes this value as one element of a repeated integer field and appends it to `into`. etcd
+    /// never uses protobuf's packed encoding.
     fn numbers(&self, into: &mut Vec<u64>) -> Result<(), RaftpbError> {
         into.push(self.number()?);
         Ok(())

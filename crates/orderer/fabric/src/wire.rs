@@ -37,8 +37,8 @@ pub enum Value {
     Varint(u64),
     /// The byte range of a bytes, string or message value within the enclosing message.
     Bytes(Range<usize>),
-    /// A fixed-width number or a group. None of the messages that this crate reads has such a
-    /// field.
+    /// A fixed-width number or a protobuf group. None of the messages that this crate reads has
+    /// such a field.
     Other,
 }
 

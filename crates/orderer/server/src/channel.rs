@@ -62,7 +62,7 @@ pub use self::setup::{ChannelSetup, SetupError, applied_index};
 pub use self::state_machine::Channel;
 pub use self::status::{Gauges, RaftStatus};
 
-/// The point at which a submission is acknowledged.
+/// When the orderer reports success for a message that was submitted for ordering.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Ack {
     /// Acknowledge when a leader has accepted the message, as Fabric does. Configuration updates
@@ -85,14 +85,14 @@ pub struct Submission {
     /// the sequence has advanced when it is ordered. `None` means that full validation is left to
     /// the leader ([`ChannelHandle::leader_validates`]).
     pub validated_at: Option<u64>,
-    /// If set, this orderer may order the message only as the leader of this term
+    /// If set, this orderer may order the message only as the leader of this Raft term
     /// ([`Transaction::term`]).
     pub term: Option<Term>,
-    /// The point at which the submission is acknowledged.
+    /// Whether success is reported when the leader accepts the message or when its block commits.
     pub ack: Ack,
 }
 
-/// The reason why a submission failed.
+/// The reason why a message that was submitted to a channel for ordering failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SubmitError {
     /// The channel has no leader or is stopping. If the message had already been accepted, it may

@@ -55,15 +55,16 @@ use crate::transport::grpc::StreamMetrics;
 use connection::{Connection, Dialler, LOG};
 use stream::{SendError, SendQueue, StreamKind};
 
-/// The header with which a client requests a protocol extension for a stream, such as a response to
-/// each transaction. The server confirms by returning the same header.
+/// The gRPC header with which an orderer requests a Quorate extension of a `Cluster.Step` stream,
+/// such as a response to each transaction. The server confirms by returning the same header.
 pub(crate) const EXTENSION_HEADER: &str = "quorate-answers";
 
-/// The header value that requests a response to each forwarded transaction.
+/// The gRPC header value with which an orderer asks another to respond to each forwarded
+/// transaction.
 const TRANSACTIONS: &str = "transactions";
 
-/// The header value that requests a stream for the heartbeats of all channels, which a rejected
-/// heartbeat does not end.
+/// The gRPC header value with which an orderer requests one `Cluster.Step` stream for the Raft
+/// heartbeats of all channels. A rejected heartbeat does not end that stream.
 const HEARTBEATS: &str = "heartbeats";
 
 /// How long a consenter may keep using its previous certificates after a rotation.
@@ -124,16 +125,17 @@ pub(crate) struct Forwarded {
         expect(dead_code, reason = "only the protocol tests check it")
     )]
     pub last_validation_seq: u64,
-    /// The Raft term to which the transaction is restricted, see [`Transaction::term`].
+    /// The only Raft term in which the transaction may be ordered, see [`Transaction::term`].
     pub term: Option<Term>,
     /// The transaction's envelope.
     pub envelope: RawEnvelope,
 }
 
-/// The transactions received on one stream. An error means that the stream broke.
+/// The transactions received from another orderer on one stream. An error means that the stream
+/// broke.
 pub(crate) type ForwardedStream = BoxStream<'static, Result<Forwarded, tonic::Status>>;
 
-/// The outcomes of the transactions of one stream, in order.
+/// The results of the transactions that another orderer forwarded on one stream, in order.
 pub(crate) type OutcomeStream = BoxStream<'static, Result<Result<(), SubmitError>, tonic::Status>>;
 
 /// The transport settings from `General.Cluster`, and the message size limit.
@@ -179,7 +181,7 @@ impl TransportOptions {
     }
 }
 
-/// The reason why a consenter cannot be addressed, in Fabric's words.
+/// The reason why a message's destination channel or consenter is unknown, in Fabric's words.
 #[derive(Debug, thiserror::Error)]
 enum LookupError {
     #[error("channel {0} doesn't exist")]
@@ -206,20 +208,20 @@ pub(crate) struct Transport {
     core: Arc<TransportState>,
 }
 
-/// The state that the client side and the server side share.
+/// The state shared by the sending and the receiving side of orderer-to-orderer communication.
 struct TransportState {
     context: Arc<TransportContext>,
     channels: RwLock<HashMap<String, Arc<ChannelMembers>>>,
     routes: Mutex<BTreeMap<Destination, Weak<Route>>>,
 }
 
-/// The connection and the heartbeat stream to one destination, shared by all channels.
+/// The connection and the heartbeat stream to another orderer, shared by all channels.
 struct Route {
     connection: Arc<Connection>,
     heartbeats: SendQueue,
 }
 
-/// The options, metrics and dialler that all streams use.
+/// The options, metrics and connection settings that all streams to other orderers use.
 struct TransportContext {
     options: TransportOptions,
     metrics: metrics::Cluster,
@@ -257,9 +259,9 @@ struct RotationOverlap {
 }
 
 impl ChannelMembers {
-    /// Returns the rotation overlap, if any, that applies when `member` is configured with `keys`.
-    /// There is none if the address changes too, because the holder of the previous keys is then a
-    /// different host.
+    /// Returns the period, if any, in which a consenter's previous TLS keys stay accepted when
+    /// `member` is configured with `keys`. There is none if the address changes too, because the
+    /// holder of the previous keys is then a different host.
     fn overlap(
         &self,
         member: &Member,
@@ -639,7 +641,7 @@ impl TransportState {
         Ok(id)
     }
 
-    /// Stops accepting the previous certificates of consenter `id`.
+    /// Stops accepting the pre-rotation TLS certificates of consenter `id`.
     fn end_overlap(&self, channel: &str, id: RaftId) {
         let mut channels = self.channels_mut();
         let Some(current) = channels.get(channel) else {

@@ -71,7 +71,7 @@ pub struct Options {
     pub channel_participation: ChannelParticipation,
     /// The settings of the admin endpoint, which serves the channel participation API.
     pub admin: Admin,
-    /// The settings that only Quorate has.
+    /// The `orderer.yaml` settings that Quorate has and Fabric does not.
     pub quorate: Quorate,
 }
 
@@ -95,7 +95,8 @@ pub struct LoadedConfig {
     pub options: Options,
     /// The path of the configuration file.
     pub file: PathBuf,
-    /// Messages about the configuration, to be logged once logging is initialised.
+    /// Messages about defaulted, deprecated, ignored or suspicious settings, to be logged once
+    /// logging is initialised.
     pub notices: Vec<ConfigNotice>,
 }
 
@@ -153,7 +154,7 @@ pub enum OptionsError {
 }
 
 impl Default for Options {
-    /// Returns the settings of an empty configuration file in the working directory.
+    /// Returns the settings that an empty `orderer.yaml` in the working directory would produce.
     fn default() -> Self {
         parse("", Path::new(""), &BTreeMap::new())
             .expect("an empty configuration is valid")

@@ -237,7 +237,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Returns a function that creates the metrics of a channel's chain.
+    /// Returns a function that creates the block store metrics of one channel.
     pub(crate) fn per_chain(&self) -> impl Fn(&str) -> Box<dyn ChainMetrics> + use<> {
         let families = self.clone();
         move |channel| {
@@ -275,11 +275,11 @@ impl ChainMetrics for ChainSeries {
 /// Channel participation metrics, each labelled by channel.
 #[derive(Clone)]
 pub struct Participation {
-    /// This orderer's role in the channel, encoded by
-    /// `ConsensusRelation::metric_value`.
+    /// This orderer's role in the channel, such as consenter or follower, as a number
+    /// (`ConsensusRelation::metric_value`).
     pub consensus_relation: Gauges<1>,
-    /// This orderer's status in the channel, encoded by
-    /// `ChannelStatus::metric_value`.
+    /// This orderer's status in the channel, such as active or onboarding, as a number
+    /// (`ChannelStatus::metric_value`).
     pub status: Gauges<1>,
 }
 
@@ -550,7 +550,7 @@ impl OrdererMetrics {
     }
 }
 
-/// The Prometheus handler for Go counts its own responses, so the orderer exports the same metric.
+/// Registers the counter of `/metrics` responses that Go's Prometheus handler exports in Fabric.
 fn scrapes(registry: &Metrics) -> IntCounterVec {
     registry.counter_family(
         "promhttp_metric_handler_requests_total",

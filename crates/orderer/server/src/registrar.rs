@@ -68,11 +68,11 @@ use crate::registrar::replication::PullerContext;
 
 const LOG: &str = "orderer.commmon.multichannel";
 
-/// How long a removal request waits for the channel to be deleted before it returns.
+/// How long a request to remove a channel waits for its data to be deleted before it returns.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Capacity of the registrar's request queue. Operators send requests one at a time, and each
-/// channel reports its halt once.
+/// Capacity of the queue of join, remove and status-change requests to the channel registrar.
+/// Operators send requests one at a time, and each channel reports its halt once.
 const MAX_REQUESTS: usize = 64;
 
 /// The resources and settings that all channels of an orderer share.
@@ -81,9 +81,10 @@ pub(crate) struct RegistrarContext {
     pub ledgers: Ledgers,
     /// The WAL that all Raft groups share.
     pub log: Wal,
-    /// The Raft groups recovered from the WAL at startup that no channel has claimed yet.
+    /// The Raft groups recovered from the WAL at startup whose channels have not been started yet.
     pub recovered: Mutex<BTreeMap<GroupId, RecoveredGroup>>,
-    /// The Raft group ID of each channel, which shows which groups the WAL must contain.
+    /// The files that record each channel's Raft group ID, and so which groups the WAL must
+    /// contain.
     pub incarnations: Incarnations,
     /// The `Consensus` section of the configuration.
     pub consensus: Consensus,
@@ -168,7 +169,8 @@ enum ChannelRole {
     /// The channel has failed on this orderer. The reason has been logged.
     Failed {
         info: ChannelInfo,
-        /// Whether the channel failed while being removed, in which case only a restart helps.
+        /// Whether the channel failed while being removed, in which case the orderer must be
+        /// restarted.
         during_removal: bool,
         reason: String,
     },
@@ -192,7 +194,7 @@ struct Consenter {
     outage: watch::Receiver<bool>,
 }
 
-/// An immutable snapshot of the roles in all channels, which the registrar task publishes.
+/// An immutable snapshot of this orderer's role, such as consenter or follower, in each channel.
 #[derive(Default)]
 struct ChannelTable {
     /// The name of the system channel, if there is one.
@@ -208,7 +210,7 @@ pub(crate) struct Registrar {
     requests: mpsc::Sender<RegistrarRequest>,
 }
 
-/// An error that prevents the registrar from opening any channel.
+/// An error that prevents the orderer from opening any of its channels at startup.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistrarError {
     /// The ledger directory cannot be read.
@@ -233,9 +235,9 @@ pub enum RegistrarError {
         reason: String,
     },
     /// The system channel or the channels it created could not be replicated from other orderers.
-    #[error("cannot replicate the channels")]
+    #[error("cannot replicate the channels from the other orderers")]
     Onboarding(#[from] OnboardingError),
-    /// A blocking task panicked.
+    /// A background task that opens the channels at startup panicked.
     #[error(transparent)]
     Panicked(#[from] quorate_runtime::tasks::TaskFailure),
 }
@@ -300,7 +302,8 @@ impl Registrar {
         }
     }
 
-    /// Prepares all channels for process exit, see [`ChannelHandle::prepare_shutdown`].
+    /// Prepares all channels for process exit, which may transfer leadership, see
+    /// [`ChannelHandle::prepare_shutdown`].
     pub(crate) async fn prepare_shutdown(&self) {
         let consenters = self.channels().into_iter();
         let consenters = consenters.filter_map(|name| self.consenter(&name));

@@ -47,8 +47,8 @@ pub enum RestoreError {
 pub struct RestoreOutcome {
     /// A summary of the restored blocks.
     pub copied: CopySummary,
-    /// Whether the orderer has lost its state in the channel's Raft group. If so, it does not vote
-    /// until a leader has brought its WAL up to date.
+    /// Whether the restored orderer has lost its Raft votes and log for the channel. If so, it does
+    /// not vote until a leader has brought its WAL up to date.
     pub recovering: bool,
 }
 
@@ -97,7 +97,7 @@ pub fn restore(
     Ok(RestoreOutcome { copied, recovering })
 }
 
-/// The result of comparing a chain with one running orderer.
+/// The result of comparing a channel's local or backed-up blocks with those of one running orderer.
 #[derive(Debug)]
 pub struct OrdererComparison {
     /// The orderer's address.

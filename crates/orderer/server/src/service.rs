@@ -352,7 +352,8 @@ impl Orderer {
 }
 
 impl OrdererContext {
-    /// Starts the operations endpoint, and returns the handles that supply its reports.
+    /// Starts the operations endpoint, and returns the handles through which the orderer updates
+    /// its health and status reports.
     fn serve_operations(
         &self,
         port: listener::Listener,
@@ -593,7 +594,7 @@ fn load_identity(general: &config::General) -> Result<LocalMsp, MspDirError> {
 
 /// The state that `/healthz/detailed` reports in addition to the health checks.
 struct OverviewState {
-    /// The registrar, or `None` until all channels are open.
+    /// The registrar, which tracks the orderer's channels, or `None` until all of them are open.
     registrar: Option<Registrar>,
     /// The role and expiry time of each of this orderer's certificates.
     certificates: Vec<(&'static str, UnixTime)>,

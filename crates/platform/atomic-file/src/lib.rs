@@ -12,7 +12,8 @@ use std::path::Path;
 
 use tempfile::NamedTempFile;
 
-/// The suffix of every temporary file's name, as in Fabric. The name also starts with a dot.
+/// The name suffix of the temporary file used for an atomic write, as in Fabric. The name also
+/// starts with a dot.
 pub const TEMPORARY_SUFFIX: &str = "~";
 
 /// The Unix permissions for a file that only its owner can read and write.

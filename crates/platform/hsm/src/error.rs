@@ -21,7 +21,7 @@ pub enum HsmError {
         /// The error message from the dynamic loader.
         reason: String,
     },
-    /// The HSM has no token with the configured label.
+    /// The HSM has no PKCS#11 token (partition) with the configured label.
     #[error("the hardware security module has no token {token:?}; the token is unplugged or \
          unreachable, or `tokenLabel` is wrong (available tokens: {})", format_labels(.available))]
     TokenMissing {
@@ -30,7 +30,7 @@ pub enum HsmError {
         /// The labels of the tokens that the HSM lists.
         available: Vec<String>,
     },
-    /// The token rejected the PIN as wrong, expired or locked.
+    /// The HSM token rejected the login PIN as wrong, expired or locked.
     #[error(
         "the token {token:?} rejected the PIN ({reason}); the login is not retried, to avoid \
          locking the token; correct `pin` and restart the node"
@@ -41,7 +41,7 @@ pub enum HsmError {
         /// The reason for the rejection, as reported by the HSM.
         reason: String,
     },
-    /// The token has no key with the requested label.
+    /// The HSM token has no key with the requested label.
     #[error(
         "the token {token:?} holds no key {label:?}; create the key with `quorate node hsm \
          generate`"
@@ -52,7 +52,7 @@ pub enum HsmError {
         /// The label of the missing key.
         label: String,
     },
-    /// The token already has a key with the requested label.
+    /// A key cannot be generated, because the HSM token already has a key with the requested label.
     #[error("the token {token:?} already holds a key {label:?}; choose another alias")]
     LabelTaken {
         /// The label of the token.
@@ -60,7 +60,7 @@ pub enum HsmError {
         /// The key label that is already in use.
         label: String,
     },
-    /// The token has several keys with the requested label.
+    /// The HSM token has several keys with the requested label, so the label is ambiguous.
     #[error("the token {token:?} holds several keys {label:?}; remove or rename all but one")]
     AmbiguousLabel {
         /// The label of the token.
@@ -68,7 +68,7 @@ pub enum HsmError {
         /// The label that several keys share.
         label: String,
     },
-    /// The key is neither a P-256 nor an Ed25519 key.
+    /// The key in the HSM is unsupported, because it is neither a P-256 nor an Ed25519 key.
     #[error(
         "the key {label:?} in the token {token:?} has an unsupported type; use ECDSA over \
          P-256 or Ed25519"
@@ -79,7 +79,7 @@ pub enum HsmError {
         /// The label of the unsupported key.
         label: String,
     },
-    /// The key in the token does not match the public key in the certificate.
+    /// The key in the HSM token does not match the public key in the certificate.
     #[error(
         "the key {label:?} in the token {token:?} is {actual}, but the certificate is for \
          {expected}; correct the token or the alias"
@@ -89,9 +89,9 @@ pub enum HsmError {
         token: String,
         /// The label of the key in the token.
         label: String,
-        /// The short form of the public key in the certificate.
+        /// The fingerprint of the public key in the certificate.
         expected: String,
-        /// The short form of the public key in the token.
+        /// The fingerprint of the public key in the HSM token.
         actual: String,
     },
     /// The request timed out, either in the HSM or while it was queued.
@@ -134,7 +134,8 @@ fn format_labels(labels: &[String]) -> String {
 }
 
 impl HsmError {
-    /// Returns whether a retry may succeed later without any configuration change.
+    /// Returns whether retrying the HSM operation may succeed later without any configuration
+    /// change.
     #[must_use]
     pub const fn is_transient(&self) -> bool {
         matches!(

@@ -34,28 +34,29 @@ pub(crate) struct Pkcs11Library {
 #[derive(Debug, Default)]
 struct LibraryState {
     context: Option<Pkcs11>,
-    /// Incremented each time the library is initialised. Sessions from an earlier generation are
-    /// invalid.
+    /// Incremented each time the PKCS#11 library is initialised. Sessions from an earlier
+    /// generation are invalid.
     generation: u64,
     restart_pending: bool,
-    /// The number of sessions that are in use or being opened.
+    /// The number of PKCS#11 sessions that are in use or being opened.
     sessions_in_use: usize,
     idle: Vec<TokenSession>,
 }
 
-/// The way to obtain a session. Each retry escalates to the next strategy.
+/// How a PKCS#11 session is obtained for an HSM call. After a connection error, the call is retried
+/// with the next variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SessionStrategy {
-    /// Reuses an idle session if there is one.
+    /// Reuses an idle PKCS#11 session from the pool if there is one.
     ReuseIdle,
-    /// Discards the token's idle sessions and opens a new one.
+    /// Discards the HSM token's idle PKCS#11 sessions and opens a new one.
     OpenNew,
-    /// Reinitialises the library and then opens a new session.
+    /// Reinitialises the PKCS#11 library and then opens a new session.
     RestartLibrary,
 }
 
 impl Pkcs11Library {
-    /// Returns the process-wide instance for the library at `path`.
+    /// Returns the process-wide instance for the PKCS#11 library at `path`.
     pub(crate) fn for_path(path: &Path) -> Arc<Self> {
         let mut libraries = LIBRARIES.lock().unwrap_or_else(PoisonError::into_inner);
         let library = libraries.entry(path.to_owned()).or_insert_with(|| {
@@ -156,8 +157,8 @@ impl Pkcs11Library {
         opened
     }
 
-    /// Initialises the library if necessary. If a restart is pending, first waits for all sessions
-    /// to be released and finalises the library.
+    /// Initialises the PKCS#11 library if necessary. If a restart is pending, first waits for all
+    /// sessions to be released and finalises the library.
     fn ensure_initialised<'a>(
         &self,
         mut state: MutexGuard<'a, LibraryState>,

@@ -30,10 +30,10 @@ const OCTET_STRING: u8 = 0x04;
 pub(crate) struct TokenSession {
     session: Session,
     pub(crate) token: String,
-    /// The library generation in which the session was opened. A restart of the library invalidates
-    /// older sessions.
+    /// The PKCS#11 library's initialisation count when this session was opened. Reinitialising the
+    /// library invalidates older sessions.
     pub(crate) generation: u64,
-    /// A cache of private key handles by label.
+    /// A cache of the PKCS#11 handles of the token's private keys, by key label.
     handles: BTreeMap<String, ObjectHandle>,
 }
 
@@ -189,7 +189,7 @@ impl TokenSession {
         Ok(public)
     }
 
-    /// Generates a key pair. The caller must have checked that the label is unused.
+    /// Generates a key pair in the HSM. The caller must have checked that the key label is unused.
     pub(crate) fn generate(
         &self,
         label: &str,

@@ -30,7 +30,7 @@ const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// A queued HSM request. It does nothing if its deadline has already passed.
 type Job = Box<dyn FnOnce(&WorkerContext) + Send>;
 
-/// The state shared by the worker threads of one token.
+/// The state shared by the worker threads that make PKCS#11 calls for one HSM token.
 struct WorkerContext {
     config: Options,
     library: Arc<Pkcs11Library>,
@@ -39,7 +39,8 @@ struct WorkerContext {
 
 /// The worker threads that make PKCS#11 calls for one token.
 pub(crate) struct WorkerPool {
-    /// The job queue. Setting it to `None` makes the threads exit.
+    /// The queue of HSM requests for the worker threads. Setting it to `None` makes the threads
+    /// exit.
     jobs: Option<SyncSender<Job>>,
     threads: Vec<JoinHandle<()>>,
     timeout: Duration,
@@ -54,7 +55,7 @@ impl fmt::Debug for WorkerPool {
 }
 
 impl WorkerPool {
-    /// Starts one worker thread per session.
+    /// Starts one HSM worker thread for each configured PKCS#11 session.
     pub(crate) fn start(options: &Options) -> Result<Self, HsmError> {
         let context = Arc::new(WorkerContext {
             library: Pkcs11Library::for_path(&options.library),

@@ -72,9 +72,9 @@ pub enum IssueError {
         /// The requested certificate role.
         role: CertRole,
     },
-    /// The CA's name is not a valid legal name once it is given the common name of the root, the
-    /// doorman or the network map signer.
-    #[error("cannot derive CA names from {name}")]
+    /// The name given for a new network CA is not a valid legal name once the common name (`CN`) of
+    /// its root, doorman or network map signer is added.
+    #[error("cannot derive the names of the network's CAs from {name}")]
     Name {
         /// The name that was given for the CA.
         name: X500Name,
@@ -89,7 +89,7 @@ pub enum IssueError {
         /// The error that the HSM reported.
         source: SigningError,
     },
-    /// The key provider failed to generate a key.
+    /// The key provider, such as an HSM, failed to generate the key that was to be certified.
     #[error("cannot generate a key for {subject}")]
     Key {
         /// The name of the key's intended owner.
@@ -374,7 +374,7 @@ impl CertificateAuthority {
     }
 }
 
-/// The aliases of the entries in the CA's key store.
+/// The alias of the doorman's entry in the CA's key store. The other entries' aliases follow.
 const DOORMAN_ALIAS: &str = "cordaintermediateca";
 const NETWORK_MAP_ALIAS: &str = "networkmap";
 pub(crate) const ROOT_ALIAS: &str = "cordarootca";
@@ -507,12 +507,13 @@ fn distinguished_name(name: &X500Name) -> DistinguishedName {
     distinguished
 }
 
-/// Adapts this crate's keys to the key traits of `rcgen`.
+/// Adapts a public or signing key to the key traits of the certificate library `rcgen`.
 struct RcgenKey<'a> {
     scheme: SignatureScheme,
     bytes: Vec<u8>,
     signer: Option<&'a SigningKey>,
-    /// The signing error, kept here because `rcgen`'s error type cannot carry it.
+    /// The error from signing a certificate, kept for the caller because `rcgen`'s error type
+    /// cannot carry it.
     failure: OnceLock<SigningError>,
 }
 

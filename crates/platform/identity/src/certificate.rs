@@ -116,14 +116,14 @@ pub enum CertRole {
     ServiceIdentity = 3,
     /// A node's own CA, which is constrained to the node's legal name.
     NodeCa = 4,
-    /// A certificate that authenticates a node's TLS connections. It cannot sign ledger
+    /// A certificate that authenticates a node's TLS connections. Its key cannot sign ledger
     /// transactions.
     Tls = 5,
     /// The identity that signs ledger transactions for an organisation.
     LegalIdentity = 6,
-    /// A confidential identity: a key of an organisation that is not published.
+    /// A confidential identity: an organisation's key that is not published in the network map.
     ConfidentialLegalIdentity = 7,
-    /// A signer of the network parameters only.
+    /// The role of a certificate that may sign the network parameters, but not the network map.
     NetworkParameters = 8,
 }
 
@@ -255,7 +255,8 @@ pub(crate) struct CertificateFields {
     der: CertificateDer<'static>,
     signed: Range<usize>,
     signature_scheme: SignatureScheme,
-    /// The signature in fixed-width form, even for ECDSA, which the certificate encodes in DER.
+    /// The issuer's signature as 64 raw bytes. An ECDSA signature is converted from the DER form
+    /// that it has in the certificate.
     signature: [u8; SIGNATURE_BYTES],
     subject: X500Name,
     issuer: X500Name,

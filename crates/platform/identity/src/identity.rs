@@ -24,9 +24,9 @@ pub struct Identity {
 pub struct KeyMismatch {
     /// The subject of the leaf certificate.
     pub subject: X500Name,
-    /// The short form of the public key in the certificate.
+    /// The fingerprint of the public key in the certificate.
     pub certified: String,
-    /// The short form of the public key derived from the private key that was supplied.
+    /// The fingerprint of the public key derived from the private key that was supplied.
     pub held: String,
 }
 

@@ -1,8 +1,8 @@
 //! Encrypted key store files, as kept in a node's `certificates` directory.
 //!
 //! A [`KeyStore`] is one JSON file, in which the certificates are readable and the private keys are
-//! encrypted. One argon2id derivation per file yields an AES-256-GCM key. That key seals a password
-//! check, which distinguishes a wrong password from a corrupt file, and each private key. It also
+//! encrypted. One argon2id derivation per file yields an AES-256-GCM key. That key encrypts each
+//! private key, and a check value that distinguishes a wrong password from a corrupt file. It also
 //! authenticates the whole content, so that a certificate in a trust store cannot be replaced
 //! without the password. A file is written to a temporary name with mode 0600, synced and renamed,
 //! so a crash leaves either the old or the new file.
@@ -39,15 +39,16 @@ const FORMAT: &str = "quorate-key-store";
 const FORMAT_VERSION: u32 = 1;
 const KDF_ALGORITHM: &str = "argon2id";
 
-/// The argon2id cost parameters. OWASP's password storage advice lists several settings of equal
-/// strength. This one was chosen for speed, because a node reads three key stores at startup.
+/// The argon2id cost parameters for deriving a key store's encryption key from its password.
+/// OWASP's password storage advice lists several settings of equal strength. This one was chosen
+/// for speed, because a node reads three key stores at startup.
 const KDF_MEMORY_KIB: u32 = 12 * 1024;
 const KDF_ITERATIONS: u32 = 3;
 const KDF_LANES: u32 = 1;
 const SALT_BYTES: usize = 16;
 
-/// The highest argon2id cost parameters that a file may specify, so that a malicious file cannot
-/// exhaust memory or CPU.
+/// The highest argon2id cost parameters that a key store file may specify, so that a malicious file
+/// cannot exhaust memory or CPU.
 const MAX_KDF_MEMORY_KIB: u32 = 256 * 1024;
 const MAX_KDF_ITERATIONS: u32 = 16;
 const MAX_KDF_LANES: u32 = 4;
@@ -205,7 +206,8 @@ pub struct KeyStore {
 #[derive(Clone, PartialEq, Eq)]
 struct Entry {
     certificates: Vec<Vec<u8>>,
-    /// The private key in PKCS#8. `None` for a trusted certificate, or if the key is in an HSM.
+    /// The private key in PKCS#8. `None` if the key store entry is only a trusted certificate, or
+    /// if the key is in an HSM.
     private_key: Option<Zeroizing<Vec<u8>>>,
 }
 
@@ -362,7 +364,7 @@ struct SealedEntry {
     private_key: Option<String>,
 }
 
-/// The fields that every version of the key store format has.
+/// The fields that every version of the key store format has, which are parsed before the rest.
 #[derive(Deserialize)]
 struct Header {
     format: String,
@@ -400,8 +402,8 @@ impl Kdf {
 }
 
 impl SealedFile {
-    /// Returns the associated data for the file's seal, which is derived from the hash of every
-    /// other field of the file.
+    /// Returns the AES-GCM associated data that authenticates the whole key store file. It is
+    /// derived from the hash of every other field of the file.
     fn content_purpose(&self) -> String {
         let content = serde_json::to_vec(&(
             &self.format,

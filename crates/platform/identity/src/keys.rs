@@ -26,7 +26,7 @@ use zeroize::Zeroizing;
 
 use crate::hash::SecureHash;
 
-/// The length of a signature of either scheme in bytes.
+/// The length of an Ed25519 or ECDSA P-256 signature, in bytes.
 pub const SIGNATURE_BYTES: usize = 64;
 
 const ED25519_KEY_BYTES: usize = 32;
@@ -44,7 +44,7 @@ const P256_SPKI_PREFIX: [u8; 26] = [
     0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
 ];
 
-/// Half the order of P-256, rounded down. This is the largest S that a signature may have.
+/// Half the order of the P-256 curve, rounded down: the largest S that an ECDSA signature may have.
 const P256_HALF_ORDER: [u8; 32] = [
     0x7f, 0xff, 0xff, 0xff, 0x80, 0x00, 0x00, 0x00, 0x7f, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff,
     0xde, 0x73, 0x7d, 0x56, 0xd3, 0x8b, 0xcf, 0x42, 0x79, 0xdc, 0xe5, 0x61, 0x7e, 0x31, 0x92, 0xa8,
@@ -105,13 +105,14 @@ impl fmt::Display for SignatureScheme {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyError {
-    /// The text is not `ed25519:` or `p256:` followed by the right number of hexadecimal digits.
+    /// The text of a public key is not `ed25519:` or `p256:` followed by the right number of
+    /// hexadecimal digits.
     #[error(
         "invalid public key: expected ed25519:<64 hexadecimal digits> or p256:<66 \
          hexadecimal digits>"
     )]
     Malformed,
-    /// The signature scheme number is unknown.
+    /// The number that identifies a key's signature scheme is unknown.
     #[error("signature scheme {0} is unknown; 3 (ECDSA P-256) and 4 (Ed25519) are supported")]
     UnknownScheme(u8),
     /// The public key has the wrong length for its scheme or is not a valid curve point.
@@ -143,18 +144,18 @@ pub enum SignatureError {
     /// The ECDSA signature is in high-S form. Only the low-S form is accepted.
     #[error("the ECDSA signature by {key} is not in its low-S form")]
     HighS {
-        /// The short form of the public key.
+        /// The fingerprint of the public key that the signature was checked against.
         key: String,
     },
     /// The signature does not match the message and the public key.
     #[error("the signature does not match the message and the key {key}")]
     Mismatch {
-        /// The short form of the public key.
+        /// The fingerprint of the public key that the signature was checked against.
         key: String,
     },
 }
 
-/// A well-formed public key. Cheap to clone.
+/// A well-formed public key.
 ///
 /// The raw bytes are the 32 bytes of an Ed25519 key or the 33 bytes of a compressed P-256 point.
 /// The text form is `ed25519:<hex>` or `p256:<hex>`. The borsh form is the scheme's code followed
@@ -259,7 +260,8 @@ impl PublicKey {
         self.0.scheme
     }
 
-    /// Returns the raw bytes of the key, as described for [`PublicKey`].
+    /// Returns the raw bytes of the [`PublicKey`]: 32 for Ed25519, or 33 for a compressed P-256
+    /// point.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.0.bytes
@@ -271,7 +273,7 @@ impl PublicKey {
         SecureHash::sha256_parts(&[&[self.scheme().code()], self.bytes()])
     }
 
-    /// Returns the short form of the key for logs and listings: `DL` followed by
+    /// Returns the key's fingerprint (short form) for logs and listings: `DL` followed by
     /// [`PublicKey::hash`] in base58.
     #[must_use]
     pub fn to_string_short(&self) -> String {
@@ -399,7 +401,7 @@ impl BorshDeserialize for PublicKey {
     }
 }
 
-/// A 64-byte signature of either scheme. For ECDSA it is R followed by S.
+/// A 64-byte Ed25519 or ECDSA P-256 signature. For ECDSA it is R followed by S.
 ///
 /// The value is not verified until it is passed to [`PublicKey::verify`]. The text form is
 /// hexadecimal.
@@ -465,7 +467,7 @@ struct KeyPairInner {
     signer: Signer,
 }
 
-/// The aws-lc private key of either scheme. aws-lc zeroises the key when it is freed.
+/// An Ed25519 or P-256 private key in the aws-lc library, which zeroises it when it is freed.
 enum Signer {
     EcdsaP256(EcdsaKeyPair),
     Ed25519(Ed25519KeyPair),

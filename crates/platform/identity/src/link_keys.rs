@@ -1,5 +1,5 @@
-//! TLS keys for the internal links between the processes of one organisation: a node, its bridges
-//! and its floats.
+//! TLS keys for the internal links between the processes of one organisation: a node, and the
+//! bridges and floats of its firewall.
 //!
 //! Each link has its own CA, which nothing else trusts, so a machine in the DMZ holds no key that
 //! the network's peers would accept. The CA's private keys are discarded, so adding a process to a
@@ -18,8 +18,8 @@ use crate::name::X500Name;
 use crate::node_keys::{KeyPurpose, NodeKeys};
 use crate::tls::TlsParty;
 
-/// Generates a new CA with the given name and a TLS identity for each endpoint of a link, in the
-/// order of `names`.
+/// Generates a new CA with the given name for one internal link, such as from a bridge to a float,
+/// and a TLS identity for each process on the link, in the order of `names`.
 ///
 /// # Errors
 /// Returns an error if certificates cannot be issued for the names.
@@ -38,8 +38,8 @@ pub fn generate(
         .collect()
 }
 
-/// Loads a process's TLS identity and trust root for a link. The key store has the same layout as a
-/// node's TLS key store.
+/// Loads a process's TLS identity and trust root for an internal link, such as from a bridge to a
+/// float. The key store has the same layout as a node's TLS key store.
 ///
 /// # Errors
 /// Returns an error if either file cannot be loaded. The error states the file, the cause and the

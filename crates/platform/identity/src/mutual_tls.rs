@@ -44,7 +44,7 @@ pub const MAX_PEM_CERTIFICATES: usize = 256;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MutualTlsError {
-    /// The input cannot be parsed as the expected certificate or key.
+    /// The input cannot be parsed as the expected TLS certificate or private key.
     #[error("cannot parse the input as {expected}: {reason}")]
     Unreadable {
         /// A description of the expected content, such as `a private key`.
@@ -169,7 +169,7 @@ impl Roots {
         Ok(())
     }
 
-    /// Replaces the trusted certificates with `pool`.
+    /// Replaces the trusted CA certificates with those in `pool`, for all later TLS handshakes.
     pub fn set(&self, pool: Pool) {
         *self.pool.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(pool);
     }
@@ -510,8 +510,8 @@ impl ServerCertVerifier for Verifier {
 }
 
 impl ClientCertVerifier for Verifier {
-    /// Sends no CA hints, because clients would withhold certificates from other CAs, and the
-    /// trusted roots can change.
+    /// Sends no list of acceptable CAs in the TLS certificate request, because clients would
+    /// withhold certificates from other CAs, and the trusted roots can change.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }

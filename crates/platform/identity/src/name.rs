@@ -35,7 +35,7 @@ const EXCERPT_CHARS: usize = 40;
 /// be mistaken for a system component.
 const FORBIDDEN_WORDS: [&str; 2] = ["node", "server"];
 
-/// An attribute of a legal name. The variants are in the order of the canonical text form.
+/// An attribute of an X.500 legal name. The variants are in the order of the canonical text form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Attribute {
     /// The common name, `CN` (optional).
@@ -113,13 +113,13 @@ impl fmt::Display for Attribute {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NameError {
-    /// The text of the name is longer than [`MAX_NAME_BYTES`].
+    /// The text of the X.500 legal name is longer than [`MAX_NAME_BYTES`].
     #[error("the legal name has {length} bytes, which exceeds the limit of {MAX_NAME_BYTES} bytes")]
     TextTooLong {
         /// The length of the name, in bytes.
         length: usize,
     },
-    /// A comma-separated part of the name is not of the form `keyword=value`.
+    /// A comma-separated part of the X.500 name is not of the form `keyword=value`.
     #[error(
         "\"{part}\" in the legal name is not of the form attribute=value; write for example \
          \"O=PartyA, L=London, C=GB\""
@@ -128,22 +128,22 @@ pub enum NameError {
         /// The malformed part of the name, truncated and escaped.
         part: String,
     },
-    /// The name has an attribute that legal names do not allow.
+    /// The X.500 name has an attribute other than `CN`, `OU`, `O`, `L`, `ST` and `C`.
     #[error("the legal name has the attribute {keyword}; only CN, OU, O, L, ST and C are allowed")]
     UnknownAttribute {
         /// The keyword or object identifier of the attribute, truncated and escaped.
         keyword: String,
     },
-    /// An attribute occurs more than once in the name.
+    /// An attribute occurs more than once in the X.500 legal name.
     #[error("the legal name has the attribute {0} more than once; keep only one")]
     DuplicateAttribute(Attribute),
-    /// A required attribute is missing from the name.
+    /// A required attribute (`O`, `L` or `C`) is missing from the X.500 legal name.
     #[error("the legal name lacks the attribute {0}; O, L and C are required")]
     MissingAttribute(Attribute),
-    /// An attribute of the name has an empty value.
+    /// An attribute of the X.500 legal name has an empty value.
     #[error("the attribute {0} of the legal name is empty; give it a value or leave it out")]
     Empty(Attribute),
-    /// The value of an attribute exceeds its length limit.
+    /// The value of an attribute of the X.500 legal name exceeds its length limit.
     #[error("the attribute {attribute} of the legal name has {length} characters; at most {} are allowed", .attribute.max_chars())]
     TooLong {
         /// The attribute whose value is too long.
@@ -151,7 +151,7 @@ pub enum NameError {
         /// The length of the value, in characters.
         length: usize,
     },
-    /// The value of an attribute contains a character that is not allowed.
+    /// The value of an attribute of the X.500 legal name contains a character that is not allowed.
     #[error(
         "the attribute {attribute} of the legal name contains the character {character:?} \
          (U+{:04X}); use Latin letters in their composed form, digits, spaces and simple \
@@ -164,7 +164,7 @@ pub enum NameError {
         /// The first forbidden character in the value.
         character: char,
     },
-    /// The value of an attribute has leading, trailing or consecutive spaces.
+    /// The value of an X.500 name attribute has leading, trailing or consecutive spaces.
     #[error(
         "the attribute {0} of the legal name has leading, trailing or consecutive spaces; \
          remove them"
@@ -175,7 +175,7 @@ pub enum NameError {
         "the organisation of the legal name must have at least {MIN_ORGANISATION_LETTERS} letters"
     )]
     TooFewLetters,
-    /// The organisation name contains a reserved word.
+    /// The organisation (`O`) of the legal name contains a reserved word, such as `node`.
     #[error(
         "the organisation of the legal name must not contain the word \"{word}\"; choose another \
          name"
@@ -201,8 +201,8 @@ pub enum NameError {
 /// A legal name: an organisation, a locality and a country, and optionally a common name, an
 /// organisation unit and a state.
 ///
-/// Cheap to clone. Equality, ordering and hashing use the canonical text, which [`fmt::Display`]
-/// prints: `CN=…, OU=…, O=PartyA, L=Osaka, ST=…, C=JP`. [`FromStr`] accepts attributes in any
+/// Names are printed, compared and hashed in their canonical form:
+/// `CN=…, OU=…, O=PartyA, L=Osaka, ST=…, C=JP`. The parser accepts attributes in any
 /// order, keywords in any letter case, and spaces around both keywords and values.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema)]
 #[schemars(with = "String", rename = "Name")]
@@ -603,8 +603,8 @@ impl BorshSerialize for X500Name {
 }
 
 impl BorshDeserialize for X500Name {
-    /// Accepts only the canonical text, because data that is signed or hashed must have a single
-    /// encoding.
+    /// Decodes a legal name from borsh. Accepts only its canonical text, because data that is
+    /// signed or hashed must have a single encoding.
     fn deserialize_reader<R: std::io::Read>(reader: &mut R) -> std::io::Result<Self> {
         let invalid =
             |error: NameError| std::io::Error::new(std::io::ErrorKind::InvalidData, error);

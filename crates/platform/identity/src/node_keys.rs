@@ -34,7 +34,7 @@ pub const DEVELOPMENT_KEY_STORE_PASSWORD: &str = "cordacadevpass";
 /// The trust store password of development nodes, the same as Corda's. Not a secret.
 pub const DEVELOPMENT_TRUST_STORE_PASSWORD: &str = "trustpass";
 
-/// The purpose of one of a node's keys.
+/// Identifies one of a node's keys by its use: node CA, legal identity, notary service or TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum KeyPurpose {
     /// The node CA key, which certifies the node's other keys.
@@ -94,7 +94,8 @@ pub trait KeyProvider {
     fn find_key(&self, purpose: KeyPurpose, public: &PublicKey) -> Result<SigningKey, RemoteError>;
 }
 
-/// A key provider that keeps all private keys in the files of the certificates directory.
+/// A key provider that keeps all private keys in the key store files of the node's `certificates`
+/// directory.
 #[derive(Debug, Clone, Copy)]
 pub struct FileKeyProvider;
 

@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 
 use crate::hash::SecureHash;
 
-/// The marker that starts a secret to be obfuscated.
+/// The marker that starts a plain-text secret that is to be encrypted in a configuration file.
 pub const SECRET_MARKER: &str = "<encrypt{";
 const OBFUSCATED_START: &str = "<{";
 const MARKER_END: &str = "}>";
@@ -27,7 +27,8 @@ pub const MAX_SECRET_BYTES: usize = 16 * 1024;
 const KDF_MEMORY_KIB: u32 = 12 * 1024;
 const KDF_ITERATIONS: u32 = 3;
 
-/// The domain separator for the salt and the ciphertexts of obfuscated values.
+/// A fixed label mixed into the key's salt and the encryption of obfuscated configuration values,
+/// so that they cannot be confused with data encrypted for another purpose.
 const PURPOSE: &[u8] = b"quorate configuration obfuscation 1";
 
 /// The reason why a value cannot be obfuscated or revealed. The error messages never contain the
@@ -35,22 +36,23 @@ const PURPOSE: &[u8] = b"quorate configuration obfuscation 1";
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ObfuscationError {
-    /// A secret marker is not closed on the same line.
+    /// An `<encrypt{...}>` marker in the configuration file is not closed on the same line.
     #[error("line {line}: `{SECRET_MARKER}` has no closing `{MARKER_END}` on the same line")]
     Unterminated {
-        /// The line number, starting at 1.
+        /// The line of the configuration file that has the `<encrypt{...}>` marker, starting at 1.
         line: usize,
     },
-    /// A secret is longer than [`MAX_SECRET_BYTES`].
+    /// A secret to be encrypted in the configuration file is longer than [`MAX_SECRET_BYTES`].
     #[error("line {line}: the secret is longer than {MAX_SECRET_BYTES} bytes")]
     TooLong {
-        /// The line number, starting at 1.
+        /// The line of the configuration file that has the `<encrypt{...}>` marker, starting at 1.
         line: usize,
     },
-    /// An obfuscated value does not have the format that the obfuscator produces.
+    /// An obfuscated configuration value does not have the form `<{nonce:ciphertext}>`.
     #[error("the obfuscated value `<{{…}}>` is malformed; obfuscate the value again")]
     Malformed,
-    /// Decryption failed because the seed or the passphrase is wrong, or the value is corrupt.
+    /// An obfuscated configuration value cannot be decrypted, because the seed or the passphrase is
+    /// wrong or the value is corrupt.
     #[error(
         "cannot decrypt the obfuscated value: the seed or passphrase is wrong, or the value \
          is corrupt"
@@ -68,7 +70,7 @@ impl std::fmt::Debug for ObfuscationKey {
 }
 
 impl ObfuscationKey {
-    /// Derives the key from `passphrase`, with a salt derived from `seed`.
+    /// Derives the key for obfuscated configuration values from `passphrase`, salted using `seed`.
     #[must_use]
     pub fn derive(seed: &str, passphrase: &str) -> Self {
         let salt = SecureHash::sha256_parts(&[PURPOSE, seed.as_bytes()]);
@@ -84,8 +86,9 @@ impl ObfuscationKey {
         )
     }
 
-    /// Obfuscates every marked secret in the text of a configuration file. Returns the new text and
-    /// the number of secrets. All other text, including comments and layout, is unchanged.
+    /// Encrypts every secret marked as `<encrypt{secret}>` in the text of a configuration file.
+    /// Returns the new text and the number of secrets. All other text, including comments and
+    /// layout, is unchanged.
     ///
     /// # Errors
     /// Returns an error if a marker is not closed or a secret is too long.
@@ -166,7 +169,7 @@ impl ObfuscationKey {
     }
 }
 
-/// Returns whether a configuration string contains an obfuscated secret.
+/// Returns whether a configuration string contains an encrypted secret, `<{nonce:ciphertext}>`.
 #[must_use]
 pub fn is_obfuscated(value: &str) -> bool {
     value
@@ -174,7 +177,7 @@ pub fn is_obfuscated(value: &str) -> bool {
         .is_some_and(|(_, rest)| rest.contains(MARKER_END))
 }
 
-/// Returns whether a configuration string contains a secret that is marked but not yet obfuscated.
+/// Returns whether a configuration string contains a still unencrypted `<encrypt{secret}>` marker.
 #[must_use]
 pub fn is_marked(value: &str) -> bool {
     value.contains(SECRET_MARKER)

@@ -12,7 +12,7 @@ use crate::name::X500Name;
 /// A participant that can be named in a transaction: an organisation or a notary service.
 ///
 /// A `Party` value does not prove that the key belongs to the name. That requires a certificate
-/// path: see [`crate::path::validate_path`].
+/// path that leads to the network's trust root.
 #[derive(
     Debug,
     Clone,

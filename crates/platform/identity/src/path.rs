@@ -14,7 +14,7 @@ use crate::name::X500Name;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PathError {
-    /// The path contains only the root certificate.
+    /// The certificate path contains only the root certificate, and no leaf to validate.
     #[error("the certificate path contains only the root certificate")]
     Empty,
     /// The path does not lead to the trusted root.
@@ -103,7 +103,7 @@ pub enum PathError {
         /// The subject name that is not permitted.
         subject: X500Name,
     },
-    /// A certificate has a role that its issuer's role may not issue.
+    /// A certificate has a Corda role that a CA with its issuer's role is not allowed to certify.
     #[error("the certificate of {subject} has the role {}, which cannot be issued by a \
          certificate with the role {}", role_text(*.role), role_text(*.issuer_role))]
     RoleHierarchy {

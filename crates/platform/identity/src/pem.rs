@@ -78,7 +78,7 @@ pub fn encode(label: &str, bytes: &[u8]) -> String {
 enum ParseOutcome<'a> {
     Valid(Block, &'a [u8]),
     Malformed,
-    /// The rest of the input has no `END` line, so no further block can follow.
+    /// The rest of the PEM text has no `END` line, so no further PEM block can follow.
     Unterminated,
 }
 use ParseOutcome::{Malformed, Unterminated, Valid};

@@ -37,7 +37,7 @@ use crate::tls::{Clock, PROTOCOL_VERSIONS, PROVIDER_IS_COMPLETE, provider, time_
 /// The validity period of a generated RPC certificate, in days.
 pub const RPC_CERTIFICATE_DAYS: i64 = 3_650;
 
-/// The maximum number of certificates in an RPC client's trust file.
+/// The maximum number of certificates in an RPC client's PEM file of trusted certificates.
 pub const MAX_TRUSTED_CERTIFICATES: usize = 64;
 
 const ALIAS: &str = "rpcssl";
@@ -55,7 +55,7 @@ pub enum RpcTlsError {
     /// The private key is unsupported or does not match the certificate.
     #[error("the private key is unsupported or does not match the certificate")]
     Key(#[source] rustls::Error),
-    /// The trust file contains no certificates or too many.
+    /// The RPC client's PEM file of trusted certificates contains no certificates or too many.
     #[error(
         "a trust file must contain 1 to {MAX_TRUSTED_CERTIFICATES} certificates, but this \
          file contains {count}"
@@ -64,7 +64,7 @@ pub enum RpcTlsError {
         /// The number of certificates in the trust file.
         count: usize,
     },
-    /// A certificate in the trust file cannot be used as a trust anchor.
+    /// A certificate in the RPC client's trust file cannot be used as a trust anchor.
     #[error("certificate {position} of the trust file is not a valid trust anchor")]
     Trust {
         /// The position of the certificate in the trust file, starting at 1.

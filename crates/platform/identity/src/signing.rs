@@ -25,7 +25,8 @@ use crate::keys::{KeyPair, PublicKey, Signature, SignatureScheme};
 /// With all its threads blocked, the runtime could not even deliver the awaited signatures.
 const MAX_WAITING_HANDSHAKES: usize = 256;
 
-/// The number of TLS handshakes that are currently waiting for a remote signature.
+/// The number of TLS handshakes that are currently waiting for a signature from an HSM or another
+/// process.
 static WAITING_HANDSHAKES: AtomicUsize = AtomicUsize::new(0);
 
 /// The reason why a signing key failed to sign.
@@ -35,7 +36,7 @@ pub enum SigningError {
     /// The HSM is unreachable, is busy or timed out. A retry may succeed.
     #[error("signing with the key {key} is temporarily unavailable: {reason}")]
     Unavailable {
-        /// The short form of the public key.
+        /// The fingerprint of the public key for which signing failed.
         key: String,
         /// The error message of the remote signer.
         reason: String,
@@ -46,7 +47,7 @@ pub enum SigningError {
          fixed: {reason}"
     )]
     Rejected {
-        /// The short form of the public key.
+        /// The fingerprint of the public key for which signing failed.
         key: String,
         /// The error message of the remote signer.
         reason: String,
@@ -57,13 +58,13 @@ pub enum SigningError {
          key under this label"
     )]
     WrongKey {
-        /// The short form of the expected public key.
+        /// The fingerprint of the public key that the HSM's signature should have matched.
         key: String,
     },
 }
 
 impl SigningError {
-    /// Returns whether a retry may succeed without operator intervention.
+    /// Returns whether retrying the signing request may succeed without operator intervention.
     #[must_use]
     pub const fn is_transient(&self) -> bool {
         matches!(self, Self::Unavailable { .. })
@@ -76,7 +77,7 @@ impl SigningError {
 pub struct RemoteError {
     /// The error message for the operator. It never contains a PIN.
     pub reason: String,
-    /// Whether a retry may succeed without operator intervention.
+    /// Whether retrying the request to the remote signer may succeed without operator intervention.
     pub transient: bool,
 }
 
@@ -243,7 +244,8 @@ impl TlsSigningKey for RemoteTlsKey {
     }
 }
 
-/// A permit for one TLS handshake to wait for a remote signature. It is released on drop.
+/// A permit for one TLS handshake to wait for a signature from an HSM or another process. It is
+/// released on drop.
 struct HandshakePermit;
 
 impl HandshakePermit {

@@ -52,14 +52,14 @@ pub enum PeerError {
          with the TLS role"
     )]
     NoCertificate,
-    /// A certificate of the peer is invalid. This variant and `Path` are transparent, because
-    /// `rustls` does not display error sources.
+    /// A certificate of the TLS peer is invalid, or the peer sent too many. This variant and `Path`
+    /// display the inner error's message directly, because `rustls` does not display error sources.
     #[error(transparent)]
     Certificate(CertificateError),
     /// The peer's certificate path failed validation.
     #[error(transparent)]
     Path(PathError),
-    /// The peer's legal name is not one of the expected names.
+    /// The legal name in the TLS peer's certificate is not one that the client expected to reach.
     #[error("the peer is {found}, but {} was expected; check the address", names(.expected))]
     UnexpectedName {
         /// The legal name of the peer that responded.
@@ -67,7 +67,7 @@ pub enum PeerError {
         /// The legal names that would have been accepted.
         expected: Vec<X500Name>,
     },
-    /// The peer's certificate does not have the TLS role.
+    /// The peer's certificate does not have Corda's TLS certificate role.
     #[error("the peer {name} presented a certificate that does not have the TLS role")]
     NotTls {
         /// The subject of the peer's certificate.
@@ -103,7 +103,7 @@ pub struct TlsParty {
 }
 
 impl TlsParty {
-    /// Creates an endpoint that presents `identity` for any requested server name and trusts
+    /// Creates a TLS endpoint that presents `identity` for any requested server name and trusts
     /// `trust_root`.
     #[must_use]
     pub fn new(identity: Identity, trust_root: Certificate) -> Self {
@@ -115,24 +115,24 @@ impl TlsParty {
         }
     }
 
-    /// Creates the endpoint of a node from its TLS key, its network's root and the names that it
-    /// serves.
+    /// Creates a node's TLS endpoint from its TLS key, its network's root certificate and the legal
+    /// names under which peers may address it.
     #[must_use]
     pub fn from_node_keys(keys: &NodeKeys) -> Self {
         Self::new(keys.tls().clone(), keys.trust_root().clone())
             .with_served_names(keys.served_names())
     }
 
-    /// Rejects clients whose server name indication requests a name that is not in `names`. An
-    /// empty list allows all names.
+    /// Makes the TLS server reject clients whose server name indication requests a name that is not
+    /// in `names`. An empty list allows all names.
     #[must_use]
     pub fn with_served_names(mut self, names: Vec<X500Name>) -> Self {
         self.served_names = names;
         self
     }
 
-    /// Restricts the endpoint to TLS 1.3, in which the signed handshake data identifies its
-    /// purpose. See [`certificate_verify_side`].
+    /// Restricts the endpoint to TLS 1.3. Its signed handshake data is recognisable, so a process
+    /// that signs handshakes for another can check what it signs. See [`certificate_verify_side`].
     #[must_use]
     pub fn tls13_only(mut self) -> Self {
         self.versions = TLS13_ONLY;
@@ -345,7 +345,8 @@ fn certified_key(identity: &Identity) -> CertifiedKey {
     CertifiedKey::new(path.iter().map(|c| c.der().clone()).collect(), key)
 }
 
-/// Presents the server certificate only if the client requests a served name or no name.
+/// Presents the server certificate only if the client's server name indication (SNI) is absent or
+/// requests a legal name that this server serves.
 #[derive(Debug)]
 struct SniResolver {
     hosts: Vec<String>,
@@ -364,12 +365,12 @@ impl ResolvesServerCert for SniResolver {
     }
 }
 
-/// The certificate verifier used by both sides. It requires a path with the TLS role to the trusted
-/// root. On the client side it also checks the server's legal name.
+/// The certificate verifier used by both TLS clients and servers. It requires a path with the TLS
+/// role to the trusted root. On the client side it also checks the server's legal name.
 #[derive(Debug)]
 struct PathVerifier {
     trust_root: Certificate,
-    /// The accepted legal names. `None` accepts every member of the network.
+    /// The legal names that the TLS peer may have. `None` accepts every member of the network.
     expected: Option<Vec<X500Name>>,
     algorithms: WebPkiSupportedAlgorithms,
 }

@@ -42,7 +42,8 @@ pub enum X509Error {
     /// The input contains no PEM block.
     #[error("no PEM block found")]
     NoPem,
-    /// Part of the input is not valid DER of the expected structure. Holds that part's name.
+    /// Part of a certificate, key or CRL is not valid DER of the expected structure. Holds that
+    /// part's name.
     #[error("x509: malformed {0}")]
     Malformed(&'static str),
     /// The input has trailing bytes after the DER value.

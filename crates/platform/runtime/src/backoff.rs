@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
 
-/// The cap on how often the delay is doubled. By then, even one nanosecond has grown to centuries.
+/// The cap on how many times a retry delay is doubled. By then, even one nanosecond has grown to
+/// centuries.
 const MAX_DOUBLINGS: u32 = 64;
 
-/// A delay that doubles with each retry, up to a maximum.
+/// A delay between retries that doubles with each retry, up to a maximum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
     min: Duration,
@@ -24,7 +25,8 @@ impl Backoff {
         Self { min, max }
     }
 
-    /// Returns the delay after `retries` earlier retries, so 0 gives the first delay.
+    /// Returns how long to wait before the next attempt after `retries` earlier retries. The first
+    /// delay is for `retries` = 0.
     pub fn delay(self, retries: u32) -> Duration {
         let delay = ExponentialBuilder::new()
             .with_min_delay(self.min)

@@ -26,8 +26,8 @@ pub use environment::{apply_environment, expand_dotted_keys};
 pub use nearest::nearest;
 pub use section::Section;
 
-/// The maximum number of problems that a report keeps. The same limit applies separately to
-/// warnings and to notes. Further entries are dropped.
+/// The maximum number of configuration errors that one report keeps. The same limit applies
+/// separately to warnings and to notes. Further entries are dropped.
 pub const MAX_PROBLEMS: usize = 100;
 
 /// A secret string that is redacted in `Debug` output and zeroed in memory when dropped.
@@ -100,15 +100,15 @@ impl fmt::Display for ConfigError {
     }
 }
 
-/// The policy for unknown configuration keys.
+/// Whether unknown configuration keys cause an error, cause a warning or are ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum OnUnknownKeys {
-    /// Report unknown keys as errors.
+    /// Report unknown configuration keys as errors, so that loading the configuration fails.
     #[default]
     Fail,
-    /// Report unknown keys as warnings.
+    /// Report unknown configuration keys as warnings.
     Warn,
-    /// Ignore unknown keys.
+    /// Ignore unknown configuration keys.
     Ignore,
 }
 
@@ -137,7 +137,8 @@ pub struct Setting {
     pub key: String,
     /// The value as text, or [`REDACTED`] for a secret.
     pub value: String,
-    /// The source location of the value, or `None` if the default is used.
+    /// The file position or environment variable that set the value, or `None` if the default is
+    /// used.
     pub origin: Option<Origin>,
 }
 
@@ -155,16 +156,16 @@ pub struct Report {
 /// The warnings, notes and effective values of a successfully decoded configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DecodeSummary {
-    /// Suspicious settings that do not prevent startup.
+    /// Warnings about suspicious configuration settings that do not prevent startup.
     pub warnings: Vec<Problem>,
-    /// Informational notes about keys that are accepted but not needed.
+    /// Informational notes about configuration keys that are accepted but not needed.
     pub notes: Vec<Problem>,
-    /// Every effective value, sorted by key.
+    /// The value in effect for each configuration key, including defaults, sorted by key.
     pub settings: Vec<Setting>,
 }
 
 impl Report {
-    /// Creates an empty report with the given policy for unknown keys.
+    /// Creates an empty report of configuration problems, with the given policy for unknown keys.
     pub fn new(on_unknown_keys: OnUnknownKeys) -> Self {
         Self {
             on_unknown_keys,
@@ -172,14 +173,14 @@ impl Report {
         }
     }
 
-    /// Makes keys match in any letter case, as Fabric's do. If a key is given in several spellings,
-    /// one is used and the others count as unknown.
+    /// Makes configuration keys match in any letter case, as Fabric's do. If a key is given in
+    /// several spellings, one is used and the others count as unknown.
     pub fn ignoring_case(mut self) -> Self {
         self.ignores_case = true;
         self
     }
 
-    /// Records an error, which makes [`Report::finish`] fail.
+    /// Records a configuration error, which makes [`Report::finish`] fail.
     pub fn add_problem(
         &self,
         origin: Option<Origin>,
@@ -189,7 +190,7 @@ impl Report {
         push_limited(&self.problems, origin, key.into(), reason.into());
     }
 
-    /// Records a warning, which does not prevent startup.
+    /// Records a warning about a configuration key. A warning does not prevent startup.
     pub fn add_warning(
         &self,
         origin: Option<Origin>,
@@ -199,7 +200,7 @@ impl Report {
         push_limited(&self.warnings, origin, key.into(), reason.into());
     }
 
-    /// Records an informational note for the operator.
+    /// Records an informational note about a configuration key, for the operator.
     pub fn add_note(
         &self,
         origin: Option<Origin>,
@@ -217,12 +218,12 @@ impl Report {
         });
     }
 
-    /// Returns whether no errors have been recorded so far.
+    /// Returns whether no configuration errors have been recorded so far.
     pub fn is_clean(&self) -> bool {
         self.problems.borrow().is_empty()
     }
 
-    /// Finishes decoding and returns the warnings, notes and effective values.
+    /// Finishes decoding the configuration and returns the warnings, notes and effective values.
     ///
     /// # Errors
     /// Returns all recorded problems if there is at least one.

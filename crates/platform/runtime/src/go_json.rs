@@ -5,17 +5,17 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-/// Builds a response with `value` as its JSON body, like Go's `json.Marshal`.
+/// Builds an HTTP response with `value` as its JSON body, like Go's `json.Marshal`.
 pub fn response(status: StatusCode, value: &impl Serialize) -> Response {
     build(status, encode(value))
 }
 
-/// Builds a response with `value` and a newline as its body, like Go's `json.Encoder`.
+/// Builds an HTTP response with `value` and a newline as its body, like Go's `json.Encoder`.
 pub fn line_response(status: StatusCode, value: &impl Serialize) -> Response {
     build(status, encode(value) + "\n")
 }
 
-/// Builds a [`line_response`] with the body `{"error": …}`, like most of Fabric's handlers.
+/// Builds an HTTP [`line_response`] with the body `{"error": …}`, like most of Fabric's handlers.
 pub fn error_response(status: StatusCode, error: impl std::fmt::Display) -> Response {
     line_response(status, &serde_json::json!({"error": error.to_string()}))
 }

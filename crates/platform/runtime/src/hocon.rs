@@ -41,13 +41,13 @@ pub const MAX_DEPTH: usize = 64;
 pub const MAX_INCLUDE_DEPTH: usize = 16;
 /// The maximum total number of files that one configuration may include.
 pub const MAX_INCLUDES: usize = 64;
-/// The maximum recursion depth when resolving substitutions. Each level of object or array nesting
-/// also counts.
+/// The maximum recursion depth when resolving HOCON `${...}` substitutions. Each level of object or
+/// array nesting also counts.
 pub const MAX_RESOLUTION_DEPTH: usize = 256;
-/// The maximum number of undefined variables that one error lists.
+/// The maximum number of undefined `${...}` variables that one configuration error lists.
 const MAX_MISSING_VARIABLES: usize = 100;
-/// The maximum work for resolving substitutions, counted as the values and characters that are
-/// visited or produced.
+/// The maximum work for resolving HOCON `${...}` substitutions, counted as the values and
+/// characters that are visited or produced.
 pub const MAX_RESOLUTION_WORK: usize = 8 * 1024 * 1024;
 
 /// An error reading or parsing a HOCON configuration, with its location and a suggested fix.
@@ -74,8 +74,8 @@ impl Error {
     }
 }
 
-/// The undefined variables found so far. They are reported together, so that the operator can fix
-/// all of them at once.
+/// The undefined `${...}` variables found so far in a configuration. They are reported together, so
+/// that the operator can fix all of them at once.
 #[derive(Default)]
 struct MissingVariables(Vec<(Origin, String, String)>);
 
@@ -196,8 +196,8 @@ enum ReadFileError {
 }
 
 impl ReadFileError {
-    /// Converts the failure into an [`Error`] at `origin`. `file_description` names the file in the
-    /// message.
+    /// Converts a failure to read a configuration file into an [`Error`] at `origin`.
+    /// `file_description` names the file in the message.
     fn into_error(self, origin: &Origin, file_description: &str) -> Error {
         match self {
             ReadFileError::Io(source) => Error {

@@ -66,16 +66,16 @@ pub fn serve_with<S, F>(
     tasks.spawn_essential("accept", listener.serve(tasks.clone(), admit));
 }
 
-/// The reason why a connection closed abnormally. The client is usually the cause.
+/// The reason why an HTTP connection closed abnormally. The client is usually the cause.
 #[derive(Debug, thiserror::Error)]
 enum ConnectionError {
     #[error(transparent)]
     Http(#[from] hyper::Error),
-    #[error("the request did not finish within the shutdown timeout")]
+    #[error("the HTTP request did not finish within the shutdown timeout")]
     DrainTimeout,
 }
 
-/// Serves one connection until the client disconnects or shutdown is requested.
+/// Serves one HTTP connection until the client disconnects or shutdown is requested.
 async fn serve_connection<S>(
     handshake: impl Future<Output = Option<(S, Router)>>,
     shutdown: &Shutdown,

@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::tasks::error_chain;
 
-/// How long a killed process may take to exit. It usually takes milliseconds, but first completes
-/// any `fsync` in progress.
+/// How long a starting server waits for a killed process to exit and release its ports and locks.
+/// Exiting usually takes milliseconds, but first completes any `fsync` in progress.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);

@@ -178,7 +178,8 @@ where
     }
 }
 
-/// A limit on connections, at which a new connection evicts the oldest. Clones share the slots.
+/// A limit on a set of connections, such as pending handshakes. When it is reached, a new
+/// connection evicts the oldest. Clones share the limit and the connections that count towards it.
 ///
 /// `T` is the state of a connection that decides whether it may be evicted.
 #[derive(Debug, Clone)]
@@ -194,7 +195,7 @@ struct Occupied<T> {
     by_id: BTreeMap<u64, (T, CancellationToken)>,
 }
 
-/// One connection's place in [`Slots`]. Dropping it frees the place.
+/// A permit for one open connection under the connection limit [`Slots`]. Dropping it releases it.
 #[derive(Debug)]
 pub struct Slot<T = ()> {
     id: u64,
@@ -202,9 +203,9 @@ pub struct Slot<T = ()> {
     occupied: Arc<Mutex<Occupied<T>>>,
 }
 
-/// The error for a connection whose [`Slot`] was given to a newer connection.
+/// The error for a connection that was closed to admit a newer one at the connection limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("evicted by a new connection: the connection limit is reached")]
+#[error("this connection was evicted by a new connection: the connection limit is reached")]
 pub struct Evicted;
 
 impl<T> Slots<T> {
@@ -220,13 +221,13 @@ impl<T> Slots<T> {
         }
     }
 
-    /// Returns the number of occupied slots.
+    /// Returns the number of open connections that count towards the limit.
     pub fn count(&self) -> usize {
         lock(&self.occupied).by_id.len()
     }
 
-    /// Takes a slot for a connection. At the limit, evicts the oldest connection whose state
-    /// satisfies `may_evict`, or returns `None` if there is no such connection.
+    /// Admits a connection under the connection limit. At the limit, evicts the oldest connection
+    /// whose state satisfies `may_evict`, or returns `None` if there is no such connection.
     pub fn try_acquire(&self, state: T, may_evict: impl Fn(&T) -> bool) -> Option<Slot<T>> {
         let mut occupied = lock(&self.occupied);
         if occupied.by_id.len() >= self.limit {
@@ -247,7 +248,7 @@ impl<T> Slots<T> {
 }
 
 impl Slots {
-    /// Takes a slot for a connection. At the limit, evicts the oldest connection.
+    /// Admits a connection under the connection limit. At the limit, evicts the oldest connection.
     pub fn acquire(&self) -> Slot {
         let slot = self.try_acquire((), |()| true);
         slot.expect("there is at least one slot, and every connection may be evicted")
@@ -255,7 +256,7 @@ impl Slots {
 }
 
 impl<T> Slot<T> {
-    /// Runs `future` and then frees the slot.
+    /// Runs `future`, such as the connection's handshake, and then frees the connection's slot.
     ///
     /// # Errors
     /// Drops `future` and returns an error if the slot is given to a newer connection.

@@ -18,7 +18,7 @@ use prometheus::{
 use crate::tasks::lock;
 
 pub use prometheus::{Histogram, IntCounter, IntGauge};
-/// Metric families, which hold one metric per combination of label values.
+/// Prometheus metric families, which hold one metric per combination of label values.
 pub mod families {
     pub use prometheus::{HistogramVec, IntCounterVec, IntGaugeVec};
 }
@@ -47,7 +47,7 @@ struct Inner {
 }
 
 impl Metrics {
-    /// Creates an empty registry.
+    /// Creates an empty Prometheus metrics registry.
     pub fn new() -> Self {
         Self::default()
     }

@@ -59,7 +59,7 @@ pub struct Health {
 }
 
 impl Health {
-    /// Creates an empty set of checks, which counts as healthy.
+    /// Creates an empty set of health checks. A process without checks counts as healthy.
     pub fn new() -> Self {
         Self::default()
     }
@@ -81,7 +81,7 @@ impl Health {
         lock(&self.checks).remove(component);
     }
 
-    /// Runs all checks concurrently, for at most five seconds, and returns each component's
+    /// Runs all health checks concurrently, for at most five seconds, and returns each component's
     /// result. A panic in a check aborts the request but not the process.
     pub async fn run(&self) -> BTreeMap<String, Result<(), String>> {
         self.run_with_timeout(CHECK_TIMEOUT).await
@@ -114,12 +114,13 @@ pub struct ReadinessReport {
     pub ready: bool,
     /// The process state as one word, such as `starting`, `active`, `standby` or `stopping`.
     pub status: String,
-    /// Additional fields of the JSON response, such as the lease holder or the time until takeover.
+    /// Additional fields of the `/readyz` JSON response, such as the lease holder or the time until
+    /// takeover.
     pub detail: Map<String, Value>,
 }
 
 impl ReadinessReport {
-    /// Creates a report without details.
+    /// Creates a `/readyz` report with only the ready flag and the status word.
     pub fn new(ready: bool, status: impl Into<String>) -> Self {
         Self {
             ready,
@@ -128,7 +129,7 @@ impl ReadinessReport {
         }
     }
 
-    /// Adds a field to the JSON response.
+    /// Adds a field to the JSON body of the `/readyz` response.
     pub fn with_detail(mut self, name: impl Into<String>, value: impl Into<Value>) -> Self {
         self.detail.insert(name.into(), value.into());
         self
@@ -210,7 +211,8 @@ pub struct Version {
     pub commit: String,
 }
 
-/// The state that the operations endpoint serves.
+/// The health checks, readiness, metrics, log levels and version that the operations HTTP endpoint
+/// serves.
 #[derive(Debug, Clone)]
 pub struct Operations {
     /// The health checks served at `/healthz`.
@@ -244,8 +246,8 @@ impl Operations {
             .with_state(Arc::new(self))
     }
 
-    /// Binds `address` and serves the endpoint until `tasks` shuts down. Returns the bound address,
-    /// including the assigned port.
+    /// Binds `address` and serves the operations HTTP endpoint until `tasks` shuts down. Returns
+    /// the bound address, including the assigned port.
     ///
     /// # Errors
     /// Returns an error if the address cannot be bound.

@@ -55,13 +55,13 @@ struct ShutdownReason {
 }
 
 impl Shutdown {
-    /// Creates a root signal on which shutdown has not been requested.
+    /// Creates a shutdown signal that has no parent and has not been triggered.
     pub fn new() -> Self {
         Self::with_token(CancellationToken::new(), None)
     }
 
-    /// Creates a child signal, which is triggered together with this signal and can also be
-    /// triggered on its own.
+    /// Creates a child shutdown signal, which is triggered together with this signal and can also
+    /// be triggered on its own.
     pub fn child(&self) -> Self {
         Self::with_token(self.inner.token.child_token(), Some(self.clone()))
     }
@@ -75,7 +75,8 @@ impl Shutdown {
         Self { inner }
     }
 
-    /// Requests shutdown on this signal and all its children. Only the first reason is kept.
+    /// Requests shutdown on this signal and all child signals created from it. Only the first
+    /// reason is kept.
     pub fn request(&self, reason: impl Into<String>) {
         self.request_with_reason(ShutdownReason {
             text: reason.into(),
@@ -125,7 +126,7 @@ impl Shutdown {
             .find_map(|signal| signal.inner.reason.get())
     }
 
-    /// Iterates from this signal up to the root.
+    /// Iterates over this shutdown signal, its parent, and so on up to the root signal.
     fn ancestors(&self) -> impl Iterator<Item = &Shutdown> {
         std::iter::successors(Some(self), |&signal| signal.inner.parent.as_ref())
     }
@@ -144,7 +145,7 @@ impl Shutdown {
         }
     }
 
-    /// Returns the root of the signal hierarchy, which shuts down the whole process.
+    /// Returns the topmost ancestor of this shutdown signal. Triggering it stops the whole process.
     pub fn root(&self) -> Shutdown {
         self.ancestors().last().unwrap_or(self).clone()
     }
@@ -203,7 +204,7 @@ pub fn error_chain(error: &dyn std::error::Error) -> String {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("task `{task}` {outcome}")]
 pub struct TaskFailure {
-    /// The task's name, prefixed with the names of its groups.
+    /// The task's name, prefixed with the names of the nested task groups that own it.
     pub task: String,
     /// How the task finished: `panicked: …`, `failed: …` or `exited unexpectedly`.
     pub outcome: String,
@@ -454,7 +455,7 @@ impl fmt::Debug for Tasks {
 }
 
 impl Inner {
-    /// Calls `visit` for this group and then for each descendant that still exists.
+    /// Calls `visit` for this task group and then for each descendant that still exists.
     fn for_each_group(self: &Arc<Self>, visit: &mut dyn FnMut(&Arc<Inner>)) {
         visit(self);
         let children: Vec<_> = lock(&self.registry)
@@ -482,7 +483,7 @@ impl Drop for Registration {
     }
 }
 
-/// Waits until a group and all its descendants have no running tasks.
+/// Waits until a task group and all its descendant groups have no running tasks.
 async fn drain(inner: Arc<Inner>) {
     loop {
         let mut groups = Vec::new();

@@ -145,7 +145,7 @@ impl LogControl {
         }
     }
 
-    /// Returns the current logging specification.
+    /// Returns the log levels currently in effect, as a logging specification.
     pub fn spec(&self) -> LogSpec {
         self.inner
             .spec
@@ -154,7 +154,7 @@ impl LogControl {
             .clone()
     }
 
-    /// Replaces the logging specification. The change applies immediately to all loggers.
+    /// Replaces the log levels with those in `spec`. The change applies immediately to all loggers.
     pub fn set(&self, spec: LogSpec) {
         let mut current = self
             .inner
@@ -169,8 +169,8 @@ impl LogControl {
         *current = spec;
     }
 
-    /// Returns the loggers in the current specification whose top-level name matches no component
-    /// that has tried to log so far. These names may be misspelt.
+    /// Returns the logger names in the current log level specification that may be misspelt: their
+    /// part before the first dot matches no component that has tried to log so far.
     pub fn unmatched_loggers(&self) -> Vec<String> {
         let filter = self.inner.filter.as_ref();
         let unmatched_loggers = filter.and_then(|filter| {
@@ -200,7 +200,7 @@ pub fn init(options: &Options) -> Result<LogControl, Error> {
     Ok(control)
 }
 
-/// Builds the subscriber that [`init`] installs, for use with
+/// Builds the `tracing` subscriber that [`init`] installs, for use with
 /// [`tracing::dispatcher::with_default`].
 ///
 /// # Errors
@@ -348,8 +348,8 @@ mod tests {
         );
     }
 
-    /// Libraries emit a trace event for every frame that they send, so disabled events must cost
-    /// nothing.
+    /// Libraries emit a trace event for every network frame that they send, so disabled events must
+    /// cost nothing.
     #[test]
     fn disabled_callsites_are_cached() {
         use tracing::Metadata;

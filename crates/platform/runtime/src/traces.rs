@@ -36,7 +36,8 @@ const MAX_BATCH_SPANS: usize = 512;
 /// How long the exporter waits for more spans before it sends a partial batch.
 const BATCH_DELAY: Duration = Duration::from_millis(500);
 
-/// The timeout for one export request. A batch is not retried after this time either.
+/// The timeout for sending one batch of trace spans to the collector, after which it is not
+/// retried.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time allowed for exporting the queued spans after shutdown is requested.
@@ -45,14 +46,15 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_RETRIES: usize = 2;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Attribute values are truncated to this many characters.
+/// The maximum length of a trace span's attribute value, in characters. Longer values are
+/// truncated.
 const MAX_ATTRIBUTE_CHARS: usize = 256;
 
 /// The URL at which an OTLP collector accepts spans.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint(Uri);
 
-/// The error returned for an invalid collector address.
+/// The error returned for an invalid address of an OpenTelemetry trace collector.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "'{text}' is not a valid collector address: {reason}; use a URL such as \
@@ -261,7 +263,8 @@ struct Exporter {
 }
 
 impl Exporter {
-    /// Exports spans until shutdown, and counts those that miss [`SHUTDOWN_TIMEOUT`] as dropped.
+    /// Exports trace spans until shutdown. Spans that are still unsent [`SHUTDOWN_TIMEOUT`] later
+    /// are counted as dropped.
     async fn run(mut self, shutdown: Shutdown) {
         let deadline = async {
             shutdown.requested().await;

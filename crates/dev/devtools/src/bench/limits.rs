@@ -23,7 +23,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-/// How long each limit is measured.
+/// How long each hardware limit (signature, disk sync and TLS rate) is measured.
 const WINDOW: Duration = Duration::from_secs(1);
 /// The record that is appended before each sync in the disk measurement.
 const RECORD: [u8; 4_096] = [0x51; 4_096];
@@ -45,8 +45,8 @@ pub(super) struct HardwareLimits {
 }
 
 impl HardwareLimits {
-    /// Measures the limits, which takes three seconds. The disk measurement writes a file in
-    /// `directory`.
+    /// Measures the machine's signature verification, disk sync and TLS rates, which takes three
+    /// seconds. The disk measurement writes a file in `directory`.
     pub(super) async fn measure(directory: &Path) -> Result<Self> {
         let path = directory.to_owned();
         let work = move || Ok::<_, anyhow::Error>((verification_rate(), sync_rate(&path)?));

@@ -37,7 +37,8 @@ pub(super) struct LoadResult<L> {
     pub(super) failed: u64,
     /// The error message of the first failed flow.
     pub(super) first_failure: Option<String>,
-    /// The sample taken at the start of the measurement window. `after` is taken at its end.
+    /// The caller's resource readings, such as CPU time, at the start of the measurement window.
+    /// `after` is taken at its end.
     pub(super) before: L,
     pub(super) after: L,
 }

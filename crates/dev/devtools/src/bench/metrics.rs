@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub(super) struct MetricsSnapshot(BTreeMap<String, f64>);
 
-/// Names of the storage histograms for the units of work per database transaction and for the
-/// transaction's duration.
+/// Names of a node's histograms of how many units of work (atomic writes) share one database
+/// transaction, and of how long the transaction takes.
 const COMMIT_UNITS: &str = "quorate_database_commit_units";
 const COMMIT_SECONDS: &str = "quorate_database_commit_seconds";
 
@@ -18,7 +18,8 @@ const WAL_FSYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CommitStats {
     pub(super) count: f64,
-    /// Total units of work in the transactions.
+    /// The number of units of work (atomic writes) that the database transactions committed
+    /// together.
     pub(super) units: f64,
     /// Total duration of the transactions, in seconds.
     pub(super) seconds: f64,

@@ -131,7 +131,8 @@ struct Report {
     #[serde(flatten)]
     settings: Settings,
     seconds: f64,
-    /// Number of messages that the reader received in blocks during the measurement.
+    /// Number of messages that the benchmark's Deliver client received in blocks during the
+    /// measurement.
     ordered: usize,
     per_second: f64,
     /// Median time from sending a message to receiving its block, in milliseconds.
@@ -146,7 +147,7 @@ struct Report {
     log_fsyncs_per_second: f64,
     /// The WAL fsync rate as a fraction of the disk's sequential fsync rate.
     share_of_sync_limit: f64,
-    /// Average number of TLS hops per message. See [`tls_copies`].
+    /// Average number of TLS connections that each message crosses. See [`tls_copies`].
     tls_copies: f64,
     /// Message bytes per second, summed over all TLS hops and excluding protocol overhead.
     tls_bytes_per_second: f64,
@@ -157,7 +158,8 @@ struct Report {
     loaded: Vec<MemoryUsage>,
 }
 
-/// For each message in the pool, the times at which its undelivered copies were sent, oldest first.
+/// For each of the benchmark's pre-signed messages, the times at which its undelivered copies were
+/// sent, oldest first.
 type SendTimes = Arc<Vec<Mutex<VecDeque<Instant>>>>;
 
 pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
@@ -373,7 +375,7 @@ fn tls_copies(orderers: usize, connections: usize, leader: usize) -> f64 {
     1.0 + forwarded + (orderers - 1) as f64 + 1.0
 }
 
-/// Repeatedly broadcasts a share of the message pool over one connection.
+/// Repeatedly broadcasts a share of the benchmark's pre-signed messages over one connection.
 struct BroadcastSender {
     pool: Arc<Vec<RawEnvelope>>,
     send_times: SendTimes,

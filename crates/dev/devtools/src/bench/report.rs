@@ -94,7 +94,7 @@ pub(super) struct CpuUsage {
 pub(super) struct NodeCommits {
     node: String,
     per_second: f64,
-    /// Mean number of units of work per database transaction (group commit).
+    /// Mean number of units of work (atomic writes) that share one database transaction.
     mean_units: f64,
     mean_millis: f64,
 }
@@ -186,7 +186,7 @@ impl fmt::Display for ScenarioReport {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Balances {
     pub(super) correct: bool,
-    /// The total issued by completed flows.
+    /// The total cash that the benchmark's completed flows issued, in minor currency units.
     pub(super) issued: i64,
     pub(super) paid: i64,
     /// The balance in PartyA's vault.

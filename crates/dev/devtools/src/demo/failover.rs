@@ -51,7 +51,7 @@ const WAIT_INTERVAL: Duration = Duration::from_millis(1500);
 /// Timeout for PartyB's active instance to start the responder flow of a payment.
 const FLOW_START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The resource name of the lease that the two instances share.
+/// The name under which the database stores the lease that selects PartyB's active instance.
 const LEASE_RESOURCE: &str = "node";
 
 /// The amount that PartyA issues. This and the following payment amounts are in minor currency
@@ -61,7 +61,8 @@ const PAID: i64 = 1_000;
 const PAID_DURING_FAILOVER: i64 = 500;
 const PAID_BACK: i64 = 200;
 
-/// Adds PartyB to the network `plan` and runs the demo, behind HAProxy if `balanced` is set.
+/// Adds PartyB to the network `plan` and runs the failover demo, behind HAProxy if `balanced` is
+/// set.
 pub(super) async fn run(
     mut plan: NetworkSpec,
     balanced: bool,
@@ -119,7 +120,7 @@ pub(super) async fn run(
     ))
 }
 
-/// The active instance of PartyB and the lease generation that it holds.
+/// The active instance of PartyB and its lease generation, which increases at every takeover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct ActiveInstance {
     label: &'static str,
@@ -135,7 +136,7 @@ struct CompletedPayment {
     served_by: [ActiveInstance; 2],
 }
 
-/// An expected change of the lease holder, with its cause.
+/// An expected change of which instance holds the lease and is therefore active, with its cause.
 struct LeaseChange {
     new_holder: &'static str,
     reason: &'static str,
@@ -268,7 +269,8 @@ impl FailoverDemo {
         })
     }
 
-    /// Prints the lease stored in the database and checks its holder and generation.
+    /// Prints the database lease that selects the active instance, and checks its holder and its
+    /// generation, which increases at every takeover.
     async fn check_lease(&mut self) -> Result<()> {
         let lease = lease::current(&self.store, LEASE_RESOURCE).await?;
         let lease = lease.context("PartyB has no lease")?;

@@ -15,13 +15,13 @@ use super::FLOW_TIMEOUT;
 /// Interval between two polls of the node. It determines the precision of the recorded times.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The period during which one instance responded under one lease generation.
+/// The period during which one node instance was active and responded, between two takeovers.
 #[derive(Debug, Clone)]
 pub(super) struct LeaseTerm {
     pub(super) generation: u64,
     /// The instance name reported by the node, consisting of `machineName` and the base directory.
     pub(super) instance: String,
-    /// When the first response of this term arrived.
+    /// When the node instance first responded after it became active.
     pub(super) first_response: Instant,
     pub(super) last_response: Instant,
 }
@@ -65,12 +65,13 @@ impl InstanceMonitor {
         Self { terms, _task: task }
     }
 
-    /// Returns the terms observed so far, oldest first.
+    /// Returns the observed periods in which one node instance was active, oldest first.
     pub(super) fn terms(&self) -> Vec<LeaseTerm> {
         self.terms.borrow().clone()
     }
 
-    /// Waits until more than `known_terms` terms have been observed, and returns the latest.
+    /// Waits until more than `known_terms` periods with one active node instance have been
+    /// observed, and returns the latest.
     pub(super) async fn wait_for_new_term(&mut self, known_terms: usize) -> Result<LeaseTerm> {
         let new_term = self.terms.wait_for(|terms| terms.len() > known_terms);
         let terms = timeout(FLOW_TIMEOUT, new_term).await.with_context(|| {

@@ -41,7 +41,7 @@ impl Timeline {
         println!("{:>2}. {title}", self.steps);
     }
 
-    /// Returns the number of the current step.
+    /// Returns the number of the demo step that is being printed.
     pub(super) fn step(&self) -> u32 {
         self.steps
     }

@@ -16,7 +16,7 @@ use super::{DatabaseLocation, Ports, Program, client_options, read_logs, run, wr
 use crate::http;
 use crate::process::Process;
 
-/// Timeout for an instance to change its role or to exit.
+/// Timeout for a node instance to become active or standby, or to exit.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The file in the base directory to which the process's output is appended.
 const CONSOLE_FILE: &str = "console.log";
@@ -32,13 +32,13 @@ pub struct LocalNode {
     pub organisation: &'static str,
     /// The organisation, followed by a number if the node has several instances: `PartyB-2`.
     pub label: String,
-    /// Whether this is the first instance of its node.
+    /// Whether this is the first of its node's instances, which starts before the standbys.
     pub is_first: bool,
     /// The node's legal name.
     pub name: X500Name,
-    /// The instance's own ports, which peers may reach through a proxy.
+    /// The ports on which this node instance listens. Peers may reach them through a proxy.
     pub ports: Ports,
-    /// The base directory.
+    /// The node instance's base directory, which contains its `node.conf`.
     pub directory: PathBuf,
     /// The text of `node.conf` as first generated, before any call of `configure`.
     pub configuration: String,
@@ -52,7 +52,7 @@ pub struct LocalNode {
 pub(super) struct NodeProcess {
     program: Program,
     child: Process,
-    /// The status of an exit that [`LocalNode::wait_for_exit`] has not returned yet.
+    /// The exit status of the node's process, until [`LocalNode::wait_for_exit`] has returned it.
     exit_status: Option<ExitStatus>,
     suspended: bool,
 }
@@ -69,12 +69,13 @@ impl NodeProcess {
 }
 
 impl LocalNode {
-    /// Returns the name under which the instance holds the lease.
+    /// Returns the name under which this node instance holds the database lease that makes it
+    /// active.
     pub fn instance_name(&self) -> String {
         format!("{}:{}", self.label, self.directory.display())
     }
 
-    /// Writes the configuration with which the next process starts.
+    /// Writes the `node.conf` that this node instance uses from its next start.
     pub fn configure(&self, text: &str) -> Result<()> {
         write_file(&self.directory.join("node.conf"), text)
     }
@@ -118,7 +119,7 @@ impl LocalNode {
         self.wait_until_active().await
     }
 
-    /// Starts the process and waits until it is a standby and knows the lease holder.
+    /// Starts the node instance and waits until it is a standby and knows which instance is active.
     pub async fn start_standby(&mut self) -> Result<Duration> {
         self.spawn()?;
         self.wait_for_readiness("a standby", |status, report| {
@@ -194,7 +195,7 @@ impl LocalNode {
         .await
     }
 
-    /// Waits until the instance reports `role`. Returns the time waited.
+    /// Waits until the node instance reports `role`, such as standby. Returns the time waited.
     pub async fn wait_for_role(&mut self, role: &str) -> Result<Duration> {
         self.wait_for_readiness(role, |_, report| report["status"] == role)
             .await

@@ -12,10 +12,10 @@ use quorate_testkit::postgres::{self, Postgres};
 /// machine.
 pub const RPC_USER: &str = "demo";
 
-/// The legal name of a notary that has workers.
+/// The legal name of the notary service when several worker nodes provide it.
 const NOTARY_SERVICE: &str = "O=Notary Service, L=Zurich, C=CH";
 
-/// Returns a command that runs the given subcommand of `quorate`.
+/// A function that returns a command to run the given subcommand of `quorate`.
 pub type Program = fn(&str) -> Command;
 
 /// The database engine of a local network's nodes.
@@ -74,12 +74,12 @@ pub struct NodeSpec {
     /// Extra `mutualExclusionConfiguration` settings, one entry per instance. A node with a single
     /// instance does not use mutual exclusion.
     pub instances: Vec<&'static str>,
-    /// The lease renewal interval.
+    /// How often the node's active instance renews the database lease that keeps it active.
     pub update_interval: Duration,
-    /// The time after which a lease expires. The default is longer than every test timeout, so
-    /// that a takeover never results from expiry.
+    /// The time after which the active instance's lease expires and a standby may take over. The
+    /// default is longer than every test timeout, so that a takeover never results from expiry.
     pub wait_interval: Duration,
-    /// The P2P ports of a proxy, load balancer or firewall, advertised instead of the instances'.
+    /// The P2P ports of a proxy, load balancer or firewall that the node advertises as its address.
     pub advertised: Option<Vec<u16>>,
     /// Text appended to the configuration of each instance.
     pub extra_config: String,
@@ -91,7 +91,8 @@ impl NodeSpec {
         Self::hot_cold(organisation, &[""])
     }
 
-    /// Describes a node with one instance per entry of `instances`. See [`Self::instances`].
+    /// Describes a node with an active instance and standbys, one instance per entry of
+    /// `instances`. See [`Self::instances`].
     pub fn hot_cold(organisation: &'static str, instances: &[&'static str]) -> Self {
         Self {
             organisation,
@@ -107,7 +108,7 @@ impl NodeSpec {
         }
     }
 
-    /// Sets the time after which the node's lease expires.
+    /// Sets the time after which the active instance's lease expires and a standby may take over.
     pub fn with_wait_interval(mut self, interval: Duration) -> Self {
         self.wait_interval = interval;
         self

@@ -38,7 +38,7 @@ pub(crate) struct FailoverLoad {
     pub(crate) kill_after: usize,
 }
 
-/// What the client observed during a [`FailoverLoad`].
+/// What a Broadcast client observed while the leader was killed under load ([`FailoverLoad`]).
 pub(crate) struct FailoverOutcome {
     /// For each message, whether the orderer returned SUCCESS.
     acknowledged: Vec<bool>,

@@ -1,6 +1,6 @@
 //! Generates what a local cluster needs before it starts: keys, certificates, `configtx.yaml` and
-//! genesis blocks. The names are those of Fabric's recorded fixtures, so that an orderer can run
-//! with either set of keys.
+//! genesis blocks. Organisation and host names match those in the test fixtures recorded from
+//! Fabric, so that an orderer can run with either set of keys.
 
 use std::fs;
 use std::path::Path;

@@ -56,7 +56,7 @@ impl Ports {
 pub struct LocalOrderer {
     /// The orderer's name: `orderer0`, `orderer1` and so on.
     pub label: String,
-    /// The ports that the initial configuration names.
+    /// The ports on which the orderer listens, as written to its initial `orderer.yaml`.
     pub ports: Ports,
     /// The port that the channel configuration lists. It differs from the general port if the
     /// orderer is behind a proxy.
@@ -230,7 +230,7 @@ impl LocalOrderer {
         bail!(self.timeout_message("start serving"))
     }
 
-    /// Describes a timeout, with the end of the orderer's log.
+    /// Builds the error message for a timed-out wait on this orderer, with the end of its log.
     pub(super) fn timeout_message(&self, action: &str) -> String {
         let (label, seconds) = (&self.label, TIMEOUT.as_secs());
         let output = self.process.output_tail();

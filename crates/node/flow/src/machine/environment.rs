@@ -1,4 +1,4 @@
-//! The settings, budgets and outputs that all flows of a machine share.
+//! The settings, resource budgets and output actions that all flows of a node share.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,9 +30,9 @@ pub(super) struct Environment {
     pub(super) routes: BTreeMap<SessionEndpoint, FlowId>,
     /// True until all messages that were in the inbox at start-up have been delivered.
     pub(super) replaying_inbox: bool,
-    /// The time of the current event.
+    /// The time of the event that the flow state machine is handling.
     pub(super) now: Timestamp,
-    /// The actions that the current event has produced so far.
+    /// The actions for the node to perform that the event being handled has produced so far.
     pub(super) actions: Vec<Action>,
 }
 

@@ -1,5 +1,5 @@
-//! Queues for incoming messages that cannot be routed to a mailbox yet, because their responder
-//! cannot start or their flow's sessions are unknown.
+//! Queues for incoming messages that cannot be delivered to a flow yet, because their responder
+//! flow cannot start or their flow's checkpoint header is unreadable.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,8 +9,8 @@ use crate::ids::SessionId;
 use crate::mailbox::{EnqueueResult, PendingMessage};
 use crate::trace::TraceContext;
 
-/// Maximum number of incoming sessions that are held while no responder can start. Further sessions
-/// are rejected.
+/// Maximum number of incoming sessions that wait while no responder flow can start. Further
+/// sessions are rejected.
 const MAX_HELD_SESSIONS: usize = 10_000;
 
 /// An incoming message with the information needed to route it.
@@ -29,7 +29,7 @@ pub(super) struct Delivery {
 /// Incoming sessions for which no responder can start yet, each with the messages received so far.
 #[derive(Default)]
 pub(super) struct HeldSessions {
-    /// The held sessions of each peer, keyed by arrival order.
+    /// Each peer's incoming sessions that wait for a responder flow, keyed by arrival order.
     peers: BTreeMap<X500Name, BTreeMap<u64, DeliveryQueue>>,
     arrival_by_session: BTreeMap<(X500Name, SessionId), u64>,
     arrivals: u64,
@@ -44,13 +44,13 @@ impl HeldSessions {
         self.messages
     }
 
-    /// Returns true if the session of `delivery` is held.
+    /// Returns true if the session of the message `delivery` is waiting for its responder to start.
     pub(super) fn contains(&self, delivery: &Delivery) -> bool {
         let key = (delivery.sender.clone(), delivery.session);
         self.arrival_by_session.contains_key(&key)
     }
 
-    /// Adds a further message to a held session.
+    /// Adds a further message to an incoming session that is waiting for its responder to start.
     pub(super) fn append(&mut self, delivery: Delivery, limit: usize) -> EnqueueResult {
         let key = (delivery.sender.clone(), delivery.session);
         let arrival = self.arrival_by_session.get(&key);
@@ -63,8 +63,8 @@ impl HeldSessions {
         result
     }
 
-    /// Returns true if another session of `peer` can be held. For fairness, a peer may hold no more
-    /// sessions than there are free slots left, so at most about half of all slots.
+    /// Returns true if another session of `peer` may wait for a responder flow. For fairness, a
+    /// peer may use no more waiting slots than remain free, so at most about half of all slots.
     pub(super) fn has_capacity_for(&self, peer: &X500Name) -> bool {
         let held = self.peers.get(peer).map_or(0, BTreeMap::len);
         held + self.arrival_by_session.len() < MAX_HELD_SESSIONS
@@ -80,8 +80,8 @@ impl HeldSessions {
         held.insert(self.arrivals, VecDeque::from([first]));
     }
 
-    /// Returns the peer, arrival number and initiating flow name of each peer's oldest held
-    /// session.
+    /// For each peer, returns the oldest session that waits for a responder flow: the peer, the
+    /// arrival number and the name of the initiating flow.
     pub(super) fn oldest_per_peer(&self) -> impl Iterator<Item = (&X500Name, u64, &str)> {
         self.peers.iter().filter_map(|(peer, held)| {
             let (arrival, deliveries) = held.first_key_value()?;
@@ -108,8 +108,8 @@ impl HeldSessions {
     }
 }
 
-/// Appends a message to a queue of unrouted messages. The first message that exceeds a limit is
-/// replaced by an error, which ends the session.
+/// Queues a message that cannot be delivered to a flow yet. The first message that exceeds a limit
+/// is replaced by an error, which ends the session.
 pub(super) fn enqueue(
     queued: &mut DeliveryQueue,
     mut delivery: Delivery,

@@ -1,4 +1,4 @@
-//! The inputs, outputs and settings of the flow machine, as plain data.
+//! The inputs, outputs and settings of the state machine that runs all flows, as plain data.
 
 use std::error::Error;
 use std::time::Duration;
@@ -15,16 +15,16 @@ use crate::message::Envelope;
 use crate::network::MAX_BACKOFF_STEPS;
 use crate::trace::FlowTrace;
 
-/// The retry and backoff policy for host requests that fail transiently.
+/// The retry policy for transient failures of work that the node does for a flow, such as a query.
 #[derive(Debug, Clone)]
 pub struct RetryPolicy {
-    /// The number of attempts after which the flow is sent to the flow hospital.
+    /// The number of failed attempts at one request after which its flow goes to the flow hospital.
     pub attempts: u32,
-    /// The delay after the first failure.
+    /// The delay before the first retry of a flow's failed request.
     pub initial_backoff: Duration,
-    /// Each subsequent delay, as a percentage of the previous delay.
+    /// Each subsequent retry delay, as a percentage of the previous delay.
     pub growth_percent: u32,
-    /// The maximum delay between attempts.
+    /// The maximum delay between attempts at a flow's failed request.
     pub max_backoff: Duration,
     /// The retry policy for signing requests that fail because the key's HSM is unreachable.
     pub signing: SigningRetries,
@@ -34,10 +34,10 @@ pub struct RetryPolicy {
 /// [`RetryPolicy`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SigningRetries {
-    /// The number of retries after the first attempt.
+    /// The number of times that signing is retried after the first attempt fails to reach the HSM.
     pub retries: u32,
-    /// If true, a flow that exhausts its retries is sent to the flow hospital. If false, the flow
-    /// body receives an error.
+    /// If true, a flow that exhausts its signing retries is sent to the flow hospital. If false,
+    /// the flow's code receives an error.
     pub hospitalise: bool,
 }
 
@@ -72,7 +72,7 @@ impl RetryPolicy {
     }
 }
 
-/// The resource limits of the flow machine.
+/// The limits on the number of a node's flows and on the memory and storage that they use.
 #[derive(Debug, Clone)]
 pub struct Limits {
     /// The maximum number of unfinished flows, applied separately to locally started flows and to
@@ -90,8 +90,8 @@ pub struct Limits {
     /// The maximum number of pending messages in one session. If a peer sends more, the session is
     /// ended. The limit is per session, so a peer cannot crowd out a flow's other counterparties.
     pub messages_per_session: usize,
-    /// The maximum number of pending messages across all flows. A party may use no more of this
-    /// budget than remains free. If it sends more, the session is ended.
+    /// The maximum number of received messages that wait for their flows, across all flows. A party
+    /// may use no more of this budget than remains free. If it sends more, the session is ended.
     pub waiting_messages: usize,
     /// The memory budget for pending messages and suspended flows, in bytes. A party may use no
     /// more of the budget than remains free. Anything that does not fit is reloaded from the store
@@ -116,7 +116,7 @@ impl Default for Limits {
     }
 }
 
-/// An input to the flow machine.
+/// An input to the state machine that runs all flows of a node.
 #[derive(Debug)]
 pub enum Event {
     /// Starts a flow. The request must already have passed
@@ -126,9 +126,9 @@ pub enum Event {
         flow: FlowId,
         /// The name, arguments and origin of the flow.
         start: FlowStart,
-        /// The flow's trace context, if the flow is traced.
+        /// The flow's distributed tracing IDs, if the flow is traced.
         trace: Option<FlowTrace>,
-        /// 32 secret random bytes that seed the flow's entropy.
+        /// 32 secret random bytes from which the flow's random values are derived.
         seed: [u8; 32],
     },
     /// Resumes a stored flow, either at start-up before any message is delivered, or in response to
@@ -136,7 +136,7 @@ pub enum Event {
     Restore {
         /// The stored state of the flow.
         checkpoint: Box<Checkpoint>,
-        /// 32 secret random bytes that seed the flow's entropy.
+        /// 32 secret random bytes from which the flow's random values are derived.
         seed: [u8; 32],
     },
     /// Delivers a message that is durably stored in the inbox. Each message must be delivered once
@@ -144,19 +144,19 @@ pub enum Event {
     Deliver {
         /// The ID of the message in the inbox.
         inbox: InboxId,
-        /// The message. Its sender has been authenticated.
+        /// The message to deliver to a flow. Its sender has been authenticated.
         envelope: Box<Envelope>,
-        /// 32 secret random bytes that seed the responder flow, if the message starts one.
+        /// 32 secret random bytes for the random values of the responder flow, if one starts.
         seed: [u8; 32],
     },
     /// Reports that an [`Action::Load`] could not read the flow from the store.
     NotRestored {
         /// The ID of the flow that could not be loaded.
         flow: FlowId,
-        /// The reason for the failure.
+        /// The reason why the flow could not be read from the store.
         reason: String,
     },
-    /// Reports the result of an [`Action::Fetch`].
+    /// Reports the result of an [`Action::Fetch`], which loads a flow's message from the inbox.
     Fetched {
         /// The ID of the flow that needs the message.
         flow: FlowId,
@@ -165,30 +165,30 @@ pub enum Event {
         /// The message, or the reason why it could not be read.
         result: Result<Box<Envelope>, Box<dyn Error + Send + Sync>>,
     },
-    /// Reports the result of an [`Action::Execute`]. Each such action must get exactly one result,
-    /// however long it takes. Otherwise the flow never makes another request.
+    /// Reports the result of a flow's request ([`Action::Execute`]). Each request must get exactly
+    /// one result, however long it takes. Otherwise the flow never makes another request.
     HostResult {
         /// The ID of the flow that made the request.
         flow: FlowId,
-        /// The sequence number of the operation.
+        /// The position of the answered request among the flow's operations.
         sequence: u32,
-        /// The host's reply or error.
+        /// The node's reply to the flow's request, or the error.
         result: Result<Reply, HostError>,
     },
     /// Reports that the flow's latest [`Action::Commit`] is durable.
     Committed {
-        /// The ID of the flow whose step was committed.
+        /// The ID of the flow whose checkpoint was committed.
         flow: FlowId,
     },
     /// Reports that the store rejected the flow's latest [`Action::Commit`] and changed nothing. If
     /// this was the first commit of a locally started flow, the flow is discarded.
     CommitFailed {
-        /// The ID of the flow whose step was rejected.
+        /// The ID of the flow whose checkpoint the store rejected.
         flow: FlowId,
-        /// The reason for the rejection.
+        /// The reason why the store rejected the flow's checkpoint.
         reason: String,
     },
-    /// Fires the flow timers that are due: sleeps, receive timeouts and retries of host requests.
+    /// Fires the flow timers that are due: sleeps, receive timeouts and retries of failed requests.
     Tick,
     /// Kills a flow at an operator's request.
     Kill {
@@ -207,11 +207,11 @@ pub enum Event {
     },
 }
 
-/// An output of the flow machine, for the caller to carry out. The actions of each flow must be
-/// carried out in order.
+/// Work that the state machine that runs all flows asks its caller to do. The actions of each flow
+/// must be carried out in order.
 #[derive(Debug, PartialEq)]
 pub enum Action {
-    /// Commit the step atomically, and then send its outgoing messages.
+    /// Commit a flow's checkpoint and other changes atomically, then send the flow's messages.
     Commit(Box<StepCommit>),
     /// Delete a message from the inbox and queue the optional reply, in a single commit.
     Discard {
@@ -220,14 +220,14 @@ pub enum Action {
         /// The message to send back to the sender, if any.
         reply: Option<Box<Envelope>>,
     },
-    /// Perform a flow's host request and report the result with [`Event::HostResult`].
+    /// Perform a flow's request, such as signing, and report the result with [`Event::HostResult`].
     Execute {
         /// The ID of the flow that makes the request.
         flow: FlowId,
-        /// The sequence number of the operation. Together with the flow ID, it forms the request's
-        /// idempotency key.
+        /// The position of the request among the flow's operations. Together with the flow ID, it
+        /// forms the request's idempotency key.
         sequence: u32,
-        /// The request to perform.
+        /// The flow's request for the node to perform, such as signing or a vault query.
         request: HostRequest,
     },
     /// Load the flow from the store and report the result with [`Event::Restore`] or
@@ -264,7 +264,7 @@ pub enum FlowStartError {
     InvalidArguments {
         /// The requested flow name.
         class: String,
-        /// The deserialisation error.
+        /// The error from deserialising the flow's arguments.
         reason: String,
     },
     /// The node is in draining mode.
@@ -281,18 +281,18 @@ pub enum FlowStartError {
     },
 }
 
-/// The retry status of a flow's host request that has failed transiently. See [`RetryPolicy`].
+/// The retry status of a flow's request to the node that failed transiently. See [`RetryPolicy`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct TransientFailure {
-    /// The kind of operation that failed.
+    /// The kind of flow operation that failed and is being retried.
     pub operation: &'static str,
-    /// The error from the most recent attempt.
+    /// The error from the most recent attempt at the flow's operation.
     pub reason: String,
-    /// The number of failed attempts so far.
+    /// The number of failed attempts at the flow's operation so far.
     pub failures: u32,
-    /// The time of the first failure.
+    /// The time at which the flow's operation first failed.
     pub since: Timestamp,
-    /// The time of the next attempt, or `None` while an attempt is in progress.
+    /// The time of the operation's next retry, or `None` while an attempt is in progress.
     pub next_attempt: Option<Timestamp>,
 }
 

@@ -60,8 +60,8 @@ pub use interface::{
 };
 use table::{Category, FlowTable};
 
-/// Maximum number of flows that one tick wakes. The rest wait for the next tick, so that many
-/// simultaneous timers do not delay other events.
+/// Maximum number of flows that one timer event wakes. The rest wait for the next event, so that
+/// many simultaneous timers do not delay other events.
 const MAX_WAKEUPS_PER_TICK: usize = 128;
 
 /// The deterministic state machine that runs all flows of a node.
@@ -69,13 +69,13 @@ pub struct Machine {
     env: Environment,
     flows: FlowTable,
     held: HeldSessions,
-    /// The budget for the number of pending messages.
+    /// The quota for the number of received messages that their flows have not processed yet.
     message_budget: Quota,
     draining: bool,
 }
 
 impl Machine {
-    /// Creates a flow machine with no flows for the node instance `owner`.
+    /// Creates the state machine that runs the flows of the node instance `owner`, with no flows.
     pub fn new(
         registry: Arc<FlowRegistry>,
         network: Arc<NetworkView>,

@@ -1,5 +1,5 @@
-//! Routes incoming messages. Each message is delivered to a flow, starts a responder, is held, or
-//! is rejected.
+//! Routes incoming messages. Each one is delivered to a flow, starts a responder flow, waits until
+//! a responder can start, or is rejected.
 
 use quorate_identity::X500Name;
 
@@ -136,7 +136,7 @@ impl Machine {
             && self.env.network.local_identity(peer).is_none()
     }
 
-    /// Returns true if a slot is available for a responder to a flow of `peer`.
+    /// Returns true if the flow limits and draining mode allow another responder for `peer`.
     fn can_start_responder(&self, peer: &X500Name, class: &str) -> bool {
         let is_local = self.env.network.local_identity(peer).is_some();
         if is_local && standard::is_system(class) {
@@ -198,16 +198,16 @@ impl Machine {
         });
     }
 
-    /// Routes messages that were held, or that were queued for a flow with an unreadable
-    /// checkpoint.
+    /// Routes again the messages that waited for a responder flow to start, or that were queued for
+    /// a flow with an unreadable checkpoint.
     pub(super) fn reroute(&mut self, deliveries: DeliveryQueue) {
         for delivery in deliveries {
             self.route(delivery);
         }
     }
 
-    /// Starts responders for held sessions while slots are available. Local sessions go first, then
-    /// those of the peers with the fewest running responders, in order of arrival.
+    /// Starts responder flows for waiting sessions while the flow limits allow. Local sessions go
+    /// first, then those of the peers with the fewest running responders, in order of arrival.
     pub(super) fn release_held(&mut self) {
         while self.held.messages() > 0 {
             let next = self

@@ -16,7 +16,7 @@ use crate::standard;
 /// load may fail without a result, so some tombstones are never consumed.
 const MAX_TOMBSTONES: usize = 1_000;
 
-/// A category of flows. Each category has its own limit, so that it cannot starve the others.
+/// A category of flows with its own limit on concurrent flows, so that it cannot starve the others.
 #[derive(Clone, Copy)]
 pub(super) enum Category {
     Started,
@@ -44,7 +44,7 @@ pub(super) struct FlowTable {
     flows: BTreeMap<FlowId, FlowInstance>,
     by_status: [usize; FlowStatus::ALL.len()],
     by_category: [usize; 4],
-    /// The number of responder flows that count against each peer.
+    /// The number of unfinished responder flows, other than system flows, that each peer started.
     by_peer: BTreeMap<X500Name, usize>,
     unreadable: usize,
     /// The wake-up times of flows, at most one per flow.
@@ -123,7 +123,7 @@ impl FlowTable {
         self.by_peer.get(peer).copied().unwrap_or_default()
     }
 
-    /// Returns true if the header of any flow is unreadable.
+    /// Returns true if any flow's checkpoint header, which lists its sessions, is unreadable.
     pub(super) fn has_unreadable(&self) -> bool {
         self.unreadable > 0
     }
@@ -142,8 +142,8 @@ impl FlowTable {
         }
     }
 
-    /// Accounts for one completed load of `flow`. Returns true if the flow has a tombstone, in
-    /// which case the load's result must be ignored.
+    /// Records that one load of `flow` from the store completed. Returns true if the flow finished
+    /// in the meantime, in which case the load's result must be ignored.
     pub(super) fn consume_tombstone(&mut self, flow: FlowId) -> bool {
         let Some(loads) = self.tombstones.remove(&flow) else {
             return false;

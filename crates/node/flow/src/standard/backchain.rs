@@ -15,11 +15,11 @@ use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
 
-/// Maximum number of backchain transactions that one exchange transfers.
+/// Maximum number of backchain transactions that are transferred with one transaction.
 pub const MAX_DEPENDENCIES: usize = 20_000;
 
-/// Maximum number of bytes that one exchange transfers. The limit applies separately to backchain
-/// transactions and to attachments.
+/// Maximum number of bytes that are transferred with one transaction. The limit applies separately
+/// to its backchain transactions and to attachments.
 pub const MAX_DEPENDENCY_BYTES: usize = 64 * 1024 * 1024;
 
 /// Maximum number of transaction IDs in one backchain request.
@@ -31,8 +31,8 @@ const MAX_DELIVERY_BYTES: usize = 4 * 1024 * 1024;
 
 const WRONG_TYPE: &str = "received a different type of message";
 
-/// A message of the transaction exchange protocol. The order of the variants is part of the wire
-/// format.
+/// A message of the protocol that sends a transaction and its backchain to a peer. The order of the
+/// variants is part of the wire format.
 #[derive(BorshSerialize, BorshDeserialize)]
 enum ExchangeMessage {
     Offer(SignedTransaction),

@@ -171,8 +171,8 @@ async fn distribute_final(
     accepted
 }
 
-/// Records a transaction as in flight. Unrequired signatures are removed first, because a peer
-/// could otherwise add signatures up to the limit and leave no space for the notary's.
+/// Records a transaction as awaiting notarisation. Unrequired signatures are removed first, because
+/// a peer could otherwise add signatures up to the limit and leave no space for the notary's.
 async fn record_in_flight(ctx: &Context, transaction: &SignedTransaction) -> Result<(), FlowError> {
     let transactions = vec![transaction.without_unrequired_signatures()];
     ctx.record(transactions, StatesToRecord::None, Finality::InFlight)

@@ -16,14 +16,14 @@ use serde::{Deserialize, Serialize};
 use crate::context::{Context, Session};
 use crate::error::FlowError;
 
-/// Maximum number of node infos in one exchange.
+/// Maximum number of node infos that a flow can introduce to a peer at a time.
 pub const MAX_INTRODUCED: usize = 100;
 
-/// Maximum total size of the node infos in one exchange, in bytes.
+/// Maximum total bytes of the node infos that a flow accepts from a peer in one introduction.
 const MAX_INFO_BYTES: usize = 4 * 1024 * 1024;
 
-/// The name of the built-in side effect through which these flows access the network map. Its
-/// argument is a [`NodeInfoRequest`].
+/// The name of the built-in side effect through which flows that exchange node infos access the
+/// network map. Its argument is a [`NodeInfoRequest`].
 pub const NODE_INFOS: &str = "quorate.NodeInfos";
 
 /// A request from a flow to its node's network map. Nodes are identified by legal name.

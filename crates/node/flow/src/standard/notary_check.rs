@@ -14,7 +14,7 @@ use crate::standard::recovery::build_probe;
 /// The maximum accepted clock skew between this node and the notary.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(3600);
 
-/// The response timeout that applies if the caller does not specify one.
+/// How long the notary health check waits for a response, unless the caller sets a timeout.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A flow that asks a notary to sign a dummy transaction and reports the round-trip time.
@@ -26,7 +26,7 @@ pub struct CheckNotary {
     /// The legal name of the notary node to check. If omitted, any node of the notary may respond.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<X500Name>,
-    /// The response timeout, in seconds. Defaults to 300.
+    /// How long to wait for the notary's response, in seconds. Defaults to 300.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_seconds: Option<u64>,
 }

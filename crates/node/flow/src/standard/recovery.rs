@@ -1,5 +1,5 @@
-//! Recovers in-flight transactions whose initiator never reported the outcome, for example because
-//! an operator killed its flow.
+//! Recovers in-flight transactions (recorded but not final) whose initiator never reported the
+//! outcome, for example because an operator killed its flow.
 //!
 //! The node sends the notary a probe transaction that uses the in-flight transaction's inputs as
 //! reference states. If the inputs are consumed, the notary's rejection names the consuming
@@ -24,22 +24,22 @@ use crate::journal::SignaturePolicy;
 use crate::standard::notarise::notarise_within;
 use crate::standard::signatures::add_signatures;
 
-/// How long after the end of its time window an unnotarised transaction is considered void. The
-/// margin allows for delayed requests and clock skew.
+/// How long after the end of its time window an unnotarised transaction is considered impossible to
+/// notarise. The margin allows for delayed requests and clock skew.
 const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(3600);
 
-/// The timeout for a notary's response during recovery. Recovery can be repeated later.
+/// How long the recovery of an unfinalised transaction waits for the notary. It can be repeated.
 const NOTARY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The outcome of recovering an in-flight transaction.
+/// The outcome of recovering a transaction that was recorded but never became final.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum FinalityOutcome {
     /// The notary has signed the transaction, and it is recorded as final.
     Final,
-    /// The transaction can never be notarised, and its in-flight record is deleted.
+    /// The transaction can never be notarised, so this node has deleted its provisional record.
     Void,
-    /// The transaction is not known to be notarised but still could be, so it remains in flight.
+    /// The transaction is not known to be notarised but still could be, so it is kept as not final.
     InFlight,
 }
 
@@ -66,8 +66,8 @@ impl Contract for ProbeContract {
     }
 }
 
-/// Builds and signs a probe transaction with a dummy output. `builder` supplies the reference
-/// states or time window that make notarisation necessary.
+/// Builds and signs a dummy transaction with which a node queries or tests a notary. `builder`
+/// supplies the reference states or time window that make notarisation necessary.
 pub(super) async fn build_probe(
     ctx: &Context,
     builder: TransactionBuilder,
@@ -100,8 +100,8 @@ pub(super) async fn build_probe(
     add_signatures(&unsigned, vec![signature])
 }
 
-/// Determines and records the outcome of an in-flight transaction. Also returns the transaction if
-/// it is final.
+/// Determines whether a recorded but not final transaction was notarised, and records the outcome.
+/// Also returns the transaction if it is final.
 pub(super) async fn resolve_in_flight(
     ctx: &Context,
     transaction: &SignedTransaction,
@@ -132,7 +132,7 @@ pub(super) async fn resolve_in_flight(
     }
 }
 
-/// Queries the notary for the outcome of an in-flight transaction.
+/// Asks the notary whether a transaction that is recorded but not final has been notarised.
 async fn query_outcome(
     ctx: &Context,
     transaction: &SignedTransaction,
@@ -185,12 +185,12 @@ async fn outcome_by_time_window(
     })
 }
 
-/// A flow that determines and records the outcome of in-flight transactions.
+/// A flow that finds and records whether transactions that are not final were notarised.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct RecoverFinality {
-    /// The transaction to recover. If omitted, the flow recovers transactions that have been in
-    /// flight for at least ten minutes.
+    /// The transaction to recover. If omitted, the flow recovers transactions that were recorded
+    /// at least ten minutes ago and are still not final.
     #[serde(default)]
     pub transaction: Option<TxId>,
     /// If true, recovery also notarises transactions never submitted to the notary. All other
@@ -199,7 +199,7 @@ pub struct RecoverFinality {
     pub force: bool,
 }
 
-/// The result of recovering one in-flight transaction.
+/// The result of recovering one transaction that was recorded but not final.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RecoveryResult {
@@ -212,8 +212,8 @@ pub struct RecoveryResult {
     pub error: Option<String>,
 }
 
-/// Bulk recovery skips transactions that have been in flight for less than this time, because they
-/// are probably still being finalised.
+/// Recovery of all unfinalised transactions skips those that have been recorded for less than this
+/// time, because they are probably still being finalised.
 const MIN_IN_FLIGHT_AGE: Duration = Duration::from_secs(600);
 
 impl Flow for RecoverFinality {

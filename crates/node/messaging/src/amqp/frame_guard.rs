@@ -20,28 +20,28 @@ use quorate_runtime::tasks::lock;
 pub(crate) const MAX_FRAME_BYTES: usize = 64 * 1024;
 /// Maximum nesting depth of AMQP values in a frame. Messaging itself needs five levels.
 const MAX_DEPTH: usize = 16;
-/// Maximum range of deliveries in one disposition, which equals the number that can be unsettled.
-/// The AMQP library searches for each delivery in the range.
+/// Maximum number of deliveries that one AMQP disposition (acknowledgement) may cover, which equals
+/// the number that can be unacknowledged. The AMQP library searches for each delivery in the range.
 const MAX_DISPOSITION_RANGE: u32 = CREDIT;
-/// Maximum size in bytes of a transfer performative, excluding the payload. It holds only numbers,
-/// flags and a delivery tag of at most 32 bytes.
+/// Maximum size in bytes of an AMQP transfer performative, excluding the payload. It holds only
+/// numbers, flags and a delivery tag of at most 32 bytes.
 const MAX_TRANSFER_FIELDS_BYTES: usize = 256;
-/// Minimum average size in bytes of the frames of a multi-frame message. The AMQP library keeps
-/// each part together with its read buffer, so tiny parts would use many times their size in
+/// Minimum average size in bytes of the frames of a multi-frame AMQP message. The AMQP library
+/// keeps each part together with its read buffer, so tiny parts would use many times their size in
 /// memory.
 const MIN_AVERAGE_PART_BYTES: u64 = 2048;
-/// Number of frames of a message that are exempt from the minimum average size.
+/// Number of frames of an AMQP message that are exempt from the minimum average frame size.
 const MAX_SMALL_PARTS: u64 = 64;
 /// Maximum size of a SASL frame in bytes, as set by the AMQP standard.
 const MAX_SASL_FRAME_BYTES: usize = 512;
-/// The shortest idle timeout in milliseconds that a peer may announce. It limits the heartbeat rate
-/// that a peer can demand.
+/// The shortest AMQP idle timeout in milliseconds that a peer may announce. It limits the heartbeat
+/// rate that a peer can demand.
 const MIN_IDLE_MILLIS: u32 = 200;
-/// The link credit that a receiver grants: the number of messages that a peer may send before this
-/// node has consumed them.
+/// The AMQP link credit that a receiver grants: the number of messages that a peer may send before
+/// this node has consumed them.
 pub(crate) const CREDIT: u32 = 1024;
-/// Maximum total size in bytes of complete, unconsumed messages. Above it, the socket is not read
-/// (backpressure).
+/// Maximum total size in bytes of complete, unconsumed messages buffered on one connection. Above
+/// it, the socket is not read (backpressure).
 const READ_AHEAD_BYTES: u64 = 32 * 1024 * 1024;
 
 const FRAME_HEADER_BYTES: usize = 8;
@@ -66,7 +66,7 @@ pub(crate) struct ProtocolError(&'static str);
 
 type GuardResult<T> = Result<T, ProtocolError>;
 
-/// The local node's role on a connection.
+/// Whether the local node sends or receives messages on an AMQP connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
     /// This node opened the connection and sends messages.
@@ -88,7 +88,7 @@ struct BufferedMessages {
 }
 
 impl ReadAhead {
-    /// Records that the oldest buffered message has been consumed.
+    /// Records that the oldest message buffered by the AMQP library has been consumed.
     pub(crate) fn take(&self) {
         let mut buffered = lock(&self.buffered);
         if let Some(size) = buffered.sizes.pop_front() {
@@ -96,8 +96,8 @@ impl ReadAhead {
         }
     }
 
-    /// Returns whether reading must stop until messages are consumed. A partly received message
-    /// does not count, because it could otherwise never be completed.
+    /// Returns whether socket reads must pause until buffered messages are consumed. A partly
+    /// received message does not count, because it could otherwise never be completed.
     pub(crate) fn is_full(&self) -> bool {
         lock(&self.buffered).bytes > READ_AHEAD_BYTES
     }
@@ -117,15 +117,15 @@ impl ReadAhead {
 #[derive(Debug)]
 pub(crate) struct FrameGuard {
     side: Side,
-    /// Maximum size in bytes of an encoded message, as announced when the link was attached.
+    /// Maximum size in bytes of an encoded message, as announced when the AMQP link was attached.
     max_message: u64,
-    /// The tracker of buffered messages. It is `None` in a relay, whose receiver validates the
-    /// bytes again.
+    /// The sizes of the messages that the AMQP library has buffered. `None` in a firewall, which
+    /// only relays frames to a node that validates them again.
     read_ahead: Option<Arc<ReadAhead>>,
     protocol_headers: u8,
     opened: bool,
     has_session: bool,
-    /// The peer's handle for the connection's only link.
+    /// The AMQP handle (a number) that the peer assigned to the connection's only link.
     link: Option<u32>,
     detached: bool,
     /// The progress of the message whose frames are currently arriving.
@@ -147,8 +147,8 @@ impl FrameGuard {
         }
     }
 
-    /// Creates a guard for a relay, which validates frames without modifying them. Link credit is
-    /// enforced by the final receiver.
+    /// Creates an AMQP frame validator for a firewall, which relays frames without modifying them.
+    /// Link credit is enforced by the final receiver.
     pub(crate) fn relay(side: Side, max_message: u64) -> Self {
         Self {
             side,
@@ -163,9 +163,9 @@ impl FrameGuard {
         }
     }
 
-    /// Validates the complete frames at the start of `bytes` and returns their total length. The
-    /// remaining bytes are an incomplete frame, which the caller must pass again together with more
-    /// data.
+    /// Validates the complete AMQP frames at the start of `bytes` and returns their total length.
+    /// The remaining bytes are an incomplete frame, which the caller must pass again together with
+    /// more data.
     ///
     /// This may modify the idle timeout in an open frame. See [`FrameGuard::check_open`].
     pub(crate) fn check(&mut self, bytes: &mut [u8]) -> GuardResult<usize> {
@@ -272,7 +272,7 @@ impl FrameGuard {
         }
     }
 
-    /// Validates an open frame, and halves its idle timeout on the sending side.
+    /// Validates an AMQP `open` frame, and halves its idle timeout on the sending side.
     ///
     /// The AMQP library's client sends heartbeats at exactly the announced idle timeout, while a
     /// server built on the same library closes the connection after exactly that time, so any delay
@@ -359,8 +359,8 @@ impl FrameGuard {
     }
 }
 
-/// Validates the sections in the first frame of a message, and returns the number of body bytes
-/// that follow `payload`. The body must be a single data section at the end, and all earlier
+/// Validates the sections in the first frame of an AMQP message, and returns the number of body
+/// bytes that follow `payload`. The body must be a single data section at the end, and all earlier
 /// sections must be in the first frame.
 fn check_sections(payload: &[u8]) -> GuardResult<u64> {
     let mut offset = 0;
@@ -392,12 +392,12 @@ pub(crate) struct Performative {
     end: usize,
 }
 
-/// Maximum number of fields in a performative. The longest standard one, attach, has 14.
+/// Maximum number of fields in an AMQP performative. The longest standard one, attach, has 14.
 const MAX_FIELDS: usize = 16;
 
 impl Performative {
-    /// Parses the performative at the start of a frame body, and returns its descriptor code and
-    /// fields.
+    /// Parses the AMQP performative at the start of a frame body, and returns its descriptor code
+    /// and fields.
     pub(crate) fn read(body: &[u8]) -> GuardResult<(u8, Self)> {
         let (code, start) = descriptor(body, 0)?;
         let (count, mut offset, end) = match body.get(start) {
@@ -453,7 +453,8 @@ impl Performative {
         }
     }
 
-    /// Returns the field at `index` if it is an unsigned byte, such as the code of a SASL outcome.
+    /// Returns the AMQP field at `index` if it is an unsigned byte, such as the code of a SASL
+    /// outcome.
     pub(crate) fn ubyte(&self, body: &[u8], index: usize) -> Option<u8> {
         let (start, end) = self.range(index)?;
         match body.get(start..end)? {
@@ -486,8 +487,8 @@ fn read_u32(bytes: &[u8], offset: usize) -> GuardResult<u32> {
     Ok(u32::from_be_bytes(*chunk.ok_or(TRUNCATED)?))
 }
 
-/// Reads a numeric descriptor, and returns its code and the offset of the described value. Symbolic
-/// descriptors are valid AMQP but unused in practice, so they are rejected.
+/// Reads a numeric AMQP descriptor, and returns its code and the offset of the described value.
+/// Symbolic descriptors are valid AMQP but unused in practice, so they are rejected.
 fn descriptor(bytes: &[u8], offset: usize) -> GuardResult<(u8, usize)> {
     match (read_u8(bytes, offset)?, read_u8(bytes, offset + 1)?) {
         (0x00, 0x53) => Ok((read_u8(bytes, offset + 2)?, offset + 3)),
@@ -518,7 +519,8 @@ fn skip_value(bytes: &[u8], offset: usize, depth: usize) -> GuardResult<usize> {
     (end <= bytes.len()).then_some(end).ok_or(TRUNCATED)
 }
 
-/// Returns the end offset of a fixed-width or variable-width value with the format code `code`.
+/// Returns the end offset of a fixed-width or variable-width AMQP value with the format code
+/// `code`.
 fn skip_primitive(bytes: &[u8], offset: usize, code: u8) -> GuardResult<usize> {
     Ok(offset
         + match code >> 4 {
@@ -534,8 +536,8 @@ fn skip_primitive(bytes: &[u8], offset: usize, code: u8) -> GuardResult<usize> {
         })
 }
 
-/// Returns the element count of a list, map or array, and the offsets at which its elements start
-/// and end.
+/// Returns the element count of an AMQP list, map or array, and the offsets at which its elements
+/// start and end.
 fn extent(bytes: &[u8], offset: usize, wide: bool) -> GuardResult<(u32, usize, usize)> {
     let (count, start, end) = if wide {
         let count = read_u32(bytes, offset + 4)?;
@@ -571,8 +573,8 @@ fn skip_compound(bytes: &[u8], offset: usize, code: u8, depth: usize) -> GuardRe
     Ok(end)
 }
 
-/// Validates an array and returns its end offset. Messaging uses arrays only for symbols, so arrays
-/// of lists or of arrays are rejected.
+/// Validates an AMQP array and returns its end offset. Messaging uses arrays only for symbols, so
+/// arrays of lists or of arrays are rejected.
 fn skip_array(bytes: &[u8], offset: usize, code: u8) -> GuardResult<usize> {
     if !matches!(code, 0xe0 | 0xf0) {
         return Err(ProtocolError("a value of unknown type"));
@@ -609,7 +611,7 @@ mod tests {
         [&size.to_be_bytes()[..], &[2, kind, 0, 0], body].concat()
     }
 
-    /// Encodes a performative from already encoded fields.
+    /// Encodes an AMQP performative from already encoded fields.
     fn performative(code: u8, fields: &[&[u8]]) -> Vec<u8> {
         let content = fields.concat();
         let mut bytes = vec![0x00, 0x53, code, 0xd0];
@@ -642,8 +644,8 @@ mod tests {
         frame(FRAME_TYPE_AMQP, &body)
     }
 
-    /// Runs a guard over an open, a begin and an attach frame followed by `more`. Returns the
-    /// number of bytes left unchecked.
+    /// Runs the frame validator over AMQP open, begin and attach frames followed by `more`. Returns
+    /// the number of bytes left unchecked.
     fn after_attach(side: Side, more: &[Vec<u8>]) -> GuardResult<usize> {
         let mut bytes = [AMQP_HEADER.to_vec(), open(), amqp(BEGIN, &[]), attach()].concat();
         bytes.extend_from_slice(&more.concat());
@@ -792,8 +794,8 @@ mod tests {
     }
 
     proptest! {
-        /// The guard never panics, and its result does not depend on how the input is split into
-        /// reads.
+        /// The AMQP frame validator never panics, and its result does not depend on how the input
+        /// is split into reads.
         #[test]
         fn result_is_independent_of_chunking(
             bodies in prop::collection::vec(
@@ -834,7 +836,7 @@ mod tests {
             }
         }
 
-        /// Skipping an arbitrary value either fails or ends within the input.
+        /// Skipping an arbitrary AMQP value either fails or ends within the input.
         #[test]
         fn skip_value_stays_in_bounds(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             if let Ok(end) = skip_value(&bytes, 0, 0) {

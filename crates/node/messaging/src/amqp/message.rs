@@ -1,4 +1,4 @@
-//! The format of the AMQP message that carries an envelope.
+//! The format of the AMQP message that carries an envelope, which is one node-to-node message.
 //!
 //! | section | field | content |
 //! |---|---|---|
@@ -34,7 +34,7 @@ pub(crate) fn address_of(name: &X500Name) -> String {
     format!("internal.peers.{}", name.sni_hash())
 }
 
-/// Wraps an encoded envelope in an AMQP message.
+/// Wraps an encoded node-to-node message (an envelope) in an AMQP message.
 pub(crate) fn pack(
     sender: &X500Name,
     recipient: &X500Name,
@@ -91,7 +91,7 @@ pub(crate) enum MalformedMessageError {
     Epoch,
 }
 
-/// Extracts the envelope and its metadata from an AMQP message.
+/// Extracts the node-to-node message (the envelope) and its metadata from an AMQP message.
 pub(crate) fn unpack(message: Message<Data>) -> Result<ReceivedMessage, MalformedMessageError> {
     let properties = message.application_properties.unwrap_or_default();
     let text = |name: &'static str| match properties.get(name) {

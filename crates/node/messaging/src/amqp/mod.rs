@@ -18,12 +18,12 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use crate::transport::sanitise;
 
-/// Capacity in frames of the AMQP library's internal channels. It exceeds the frames of a full send
-/// window, so that sending a message never waits for the socket.
+/// Capacity in frames of the AMQP library's internal channels. It exceeds the frames of the maximum
+/// number of unacknowledged messages, so that sending a message never waits for the socket.
 pub(crate) const FRAME_QUEUE_CAPACITY: usize = 4096;
 /// Timeout for the peer's part of a graceful AMQP close.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How many times a connection's idle time is checked per idle timeout.
+/// How many times, within one idle timeout, an AMQP connection is checked for inactivity.
 const IDLE_CHECKS_PER_TIMEOUT: u32 = 8;
 
 /// Returns the timer for checking a connection's idle time.

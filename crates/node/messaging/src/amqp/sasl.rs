@@ -35,7 +35,7 @@ pub(crate) enum SaslError {
 
 /// Authenticates with SASL EXTERNAL, which uses the identity in the TLS certificate. The AMQP
 /// library supports this mechanism only on TLS connections that it opens itself, which would bypass
-/// the frame guard.
+/// Quorate's validation of incoming AMQP frames.
 pub(crate) async fn authenticate(stream: &mut GuardedStream) -> Result<(), SaslError> {
     stream.write_all(&SASL_HEADER).await?;
     stream.flush().await?;
@@ -62,7 +62,7 @@ pub(crate) async fn authenticate(stream: &mut GuardedStream) -> Result<(), SaslE
     }
 }
 
-/// Reads the next SASL frame and returns its body. The frame guard has already checked the frame.
+/// Reads the next SASL frame and returns its body. The underlying stream has already validated it.
 async fn sasl_frame(stream: &mut GuardedStream) -> Result<Vec<u8>, SaslError> {
     let mut header = [0; 8];
     stream.read_exact(&mut header).await?;

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use super::frame_guard::{FrameGuard, ReadAhead, Side};
 use crate::transport::BoxStream;
 
-/// Number of bytes per read from TLS, which is the size of one TLS record.
+/// Number of bytes per read from a TLS stream, which is the size of one TLS record.
 const READ_CHUNK_BYTES: usize = 16 * 1024;
 
 /// A handle for monitoring and aborting a stream that the AMQP library owns. Dropping it aborts the
@@ -83,12 +83,12 @@ impl Drop for StreamMonitor {
     }
 }
 
-/// The TLS stream that is given to the AMQP library. It passes all input through the frame guard.
+/// The TLS stream that is given to the AMQP library. It validates every incoming frame.
 pub(crate) struct GuardedStream {
     tls: BoxStream,
     guard: FrameGuard,
-    /// The input buffer. The bytes from `consumed` to `checked` are validated and ready to return,
-    /// and the rest is an incomplete frame.
+    /// The input buffer. The bytes from `consumed` to `checked` are validated and ready for the
+    /// AMQP library, and the rest is an incomplete AMQP frame.
     buffer: Vec<u8>,
     consumed: usize,
     checked: usize,
@@ -96,7 +96,8 @@ pub(crate) struct GuardedStream {
 }
 
 impl GuardedStream {
-    /// Wraps an established TLS connection, and returns the stream and its monitor.
+    /// Wraps an established TLS connection, and returns a stream that validates incoming AMQP
+    /// frames and a handle that can abort it.
     pub(crate) fn new(tls: BoxStream, side: Side, max_message: u64) -> (Self, StreamMonitor) {
         let read_ahead = Arc::new(ReadAhead::default());
         let state = Arc::new(SharedState {
@@ -125,7 +126,8 @@ impl GuardedStream {
         error
     }
 
-    /// Registers `waker` and then checks for an abort. In this order, no wake-up is missed.
+    /// Registers `waker` and then checks whether the connection was aborted. In this order, no
+    /// wake-up is missed.
     fn check_aborted(&self, waker: &AtomicWaker, context: &Context<'_>) -> io::Result<()> {
         waker.register(context.waker());
         if self.state.aborted.load(Ordering::Acquire) {

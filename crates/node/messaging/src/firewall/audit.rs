@@ -25,7 +25,7 @@ use crate::tunnel::relay::RelaySummary;
 /// Maximum number of rejected connections that are logged individually per second.
 const MAX_LOGGED_REJECTIONS_PER_SECOND: u64 = 50;
 
-/// Returns the name of a direction in the audit log and in metric labels.
+/// Returns the name of a connection's direction in the audit log and in metric labels.
 fn label(direction: Direction) -> &'static str {
     match direction {
         Direction::Inbound => "inbound",
@@ -105,13 +105,13 @@ impl AuditLog {
         }
     }
 
-    /// Returns whether failed connections from this address are excluded from the log, as is useful
-    /// for load balancer probes.
+    /// Returns whether failed connections from this address are excluded from the firewall's audit
+    /// log. Operators use this to hide load balancer probes.
     pub(super) fn is_silenced(&self, from: SocketAddr) -> bool {
         self.silenced.contains(&from.ip().to_canonical())
     }
 
-    /// Records a connection that was rejected or failed.
+    /// Records in the firewall's audit log that a peer connection was rejected or failed.
     pub(super) fn rejected(
         &self,
         direction: Direction,
@@ -154,7 +154,8 @@ impl AuditLog {
         self.write_record(fields);
     }
 
-    /// Records that a peer is connected and that its traffic is now being forwarded.
+    /// Records in the firewall's audit log that a peer has connected and its traffic is being
+    /// forwarded.
     pub(super) fn connected(
         &self,
         direction: Direction,
@@ -216,7 +217,8 @@ impl AuditLog {
 }
 
 impl AuditedConnection<'_> {
-    /// Records that the connection has closed, with its traffic volume and the reason.
+    /// Audits that a peer connection through the firewall has closed, with its traffic and the
+    /// reason.
     pub(super) fn record_disconnect(mut self, summary: &RelaySummary) {
         let (received, sent, reason) = (summary.received, summary.sent, &summary.reason);
         let audit = self.audit;

@@ -48,18 +48,18 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(8);
 /// requesting float or node.
 #[derive(Debug, thiserror::Error)]
 enum BridgeError {
-    #[error("no node with this identity is connected")]
+    #[error("no node with the requested identity is connected to the bridge")]
     NoNode,
-    #[error("the node cannot be reached")]
+    #[error("the node cannot be reached from the bridge")]
     NodeUnreachable(#[source] io::Error),
-    #[error("the node did not respond in time")]
+    #[error("the node did not respond in time to a peer connection forwarded by the bridge")]
     NodeTimeout,
     /// The node rejected the forwarded peer connection. Holds the reason that the node sent.
     #[error("{0}")]
     NodeRejected(String),
     #[error(transparent)]
     NodeResponse(#[from] FrameError),
-    /// The certificates that the node announced are unusable.
+    /// The TLS certificates that a node sent to the bridge to present to peers are unusable.
     #[error(transparent)]
     NodeIdentity(io::Error),
     #[error(transparent)]
@@ -70,9 +70,9 @@ enum BridgeError {
     Connect(#[from] ConnectError),
     #[error("the {0} proxy {1}")]
     Proxy(ProxyVersion, HostAndPort, #[source] ProxyError),
-    #[error("the TLS handshake failed")]
+    #[error("the TLS handshake failed between the bridge and the peer")]
     Tls(#[source] io::Error),
-    #[error("the connection attempt timed out")]
+    #[error("the connection attempt timed out between the bridge and the peer")]
     DialTimeout,
 }
 
@@ -87,14 +87,14 @@ pub(super) struct Bridge {
     /// Whether the float runs in this process, in which case it has already audited each inbound
     /// connection.
     has_local_float: bool,
-    /// The number of floats that are currently linked.
+    /// The number of floats that are currently connected to this bridge.
     pub(super) floats: watch::Sender<usize>,
 }
 
-/// A node instance that is linked to this bridge.
+/// A node instance to which this firewall bridge has an open control connection.
 struct Node {
-    /// Increases with each new link. If two instances of one node are linked, the newer link is
-    /// used, because the other instance has stopped or hangs.
+    /// The order in which this node connected to the bridge. If two instances of one node are
+    /// connected, the newer connection is used, because the other instance has stopped or hangs.
     link_order: u64,
     endpoint: Endpoint,
     control: Arc<Control>,
@@ -121,12 +121,12 @@ impl Bridge {
         })
     }
 
-    /// Returns the number of linked nodes.
+    /// Returns the number of node instances that are connected to this firewall bridge.
     pub(super) fn nodes(&self) -> usize {
         lock(&self.nodes).len()
     }
 
-    /// Publishes the identities that the linked nodes currently serve.
+    /// Publishes the TLS identities of the connected nodes, for the bridge to announce to floats.
     fn publish_services(&self) {
         update_services(&self.services, || {
             let nodes = lock(&self.nodes);
@@ -269,10 +269,10 @@ impl Bridge {
     }
 }
 
-/// A bridge's link to one node. It records the node's identities and dials peers for it.
+/// A bridge's link to one node. It records the node's TLS identities and dials peers for it.
 pub(super) struct NodeLink {
     pub(super) bridge: Arc<Bridge>,
-    /// The index of the node's address in the configuration.
+    /// The index of the node's address in the bridge's configured list of nodes.
     pub(super) index: usize,
     pub(super) endpoint: Endpoint,
 }
@@ -333,7 +333,7 @@ impl ControlHandler for NodeLink {
     }
 }
 
-/// A bridge's link to one float. It forwards inbound peers and signing requests to the nodes.
+/// A bridge's link to one float. It forwards inbound peers and TLS signing requests to the nodes.
 pub(super) struct FloatLink {
     pub(super) bridge: Arc<Bridge>,
 }
@@ -401,7 +401,8 @@ mod tests {
 
     use super::*;
 
-    /// A compromised float with a client handshake signature could send messages as the node.
+    /// A float must not get the node's signature for a TLS client handshake. With one, a
+    /// compromised float could send messages as the node.
     #[test]
     fn float_cannot_obtain_client_signature() {
         let (clock, _) = Clock::manual(0);

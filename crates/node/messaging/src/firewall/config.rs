@@ -30,18 +30,20 @@ pub const FILE_NAME: &str = "firewall.conf";
 const MAX_NODES: usize = 64;
 /// Maximum number of floats that one bridge can link to.
 const MAX_FLOATS: usize = 16;
-/// Default of `artemisReconnectionIntervalMin`.
+/// The default initial delay before a bridge reconnects (`artemisReconnectionIntervalMin`).
 const DEFAULT_RECONNECTION_MIN: Duration = Duration::from_secs(1);
-/// Default of `artemisReconnectionIntervalMax`. It is shorter than Corda's, because it limits how
-/// long the bridge takes to notice a node failover.
+/// The default maximum delay before a bridge reconnects (`artemisReconnectionIntervalMax`). It is
+/// shorter than Corda's, because it limits how long the bridge takes to notice a node failover.
 const DEFAULT_RECONNECTION_MAX: Duration = Duration::from_secs(10);
-/// Default of `auditServiceConfiguration.loggingIntervalSec`.
+/// The default statistics logging interval (`auditServiceConfiguration.loggingIntervalSec`).
 const DEFAULT_STATISTICS_INTERVAL: Duration = Duration::from_secs(60);
-/// Default of `outboundConfig.proxyConfig.proxyTimeoutMS`.
+/// The default timeout for connecting through a proxy
+/// (`outboundConfig.proxyConfig.proxyTimeoutMS`).
 const DEFAULT_PROXY_TIMEOUT: Duration = Duration::from_secs(10);
-/// A warning is logged if a link's certificates expire within this many days.
+/// A warning is logged if the certificates of an internal firewall link expire within this many
+/// days.
 const EXPIRY_WARNING_DAYS: i64 = 30;
-/// Maximum length of `healthCheckPhrase` in bytes.
+/// Maximum length in bytes of `healthCheckPhrase`, the text that a float echoes to health probes.
 const MAX_PHRASE_BYTES: usize = 256;
 
 /// The firewall components that a process runs (`firewallMode`).
@@ -49,9 +51,9 @@ const MAX_PHRASE_BYTES: usize = 256;
 pub enum FirewallMode {
     /// The bridge and the float run in one process.
     SenderReceiver,
-    /// Only the bridge runs, in the internal network.
+    /// This process runs only the firewall's bridge, in the internal network.
     BridgeInner,
-    /// Only the float runs, in the DMZ.
+    /// This process runs only the firewall's float, in the DMZ.
     FloatOuter,
 }
 
@@ -100,7 +102,7 @@ pub enum ConfigurationError {
     /// The file cannot be read or is not valid HOCON.
     #[error(transparent)]
     Unreadable(#[from] hocon::Error),
-    /// The configuration has missing, invalid or conflicting values.
+    /// The firewall configuration has missing, invalid or conflicting values.
     #[error(transparent)]
     Invalid(#[from] ConfigError),
 }
@@ -121,7 +123,7 @@ pub struct Configuration {
     pub bridge_inner: Option<BridgeInnerConfig>,
     /// The settings for accepting bridges. Present in `FloatOuter` mode.
     pub float_outer: Option<FloatOuterConfig>,
-    /// The backoff before a link to a node or float is reconnected.
+    /// The backoff before the bridge reconnects to a node or float.
     pub reconnect_backoff: Backoff,
     /// Timeout for the TLS handshake of an inbound connection.
     pub handshake_timeout: Duration,
@@ -191,8 +193,11 @@ pub enum LinkError {
     /// The key store or the trust store cannot be read.
     #[error(transparent)]
     Store(#[from] KeyStoreError),
-    /// The certificates in the key store fail validation against the trust store.
-    #[error("the other side of the link would not trust the certificates in {}", path.display())]
+    /// The certificates in a firewall link's key store fail validation against the trust store.
+    #[error(
+        "the other side of the firewall link would not trust the certificates in {}",
+        path.display()
+    )]
     Certificates {
         /// The path of the key store.
         path: PathBuf,
@@ -205,15 +210,17 @@ pub enum LinkError {
 /// The key store and trust store that secure a link between a bridge and a node or float.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkFiles {
-    /// The path of the key store with the link's TLS key.
+    /// The path of the key store with the TLS key for a bridge's link to a node or float.
     pub key_store: PathBuf,
     /// The password of the key store.
     pub key_store_password: Secret,
-    /// The path of the trust store with the link's root certificate.
+    /// The path of the trust store with the root certificate for a bridge's link to a node or
+    /// float.
     pub trust_store: PathBuf,
     /// The password of the trust store.
     pub trust_store_password: Secret,
-    /// Whether the link has dedicated stores. If not, it uses copies of a node's stores.
+    /// Whether this internal firewall link has its own key store and trust store. If not, it uses
+    /// copies of a node's stores.
     pub has_own_keys: bool,
 }
 
@@ -279,7 +286,7 @@ impl Configuration {
     }
 }
 
-/// Decodes the configuration. Returns `None` only after reporting a problem.
+/// Decodes `firewall.conf`. Returns `None` only if it has recorded a configuration error.
 fn decode(root: &Section<'_>, base: &Path) -> Option<Configuration> {
     check_unsupported_keys(root);
     let mode = root.required::<FirewallMode>(
@@ -375,7 +382,7 @@ fn decode(root: &Section<'_>, base: &Path) -> Option<Configuration> {
     })
 }
 
-/// The top-level key store and trust store, used by links that do not configure their own.
+/// The top-level key store and trust store, used by firewall links that do not configure their own.
 struct Defaults<'a> {
     base: &'a Path,
     link: LinkFiles,
@@ -401,8 +408,8 @@ impl<'a> Defaults<'a> {
         Self { base, link }
     }
 
-    /// Returns the stores configured in the section `key`, or the top-level stores if that section
-    /// is absent.
+    /// Returns the key store and trust store in the configuration section `key`, or the top-level
+    /// stores if that section is absent.
     fn link(&self, section: &Section<'_>, key: &str) -> Option<LinkFiles> {
         let link = section.section(key);
         if link.is_present() {
@@ -414,8 +421,8 @@ impl<'a> Defaults<'a> {
 }
 
 impl LinkFiles {
-    /// Decodes a section that configures a link's key store and trust store, resolving paths
-    /// against `base`. Returns `None` only after reporting a problem.
+    /// Decodes a section that configures a firewall link's key store and trust store, resolving
+    /// paths against `base`. Returns `None` only after reporting a problem.
     pub fn decode(link: Section<'_>, base: &Path) -> Option<Self> {
         link.note_unneeded(
             "keyStorePrivateKeyPassword",
@@ -445,7 +452,7 @@ impl LinkFiles {
     }
 
     /// Loads the key store and trust store, and validates the certificates as the other side of the
-    /// link will.
+    /// firewall link will.
     ///
     /// # Errors
     /// Returns an error if a store cannot be read or the certificates are invalid at the time
@@ -628,8 +635,8 @@ fn check_address_list(section: &Section<'_>, key: &str, addresses: &[HostAndPort
     }
 }
 
-/// Handles Corda keys that Quorate does not use. Harmless keys are accepted, so that existing files
-/// work, and keys that require an unsupported feature are rejected.
+/// Handles Corda configuration keys that Quorate does not use. Harmless keys are accepted, so that
+/// existing files work, and keys that require an unsupported feature are rejected.
 fn check_unsupported_keys(root: &Section<'_>) {
     let size_limit_reason = "the firewall receives the maximum message size from the nodes";
     root.note_unneeded("networkParametersPath", size_limit_reason);

@@ -34,7 +34,7 @@ use crate::tunnel::frame::{InboundPeer, OpenRequest, Service};
 use crate::tunnel::hub::Hub;
 use crate::tunnel::relay::relay;
 
-/// Delay before retrying after the peer port could not be bound.
+/// Delay before the float retries binding the port on which it listens for peers.
 const LISTEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The float's listener for peer connections.
@@ -47,14 +47,14 @@ pub(super) struct Float {
     pub(super) connections: ConnectionLimiter,
     pub(super) handshake_timeout: Duration,
     pub(super) lifetime: Option<Duration>,
-    /// The phrase that is echoed when a health probe sends it.
+    /// The text that the float echoes when a load balancer's health probe sends it.
     pub(super) health_check_phrase: Option<String>,
     /// The address on which peers are currently accepted, or `None` while the float is not
     /// listening.
     pub(super) listening: watch::Sender<Option<SocketAddr>>,
 }
 
-/// A peer that has completed its TLS handshake, with the identity that it requested.
+/// A peer that has completed its TLS handshake, with the node identity that it requested by SNI.
 struct AuthenticatedPeer {
     tls: TlsStream<TcpStream>,
     name: X500Name,
@@ -62,7 +62,7 @@ struct AuthenticatedPeer {
 }
 
 impl Float {
-    /// Listens for peers whenever a linked bridge has an identity to serve.
+    /// Listens for peers whenever a connected bridge has announced at least one node identity.
     pub(super) async fn run(self: Arc<Self>, tasks: Tasks) {
         let shutdown = tasks.shutdown().clone();
         let mut services = self.hub.services();
@@ -135,8 +135,8 @@ impl Float {
         }
     }
 
-    /// Performs the TLS handshake as the identity that the client requests by SNI. Returns `None`
-    /// after responding to a health probe.
+    /// Performs the TLS handshake as the node identity that the client requests by SNI. Returns
+    /// `None` after responding to a health probe.
     async fn handshake(&self, mut tcp: TcpStream) -> io::Result<Option<AuthenticatedPeer>> {
         configure_socket(&tcp)?;
         if let Some(phrase) = &self.health_check_phrase
@@ -158,8 +158,8 @@ impl Float {
         Ok(Some(AuthenticatedPeer { tls, name, service }))
     }
 
-    /// Returns the identity that matches the SNI host name. Without SNI, succeeds only if exactly
-    /// one identity is served.
+    /// Returns the node identity that matches the SNI host name. Without SNI, succeeds only if
+    /// exactly one identity is served.
     fn select_service(&self, host: Option<&str>) -> io::Result<Service> {
         let services = self.hub.services();
         let services = services.borrow();
@@ -223,7 +223,7 @@ fn handshake_failure_reason(error: &io::Error) -> String {
 /// Returns whether the stream starts with `phrase`, without consuming any bytes. Returns as soon as
 /// a byte differs.
 async fn starts_with(tcp: &TcpStream, phrase: &[u8]) -> io::Result<bool> {
-    /// Poll interval while only a prefix of the phrase has arrived.
+    /// Poll interval while only a prefix of the health check phrase has arrived on a connection.
     const PEEK_INTERVAL: Duration = Duration::from_millis(20);
     let mut peeked = vec![0; phrase.len()];
     loop {

@@ -57,21 +57,21 @@ const MAX_PENDING_BRIDGES: usize = 64;
 /// An error that prevents the firewall from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum FirewallError {
-    /// The key store or trust store of a link cannot be used.
+    /// The key store or trust store of a link between a bridge and a node or float cannot be used.
     #[error("cannot load the keys of {link}")]
     Keys {
-        /// The configuration key of the affected link.
+        /// The configuration key of the firewall link whose key store or trust store is unusable.
         link: &'static str,
-        /// The error from loading or validating the stores.
+        /// The error from loading or validating the firewall link's key store or trust store.
         #[source]
         source: Box<LinkError>,
     },
     /// A configured listening address cannot be resolved or bound.
     #[error("`{key}` = {address} cannot be used")]
     Address {
-        /// The configuration key of the address.
+        /// The configuration key of the listening address that cannot be resolved or bound.
         key: &'static str,
-        /// The configured address.
+        /// The configured listening address that cannot be resolved or bound.
         address: HostAndPort,
         /// The error from resolving or binding the address.
         #[source]
@@ -83,7 +83,7 @@ pub enum FirewallError {
 pub struct FirewallContext {
     /// The clock for audit timestamps and certificate validation.
     pub clock: Clock,
-    /// The source of randomness for link session ids and backoff jitter.
+    /// The source of randomness for the ids of bridge connections and backoff jitter.
     pub entropy: Entropy,
     /// The registry for the firewall's metrics.
     pub metrics: Metrics,
@@ -123,11 +123,11 @@ pub struct FirewallStatus {
     pub mode: FirewallMode,
     /// The address on which the float currently accepts peers, if it is listening.
     pub listening: Option<SocketAddr>,
-    /// The number of bridges that are linked to this float.
+    /// The number of bridges that are connected to this float.
     pub bridges: usize,
-    /// The number of nodes that are linked to this bridge.
+    /// The number of nodes that are connected to this bridge.
     pub nodes: usize,
-    /// The number of floats that are linked to this bridge.
+    /// The number of floats that are connected to this bridge.
     pub floats: usize,
     /// The number of peer connections to this float with an incomplete TLS handshake.
     pub pending_handshakes: usize,
@@ -143,8 +143,8 @@ pub struct FirewallHandle {
 }
 
 impl Firewall {
-    /// Loads the link keys and, for a float, binds the port for bridges. Retries briefly if that
-    /// port is in use.
+    /// Loads the TLS keys of the firewall's internal links and, for a float, binds the port for
+    /// bridges. Retries briefly if that port is in use.
     ///
     /// # Errors
     /// Returns an error if a link's keys cannot be loaded, or if a listening address cannot be

@@ -48,7 +48,7 @@ use crate::transport::{BoxStream, HostAndPort};
 
 /// Maximum number of messages in one call of [`Inbound::deliver`](crate::Inbound::deliver).
 const MAX_BATCH: usize = 256;
-/// The total body size in bytes at which a batch takes no further messages.
+/// The total body size in bytes at which a batch of received messages is full.
 const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 /// Number of accepted messages after which the peer is granted new AMQP link credit.
 const CREDIT_STEP: u32 = 128;
@@ -74,8 +74,8 @@ enum CloseReason {
     /// The peer violated the protocol. The error is sent to the peer.
     #[error("{}", describe_amqp_error(.0))]
     ProtocolViolation(definitions::Error),
-    /// The peer's messages could not be stored, and their deliveries have been released or
-    /// rejected.
+    /// The peer's messages could not be stored, and the peer has been sent an AMQP `released` or
+    /// `rejected` outcome for them.
     #[error("messages were rejected: {0}")]
     Rejected(String),
 }
@@ -85,7 +85,7 @@ enum CloseReason {
 enum OpenError {
     #[error(transparent)]
     Amqp(Box<dyn Error + Send + Sync>),
-    #[error("the peer has ended the session without opening a link")]
+    #[error("the peer has ended the AMQP session without opening a link to send messages")]
     NoLink,
     #[error("this node only receives messages on inbound connections")]
     NotSender,
@@ -101,7 +101,7 @@ impl OpenError {
     }
 }
 
-/// The reason why a message is not allowed on its connection. The text is sent to the peer.
+/// The reason why a received message fails validation. The text is sent to the peer.
 #[derive(Debug, thiserror::Error)]
 enum InvalidMessage {
     #[error(transparent)]
@@ -264,7 +264,7 @@ struct ReceiverLink<'a> {
     peer: &'a Peer,
     monitor: StreamMonitor,
     link: InboundLink,
-    /// The queue epoch of the last received message.
+    /// The epoch (the random id of the sender's queue) of the last received message.
     epoch: Option<Epoch>,
     sequence: u64,
     accepted_since_credit: u32,
@@ -378,7 +378,7 @@ impl ReceiverLink<'_> {
         Ok(received)
     }
 
-    /// Passes the batch to the inbound store and sends the resulting dispositions to the peer.
+    /// Stores a batch of received messages durably, then acknowledges or rejects them to the peer.
     async fn deliver(&mut self, batch: &mut Batch) -> Option<CloseReason> {
         if batch.messages.is_empty() {
             return None;

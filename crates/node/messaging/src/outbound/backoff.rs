@@ -1,4 +1,4 @@
-//! The delay before a sender dials its peer again.
+//! The delay before a node tries again to connect to a peer for which it has queued messages.
 
 use std::time::Duration;
 
@@ -31,8 +31,8 @@ impl ReconnectBackoff {
         }
     }
 
-    /// Returns the jittered delay that starts at `now`. `grow_immediately` skips the grace period,
-    /// for failures that a quick retry cannot fix.
+    /// Returns the jittered delay before the next connection attempt. `grow_immediately` skips the
+    /// initial period of constant delays, for failures that a quick retry cannot fix.
     pub(super) fn next_delay(
         &mut self,
         now: Instant,

@@ -27,12 +27,12 @@ use crate::options::MESSAGE_OVERHEAD_BYTES;
 use crate::peers::Peer;
 use crate::queues::{Epoch, OutboundQueue, Outgoing, QueueError};
 
-/// Maximum number of messages per fetch from the queue.
+/// Maximum number of messages per fetch from a peer's outbound queue.
 const FETCH_LIMIT: usize = 128;
-/// The target size of one fetch in bytes. The fetch limit is derived from it and from the size of
-/// the most recently fetched message.
+/// The target size in bytes of one fetch from the outbound queue. The message count is derived from
+/// it and from the size of the most recently fetched message.
 const FETCH_BYTES: usize = 8 * 1024 * 1024;
-/// Number of messages in the first fetch, before their sizes are known.
+/// Number of messages in the first fetch from the outbound queue, before their sizes are known.
 const FIRST_FETCH_LIMIT: usize = 16;
 /// How long to wait for AMQP link credit before retrying the send. The AMQP library can miss the
 /// arrival of credit, and a retry detects it.
@@ -40,13 +40,13 @@ const CREDIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A message up to this size is passed to the AMQP library in a few frames without yielding, so a
 /// timeout while waiting for credit cannot leave it half sent.
 const SMALL_MESSAGE_BYTES: usize = 64 * 1024;
-/// Delay before retrying after a queue operation failed.
+/// Delay before retrying after a read or update of the outbound queue failed.
 const QUEUE_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Maximum number of transfers on one connection before it is reopened. This stays far below the
-/// limit of the AMQP library's 32-bit counter, which does not wrap.
+/// Maximum number of AMQP transfer frames on one connection before it is reopened. This stays far
+/// below the limit of the AMQP library's 32-bit counter, which does not wrap.
 const MAX_TRANSFERS: u64 = 1 << 30;
-/// The assumed minimum size of a transfer in bytes, used to estimate the number of transfers
-/// without knowing the peer's frame size.
+/// The assumed minimum size of an AMQP transfer frame in bytes, used to estimate the number of
+/// transfers without knowing the peer's frame size.
 const TRANSFER_BYTES: u64 = 4096;
 
 const NO_CREDIT: &str = "timed out waiting for link credit from the peer";
@@ -57,7 +57,8 @@ pub(super) enum CloseReason {
     /// There was nothing to send for `Options::idle_close`. The next message reconnects.
     #[error("the connection was idle")]
     Idle,
-    /// The node is shutting down, and no messages are in flight.
+    /// The connection closed because the node is shutting down and no sent message is
+    /// unacknowledged.
     #[error("this node is stopping")]
     Stopped,
     /// The connection failed, or the peer closed it.
@@ -77,7 +78,7 @@ pub(super) struct RejectedMessage {
     pub(super) sequence: u64,
     reason: Option<String>,
     pub(super) retry: bool,
-    /// Whether this specific message is known to exceed the local or the peer's size limit.
+    /// Whether the rejected message is known to exceed the local or the peer's size limit.
     pub(super) too_large: bool,
 }
 
@@ -86,13 +87,13 @@ pub(super) struct SenderLink<'a> {
     owner: &'a mut PeerSender,
     queue: &'a dyn OutboundQueue,
     link: Link,
-    /// Messages that were sent and await their disposition, in order.
+    /// Messages that were sent and await the peer's acknowledgement, in order.
     in_flight: VecDeque<InFlight>,
     in_flight_bytes: usize,
     /// Messages that were fetched from the queue but not sent yet.
     unsent: VecDeque<Outgoing>,
     fetched_up_to: u64,
-    /// Whether the queue may hold messages that have not been fetched.
+    /// Whether the peer's outbound queue may hold messages that have not been fetched.
     may_have_more: bool,
     fetch_limit: usize,
     fetching: Option<FetchFuture<'a>>,
@@ -119,9 +120,9 @@ enum SenderEvent {
     Disposition(Disposition),
     Fetched(Result<(Epoch, Vec<Outgoing>), QueueError>),
     Settled(u64, Result<(), QueueError>),
-    /// A new message was added to the queue.
+    /// A new message was added to the peer's outbound queue.
     Woken,
-    /// The delay after a queue failure, or while waiting for link credit, has elapsed.
+    /// The delay before retrying a failed queue operation, or a send without AMQP credit, elapsed.
     Retry,
     IdleCheck,
     StopRequested,
@@ -132,7 +133,7 @@ enum SenderEvent {
 /// The result of passing a message to the AMQP link.
 enum TransferResult {
     Sent(DeliveryFut<Disposition>),
-    /// The peer has granted no link credit for another message.
+    /// The peer has granted no AMQP link credit for another message.
     NoCredit,
     /// The message exceeds the local or the peer's size limit.
     TooLarge(String),
@@ -177,8 +178,8 @@ impl<'a> SenderLink<'a> {
         self.close(reason).await
     }
 
-    /// Processes the available dispositions, starts any pending report or fetch, and sends
-    /// messages. Returns a reason if the connection must be closed.
+    /// Processes the peer's acknowledgements, starts any due update of or fetch from the outbound
+    /// queue, and sends messages. Returns a reason if the connection must be closed.
     async fn advance(&mut self) -> Option<CloseReason> {
         // Process all available dispositions in one wake-up.
         while let Some(first) = self.in_flight.front_mut()
@@ -216,8 +217,8 @@ impl<'a> SenderLink<'a> {
         None
     }
 
-    /// Returns whether messages remain to be fetched, sent, acknowledged or reported. The
-    /// connection must stay open for such work, because no wake-up would restart it.
+    /// Returns whether messages remain to be fetched, sent, acknowledged or marked as delivered in
+    /// the queue. The connection must stay open for such work, because no wake-up would restart it.
     fn is_busy(&self) -> bool {
         self.may_have_more
             || self.fetching.is_some()
@@ -227,7 +228,7 @@ impl<'a> SenderLink<'a> {
             || self.owner.accepted_up_to > self.owner.reported_up_to
     }
 
-    /// Sends fetched messages as far as the window and the link credit allow.
+    /// Sends queued messages as far as the unacknowledged-message limit and AMQP link credit allow.
     async fn send(&mut self) -> Option<CloseReason> {
         let options = &self.owner.context.options;
         let (window, window_bytes) = (options.window, options.window_bytes);
@@ -328,7 +329,7 @@ impl<'a> SenderLink<'a> {
         }
     }
 
-    /// Waits for the next event. This method is cancellation-safe.
+    /// Waits for the next event on the outbound connection. This method is cancellation-safe.
     async fn next_event(&mut self) -> SenderEvent {
         let Self {
             owner,
@@ -440,7 +441,7 @@ impl<'a> SenderLink<'a> {
         self.queue_retry_at = Some(Instant::now() + QUEUE_RETRY_DELAY);
     }
 
-    /// Handles the peer's disposition of the oldest message in flight.
+    /// Handles the peer's AMQP acceptance or rejection of the oldest unacknowledged message.
     fn handle_disposition(&mut self, disposition: Disposition) -> Option<CloseReason> {
         let first = self.in_flight.pop_front()?;
         self.in_flight_bytes -= first.bytes;

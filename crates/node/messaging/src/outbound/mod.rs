@@ -36,8 +36,8 @@ use backoff::ReconnectBackoff;
 use dial::{DialError, Link, dial};
 use link::{CloseReason, RejectedMessage, SenderLink};
 
-/// The head start of a connection attempt. After it, the peer's next address is dialled too, and
-/// the attempt no longer counts against `Options::max_dialing`.
+/// How long a connection attempt runs before the peer's next address is dialled in parallel. The
+/// first attempt then no longer counts against `Options::max_dialing`.
 const DIAL_STAGGER: Duration = Duration::from_millis(500);
 
 /// The task that delivers one peer's queue, across any number of connections.
@@ -45,11 +45,11 @@ pub(crate) struct PeerSender {
     context: Arc<Context>,
     peer: Arc<Peer>,
     shutdown: Shutdown,
-    /// The queue epoch of the messages sent so far.
+    /// The epoch (the random id of the outbound queue) of the messages sent so far.
     epoch: Option<Epoch>,
-    /// The highest sequence number that the peer has accepted.
+    /// The highest message sequence number that the peer has accepted.
     accepted_up_to: u64,
-    /// The highest accepted sequence number that has been reported to the queue.
+    /// The highest sequence number that the outbound queue has recorded as accepted by the peer.
     reported_up_to: u64,
     /// The index of the peer address to try next.
     next_address: usize,
@@ -289,8 +289,8 @@ impl PeerSender {
         }
     }
 
-    /// Requests the queue to replace an oversized message, so that later messages can be sent.
-    /// Returns whether the replacement succeeded.
+    /// Requests the outbound queue to replace an oversized message with a smaller one, so that
+    /// later messages can be sent. Returns whether the replacement succeeded.
     async fn replace_oversized(&self, rejected: &RejectedMessage) -> bool {
         let (queue, peer) = (&self.context.queue, &self.peer.name);
         let replaced = queue.replace_oversized(peer, rejected.sequence, rejected.reason());
@@ -298,8 +298,8 @@ impl PeerSender {
         replaced.is_ok()
     }
 
-    /// Reports newly accepted messages to the queue. A failed report is retried with the next
-    /// connection.
+    /// Reports to the outbound queue which messages the peer has accepted, so that it can delete
+    /// them. A failed report is retried with the next connection.
     async fn report_accepted(&mut self) {
         if self.reported_up_to >= self.accepted_up_to {
             return;

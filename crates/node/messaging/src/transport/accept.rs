@@ -25,7 +25,7 @@ use super::{BoxStream, configure_socket};
 pub(crate) struct TlsListener {
     pub(crate) listener: Listener,
     pub(crate) config: Arc<ServerConfig>,
-    /// The connections whose handshake is in progress.
+    /// The connections whose TLS handshake is in progress.
     pub(crate) pending: Slots,
     pub(crate) handshake_timeout: Duration,
 }
@@ -64,7 +64,7 @@ async fn handshake(acceptor: TlsAcceptor, tcp: TcpStream) -> io::Result<(BoxStre
     Ok((Box::new(tls), name))
 }
 
-/// Waits for a connection's handshake. Returns `None` on shutdown, or after logging that the
+/// Waits for a connection's TLS handshake. Returns `None` on shutdown, or after logging that the
 /// handshake failed, timed out or was evicted.
 pub(crate) async fn await_handshake<T>(
     slot: Slot,

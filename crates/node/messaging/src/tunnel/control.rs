@@ -1,4 +1,5 @@
-//! The protocol on the tunnel's control connection, which is the same at both ends.
+//! The protocol on the control connection between a firewall bridge and a float or node. It is the
+//! same at both ends.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -23,61 +24,63 @@ use super::frame::{ControlFrame, MAX_SERVICES, Service, read_frame, write_frame}
 use super::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT};
 use crate::transport::{Stream, sanitise};
 
-/// Maximum number of control frames that are queued for writing.
+/// Maximum number of frames queued for writing on a firewall bridge's control connection.
 const MAX_QUEUED_FRAMES: usize = 512;
-/// Maximum number of outstanding signing requests from one side of a control connection.
+/// Maximum number of outstanding TLS signing requests from one end of a bridge's control
+/// connection.
 const MAX_PENDING_SIGNATURES: usize = 256;
-/// End-to-end timeout for a signing request through the tunnel. It is longer than most HSMs need,
-/// and shorter than a peer's handshake timeout.
+/// End-to-end timeout for a firewall's request that the node sign a TLS handshake. It is longer
+/// than most HSMs need, and shorter than a peer's handshake timeout.
 const SIGN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The reason why a TLS handshake was not signed. Its text is sent to the requesting process.
+/// The reason why the node's key did not sign a TLS handshake for the firewall. Its text is sent to
+/// the requesting process.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SignError {
-    #[error("the link is down")]
+    #[error("the firewall link to the holder of the TLS key is down")]
     LinkDown,
-    #[error("the link broke")]
+    #[error("the firewall link broke during a TLS signing request")]
     LinkBroke,
-    #[error("too many concurrent signing requests")]
+    #[error("too many concurrent signing requests for TLS handshakes on the firewall link")]
     TooManyRequests,
-    #[error("the signing request timed out")]
+    #[error("the signing request timed out on the firewall link to the holder of the TLS key")]
     Timeout,
-    #[error("no bridge currently serves this identity")]
+    #[error("no bridge currently serves the node whose TLS key must sign the handshake")]
     NoBridge,
-    #[error("no node with this identity is connected")]
+    #[error("the node whose TLS key must sign the handshake is not connected to the bridge")]
     NoNode,
     #[error("this process has no keys for signing peer handshakes")]
     NoKeys,
     #[error("the requested key is not this node's TLS key")]
     WrongKey,
-    #[error("only TLS 1.3 handshakes are signed")]
+    #[error("the data to sign is not a TLS 1.3 handshake, which is all that the TLS key may sign")]
     NotHandshake,
-    #[error("only TLS server handshakes are signed")]
+    #[error("only TLS server handshakes are signed for the other end of this firewall link")]
     NotServerHandshake,
     #[error(transparent)]
     Key(Box<dyn Error + Send + Sync>),
-    /// The other end of the control connection did not sign. Holds the reason that it sent.
+    /// The remote bridge or node did not sign the TLS handshake. Holds the reason that it sent.
     #[error("{0}")]
     Remote(String),
 }
 
 pub(crate) type SignFuture = BoxFuture<'static, Result<Vec<u8>, SignError>>;
 
-/// Produces TLS handshake signatures, either locally or by forwarding the request.
+/// Produces TLS handshake signatures, either locally or by forwarding the request towards the node.
 pub(crate) trait Signer: Send + Sync {
     /// Signs the TLS handshake `message` with the key of the certificate whose fingerprint is
     /// `key`.
     fn sign(&self, key: SecureHash, message: Vec<u8>) -> SignFuture;
 }
 
-/// Handles the requests that arrive on a control connection.
+/// Handles the requests that arrive on a firewall bridge's control connection.
 pub(crate) trait ControlHandler: Signer {
-    /// Replaces the set of identities that the other end of the connection serves.
+    /// Replaces the set of node TLS identities that the remote node or bridge has announced.
     fn set_services(&self, services: Vec<Service>);
 }
 
-/// A handle for sending requests on a control connection. Its requests fail once the connection has
-/// closed.
+/// A handle for sending requests on the control connection between a firewall bridge and a float or
+/// node. Its requests fail once the connection has closed.
 pub(crate) struct Control {
     frames: mpsc::Sender<ControlFrame>,
     pending: Mutex<PendingSignatures>,
@@ -91,7 +94,7 @@ struct PendingSignatures {
 }
 
 impl Control {
-    /// Creates a handle and the queue of outgoing frames to pass to [`Control::run`].
+    /// Creates a control connection's handle, and the outgoing frame queue for [`Control::run`].
     pub(crate) fn new() -> (Arc<Self>, mpsc::Receiver<ControlFrame>) {
         let (frames, queue) = mpsc::channel(MAX_QUEUED_FRAMES);
         let control = Self {
@@ -101,7 +104,7 @@ impl Control {
         (Arc::new(control), queue)
     }
 
-    /// Sends the other end the list of node identities that this end serves.
+    /// Sends the remote bridge or float the list of node TLS identities that this process serves.
     pub(crate) async fn announce(&self, mut services: Vec<Service>) {
         if services.len() > MAX_SERVICES {
             tracing::error!(
@@ -114,8 +117,8 @@ impl Control {
         let _ = self.frames.send(ControlFrame::Announce(services)).await;
     }
 
-    /// Requests a signature from the other end of the connection. If the future is dropped, the
-    /// response is discarded.
+    /// Requests a TLS handshake signature from the remote bridge or node. If the future is dropped,
+    /// the response is discarded.
     pub(crate) async fn sign(
         &self,
         key: SecureHash,
@@ -153,7 +156,8 @@ impl Control {
         })
     }
 
-    /// Exchanges control frames on `stream` until the connection fails, and returns the reason.
+    /// Exchanges firewall control frames on `stream` until the connection fails, and returns the
+    /// reason.
     pub(crate) async fn run(
         &self,
         stream: impl Stream,
@@ -242,7 +246,7 @@ impl Signer for Arc<Control> {
     }
 }
 
-/// Builds TLS credentials for `service` that request their signatures from `signer`.
+/// Builds TLS credentials for the node identity `service` that delegate signing to `signer`.
 pub(crate) fn remote_tls_party(service: &Service, signer: Arc<dyn Signer>) -> io::Result<TlsParty> {
     let root = Certificate::from_der(&service.root).map_err(io::Error::other)?;
     let public = service.path.leaf().public_key().clone();
@@ -257,7 +261,7 @@ pub(crate) fn remote_tls_party(service: &Service, signer: Arc<dyn Signer>) -> io
         .tls13_only())
 }
 
-/// A TLS key that is held at the other end of the tunnel and signs handshakes for this end.
+/// A proxy for a node's TLS key, with which the firewall has the node sign its handshakes.
 ///
 /// The TLS library signs synchronously, so the thread blocks while other runtime threads take over
 /// its tasks. The number of blocked threads is limited where the TLS library requests the

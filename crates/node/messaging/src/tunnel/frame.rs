@@ -1,4 +1,4 @@
-//! The wire format of the tunnel's own frames, as opposed to the peer traffic that it relays.
+//! The wire format of the tunnel between float, bridge and node, excluding relayed peer traffic.
 //!
 //! Each frame is a four-byte big-endian length followed by a Borsh-encoded value. Every connection
 //! starts with a [`Greeting`] from the dialling side, which carries the protocol version.
@@ -12,18 +12,17 @@ use tokio::time::timeout;
 
 use super::STEP_TIMEOUT;
 
-/// The version of the tunnel protocol. Both ends must use the same version.
+/// The version of the protocol between float, bridge and node. Both ends must use the same version.
 const VERSION: u16 = 1;
-/// The magic bytes at the start of a greeting, which allow other protocols to be rejected
-/// immediately.
+/// The magic bytes at the start of a bridge's connection, which let other protocols be rejected
+/// early.
 const MAGIC: [u8; 4] = *b"QRTN";
-/// Maximum size of a tunnel frame in bytes. It is large enough for the certificates of many
-/// identities.
+/// Maximum size of a firewall tunnel frame in bytes. It fits the certificates of many nodes.
 const MAX_FRAME_BYTES: u32 = 1024 * 1024;
-/// Maximum number of identities that one link can announce.
+/// Maximum number of node TLS identities that one bridge or node can announce.
 pub(crate) const MAX_SERVICES: usize = 256;
 
-/// The first frame on a tunnel connection, sent by the dialling side.
+/// The first frame that a firewall bridge sends on a connection to a float or node.
 #[derive(Debug, BorshSerialize, BorshDeserialize)]
 pub(crate) struct Greeting {
     magic: [u8; 4],
@@ -31,16 +30,17 @@ pub(crate) struct Greeting {
     pub(crate) purpose: Purpose,
 }
 
-/// A random id that associates a link's spare connections with its control connection. It changes
-/// on every reconnect.
+/// A random id that associates a firewall bridge's pre-opened idle connections with its control
+/// connection. It changes on every reconnect.
 pub(crate) type SessionId = [u8; 16];
 
-/// The purpose of a tunnel connection, as declared in its greeting.
+/// The purpose of a bridge's connection to a float or node, as declared in its first frame.
 #[derive(Debug, BorshSerialize, BorshDeserialize)]
 pub(crate) enum Purpose {
-    /// The link's control connection, which carries no peer traffic.
+    /// The bridge's control connection, for node identities, signing requests and heartbeats.
     Control { session: SessionId },
-    /// An idle connection that the listening side can later use for a peer.
+    /// An idle connection that the bridge opens in advance, for the float or node to use for a
+    /// peer.
     Spare { session: SessionId },
     /// A connection that relays the traffic of an inbound peer to a node.
     InboundPeer(InboundPeer),
@@ -57,21 +57,21 @@ pub(crate) struct InboundPeer {
     pub(crate) requested: SecureHash,
 }
 
-/// The request with which the listening side puts a spare connection to use. It is that side's
-/// first frame on the connection.
+/// A float's or node's request to carry a peer's traffic on an idle connection that the bridge
+/// opened in advance. It is their first frame on that connection.
 #[derive(Debug, BorshSerialize, BorshDeserialize)]
 pub(crate) enum OpenRequest {
-    /// A float's request to forward an inbound peer connection.
+    /// A float's request that the bridge forward an inbound peer connection to the node.
     InboundPeer(InboundPeer),
     Dial(DialRequest),
 }
 
-/// A node's request to dial a peer.
+/// A node's request that the firewall bridge open a connection to a peer.
 #[derive(Debug, BorshSerialize, BorshDeserialize)]
 pub(crate) struct DialRequest {
     /// The peer's address, as `host:port`.
     pub(crate) address: String,
-    /// The party to request by SNI.
+    /// The legal name of the party that the bridge requests from the peer by TLS SNI.
     pub(crate) requested: X500Name,
     /// The legal names that the peer's certificate may have.
     pub(crate) expected: Vec<X500Name>,
@@ -79,14 +79,14 @@ pub(crate) struct DialRequest {
     pub(crate) max_message: u64,
 }
 
-/// The response to an [`OpenRequest`] or to the greeting for an inbound peer. After `Opened`, the
-/// connection carries only that peer's traffic.
+/// The response to a request to carry a peer connection through the firewall, such as an
+/// [`OpenRequest`]. After `Opened`, the connection carries only that peer's traffic.
 #[derive(Debug, BorshSerialize, BorshDeserialize)]
 pub(crate) enum OpenResponse {
-    /// The request succeeded. For a dialled peer, this holds its certificates, leaf first. For an
-    /// inbound peer, the list is empty.
+    /// The peer connection through the firewall is open. For a dialled peer, this holds its
+    /// certificates, leaf first. For an inbound peer, the list is empty.
     Opened { certificates: Vec<Vec<u8>> },
-    /// The request failed for this reason.
+    /// The peer connection could not be opened through the firewall. Holds the reason.
     Failed(String),
 }
 
@@ -98,12 +98,13 @@ impl OpenResponse {
     }
 }
 
-/// A frame on the tunnel's control connection.
+/// A frame on the control connection between a firewall bridge and a float or node.
 #[derive(Debug, BorshSerialize, BorshDeserialize)]
 pub(crate) enum ControlFrame {
     /// Keeps an otherwise idle control connection alive.
     Heartbeat,
-    /// Lists all node identities that the sending end serves, replacing its previous list.
+    /// Lists all node identities that the sending node or bridge serves, replacing its previous
+    /// list.
     Announce(Vec<Service>),
     /// Requests a TLS handshake signature.
     Sign {
@@ -111,7 +112,7 @@ pub(crate) enum ControlFrame {
         key: SecureHash,
         message: Vec<u8>,
     },
-    /// The response to the `Sign` frame with the same `id`: a signature, or an error text.
+    /// The response to the TLS signing request with the same `id`: a signature, or an error text.
     Signed {
         id: u64,
         outcome: Result<Vec<u8>, String>,
@@ -126,7 +127,7 @@ pub(crate) struct Service {
     pub(crate) path: CertificatePath,
     /// The network's root certificate, in DER.
     pub(crate) root: Vec<u8>,
-    /// The legal names by which peers can request this identity.
+    /// The legal names by which peers can request this node identity from the firewall.
     pub(crate) names: Vec<X500Name>,
     /// Maximum message size in bytes, including the message overhead.
     pub(crate) max_message: u64,
@@ -143,12 +144,12 @@ impl Service {
         }
     }
 
-    /// Returns the fingerprint of the TLS certificate, which identifies this service in the tunnel.
+    /// Returns the fingerprint of the node's TLS certificate, which identifies it to the firewall.
     pub(crate) fn key(&self) -> SecureHash {
         self.path.leaf().fingerprint()
     }
 
-    /// Returns whether the SNI host name `host` refers to this service.
+    /// Returns whether the SNI host name `host` refers to this node identity.
     pub(crate) fn matches_sni(&self, host: &str) -> bool {
         self.names
             .iter()
@@ -156,7 +157,7 @@ impl Service {
     }
 }
 
-/// An error from reading a tunnel frame.
+/// An error from reading a frame on a connection between a firewall bridge and a float or node.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FrameError {
     #[error("the connection broke")]
@@ -185,7 +186,8 @@ impl Greeting {
         }
     }
 
-    /// Reads and validates the greeting of a tunnel connection, and returns the declared purpose.
+    /// Reads and validates the first frame of a bridge's connection, and returns its declared
+    /// purpose.
     pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> Result<Purpose, FrameError> {
         let bytes = read_bytes(stream).await?;
         let rest = bytes.strip_prefix(&MAGIC).ok_or(FrameError::BadMagic)?;
@@ -199,8 +201,8 @@ impl Greeting {
     }
 }
 
-/// Reads one tunnel frame. This is not cancellation-safe: the stream is unusable if the future is
-/// dropped midway.
+/// Reads one firewall tunnel frame. This is not cancellation-safe: the stream is unusable if the
+/// future is dropped midway.
 pub(crate) async fn read_frame<T: BorshDeserialize>(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<T, FrameError> {
@@ -231,7 +233,7 @@ async fn read_bytes(stream: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>, Fr
     Ok(bytes)
 }
 
-/// Writes one tunnel frame and flushes the stream.
+/// Writes one firewall tunnel frame and flushes the stream.
 pub(crate) async fn write_frame<T: BorshSerialize>(
     stream: &mut (impl AsyncWrite + Unpin),
     frame: &T,

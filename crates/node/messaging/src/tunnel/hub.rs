@@ -20,18 +20,18 @@ use super::frame::{
 };
 use crate::transport::{BoxStream, sanitise};
 
-/// Maximum number of bridges that can be linked at the same time.
+/// Maximum number of firewall bridges that can be connected to one float or node at a time.
 const MAX_LINKS: usize = 32;
-/// Maximum number of spare connections that are kept per bridge.
+/// Maximum number of pre-opened idle connections that a float or node keeps per bridge.
 const MAX_SPARES: usize = 64;
 
-/// Tracks the linked bridges and their spare connections.
+/// Tracks the bridges connected to a float or node, and the idle connections they opened for peers.
 pub(crate) struct Hub {
     links: Mutex<Links>,
-    /// Notified when a spare connection arrives or the set of links changes.
+    /// Notified when a bridge opens an idle connection for peers, connects or disconnects.
     ready: Notify,
     services: watch::Sender<Vec<Service>>,
-    /// The identities that this end announces to bridges.
+    /// The node TLS identities that this process announces to bridges. Empty for a float.
     own_services: Vec<Service>,
     signer: Option<Box<dyn Signer>>,
 }
@@ -50,22 +50,23 @@ struct Link {
     spares: VecDeque<BoxStream>,
 }
 
-/// An error from opening a peer connection through the tunnel.
+/// An error from opening a peer connection through a firewall bridge.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OpenError {
-    #[error("no suitable bridge is connected")]
+    #[error("no suitable firewall bridge is connected")]
     NoBridge,
-    #[error("timed out waiting for a spare connection from a bridge")]
+    #[error("timed out waiting for a spare connection from a firewall bridge")]
     NoSpare,
-    #[error("the bridge did not respond in time")]
+    #[error("the firewall bridge did not respond in time to a request for a connection")]
     Timeout,
     #[error("{0}")]
     Rejected(String),
 }
 
 impl Hub {
-    /// Creates a hub that announces `own_services` to bridges and serves their signing requests
-    /// with `signer`. A float holds no node identity, so it passes no services and no signer.
+    /// Creates a registry of bridges that announces the node identities `own_services` to them and
+    /// serves their TLS signing requests with `signer`. A float holds no node identity, so it
+    /// passes no services and no signer.
     pub(crate) fn new(own_services: Vec<Service>, signer: Option<Box<dyn Signer>>) -> Arc<Self> {
         Arc::new(Self {
             links: Mutex::default(),
@@ -76,19 +77,19 @@ impl Hub {
         })
     }
 
-    /// Subscribes to the list of node identities that the linked bridges serve.
+    /// Subscribes to the list of node identities that the connected firewall bridges serve.
     pub(crate) fn services(&self) -> watch::Receiver<Vec<Service>> {
         self.services.subscribe()
     }
 
-    /// Returns the number of linked bridges.
+    /// Returns the number of connected firewall bridges.
     pub(crate) fn count(&self) -> usize {
         lock(&self.links).by_session.len()
     }
 
     /// Handles a new connection from an authenticated bridge. A control connection is served until
-    /// it closes, and a spare connection is stored. A connection for an inbound peer is returned,
-    /// and the caller must send the [`OpenResponse`].
+    /// it closes, and an idle connection is stored for a later peer. A connection for an inbound
+    /// peer is returned, and the caller must send the [`OpenResponse`].
     pub(crate) async fn receive(
         self: &Arc<Self>,
         mut stream: BoxStream,
@@ -172,7 +173,7 @@ impl Hub {
         tracing::info!(bridge = %name, from, "a bridge is no longer linked: {reason}");
     }
 
-    /// Publishes the identities that the linked bridges currently serve.
+    /// Publishes the node identities that the connected firewall bridges currently serve.
     fn publish_services(&self) {
         update_services(&self.services, || {
             let links = lock(&self.links);
@@ -181,9 +182,9 @@ impl Hub {
         });
     }
 
-    /// Sends `request` on a spare connection, choosing a bridge that serves `key` if given. Returns
-    /// the connection, which then carries the peer's traffic, and the peer's certificates if it was
-    /// dialled.
+    /// Sends `request` on an idle connection from a bridge. If `key` is given, the bridge must
+    /// serve the node with that certificate fingerprint. Returns the connection, which then carries
+    /// the peer's traffic, and the peer's certificates if it was dialled.
     pub(crate) async fn open(
         &self,
         key: Option<SecureHash>,
@@ -210,7 +211,8 @@ impl Hub {
         }
     }
 
-    /// Waits for the next spare connection. Returns `None` if no suitable bridge is linked.
+    /// Waits for an idle connection from a bridge. Returns `None` if no suitable bridge is
+    /// connected.
     async fn take_spare(&self, key: Option<SecureHash>) -> Option<BoxStream> {
         loop {
             let ready = self.ready.notified();
@@ -253,8 +255,8 @@ impl Link {
     }
 }
 
-/// Publishes the identities that `served` returns, without duplicates. Two instances of one node
-/// may briefly be linked at the same time.
+/// Publishes the node identities that `served` returns, without duplicates. Two instances of one
+/// node may briefly be linked at the same time.
 pub(crate) fn update_services(
     sender: &watch::Sender<Vec<Service>>,
     served: impl FnOnce() -> Vec<Service>,
@@ -274,7 +276,7 @@ pub(crate) fn update_services(
     });
 }
 
-/// Forwards signing requests to a bridge that serves the key.
+/// Forwards TLS signing requests to a bridge that is connected to the node that holds the key.
 impl Signer for Arc<Hub> {
     fn sign(&self, key: SecureHash, message: Vec<u8>) -> SignFuture {
         let control = self.control_for(key);
@@ -285,7 +287,7 @@ impl Signer for Arc<Hub> {
     }
 }
 
-/// Handles the control connection of one bridge on a hub.
+/// Handles the control connection of one firewall bridge, on a float or node.
 struct BridgeSession<'a> {
     hub: &'a Arc<Hub>,
     session: SessionId,
@@ -324,8 +326,8 @@ mod tests {
 
     use super::*;
 
-    /// Bridges do not repeat an announcement, so a lost update would leave an identity unserved for
-    /// the lifetime of both links.
+    /// Two bridges may announce their node identities at once. They do not repeat an announcement,
+    /// so a lost update would leave a node unreachable for as long as both stay connected.
     #[test]
     fn concurrent_announcements_are_both_published() {
         let ca = CertificateAuthority::development();

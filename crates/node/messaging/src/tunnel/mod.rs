@@ -30,12 +30,13 @@ pub(crate) mod relay;
 
 use std::time::Duration;
 
-/// Maximum interval between frames on a control connection. An idle side sends a heartbeat.
+/// Maximum interval between frames on a bridge's control connection. An idle side sends a
+/// heartbeat.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
-/// The time after which a control connection that has received nothing is considered dead.
+/// The time after which a bridge's control connection that receives nothing is considered dead.
 pub(crate) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for each step of opening a tunnel connection: the TLS handshake, the greeting and the
-/// response.
+/// Timeout for each step of opening a bridge's connection to a float or node: the TLS handshake,
+/// the first frame and the response.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of idle spare connections that a bridge keeps open to each linked float or node.
+/// Number of idle connections that a bridge keeps open to each float or node, ready for new peers.
 pub(crate) const SPARE_CONNECTIONS: usize = 8;

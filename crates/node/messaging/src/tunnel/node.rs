@@ -28,11 +28,11 @@ enum ArrivalError {
     OtherIdentity,
     #[error(transparent)]
     Peer(#[from] PeerError),
-    #[error("the peer's address is invalid")]
+    #[error("the firewall forwarded a connection with an invalid peer address")]
     Address,
 }
 
-/// Creates the node's end of the tunnel, or returns `None` if the node is not behind a firewall.
+/// Creates the node's registry of firewall bridges, or `None` if it is not behind a firewall.
 pub(crate) fn hub(options: &Options, security: &Security) -> Option<Arc<Hub>> {
     security.bridge_auth.as_ref()?;
     let service = Service::from_party(&security.party, options.max_encoded_bytes());

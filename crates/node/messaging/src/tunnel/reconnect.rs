@@ -21,15 +21,15 @@ use super::frame::{Greeting, OpenRequest, Purpose, SessionId, read_frame, write_
 use super::{SPARE_CONNECTIONS, STEP_TIMEOUT};
 use crate::transport::{BoxStream, HostAndPort, connect};
 
-/// Maximum number of open connections on one link, including spare connections.
+/// Maximum number of open connections, including idle ones, from a bridge to one float or node.
 const MAX_STREAMS: usize = 4096;
 
-/// The means of connecting to the other end of a link.
+/// How a firewall bridge connects to a float or node: over TLS, or in memory.
 #[derive(Clone)]
 pub(crate) enum Endpoint {
-    /// The other end is a separate process, reached over TLS.
+    /// The float or node is a separate process, which the bridge reaches over TLS.
     Tls(Arc<TlsEndpoint>),
-    /// The other end runs in this process and is reached through an in-memory stream.
+    /// The float runs in the bridge's process and is reached through an in-memory stream.
     InProcess(Arc<dyn Fn() -> BoxStream + Send + Sync>),
 }
 
@@ -37,14 +37,14 @@ pub(crate) enum Endpoint {
 pub(crate) struct TlsEndpoint {
     pub(crate) address: HostAndPort,
     pub(crate) party: TlsParty,
-    /// The subject that the server's certificate must have. `None` accepts any certificate from the
-    /// link's CA.
+    /// The subject that the float's or node's certificate must have. `None` accepts any certificate
+    /// from the CA that the bridge trusts for this connection.
     pub(crate) expected: Option<X500Name>,
     pub(crate) clock: Clock,
 }
 
 impl Endpoint {
-    /// Opens a tunnel connection and sends the greeting that declares its `purpose`.
+    /// Connects the bridge to a float or node, and declares the connection's `purpose`.
     pub(crate) async fn open(&self, purpose: Purpose) -> io::Result<BoxStream> {
         let opened = async {
             let mut stream = match self {
@@ -90,20 +90,20 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// Callbacks for the events and control requests of a link that a [`Reconnector`] maintains.
+/// Callbacks for the events and requests on a bridge's connections to one float or node.
 pub(crate) trait LinkHandler: ControlHandler + 'static {
-    /// Called when the link is established.
+    /// Called when the bridge has opened its control connection to the float or node.
     fn on_link_up(&self, control: Arc<Control>);
 
-    /// Announces the served node identities to the other end, for as long as the link is up.
+    /// Announces the bridge's node identities to the remote process while it stays connected.
     fn announce(&self, _control: &Control) -> impl Future<Output = ()> + Send {
         async {}
     }
 
-    /// Called when the link's control connection has closed.
+    /// Called when the bridge's control connection to the float or node has closed.
     fn on_link_down(&self);
 
-    /// Handles a request with which the other end has put a spare connection to use.
+    /// Handles a float's or node's request to carry a peer's traffic on an idle bridge connection.
     fn on_open_request(
         &self,
         request: OpenRequest,
@@ -111,7 +111,8 @@ pub(crate) trait LinkHandler: ControlHandler + 'static {
     ) -> impl Future<Output = ()> + Send;
 }
 
-/// Maintains links to floats and nodes, reconnecting with exponential backoff.
+/// Maintains a firewall bridge's connections to floats and nodes, reconnecting with exponential
+/// backoff.
 #[derive(Clone)]
 pub(crate) struct Reconnector {
     pub(crate) entropy: Entropy,
@@ -120,7 +121,7 @@ pub(crate) struct Reconnector {
 }
 
 impl Reconnector {
-    /// Maintains the link to `endpoint` until shutdown is requested.
+    /// Keeps the bridge connected to the float or node at `endpoint` until shutdown is requested.
     pub(crate) async fn run(self, endpoint: Endpoint, handler: impl LinkHandler) {
         let handler = Arc::new(handler);
         let link = Box::pin(self.reconnect_forever(&endpoint, &handler));
@@ -154,7 +155,8 @@ impl Reconnector {
         }
     }
 
-    /// Runs an established link until its control connection closes, and returns the reason.
+    /// Serves a connected float or node until the control connection closes, and returns the
+    /// reason.
     async fn run_link(
         &self,
         to: &Endpoint,
@@ -182,7 +184,7 @@ impl Reconnector {
         reason
     }
 
-    /// Keeps the link's pool of spare connections filled.
+    /// Keeps a pool of idle connections open to the float or node, ready to carry peers' traffic.
     async fn maintain_spares(
         &self,
         to: &Endpoint,

@@ -1,4 +1,4 @@
-//! Relays one peer's traffic between two connections.
+//! Relays one peer's traffic between two connections in a firewall float or bridge.
 
 use std::io;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use tokio::time::{sleep, timeout};
 use crate::amqp::frame_guard::FrameGuard;
 use crate::transport::Stream;
 
-/// Minimum buffer space in bytes for one read.
+/// Minimum buffer space in bytes for one read from a connection that the firewall relays.
 const CHUNK_BYTES: usize = 16 * 1024;
-/// How long the relay keeps copying in one direction after the other direction has closed, so that
-/// a graceful close can finish.
+/// How long the firewall keeps relaying a connection in one direction after the other direction has
+/// closed, so that a graceful close can finish.
 const LINGER: Duration = Duration::from_secs(3);
 /// Timeout for a read or write on a relayed connection. AMQP peers send heartbeats every few
 /// seconds, so a connection that is idle for this long is dead or malicious.
@@ -30,7 +30,7 @@ pub(crate) struct RelaySummary {
 }
 
 /// Relays bytes in both directions until one side closes or `lifetime` expires. `guard` validates
-/// each frame from `peer` before it is forwarded to `inside`.
+/// each AMQP frame from `peer` before it is forwarded to `inside`, towards the node.
 pub(crate) async fn relay(
     peer: impl Stream,
     inside: impl Stream,
@@ -98,7 +98,7 @@ async fn write_with_timeout(to: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) ->
         .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "timed out writing data"))?
 }
 
-/// Copies until `from` closes. With a `guard`, only complete and valid frames are forwarded.
+/// Copies bytes until `from` closes. With a `guard`, forwards only complete, valid AMQP frames.
 async fn copy(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),

@@ -321,7 +321,7 @@ pub struct RunningFlow {
 }
 
 impl RunningFlow {
-    /// Returns the flow's ids and whether the client reattached to an existing flow.
+    /// Returns the flow id, the client id and whether that client id matched an existing flow.
     pub fn handle(&self) -> &FlowHandle {
         &self.handle
     }

@@ -28,9 +28,9 @@ const MAX_CONCURRENT_OUTCOME_QUERIES: usize = 64;
 /// The starting point of a stream of vault updates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TrackFrom {
-    /// Starts after the update with this cursor.
+    /// The stream starts after the vault update with this cursor.
     Cursor(Cursor),
-    /// Starts with the first update that is recorded after the call.
+    /// The stream starts with the first vault update that is recorded after it is opened.
     Now,
 }
 
@@ -64,9 +64,9 @@ struct ResumableStream<P, M> {
     method: Method,
     open_stream: OpenStream<P, M>,
     stream: Option<Streaming<M>>,
-    /// Whether the stream has been opened or reopened since the consumer last cleared this flag.
+    /// Whether the gRPC stream has been opened or reopened since its reader last cleared this flag.
     is_fresh: bool,
-    /// How often the stream has been reopened since its last message.
+    /// How many times the gRPC stream has been reopened since its last message.
     retries: usize,
 }
 
@@ -187,8 +187,8 @@ impl VaultTracker {
         })
     }
 
-    /// Returns the cursor of the last update returned, from which an application can resume after a
-    /// restart.
+    /// Returns the cursor of the last vault update returned, from which an application can resume
+    /// after a restart.
     pub fn cursor(&self) -> Option<Cursor> {
         self.position
     }
@@ -221,14 +221,15 @@ fn track_request(position: Option<Cursor>) -> proto::VaultTrackRequest {
 /// A stream of a node's flows and their status changes, created by [`Client::watch_flows`].
 pub struct FlowWatcher {
     feed: ResumableStream<u64, proto::FlowUpdates>,
-    /// The cursor of the last completely received update.
+    /// The node's change log position after the last completely received update of flow statuses.
     cursor: u64,
     /// The flows received so far for an update that spans several messages.
     partial_update: Vec<FlowStatus>,
     /// The last reported status of each unfinished flow.
     running: BTreeMap<FlowId, FlowStatus>,
     pending: VecDeque<FlowStatus>,
-    /// The last reported status of flows that have finished without their outcome being reported.
+    /// The last known status of each flow that has finished but whose outcome must still be
+    /// queried.
     missing_outcomes: VecDeque<FlowStatus>,
 }
 
@@ -298,8 +299,8 @@ impl FlowWatcher {
         }
     }
 
-    /// Applies a completely received update. `is_full_snapshot` means that the update lists all
-    /// unfinished flows.
+    /// Applies a completely received update of flow statuses. `is_full_snapshot` means that the
+    /// update lists all unfinished flows.
     fn apply_update(&mut self, is_full_snapshot: bool) {
         let flows = std::mem::take(&mut self.partial_update);
         let mut previously_running = match is_full_snapshot {
@@ -408,7 +409,7 @@ impl NetworkMapWatcher {
     }
 }
 
-/// Waits indefinitely for a connection. Fails only if the node rejects this client.
+/// Waits indefinitely for a connection to the node. Fails only if the node rejects this client.
 async fn wait_until_connected(client: &Client, method: Method) -> Result<Stub, ClientError> {
     let mut retries = 0;
     loop {
@@ -420,7 +421,7 @@ async fn wait_until_connected(client: &Client, method: Method) -> Result<Stub, C
     }
 }
 
-/// Returns an error if `status` is a permanent rejection, and `Ok` if the stream should be
+/// Returns an error if the gRPC `status` is a permanent rejection, and `Ok` if the stream should be
 /// reopened.
 fn check_stream_error(client: &Client, method: Method, status: &Status) -> Result<(), ClientError> {
     match AttemptError::from_status(status) {

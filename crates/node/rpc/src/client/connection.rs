@@ -34,14 +34,14 @@ use crate::error::RpcError;
 use crate::wire::proto::{self, node_rpc_client::NodeRpcClient};
 use crate::{API_VERSION, MAX_MESSAGE_BYTES};
 
-/// The minimum lifetime of a connection that counts as a successful attempt. This prevents a tight
-/// reconnect loop against a server that accepts and then drops connections.
+/// The minimum lifetime of an RPC connection that counts as a successful connection attempt. This
+/// prevents a tight reconnect loop against a server that accepts and then drops connections.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// The delay before logging in again after the node has rejected the credentials. It is long
 /// because every failed login counts against the user.
 const LOGIN_RETRY_DELAY: Duration = Duration::from_secs(15);
-/// The HTTP/2 flow control window, in bytes. It is large so that a full page of states needs no
-/// extra round trips.
+/// The HTTP/2 flow control window, in bytes. It is large so that a full page of vault states needs
+/// no extra round trips.
 const WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 
 /// The generated gRPC client on top of an authenticated [`Connection`].
@@ -166,7 +166,7 @@ enum ConnectError {
     Rejected(RpcError),
 }
 
-/// Spawns the task that maintains the connection. The task runs until it is aborted.
+/// Spawns the task that maintains the RPC client's connection. The task runs until it is aborted.
 pub(super) fn spawn_reconnector(
     options: Arc<Options>,
     events: broadcast::Sender<Event>,

@@ -11,7 +11,7 @@ use crate::wire::WireError;
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
-    /// The client's options are invalid.
+    /// The RPC client's options are invalid.
     #[error("invalid RPC client options")]
     Options(#[from] OptionsError),
     /// The node rejected the call or failed to execute it.
@@ -30,7 +30,7 @@ pub enum ClientError {
     Unreachable {
         /// The name of the RPC method.
         method: &'static str,
-        /// The addresses that were tried, separated by commas.
+        /// The node addresses that were tried, separated by commas.
         addresses: String,
         /// How long the client waited for a connection.
         waited: Duration,
@@ -65,7 +65,7 @@ pub enum ClientError {
     InvalidResponse {
         /// The name of the RPC method.
         method: &'static str,
-        /// The invalid field of the response and the reason.
+        /// The decoding error, which names the response's invalid field and why it is invalid.
         source: WireError,
     },
     /// The flow failed or was killed, so it has no result.
@@ -94,7 +94,7 @@ fn describe_failure(state: FlowState) -> &'static str {
 }
 
 impl ClientError {
-    /// Returns whether the call is safe to retry and may succeed later.
+    /// Returns whether the failed RPC call is safe to retry and may succeed later.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Rejected { error, .. } => error.retryable,

@@ -118,7 +118,7 @@ impl Options {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OptionsError {
     /// The list of node addresses is empty.
-    #[error("no node address is configured")]
+    #[error("no node address is configured for the RPC client")]
     NoAddress,
     /// The list of node addresses exceeds the limit.
     #[error("{0} node addresses are configured, but at most {MAX_ADDRESSES} are allowed")]

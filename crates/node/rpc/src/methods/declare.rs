@@ -1,4 +1,5 @@
-//! The macro that expands the method table, and the traits that it implements for each entry.
+//! The macro that expands the table of RPC methods, and the traits that it implements for each
+//! entry.
 
 use futures::future::BoxFuture;
 use schemars::JsonSchema;
@@ -29,7 +30,7 @@ pub trait Signature:
     ) -> BoxFuture<'a, RpcResult<Self::Response>>;
 }
 
-/// A request for a method that has its own unary `rpc` line in `node.proto`.
+/// A request for an RPC method that has its own non-streaming gRPC method in `node.proto`.
 pub trait GrpcCall: Call<Response: Wire<Self::ProtoResponse>> + Wire<Self::ProtoRequest> {
     /// The name of the gRPC method, as written in its `rpc` line in `node.proto`.
     const RPC: &'static str;
@@ -45,16 +46,16 @@ pub trait GrpcCall: Call<Response: Wire<Self::ProtoResponse>> + Wire<Self::Proto
     ) -> impl Future<Output = Result<Self::Response, ClientError>> + Send;
 }
 
-/// Code that [`visit_all`](super::visit_all) runs with the request type of each method.
+/// A visitor that [`visit_all`](super::visit_all) calls with the request type of each RPC method.
 pub trait Visitor {
     /// Called once for every RPC method. `C` is the method's request type.
     fn visit<C: Call>(&mut self) {}
 
-    /// Called for each RPC method whose table entry does not say `grpc: custom`.
+    /// Called for each RPC method whose gRPC binding is generated, rather than written by hand.
     fn visit_grpc<C: GrpcCall>(&mut self) {}
 }
 
-/// Expands the method table. The parent module documents the syntax.
+/// Generates the types and functions of all RPC methods from the table in the parent module.
 macro_rules! methods {
     ($(
         $(#[doc = $doc:literal])*
@@ -77,7 +78,7 @@ macro_rules! methods {
             $($(#[doc = $doc])* $Name,)*
         }
 
-        /// Every method with its properties, in the order of the enum.
+        /// Every RPC method with its properties, in the order of the enum.
         static METHODS: &[(Method, MethodSpec)] = &[$((
             Method::$Name,
             MethodSpec {
@@ -112,7 +113,7 @@ macro_rules! methods {
             )*
         }
 
-        /// Runs `visitor` for each method, in the order of the table.
+        /// Runs `visitor` for each RPC method, in declaration order.
         pub fn visit_all(visitor: &mut impl Visitor) {
             $(
                 visitor.visit::<$Name>();
@@ -152,7 +153,7 @@ macro_rules! methods {
     };
 }
 
-/// Expands the `policy` key of a table entry.
+/// Expands the `policy` key of an RPC method's entry: default or hand-written access rules.
 macro_rules! policy {
     ($Name:ident, custom) => {};
     ($Name:ident, default) => {
@@ -160,7 +161,7 @@ macro_rules! policy {
     };
 }
 
-/// Expands the `grpc` key of a table entry to the client's function and the request's conversion.
+/// Expands the `grpc` key of an RPC method's entry to a client function and a request conversion.
 macro_rules! grpc_binding {
     (visit $visitor:ident, $Name:ident, custom) => {};
     (visit $visitor:ident, $Name:ident, $grpc:tt) => {

@@ -16,31 +16,32 @@ use crate::error::{ErrorCode, RpcError, RpcResult};
 /// The maximum number of vault updates in the response to one poll.
 const MAX_UPDATES_PER_POLL: usize = 1000;
 
-/// The permission that a call needs.
+/// The permission that an RPC call needs.
 #[derive(Debug)]
 pub enum Access<'a> {
     /// The user needs the permission to invoke the RPC method, `InvokeRpc.<name>`.
     Method,
     /// The user needs the permission to start flows of this class, `StartFlow.<class>`.
     FlowClass(&'a str),
-    /// The user needs the permission either to invoke the method or to start this flow's class.
+    /// The user needs the permission either to invoke the RPC method or to start flows of this
+    /// flow's class.
     MethodOrFlowClass(FlowKey),
 }
 
 /// A request for an RPC method, with the rules by which a node admits and audits it.
 pub trait Call: Signature {
-    /// Returns the permission that the call needs.
+    /// Returns the permission that the RPC call needs.
     fn access(&self) -> Access<'_> {
         Access::Method
     }
 
-    /// Returns the response if the flow lookup for [`Access::MethodOrFlowClass`] already determines
-    /// it, so that the call need not be executed.
+    /// Returns the call's response if the flow status that was read for the permission check
+    /// ([`Access::MethodOrFlowClass`]) already determines it, so that the call need not run.
     fn response_from_lookup(_lookup: &RpcResult<api::FlowStatus>) -> Option<Self::Response> {
         None
     }
 
-    /// Checks and normalises the arguments of an authorised call.
+    /// Checks and normalises the arguments of an authorised RPC call.
     fn validate(&mut self) -> RpcResult<()> {
         Ok(())
     }
@@ -50,7 +51,7 @@ pub trait Call: Signature {
         None
     }
 
-    /// Returns what the call acts on, such as a flow id, for the log line and the trace span.
+    /// Returns what the RPC call acts on, such as a flow id, for the log line and the trace span.
     fn log_subject(&self) -> Option<String> {
         None
     }
@@ -95,7 +96,7 @@ impl Call for StartFlow {
         Some(self.request.flow.clone())
     }
 
-    /// Omits the flow's arguments, which may contain secrets.
+    /// Omits the flow's arguments from the audit record, which may contain secrets.
     fn audit_parameters(&self) -> String {
         let flow = &self.request.flow;
         match &self.request.client_id {
@@ -246,7 +247,7 @@ pub fn check_attachment_size(bytes: usize) -> RpcResult<()> {
 }
 
 impl Call for QueryAttachments {
-    /// Rejects a malformed filter, which would otherwise silently match nothing.
+    /// Rejects a malformed query filter, which would otherwise silently match nothing.
     fn validate(&mut self) -> RpcResult<()> {
         let uploader = self.query.uploader.as_deref().unwrap_or("user ");
         if uploader.starts_with("user ") || uploader.starts_with("flow ") {

@@ -16,13 +16,13 @@ pub(super) const FLOW_STATUS_RPC_OPS: &str = "net.corda.client.rpc.proxy.NodeFlo
 /// An HTTP request method, as distinct from an RPC [`Method`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HttpVerb {
-    /// `GET`. Arguments that are not in the path are in the query string.
+    /// HTTP `GET`. RPC arguments that are not in the path are in the query string.
     Get,
-    /// `POST`. The arguments are either all in the path or all in a JSON body.
+    /// HTTP `POST`. The RPC arguments are either all in the path or all in a JSON body.
     Post,
-    /// `PUT`, with arguments as for `POST`.
+    /// HTTP `PUT`. The RPC arguments are either all in the path or all in a JSON body.
     Put,
-    /// `DELETE`, with arguments as for `GET`.
+    /// HTTP `DELETE`. RPC arguments that are not in the path are in the query string.
     Delete,
 }
 
@@ -31,30 +31,31 @@ pub enum HttpVerb {
 pub struct MethodSpec {
     /// The method's name in the permission `InvokeRpc.<name>`, in the shell and in the audit log.
     pub name: &'static str,
-    /// A one-line description for the shell's help and the OpenAPI document.
+    /// A one-line description of the RPC method, for the shell's help and the OpenAPI document.
     pub help: &'static str,
     /// Whether the method changes nothing. Corda's `READ_ONLY` permission grants such methods, and
     /// a read-only node rejects the others.
     pub read_only: bool,
-    /// The verb of the HTTP route.
+    /// The HTTP request method, such as `GET`, of this RPC method's route in the JSON API.
     pub http_verb: HttpVerb,
-    /// The path of the HTTP route below the API's prefix. `{name}` stands for an argument.
+    /// The path of the RPC method's HTTP route, below `/api/v1`. `{name}` stands for an argument.
     pub http_path: &'static str,
     /// The HTTP status of a successful call, by default 200. With 202 and 204, there is no body.
     pub http_status: u16,
-    /// The arguments in shell notation, by default none. A `?` marks an optional argument.
+    /// The RPC method's arguments as shell help shows them, by default none. `?` marks optional
+    /// ones.
     pub usage: &'static str,
-    /// Alternative names that are accepted in permissions and in the shell.
+    /// Alternative names of the RPC method that are accepted in permissions and in the shell.
     pub aliases: &'static [&'static str],
     /// The Corda interface that the method belongs to, or would belong to, in permissions of the
     /// form `InvokeRpc:<interface>#<name>`. The default is [`CORDA_RPC_OPS`].
     pub interface: &'static str,
-    /// Whether the method can access the client ids of all users. A `*` wildcard never grants such
-    /// a method.
+    /// Whether the RPC method can access the flow client ids of all users. A `*` wildcard in a
+    /// permission never grants such a method.
     pub admin_only: bool,
     /// Whether the client may retry the call after its response was lost. The default is `true`.
     pub idempotent: bool,
-    /// Whether the method is served even if the instance is not ready or is overloaded.
+    /// Whether the RPC method is served even if the node instance is not ready or is overloaded.
     pub always_available: bool,
 }
 
@@ -84,12 +85,12 @@ impl MethodSpec {
 }
 
 impl Method {
-    /// Iterates over all methods, in the order in which help lists them.
+    /// Iterates over all RPC methods, in the order in which the shell's help lists them.
     pub fn all() -> impl Iterator<Item = Self> {
         METHODS.iter().map(|(method, _)| *method)
     }
 
-    /// Returns the method's properties.
+    /// Returns the RPC method's properties, such as its name, help text and HTTP route.
     pub fn spec(self) -> &'static MethodSpec {
         &METHODS[self as usize].1
     }

@@ -40,8 +40,8 @@ const PER_ADDRESS_LIMIT: RateLimit = RateLimit {
     burst: 100,
     refill: Duration::from_secs(1),
 };
-/// The maximum number of users and addresses whose failed logins are tracked. The oldest entry is
-/// evicted first.
+/// The maximum number of RPC users and client addresses whose failed logins are tracked. The oldest
+/// entry is evicted first.
 const MAX_FAILURE_ENTRIES: usize = 4096;
 /// The maximum number of (user, address) pairs remembered from successful logins. The least
 /// recently used pair is evicted first.
@@ -51,8 +51,8 @@ const MAX_CREDENTIAL_BYTES: usize = 1024;
 
 const INTERNAL_RPC_OPS: &str = "net.corda.core.internal.messaging.InternalCordaRPCOps";
 
-/// Pairs of Corda interfaces where the second also contains the operations of the first, because it
-/// extends the first or declared them in an earlier version.
+/// Pairs of Corda RPC interfaces where the second also contains the operations of the first,
+/// because it extends the first or declared them in an earlier version.
 const INTERFACE_ALIASES: [(&str, &str); 3] = [
     (CORDA_RPC_OPS, INTERNAL_RPC_OPS),
     (FLOW_MANAGER_RPC_OPS, INTERNAL_RPC_OPS),
@@ -106,8 +106,8 @@ pub enum UsersError {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Permissions {
     all: bool,
-    /// The permitted operations, by name or by prefix (`vault*`). `start` holds the permitted flows
-    /// in the same form.
+    /// The RPC operations that the user may invoke, by name or by prefix (`vault*`). `start` holds
+    /// the permitted flows in the same form.
     invoke: Patterns,
     start: Patterns,
 }
@@ -159,8 +159,8 @@ impl Permissions {
         true
     }
 
-    /// Grants operations of a Corda interface. `operation` is an operation name, `ALL` or
-    /// `READ_ONLY`.
+    /// Grants the user operations of a Corda RPC interface. `operation` is an operation name, `ALL`
+    /// or `READ_ONLY`.
     fn add_interface_permission(&mut self, interface: &str, operation: &str) {
         let name_is = |known: &str| interface.eq_ignore_ascii_case(known);
         let operation_is = |group: &str| operation.eq_ignore_ascii_case(group);
@@ -191,7 +191,8 @@ impl Permissions {
             || !method.spec().admin_only && matches_pattern()
     }
 
-    /// Returns whether the operation is granted by its exact name, rather than by a wildcard.
+    /// Returns whether the user's permissions name the RPC operation exactly, not only by a
+    /// wildcard.
     fn is_granted_by_name(&self, method: Method) -> bool {
         method.names().any(|name| self.invoke.exact.contains(name))
     }
@@ -213,7 +214,7 @@ pub struct Caller {
     pub origin: String,
     /// The interface that the call came through: gRPC or JSON over HTTP.
     pub interface: &'static str,
-    /// The span of this call and its parent, if tracing is enabled.
+    /// The trace span of this RPC call and its parent span, if tracing is enabled.
     pub trace: Option<FlowTrace>,
     permissions: Arc<Permissions>,
 }
@@ -319,8 +320,8 @@ impl Users {
         Ok(Self { users })
     }
 
-    /// Returns the operations that permissions name but this node does not have, for a warning at
-    /// startup.
+    /// Returns the RPC operations that users' permissions name but this node does not have, for a
+    /// warning at startup.
     pub fn unknown_operations(&self) -> BTreeSet<String> {
         let entries = self.users.values();
         let named = entries.flat_map(|entry| &entry.permissions.invoke.exact);
@@ -495,7 +496,8 @@ struct LoginLimiter {
     /// For each key, the time at which its token bucket is full again. Each failure postpones that
     /// time by one refill interval.
     failures: HashMap<RateLimitKey, Instant>,
-    /// The keys in order of their first failure. The oldest is evicted when the table is full.
+    /// The rate limit keys in order of their first failed login. The oldest is evicted when the
+    /// table is full.
     order: VecDeque<RateLimitKey>,
     /// The (user, address) pairs of successful logins, with the most recent last.
     known: VecDeque<RateLimitKey>,

@@ -24,14 +24,14 @@ use super::{AuditedCall, NodeOperations, RpcOptions};
 
 /// The maximum number of RPC calls that the node executes concurrently.
 const MAX_CONCURRENT_CALLS: usize = 4096;
-/// The maximum number of concurrent long polls and streams.
+/// The maximum number of concurrent long polls and streams on a node's RPC API.
 const MAX_CONCURRENT_WAITS: usize = 8192;
-/// The time limit for executing one call, in addition to any wait that the call requested.
+/// The time limit for executing one RPC call, in addition to any long-poll wait it requests.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// The maximum number of characters of the request path that are logged for a failed login.
 const MAX_LOGGED_METHOD_CHARS: usize = 64;
 
-/// The state that the request handlers of one server share.
+/// The state that the request handlers of one gRPC or HTTP server share.
 #[derive(Clone)]
 pub(super) struct ServerState {
     pub(super) dispatcher: Arc<RpcDispatcher>,
@@ -39,7 +39,7 @@ pub(super) struct ServerState {
 }
 
 impl ServerState {
-    /// Dispatches a call. A long poll ends early if the server stops.
+    /// Passes an RPC call to the dispatcher. A long poll ends early if the server stops.
     pub(super) async fn call<C: Call>(
         &self,
         caller: &Caller,
@@ -146,7 +146,8 @@ impl RpcDispatcher {
         result
     }
 
-    /// Logs the `hello` call of a newly connected client. Fails if this instance is not serving.
+    /// Logs `hello`, an RPC client's first call on a connection. Fails if this instance is not
+    /// serving.
     pub(super) fn hello(&self, caller: &Caller) -> RpcResult<()> {
         let outcome = self.ready();
         log_call(caller, "hello", None, &outcome);
@@ -215,8 +216,8 @@ impl RpcDispatcher {
         admitted
     }
 
-    /// Records the call for auditing and checks its permission. Returns the call's response if the
-    /// flow lookup made for that check already gives it, so that the call need not be executed.
+    /// Records an RPC call for auditing and checks its permission. The check may look up a flow. If
+    /// that lookup already yields the call's response, returns it, so the call need not run.
     async fn authorise<C: Call>(
         &self,
         caller: &Caller,
@@ -263,8 +264,8 @@ impl RpcDispatcher {
         permitted
     }
 
-    /// Returns the status of a flow if the caller may start its class. Otherwise returns the error
-    /// for the missing permission of `method`.
+    /// Returns the status of a flow if the RPC user may start flows of its class. Otherwise returns
+    /// an error saying that the user lacks the permission to invoke `method`.
     async fn status_if_startable(
         &self,
         caller: &Caller,
@@ -353,7 +354,7 @@ impl RpcDispatcher {
         FlowTrace { own, parent }
     }
 
-    /// Checks that the instance is serving, and takes one of `permits`.
+    /// Checks that this node instance is serving, and takes a concurrency permit for an RPC call.
     fn admit(&self, permits: &Arc<Semaphore>) -> RpcResult<OwnedSemaphorePermit> {
         self.ready()?;
         permits.clone().try_acquire_owned().map_err(|_| {
@@ -400,7 +401,7 @@ async fn with_timeout<T>(
     })
 }
 
-/// Returns the error that ends a call, stream or long poll when this instance stops.
+/// Returns the error that ends an RPC call, stream or long poll when this node instance stops.
 pub(super) fn stopping_error() -> RpcError {
     RpcError::new(ErrorCode::NotReady, "this instance is stopping")
         .with_remedy("retry at the node's other addresses")

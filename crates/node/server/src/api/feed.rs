@@ -15,7 +15,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::access::Caller;
 use super::dispatcher::ServerState;
 
-/// A stream of updates. An error is always the last item.
+/// A stream of updates or response parts for an RPC client. An error is always the last item.
 pub(super) type Feed<T> = BoxStream<'static, RpcResult<T>>;
 
 /// Repeats a long poll until it fails. `advance` updates the request to continue after a response,

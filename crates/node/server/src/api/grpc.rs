@@ -40,8 +40,8 @@ const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(20), Duration::fro
 const MAX_STREAMS: u32 = 4096;
 /// The size in bytes at which a list response is split into another message.
 const PART_BYTES: usize = 1024 * 1024;
-/// The largest flow status, in bytes, that is sent to watchers with its result. A watcher receives
-/// many flows at once and must hold them all in memory.
+/// The largest flow status, in bytes, that is sent with its result to RPC clients that watch all
+/// flows. Such a client receives many statuses at once and holds them all in memory.
 const MAX_FLOW_BYTES: usize = 1024 * 1024;
 /// The HTTP/2 flow control window: the number of bytes that a client may send before the server has
 /// read them.
@@ -118,7 +118,7 @@ fn router(server: ServerState) -> Router {
     router.layer(middleware::from_fn_with_state(server, authenticate))
 }
 
-/// The route for each `rpc` line of `node.proto`.
+/// The gRPC route for each method that `node.proto` declares.
 struct RpcRoutes(Vec<(&'static str, MethodRouter<ServerState>)>);
 
 impl Visitor for RpcRoutes {
@@ -206,7 +206,7 @@ fn stream_response<P: Message + 'static>(
     Response::new(messages.map(|message| check_size(message?)).boxed())
 }
 
-/// Rejects an oversized response with an error that is more helpful than the transport's own.
+/// Rejects an oversized RPC response, with a clearer error than the gRPC library would give.
 fn check_size<M: Message>(message: M) -> Reply<M> {
     let bytes = message.encoded_len();
     if bytes <= MAX_MESSAGE_BYTES {
@@ -457,7 +457,7 @@ async fn receive_attachment(
     Ok(Response::new(id.into_proto()))
 }
 
-/// Returns a list as a stream of as many messages as it needs.
+/// Returns a list as a gRPC response stream, split into several messages if it is large.
 fn in_parts<T: Wire<P>, P: Message, M: Send + 'static>(
     items: Vec<T>,
     message: fn(Vec<P>) -> M,
@@ -479,8 +479,8 @@ fn fit_to_message(mut update: proto::VaultUpdate) -> proto::VaultUpdate {
     update
 }
 
-/// Converts a flow status for watchers, dropping the result and truncating the error if the status
-/// is too large.
+/// Converts a flow status for RPC clients that watch all flows, dropping the result and truncating
+/// the error if the status is too large.
 ///
 /// Results and errors can have any size, and must neither break a watcher's stream nor exhaust its
 /// memory.

@@ -27,10 +27,10 @@ const MAX_CONNECTIONS: usize = 1024;
 const UNREAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an unauthenticated connection may take to close gracefully when the server stops.
+/// How long an unauthenticated connection may take to close gracefully when the RPC server stops.
 const UNAUTHENTICATED_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The address, TLS configuration and connection limits of a server.
+/// The address, TLS configuration and connection limits of a node's gRPC or HTTP server.
 #[derive(Clone)]
 pub struct ListenOptions {
     /// The address to bind, as `host:port`. Port 0 selects a free port.

@@ -33,7 +33,7 @@ pub use grpc::RpcServer;
 pub use listen::ListenOptions;
 pub use web::WebServer;
 
-/// What the dispatcher needs from a node, in addition to the RPC methods.
+/// The functions that the RPC dispatcher needs from a node, in addition to the RPC methods.
 #[async_trait]
 pub trait NodeOperations: Operations<Caller> + 'static {
     /// Checks that this instance is serving. An error, usually `NOT_READY`, is returned for every
@@ -42,13 +42,13 @@ pub trait NodeOperations: Operations<Caller> + 'static {
         Ok(())
     }
 
-    /// Returns whether calls must be [recorded](Self::record_call) for auditing.
+    /// Returns whether RPC calls must be [recorded](Self::record_call) for auditing.
     fn records_calls(&self) -> bool {
         false
     }
 
-    /// Durably records a call before it is executed. Calls that will be rejected for a missing
-    /// permission are recorded too.
+    /// Durably records an RPC call for auditing before it is executed. Calls that will be rejected
+    /// for a missing permission are recorded too.
     ///
     /// If recording fails, the call is not executed and the client receives this error.
     async fn record_call(&self, _call: AuditedCall) -> RpcResult<()> {
@@ -68,14 +68,14 @@ pub struct AuditedCall {
     /// The call's parameters in shell syntax. For a flow start, these are only the flow class and
     /// the client id.
     pub parameters: String,
-    /// Whether the user has the permission for the call.
+    /// Whether the RPC user has the permission that the audited call requires.
     pub allowed: bool,
 }
 
-/// The interface name recorded for gRPC calls. It is the name of the gRPC service.
+/// The interface name in the audit records of gRPC calls. It is the name of the gRPC service.
 pub const GRPC_INTERFACE: &str = "quorate.rpc.v1.NodeRpc";
 
-/// The interface name recorded for calls to the HTTP API.
+/// The interface name in the audit records of calls to the HTTP API.
 pub const WEB_INTERFACE: &str = "JSON over HTTP";
 
 /// The settings shared by the gRPC and HTTP servers.
@@ -86,11 +86,11 @@ pub struct RpcOptions {
     pub legal_name: X500Name,
     /// The release version of the software, shown to clients and on the status page.
     pub release: String,
-    /// The exporter that receives a trace span for each call.
+    /// The exporter that receives a trace span for each RPC call.
     pub traces: Traces,
     /// The source of random trace and span ids.
     pub entropy: Entropy,
-    /// The clock that timestamps the spans.
+    /// The clock that timestamps the trace spans of RPC calls.
     pub clock: Clock,
 }
 

@@ -31,7 +31,7 @@ fn path_parameters(method: Method) -> impl Iterator<Item = &'static str> {
     parts.filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'))
 }
 
-/// Returns whether the arguments are in the request body, rather than in the URL.
+/// Returns whether the HTTP route of an RPC method takes its arguments in the body, not the URL.
 pub(super) fn has_request_body<C: Call>() -> bool {
     matches!(C::METHOD.spec().http_verb, HttpVerb::Post | HttpVerb::Put)
         && C::FIELD_COUNT > path_parameters(C::METHOD).count()
@@ -60,7 +60,7 @@ pub(super) fn description(release: &str) -> Value {
                 "Version {API_VERSION} of the API, which the node also offers over gRPC. \
                  Legal names are X.500 strings, times are in RFC 3339 format, and hashes are \
                  upper-case hex. An error response is an object {{\"error\": …}} that \
-                 includes a remedy."
+                 may include a remedy."
             ),
         },
         "security": [{ "basic": [] }],
@@ -72,7 +72,7 @@ pub(super) fn description(release: &str) -> Value {
     })
 }
 
-/// Collects the document's operations, and the schemas that they refer to.
+/// Collects the OpenAPI document's operations, and the schemas that they refer to.
 struct PathsBuilder {
     paths: Value,
     generator: SchemaGenerator,
@@ -134,7 +134,7 @@ impl PathsBuilder {
         json!({ "description": "The result of the operation", "content": content })
     }
 
-    /// Describes each field of a request as a path or query parameter.
+    /// Describes each field of an RPC request as an OpenAPI path or query parameter.
     fn parameters(&self, method: Method, request: &Value) -> Value {
         // A request that only wraps an API type has the fields of that type.
         let wrapped = request["$ref"].as_str().and_then(|target| {
@@ -185,7 +185,8 @@ mod tests {
         }
     }
 
-    /// Also fails for a method that has both path parameters and a body, which is not supported.
+    /// This test also fails for an RPC method that has both path parameters and a body, which is
+    /// not supported.
     #[test]
     fn every_path_parameter_is_an_argument() {
         let description = description("1.2.3");

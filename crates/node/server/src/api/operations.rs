@@ -1,5 +1,5 @@
-//! Implements the RPC methods that need the active instance: those that change state or ask the
-//! flow driver. All others fall back to [`Queries`].
+//! Implements the RPC methods that need the active instance: those that change state or query
+//! running flows. All other methods are delegated to [`Queries`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ pub(crate) struct ActiveOperations {
     pub(crate) writer: Writer,
     pub(crate) host: Arc<FlowHost>,
     pub(crate) router: Arc<MessageRouter>,
-    /// Publishes whether draining mode is on. The lock is held while the mode changes.
+    /// Publishes whether flow draining mode is on. The mutex is held while the mode changes.
     pub(crate) draining: Arc<tokio::sync::Mutex<watch::Sender<bool>>>,
     /// The audit recorder, if RPC calls are audited.
     pub(crate) audit: Option<Arc<RpcAudit>>,
@@ -96,7 +96,7 @@ impl ActiveOperations {
         self.queries.stored_flow(flow).await
     }
 
-    /// Returns all unfinished flows and the number of the latest change that they reflect.
+    /// Returns all unfinished flows and the sequence number of the latest flow change they reflect.
     async fn unfinished_flows(&self) -> RpcResult<(u64, Vec<api::FlowStatus>)> {
         let snapshot = self.flows.snapshot().await;
         let (latest, views) = snapshot.ok_or_else(stopping_error)?;
@@ -105,7 +105,7 @@ impl ActiveOperations {
     }
 
     /// Returns the final or current status of each changed flow, once per flow. A flow that
-    /// finishes during this call is reported by a later change.
+    /// finishes during this call is reported with a later entry of the flow change log.
     async fn changed_flows(&self, changes: Vec<FlowChange>) -> Vec<api::FlowStatus> {
         let (mut running, mut flows) = (BTreeSet::new(), Vec::new());
         for (flow, record) in changes {
@@ -173,7 +173,7 @@ impl ActiveOperations {
         }
     }
 
-    /// Deletes a client id that belongs to `user`, or to any user if `user` is `None`.
+    /// Deletes a flow's client id if it belongs to `user`, or to any user if `user` is `None`.
     async fn forget_client_id(&self, user: Option<&str>, id: api::ClientId) -> RpcResult<bool> {
         let flow = match self.find_by_client_id(user, &id).await? {
             None => return Ok(false),
@@ -205,7 +205,8 @@ impl ActiveOperations {
         count
     }
 
-    /// Shuts the node down once its flows have finished, unless draining mode is turned off first.
+    /// Shuts the node down once its running flows have finished, unless draining mode is turned off
+    /// first.
     async fn stop_when_drained(self) {
         let mut running = self.flows.running();
         let mut draining = self.draining.lock().await.subscribe();

@@ -29,10 +29,10 @@ pub(crate) const DRAINING_SETTING: &str = "flowsDrainingMode";
 const FINISHED_PAGE_SIZE: u32 = 1_000;
 const MAX_FINISHED_FLOWS: usize = 20_000;
 
-/// The maximum number of checkpoints in one response.
+/// The maximum number of flow checkpoints in one `dumpCheckpoints` response.
 const MAX_DUMPED_CHECKPOINTS: u32 = 1_000;
 
-/// Identifies this process in status reports and diagnostics.
+/// Identifies this node process in status reports and diagnostics.
 #[derive(Debug, Clone)]
 pub(crate) struct InstanceInfo {
     pub(crate) resource: String,
@@ -182,8 +182,8 @@ impl Queries {
         Ok(value.map_err(store_error)?.as_deref() == Some("true"))
     }
 
-    /// Returns the diagnostics that can be read from the database. These do not include the status
-    /// of peer connections.
+    /// Returns the node diagnostics that can be read from the database. These do not include the
+    /// status of peer connections.
     pub(crate) async fn stored_diagnostics(&self, role: api::Role) -> RpcResult<api::Diagnostics> {
         let id = &self.instance_info;
         let lease = quorate_storage::lease::current(&self.store, &id.resource);

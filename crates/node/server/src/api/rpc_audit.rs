@@ -18,11 +18,12 @@ const MAX_PENDING: usize = 4_096;
 /// The timeout for committing an audit record.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The maximum lengths of recorded names and parameters, in characters. These are Corda's limits.
+/// The maximum lengths of the names and parameters in an RPC audit record, in characters. These are
+/// Corda's limits.
 const MAX_NAME_CHARS: usize = 130;
 const MAX_PARAMETERS_CHARS: usize = 255;
 
-/// The character that marks truncated text.
+/// The character that marks truncated text in an RPC audit record.
 const ELLIPSIS: char = '…';
 
 /// Records RPC calls in the database.
@@ -55,8 +56,8 @@ impl RpcAudit {
         }
     }
 
-    /// Records a call and returns once the record is durable. If this fails or is cancelled, the
-    /// record may still have been written.
+    /// Writes an RPC call's audit record and returns once it is durable. If this fails or is
+    /// cancelled, the record may still have been written.
     pub(crate) async fn record(&self, call: AuditedCall) -> Result<(), RpcError> {
         let recorded = self.try_record(call).await;
         match &recorded {

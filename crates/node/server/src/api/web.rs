@@ -173,7 +173,7 @@ impl FromRequestParts<ServerState> for Authenticated {
     }
 }
 
-/// Extracts a request from the JSON body, or from the path and the query string.
+/// Extracts the arguments of an RPC call from the JSON body, or from the path and the query string.
 struct Arguments<C>(C);
 
 impl<C: Call> FromRequest<ServerState> for Arguments<C> {

@@ -19,7 +19,7 @@ const CA_FILE: &str = "authority.json";
 /// The name of the file that holds the password of [`CA_FILE`].
 const PASSWORD_FILE: &str = "authority.password";
 
-/// The CA that this bootstrapper run uses.
+/// The CA that certifies the nodes in this run of the network bootstrapper.
 pub(super) struct NetworkCa {
     ca: CertificateAuthority,
     kind: CaKind,

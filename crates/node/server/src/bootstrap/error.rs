@@ -23,23 +23,23 @@ pub enum BootstrapError {
         .directory.display()
     )]
     NoConfigurations {
-        /// The directory that was searched for configurations.
+        /// The directory in which the bootstrapper searched for node configurations.
         directory: PathBuf,
     },
     /// The directory contains more node configurations than the bootstrapper supports.
     #[error("{} contains {count} configurations, but the limit is {MAX_NODES}",
         .directory.display())]
     TooManyNodes {
-        /// The directory that was searched for configurations.
+        /// The directory in which the bootstrapper searched for node configurations.
         directory: PathBuf,
-        /// The number of configurations found.
+        /// The number of node configurations that the bootstrapper found.
         count: usize,
     },
-    /// Another bootstrapper is running in the same directory.
+    /// Another network bootstrapper process is running in the same directory.
     #[error("another bootstrapper is running in {}; wait until it has finished",
         .directory.display())]
     Busy {
-        /// The locked network directory.
+        /// The network directory that another bootstrapper process has locked.
         directory: PathBuf,
     },
     /// A node configuration is unreadable or invalid.
@@ -47,18 +47,18 @@ pub enum BootstrapError {
     Configuration {
         /// The path of the configuration file.
         path: PathBuf,
-        /// The problems in the file, with line numbers.
+        /// The problems in the node configuration file, with line numbers.
         source: ConfigurationError,
     },
-    /// Two configurations have the same legal name.
+    /// Two node configurations have the same legal name.
     #[error("{} and {} have the same myLegalName, {name}; every node needs a unique name",
         .first.display(), .second.display())]
     DuplicateName {
-        /// The duplicate legal name.
+        /// The legal name that two node configurations both use.
         name: X500Name,
-        /// The path of the first configuration.
+        /// The path of the first of two node configurations that have the same legal name.
         first: PathBuf,
-        /// The path of the second configuration.
+        /// The path of the second of two node configurations that have the same legal name.
         second: PathBuf,
     },
     /// Two nodes would use the same base directory.
@@ -68,11 +68,12 @@ pub enum BootstrapError {
         .directory.display()
     )]
     DuplicateDirectory {
-        /// The base directory that both nodes would use.
+        /// The base directory that two nodes in the bootstrapped network would both use.
         directory: PathBuf,
-        /// The node that already uses the directory.
+        /// The legal name of the node that already uses the base directory that another node needs.
         first: X500Name,
-        /// The node whose configuration file is named after the directory.
+        /// The legal name of the node whose `*_node.conf` file name selects a directory already in
+        /// use.
         second: X500Name,
     },
     /// Two nodes use the same host and port.
@@ -81,15 +82,15 @@ pub enum BootstrapError {
          the port of one of them"
     )]
     PortConflict {
-        /// The conflicting host and port.
+        /// The host and port that two nodes are both configured to use.
         address: String,
-        /// The first node that uses the address.
+        /// The legal name of the first of two nodes that use the same host and port.
         first: X500Name,
-        /// The configuration key that sets the first node's address.
+        /// The configuration key that sets the conflicting address in the first of the two nodes.
         first_option: &'static str,
-        /// The second node that uses the address.
+        /// The legal name of the second of two nodes that use the same host and port.
         second: X500Name,
-        /// The configuration key that sets the second node's address.
+        /// The configuration key that sets the conflicting address in the second of the two nodes.
         second_option: &'static str,
     },
     /// Two workers of one notary service disagree on whether the notary is validating.
@@ -157,7 +158,7 @@ pub enum BootstrapError {
         node: X500Name,
         /// The node's certificates directory.
         directory: PathBuf,
-        /// The path of the node's database file.
+        /// The path of the database file that the node without keys has from an earlier run.
         database: PathBuf,
     },
     /// A node's keys are missing, but the network already has a node info for it.
@@ -173,7 +174,7 @@ pub enum BootstrapError {
         node: X500Name,
         /// The node's certificates directory.
         directory: PathBuf,
-        /// The path of the node info file of the old identity.
+        /// The path of the existing node info file, whose identity keys are missing.
         info: PathBuf,
     },
     /// The key of a notary listed in the network parameters is missing.
@@ -185,11 +186,11 @@ pub enum BootstrapError {
         .directory.display()
     )]
     NotaryKeyLost {
-        /// The legal name of the notary.
+        /// The legal name of the notary whose key is missing.
         notary: X500Name,
-        /// The short form of the notary's public key.
+        /// The short form of the notary's public key, whose private key is missing.
         key: String,
-        /// The certificates directory that should hold the key.
+        /// The certificates directory that should hold the missing notary key.
         directory: PathBuf,
     },
     /// Two nodes use the same identity key in an HSM.
@@ -198,9 +199,9 @@ pub enum BootstrapError {
          identityKeyAlias, clientCaKeyAlias and tlsKeyAlias in enterpriseConfiguration"
     )]
     SharedKey {
-        /// The first node that uses the key.
+        /// The legal name of the first of two nodes that use the same identity key in an HSM.
         first: X500Name,
-        /// The second node that uses the key.
+        /// The legal name of the second of two nodes that use the same identity key in an HSM.
         second: X500Name,
     },
     /// A node's keys cannot be loaded, validated or generated.
@@ -208,7 +209,7 @@ pub enum BootstrapError {
     Keys {
         /// The node's base directory.
         directory: PathBuf,
-        /// The underlying key error.
+        /// The error from loading, validating or generating the node's keys.
         source: Box<NodeKeysError>,
     },
     /// Two nodes trust different root certificates, so they belong to different networks.
@@ -218,36 +219,36 @@ pub enum BootstrapError {
          certificates directory away so that it gets new keys"
     )]
     DifferentRoots {
-        /// The legal name of the first node.
+        /// The legal name of the first of two nodes that trust different root certificates.
         first: X500Name,
         /// The subject of the first node's root certificate.
         first_root: X500Name,
-        /// The legal name of the second node.
+        /// The legal name of the second of two nodes that trust different root certificates.
         second: X500Name,
         /// The subject of the second node's root certificate.
         second_root: X500Name,
     },
-    /// The CA that certified the existing nodes is missing.
+    /// The bootstrapper cannot find the keys of the CA that certified the existing nodes.
     #[error(
         "the nodes trust the root {root}, but its CA is not in {}; restore the CA's \
          directory, or bootstrap in the directory where the network was created",
         .path.display()
     )]
     CaMissing {
-        /// The path where the CA file was expected.
+        /// The expected path of the file with the keys of the network's CA.
         path: PathBuf,
         /// The subject of the root certificate that the nodes trust.
         root: X500Name,
     },
-    /// The CA file cannot be read or written.
+    /// The file with the keys of the network's CA cannot be read or written.
     #[error("cannot access the network's CA file {}", .path.display())]
     CaFile {
-        /// The path of the CA file.
+        /// The path of the file with the keys of the network's CA.
         path: PathBuf,
         /// The underlying key store error.
         source: Box<KeyStoreError>,
     },
-    /// The CA cannot be generated, or cannot issue a certificate.
+    /// The network's CA cannot be generated, or cannot issue a certificate.
     #[error("the network's CA cannot issue certificates")]
     Issuance(#[from] IssueError),
     /// A node has `devMode = false` in a network that uses development keys.
@@ -260,7 +261,7 @@ pub enum BootstrapError {
         /// The legal name of the node with `devMode = false`.
         node: X500Name,
     },
-    /// The options produce invalid network parameters.
+    /// The bootstrapper's options produce invalid network parameters.
     #[error("cannot create the network parameters; check the options")]
     Parameters(#[source] Box<NetworkError>),
     /// The deadline of the proposed parameter update is in the past.
@@ -269,13 +270,13 @@ pub enum BootstrapError {
          operators a few days to accept them"
     )]
     DeadlinePassed {
-        /// The requested update deadline.
+        /// The requested deadline for accepting the new network parameters, which is in the past.
         deadline: Timestamp,
     },
-    /// The existing network parameters require a newer platform version.
+    /// The existing network parameters require a newer platform version than this binary has.
     #[error("the network parameters require a newer version of quorate")]
     ParametersTooNew(#[source] Box<NetworkFileError>),
-    /// A node info cannot be generated.
+    /// The bootstrapper cannot generate the node info of a node.
     #[error("cannot generate the node info of the node in {}", .directory.display())]
     NodeInfo {
         /// The node's base directory.

@@ -22,10 +22,10 @@ use crate::network::map::{
 /// The network parameters found in the node directories.
 pub(super) struct ExistingParameters {
     newest: Option<(SignedNetworkParameters, NetworkParameters)>,
-    /// Whether nodes hold different parameters for the newest epoch. Only a new epoch can resolve
-    /// that.
+    /// Whether nodes hold different network parameters for the newest epoch. Only a new epoch can
+    /// resolve that.
     diverged: bool,
-    /// The pending proposal, whose deadline has not passed yet.
+    /// The pending proposal of new network parameters, whose deadline has not passed yet.
     proposed: Option<ParametersProposal>,
 }
 
@@ -99,8 +99,9 @@ impl ExistingParameters {
         })
     }
 
-    /// Returns the desired parameters. If nothing changes, these are the existing parameters.
-    /// Otherwise their epoch is higher than any current or proposed epoch.
+    /// Returns the network parameters that result from the bootstrapper's options. If nothing
+    /// changes, these are the existing parameters. Otherwise their epoch is higher than any current
+    /// or proposed epoch.
     pub(super) fn apply_options(
         &self,
         options: &BootstrapOptions,
@@ -143,7 +144,7 @@ impl ExistingParameters {
         parameters
     }
 
-    /// Returns the notaries listed in the existing parameters.
+    /// Returns the notaries listed in the existing network parameters.
     pub(super) fn notaries(&self) -> &[NotaryInfo] {
         match &self.newest {
             Some((_, newest)) => &newest.notaries,
@@ -151,13 +152,13 @@ impl ExistingParameters {
         }
     }
 
-    /// Returns the identity that the existing parameters list for the notary `name`.
+    /// Returns the identity that the existing network parameters list for the notary `name`.
     pub(super) fn notary(&self, name: &X500Name) -> Option<&Party> {
         let mut notaries = self.notaries().iter().map(|notary| &notary.identity);
         notaries.find(|notary| notary.name == *name)
     }
 
-    /// Returns a warning for each existing notary that `desired` no longer lists.
+    /// Returns a warning for each existing notary that the `desired` network parameters omit.
     pub(super) fn removed_notary_warnings(&self, desired: &NetworkParameters) -> Vec<String> {
         self.notaries()
             .iter()
@@ -212,7 +213,7 @@ impl ExistingParameters {
             .collect()
     }
 
-    /// Returns the parameters to distribute.
+    /// Returns the network parameters that the bootstrapper distributes to the nodes.
     ///
     /// The existing signed parameters are reused unchanged if they equal `desired`, or if `desired`
     /// is only being proposed. The first parameters of a network take effect immediately, because
@@ -265,7 +266,7 @@ pub(super) struct FinalParameters {
     pub(super) signed: SignedNetworkParameters,
     pub(super) content: NetworkParameters,
     pub(super) change: ParametersChange,
-    /// The pending proposal that node operators should accept before its deadline.
+    /// The proposed network parameters that node operators should accept before the deadline.
     pub(super) proposal: Option<SignedParametersUpdate>,
 }
 
@@ -284,8 +285,8 @@ impl FinalParameters {
     }
 }
 
-/// Returns whether the pending proposal already matches the requested one. If so, operators who
-/// have accepted it need not accept it again.
+/// Returns whether the pending network parameters proposal already matches the requested one. If
+/// so, operators who have accepted it need not accept it again.
 fn is_same_proposal(
     pending: &ParametersProposal,
     desired: &NetworkParameters,

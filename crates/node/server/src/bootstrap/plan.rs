@@ -11,8 +11,8 @@ use quorate_storage::DatabaseUrl;
 use super::{BootstrapError, BootstrapOptions};
 use crate::config::{FILE_NAME, NodeConfiguration};
 
-/// The file name suffix of a configuration that has not been moved into a node directory yet. The
-/// rest of the file name becomes the directory name.
+/// The file name suffix of a node configuration that the bootstrapper has not yet moved into a node
+/// directory. The rest of the file name becomes the directory name.
 pub const CONFIGURATION_SUFFIX: &str = "_node.conf";
 
 /// The maximum number of nodes in one bootstrapper run.
@@ -117,13 +117,13 @@ impl ConfigSources {
     }
 }
 
-/// Checks that `dir` contains at least one and at most [`MAX_NODES`] configurations.
+/// Checks that `dir` contains at least one and at most [`MAX_NODES`] node configurations.
 pub(super) fn check_directory(dir: &Path) -> Result<(), BootstrapError> {
     ConfigSources::find(dir).map(drop)
 }
 
 impl NetworkPlan {
-    /// Reads all configurations and runs the checks that need no keys.
+    /// Reads all node configurations and runs the conflict checks that need no cryptographic keys.
     pub(super) fn read(options: &BootstrapOptions) -> Result<Self, BootstrapError> {
         let dir = &options.directory;
         let sources = ConfigSources::find(dir)?;

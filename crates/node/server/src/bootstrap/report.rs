@@ -22,9 +22,9 @@ pub struct BootstrapReport {
     pub parameters: NetworkParameters,
     /// The hash of the current network parameters.
     pub parameters_hash: SecureHash,
-    /// How this run changed the network parameters.
+    /// How this bootstrapper run changed the network parameters.
     pub parameters_change: ParametersChange,
-    /// Warnings for the operator.
+    /// Warnings from the bootstrapper run, to show to the operator.
     pub warnings: Vec<String>,
 }
 
@@ -35,13 +35,13 @@ pub struct BootstrappedNode {
     pub name: X500Name,
     /// The node's base directory.
     pub directory: PathBuf,
-    /// How this run changed the node's configuration.
+    /// How this bootstrapper run changed the node's configuration.
     pub configuration: ConfigurationChange,
-    /// How this run changed the node's keys.
+    /// How this bootstrapper run changed the node's keys.
     pub keys: KeysChange,
     /// The notary service that the node provides, alone or as one of several workers.
     pub notary: Option<NotaryInfo>,
-    /// Whether this run wrote a new node info for the node.
+    /// Whether this bootstrapper run wrote a new node info for the node.
     pub node_info_changed: bool,
     pub(super) info: PublishedNodeInfo,
 }
@@ -51,7 +51,7 @@ pub struct BootstrappedNode {
 pub enum ConfigurationChange {
     /// The node's existing configuration was kept.
     Kept,
-    /// The configuration was moved into a node directory that had none.
+    /// The bootstrapper moved the configuration file into a node directory that had no `node.conf`.
     Installed,
     /// The configuration replaced an existing one, which was renamed to `node.conf.previous`.
     Replaced,
@@ -71,20 +71,20 @@ pub enum KeysChange {
 /// How a bootstrapper run changed the network parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ParametersChange {
-    /// The first parameters of a new network were created.
+    /// The bootstrapper created the first network parameters of a new network.
     Created,
-    /// The parameters did not change.
+    /// The bootstrapper left the network parameters unchanged.
     Unchanged,
-    /// The parameters were replaced by those of a later epoch.
+    /// The bootstrapper replaced the network parameters with those of a later epoch.
     Updated {
-        /// The epoch of the replaced parameters.
+        /// The epoch of the network parameters that the bootstrapper replaced.
         from_epoch: u32,
     },
-    /// The current parameters did not change, and an update is proposed.
+    /// The bootstrapper proposed new network parameters and left the current ones in effect.
     Proposed {
-        /// The epoch of the proposed parameters.
+        /// The epoch of the proposed network parameters.
         epoch: u32,
-        /// The hash that operators use to accept the proposal.
+        /// The hash by which node operators accept the proposed network parameters.
         hash: SecureHash,
     },
 }

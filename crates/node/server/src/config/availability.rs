@@ -17,7 +17,7 @@ pub const DEFAULT_UPDATE_INTERVAL: Duration = Duration::from_secs(20);
 /// Corda's hot-cold deployment documentation.
 pub const DEFAULT_WAIT_INTERVAL: Duration = Duration::from_secs(40);
 
-/// The maximum length of `machineName`, in bytes.
+/// The maximum length of `machineName`, the host's name in a hot-cold pair, in bytes.
 const MAX_MACHINE_NAME_BYTES: usize = 255;
 
 /// The hot-cold settings from `enterpriseConfiguration.mutualExclusionConfiguration`.
@@ -30,35 +30,35 @@ pub struct MutualExclusion {
     pub enabled: bool,
     /// The name of this host. Together with the base directory, it identifies the instance.
     pub machine_name: String,
-    /// How often the lease is renewed.
+    /// How often the active node instance renews the database lease that keeps it active.
     pub update_interval: Duration,
     /// How long after the last lease renewal another instance may take over. Always greater than
     /// `update_interval`.
     pub wait_interval: Duration,
-    /// What an instance does when another instance holds the lease.
+    /// What a node instance does when another instance holds the lease and is therefore active.
     pub when_held: WhenHeld,
-    /// What an instance does after it has lost the lease.
+    /// What a node instance does after it has lost the lease that made it the active instance.
     pub when_lost: WhenLost,
 }
 
-/// What an instance does when another instance holds the lease. This is configurable because
-/// Corda's documentation describes different behaviours.
+/// What a node instance does when another instance holds the lease and is therefore active. This is
+/// configurable because Corda's documentation describes different behaviours.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WhenHeld {
-    /// The instance waits as a standby and takes over automatically.
+    /// The instance waits as a standby, and takes over automatically when the lease is free.
     Wait,
-    /// The instance exits shortly after it starts.
+    /// The instance exits shortly after it starts if another instance of the node is active.
     Exit,
     /// The instance waits as a standby and takes over only when an operator promotes it.
     Manual,
 }
 
-/// What an instance does after it has lost the lease or its database connection.
+/// What the active node instance does after it has lost the lease or its database connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WhenLost {
-    /// The instance exits.
+    /// The node process exits after it loses the lease or its database connection.
     Exit,
-    /// The instance becomes a standby again.
+    /// The instance becomes a standby after it loses the lease or its database connection.
     Standby,
 }
 

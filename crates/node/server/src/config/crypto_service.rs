@@ -30,7 +30,7 @@ const MAX_RETRIES: i64 = 1_000;
 /// The maximum length of a key alias, in bytes.
 const MAX_ALIAS_BYTES: usize = 100;
 
-/// Returns the configuration key, under `enterpriseConfiguration`, that sets the alias for
+/// Returns the configuration key, under `enterpriseConfiguration`, that sets the HSM key alias for
 /// `purpose`.
 const fn alias_key(purpose: KeyPurpose) -> &'static str {
     match purpose {

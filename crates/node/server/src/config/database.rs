@@ -28,9 +28,9 @@ pub struct DatabaseConfiguration {
     /// Whether an outdated schema is migrated at startup. If not, the node fails to start. Defaults
     /// to `true` in development mode.
     pub run_migration: bool,
-    /// The number of database connections for reading, from `maximumPoolSize`.
+    /// The number of database connections for read queries, from `maximumPoolSize`.
     pub readers: Option<u32>,
-    /// The timeout for opening a connection, from `connectionTimeout`.
+    /// The timeout for opening a database connection, from `connectionTimeout`.
     pub connect_timeout: Option<Duration>,
     /// The command-line arguments that select this database. Error messages append them to the
     /// commands they suggest.
@@ -54,7 +54,7 @@ impl DatabaseConfiguration {
         options
     }
 
-    /// Returns the options for opening the store.
+    /// Returns the options for opening the node's database.
     pub fn store_options(&self) -> Options {
         let mut options = Options::new(self.url.clone());
         options.user = self.user.clone();

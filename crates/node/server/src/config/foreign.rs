@@ -3,7 +3,7 @@
 
 use quorate_runtime::config::Section;
 
-/// Keys that are accepted with a note, because omitting them changes nothing.
+/// Corda configuration keys that Quorate does not need. They are accepted with a note.
 const UNNEEDED: &[(&[&str], &str)] = &[
     (&["jarDirs"], "database drivers are built in"),
     (
@@ -80,8 +80,8 @@ const UNNEEDED: &[(&[&str], &str)] = &[
     ),
 ];
 
-/// Keys that are accepted with a warning, because they request behaviour that Quorate does not
-/// provide.
+/// Corda configuration keys that are accepted with a warning, because they request behaviour that
+/// Quorate does not provide.
 const NO_EFFECT: &[(&[&str], &str)] = &[
     (
         &[
@@ -134,7 +134,8 @@ const NO_EFFECT: &[(&[&str], &str)] = &[
     ),
 ];
 
-/// Keys that are rejected, because ignoring them would silently change what the operator asked for.
+/// Corda configuration keys that are rejected, because ignoring them would silently change what the
+/// operator asked for.
 const UNSUPPORTED: &[(&str, &str)] = &[(
     "relay",
     "tunnels to a relay are not supported; forward the port by other means and remove this section",

@@ -14,7 +14,7 @@ use crate::maintenance::{MaintenanceMode, Period, ProcessedMessageCleanup, Sched
 /// is Corda's default.
 const DEFAULT_SENDER_RETENTION_DAYS: u32 = 7;
 
-/// The maximum retention period in days (100 years).
+/// The maximum retention period for database records, in days (100 years).
 const MAX_RETENTION_DAYS: u64 = 36_525;
 
 const SECONDS_PER_DAY: u64 = 86_400;
@@ -22,16 +22,16 @@ const SECONDS_PER_DAY: u64 = 86_400;
 /// The audit events to record in the database, from `auditService.eventsToRecord`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventsToRecord {
-    /// No events are recorded.
+    /// No audit events are recorded in the database.
     None,
-    /// RPC calls are recorded.
+    /// RPC calls are recorded in the database as audit events.
     Rpc,
-    /// All supported events are recorded. Currently these are only RPC calls.
+    /// All supported audit events are recorded. Currently these are only RPC calls.
     All,
 }
 
 impl EventsToRecord {
-    /// Returns whether RPC calls are recorded.
+    /// Returns whether RPC calls are recorded in the database for auditing.
     pub fn includes_rpc(self) -> bool {
         self != Self::None
     }
@@ -83,8 +83,7 @@ pub(super) fn events_to_record(enterprise: &Section<'_>) -> EventsToRecord {
     events
 }
 
-/// Decodes the `maintenanceMode` section. Returns `None` if the section is absent or a problem was
-/// reported.
+/// Decodes the `maintenanceMode` section. Returns `None` if the section is absent or invalid.
 pub(super) fn decode_mode(enterprise: &Section<'_>) -> Option<MaintenanceMode> {
     enterprise.warn_ignored(
         "maintenanceCustomFlow",

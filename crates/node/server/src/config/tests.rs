@@ -64,8 +64,8 @@ fn minimal_with(extra: &str) -> String {
     )
 }
 
-/// Asserts that the `extra` lines cause exactly one problem, which is at `key` and contains
-/// `expected_text`.
+/// Asserts that the `extra` configuration lines cause exactly one problem, which is at `key` and
+/// contains `expected_text`.
 #[track_caller]
 fn assert_rejected(extra: &str, key: &str, expected_text: &str) {
     let problems = problems(&minimal_with(extra));
@@ -587,7 +587,7 @@ fn ineffective_keys_produce_warnings() {
     );
 }
 
-/// These keys appear in Corda's configuration reference, but in hardly any of its examples.
+/// Tests keys that are in Corda's configuration reference but in hardly any of its examples.
 #[test]
 fn rare_corda_keys_are_accepted() {
     let config = parse_valid(&minimal_with(

@@ -21,16 +21,16 @@ pub enum AppError {
     Contract {
         /// The name of the application whose contract is already provided by another one.
         app: String,
-        /// Identifies the duplicate contract.
+        /// The registration error, which names the contract that two applications provide.
         #[source]
         source: DuplicateContractError,
     },
-    /// Two applications provide the same side effect.
+    /// Two applications provide a side effect (an external operation for flows) with the same name.
     #[error("application '{app}' provides the side effect '{name}', which is already installed")]
     SideEffect {
         /// The name of the application whose side effect is already provided by another one.
         app: String,
-        /// The name of the duplicate side effect.
+        /// The name of the side effect handler that two applications provide.
         name: String,
     },
     /// Two applications provide a schema with the same name.
@@ -38,7 +38,7 @@ pub enum AppError {
     Schema {
         /// The name of the application whose schema name is already used by another one.
         app: String,
-        /// The name of the duplicate schema.
+        /// The name of the database schema that two applications provide.
         name: String,
     },
 }
@@ -53,7 +53,7 @@ pub(crate) struct Applications {
     pub contracts: Arc<ContractRegistry>,
     /// The application-defined tables that states are mapped to.
     pub schemas: Vec<MappedSchema>,
-    /// The side effect handlers, by name.
+    /// The handlers of side effects (external operations that flows request), by name.
     pub effects: BTreeMap<String, Arc<dyn SideEffect>>,
     /// Maps the name of each startable flow to the name of its application.
     pub owners: BTreeMap<String, String>,
@@ -63,7 +63,7 @@ pub(crate) struct Applications {
 }
 
 impl Applications {
-    /// Installs the standard application, followed by `apps`.
+    /// Installs the node's standard flows as an application, followed by `apps`.
     pub(crate) fn install(apps: &[Arc<dyn App>]) -> Result<Self, AppError> {
         let mut registry = FlowRegistry::new();
         let mut contracts = ContractRegistry::new();

@@ -17,29 +17,30 @@ use quorate_flow::{FlowId, FlowOutcome, Origin};
 use quorate_storage::FlowRecord;
 use tokio::sync::watch;
 
-/// The number of changes that a reader may lag behind before it must reload all flows. Also the
-/// maximum number of cached flow results.
+/// The number of flow status changes kept in memory. A subscriber that lags further behind must
+/// reload all flows. Also the maximum number of cached flow results.
 const MAX_CHANGES: usize = 16_384;
 
-/// The maximum total size, in bytes, of the finished flow records in one buffer.
+/// The maximum total size, in bytes, of the finished flow records in one in-memory buffer of
+/// changes.
 const MAX_RECORD_BYTES: usize = 16 * 1024 * 1024;
 
-/// The maximum size, in bytes, of the finished flow records returned in one batch. A single record
-/// may exceed it.
+/// The maximum size, in bytes, of the finished flow records in one read of the flow change log. A
+/// single record may exceed it.
 const MAX_BATCH_BYTES: usize = 1024 * 1024;
 
 /// The number of notification channels across which waiters for finished flows are sharded.
 const NOTIFY_SHARDS: usize = 32;
 
-/// A numbered log of the most recent flow changes.
+/// A numbered log of the most recent flow status changes.
 ///
 /// Numbering starts at the process start time in microseconds, so that every number from an earlier
 /// process is lower than the numbers of this process.
 pub(crate) struct FlowChangeLog {
     log: Mutex<LogState>,
-    /// The sequence number of the latest change.
+    /// The sequence number of the latest entry in the flow change log.
     latest: watch::Sender<u64>,
-    /// For each shard, the sequence number of the latest change that finished one of its flows.
+    /// For each group (shard) of flow ids, the change log position at which a flow last finished.
     finish_shards: [watch::Sender<u64>; NOTIFY_SHARDS],
 }
 
@@ -52,7 +53,7 @@ struct LogState {
     finished: FinishedFlows,
 }
 
-/// A queue of recent changes, limited by count and size.
+/// A queue of recent flow status changes, limited by count and size.
 #[derive(Default)]
 struct ChangeBuffer {
     changes: VecDeque<FlowChange>,
@@ -65,8 +66,8 @@ impl ChangeBuffer {
         self.changes.push_back(change);
     }
 
-    /// Removes and returns the oldest change if the buffer exceeds a limit. The newest change is
-    /// always kept, however large it is.
+    /// Removes and returns the oldest flow change if the buffer exceeds a limit. The newest change
+    /// is always kept, however large it is.
     fn evict_one(&mut self) -> Option<FlowChange> {
         let is_full = self.changes.len() > MAX_CHANGES || self.bytes > MAX_RECORD_BYTES;
         if !is_full || self.changes.len() == 1 {
@@ -109,14 +110,14 @@ fn record_bytes((_, record): &FlowChange) -> usize {
     size_of::<FlowRecord>() + outcome
 }
 
-/// Returns whether a finished flow's result must be cached here. The database stores the results of
-/// flows with a client id, and no caller requests the result of a responder flow.
+/// Returns whether a finished flow's result must be cached in memory. The database stores the
+/// results of flows with a client id, and no caller requests the result of a responder flow.
 fn needs_result_cache(record: &FlowRecord) -> bool {
     record.start.client_id.is_none() && !matches!(record.start.origin, Origin::Peer { .. })
 }
 
 impl FlowChangeLog {
-    /// Creates an empty log whose first change will be `number + 1`.
+    /// Creates an empty flow change log whose first entry will have sequence number `number + 1`.
     pub(crate) fn starting_after(number: u64) -> Self {
         Self {
             log: Mutex::new(LogState {
@@ -153,8 +154,8 @@ impl FlowChangeLog {
         self.log().latest
     }
 
-    /// Returns one batch of the changes that follow number `after`, together with the number of the
-    /// last change in the batch.
+    /// Returns one batch of the flow changes that follow sequence number `after`, together with the
+    /// number of the last change in the batch.
     ///
     /// Returns `None` if `after` was not issued by this process or the changes that follow it have
     /// been evicted.
@@ -179,13 +180,13 @@ impl FlowChangeLog {
         self.log().finished.records.get(&flow).cloned()
     }
 
-    /// Waits until the log has a change later than `number`.
+    /// Waits until the flow change log has an entry with a sequence number above `number`.
     pub(crate) async fn wait_for_change(&self, number: u64) {
         wait_past(&self.latest, number).await;
     }
 
-    /// Waits until any flow in the same shard as `flow` finishes after change number `after`. The
-    /// caller must then check whether `flow` itself has finished.
+    /// Waits until any flow that shares a notification channel with `flow` finishes after change
+    /// log position `after`. The caller must then check whether `flow` itself has finished.
     pub(crate) async fn wait_for_possible_finish(&self, flow: FlowId, after: u64) {
         wait_past(self.shard(flow), after).await;
     }

@@ -40,14 +40,15 @@ use crate::flows::host::{FlowCategory, FlowHost};
 use crate::metrics::FlowMetrics;
 use crate::network::router::MessageRouter;
 
-/// The maximum number of events that the driver applies before it checks timers and completed
+/// The maximum number of events that the flow driver applies before it checks timers and completed
 /// commits again.
 const EVENTS_PER_ITERATION: usize = 256;
 
 /// The delay before retrying a flow step that is known not to have been committed.
 const COMMIT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The maximum number of retries of a commit that failed with a transient error.
+/// The maximum number of retries of a flow step's database commit that failed with a transient
+/// error.
 const MAX_COMMIT_RETRIES: u32 = 20;
 
 /// The delay before retrying a failed database read of a flow or message.
@@ -63,8 +64,8 @@ const MAX_READ_ATTEMPTS: u32 = 30;
 /// readers and from all being loaded into memory at once.
 const MAX_CONCURRENT_READS: usize = 32;
 
-/// The longest time that the driver sleeps while a timer is pending. A forward jump of the clock is
-/// noticed within this time.
+/// The longest time that the flow driver sleeps while a flow timer is pending. A forward jump of
+/// the clock is noticed within this time.
 const MAX_SLEEP: Duration = Duration::from_secs(10);
 
 /// The components that the flow driver works with.
@@ -103,15 +104,16 @@ pub(crate) struct FlowDriver {
     channel: CommandChannel,
     commits: FuturesUnordered<BoxFuture<'static, CommitResult>>,
     starts: StartRegistry,
-    /// For each flow with a host request in progress, a sender that cancels the request.
+    /// For each flow that awaits a node service, such as signing, a sender that cancels the
+    /// request.
     request_cancellers: HashMap<FlowId, oneshot::Sender<()>>,
-    /// Permits for database reads. See [`MAX_CONCURRENT_READS`].
+    /// Limits the flow driver's concurrent database reads to [`MAX_CONCURRENT_READS`].
     read_permits: Arc<Semaphore>,
     retry_log: RetryLog,
 }
 
 impl FlowDriver {
-    /// Creates a driver. It does nothing until [`FlowDriver::run`] is called.
+    /// Creates a flow driver. It does nothing until [`FlowDriver::run`] is called.
     pub(crate) fn new(context: DriverContext, channel: CommandChannel) -> Self {
         Self {
             starts: StartRegistry::new(context.store.clone()),
@@ -124,8 +126,8 @@ impl FlowDriver {
         }
     }
 
-    /// Runs until shutdown is requested, then completes the commits in progress. The next active
-    /// instance resumes all other work.
+    /// Drives flows until shutdown is requested, then completes the commits in progress. The next
+    /// active instance resumes all other work.
     pub(crate) async fn run(mut self) {
         let shutdown = self.context.tasks.shutdown().clone();
         loop {
@@ -153,7 +155,7 @@ impl FlowDriver {
         }
     }
 
-    /// Waits for the next event and applies it.
+    /// Waits for the next event and applies it to the flow state machine.
     ///
     /// No event source can starve the others: the branches are polled in random order, and timers
     /// are checked on every call.
@@ -421,7 +423,7 @@ impl FlowDriver {
         }
     }
 
-    /// Spawns a task that handles a host request and sends the result back to the driver.
+    /// Spawns a task that serves a flow's request to the node and sends the result to the driver.
     fn spawn_request(&mut self, flow: FlowId, sequence: u32, request: HostRequest) {
         let host = Arc::clone(&self.context.host);
         let category = self.flow_category(flow);
@@ -636,8 +638,8 @@ impl FlowDriver {
         }
     }
 
-    /// Handles the rejection of a flow's first commit: the flow does not exist, and its client id
-    /// is freed.
+    /// Handles the database's rejection of a new flow's first commit: the flow does not exist, and
+    /// its client id is freed.
     ///
     /// Returns a failure record for readers that have already seen the flow.
     fn on_start_rejected(&mut self, flow: FlowId, reason: String) -> Option<Arc<FlowRecord>> {

@@ -30,7 +30,7 @@ use crate::flows::applications::Applications;
 use crate::network::agreement::SeenParameters;
 use crate::network::map::NetworkSnapshot;
 
-/// The maximum number of requests handled concurrently for one [`FlowCategory`].
+/// The maximum number of flow requests, such as signing, handled at once for one [`FlowCategory`].
 const MAX_CONCURRENT_REQUESTS: usize = 128;
 
 /// The maximum number of side effects performed concurrently for one [`FlowCategory`]. Side effects
@@ -38,7 +38,7 @@ const MAX_CONCURRENT_REQUESTS: usize = 128;
 /// effects hang.
 const MAX_CONCURRENT_EFFECTS: usize = 32;
 
-/// The maximum number of requests handled concurrently for system flows.
+/// The maximum number of concurrent requests from system flows (health checks, finality recovery).
 const MAX_SYSTEM_REQUESTS: usize = 8;
 
 /// A category of flows with its own concurrency limits.
@@ -78,10 +78,11 @@ const MAX_CACHED_TRANSACTIONS: usize = 4_096;
 const MAX_CACHED_BYTES: usize = 64 * 1024 * 1024;
 
 /// The number of transactions read per query when a flow requests many. Transactions may be large,
-/// and the flow's byte limit may admit only a few.
+/// and the request's byte limit may allow only a few.
 const READ_BATCH_SIZE: usize = 16;
 
-/// The maximum number of in-flight transactions that a recovery flow receives per request.
+/// The maximum number of in-flight (unfinalised) transactions that a recovery flow receives per
+/// request.
 const IN_FLIGHT_PAGE_SIZE: u32 = 100;
 
 /// The number of vault updates that a subscriber may lag behind before it must read them from the
@@ -103,7 +104,8 @@ pub(crate) struct FlowHost {
     system_permits: CategoryPermits,
     cache: Mutex<TransactionCache>,
     updates: broadcast::Sender<VaultUpdate>,
-    /// The last in-flight transaction returned to a flow. The next page starts after it.
+    /// The last in-flight (unfinalised) transaction returned to the recovery flow. The next page of
+    /// such transactions starts after it.
     in_flight_cursor: tokio::sync::Mutex<Option<InFlightTransaction>>,
     /// The network parameter hashes seen in transactions, so that a mismatch is logged only once.
     parameters: Mutex<SeenParameters>,
@@ -197,7 +199,7 @@ impl FlowHost {
         }
     }
 
-    /// Adds a side effect that the node itself provides.
+    /// Registers the handler of a side effect that the node, not an application, offers to flows.
     pub(crate) fn with_effect(mut self, name: &str, effect: Arc<dyn SideEffect>) -> Self {
         self.effects.insert(name.to_owned(), effect);
         self
@@ -236,8 +238,8 @@ impl FlowHost {
         }
     }
 
-    /// Handles the request with operation number `sequence` from `flow`, within the concurrency
-    /// limits of `category`.
+    /// Serves a request from `flow`, such as signing or a vault query, within the concurrency
+    /// limits of `category`. `sequence` is the request's position among the flow's operations.
     pub(crate) async fn handle_request(
         &self,
         flow: FlowId,
@@ -453,7 +455,8 @@ impl FlowHost {
         Ok(selected)
     }
 
-    /// Returns the next page of transactions that have been in flight since before `before`.
+    /// Returns the next page of transactions that have been in flight (not finalised) since before
+    /// `before`.
     ///
     /// Successive calls cycle through all pages, so that transactions that stay unresolved do not
     /// starve the others.

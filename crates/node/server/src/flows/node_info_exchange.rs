@@ -23,11 +23,11 @@ use tokio::sync::watch;
 use crate::flows::host::commit_error;
 use crate::network::map::{NODE_INFO_PREFIX, NetworkSnapshot, NodeInfoImporter, node_info_file};
 
-/// How long to wait for flows to see a network map change. They see it immediately unless the node
+/// How long to wait for flows to see a network map change. Flows see it immediately unless the node
 /// is stopping.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The side effect through which flows read and import node infos. Cheap to clone.
+/// The side effect through which flows read node infos and import those of peers. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct NodeInfoExchange {
     pub(crate) map: NodeInfoImporter,

@@ -22,15 +22,15 @@ use crate::flows::driver::{DriverHandle, StartError, failure_message};
 use crate::metrics::{InFlightMetrics, NotaryCheckMetrics};
 use crate::network::map::NetworkSnapshot;
 
-/// The interval between checks for overdue in-flight transactions.
+/// The interval between checks for transactions that have stayed unfinalised for too long.
 const RECOVERY_INTERVAL: Duration = Duration::from_secs(600);
 const FIRST_RECOVERY_DELAY: Duration = Duration::from_secs(60);
 
-/// How long a transaction may be in flight before it counts as overdue. Notarisation normally takes
-/// much less time.
+/// How long a transaction may be unfinalised before the node tries to recover it. Notarisation
+/// normally takes much less time.
 const OVERDUE_AFTER: Duration = Duration::from_secs(600);
 
-/// The maximum number of overdue transactions that are counted.
+/// The maximum number of overdue unfinalised transactions that one periodic check counts.
 const MAX_OVERDUE_COUNT: u32 = 10_000;
 
 /// The `notaryHealthCheck` section, which makes the node check the network's notaries periodically.
@@ -38,14 +38,14 @@ const MAX_OVERDUE_COUNT: u32 = 10_000;
 pub struct NotaryHealthCheck {
     /// The interval between health checks of one notary worker.
     pub period: Duration,
-    /// How long a check may take before the worker counts as unhealthy. No further check of that
-    /// worker starts in the meantime.
+    /// How long a notary health check may take before the notary worker counts as unhealthy. No
+    /// further check of that worker starts in the meantime.
     pub timeout: Duration,
 }
 
 impl NotaryHealthCheck {
-    /// Returns the delay between node startup and the first check. The delay gives peers time to
-    /// start too.
+    /// Returns the delay between node startup and the first notary health check. The delay gives
+    /// peers time to start too.
     fn initial_delay(&self) -> Duration {
         self.period.min(Duration::from_secs(10))
     }
@@ -63,7 +63,7 @@ pub(crate) enum SystemFlowError {
     Failed(String),
     #[error("an operator killed the flow")]
     Killed,
-    #[error("the flow's outcome is unknown")]
+    #[error("the node started an internal flow, but the flow's outcome is unknown")]
     Unknown,
 }
 
@@ -89,7 +89,7 @@ pub(crate) async fn run_flow<F: Flow>(
     }
 }
 
-/// Starts the node's own periodic flows.
+/// Starts the node's periodic flows: transaction recovery and notary health checks.
 #[derive(Clone)]
 pub(crate) struct SystemFlows {
     pub(crate) flows: DriverHandle,
@@ -98,8 +98,8 @@ pub(crate) struct SystemFlows {
 }
 
 impl SystemFlows {
-    /// Periodically runs the recovery flow for overdue in-flight transactions, until shutdown is
-    /// requested.
+    /// Periodically runs the recovery flow for transactions that have stayed unfinalised for too
+    /// long, until shutdown is requested.
     pub(crate) async fn recover_in_flight(self, store: Store, metrics: InFlightMetrics) {
         let mut ticker = interval_at(Instant::now() + FIRST_RECOVERY_DELAY, RECOVERY_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);

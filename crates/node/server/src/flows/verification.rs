@@ -1,4 +1,4 @@
-//! Decides whether one transaction is valid. Looking up what it refers to is left to the host.
+//! Decides whether one transaction is valid. The caller looks up its states and attachments.
 
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -59,7 +59,7 @@ pub struct KeyOptions<'a> {
     pub dev_mode: bool,
 }
 
-/// Formats an identity as its name and short key.
+/// Formats an identity as its legal name and abbreviated public key.
 pub(crate) fn describe_identity(identity: &Identity) -> String {
     let party = identity.party();
     let key = party.owning_key.to_string_short();
@@ -70,7 +70,8 @@ pub(crate) fn describe_identity(identity: &Identity) -> String {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeKeysError {
-    /// A password is not configured, and the development default does not apply.
+    /// A key store or trust store password is not configured, and the development default does not
+    /// apply.
     #[error(
         "{option} is not configured; set it in node.conf (the well-known default applies only \
          with devMode = true)"
@@ -85,7 +86,7 @@ pub enum NodeKeysError {
          different name, or omit serviceLegalName to sign with the node's legal identity"
     )]
     ServiceNamedLikeNode {
-        /// The name shared by the node and the service.
+        /// The legal name that is configured for both the node and its notary service.
         name: X500Name,
     },
     /// The node has no keys, and keys are generated automatically only in development mode.
@@ -111,7 +112,7 @@ pub enum NodeKeysError {
     Incomplete {
         /// The node's certificates directory.
         directory: PathBuf,
-        /// The names of the missing files.
+        /// The names of the missing key store files.
         missing: Vec<&'static str>,
     },
     /// A key store cannot be read or written.
@@ -122,7 +123,7 @@ pub enum NodeKeysError {
         /// The underlying error, which names the file.
         source: Box<KeyStoreError>,
     },
-    /// The keys belong to a different legal name than the configured one.
+    /// The node's keys belong to a different legal name than the configured one.
     #[error(
         "the keys in {} belong to {found}, but myLegalName is {configured} ({}); correct \
          myLegalName, or use the certificates directory of {configured}",
@@ -176,12 +177,12 @@ pub enum NodeKeysError {
         /// The legal name in the certificate of the stored notary service key.
         found: X500Name,
     },
-    /// The certificates fail the validation that peers would apply.
+    /// The node's certificates fail the validation that peers would apply.
     #[error("peers would reject the certificates in {}: {remedy}", .directory.display())]
     InvalidCertificates {
         /// The node's certificates directory.
         directory: PathBuf,
-        /// Advice on how to fix the problem.
+        /// Advice for the operator on how to replace or fix the node's invalid certificates.
         remedy: &'static str,
         /// The certificate path rule that is violated.
         source: Box<PathError>,
@@ -194,8 +195,8 @@ pub enum NodeKeysError {
         /// The underlying HSM error.
         source: Box<HsmError>,
     },
-    /// The workers of a notary service are configured to store the service key in different
-    /// locations.
+    /// The workers of a notary service are configured to store the service key in different places,
+    /// so one worker cannot access it.
     #[error(
         "the key of the notary service {service} is not where the configuration of {name} \
          expects it; all workers need the same key, so store it either in files on every \
@@ -206,7 +207,7 @@ pub enum NodeKeysError {
         name: X500Name,
         /// The legal name of the notary service whose key the worker lacks.
         service: X500Name,
-        /// The error from the HSM, if the key was looked up in one.
+        /// The error from the HSM, if the notary service key was looked up in one.
         source: Option<RemoteError>,
     },
     /// Keys or certificates could not be generated.
@@ -229,8 +230,8 @@ pub enum NodeKeysError {
 }
 
 impl NodeKeysError {
-    /// Returns whether a later start may succeed with the same configuration, because the HSM is
-    /// only temporarily unavailable.
+    /// Returns whether a later start of the node may succeed with the same configuration, because
+    /// the HSM is only temporarily unavailable.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         match self {
@@ -331,7 +332,7 @@ pub struct ExpiringCertificate {
     pub name: X500Name,
     /// The time at which the certificate path expires.
     pub expires: UnixTime,
-    /// The number of whole days until expiry.
+    /// The number of whole days until the certificate path expires.
     pub days_left: i64,
 }
 
@@ -406,7 +407,8 @@ impl DirectoryContents {
 }
 
 impl<'a> CertificatesDirectory<'a> {
-    /// Determines the passwords from the configuration and logs in to any configured HSMs.
+    /// Determines the key store passwords from the configuration and logs in to any configured
+    /// HSMs.
     pub(crate) fn new(options: &'a KeyOptions<'a>) -> Result<Self, NodeKeysError> {
         if options.notary_service == Some(options.legal_name) {
             return Err(NodeKeysError::ServiceNamedLikeNode {
@@ -442,7 +444,7 @@ impl<'a> CertificatesDirectory<'a> {
         })
     }
 
-    /// Reads the directory's contents without validating them.
+    /// Reads the key stores in the certificates directory without validating them.
     pub(crate) fn read(&self) -> Result<DirectoryContents, NodeKeysError> {
         let missing_files = self.missing_files();
         if missing_files.is_empty() {
@@ -473,8 +475,8 @@ impl<'a> CertificatesDirectory<'a> {
         }
     }
 
-    /// Builds the error for missing files that cannot be regenerated without destroying existing
-    /// keys.
+    /// Builds the error for missing key store files that cannot be regenerated without destroying
+    /// existing keys.
     pub(crate) fn incomplete_error(&self) -> NodeKeysError {
         NodeKeysError::Incomplete {
             directory: self.directory(),
@@ -509,8 +511,8 @@ impl<'a> CertificatesDirectory<'a> {
             })
     }
 
-    /// Checks that the names and the root of the existing keys match the configuration. This is
-    /// part of [`CertificatesDirectory::validate`].
+    /// Checks that the legal names and root certificate in the key stores match the configuration.
+    /// This is part of [`CertificatesDirectory::validate`].
     pub(crate) fn validate_names(&self, keys: &NodeKeys) -> Result<(), NodeKeysError> {
         let options = self.options;
         if keys.name() != options.legal_name {
@@ -729,7 +731,7 @@ const ATTRIBUTES: [Attribute; 6] = [
     Attribute::Country,
 ];
 
-/// Lists the attributes in which two names differ, to help the operator find a typing error.
+/// Lists the attributes in which two X.500 names differ, to help the operator find a typing error.
 fn differences(configured: &X500Name, found: &X500Name) -> String {
     let format_value = |value: Option<&str>| {
         value.map_or_else(|| "absent".to_owned(), |value| format!("\"{value}\""))

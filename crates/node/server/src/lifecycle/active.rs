@@ -1,4 +1,4 @@
-//! Starts and stops the services that only the lease holder runs.
+//! Starts and stops the services that only a node's active instance (the lease holder) runs.
 //!
 //! These services exist from the moment the lease is acquired until it is released. A standby runs
 //! none of them, so their ports stay closed.
@@ -32,8 +32,8 @@ use crate::network::router::MessageRouter;
 /// How long each group of services may take to finish its requests during a graceful stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long all services together may take to stop once this instance may no longer serve. This is
-/// enough to close connections cleanly.
+/// How long all services together may take to stop after this node instance fails or loses its
+/// lease. This is enough to close connections cleanly.
 const ABORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The task groups of an active node.
@@ -46,9 +46,10 @@ pub(crate) struct ServiceTasks {
     api: Tasks,
     /// The flow driver, message router, notary and peer connections.
     core: Tasks,
-    /// The database writers.
+    /// The tasks that commit writes to the database.
     writers: Tasks,
-    /// The time at which the last successful commit began. Set once the database writer exists.
+    /// The time at which the last successful database commit began. Set once the database writer
+    /// exists.
     last_commit: Arc<OnceLock<watch::Receiver<Option<Instant>>>>,
 }
 
@@ -107,7 +108,7 @@ pub struct ListenAddresses {
 }
 
 impl ActiveNode {
-    /// Starts all services under the lease `fence`, spawning their tasks in `services`.
+    /// Starts the active node's services in `services`. `fence` is the lease's fencing token.
     ///
     /// If this function fails or is cancelled, the caller must [abort](ServiceTasks::abort) the
     /// services.
@@ -188,7 +189,7 @@ impl ActiveNode {
         failure.unwrap_or_else(|| Arc::new(NodeError::ServiceStopped(reason())))
     }
 
-    /// Stops gracefully, in the reverse of the start order: client servers, peer connections, then
+    /// Stops the node gracefully, in reverse start order: RPC servers, peer connections, then
     /// flows.
     ///
     /// Commits in progress are completed. The database writer exits last, once nothing can write
@@ -204,7 +205,7 @@ impl ActiveNode {
         vec![api, peers, core, writers]
     }
 
-    /// Stops all services immediately, because this instance may no longer serve.
+    /// Stops all services immediately, because this node instance has failed or lost its lease.
     pub(crate) async fn abort(self) -> Vec<StopReport> {
         let reports = self.services.abort().await;
         self.router.close();

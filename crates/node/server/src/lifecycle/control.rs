@@ -35,40 +35,40 @@ const MAX_SOCKET_PATH_BYTES: usize = 107;
 /// The maximum length of a request or response, in bytes.
 const MAX_LINE_BYTES: u64 = 64 * 1024;
 
-/// The maximum number of control connections served concurrently.
+/// The maximum number of concurrent connections to the node's local control socket.
 const MAX_CONNECTIONS: usize = 16;
 
-/// The time limit for one control connection, from request to response.
+/// The time limit for one connection to the node's control socket, from request to response.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a self-check may take before it counts as failed.
+/// How long a node's health self-check may take before it counts as failed.
 pub const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a handover request waits for this instance to step down.
+/// How long an operator's handover request waits for the active instance to release its lease.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a handover request waits for another instance to take over before it responds. A
-/// standby normally takes over within a second.
+/// How long an operator's handover request waits for another instance to take over before it
+/// responds. A standby normally takes over within a second.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The `/readyz` field that gives the reason why a standby could not take over now.
 pub(crate) const FAILURE_KEY: &str = "failure";
 
-/// The `/readyz` field that is set after a handover, until another instance takes over.
+/// The `/readyz` field that is set after an operator's handover, while no instance is active.
 pub(crate) const HANDED_OVER_KEY: &str = "handedOver";
 
-/// The `/readyz` field that gives the milliseconds until this instance may take over.
+/// The `/readyz` field that gives the milliseconds until this instance may become active again.
 pub(crate) const TAKEOVER_IN_KEY: &str = "takeoverInMillis";
 
 /// The role that `/readyz` and `quorate node status` report for a read-only node.
 pub(crate) const READ_ONLY: &str = "read-only";
 
-/// An operator's permission for this instance to take over.
+/// An operator's permission for this standby instance to become the active one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Promotion {
-    /// Take over when the lease expires or is released.
+    /// The standby may become active when the current lease expires or is released.
     WhenFree,
-    /// Take over immediately and fence off the current holder.
+    /// The standby becomes active immediately and fences off the current lease holder.
     Force,
 }
 
@@ -78,14 +78,14 @@ pub(crate) enum Promotion {
 pub enum ControlRequest {
     /// Returns the instance's role, and which instance has held the lease since when.
     Status,
-    /// Allows this standby to take over.
+    /// Allows this standby instance to take the lease and become the node's active instance.
     Promote {
-        /// Whether to take over immediately, without waiting for the lease to expire.
+        /// Whether the standby becomes active immediately, without waiting for the lease to expire.
         force: bool,
     },
     /// Makes this active instance release the lease, so that another instance takes over.
     HandOver,
-    /// Runs a self-check of the instance.
+    /// Runs the node instance's health self-check.
     Check,
 }
 
@@ -93,9 +93,10 @@ pub enum ControlRequest {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ControlResponse {
-    /// Whether the request succeeded or the self-check passed.
+    /// Whether the operator's control request succeeded or, for a health check, the node is
+    /// healthy.
     pub ok: bool,
-    /// A human-readable description of the result.
+    /// A human-readable description of the result of the operator's control request.
     pub message: String,
     /// The instance's role: `active`, `standby`, `read-only`, `starting` or `stopping`.
     pub role: String,
@@ -121,9 +122,9 @@ pub struct UnreachableError {
 /// The reason why a control request failed. Its text is sent to the operator.
 #[derive(Debug, thiserror::Error)]
 enum RequestError {
-    #[error("this instance is {0}, not a standby")]
+    #[error("cannot promote: this instance is {0}, not a standby")]
     NotStandby(String),
-    #[error("this instance is {0}, not active")]
+    #[error("cannot hand over: this instance is {0}, not active")]
     NotActive(String),
     #[error(
         "cannot hand over: no instance would be active, because \
@@ -131,11 +132,11 @@ enum RequestError {
          standby"
     )]
     NoStandby,
-    #[error("this instance has not stepped down yet; see its log")]
+    #[error("the handover has not finished: this instance has not stepped down yet; see its log")]
     StillActive,
     #[error("this instance is {0}")]
     InTransition(String),
-    /// The standby has published this reason why it could not take over.
+    /// This standby cannot become active. Holds the reason from its readiness report.
     #[error("{0}")]
     CannotTakeOver(String),
     #[error("the self-check failed: {0}")]
@@ -166,7 +167,7 @@ struct Inner {
 }
 
 impl NodeControl {
-    /// Creates the handle. `exclusive` is whether mutual exclusion is enabled.
+    /// Creates the node's control handle. `exclusive` is whether hot-cold mutual exclusion is on.
     pub(crate) fn new(exclusive: bool) -> Self {
         Self {
             inner: Arc::new(Inner {
@@ -198,7 +199,7 @@ impl NodeControl {
         self.inner.promoted.notified().await;
     }
 
-    /// Waits until an operator requests a handover.
+    /// Waits until an operator requests this instance to hand the active role to a standby.
     pub(crate) async fn wait_for_handover_request(&self) {
         self.inner.handover.notified().await;
     }
@@ -298,7 +299,8 @@ impl NodeControl {
         })
     }
 
-    /// Returns a warning for the operator if no instance has taken over since a handover.
+    /// Returns a warning for the operator if this instance handed over the active role and no other
+    /// instance has taken it.
     fn no_active_instance_notice(&self) -> Option<String> {
         let report = self.inner.report.borrow();
         report.detail.get(HANDED_OVER_KEY)?;
@@ -310,8 +312,8 @@ impl NodeControl {
         ))
     }
 
-    /// Runs the self-check. An active instance runs a flow that sends messages to its own node. A
-    /// standby reports anything that would prevent it from taking over.
+    /// Runs the node's health self-check. An active instance runs a flow that sends messages to its
+    /// own node. A standby reports anything that would prevent it from taking over.
     async fn check(&self, clock: &Clock) -> Result<String, RequestError> {
         let Some((flows, writes)) = self.serving_slot().clone() else {
             return match self.role().as_str() {

@@ -1,4 +1,4 @@
-//! Prepares a process to run as an instance of a node.
+//! Prepares a process to run as one instance of a node, either active or standby.
 //!
 //! [`Node::prepare`] reads the keys and the network map and opens the database. It binds no port,
 //! and its only database writes are migrations. [`Node::run`] takes over from there.
@@ -56,7 +56,7 @@ pub struct NodeOptions {
     pub tasks: Tasks,
 }
 
-/// A node instance that has been prepared and is ready to run.
+/// A node instance whose keys and network map are loaded and whose database is open, ready to run.
 pub struct Node {
     pub(crate) prepared: PreparedNode,
     pub(crate) health: Health,

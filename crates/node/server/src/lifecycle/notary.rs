@@ -35,8 +35,8 @@ const MIGRATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// An open connection to the database that a notary's workers share, with an up-to-date schema.
 pub(crate) struct SharedNotaryDatabase {
     pub(crate) store: Store,
-    /// The resource name of this worker's lease. The lease fences off other processes with the same
-    /// legal name.
+    /// The name of this notary worker's lease in the shared database. The lease fences off other
+    /// processes with the same legal name.
     resource: String,
     holder: Holder,
     notary: String,
@@ -71,8 +71,8 @@ impl SharedNotaryDatabase {
         }))
     }
 
-    /// Takes this worker's lease, even if another process holds it, and starts a writer fenced by
-    /// that lease.
+    /// Takes this notary worker's lease on the shared database, even if another process holds it,
+    /// and starts a writer fenced by that lease.
     pub(crate) async fn start_writer(
         &self,
         core: &Tasks,
@@ -115,8 +115,8 @@ async fn open_store(database: &DatabaseConfiguration) -> Result<Store, quorate_s
     Ok(store)
 }
 
-/// Migrates the shared database. Workers that start at the same time wait for each other's
-/// migration lock.
+/// Migrates the notary workers' shared database. Workers that start at the same time wait for each
+/// other's migration lock.
 async fn migrate_when_unlocked(store: &Store) -> Result<Vec<Migration>, quorate_storage::Error> {
     let start_time = Instant::now();
     loop {

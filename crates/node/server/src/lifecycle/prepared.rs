@@ -1,4 +1,5 @@
-//! The parts of a node that last across role changes, and the check that it owns its database.
+//! The parts of a node that outlive active/standby changes, and the check that it owns its
+//! database.
 
 use std::net::ToSocketAddrs;
 use std::sync::Arc;
@@ -20,10 +21,10 @@ use crate::keys::describe_identity;
 use crate::network::agreement::AgreementFollower;
 use crate::network::map::{NetworkSnapshot, NodeInfoImporter};
 
-/// The name of the resource that a node's lease protects.
+/// The name under which the database stores the lease that selects a node's active instance.
 pub(crate) const LEASE_RESOURCE: &str = "node";
 
-/// The parts of a node that are set up before it competes for the lease.
+/// The parts of a node that are set up before it tries to take the lease and become active.
 pub(crate) struct PreparedNode {
     pub(crate) configuration: NodeConfiguration,
     pub(crate) keys: NodeKeys,
@@ -41,8 +42,9 @@ pub(crate) struct PreparedNode {
     pub(crate) entropy: Entropy,
     pub(crate) metrics: Metrics,
     pub(crate) instance_info: Arc<InstanceInfo>,
-    /// Whether existing flows still have to be paused. They are paused only the first time this
-    /// process becomes active, because an operator may have resumed some of them since.
+    /// Whether the startup option to pause all existing flows has yet to be applied. They are
+    /// paused only the first time this process becomes active, because an operator may have resumed
+    /// some of them since.
     pub(crate) pause_flows: AtomicBool,
 }
 
@@ -116,8 +118,9 @@ const IDENTITY_SETTING: &str = "identity";
 /// The key of the database setting that records which notary service the node provides.
 const NOTARY_SERVICE_SETTING: &str = "notaryService";
 
-/// Returns the identity settings that the database does not have yet, for the active instance to
-/// write. A node may become a notary after its database was created.
+/// Returns the settings that name the node's legal and notary identities and are not yet in its
+/// database, for the active instance to write. A node may become a notary after its database was
+/// created.
 ///
 /// # Errors
 /// Returns an error if the database records a different identity. All instances of a node must hold

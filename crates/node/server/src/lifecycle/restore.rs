@@ -17,21 +17,21 @@ use crate::flows::dispatch::is_notarisation;
 /// The number of inbox messages read per query.
 const INBOX_PAGE_SIZE: u32 = 1_000;
 
-/// The error sent to peers whose session requests are dropped after a restore.
+/// The error sent to peers whose session requests are dropped after a database restore.
 const RESTORED_MESSAGE: &str = "the node was restored from a backup and does not know whether it \
      has already responded to this session";
 
-/// An error that prevents a database from being marked as restored.
+/// An error that prevents a node's database from being marked as restored from a backup.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MarkRestoredError {
-    /// An instance of the node holds the lease.
+    /// The database cannot be marked as restored while an instance of the node holds the lease.
     #[error(
         "{holder} is the active instance of this node, or was until recently; stop it and \
          try again, at the latest in {expires_in:.0?}"
     )]
     LeaseHeld {
-        /// The instance that holds the lease.
+        /// The name of the node instance that holds the lease and is therefore active.
         holder: String,
         /// The time until the lease expires unless its holder renews it.
         expires_in: Duration,
@@ -47,7 +47,7 @@ pub enum MarkRestoredError {
     /// The database cannot be opened or read.
     #[error("cannot use the database")]
     Store(#[from] quorate_storage::Error),
-    /// The write to the database failed.
+    /// The write that marks the database as restored from a backup failed.
     #[error("cannot write to the database")]
     Commit(#[from] CommitError),
 }
@@ -99,9 +99,9 @@ pub async fn mark_restored(
     result
 }
 
-/// Records the restore, and fails every session that a peer has initiated but that has no responder
-/// flow yet. The node may have responded to such a session after the backup, and must not respond
-/// twice.
+/// Records that the database was restored from a backup, and fails every flow session that a peer
+/// has initiated but that has no responder flow yet. The node may have responded to such a session
+/// after the backup, and must not respond twice.
 async fn record_restore(store: &Store, writer: Writer) -> Result<(), MarkRestoredError> {
     let mut unit = UnitOfWork::restored();
     let mut after = None;

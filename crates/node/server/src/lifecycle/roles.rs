@@ -30,11 +30,11 @@ use crate::config::{WhenHeld, WhenLost};
 use crate::error::NodeError;
 use crate::metrics::RoleMetrics;
 
-/// The longest interval between a standby's polls of the lease.
+/// The longest interval between a standby's checks of whether the node's lease is free.
 const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How often the holder checks that it still has the lease. An operator may have promoted another
-/// instance by force, which does not wait for the lease to expire.
+/// How often the active instance checks that it still has the lease. An operator may have promoted
+/// another instance by force, which does not wait for the lease to expire.
 const HOLDER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a standby waits before retrying when its database is unavailable.
@@ -50,20 +50,20 @@ const LEASE_POLL_GRACE: Duration = Duration::from_secs(1);
 /// The longest delay between two attempts to renew the lease.
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The minimum number of lease renewal attempts before the holder steps down. Each attempt's
-/// timeout is the grace period divided by this number.
+/// The minimum number of lease renewal attempts before the active instance steps down. Each
+/// attempt's timeout is the total time allowed for renewal divided by this number.
 const RENEWAL_ATTEMPTS: u32 = 3;
 
-/// The timeout for releasing the lease and for closing the store.
+/// The timeout for releasing the lease and for closing the database connections.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The name of the health check for the notary workers' shared database.
 const NOTARY_DATABASE: &str = "notary-database";
 
-/// How long an instance that has failed waits before it competes for the lease again.
+/// How long a node instance that failed while active waits before it tries to take the lease again.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
 
-/// How long an instance that has handed over waits before it competes for the lease again.
+/// How long a node instance waits to retake the lease after an operator made it hand over.
 const HANDOVER_BACKOFF: Duration = Duration::from_secs(30);
 
 /// A change in the instance's role, as reported by [`Node::run`].
@@ -74,14 +74,14 @@ pub enum LifecycleEvent {
     DatabaseUnavailable(NodeError),
     /// Another instance holds the lease, so this instance is a standby.
     Standby {
-        /// The instance that holds the lease.
+        /// The name of the node instance that holds the lease and is therefore active.
         holder: String,
         /// The time until the lease expires unless its holder renews it.
         expires_in: Duration,
         /// Whether this instance takes over only after an operator promotes it.
         waits_for_promotion: bool,
     },
-    /// This instance has become active.
+    /// This node instance has acquired the lease and now serves peers and clients.
     Active {
         /// The addresses on which the instance listens.
         addresses: ListenAddresses,
@@ -90,7 +90,7 @@ pub enum LifecycleEvent {
         /// The time from acquiring the lease to being ready to serve.
         startup_time: Duration,
     },
-    /// This instance serves queries only.
+    /// This node instance is read-only: it serves RPC queries and takes no lease.
     ReadOnly {
         /// The address for gRPC clients.
         rpc: SocketAddr,
@@ -99,7 +99,7 @@ pub enum LifecycleEvent {
     },
     /// This instance is no longer active and becomes a standby.
     SteppedDown {
-        /// The reason why the instance stepped down.
+        /// The reason why the node instance stopped being active.
         reason: String,
     },
 }
@@ -108,7 +108,7 @@ pub enum LifecycleEvent {
 enum StopReason {
     /// Shutdown of the process was requested.
     Shutdown,
-    /// An operator requested a handover to another instance.
+    /// An operator requested that another instance of the node become the active one.
     HandOver,
     /// The instance has lost the lease or can no longer write.
     Failed(Arc<NodeError>),
@@ -202,7 +202,8 @@ impl Node {
         Ok(())
     }
 
-    /// Starts the active services under `fence` and serves until shutdown, a handover or a failure.
+    /// Runs the node as the active instance, with the lease's fencing token `fence`, until
+    /// shutdown, a handover to another instance or a failure.
     async fn serve(
         &self,
         fence: &Fence,
@@ -444,7 +445,8 @@ impl Node {
         })
     }
 
-    /// Publishes the standby status. Logs it and emits an event once per lease generation.
+    /// Reports this instance as a standby in the readiness report. Also logs that and emits an
+    /// event, once for each new lease generation.
     fn report_standby(
         &self,
         lease: &Lease,
@@ -558,8 +560,8 @@ impl Node {
         }
     }
 
-    /// Returns whether the database shows a different lease generation than `fence`. Returns
-    /// `false` if the query fails or does not finish by `deadline`.
+    /// Returns whether the database shows that the lease has been acquired again since `fence` was
+    /// issued. Returns `false` if the query fails or does not finish by `deadline`.
     async fn is_superseded(&self, fence: &Fence, deadline: Instant) -> bool {
         let current = lease::current(&self.prepared.store, LEASE_RESOURCE);
         let polled = timeout_at(deadline, current).await;
@@ -582,8 +584,8 @@ impl Node {
             .with_detail("instance", self.prepared.instance_info.instance.clone())
     }
 
-    /// Publishes the active role. A draining node still reports ready, because its flows need
-    /// messages from peers in order to finish.
+    /// Reports this instance as active in the readiness report. A draining node still reports
+    /// ready, because its flows need messages from peers in order to finish.
     fn publish_active(
         &self,
         fence: &Fence,
@@ -668,16 +670,17 @@ fn is_transient(error: &NodeError) -> bool {
     }
 }
 
-/// A lease that this instance has released and leaves to other instances for a while.
+/// A lease that this node instance has released and will not retake for a while, so another can.
 struct ReleasedLease {
     generation: u64,
     until: Instant,
-    /// The failure that made this instance step down, or `None` after a handover.
+    /// The failure that made this instance step down, or `None` if an operator requested it.
     failure: Option<Arc<NodeError>>,
 }
 
 impl ReleasedLease {
-    /// Adds to `report` why no instance is active, and when this instance may take over again.
+    /// Adds to the readiness `report` why no instance is active, and when this instance may take
+    /// over again.
     fn annotate(&self, report: ReadinessReport) -> ReadinessReport {
         let delay = self.until.saturating_duration_since(Instant::now());
         let report = report.with_detail(TAKEOVER_IN_KEY, delay.as_millis() as u64);
@@ -688,7 +691,7 @@ impl ReleasedLease {
     }
 }
 
-/// The result of polling the lease.
+/// The result of one attempt by a node instance to check and acquire the lease.
 enum LeasePoll {
     Acquired(Fence),
     HeldByOther {

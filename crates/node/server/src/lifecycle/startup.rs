@@ -49,7 +49,7 @@ pub(super) struct Startup<'a> {
 }
 
 impl<'a> Startup<'a> {
-    /// Starts the database writer in `writers`, and the trace exporter in `core`.
+    /// Starts the database writer in the task group `writers`, and the trace exporter in `core`.
     pub(super) fn new(
         prepared: &'a PreparedNode,
         fence: Fence,
@@ -99,7 +99,8 @@ impl<'a> Startup<'a> {
         self.prepared.keys.served_names().into_iter().collect()
     }
 
-    /// Records the node's identities in the database, and backfills the applications' tables.
+    /// Records the node's identities in the database, and fills application tables from existing
+    /// vault states.
     pub(super) async fn update_database(&self) -> Result<(), NodeError> {
         let PreparedNode { store, keys, .. } = self.prepared;
         for (setting, identity) in unrecorded_identities(store, keys).await? {
@@ -127,7 +128,8 @@ impl<'a> Startup<'a> {
         Ok(acceptor)
     }
 
-    /// Creates the flow state machine. Its timers do not fire until the inbox has been replayed.
+    /// Creates the flow state machine. Its timers do not fire until stored messages are
+    /// redelivered.
     pub(super) fn machine(&self, snapshot: &NetworkSnapshot, draining: bool) -> Machine {
         let (configuration, applications) =
             (&self.prepared.configuration, &self.prepared.applications);
@@ -237,7 +239,7 @@ impl<'a> Startup<'a> {
         )))
     }
 
-    /// Restores the unfinished flows, and then replays the inbox.
+    /// Restores the unfinished flows, and then redelivers the messages stored in the inbox.
     pub(super) async fn resume_work(
         &self,
         flows: &DriverHandle,
@@ -291,7 +293,7 @@ impl<'a> Startup<'a> {
         Ok((messaging, address))
     }
 
-    /// Spawns a task that passes network map changes on to flows and messaging.
+    /// Spawns a task that passes network map changes on to the flows and the P2P messaging service.
     ///
     /// `max_message_bytes` is the limit that messaging was started with. It applies until messaging
     /// stops, even if the network parameters raise the limit. Each snapshot is published on

@@ -26,19 +26,20 @@ pub use schedule::{Schedule, ScheduleError};
 /// The longest sleep between checks of the wall clock, which may be adjusted at any time.
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How late a window may start. A window that is later than this counts as missed.
+/// How late a maintenance window may start. A later window counts as missed.
 const MAX_START_DELAY: Duration = Duration::from_secs(60);
 
-/// How far ahead the schedule is checked for overlapping windows at startup.
+/// How far ahead the schedule is checked for overlapping maintenance windows at startup.
 const OVERLAP_HORIZON: Duration = Duration::from_secs(7 * 86_400);
 
-/// The maximum number of missed windows that are logged individually.
+/// The maximum number of missed maintenance windows that are logged individually.
 const MAX_MISSED_LOGGED: usize = 5;
 
-/// The maximum number of missed windows that are counted at once.
+/// The maximum number of missed maintenance windows that are counted at once.
 const MAX_MISSED_COUNTED: usize = 100_000;
 
-/// The cap on the event horizon, in days, in the default retention of deduplication records.
+/// The longest network event horizon, in days, that is used to compute the default retention period
+/// of message deduplication records.
 const MAX_EVENT_HORIZON_DAYS: u64 = 365;
 
 const SECONDS_PER_DAY: u64 = 86_400;
@@ -48,8 +49,8 @@ const SECONDS_PER_DAY: u64 = 86_400;
 pub struct MaintenanceMode {
     /// The cron schedule on which maintenance windows start.
     pub schedule: Schedule,
-    /// The expected maximum duration of a window. A window that takes longer causes a warning but
-    /// is not interrupted.
+    /// The expected maximum duration of a maintenance window. A window that takes longer causes a
+    /// warning but is not interrupted.
     pub duration: Duration,
     /// How long RPC audit records are kept.
     pub rpc_audit_retention: Period,
@@ -61,15 +62,17 @@ pub struct MaintenanceMode {
 /// kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProcessedMessageCleanup {
-    /// The number of days for which messages resent after a recovery are detected as duplicates.
+    /// The number of days for which deduplication records are kept to detect P2P messages that a
+    /// peer resends after disaster recovery.
     pub general_retention_days: Option<u32>,
-    /// The number of days for which messages resent in normal operation are detected as duplicates.
+    /// The number of days for which P2P messages resent in normal operation are detected as
+    /// duplicates.
     pub sender_retention_days: u32,
 }
 
 impl ProcessedMessageCleanup {
-    /// Returns how long to keep the deduplication record of a queue that its sender no longer uses,
-    /// given the network's event horizon.
+    /// Returns how long to keep the deduplication record of a message queue that the sending peer
+    /// has replaced, given the network's event horizon.
     ///
     /// Such a queue can reappear only through a recovery, so the longer of the two retention
     /// periods applies.
@@ -91,16 +94,16 @@ pub(crate) enum MaintenanceTask {
         /// How long audit records are kept.
         retention: Period,
     },
-    /// Deletes the deduplication records of queue epochs that peers have replaced with new ones.
+    /// Deletes the message deduplication records of outbound queues that peers have since replaced.
     ProcessedMessages {
-        /// How long the deduplication records are kept.
+        /// How long the message deduplication records are kept.
         retention: Duration,
     },
 }
 
 impl MaintenanceTask {
-    /// Returns the configured tasks. The network's event horizon affects the default retention of
-    /// deduplication records.
+    /// Returns the configured maintenance tasks. The network's event horizon affects the default
+    /// retention of deduplication records.
     pub(crate) fn from_config(mode: &MaintenanceMode, event_horizon: Duration) -> Vec<Self> {
         let audit = Self::RpcAudit {
             retention: mode.rpc_audit_retention,
@@ -113,7 +116,7 @@ impl MaintenanceTask {
             .collect()
     }
 
-    /// Returns the task's name in logs and metrics.
+    /// Returns the maintenance task's name in logs and metrics.
     fn name(self) -> &'static str {
         match self {
             Self::RpcAudit { .. } => "rpc-audit",
@@ -121,7 +124,7 @@ impl MaintenanceTask {
         }
     }
 
-    /// Returns the time before which records may be deleted, as of `now`.
+    /// Returns the time before which this maintenance task may delete records, as of `now`.
     fn cutoff(self, now: Timestamp) -> Timestamp {
         match self {
             Self::RpcAudit { retention } => retention.before(now),
@@ -149,8 +152,9 @@ pub(crate) struct TableCleaner {
 }
 
 impl TableCleaner {
-    /// Runs a task until it completes or the node stops, and returns the number of deleted rows.
-    /// Row age is measured with the database clock, which also set the rows' timestamps.
+    /// Runs a maintenance task until it completes or the node stops, and returns the number of
+    /// deleted rows. Row age is measured with the database clock, which also set the rows'
+    /// timestamps.
     async fn perform(
         &self,
         task: MaintenanceTask,
@@ -205,7 +209,7 @@ impl MaintenanceScheduler {
             .await;
     }
 
-    /// Runs every task once. A failed task does not prevent the others from running.
+    /// Runs every maintenance task once. A failed task does not prevent the others from running.
     async fn perform_all(&self, cleaner: &TableCleaner, tasks: Vec<MaintenanceTask>) {
         for task in tasks {
             match cleaner.perform(task, &self.metrics).await {
@@ -224,7 +228,7 @@ impl MaintenanceScheduler {
         }
     }
 
-    /// Calls `window` each time the schedule is due, until shutdown.
+    /// Calls `window` each time the maintenance schedule is due, until shutdown.
     async fn run_windows<F: Future<Output = ()>>(&self, window: impl Fn() -> F) {
         let MaintenanceMode {
             schedule, duration, ..
@@ -320,7 +324,8 @@ impl MaintenanceScheduler {
         }
     }
 
-    /// Logs and counts the missed windows that were due after `after`, up to and including `last`.
+    /// Logs and counts the missed maintenance windows that were due after `after`, up to and
+    /// including `last`.
     fn log_missed(&self, after: Timestamp, last: Timestamp, reason: &str) {
         let mut count = 0;
         let missed = self.mode.schedule.between(after, last);
@@ -343,7 +348,7 @@ impl MaintenanceScheduler {
 /// The result of waiting for the next maintenance window.
 enum WaitOutcome {
     Due,
-    /// The clock was set back, so an earlier window may now be the next one.
+    /// The clock was set back, so an earlier maintenance window may now be the next one.
     ClockSetBack,
     Stopped,
 }

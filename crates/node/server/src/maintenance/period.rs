@@ -9,7 +9,7 @@ use time::{Date, Month, OffsetDateTime};
 
 const MICROS_PER_DAY: i64 = 86_400_000_000;
 
-/// The longest allowed period in days (100 years).
+/// The longest allowed retention period in days (100 years).
 const MAX_DAYS: u32 = 36_525;
 
 /// A number of days or calendar months.

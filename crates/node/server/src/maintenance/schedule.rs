@@ -21,24 +21,24 @@ use croner::{
 use quorate_ledger::Timestamp;
 use time::{Date, Month, OffsetDateTime};
 
-/// The time from which a new schedule is searched for a match: 4950-01-01.
+/// The start of the search that checks whether a cron schedule ever matches: 4950-01-01.
 ///
 /// `croner` searches until the year 5000, so a late start keeps a failed search short. The longest
 /// possible gap is 40 years: 29 February on a given weekday, across a century year that is not a
 /// leap year.
 const FIRST_MATCH_SEARCH_START: i64 = 94_039_747_200;
 
-/// The maximum number of windows checked for overlaps. This covers more than a week at one window
-/// every ten seconds.
+/// The maximum number of maintenance windows checked for overlaps. This covers more than a week at
+/// one window every ten seconds.
 const MAX_WINDOWS: usize = 70_000;
 
-/// The maximum number of overlaps that are reported individually.
+/// The maximum number of overlaps between maintenance windows that are reported individually.
 const MAX_OVERLAPS: usize = 5;
 
 /// The maximum length of a cron expression, in bytes.
 const MAX_BYTES: usize = 1024;
 
-/// The name and the allowed values of each field.
+/// The name and the allowed values of each field of a cron expression.
 const FIELDS: [(&str, &str); 6] = [
     ("seconds", "0 to 59"),
     ("minutes", "0 to 59"),
@@ -55,33 +55,33 @@ pub struct Schedule {
     cron: Box<Cron>,
 }
 
-/// An error returned for a string that is not a valid schedule.
+/// An error returned for a string that is not a valid cron schedule for maintenance.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ScheduleError {
-    /// The expression does not have six fields.
+    /// The cron expression does not have six fields.
     #[error(
         "has {0} fields but must have 6: seconds, minutes, hours, days of the month, months, \
          days of the week, as in \"00 30 14,15 * * 5\""
     )]
     FieldCount(usize),
-    /// One field of the expression is invalid.
+    /// One field of the cron expression is invalid.
     #[error(
         "'{part}' in the {field} field is not a number from {values}, a range or `*`; split a \
          descending range in two, as in 22-23,0-2, and put a positive step only after a range \
          or `*`, as in 10-59/5"
     )]
     InvalidField {
-        /// The name of the invalid field.
+        /// The name of the invalid field of the cron expression.
         field: &'static str,
-        /// The invalid list element within the field.
+        /// The invalid list element within a comma-separated field of the cron expression.
         part: String,
-        /// The values that the field allows.
+        /// The values that the invalid cron field allows.
         values: &'static str,
     },
-    /// The expression matches no date, for example 30 February.
+    /// The cron expression matches no date, for example 30 February.
     #[error("never matches: none of its months has such a day")]
     NeverMatches,
-    /// The expression exceeds the length limit.
+    /// The cron expression exceeds the length limit.
     #[error("is longer than {MAX_BYTES} bytes")]
     TooLong,
 }
@@ -97,7 +97,7 @@ fn name_leading_sunday(part: &str) -> String {
     }
 }
 
-/// Parses six fields. Returns `None` if they are invalid or use one of `croner`'s extensions.
+/// Parses six cron fields. Returns `None` if they are invalid or use one of `croner`'s extensions.
 fn parse(fields: [&str; 6]) -> Option<Cron> {
     let weekdays: Vec<_> = fields[5].split(',').map(name_leading_sunday).collect();
     let text = format!("{} {}", fields[..5].join(" "), weekdays.join(",")).replace('?', "*");
@@ -115,8 +115,8 @@ fn parse(fields: [&str; 6]) -> Option<Cron> {
     (!is_extended).then_some(cron)
 }
 
-/// Finds the invalid list element by parsing each one alone, because `croner`'s errors do not name
-/// the field.
+/// Finds the invalid list element of a cron expression by parsing each one alone, because
+/// `croner`'s errors do not name the field.
 fn invalid_field(fields: [&str; 6]) -> Option<ScheduleError> {
     FIELDS
         .into_iter()
@@ -176,14 +176,14 @@ impl fmt::Debug for Schedule {
 /// finish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Overlap {
-    /// The start time of the first window.
+    /// The start time of the first of two overlapping maintenance windows.
     pub(super) first: Timestamp,
-    /// The start time of the second window.
+    /// The start time of the second of two overlapping maintenance windows.
     pub(super) second: Timestamp,
 }
 
 impl Schedule {
-    /// Returns the first matching time after `time`. Returns `None` only outside the years 1 to
+    /// Returns the schedule's first time after `time`. Returns `None` only outside the years 1 to
     /// 5000.
     pub(super) fn next_after(&self, time: Timestamp) -> Option<Timestamp> {
         let start = Utc(OffsetDateTime::from_unix_timestamp(time.as_seconds()).ok()?);
@@ -191,7 +191,7 @@ impl Schedule {
         Some(Timestamp::from_seconds(due.unix_timestamp()))
     }
 
-    /// Returns, in order, the matching times after `time`, up to and including `last`.
+    /// Returns, in order, the schedule's times after `time`, up to and including `last`.
     pub(super) fn between(
         &self,
         time: Timestamp,
@@ -201,8 +201,8 @@ impl Schedule {
             .take_while(move |due| *due <= last)
     }
 
-    /// Finds overlaps among windows of length `duration` that start after `time`, up to and
-    /// including `last`.
+    /// Finds overlaps among maintenance windows of length `duration` that start after `time`, up to
+    /// and including `last`.
     ///
     /// Returns the first [`MAX_OVERLAPS`] overlaps and the total count.
     pub(super) fn overlaps(

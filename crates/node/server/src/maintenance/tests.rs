@@ -26,7 +26,7 @@ fn mode(schedule: &str, seconds: u64) -> MaintenanceMode {
 struct TestScheduler {
     maintenance: Arc<MaintenanceScheduler>,
     clock: ManualClock,
-    /// The number of windows that have started.
+    /// The number of maintenance windows that have started.
     started: Arc<AtomicUsize>,
 }
 
@@ -74,7 +74,7 @@ impl TestScheduler {
         }
     }
 
-    /// Returns the numbers of started, finished, overrun and missed windows.
+    /// Returns the numbers of started, finished, overrun and missed maintenance windows.
     fn counts(&self) -> (usize, u64, u64, u64) {
         let metrics = &self.maintenance.metrics;
         (
@@ -171,7 +171,8 @@ fn retention_uses_longer_period_and_event_horizon() {
     assert_eq!(tasks[1].cutoff(now), now - days(37));
 }
 
-/// Runs the tasks against real tables. Expired rows are deleted, and everything else is kept.
+/// Runs the maintenance tasks against real tables. Expired rows are deleted, and everything else is
+/// kept.
 #[tokio::test(flavor = "multi_thread")]
 async fn tasks_delete_only_expired_rows() {
     let dir = tempfile::tempdir().unwrap();

@@ -25,25 +25,25 @@ use crate::network::map::{
     AcceptedParametersSender, NetworkSnapshot, ParametersProposal, VerifiedParameters,
 };
 
-/// The key of the database setting that stores the [`AgreementState`].
+/// The key of the database setting that stores which network parameters the operator accepted.
 const AGREEMENT_SETTING: &str = "agreedNetworkParameters";
 
-/// How often an instance reloads the accepted parameters that the active instance has stored.
+/// How often an instance reloads the operator-accepted network parameters from the database.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How often the active instance checks the deadline and the current proposal.
+/// How often the active instance checks whether accepted network parameters are due or withdrawn.
 const ACTIVATION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long to wait for the network map to apply new parameters. The map applies them immediately
-/// unless it is stopping.
+/// How long to wait for the network map to apply new network parameters. The map applies them
+/// immediately unless it is stopping.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The network parameters that the operator has accepted.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct AgreementState {
-    /// Accepted parameters that have already taken effect.
+    /// The network parameters that the operator accepted and that have already taken effect.
     current: Option<Arc<VerifiedParameters>>,
-    /// An accepted proposal that takes effect at its deadline.
+    /// A network parameters proposal that the operator accepted. It takes effect at its deadline.
     accepted: Option<Arc<ParametersProposal>>,
 }
 
@@ -54,7 +54,7 @@ struct StoredAgreement {
     accepted: Option<SignedParametersUpdate>,
 }
 
-/// The reason why a stored [`AgreementState`] is unusable.
+/// The reason why the database's record of the accepted network parameters is unusable.
 #[derive(Debug, thiserror::Error)]
 enum StoredAgreementError {
     #[error(transparent)]
@@ -64,7 +64,7 @@ enum StoredAgreementError {
 }
 
 impl AgreementState {
-    /// Returns the accepted proposal that is waiting for its deadline.
+    /// Returns the accepted network parameters proposal that is waiting for its deadline.
     pub(crate) fn accepted(&self) -> Option<&Arc<ParametersProposal>> {
         self.accepted.as_ref()
     }
@@ -96,8 +96,9 @@ impl AgreementState {
         serde_json::to_string(&stored).expect("strings and options always serialise to JSON")
     }
 
-    /// Returns the next state at time `now`, given the current parameters' `epoch` and the latest
-    /// proposal. Returns `None` if the state does not change.
+    /// Returns the next state of the operator's acceptance of network parameters at time `now`,
+    /// given the current parameters' `epoch` and the latest proposal. Returns `None` if the state
+    /// does not change.
     fn transition(
         &self,
         epoch: u32,
@@ -129,7 +130,7 @@ impl AgreementState {
     }
 }
 
-/// Applies the stored [`AgreementState`] to the network map. Cheap to clone.
+/// Applies the accepted network parameters in the database to the network map. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct AgreementFollower {
     pub(crate) store: Store,
@@ -141,7 +142,7 @@ pub(crate) struct AgreementFollower {
 }
 
 impl AgreementFollower {
-    /// Reads the agreement state from the database.
+    /// Reads from the database which network parameters the operator has accepted.
     pub(crate) async fn load_state(&self) -> Result<AgreementState, StoreError> {
         let Some(stored) = self.store.setting(AGREEMENT_SETTING).await? else {
             return Ok(AgreementState::default());
@@ -158,7 +159,7 @@ impl AgreementFollower {
         }))
     }
 
-    /// Reads the stored state, applies it to the network map and waits for the map to update.
+    /// Applies the accepted network parameters in the database to the map and awaits the update.
     pub(crate) async fn reload(&self) -> Result<AgreementState, StoreError> {
         let state = self.load_state().await?;
         self.apply(&state).await;
@@ -180,8 +181,8 @@ impl AgreementFollower {
         let _ = tokio::time::timeout(APPLY_TIMEOUT, applied).await;
     }
 
-    /// Reloads the stored state periodically until shutdown. A failed read is retried at the next
-    /// interval.
+    /// Reloads the accepted network parameters from the database periodically until shutdown. A
+    /// failed read is retried at the next interval.
     pub(crate) async fn follow(self, shutdown: Shutdown) {
         while next_tick(&self.clock, FOLLOW_INTERVAL, &shutdown).await {
             if let Err(error) = self.reload().await {
@@ -209,7 +210,8 @@ impl ParametersAcceptor {
         }
     }
 
-    /// Records that the operator accepts `proposal`, replacing any proposal accepted earlier.
+    /// Records that the operator accepts the network parameters in `proposal`, replacing any
+    /// proposal accepted earlier.
     pub(crate) async fn accept(
         &self,
         proposal: Arc<ParametersProposal>,
@@ -236,7 +238,8 @@ impl ParametersAcceptor {
         Ok(())
     }
 
-    /// Activates or discards the accepted proposal when that becomes due. Runs until shutdown.
+    /// Activates the accepted network parameters at their deadline, or discards them if a newer
+    /// proposal withdraws them first. Runs until shutdown.
     pub(crate) async fn run(self: Arc<Self>, shutdown: Shutdown) {
         let clock = &self.agreement.clock;
         // The hash of the last proposal that was logged as past its deadline without being
@@ -285,15 +288,15 @@ pub(crate) struct SeenParameters {
 }
 
 impl SeenParameters {
-    /// Returns whether `hash` has been seen before. Also records `current`, the hash of this node's
-    /// parameters, as seen.
+    /// Returns whether the network parameters `hash` has been seen before. Also records `current`,
+    /// the hash of this node's parameters, as seen.
     pub(crate) fn is_known(&mut self, hash: SecureHash, current: SecureHash) -> bool {
         self.parameters.insert(current);
         self.parameters.contains(&hash)
     }
 
-    /// Records that `party` uses the parameters `hash`. Returns `true` if the hash is new and the
-    /// party is within its limit.
+    /// Records that `party` uses the network parameters `hash`. Returns `true` if the hash is new
+    /// and the limit on hashes recorded per party is not reached.
     pub(crate) fn record_if_new(&mut self, hash: SecureHash, party: &X500Name) -> bool {
         let reported = self.reported.entry(party.clone()).or_default();
         let is_new = *reported < MAX_REPORTS_PER_PARTY && self.parameters.insert(hash);
@@ -332,7 +335,8 @@ mod tests {
 
     const NOW: i64 = 1_800_000_000;
 
-    /// Builds a proposal. Its modification time and deadline are given in seconds after `NOW`.
+    /// Builds a parameters proposal. Its modification time and deadline are given in seconds after
+    /// `NOW`.
     fn proposal(epoch: u32, modified_at: i64, deadline: i64) -> ParametersProposal {
         let ca = CertificateAuthority::development();
         let modified_at = Timestamp::from_seconds(NOW + modified_at);

@@ -52,7 +52,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of queued node info imports. Beyond it, callers wait.
 const IMPORT_QUEUE_CAPACITY: usize = 16;
 
-/// Replaces the file name in log messages about a node info that was received from a peer.
+/// The text logged instead of a file name for a node info that was received from a peer.
 const PEER_SOURCE: &str = "a node info received from a peer";
 
 /// The result of importing one node info from a peer.
@@ -125,10 +125,10 @@ pub struct NetworkMap {
     /// The node infos received from peers, by the legal name of the node they describe.
     from_peers: BTreeMap<X500Name, Arc<VerifiedNodeInfo>>,
     import_requests: mpsc::Receiver<ImportRequest>,
-    /// Cloned to create handles. It also keeps the import channel open.
+    /// Cloned to create handles for importing node infos. It also keeps the import channel open.
     importer: NodeInfoImporter,
     known_keys: KnownKeys,
-    /// The warnings that have been logged and still apply.
+    /// The network map warnings that still apply, kept so that each is logged only once.
     notices: BTreeSet<String>,
     clock: Clock,
     interval: Duration,
@@ -205,21 +205,21 @@ impl NetworkMap {
         })
     }
 
-    /// Sets the interval for polling the files.
+    /// Sets the interval for polling the node info and network parameters files.
     #[must_use]
     pub fn with_poll_interval(mut self, interval: Duration) -> Self {
         self.interval = interval;
         self
     }
 
-    /// Returns the current snapshot.
+    /// Returns the current snapshot of the network's nodes and parameters.
     #[must_use]
     pub fn snapshot(&self) -> Arc<NetworkSnapshot> {
         self.published.borrow().clone()
     }
 
-    /// Subscribes to the current snapshot and all later ones. The last snapshot stays readable
-    /// after the map has stopped.
+    /// Subscribes to the current network snapshot and all later ones. The last snapshot stays
+    /// readable after the map has stopped.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<Arc<NetworkSnapshot>> {
         self.published.subscribe()
@@ -244,7 +244,8 @@ impl NetworkMap {
         &self.own
     }
 
-    /// Polls the files once and returns whether a new snapshot was published. Blocks on file I/O.
+    /// Polls the network map files once and returns whether a new snapshot was published. Blocks on
+    /// file I/O.
     pub fn poll(&mut self) -> bool {
         let now = poll_time(&self.clock);
         let infos_changed = self.directory.poll(now, true);
@@ -315,7 +316,7 @@ impl NetworkMap {
             .collect()
     }
 
-    /// Builds and publishes a snapshot from all known node infos plus `candidates`.
+    /// Builds and publishes a network snapshot from all known node infos plus `candidates`.
     fn publish(&mut self, candidates: &[Arc<VerifiedNodeInfo>]) -> Arc<NetworkSnapshot> {
         let snapshot = Arc::new(build_snapshot(
             &self.directory,
@@ -329,14 +330,14 @@ impl NetworkMap {
         snapshot
     }
 
-    /// Spawns a task in `tasks` that polls the files until shutdown is requested.
+    /// Spawns a task in `tasks` that polls the network map files until shutdown is requested.
     pub fn spawn_watcher(self, tasks: &Tasks) {
         tracing::debug!(directory = %self.directory.path().display(), "watching for node infos");
         tasks.spawn("network map", self.run(tasks.shutdown().clone()));
     }
 
-    /// Runs the polling loop. It fails only if polling panics, and the node then keeps its last
-    /// snapshot.
+    /// Polls the network map files in a loop. It fails only if polling panics, and the node then
+    /// keeps its last snapshot.
     async fn run(mut self, shutdown: Shutdown) -> Result<(), TaskFailure> {
         loop {
             let request = tokio::select! {
@@ -358,7 +359,8 @@ impl NetworkMap {
     }
 }
 
-/// Returns whether the network's CA admitted this identity under exactly this name.
+/// Returns whether the network's CA approved exactly this legal name, by certifying either the
+/// identity itself or a node CA with the same name.
 ///
 /// A node CA can also certify names for any part of its organisation. Without this check, one
 /// member could appear as any number of nodes.

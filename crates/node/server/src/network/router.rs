@@ -37,23 +37,24 @@ use self::spans::MessageSpans;
 use crate::metrics::RouterMetrics;
 use crate::network::map::NetworkSnapshot;
 
-/// The number of inbox messages read per query when the inbox is replayed.
+/// The number of stored inbox messages read per query when they are redelivered at startup.
 const INBOX_PAGE_SIZE: u32 = 1_000;
 
-/// The maximum number of loopback messages moved from the outbox to the inbox in one commit.
+/// The maximum number of messages from the node to itself that are moved to its inbox in one
+/// commit.
 const LOOPBACK_BATCH_SIZE: usize = 256;
 
-/// How often the queue gauges are updated.
+/// How often the metrics of the P2P message queues are updated.
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The poll interval while waiting for a peer to acknowledge the messages that were queued before
 /// the database was restored from a backup.
 const OLD_EPOCH_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The delay before retrying a failed delivery of loopback messages.
+/// The delay before retrying a failed delivery of messages from the node to itself.
 const LOOPBACK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Processes messages that are durable in the inbox.
+/// Processes received P2P messages after they have been stored in the database inbox.
 pub(crate) trait InboxConsumer: Send + Sync {
     /// Takes ownership of `messages`, in order. The future stays pending to apply backpressure.
     fn consume(&self, messages: Vec<(InboxId, Envelope)>) -> BoxFuture<'_, ()>;
@@ -75,8 +76,8 @@ pub(crate) struct RouterContext {
 /// Routes messages between the durable queues, peers, flows and the notary.
 pub(crate) struct MessageRouter {
     context: RouterContext,
-    /// The messaging handle, present while the router is open. Messaging also holds the router, so
-    /// this must be cleared to break the cycle.
+    /// The handle of the P2P messaging service, present while the router is sending. That service
+    /// also references the router, so this must be cleared to break the reference cycle.
     messaging: RwLock<Option<Handle>>,
     tails: Mutex<TailCache>,
     loopback: mpsc::Sender<()>,
@@ -84,7 +85,7 @@ pub(crate) struct MessageRouter {
     shutdown: Shutdown,
 }
 
-/// The reason why loopback messages did not reach the inbox.
+/// The reason why messages from the node to itself did not reach its inbox.
 #[derive(Debug, thiserror::Error)]
 enum LoopbackError {
     #[error(transparent)]
@@ -96,7 +97,7 @@ enum LoopbackError {
 }
 
 impl MessageRouter {
-    /// Creates a router and spawns its background tasks in `tasks`.
+    /// Creates a message router and spawns its background tasks in `tasks`.
     pub(crate) fn new(context: RouterContext, tasks: &Tasks) -> Arc<Self> {
         let (loopback, wake) = mpsc::channel(1);
         let shutdown = tasks.shutdown().clone();
@@ -140,7 +141,7 @@ impl MessageRouter {
         Ok(())
     }
 
-    /// Updates the queue gauges periodically.
+    /// Updates the metrics of the P2P message queues periodically.
     async fn update_metrics(&self) {
         loop {
             tokio::time::sleep(METRICS_INTERVAL).await;
@@ -189,7 +190,7 @@ impl MessageRouter {
         }
     }
 
-    /// Caches messages that a commit has just queued, and wakes their senders.
+    /// Caches outgoing messages that were just committed, and wakes the tasks that send them.
     pub(crate) fn enqueued(&self, queued: Vec<Queued>) {
         let mut peers = BTreeSet::new();
         self.context.spans.start_send_spans(&queued);
@@ -205,7 +206,7 @@ impl MessageRouter {
         }
     }
 
-    /// Drops the messaging handle after messaging has stopped.
+    /// Drops the router's handle to the P2P messaging service, after that service has stopped.
     pub(crate) fn close(&self) {
         *self.messaging_slot() = None;
     }
@@ -242,7 +243,7 @@ impl MessageRouter {
         self.tails.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes messages to the inbox and dispatches those that are not duplicates.
+    /// Stores received messages in the inbox, and passes non-duplicates to the flows or the notary.
     async fn receive(
         &self,
         received: Vec<Received>,
@@ -279,8 +280,8 @@ impl MessageRouter {
         }
     }
 
-    /// Moves the loopback messages after sequence number `last_delivered` into the inbox, and
-    /// advances `last_delivered`.
+    /// Moves the node's messages to itself after sequence number `last_delivered` into the inbox,
+    /// and advances `last_delivered`.
     async fn deliver_loopback_queue(
         &self,
         own_name: &X500Name,
@@ -341,7 +342,7 @@ impl MessageRouter {
         Ok((stored.epoch.unwrap_or_default(), messages))
     }
 
-    /// Fails the session of a message that is too large to send.
+    /// Fails the flow session of a message that is too large to send.
     ///
     /// The message is replaced with an error for the peer's flow. The local flow receives an error
     /// as if the peer had sent it. Both are committed atomically.
@@ -386,8 +387,8 @@ impl MessageRouter {
         Ok(())
     }
 
-    /// Commits a change to the queues. If the outcome is unknown, the queue contents are unknown
-    /// too, so the instance stops serving.
+    /// Commits a change to the message queues. If the outcome is unknown, the queue contents are
+    /// unknown too, so the instance stops serving.
     async fn commit(&self, unit: UnitOfWork) -> Result<Committed, CommitError> {
         let outcome = self.context.writer.commit(unit).await;
         if let Err(error @ CommitError::Unknown(_)) = &outcome {

@@ -1,5 +1,5 @@
-//! Deletes or replaces outdated rows. Rows are addressed by key, so the cost does not depend on the
-//! size of the database.
+//! Deletes outdated rows or, for a backfill, replaces them. Rows are addressed by key, so the cost
+//! does not depend on the size of the database.
 
 use std::sync::Arc;
 
@@ -71,7 +71,7 @@ fn epoch_rows(epochs: &[(String, Epoch)]) -> Vec<Value> {
         .collect()
 }
 
-/// Returns this module's batch statements, for the query plan tests.
+/// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![&DELETE_RPC_AUDIT, &DATE_EPOCHS, &DELETE_EPOCHS]

@@ -1,4 +1,4 @@
-//! Writes flow steps: the flow's row, its journal entries and its outcome.
+//! Writes flow checkpoints to the database: each flow's row, journal entries and outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,7 +44,7 @@ batch!(FORGET_RESULTS, 0, [flow: Bytes],
     "DELETE FROM flows WHERE finished_at IS NOT NULL AND flow_id IN (SELECT d.flow FROM {rows})
      RETURNING flow_id");
 
-/// The combined effect of all steps of one flow within a batch.
+/// The combined changes of all steps of one flow that are written in one database transaction.
 struct FlowChange<'a> {
     start: Option<&'a FlowStart>,
     status: FlowStatus,
@@ -115,14 +115,14 @@ pub(super) async fn apply(
     Ok(steps)
 }
 
-/// Deferred writes for the flows that started before this batch.
+/// Queued database writes for the flows that started before the current database transaction.
 pub(super) struct PendingSteps {
     update_count: u64,
     updated: WriteHandle,
     finish_count: u64,
     deleted: WriteHandle,
-    /// Parameter rows for the flows that finish in this batch. They are written only for flows with
-    /// a client id.
+    /// The SQL parameter rows that store the outcomes of the flows finishing in this batch. They
+    /// are written only for flows that were started with a client id.
     finished: Vec<Value>,
     first_flow: Option<FlowId>,
 }
@@ -277,7 +277,7 @@ pub(crate) fn unpack(mut packed: &[u8]) -> Option<Vec<Vec<u8>>> {
     }
 }
 
-/// Deletes the stored results of the finished flows that the units ask to remove.
+/// Deletes the stored results of the finished flows that the units of work list for removal.
 pub(super) async fn delete_results(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],
@@ -297,7 +297,7 @@ pub(super) async fn delete_results(
     Ok(())
 }
 
-/// Returns this module's batch statements, for the query plan tests.
+/// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![

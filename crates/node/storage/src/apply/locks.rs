@@ -18,11 +18,12 @@ use crate::prepare::PreparedLock;
 use crate::sql::{Row, batch, int, values};
 use crate::unit::LockError;
 
-/// Maximum number of unconsumed states that one batch scans in production order for one soft lock
-/// condition. After that, it uses a query for which the database chooses the index.
+/// Maximum number of unconsumed states that one write batch scans, oldest first, to find states to
+/// soft-lock for one condition. It then switches to a query whose index the database chooses.
 const MAX_WALKED: usize = 4_096;
 
-/// Maximum number of matching states that one batch considers for one soft lock condition.
+/// Maximum number of matching vault states that one write batch considers for the soft lock
+/// requests that share a query condition.
 const MAX_SCANNED: usize = 20_000;
 
 /// Minimum and maximum number of candidate states that one read fetches for soft locking. Within
@@ -55,7 +56,7 @@ struct LockableState {
     /// The encoded state. It is decoded only if selected, because parsing its keys costs more than
     /// reading the row.
     state: Vec<u8>,
-    /// Whether the requesting flow already holds the soft lock.
+    /// Whether the flow that requests a soft lock on this state already holds that lock.
     is_held: bool,
 }
 
@@ -162,9 +163,9 @@ async fn unfinished_flows(
     Ok(unfinished)
 }
 
-/// Returns the states already locked by the same requests, because a flow repeats its request when
-/// it is replayed after a crash. Requests by state reference are skipped, since they identify their
-/// states anyway.
+/// Returns the states already locked by these soft lock requests, because a flow repeats its
+/// request when it is replayed after a crash. Requests by state reference are skipped, since they
+/// identify their states anyway.
 async fn existing_locks(
     batch: &mut Batch<'_>,
     requests: &[Arc<PreparedLock>],
@@ -197,8 +198,8 @@ async fn existing_locks(
     Ok(found)
 }
 
-/// Reads the unconsumed states that are requested by reference with no further criteria, each with
-/// the flow that has locked it, if any.
+/// Reads the unconsumed states that soft lock requests name by reference with no further criteria,
+/// each with the flow that has locked it, if any.
 async fn read_referenced(
     batch: &mut Batch<'_>,
     requests: &[Arc<PreparedLock>],
@@ -230,7 +231,7 @@ async fn read_referenced(
     Ok(found)
 }
 
-/// The lockable states that match one condition, read lazily in pages.
+/// The vault states that match one soft lock query condition, read lazily in pages.
 ///
 /// The pool first walks the unconsumed states of the matching types in production order, which is
 /// fast when a reasonable share of them match. After `MAX_WALKED` states it falls back to a search
@@ -241,7 +242,7 @@ struct StatePool<'a> {
     candidates: Vec<LockableState>,
     seen: BTreeSet<StateRef>,
     walked: usize,
-    /// The state types that remain to be walked, with the current type last.
+    /// The state types whose vault states are still to be scanned, with the current type last.
     types: Vec<&'a str>,
     after: (i64, i64),
     is_exhausted: bool,
@@ -269,7 +270,7 @@ impl<'a> StatePool<'a> {
         }
     }
 
-    /// Creates a pool of the states that the request references and that no other flow has locked.
+    /// Collects the states that a soft lock request names and that no other flow has locked.
     fn from_refs(
         request: &'a PreparedLock,
         referenced: &BTreeMap<StateRef, (LockableState, Option<FlowId>)>,
@@ -422,7 +423,7 @@ impl<'a> StatePool<'a> {
     }
 }
 
-/// Returns this module's batch statements, for the query plan tests.
+/// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![&READ_FLOWS, &READ_LOCKS, &WRITE_LOCKS, &READ_NAMED]

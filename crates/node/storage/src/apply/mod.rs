@@ -35,9 +35,9 @@ use crate::unit::{Committed, LockError, RejectionError};
 pub(crate) enum BatchError {
     /// The unit of work at this index in the batch was rejected. The other units may be valid.
     Unit(usize, RejectionError),
-    /// A unit was rejected, but it is not known which one.
+    /// One of the batch's units of work was rejected, but it is not known which one.
     UnidentifiedUnit(RejectionError),
-    /// The database failed for a reason unrelated to the content of the units.
+    /// The database failed for a reason unrelated to the data that the batch was writing.
     Database(Error),
 }
 
@@ -50,12 +50,12 @@ impl From<Error> for BatchError {
     }
 }
 
-/// The open database transaction and the state that all phases of a batch share.
+/// The open database transaction, and the state shared by all phases of writing a batch to it.
 pub(crate) struct Batch<'a> {
     pub(crate) connection: &'a mut Connection,
     pub(crate) schemas: &'a Schemas,
     pub(crate) fence: &'a Fence,
-    /// The time of this transaction, by the database's clock.
+    /// The time of this database transaction, by the database's clock.
     pub(crate) now: Timestamp,
     deferred: Vec<Write>,
     /// The number of rows affected by each deferred write that has run, in the order in which the
@@ -63,7 +63,7 @@ pub(crate) struct Batch<'a> {
     affected_rows: Vec<u64>,
 }
 
-/// Identifies a deferred write, so that its number of affected rows can be read after it has run.
+/// Identifies a queued SQL write, so that its affected row count can be read after it has run.
 #[derive(Clone, Copy)]
 struct WriteHandle(Option<usize>);
 
@@ -88,7 +88,7 @@ impl<'a> Batch<'a> {
         self.now.as_micros().into()
     }
 
-    /// Runs a statement over `rows` and returns the number of affected rows.
+    /// Runs a multi-row SQL statement on the input `rows` and returns the number of affected rows.
     async fn write(
         &mut self,
         operation: &'static str,
@@ -130,13 +130,13 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Returns the number of rows affected by a deferred write that has been flushed.
+    /// Returns the number of rows affected by a queued SQL write, once the queue has been flushed.
     fn affected_rows(&self, write: WriteHandle) -> u64 {
         let affected_rows = write.0.and_then(|index| self.affected_rows.get(index));
         affected_rows.copied().unwrap_or_default()
     }
 
-    /// Runs a statement over `rows` and returns the result rows in no particular order.
+    /// Runs a multi-row SQL query on the input `rows` and returns its rows in no particular order.
     async fn read(
         &mut self,
         operation: &'static str,
@@ -164,7 +164,7 @@ batch!(RECORD_RPC, 1,
 /// The results of a batch's units of work and of its soft lock requests, each in input order.
 pub(crate) type BatchResults = (Vec<Committed>, Vec<Result<Vec<StateAndRef>, LockError>>);
 
-/// Writes `units`, then serves the soft lock `requests`.
+/// Writes the units of work to the open database transaction, then grants the soft lock `requests`.
 pub(crate) async fn apply(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],
@@ -194,8 +194,8 @@ pub(crate) async fn apply(
     Ok((committed, locked))
 }
 
-/// Resets the message queues and advances the lease generation if a unit reports that the database
-/// was restored from a backup.
+/// Resets the message queues and advances the lease generation if a unit of work reports that the
+/// database was restored from a backup.
 async fn record_restore(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],

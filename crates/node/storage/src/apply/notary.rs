@@ -33,8 +33,7 @@ batch!(INSERT_TRANSACTIONS, 1, [tx: Bytes, requester: Text, evidence: Bytes],
     "INSERT INTO notary_transactions (tx_id, requester, request_signature, committed_at)
      SELECT d.tx, d.requester, d.evidence, $1 FROM {rows} WHERE true");
 
-/// Locks out other notary workers until the database transaction ends, and counts the notary
-/// batches.
+/// The SQL that locks out other notary workers until commit, and counts the notary's batches.
 const ACQUIRE_NOTARY_LOCK: &str = "INSERT INTO counters (name, value) VALUES ('notary', 1)
      ON CONFLICT (name) DO UPDATE SET value = counters.value + 1";
 
@@ -130,7 +129,7 @@ fn decide(
     NotaryResult::Committed
 }
 
-/// Returns this module's batch statements, for the query plan tests.
+/// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![

@@ -48,10 +48,10 @@ batch!(DELETE_OUTBOX, 0, [peer: Text, up_to: Int],
         (SELECT o.peer, o.sequence FROM {rows}
          JOIN outbox o ON o.peer = d.peer AND o.sequence <= d.up_to)");
 
-/// The high-water mark of the messages received in one epoch of a peer's queue.
+/// The highest sequence number received in one epoch (incarnation) of a peer's message queue.
 #[derive(Default)]
 struct ReceiveMark {
-    /// The last sequence number received in this epoch, or 0 before the first message.
+    /// The last sequence number received in this epoch of the peer's queue, or 0 if there is none.
     last: u64,
     /// The offset that converts the sender's sequence number into the inbox sequence number. Inbox
     /// numbers increase across all epochs, even if an earlier epoch resumes because the peer ran on
@@ -141,7 +141,7 @@ pub(super) async fn receive(
     Ok(())
 }
 
-/// The deferred deletion of consumed messages from the inbox.
+/// A queued SQL write that deletes from the inbox the messages that have been processed.
 pub(super) struct PendingDeletion {
     expected: u64,
     deleted: WriteHandle,
@@ -272,7 +272,7 @@ pub(super) fn settle(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
     batch.defer_write(&DELETE_OUTBOX, &[], rows);
 }
 
-/// Returns this module's batch statements, for the query plan tests.
+/// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![

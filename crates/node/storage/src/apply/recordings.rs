@@ -53,7 +53,7 @@ batch!(INSERT_STATES, 1, [
 batch!(FORGET_TRANSACTIONS, 0, [tx: Bytes],
     "DELETE FROM transactions WHERE status < 1 AND tx_id IN (SELECT d.tx FROM {rows})");
 
-/// The status of a transaction that is not stored or is about to be deleted.
+/// The status code for a ledger transaction that is not in the database or is about to be deleted.
 const ABSENT: i64 = -1;
 const IN_FLIGHT: i64 = 0;
 const FINAL: i64 = 1;
@@ -66,7 +66,7 @@ fn visibility(states: StatesToRecord) -> i64 {
     }
 }
 
-/// A transaction's row as it will be stored after this batch.
+/// A ledger transaction's database row, as it will be once the current write batch commits.
 struct TransactionRow {
     status: i64,
     visibility: i64,
@@ -87,7 +87,7 @@ struct VaultEffect<'a> {
 struct NewState<'a> {
     output: &'a PreparedOutput,
     position: i64,
-    /// The update position and the consuming transaction, if the state is already consumed.
+    /// If the state is consumed: the position of that vault update, and the consuming transaction.
     consumed: Option<(i64, TxId)>,
 }
 
@@ -118,7 +118,7 @@ pub(super) async fn apply(
     Ok(())
 }
 
-/// Stores the units' transactions and returns their effects on the vault.
+/// Stores the ledger transactions in the units of work and returns their effects on the vault.
 async fn store_transactions<'a>(
     batch: &mut Batch<'_>,
     units: &'a [Arc<PreparedUnit>],
@@ -161,7 +161,7 @@ async fn store_transactions<'a>(
     Ok(effects)
 }
 
-/// Merges a recording into the stored transactions and returns its effect on the vault, if any.
+/// Applies a request to record a transaction to the stored rows, and returns any vault changes.
 fn merge<'a>(
     unit: usize,
     recording: &'a PreparedRecording,
@@ -406,7 +406,7 @@ fn insert_states(batch: &mut Batch<'_>, new: BTreeMap<StateRef, NewState<'_>>) {
     }
 }
 
-/// Returns this module's batch statements, for the query plan tests.
+/// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![

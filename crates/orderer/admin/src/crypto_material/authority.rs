@@ -23,7 +23,7 @@ const VALIDITY: Duration = Duration::days(3650);
 const BACKDATING: Duration = Duration::minutes(5);
 const SERIAL_BYTES: usize = 16;
 
-/// The role of a certificate's owner in its organisation.
+/// The role in its organisation of the node or user for which a certificate is generated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MemberRole {
     Client,
@@ -53,7 +53,7 @@ pub(super) struct IssuedCertificate {
 /// A self-signed CA with its private key.
 pub(super) struct Ca {
     pub(super) name: String,
-    /// The attributes with which the subject of every certificate of this CA starts.
+    /// The X.509 name attributes that start the subject of every certificate that this CA issues.
     subject: Vec<(DnType, String)>,
     /// The organisational unit configured for the CA. The certificates that the CA issues have it
     /// too.

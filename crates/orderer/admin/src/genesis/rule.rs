@@ -97,8 +97,9 @@ struct Gate {
     terms: Vec<Term>,
 }
 
-/// Converts a gate to protobuf and numbers its principals as `configtxgen` does. The principals of
-/// nested gates come before the gate's own, and duplicate principals are kept.
+/// Converts a policy gate (`AND`, `OR` or `OutOf`) to protobuf and numbers its principals as
+/// `configtxgen` does. The principals of nested gates come before the gate's own, and duplicate
+/// principals are kept.
 fn assemble(gate: Gate, identities: &mut Vec<MspPrincipal>) -> SignaturePolicy {
     enum PartialRule {
         Done(SignaturePolicy),

@@ -76,7 +76,7 @@ pub(crate) struct Organization {
 }
 
 impl Organization {
-    /// Creates an organisation that has only an MSP and policies.
+    /// Creates a `configtx.yaml` organisation entry with only its name, MSP and policies set.
     pub(crate) fn new(name: &str, id: &str, msp_dir: &str, policies: Policies) -> Self {
         Self {
             name: name.to_owned(),
@@ -152,7 +152,7 @@ pub(crate) struct RaftOptions {
     pub(crate) snapshot_interval_size: Option<ScalarText>,
 }
 
-/// An unparsed YAML number or string, such as `10`, `64 KB` or `200ms`.
+/// A number or string as written in YAML, such as `10`, `64 KB` or `200ms`, not yet parsed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ScalarText(pub(crate) String);
 

@@ -14,7 +14,7 @@ use tonic::{Request, Status, Streaming};
 
 use super::messages::{ClientCodec, DeliverResponse, WireResponse};
 
-/// Keeps a request stream open until the guard is dropped.
+/// Keeps the sending side of a streaming gRPC call open until this guard is dropped.
 #[must_use = "dropping the guard closes the request stream"]
 pub struct RequestStreamGuard {
     _close_on_drop: DropGuard,

@@ -21,8 +21,8 @@ use tonic::codegen::http;
 
 use super::read_ahead::ReadAheadStream;
 
-/// Interval between HTTP/2 pings to a silent server. Fabric's servers disconnect clients that ping
-/// more often.
+/// Interval between HTTP/2 keepalive pings to an orderer that sends no data. Fabric's servers
+/// disconnect clients that ping more often.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for the response to an HTTP/2 ping.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -44,8 +44,9 @@ pub struct Destination {
     pub host: String,
     /// The TCP port.
     pub port: u16,
-    /// The accepted SubjectPublicKeyInfo values: the current key and, during a rotation, the
-    /// previous key. If empty, any certificate issued by a trusted root is accepted.
+    /// The TLS public keys (SubjectPublicKeyInfo) that the orderer may present: the current key
+    /// and, during a rotation, the previous key. If empty, any certificate issued by a trusted root
+    /// is accepted.
     pub public_keys: Vec<Vec<u8>>,
 }
 
@@ -67,7 +68,7 @@ impl fmt::Display for Destination {
     }
 }
 
-/// The reason why a connection failed or closed.
+/// The reason why an HTTP/2 connection to an orderer could not be established or was closed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ConnectError(pub Arc<str>);
@@ -110,8 +111,8 @@ impl Link {
     }
 }
 
-/// The future that performs a connection's I/O. The connection makes progress only while this
-/// future is polled.
+/// The future that performs the I/O of an HTTP/2 connection to an orderer. The connection makes
+/// progress only while this future is polled.
 pub type Driver = BoxFuture<'static, Result<(), ConnectError>>;
 
 /// Spawns hyper's background tasks for HTTP/2 I/O and request bodies. The tasks are cancelled on
@@ -137,8 +138,8 @@ where
 trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
 
-/// Connects over TCP and performs the TLS and HTTP/2 handshakes. Dropping the future cancels the
-/// attempt.
+/// Connects to an orderer over TCP and performs the TLS and HTTP/2 handshakes. Dropping the future
+/// cancels the attempt.
 pub async fn dial(
     destination: &Destination,
     tls: Option<&ClientTls>,

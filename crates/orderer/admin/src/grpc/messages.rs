@@ -19,8 +19,8 @@ const BLOCK_FIELD: u32 = 2;
 /// A response of the Deliver service: a block, or the status that concludes a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DeliverResponse {
-    /// The final status of a request. An unrecognised or missing status code decodes as
-    /// [`Status::Unknown`].
+    /// The status that ends the response to a Deliver request. An unrecognised or missing status
+    /// code decodes as [`Status::Unknown`].
     Status(Status),
     /// An encoded `common.Block` message.
     Block(Bytes),
@@ -30,9 +30,9 @@ pub enum DeliverResponse {
 pub trait WireResponse: Sized + Send + 'static {
     /// Returns the number of bytes that [`WireResponse::write`] writes.
     fn wire_len(&self) -> usize;
-    /// Returns `true` if this is the final response to a request.
+    /// Returns `true` if the orderer sends no further responses to the same request after this one.
     fn is_last(&self) -> bool;
-    /// Encodes the response.
+    /// Writes the protobuf encoding of this Broadcast or Deliver response to `target`.
     fn write(self, target: &mut impl BufMut);
     /// Decodes a response without copying the block that it may contain.
     fn read(message: Bytes) -> Result<Self, prost::DecodeError>;
@@ -120,7 +120,7 @@ impl WireResponse for DeliverResponse {
     }
 }
 
-/// The client-side codec, which encodes envelopes and decodes responses.
+/// The gRPC codec of an orderer client: encodes envelopes and decodes the orderer's responses.
 pub(super) struct ClientCodec<R>(PhantomData<fn() -> R>);
 
 impl<R> Default for ClientCodec<R> {

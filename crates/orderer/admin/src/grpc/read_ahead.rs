@@ -24,7 +24,7 @@ pub struct ReadAheadStream {
 }
 
 impl ReadAheadStream {
-    /// Wraps a connected socket.
+    /// Wraps a connected TCP socket with an empty read-ahead buffer.
     pub fn new(tcp: TcpStream) -> Self {
         Self {
             tcp,

@@ -14,13 +14,15 @@ use quorate_fabric::proto::orderer::{
 /// The start or stop position of a Deliver request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SeekTarget {
-    /// The oldest available block. As a stop position, it ends the request after the start block.
+    /// The oldest available block. As a stop position, it makes the Deliver request return only its
+    /// start block.
     Oldest,
     /// The newest block at the time of the request.
     Newest,
-    /// The block with this number. With [`BlockNumber::MAX`] as the stop, the request never ends.
+    /// The block with this number. With [`BlockNumber::MAX`] as its stop position, a Deliver
+    /// request never ends.
     Number(BlockNumber),
-    /// The next block to be written. Useful only as a start position.
+    /// The next block that the orderer will write. Useful only as the start of a Deliver request.
     NextCommit,
 }
 
@@ -42,9 +44,9 @@ impl From<SeekTarget> for SeekPosition {
 pub struct SeekRequest {
     /// The channel name.
     pub channel: String,
-    /// The first block to deliver.
+    /// The first block that the Deliver request asks the orderer to send.
     pub start: SeekTarget,
-    /// The last block to deliver.
+    /// The last block that the Deliver request asks the orderer to send.
     pub stop: SeekTarget,
     /// Whether the orderer returns `NOT_FOUND` instead of waiting for a block that does not exist
     /// yet.
@@ -57,9 +59,9 @@ pub struct SeekRequest {
 }
 
 impl SeekRequest {
-    /// Creates a request for the blocks from `start` to `stop`. By default the request waits for
-    /// blocks that do not exist yet, and is rejected by an orderer that has no leader and may
-    /// therefore be stale.
+    /// Creates a Deliver request for the blocks from `start` to `stop`. By default the request
+    /// waits for blocks that do not exist yet, and is rejected by an orderer that has no leader and
+    /// may therefore be stale.
     pub fn new(channel: impl Into<String>, start: SeekTarget, stop: SeekTarget) -> Self {
         Self {
             channel: channel.into(),
@@ -71,9 +73,9 @@ impl SeekRequest {
         }
     }
 
-    /// Signs the request and returns it as an envelope with the timestamp `now`, in microseconds
-    /// since the Unix epoch. By default, orderers accept the envelope for 15 minutes. `nonce`
-    /// should be fresh random bytes.
+    /// Signs the Deliver request and returns it as an envelope with the timestamp `now`, in
+    /// microseconds since the Unix epoch. By default, orderers accept the envelope for 15 minutes.
+    /// `nonce` should be fresh random bytes.
     ///
     /// # Errors
     /// Returns an error if signing fails.

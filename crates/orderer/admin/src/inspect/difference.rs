@@ -102,8 +102,8 @@ impl DiffWriter {
         }
     }
 
-    /// Writes the elements that occur in only one of the two lists, removals first, or a note if
-    /// only the order differs.
+    /// Writes the difference between two lists: the removed elements, then the added ones, or a
+    /// note if only the order differs.
     fn list(&mut self, depth: usize, before: &[Value], after: &[Value]) {
         let only = |first: &[Value], second: &[Value]| -> Vec<Value> {
             let mut remaining = second.to_vec();
@@ -160,7 +160,8 @@ impl DiffWriter {
     }
 }
 
-/// Returns the JSON key that holds the content of a `values` or `policies` entry.
+/// Returns the key under which an entry of a configuration group's `values` or `policies` map holds
+/// its content in `configtxlator` JSON.
 fn content_key(kind: &str) -> &'static str {
     if kind == "values" { "value" } else { "policy" }
 }

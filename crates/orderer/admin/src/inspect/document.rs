@@ -77,8 +77,8 @@ impl Document {
         }
     }
 
-    /// Renders the message as human-readable text: its type, a summary, and then all fields as an
-    /// indented tree.
+    /// Renders the Fabric message as human-readable text: its type, a summary, and then all fields
+    /// as an indented tree.
     #[must_use]
     pub fn text(&self) -> String {
         match self {
@@ -96,8 +96,8 @@ fn is_non_empty_group(group: &ConfigGroup) -> bool {
     !(group.groups.is_empty() && group.values.is_empty() && group.policies.is_empty())
 }
 
-/// Accepts the bytes as a block if it has data and a header whose hashes are empty or have the
-/// length of a SHA-256 hash.
+/// Decodes `bytes` as a Fabric block. Returns `None` unless the block has data and a header whose
+/// hashes are empty or have the length of a SHA-256 hash.
 fn block(bytes: &Bytes) -> Option<Document> {
     let block = Block::decode(bytes.clone()).ok()?;
     let header = block.header.as_ref()?;
@@ -107,8 +107,8 @@ fn block(bytes: &Bytes) -> Option<Document> {
     is_plausible.then(|| Document::Block(Box::new(block)))
 }
 
-/// Accepts the bytes as an envelope if its channel header has a known type and a channel name,
-/// transaction ID or timestamp.
+/// Decodes `bytes` as a Fabric envelope. Returns `None` unless its channel header has a known type
+/// and a channel name, transaction ID or timestamp.
 fn envelope(bytes: &Bytes) -> Option<Document> {
     let envelope = RawEnvelope::decode(bytes.clone()).ok()?;
     let parts = EnvelopeParts::parse(&envelope).ok()?;
@@ -119,8 +119,8 @@ fn envelope(bytes: &Bytes) -> Option<Document> {
         .then_some(Document::Envelope(envelope))
 }
 
-/// Returns whether the message contains only the `known` field numbers, all of them
-/// length-delimited.
+/// Returns whether the protobuf message in `bytes` contains only the `known` field numbers, all of
+/// them length-delimited.
 fn has_only_fields(bytes: &Bytes, known: &[u32]) -> bool {
     let mut fields = FieldReader::new(bytes);
     loop {

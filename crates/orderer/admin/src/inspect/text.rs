@@ -13,8 +13,8 @@ use quorate_fabric::proto::{common, etcdraft, msp, orderer};
 use serde_json::Value;
 use x509_parser::pem::Pem;
 
-/// The maximum length of a string that is shown in full. Longer strings are client data or
-/// cryptographic material and are abbreviated.
+/// The maximum length of a string that is shown in full in the text rendering of a Fabric message.
+/// Longer strings are client data or cryptographic material and are abbreviated.
 const MAX_SHOWN_CHARS: usize = 120;
 
 /// Renders a block as an indented tree.
@@ -84,8 +84,8 @@ pub(super) fn tree(kind: &str, json: &Value) -> String {
     out.text
 }
 
-/// Whether to show the update that produced a configuration. Only one level is shown, because a
-/// valid update contains no further update.
+/// Whether the text rendering of a channel configuration includes the update that produced it. An
+/// update nested in that update is never shown, because a valid one contains none.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LastUpdate {
     Show,

@@ -1,4 +1,5 @@
-//! Adds, removes or rotates one consenter, together with its client endpoint.
+//! Adds a consenter to a channel, removes it, or replaces its TLS certificates. The address at
+//! which clients reach the consenter is added or removed with it.
 
 use std::path::Path;
 use std::time::Duration;
@@ -28,9 +29,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The TLS certificates of a consenter, as names of PEM files in [`Reconfiguration::files`].
 #[derive(Debug, Clone)]
 pub struct ConsenterCertificates {
-    /// The server certificate.
+    /// The name of the PEM file with the consenter's server TLS certificate.
     pub server: String,
-    /// The client certificate, or `None` if the server certificate is used for both.
+    /// The name of the PEM file with the consenter's client TLS certificate, or `None` if it uses
+    /// its server certificate as a client too.
     pub client: Option<String>,
 }
 
@@ -41,34 +43,38 @@ pub struct NewConsenter {
     pub address: String,
     /// The new orderer's TLS certificates, which the channel configuration will list.
     pub certificates: ConsenterCertificates,
-    /// The client endpoint to publish, or `None` to leave the channel's endpoints unchanged.
+    /// The `host:port` at which clients reach the new orderer, to be added to the channel's orderer
+    /// endpoints. `None` leaves those endpoints unchanged.
     pub endpoint: Option<String>,
-    /// The orderer organisation that lists the endpoint. Optional if the channel has only one.
+    /// The orderer organisation to whose endpoints the new orderer's client address is added.
+    /// Optional if the channel has only one orderer organisation.
     pub org: Option<String>,
 }
 
 /// The result of [`Reconfiguration::join_and_add_consenter`].
 pub enum JoinOutcome {
-    /// The update that adds the consenter was not submitted, as the [`UpdateMode`] requires. Once
-    /// the update is in effect, call `join_and_add_consenter` again to finish.
+    /// The update that adds the consenter was only checked or signed, because the [`UpdateMode`]
+    /// does not allow submitting it. Once the update is in effect, call `join_and_add_consenter`
+    /// again to finish.
     Pending(Outcome),
-    /// The orderer is an active consenter. Holds the outcome of publishing its client endpoint.
+    /// The new orderer is an active consenter. Holds the outcome of the follow-up update that adds
+    /// its client address to the channel configuration.
     Active(Outcome),
 }
 
-/// When the orderer that is being added must be running.
+/// Whether an orderer must already be running when it is added to a channel's consenters.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Startup {
-    /// It is joined to the channel as part of the addition, so it must be running now.
+    /// The new orderer must be running now, because the same operation joins it to the channel.
     AlreadyRunning,
-    /// It may be started after the addition.
+    /// The new orderer may be started after it has been added to the channel's consenters.
     MayStartLater,
 }
 
 /// The current role in the channel of the orderer that is being added.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
-    /// It only copies blocks, because the configuration does not list it yet.
+    /// The new orderer only copies blocks, because the channel does not list it as a consenter yet.
     Follower,
     Consenter,
 }
@@ -175,7 +181,8 @@ impl Reconfiguration<'_> {
         self.change(&current, &desired).await
     }
 
-    /// Returns the change that adds the consenter, without its client endpoint.
+    /// Returns the configuration change that adds `new` to the consenter set, but does not add its
+    /// client address to the orderer endpoints.
     fn addition(&self, config: &ChannelConfig, new: &NewConsenter) -> Result<DesiredConfig> {
         let (address, certificates) = (&new.address, &new.certificates);
         let client = self.read_unused_certificate(config, address, certificates.client())?;
@@ -217,7 +224,8 @@ impl Reconfiguration<'_> {
         Ok(pem)
     }
 
-    /// Returns the client endpoint of the consenter with the cluster address `address`.
+    /// Returns the address at which clients reach the consenter that other orderers reach at
+    /// `address`.
     async fn find_client_endpoint(&self, address: &str) -> Result<String> {
         let config = CurrentConfig::fetch(self.session).await?.config;
         let endpoints = health::client_endpoints(self.session, &config).await;
@@ -227,8 +235,8 @@ impl Reconfiguration<'_> {
         Ok(found.map_or_else(|| address.to_owned(), |(_, endpoint)| endpoint))
     }
 
-    /// Validates the addition before any blocks are copied. Returns `false` if the orderer is
-    /// already a consenter.
+    /// Checks that `new` can be added as a consenter, before that orderer copies any blocks.
+    /// Returns `false` if the orderer is already a consenter.
     async fn check_addition(&self, new: &NewConsenter) -> Result<bool> {
         let current = CurrentConfig::fetch(self.session).await?;
         new.add_endpoint(&current.config, &mut DesiredConfig::default())?;
@@ -280,8 +288,9 @@ impl Reconfiguration<'_> {
         }
     }
 
-    /// Checks that the endpoint to be published serves clients and is not a cluster-only listener.
-    /// A rejection passes the check, because the orderer may not have the channel yet.
+    /// Checks that the client address given for a new consenter serves Deliver requests and is not
+    /// a cluster-only listener. A rejected request passes the check, because the orderer may not
+    /// have the channel yet.
     async fn check_client_endpoint(&self, new: &NewConsenter) -> Result<()> {
         let Some(endpoint) = new.endpoint.clone() else {
             return Ok(());
@@ -357,8 +366,8 @@ impl Reconfiguration<'_> {
         Ok(true)
     }
 
-    /// Waits until the orderer has all current blocks. For a consenter, also waits until it is
-    /// active and knows the leader.
+    /// Waits until the joining orderer has all of the channel's current blocks. For a consenter,
+    /// also waits until it is active and knows the leader.
     async fn wait_for_catch_up(
         &self,
         new: &NewConsenter,
@@ -427,8 +436,8 @@ impl ConsenterCertificates {
 }
 
 impl NewConsenter {
-    /// Extends `desired` to add the client endpoint, either to the channel-wide address list or to
-    /// an organisation's list, depending on which the channel uses.
+    /// Extends `desired` to add the address at which clients reach a new consenter, either to the
+    /// channel-wide address list or to an organisation's list, depending on which the channel uses.
     fn add_endpoint(&self, config: &ChannelConfig, desired: &mut DesiredConfig) -> Result<()> {
         let Some(endpoint) = &self.endpoint else {
             return Ok(());

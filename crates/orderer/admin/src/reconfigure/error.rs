@@ -14,7 +14,7 @@ use crate::admin_client::AdminError;
 use crate::deliver_client::DeliverError;
 use crate::desired::DesiredConfigError;
 
-/// The reason why a channel was not changed, or why a change is not known to be complete.
+/// The reason why a channel reconfiguration failed, or why its completion could not be confirmed.
 #[derive(Debug, thiserror::Error)]
 #[allow(
     missing_docs,
@@ -39,7 +39,7 @@ pub enum ReconfigureError {
     Desired(#[from] DesiredConfigError),
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The resulting Raft options or consenter certificates are invalid.
+    /// The Raft options or consenter certificates in the updated configuration would be invalid.
     #[error(transparent)]
     InvalidRaftConfig(ConfigError),
     #[error(
@@ -64,8 +64,12 @@ pub enum ReconfigureError {
     },
     #[error("{address} is already a consenter with different certificates")]
     AlreadyAConsenter { address: String },
-    /// The consenter has a separate client certificate, but the rotation gives only a server one.
-    #[error("{address} has different client and server certificates")]
+    /// The consenter uses different client and server TLS certificates, but the request to replace
+    /// them supplies only a server certificate.
+    #[error(
+        "consenter {address} has different client and server certificates, so the rotation needs \
+         a new client certificate too"
+    )]
     ClientCertificateRequired { address: String },
     #[error("unknown orderer organisation {name}; the channel has {}", .known.join(", "))]
     UnknownOrganisation { name: String, known: Vec<String> },
@@ -108,7 +112,7 @@ pub enum ReconfigureError {
     SignaturesMissingBeforeJoin,
 
     // Submitting the update.
-    /// An orderer found the update invalid or unauthorised.
+    /// An orderer rejected the configuration update as invalid or unauthorised.
     #[error(transparent)]
     Rejected(DeliverError),
     #[error("no orderer accepted the update:\n{}", lines(.0))]
@@ -135,9 +139,9 @@ pub enum ReconfigureError {
     // Joining a new consenter.
     #[error(transparent)]
     Admin(#[from] AdminError),
-    #[error("{address} failed to join and was not added as a consenter")]
+    #[error("{address} failed to join the channel and was not added as a consenter")]
     JoinFailed { address: String, source: AdminError },
-    #[error("{address} is now a consenter but failed to join")]
+    #[error("{address} is now a consenter but failed to join the channel")]
     ConsenterJoinFailed { address: String, source: AdminError },
     #[error(
         "{address} is now a consenter of the system channel, but must be restarted to serve it"
@@ -148,7 +152,8 @@ pub enum ReconfigureError {
          it at that address"
     )]
     Isolated { address: String },
-    /// The new orderer is still copying blocks, so its endpoint is unpublished. Repeat the call.
+    /// The new orderer is still copying blocks, so its client address has not been added to the
+    /// channel configuration. Repeat the operation to finish adding the orderer.
     #[error("{address} is still catching up after {timeout:?}: {height} of {target} blocks")]
     CatchingUp {
         address: String,

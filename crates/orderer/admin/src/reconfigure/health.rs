@@ -1,5 +1,5 @@
-//! Probes the health of a channel's consenters as a client, and checks whether changing the
-//! consenter set is safe.
+//! Probes the health of a channel's consenters through client requests, and checks whether changing
+//! the consenter set is safe.
 //!
 //! A failed consenter goes unnoticed while the others form a quorum, but it still counts when the
 //! set changes. Raft cannot recover from a change that loses the quorum, so health is checked
@@ -31,9 +31,10 @@ const MAX_LAG_BLOCKS: u64 = 1000;
 /// The result of probing one consenter.
 #[derive(Debug)]
 pub struct ConsenterHealth {
-    /// The consenter's cluster address.
+    /// The `host:port` at which other orderers reach the consenter (its cluster address).
     pub name: String,
-    /// The consenter's client endpoint, or its cluster address if the endpoint is unknown.
+    /// The `host:port` at which clients reach the consenter or, if that is unknown, the one at
+    /// which other orderers reach it.
     pub endpoint: String,
     /// Whether the probe found the consenter healthy, and if not, why.
     pub state: HealthState,
@@ -54,9 +55,9 @@ impl fmt::Display for ConsenterHealth {
 pub enum HealthState {
     /// The consenter is healthy. Holds the number of its newest block.
     Healthy(BlockNumber),
-    /// The consenter is running but lags by this many blocks.
+    /// The consenter is running, but is this many blocks behind the most advanced healthy one.
     Behind(u64),
-    /// The consenter responds but knows no leader.
+    /// The consenter responds, but does not know a Raft leader for the channel.
     Leaderless,
     /// The consenter's TLS public key does not match its certificate in the channel configuration,
     /// typically because it has not been restarted since a rotation.
@@ -93,8 +94,8 @@ pub(super) fn cluster_address(consenter: &Consenter) -> String {
     format!("{}:{}", consenter.host, consenter.port)
 }
 
-/// Returns the client endpoint of each consenter, in configuration order. Falls back to the cluster
-/// address, which is usually the same.
+/// Returns the address at which clients reach each consenter, in configuration order. Falls back to
+/// the address that other orderers use (the cluster address), which is usually the same.
 ///
 /// If several orderers share a host and use separate cluster listeners, the configuration does not
 /// show which endpoint belongs to which consenter. Those endpoints are identified by their TLS
@@ -186,8 +187,8 @@ fn match_endpoint<'a>(
     }
 }
 
-/// Returns whether `endpoint` is on the consenter's host and is not the cluster address of any
-/// consenter.
+/// Returns whether `endpoint` could be the address at which clients reach `consenter`: it is on the
+/// same host, and is not the cluster address of any consenter.
 fn is_candidate_endpoint(endpoint: &str, consenter: &Consenter, consenters: &[Consenter]) -> bool {
     let host = endpoint.rsplit_once(':').map(|(host, _)| host);
     host == Some(consenter.host.as_str())
@@ -255,10 +256,12 @@ pub(super) async fn probe_consenters(
 /// The reason why changing the consenter set is currently unsafe.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnsafeChange {
-    /// The channel would have no leader until an unhealthy consenter recovers.
+    /// After the consenter change, the channel would have no leader until an unhealthy consenter
+    /// recovers.
     #[error("the channel would lose its quorum: {0}")]
     QuorumLoss(String),
-    /// The channel would keep its quorum, but unhealthy consenters reduce its fault tolerance.
+    /// After the consenter change, the channel would keep its quorum, but unhealthy consenters
+    /// reduce its fault tolerance.
     #[error("{0}")]
     UnhealthyConsenters(String),
 }

@@ -25,7 +25,8 @@ use crate::warnings::{raft_option_risks, warnings};
 pub(super) struct CurrentConfig {
     pub(super) config: ChannelConfig,
     pub(super) raft: BlockMetadata,
-    /// The session's orderers, starting with the one that returned the configuration.
+    /// The addresses of the session's orderers, starting with the one that returned this
+    /// configuration.
     pub(super) orderers: Vec<String>,
 }
 
@@ -114,7 +115,7 @@ pub(super) struct Proposal {
 }
 
 impl Proposal {
-    /// Wraps the update in a `CONFIG_UPDATE` envelope from the session's identity.
+    /// Wraps the configuration update in a `CONFIG_UPDATE` envelope from the session's identity.
     pub(super) fn envelope(&self, session: &ChannelSession) -> Result<RawEnvelope, SignError> {
         let nonce = session.entropy.bytes::<NONCE_BYTES>();
         let now = session.clock.now_seconds();
@@ -142,8 +143,8 @@ impl Reconfiguration<'_> {
         self.review_and_sign(current, unsigned).map(Some)
     }
 
-    /// Validates an update and, except in a dry run, signs it with the session's identity and the
-    /// cosigners.
+    /// Validates a configuration update and, except in a dry run, signs it with the session's
+    /// identity and the cosigners.
     pub(super) fn review_and_sign(
         &self,
         current: &CurrentConfig,
@@ -163,8 +164,8 @@ impl Reconfiguration<'_> {
         Ok(Proposal { signed, review })
     }
 
-    /// Checks that it is safe to change to `next` now, ignoring signatures. Returns the effect on
-    /// the consenter set.
+    /// Checks that the channel can safely switch to the configuration `next` now, without checking
+    /// the update's signatures. Returns the effect on the consenter set.
     pub(super) async fn validate(
         &self,
         current: &CurrentConfig,
@@ -187,8 +188,9 @@ impl Reconfiguration<'_> {
         Ok(change)
     }
 
-    /// Reports the warnings that the update introduces. Unless `force` is set, rejects new Raft
-    /// options that may leave the channel permanently without a leader.
+    /// Reports the configuration warnings that apply after an update but did not apply before it.
+    /// Unless `force` is set, rejects new Raft options that may leave the channel permanently
+    /// without a leader.
     fn check_options(&self, current: &CurrentConfig, next: &ChannelConfig) -> Result<()> {
         let now = UnixTime(self.session.clock.now_seconds());
         let existing = warnings(&current.config, now);
@@ -219,8 +221,8 @@ impl Reconfiguration<'_> {
     }
 }
 
-/// Signs the update with `signer`. Returns `false` and adds nothing if the update already has a
-/// valid signature from that identity.
+/// Signs the configuration update with `signer`. Returns `false` and adds nothing if the update
+/// already has a valid signature from that identity.
 pub fn add_signature(
     signed: &mut ConfigUpdateEnvelope,
     signer: &LocalMsp,

@@ -1,4 +1,5 @@
-//! Reaches the orderers of one channel. Each request uses a connection of its own.
+//! A client session that fetches blocks from, and submits updates to, the orderers of one channel.
+//! Each request uses a connection of its own.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,13 +28,14 @@ pub struct ChannelSession {
     /// The TLS settings, or `None` for plain TCP. Fetching the channel's configuration adds the TLS
     /// CAs of its orderers to these roots.
     pub tls: Option<ClientTls>,
-    /// The timeout for an orderer's response, and for each wait for a change to take effect.
+    /// The timeout for an orderer's response, and for each wait for a configuration update to take
+    /// effect.
     pub timeout: Duration,
     /// The clock that provides request timestamps.
     pub clock: Clock,
     /// The source of randomness for nonces.
     pub entropy: Entropy,
-    /// The owner of the connections' tasks, which [`ChannelSession::close`] stops.
+    /// The task group that runs the connections' I/O. [`ChannelSession::close`] stops it.
     pub tasks: Tasks,
 }
 
@@ -128,7 +130,7 @@ impl ChannelSession {
         tls.roots.set(pool);
     }
 
-    /// Closes all connections.
+    /// Closes all of the session's connections to orderers.
     pub async fn close(self) {
         self.tasks.stop(CLOSE_TIMEOUT).await;
     }
@@ -146,7 +148,7 @@ pub struct BlockRequest {
 }
 
 impl BlockRequest {
-    /// Creates a request that does not wait for the block.
+    /// Creates a block request that fails instead of waiting if the block does not exist yet.
     pub(super) fn immediate(which: BlockSelector) -> Self {
         Self {
             which,
@@ -155,7 +157,8 @@ impl BlockRequest {
         }
     }
 
-    /// Creates a request that does not wait and that an orderer serves even if it knows no leader.
+    /// Creates a block request that fails if the block does not exist yet, and that an orderer
+    /// serves even if it knows no Raft leader.
     pub(super) fn best_effort(which: BlockSelector) -> Self {
         Self {
             best_effort: true,

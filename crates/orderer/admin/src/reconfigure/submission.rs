@@ -1,5 +1,6 @@
-//! Submits a signed update and waits for it to take effect. The outcome is read from the chain,
-//! because an orderer's acknowledgement does not mean that the update was committed.
+//! Submits a signed channel configuration update and waits for it to take effect. The outcome is
+//! read from the chain, because an orderer's acknowledgement does not mean that the update was
+//! committed.
 
 use std::time::Duration;
 
@@ -20,18 +21,20 @@ use crate::deliver_client::{BlockSelector, DeliverError};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for fetching an orderer's configuration block while polling.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval at which an update with an unknown outcome is resubmitted. This is safe, because an
-/// update cannot be applied twice.
+/// Interval at which a configuration update with an unknown outcome is resubmitted. This is safe,
+/// because an update cannot be applied twice.
 const RESUBMIT_INTERVAL: Duration = Duration::from_secs(5);
-/// How long an update is retried while the orderers reject it for quorum loss. It allows for an
-/// election with default settings, after which they know which consenters are active.
+/// How long a configuration update is retried while the orderers reject it because too few
+/// consenters seem active. This covers one Raft election with default settings, after which the
+/// orderers know which consenters are active.
 const QUORUM_RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Part of the error text with which an orderer rejects a change because too few consenters are
 /// active.
 const QUORUM_LOSS: &str = "configuration will result in quorum loss";
 
 impl Reconfiguration<'_> {
-    /// Submits the update and returns the number of the block in which it took effect.
+    /// Submits the configuration update and returns the number of the block in which it took
+    /// effect.
     pub(super) async fn submit(
         &self,
         current: &CurrentConfig,
@@ -84,7 +87,8 @@ impl Reconfiguration<'_> {
         Ok(block)
     }
 
-    /// Submits the update, retrying while the orderers reject it for quorum loss.
+    /// Submits the configuration update, retrying while the orderers reject it because too few
+    /// consenters seem active for a quorum.
     ///
     /// Shortly after an election or a restart, the orderers underestimate the number of active
     /// consenters. Retrying is safe, because the consenters were just probed directly.
@@ -111,8 +115,9 @@ impl Reconfiguration<'_> {
         }
     }
 
-    /// Submits the update to each orderer in turn until one accepts it. Also succeeds if an orderer
-    /// may have accepted it without confirming. The caller learns the outcome from the chain.
+    /// Submits the configuration update to each orderer in turn until one accepts it. Also succeeds
+    /// if an orderer may have accepted it without confirming. The caller learns the outcome from
+    /// the chain.
     async fn send(&self, proposal: &Proposal, orderers: &[String]) -> Result<()> {
         let mut errors = Vec::new();
         let mut is_in_doubt = false;
@@ -150,14 +155,14 @@ impl Reconfiguration<'_> {
     }
 }
 
-/// A consenter that is in the channel both before and after an update.
+/// A consenter that is in the channel both before and after a configuration update.
 struct RetainedConsenter {
     name: String,
     endpoint: String,
 }
 
-/// Returns the consenters that the update neither removes nor rotates. A rotated consenter is
-/// excluded because it may need a restart first.
+/// Returns the consenters that a configuration update neither removes nor gives new certificates.
+/// One with new certificates may need a restart before it can apply the update.
 async fn retained_consenters(
     session: &ChannelSession,
     current: &CurrentConfig,
@@ -186,8 +191,9 @@ async fn retained_consenters(
         .collect()
 }
 
-/// Returns the endpoints to submit to, in order: the session's orderers that are retained
-/// consenters, its other orderers, then all other retained consenters.
+/// Returns the orderer endpoints to which a configuration update is submitted, in order: the
+/// session's orderers that remain consenters after the update, the session's other orderers, then
+/// all other remaining consenters.
 fn submission_order(current: &CurrentConfig, retained: &[RetainedConsenter]) -> Vec<String> {
     let stays = |address: &String| retained.iter().any(|member| member.endpoint == *address);
     let mut orderers: Vec<String> = current.orderers.clone();
@@ -229,8 +235,8 @@ fn config_sequence(block: &StoredBlock) -> Option<u64> {
         .map(|config| config.sequence())
 }
 
-/// Waits until the configuration sequence of every retained consenter has reached
-/// `target_sequence`.
+/// Waits until every consenter that stays in the channel has applied the update, that is, until its
+/// configuration sequence number has reached `target_sequence`.
 async fn wait_for_consenters(
     session: &ChannelSession,
     retained: &[RetainedConsenter],

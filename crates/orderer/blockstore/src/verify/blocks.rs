@@ -40,7 +40,8 @@ pub enum VerifyError {
         /// The block number.
         number: u64,
     },
-    /// The block is not the expected one, so it belongs to a different chain.
+    /// The block's hash differs from the one known in advance, for example from a join block, so
+    /// the block belongs to a different chain.
     #[error(
         "block [{number}] is not the expected block: its hash is {found} instead of \
          {expected}"
@@ -74,8 +75,8 @@ pub struct ChainVerifier {
     config: Option<Arc<ChannelConfig>>,
     previous: Option<BlockHeader>,
     expected: BTreeMap<BlockNumber, Hash>,
-    /// A newer configuration from another source, such as a join block. It is cleared when the
-    /// chain reaches it.
+    /// A channel configuration that is newer than the blocks verified so far, such as that of a
+    /// join block. It is cleared when verification reaches it.
     newer_config: Option<Arc<ChannelConfig>>,
 }
 
@@ -108,7 +109,8 @@ impl ChainVerifier {
         self
     }
 
-    /// Sets the newest known configuration, such as that of a join block.
+    /// Sets the newest known channel configuration, such as that of a join block, which may be
+    /// ahead of the blocks verified so far.
     ///
     /// It is used only to check the signatures of conflicting blocks during fork detection. Pulled
     /// blocks are always verified against the chain itself.
@@ -118,7 +120,7 @@ impl ChainVerifier {
         self
     }
 
-    /// Returns the header of the last verified block.
+    /// Returns the header of the last verified block, initially the one given to [`Self::new`].
     pub fn previous(&self) -> Option<&BlockHeader> {
         self.previous.as_ref()
     }
@@ -212,8 +214,8 @@ pub fn verify_hashes<B: Borrow<Block>>(
     Ok(())
 }
 
-/// Verifies a single configuration block outside its chain. Signatures are checked only if
-/// `trusted` is given.
+/// Verifies a single configuration block without the blocks before it. Its signatures are checked
+/// only if a `trusted` channel configuration is given.
 pub fn verify_config_block(
     block: &Block,
     trusted: Option<&ChannelConfig>,

@@ -19,16 +19,17 @@ use serde::Serialize;
 use super::verify_block_signatures;
 use crate::{BlockRecord, ChainReader, IndexCheck, ScanItem, StoreError};
 
-/// The maximum number of findings listed for one chain. Further damage is only counted.
+/// The maximum number of problems and notes listed in a chain's verification report. Further damage
+/// is only counted.
 pub const MAX_FINDINGS: usize = 100;
 
-/// The severity of a verification finding.
+/// Whether something found while verifying a chain's block files is damage or only a note.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// The chain is corrupt, or differs from what the channel's orderers produced.
     Damage,
-    /// The finding is informational and requires no action.
+    /// A note about the verified chain that does not indicate damage and requires no action.
     Note,
 }
 
@@ -37,13 +38,14 @@ pub enum Severity {
 pub struct Finding {
     /// Whether the finding is damage or only informational.
     pub severity: Severity,
-    /// The number of the block that the chain should contain where the finding was made.
+    /// The number of the block that belongs at the position in the block files where the problem
+    /// is.
     pub block: u64,
     /// The path of the affected block file.
     pub path: PathBuf,
     /// The byte offset of the block's record in the file.
     pub offset: u64,
-    /// A description of the finding.
+    /// A description of the damage, or the note, that verifying the chain produced.
     pub message: String,
 }
 
@@ -62,9 +64,9 @@ pub struct Report {
     pub bytes: u64,
     /// The header hash of the newest block, in hexadecimal.
     pub head: Option<String>,
-    /// The findings, in block order.
+    /// The problems and notes that verifying the chain produced, in block order.
     pub findings: Vec<Finding>,
-    /// The number of damage findings omitted because [`MAX_FINDINGS`] was reached.
+    /// The number of problems left out of the report because it already listed [`MAX_FINDINGS`].
     pub unreported: u64,
 }
 
@@ -123,8 +125,8 @@ struct FileVerifier {
     /// The number of the config block currently in effect, if known.
     last_config: Option<BlockNumber>,
     raft_index: u64,
-    /// Whether a finding already reports that signatures cannot be verified for lack of a
-    /// configuration.
+    /// Whether the report already states that block signatures cannot be verified because no
+    /// channel configuration is known.
     missing_config_reported: bool,
 }
 
@@ -170,7 +172,8 @@ impl FileVerifier {
         Ok(())
     }
 
-    /// Loads the configuration that was retained when the chain was pruned, if any.
+    /// Loads the channel configuration from the config block that pruning kept, if the chain was
+    /// pruned.
     fn load_retained_config(&mut self) {
         let newest = self
             .reader

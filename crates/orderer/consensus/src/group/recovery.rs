@@ -20,37 +20,40 @@ use super::{Group, GroupError};
 use crate::wal::{CatchUpTarget, RecoveryState};
 use crate::{LogIndex, RaftId};
 
-/// The number of election timeouts for which a member that is probing for the term responds to
-/// heartbeats, which preserves the leader's quorum. After that, a leader that cannot commit without
-/// this member steps down, making the outage visible to clients and operators.
+/// The number of election timeouts for which a member that has lost its WAL and is still asking for
+/// the current term responds to heartbeats, which preserves the leader's quorum. After that, a
+/// leader that cannot commit without this member steps down, making the outage visible to clients
+/// and operators.
 const LEADER_SUPPORT_TIMEOUTS: usize = 12;
 
-/// The context that marks an append rejection as coming from a member that has detected its WAL
-/// loss and learned the current term.
+/// The value of a Raft message's `context` field that marks an append rejection as coming from a
+/// member that has detected its WAL loss and learned the current term.
 const WAL_LOSS_CONTEXT: Bytes = Bytes::from_static(b"LogLost");
 
-/// Tracks which members have responded to a recovering member's request for the current term.
+/// Tracks which members have responded to the request for the current term that a member sends
+/// after losing its WAL.
 #[derive(Default)]
 pub(super) struct TermProbe {
     responded: Vec<RaftId>,
     pending: Vec<RaftId>,
-    /// The members that have not reported a term because they are probing for it too.
+    /// The members that have not reported a term because they lost their WAL and are asking for it
+    /// too.
     also_probing: Vec<RaftId>,
     ticks: usize,
 }
 
 impl TermProbe {
-    /// Returns whether the term is known. That is the case if the members that have not responded
-    /// cannot form a majority together with this member, or if at least one member has responded
-    /// and all others are probing too.
+    /// Returns whether a member that lost its WAL has learned the current Raft term. That is the
+    /// case if the members that have not responded cannot form a majority together with this
+    /// member, or if at least one member has responded and all others are asking for the term too.
     fn is_complete(&self) -> bool {
         let exhausted = self.pending.iter().all(|id| self.also_probing.contains(id));
         self.pending.len() < self.responded.len() || (exhausted && !self.responded.is_empty())
     }
 }
 
-/// Returns whether `message` is a term probe, which is a pre-vote request for term 1. Groups start
-/// in term 1, so no real election uses that term.
+/// Returns whether `message` asks for the current term after a WAL loss. Such a request is a
+/// pre-vote request for term 1. Groups start in term 1, so no real election uses that term.
 pub(super) fn is_term_probe(message: &Message) -> bool {
     message.msg_type == MessageType::MsgRequestPreVote && message.term == 1
 }
@@ -93,7 +96,7 @@ impl Group {
         pending
     }
 
-    /// Processes a message while this member is probing for the term.
+    /// Processes a Raft message while this member, having lost its WAL, asks for the current term.
     pub(super) fn step_while_probing(&mut self, message: &Message) {
         let Some(probe) = &mut self.term_probe else {
             return;
@@ -170,8 +173,9 @@ impl Group {
         })
     }
 
-    /// Raises the catch-up target to the leader's commit index in an append message. Heartbeats are
-    /// not used, because their commit index is capped at this member's match index.
+    /// Raises the index that this member must reach before it votes again to the leader's commit
+    /// index in an append message. Heartbeats are not used, because their commit index is capped at
+    /// this member's match index.
     pub(super) fn update_catch_up_target(&mut self, message: &Message) {
         let raft = &self.node.raft;
         if message.msg_type != MessageType::MsgAppend || message.term < raft.term {
@@ -216,8 +220,8 @@ impl Group {
         }
     }
 
-    /// Returns a joining or recovering member to the normal state if it has reached its catch-up
-    /// target. Called after each tick, message and completed write.
+    /// Returns a member that is joining or has lost its WAL to normal voting, if its log has caught
+    /// up. Called after each tick, message and completed write.
     pub(super) fn check_caught_up(&mut self) {
         let Some(target) = self.recovery_state.catch_up_target() else {
             return;
@@ -232,8 +236,9 @@ impl Group {
         }
     }
 
-    /// Processes a heartbeat without its commit index, and sends the leader a rejection with this
-    /// member's last index. Leaders that run other implementations ignore the rejection as stale.
+    /// Reports this member's WAL loss: processes the leader's heartbeat without its commit index,
+    /// and sends the leader an append rejection with this member's last index. Leaders that run
+    /// other implementations ignore the rejection as stale.
     fn report_wal_loss(&mut self, mut heartbeat: Message, last: u64) {
         let mut rejection = Message {
             to: heartbeat.from,

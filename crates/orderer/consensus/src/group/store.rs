@@ -156,7 +156,7 @@ impl RaftStorage {
         self.durable_index = self.durable_index.max(index.min(self.last_index));
     }
 
-    /// Evicts the oldest durable entries while the cache is over its limit. Entries after
+    /// Evicts the oldest durable Raft entries while the cache is over its size limit. Entries after
     /// `last_delivered` have a higher limit, because they are needed as soon as they commit.
     pub(super) fn trim(&mut self, last_delivered: u64) {
         while let Some(entry) = self.tail.pop_front_if(|entry| {

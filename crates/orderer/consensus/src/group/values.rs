@@ -86,12 +86,13 @@ pub struct Role {
 #[derive(Debug, Default)]
 #[must_use = "a Ready is returned only once and must be processed"]
 pub struct Ready {
-    /// The sequence number to pass to [`Group::persisted`] once `write` is durable.
+    /// The sequence number of this batch of Raft work. Pass it to [`Group::persisted`] once the
+    /// batch's WAL write, `write`, is durable.
     pub number: u64,
-    /// Messages that can be sent immediately.
+    /// Raft messages that can be sent at once, without waiting for the WAL write.
     pub send: Vec<Message>,
-    /// The data to append to the WAL. Append it even if it is empty, because `send_after_write`
-    /// then depends on an earlier write.
+    /// The Raft state to append to the WAL. Append it even if it is empty, because the messages in
+    /// `send_after_write` must then wait for an earlier write to become durable.
     pub write: Option<WalWrite>,
     /// Messages, such as votes and acknowledgements, that must not be sent until `write` is
     /// durable.
@@ -135,8 +136,8 @@ pub struct MemberProgress {
     pub matched: LogIndex,
     /// The index of the next entry to send to the member.
     pub next: LogIndex,
-    /// Whether the member has been active since the last quorum check, which runs every
-    /// `election_tick` ticks. Always true for the local member.
+    /// Whether the leader has received a message from the member since the last quorum check, which
+    /// runs every `election_tick` ticks. Always true for the local member.
     pub recent_active: bool,
 }
 
@@ -176,13 +177,17 @@ pub enum GroupError {
         /// The leader's id, or [`RaftId::NONE`] if no leader is known.
         leader: RaftId,
     },
-    /// The leader rejects proposals while it transfers leadership. Retry once a new one leads.
+    /// The leader rejects proposals while it transfers leadership. Retry once there is a new
+    /// leader.
     #[error("a leadership transfer is in progress; retry the proposal when it has finished")]
     Transferring,
     /// An earlier membership change has not been applied yet. Retry once it has been applied.
-    #[error("an earlier membership change has not been applied yet")]
+    #[error(
+        "cannot change the Raft group's members: an earlier membership change has not been \
+         applied yet"
+    )]
     MembershipPending,
-    /// The change would remove the group's only member.
+    /// The membership change would remove the Raft group's only member.
     #[error("cannot remove member {0}: it is the only member of the group")]
     LastMember(RaftId),
     /// The proposal or snapshot exceeds the maximum entry size.
@@ -205,7 +210,7 @@ pub enum GroupError {
         reason: MessageError,
     },
     /// A response came from a sender that is not a member of the group, and was ignored.
-    #[error("{from} is not a member of the group")]
+    #[error("the sender {from} is not a member of the Raft group")]
     NotMember {
         /// The sender's Raft id.
         from: RaftId,
@@ -223,7 +228,7 @@ pub enum GroupError {
         id: RaftId,
         /// The id of the leader whose heartbeat revealed the loss.
         leader: RaftId,
-        /// An index that this member had acknowledged before the loss.
+        /// A log index that this member had acknowledged before it lost its WAL.
         acknowledged: LogIndex,
         /// The last index in this member's log now.
         last: LogIndex,
@@ -243,6 +248,6 @@ pub enum GroupError {
         previous: LogIndex,
     },
     /// Entries could not be read back from the WAL. The group cannot continue.
-    #[error("cannot read the group's entries from the WAL")]
+    #[error("cannot read the Raft group's entries from the WAL")]
     Wal(#[source] WalError),
 }

@@ -31,7 +31,7 @@ pub(super) struct Segment {
     pub(super) live_bytes: u64,
 }
 
-/// The current state of one group and the locations of its live records.
+/// The state of one Raft group in the WAL, and the locations of the records that it still needs.
 pub(super) struct GroupIndex {
     pub(super) recovery_state: RecoveryState,
     pub(super) recovery_state_location: Option<RecordLocation>,
@@ -309,7 +309,7 @@ impl SegmentFile {
         move |error| WalError::io(operation, self.path.clone(), error)
     }
 
-    /// Reads a record and verifies its checksum and group id.
+    /// Reads a WAL record and verifies its checksum and its Raft group id.
     fn read_record(&self, location: RecordLocation, group: GroupId) -> Result<Record, WalError> {
         let offset = u64::from(location.offset);
         let mut bytes = vec![0; location.length as usize];

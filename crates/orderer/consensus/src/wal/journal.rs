@@ -18,17 +18,19 @@ use super::{
 use crate::GroupId;
 use crate::disk::Disk;
 
-/// The minimum number of bytes relocated per batch while the oldest segment is being emptied. The
-/// budget grows to twice the batch size for larger batches.
+/// The minimum number of bytes that each write batch copies out of the oldest WAL segment, so that
+/// the segment can be deleted. The amount grows to twice the batch size for larger batches.
 const MIN_RELOCATION_BYTES: u64 = 64 << 10;
 
-/// Relocation starts when the WAL exceeds twice its live data by this many segments.
+/// Still-needed records are copied out of the oldest WAL segment, so that it can be deleted, once
+/// the WAL exceeds twice the size of all such records by this many segments.
 const SLACK_SEGMENTS: u64 = 4;
 
 /// Extra buffer capacity for a batch's record headers, in bytes.
 const BATCH_OVERHEAD_BYTES: usize = 1024;
 
-/// The value of the per-group quota while the WAL is within its size limit: no quota applies.
+/// The value of the limit on each Raft group's WAL bytes while the WAL is within its size limit: no
+/// quota applies.
 pub(super) const NO_QUOTA: u64 = u64::MAX;
 
 pub(super) struct WalWriter {
@@ -40,16 +42,16 @@ pub(super) struct WalWriter {
     head_length: u64,
     queue: Vec<QueuedWrite>,
     queued_bytes: u64,
-    /// The live records that still have to be copied out of the oldest segment.
+    /// The still-needed records to copy out of the oldest WAL segment before it can be deleted.
     pending_relocations: Vec<(GroupId, LiveRecord)>,
     failure: Arc<OnceLock<WalError>>,
     /// The number of batches that have been synced.
     syncs: Arc<AtomicU64>,
-    /// The number of bytes that each group may keep, or [`NO_QUOTA`].
+    /// The number of WAL bytes that each Raft group may keep, or [`NO_QUOTA`] for no limit.
     group_quota: Arc<AtomicU64>,
 }
 
-/// A group and its queued write. `None` removes the group.
+/// A Raft group and its queued WAL write. `None` deletes the group from the WAL.
 type QueuedWrite = (GroupId, Option<WalWrite>);
 
 #[derive(Clone, Copy)]
@@ -323,8 +325,8 @@ impl WalWriter {
         Ok(())
     }
 
-    /// Deletes old segments without live records, updates the group quota, and schedules relocation
-    /// from the oldest segment if needed.
+    /// Deletes old WAL segments whose records are no longer needed, and updates each Raft group's
+    /// size quota. If necessary, schedules copying the needed records out of the oldest segment.
     fn reclaim_segments(&mut self) -> Result<(), WalError> {
         loop {
             let (number, Segment { file, .. }) = match self.lock_index().segments.first_entry() {
@@ -350,8 +352,8 @@ impl WalWriter {
         Ok(())
     }
 
-    /// Divides the live data limit equally among the groups if it is exceeded, and clears the quota
-    /// otherwise.
+    /// Divides the WAL's size limit equally among the Raft groups if the records that they still
+    /// need exceed it, and lifts their quota otherwise.
     fn update_group_quota(&self, usage: WalUsage) {
         let group_quota = if usage.live_bytes > self.options.max_live_bytes {
             self.options.max_live_bytes / self.lock_index().groups.len().max(1) as u64
@@ -361,8 +363,8 @@ impl WalWriter {
         self.group_quota.store(group_quota, Ordering::Relaxed);
     }
 
-    /// Returns the live records in the oldest segment if the WAL has grown too large, and an empty
-    /// list otherwise.
+    /// Returns the still-needed records to copy out of the oldest segment if the WAL has grown too
+    /// large, and an empty list otherwise.
     fn records_to_relocate(&self, usage: WalUsage) -> Vec<(GroupId, LiveRecord)> {
         let wal_index = self.lock_index();
         let Some((&oldest, _)) = wal_index.segments.first_key_value() else {

@@ -26,20 +26,20 @@ use raft::eraftpb::{Entry, EntryType, HardState};
 use super::{CatchUpTarget, Compaction, RecoveryState, Snapshot, WalDefect};
 use crate::{GroupId, LogIndex, RaftId, Term};
 
-/// The length of a record header, which holds the checksum and the body length.
+/// The length of a WAL record's header, which holds the checksum and the body length.
 pub(super) const HEADER_LENGTH: usize = 8;
-/// The length of the prefix of every record body, which holds the kind, flags and group id.
+/// The length of the prefix of every WAL record's body, which holds the kind, flags and group id.
 const PREFIX_LENGTH: usize = 18;
 pub(super) const BATCH_RECORD_LENGTH: usize = HEADER_LENGTH + PREFIX_LENGTH;
-/// The length of a start record: magic, version and the previous segment's length follow the
-/// prefix.
+/// The length of the first record of a WAL segment, which holds the magic number, the format
+/// version and the previous segment's length.
 pub(super) const START_LENGTH: usize = HEADER_LENGTH + PREFIX_LENGTH + MAGIC.len() + 4 + 8;
-/// The maximum length of a record body. It leaves headroom above
+/// The maximum length of a WAL record's body. It leaves headroom above
 /// [`MAX_ENTRY_BYTES`](crate::MAX_ENTRY_BYTES), the limit for entries and snapshots.
 pub(super) const MAX_BODY_LENGTH: u64 = (300 << 20) as u64;
 
-/// The largest index or term that is accepted when decoding. Real values never get this large, and
-/// larger ones could overflow.
+/// The largest Raft index or term that is accepted when decoding the WAL. Real values never get
+/// this large, and larger ones could overflow.
 const MAX_NUMBER: u64 = 1 << 62;
 
 const MAGIC: &[u8; 8] = b"quorate\n";
@@ -70,7 +70,7 @@ pub(super) enum Record {
     Remove,
 }
 
-/// A record together with its group id and the flag that marks the last record of a write.
+/// A WAL record with its Raft group id and the flag that marks the last record of an atomic write.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct FramedRecord {
     pub(super) group: GroupId,
@@ -78,11 +78,12 @@ pub(super) struct FramedRecord {
     pub(super) record: Record,
 }
 
-/// Random bytes that mark the start record and the batch records of a segment.
+/// Random bytes in a WAL segment's first record and in its batch markers, which keep clients from
+/// forging such records inside an entry.
 pub(super) type Salt = [u8; 16];
 
-/// Reads the salt and the format version from the first bytes of a segment; `None` if the magic
-/// number is missing.
+/// Reads the salt (random marker bytes) and the format version from the start of a WAL segment.
+/// Returns `None` if the magic number is missing.
 ///
 /// Does not verify the checksum, because another version may compute it differently.
 pub(super) fn peek_start(bytes: &[u8]) -> Option<(Salt, u32)> {
@@ -173,8 +174,8 @@ pub(super) fn put_start(out: &mut Vec<u8>, segment: u64, previous_length: u64, s
     );
 }
 
-/// Encodes a snapshot file: [`MAGIC`] followed by one install record. The checksum uses the
-/// snapshot's index in place of a segment number.
+/// Encodes a snapshot file: [`MAGIC`] followed by one WAL record that holds the snapshot. The
+/// checksum uses the snapshot's index in place of a segment number.
 pub(crate) fn encode_snapshot_file(snapshot: &Snapshot) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     put(
@@ -265,7 +266,8 @@ pub(super) fn is_checksum_valid(
     crc == checksum(segment, offset, body.len() as u32, body)
 }
 
-/// Returns whether `bytes` is a valid batch record with this salt at the given segment and offset.
+/// Returns whether `bytes` is a valid WAL batch marker, which shows that all earlier data was
+/// durable, for this salt, segment and offset.
 pub(super) fn is_batch(
     segment: u64,
     offset: u64,

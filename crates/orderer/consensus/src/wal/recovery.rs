@@ -177,10 +177,10 @@ fn repair_tail(file: &dyn File, scanned: &ScanResult) -> std::io::Result<()> {
 }
 
 struct ScanResult {
-    /// The length of the prefix that consists of complete writes.
+    /// The length of the part of the WAL segment, from its start, that consists of complete writes.
     valid_length: u64,
     last_batch_offset: u64,
-    /// The offset of the damage at which the scan stopped, if `damage` is set.
+    /// The offset in the WAL segment of the damaged record or incomplete write, if `damage` is set.
     damage_offset: u64,
     damage: Option<WalDefect>,
 }
@@ -492,7 +492,8 @@ impl SegmentReader<'_> {
         )
     }
 
-    /// Returns whether a valid batch record exists anywhere after `offset`.
+    /// Returns whether a valid batch marker follows `offset` in the WAL segment, which proves that
+    /// the data at `offset` had been durable.
     fn has_batch_after(&mut self, segment: u64, offset: u64, salt: Salt) -> std::io::Result<bool> {
         let mut position = offset;
         while position + BATCH_RECORD_LENGTH as u64 <= self.length {

@@ -75,8 +75,8 @@ impl OrdererCapabilities {
         &self.required
     }
 
-    /// Returns whether the template of a new channel has all versions set to zero and inherits the
-    /// system channel's mod policy.
+    /// Returns whether the template configuration from which a system channel creates a new channel
+    /// has all versions set to zero and inherits the system channel's mod policy.
     pub fn predictable_channel_template(&self) -> bool {
         contains_any(&self.required, &SUPPORTED_ORDERER_CAPABILITIES)
     }
@@ -86,8 +86,8 @@ impl OrdererCapabilities {
         contains_any(&self.required, &["V1_4_2", "V2_0"])
     }
 
-    /// Returns whether the template of a new channel stores the channel creation policy under the
-    /// name `Admins`.
+    /// Returns whether the template configuration from which a system channel creates a new channel
+    /// stores the channel creation policy under the name `Admins`.
     pub fn use_channel_creation_policy_as_admins(&self) -> bool {
         contains_any(&self.required, &["V2_0"])
     }

@@ -19,9 +19,9 @@ pub(super) const MAX_QUOTED_BYTES: usize = 16 * 1024;
 /// Whether validation accepts or rejects an expired certificate.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ExpiryPolicy {
-    /// Accepts an expired certificate without checking its chain, as Fabric does. The certificates
-    /// of all consenters and their CA may expire together, and the only remedy is to replace them
-    /// one update at a time.
+    /// Accepts an expired consenter certificate without checking its chain, as Fabric does. The
+    /// certificates of all consenters and their CA may expire together, and the only remedy is to
+    /// replace them one update at a time.
     Accept,
     Reject,
 }

@@ -264,7 +264,7 @@ impl ChannelConfig {
 }
 
 /// Returns the name under which the consortium's channel creation policy is stored in the
-/// template's application group.
+/// application group of the template configuration for a new channel.
 ///
 /// Older tools write an `Admins` policy at version 0, which must not already exist in the group.
 /// The name `Admins` is therefore only used if the request does not create that policy.

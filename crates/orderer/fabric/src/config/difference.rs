@@ -46,17 +46,18 @@ struct GroupDifference {
     differs: bool,
 }
 
-/// A group's members of one kind (groups, values or policies), classified by how the update treats
-/// them.
+/// The sub-groups, values or policies of one configuration group, split by whether a configuration
+/// update reads them, writes them or leaves them unchanged.
 struct MemberChanges<T> {
-    /// The members that go into the read set.
+    /// The sub-groups, values or policies that go into the read set of the configuration update.
     read: BTreeMap<String, T>,
-    /// The members that go into the write set.
+    /// The sub-groups, values or policies that go into the write set of the configuration update.
     write: BTreeMap<String, T>,
-    /// The unchanged members. They go into both sets, but only if the group itself changes, because
-    /// a changed group must list all its members.
+    /// The configuration group's unchanged members. They go into the update's read and write sets,
+    /// but only if the group itself changes, because a changed group must list all its members.
     unchanged: BTreeMap<String, T>,
-    /// Whether a member was added or removed, which changes the group itself.
+    /// Whether a sub-group, value or policy was added or removed, which changes the enclosing
+    /// group.
     added_or_removed: bool,
 }
 
@@ -142,7 +143,7 @@ fn compare_groups(
     members
 }
 
-/// A configuration value or policy, that is, a versioned element without members.
+/// A value or policy in a channel configuration. Unlike a group, it contains no other elements.
 trait Leaf: Clone + Default {
     /// Returns a copy of the element with the given version.
     fn with_version(&self, version: u64) -> Self;

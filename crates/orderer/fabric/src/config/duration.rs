@@ -45,7 +45,7 @@ impl GoDuration {
 }
 
 impl From<Duration> for GoDuration {
-    /// Saturates at the largest Go duration, which is about 292 years.
+    /// Converts to a Go duration, saturating at its maximum of about 292 years.
     fn from(duration: Duration) -> Self {
         Self(i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX))
     }
@@ -116,8 +116,8 @@ impl FromStr for GoDuration {
     }
 }
 
-/// The number of fractional digits that are parsed. Further digits cannot change the result in
-/// whole nanoseconds.
+/// The number of fractional digits that are parsed in a duration such as `1.5h`. Further digits
+/// cannot change the result in whole nanoseconds.
 const FRACTION_DIGITS: usize = 18;
 
 fn fraction_of(digits: &str, scale: u64) -> u64 {

@@ -35,8 +35,8 @@ impl<'a> Element<'a> {
         }
     }
 
-    /// Returns whether both elements have the same version and content. The content of a group is
-    /// its mod policy and the names of its members.
+    /// Returns whether both configuration elements have the same version and content. The content
+    /// of a group is its mod policy and the names of its members.
     pub(super) fn is_same_as(self, other: Element<'_>) -> bool {
         match (self, other) {
             (Self::Group(this), Element::Group(other)) => {
@@ -52,8 +52,8 @@ impl<'a> Element<'a> {
         }
     }
 
-    /// Returns the key prefix for this kind of element. The prefixes are padded to equal width, as
-    /// in Fabric's logs.
+    /// Returns the prefix, such as `[Value]`, that precedes the path of this kind of configuration
+    /// element. The prefixes are padded to equal width, as in Fabric's logs.
     fn prefix(self) -> &'static str {
         match self {
             Self::Group(_) => GROUP,
@@ -79,13 +79,14 @@ pub(super) struct Entry<'a> {
 /// All elements of a configuration, under keys such as `[Value]  /Channel/Orderer/BatchSize`.
 pub(super) type Elements<'a> = BTreeMap<String, Entry<'a>>;
 
-/// The maximum total size of the element keys of one configuration, in bytes. A channel with ten
-/// thousand organisations needs about half of this. Without a limit, a deep tree with long names
-/// would expand to far more than the size of its message.
+/// The maximum total size of the paths of all groups, values and policies in one channel
+/// configuration, in bytes. A channel with ten thousand organisations needs about half of this.
+/// Without a limit, a deep tree with long names would expand to far more than the size of its
+/// message.
 const MAX_KEY_BYTES: usize = 16 * 1024 * 1024;
 
-/// Flattens the tree whose root is the given channel group. Returns an empty map if `group` is
-/// `None`.
+/// Flattens the configuration tree under `group` into a map from path to element. Returns an empty
+/// map if `group` is `None`.
 pub(super) fn elements(group: Option<&ConfigGroup>) -> Result<Elements<'_>, ConfigError> {
     let mut collector = Collector {
         elements: Elements::new(),
@@ -176,14 +177,14 @@ pub(super) fn check_name(name: &str) -> Result<(), ConfigError> {
     Err(ConfigError::new(message))
 }
 
-/// The mod policy given to elements that have none, so that configurations created by Fabric v1.0
-/// can be modified.
+/// The mod policy given to configuration elements that have none, so that configurations created by
+/// Fabric v1.0 can be modified.
 const DEFAULT_MOD_POLICY: &str = "Admins";
 /// The key of the orderer capabilities value. Its presence means that all orderers are newer than
 /// Fabric v1.0.
 const ORDERER_CAPABILITIES: &str = "[Value]  /Channel/Orderer/Capabilities";
 
-/// Rebuilds the configuration tree from the elements that are reachable from the channel group.
+/// Rebuilds a configuration tree from a flat map of its elements, starting at the channel group.
 /// Each group supplies the names of its members, and the map supplies their content.
 pub(super) fn assemble(elements: &Elements<'_>) -> Result<ConfigGroup, ConfigError> {
     let default_mod_policy = elements

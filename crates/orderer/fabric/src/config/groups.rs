@@ -122,9 +122,9 @@ pub(super) struct MspCollection {
     by_id: BTreeMap<String, (MspConfig, Arc<Msp>)>,
 }
 
-/// The type number of MSPs based on X.509 certificates.
+/// The `MSPConfig.type` value of MSPs based on X.509 certificates.
 const MSP_TYPE_FABRIC: i32 = 0;
-/// The type number of MSPs based on anonymous credentials (Idemix).
+/// The `MSPConfig.type` value of MSPs based on anonymous credentials (Idemix).
 const MSP_TYPE_IDEMIX: i32 = 1;
 
 impl MspCollection {

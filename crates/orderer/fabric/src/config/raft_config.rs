@@ -19,8 +19,8 @@ use super::error::decode;
 use super::{ChannelConfig, ConfigError, ETCDRAFT};
 use crate::proto::etcdraft::{BlockMetadata, ConfigMetadata, Consenter};
 
-/// The number of block bytes between Raft snapshots if the channel does not configure
-/// `SnapshotIntervalSize`.
+/// The total size in bytes of the blocks written between two Raft snapshots, if the channel does
+/// not configure `SnapshotIntervalSize`.
 pub const DEFAULT_SNAPSHOT_INTERVAL_SIZE: u32 = 16 * 1024 * 1024;
 
 /// The parsed options of a channel's Raft group.
@@ -35,7 +35,7 @@ pub struct RaftOptions {
     pub heartbeat_tick: u32,
     /// The maximum number of blocks that are proposed but not yet committed.
     pub max_inflight_blocks: u32,
-    /// The number of block bytes after which a Raft snapshot is taken.
+    /// The total size of the blocks, in bytes, that are written between two Raft snapshots.
     pub snapshot_interval_size: u32,
 }
 
@@ -89,8 +89,8 @@ impl RaftOptions {
 /// Raft ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConsenterChange {
-    /// The consenters are the same, although their order, their addresses and the Raft options may
-    /// differ.
+    /// The update keeps the same consenters, although their order, their addresses and the Raft
+    /// options may differ.
     None,
     /// The consenter with this Raft ID is added.
     Added(u64),
@@ -104,7 +104,7 @@ pub enum ConsenterChange {
 /// The assignment of Raft IDs to consenters after a change of the consenter set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MembershipChange {
-    /// The change to the Raft group.
+    /// Which consenter, if any, the configuration update adds, removes or gives new certificates.
     pub change: ConsenterChange,
     /// The Raft IDs of the new consenter set, in the order of that set.
     pub consenter_ids: Vec<u64>,

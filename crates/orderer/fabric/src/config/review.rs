@@ -23,7 +23,8 @@ pub struct UpdateReview {
     /// The configuration that results from the update. It is valid and allowed to replace the
     /// current configuration.
     pub next: ChannelConfig,
-    /// The policies that must authorise the update, each with an element that it governs.
+    /// The policies that must authorise the configuration update, each with a changed group, value
+    /// or policy that requires it.
     pub policy_checks: Vec<PolicyCheck>,
     /// The signers of the update, in the order of their signatures.
     pub signers: Vec<UpdateSigner>,
@@ -42,8 +43,8 @@ impl UpdateReview {
 /// The evaluation of one policy against the signatures of a configuration update.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyCheck {
-    /// The key of the first changed element that the policy governs, in the form used by error
-    /// messages: `[Value]  /Channel/Orderer/BatchSize`.
+    /// The path of the first changed configuration element that has this policy as its
+    /// `mod_policy`, in the form used by error messages: `[Value]  /Channel/Orderer/BatchSize`.
     pub element: String,
     /// The signatures that the policy requires, and which of them are present.
     pub requirement: Requirement,

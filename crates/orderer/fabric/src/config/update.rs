@@ -24,11 +24,12 @@ use crate::proto::common::{
 
 /// An authorised configuration update and the configuration that results from it.
 pub struct ProposedUpdate {
-    /// The data of the CONFIG message that commits the update.
+    /// The `ConfigEnvelope` for the CONFIG message that is ordered to commit the configuration
+    /// update.
     pub envelope: ConfigEnvelope,
     /// The validated configuration that takes effect when the update is committed.
     pub next: ChannelConfig,
-    /// The configuration update that the client submitted.
+    /// The decoded `ConfigUpdate` that the client submitted to change the channel's configuration.
     pub update: ConfigUpdate,
 }
 
@@ -147,8 +148,8 @@ impl ChannelConfig {
         })
     }
 
-    /// Authorises an update and returns all configuration elements after it, including those that
-    /// no group refers to any more.
+    /// Checks a configuration update's versions and signatures, and returns all groups, values and
+    /// policies as they are after the update, including those that no group refers to any more.
     fn authorise<'a>(
         &'a self,
         signed: &ConfigUpdateEnvelope,
@@ -260,14 +261,15 @@ impl ChannelConfig {
     }
 }
 
-/// An authorised update and the resulting configuration, which has not been validated yet.
+/// An authorised channel configuration update and the resulting configuration, which has not been
+/// validated yet.
 pub(super) struct AppliedUpdate {
     pub(super) update: ConfigUpdate,
     pub(super) config: Config,
 }
 
 impl AppliedUpdate {
-    /// Combines the update with the validated configuration `next`.
+    /// Combines the authorised update with `next`, its resulting configuration after validation.
     pub(super) fn into_proposed(
         self,
         envelope: &RawEnvelope,
@@ -329,8 +331,8 @@ pub(super) fn parse_signed_update(
         .map_err(|error| error.with_context("error unmarshalling message for type CONFIG_UPDATE"))
 }
 
-/// Returns the elements that an update changes. An element with the same version in the write set
-/// and the read set is only referenced, not changed.
+/// Returns the groups, values and policies that a configuration update changes. An element with the
+/// same version in the write set and the read set is only referenced, not changed.
 fn written_elements<'s, 'a>(
     read_set: &'s Elements<'a>,
     write_set: &'s Elements<'a>,

@@ -14,21 +14,23 @@ use crate::proto::msp::{
     FabricCryptoConfig, FabricMspConfig, FabricOuIdentifier, MspConfig, SigningIdentityInfo,
 };
 
-/// The type number of MSPs based on X.509 certificates, Fabric's default.
+/// The `MSPConfig.type` value of MSPs based on X.509 certificates, Fabric's default.
 const TYPE_FABRIC: i32 = 0;
-/// The type number of MSPs based on anonymous credentials (Idemix).
+/// The `MSPConfig.type` value of MSPs based on anonymous credentials (Idemix).
 const TYPE_IDEMIX: i32 = 1;
 
 /// The version of Fabric's MSP validation rules. A channel's capabilities determine the version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MspVersion {
-    /// The rules without node OUs. A node's local MSP always uses this version.
+    /// Fabric's original MSP rules, which do not derive roles from organisational units (node OUs).
+    /// A node's local MSP always uses this version.
     V1_0,
-    /// The rules of capability `V1_1`, which distinguishes clients and peers by OU.
+    /// The MSP rules of channel capability `V1_1`, which distinguish clients and peers by OU.
     V1_1,
-    /// The rules of capability `V1_3`, which adds combined and anonymity principals.
+    /// The MSP rules of channel capability `V1_3`, which add combined and anonymity principals.
     V1_3,
-    /// The rules of capability `V1_4_3` or `V2_0`, which also identify admins and orderers by OU.
+    /// The MSP rules of channel capability `V1_4_3` or `V2_0`, which also identify admins and
+    /// orderers by OU.
     V1_4_3,
 }
 
@@ -69,7 +71,7 @@ struct MspName {
     name: String,
 }
 
-/// The type number and the encoded bytes of an MSP definition.
+/// The key of the cache of parsed MSPs: an MSP definition's type number and encoded bytes.
 type DefinitionKey = (i32, Vec<u8>);
 
 /// A process-wide cache of the MSPs in use. Thousands of channels may share a few organisations,
@@ -82,7 +84,7 @@ fn invalid(text: impl fmt::Display) -> MspError {
 }
 
 impl Msp {
-    /// Parses and validates an MSP definition with the latest version of the rules.
+    /// Parses and validates an MSP definition with the latest version of Fabric's MSP rules.
     ///
     /// # Errors
     /// Returns an error if the definition breaks one of Fabric's rules.
@@ -108,7 +110,7 @@ impl Msp {
         Ok(parsed)
     }
 
-    /// Parses and validates an MSP definition with the given version of the rules.
+    /// Parses and validates an MSP definition with the given version of Fabric's MSP rules.
     ///
     /// Fabric validates TLS CAs at the current time. This function validates them, like all other
     /// CAs, at the start of their own validity, so that the result is the same on every orderer and
@@ -431,8 +433,8 @@ impl Msp {
         }))
     }
 
-    /// Returns the certifiers identifier of a CA: the hash of its certificate and the rest of its
-    /// chain up to the root.
+    /// Returns the ID by which Fabric ties an organisational unit to a CA (`CertifiersIdentifier`):
+    /// the hash of its certificate and the rest of its chain up to the root.
     fn certifiers_of(&self, pem: &[u8]) -> Result<Vec<u8>, MspError> {
         let certificate = read_certificate(pem).map_err(|error| {
             invalid(format_args!(
@@ -562,8 +564,8 @@ fn invalid_ca(ca: &Certificate, error: &ChainError) -> MspError {
     ))
 }
 
-/// Rejects a signing identity without key material, as Fabric does. An MSP definition in a channel
-/// normally has no signing identity.
+/// Rejects an MSP definition whose signing identity has no key material, as Fabric does. An MSP
+/// definition in a channel normally has no signing identity.
 fn check_signing_identity(identity: Option<&SigningIdentityInfo>) -> Result<(), MspError> {
     match identity {
         Some(SigningIdentityInfo {

@@ -42,7 +42,7 @@ pub enum MspDirError {
         /// The underlying I/O error.
         source: io::Error,
     },
-    /// A directory that must contain a PEM file contains none.
+    /// A subdirectory of the MSP directory that must contain a PEM file contains none.
     #[error("could not load a valid {description} from directory {}: it contains no PEM file", path.display())]
     Empty {
         /// A description of the expected content, such as `ca certificate`.
@@ -190,7 +190,7 @@ impl Signer for SigningIdentity {
 
 /// A node's local MSP and the identity with which the node signs.
 ///
-/// Fabric does not start with an expired signing certificate. This type does not read a clock, so
+/// Fabric does not start with an expired signing certificate. `LocalMsp` does not read a clock, so
 /// the caller must check [`LocalMsp::expires_at`].
 #[derive(Debug)]
 pub struct LocalMsp {

@@ -136,7 +136,7 @@ impl Identity {
             .map_err(|mismatch| IdentityError::Rejected(mismatch.to_string()))
     }
 
-    /// Returns whether the identity satisfies an already parsed principal, like
+    /// Returns whether the identity satisfies an already parsed policy principal, like
     /// [`Identity::satisfies`].
     pub(crate) fn matches(&self, principal: &Principal) -> bool {
         self.check_principal(principal).is_ok()

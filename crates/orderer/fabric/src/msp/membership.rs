@@ -31,7 +31,7 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// Creates a membership from the given MSPs. If two have the same ID, the later one wins.
+    /// Creates a channel's set of MSPs from `msps`. If two have the same ID, the later one wins.
     #[must_use]
     pub fn new(msps: impl IntoIterator<Item = Arc<Msp>>) -> Self {
         Self {

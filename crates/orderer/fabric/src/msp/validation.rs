@@ -102,7 +102,8 @@ pub(super) struct NodeOus {
 
 pub(super) struct NodeOu {
     pub(super) name: String,
-    /// The hash of the CA chain that may certify this OU. If empty, any CA of the MSP may.
+    /// The hash of the CA chain that must have issued a certificate for this organisational unit
+    /// (OU) to count. If empty, any CA of the MSP may have issued it.
     pub(super) certifiers: Vec<u8>,
 }
 
@@ -151,8 +152,8 @@ impl Msp {
         self.validation_chain(certificate, 1)
     }
 
-    /// Returns the unique chain of a certificate, which must contain at least two certificates. The
-    /// CA at index `parent` must have no subordinate CAs.
+    /// Returns the only chain from a certificate to a root of this MSP. Fails unless the chain has
+    /// at least two certificates and the CA at its index `parent` has no subordinate CAs.
     pub(super) fn validation_chain(
         &self,
         certificate: &Certificate,
@@ -170,7 +171,8 @@ impl Msp {
         Ok(chain)
     }
 
-    /// Checks that a CA has exactly one chain in the given pools and is not revoked.
+    /// Checks that a CA has exactly one chain to a root in the given certificate pools and is not
+    /// revoked.
     pub(super) fn check_ca_chain(
         &self,
         ca: &Certificate,
@@ -292,8 +294,8 @@ impl Msp {
         })
     }
 
-    /// Checks that a certificate has the node OU of `role`. The caller must check that the
-    /// certificate is valid.
+    /// Checks that a certificate has the organisational unit that the MSP assigns to `role`. The
+    /// caller must check that the certificate is valid.
     pub(super) fn check_role(
         &self,
         certificate: &Certificate,
@@ -423,7 +425,8 @@ fn to_low_s(certificate: &Certificate, parent: &Certificate) -> Result<Certifica
     }
 }
 
-/// Formats OUs as Fabric does, each followed by a prefix of its certifiers identifier.
+/// Formats organisational units as Fabric does, each followed by the start of the issuing CA
+/// chain's hash.
 fn units_text(names: &[String], certifiers: &[u8]) -> String {
     let short = hex::encode_upper(certifiers.get(..8).unwrap_or(certifiers));
     let units: Vec<String> = names

@@ -6,15 +6,16 @@ use std::sync::Arc;
 use super::PolicyNode;
 use crate::msp::Identity;
 
-/// A policy, a gate within a policy, or a single required signature, and whether it is satisfied.
+/// A node in the tree of signatures that a policy requires, and whether it is satisfied. It is a
+/// whole policy, an n-out-of rule within a policy, or a single signature.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Requirement {
     /// The policy path (`/Channel/Orderer/Admins`) or the principal that must sign
-    /// (`OrdererMSP.admin`). Empty for a gate within a policy.
+    /// (`OrdererMSP.admin`). Empty for an n-out-of rule within a policy.
     pub name: String,
-    /// The number of `parts` that must be satisfied.
+    /// How many of the nested requirements in `parts` must be met to satisfy this requirement.
     pub required: usize,
-    /// The nested requirements. Empty for a single signature.
+    /// The sub-policies or rules that make up this requirement. Empty if it is a single signature.
     pub parts: Vec<Requirement>,
     /// Whether the available signatures satisfy this requirement.
     pub satisfied: bool,

@@ -32,7 +32,7 @@ pub(super) struct SignaturePolicy {
 
 #[derive(Debug)]
 enum Rule {
-    /// Requires a signature from the principal at this index.
+    /// Requires a signature from the principal at this index in the policy's list of principals.
     SignedBy(usize),
     /// Requires at least the given number of sub-rules to be satisfied. No signature counts for two
     /// sub-rules.
@@ -100,9 +100,9 @@ impl SignaturePolicy {
         }
     }
 
-    /// Evaluates a rule greedily, as Fabric does. Each signer is consumed by the first rule that
-    /// matches it, without backtracking, so the order of the rules matters. Signers consumed by a
-    /// rule that ends up unsatisfied are released.
+    /// Evaluates a signature policy rule greedily, as Fabric does. Each signer is consumed by the
+    /// first rule that matches it, without backtracking, so the order of the rules matters. Signers
+    /// consumed by a rule that ends up unsatisfied are released.
     fn is_rule_satisfied(
         &self,
         rule: &Rule,

@@ -23,7 +23,7 @@ fn load_cases(name: &str) -> Vec<Json> {
     serde_json::from_slice(&bytes).unwrap()
 }
 
-/// Returns the encoded bytes of a synthetic test case.
+/// Returns the encoded `raftpb` value of a synthetic (not captured) test case in the JSON fixtures.
 fn synthetic(case: &Json) -> Bytes {
     match case["hex"].as_str() {
         Some(hex) => hex::decode(hex).unwrap().into(),

@@ -50,8 +50,8 @@ pub const MAX_BYTES_IN_FLIGHT: u32 = 16 << 20;
 /// Maximum number of envelopes that one thread validates in one batch.
 const MAX_VALIDATION_BATCH: usize = 32;
 
-/// The metric label for values that cannot be determined or that a client could invent, which
-/// limits label cardinality.
+/// The Broadcast metric label that replaces an unknown or client-invented value, to limit label
+/// cardinality.
 const UNKNOWN: &str = "unknown";
 
 /// Fabric's error text for an unknown channel on an orderer without a system channel.
@@ -63,13 +63,13 @@ const NO_SYSTEM_CHANNEL: &str =
 pub enum ChannelLookup {
     /// This orderer is a consenter of the channel.
     Served(ChannelHandle),
-    /// This orderer has the channel but does not order it. Either it should be a consenter and
-    /// cannot order now, or there is a system channel and it is not a consenter.
+    /// This orderer has the channel but does not order it: it is a consenter that cannot order now,
+    /// or a non-consenter in a network that has a system channel.
     Unserved(Unserved),
     /// The channel does not exist, but there is a system channel that could create it.
     Unknown(SystemChannel),
-    /// There is no system channel and this orderer is not a consenter of the channel, although it
-    /// may follow it.
+    /// This orderer has no system channel and is not a consenter of the requested channel, although
+    /// it may replicate that channel as a follower.
     NotServed,
 }
 
@@ -135,7 +135,7 @@ impl MessageValidator {
         }
     }
 
-    /// Runs `work` on a blocking thread once a permit is available.
+    /// Runs the validation job `work` on a blocking thread, once the thread limit allows it.
     async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let permit = self.threads.clone().acquire_owned().await.ok()?;
         quorate_runtime::tasks::blocking("validate messages", move || {
@@ -389,7 +389,7 @@ pub type ForwardedEnvelope = (
     RawEnvelope,
 );
 
-/// Waits until the envelope fits into the stream's budget of in-flight bytes.
+/// Waits until the Broadcast stream's limit on the bytes of unanswered envelopes admits this one.
 async fn reserve(
     budget: Arc<Semaphore>,
     envelope: &RawEnvelope,
@@ -410,14 +410,14 @@ pub struct Broadcast {
     metrics: BroadcastMetrics,
 }
 
-/// The metric labels of one envelope.
+/// The label values under which a broadcast envelope is counted in the metrics.
 #[derive(Debug, Clone)]
 struct Labels {
     channel: String,
     kind: String,
 }
 
-/// An envelope that has been received and routed, but not yet validated.
+/// A broadcast envelope whose destination channel has been looked up, before it is validated.
 struct Received {
     envelope: RawEnvelope,
     labels: Labels,
@@ -426,12 +426,12 @@ struct Received {
     permit: OwnedSemaphorePermit,
 }
 
-/// The destination of an envelope.
+/// Which channel, if any, orders a broadcast envelope on this orderer.
 enum Route {
-    /// The envelope's own channel orders it.
+    /// The channel that the envelope's header names orders the envelope.
     Channel(RequestClass, ChannelHandle),
-    /// The system channel orders it as a creation request. The second field is the number of
-    /// existing channels.
+    /// The system channel orders the envelope as a channel creation request. The second field is
+    /// the number of existing channels.
     Creation(ChannelHandle, u64),
     /// This orderer has the channel but does not order it.
     NotOrderedHere(RequestClass, Unserved),
@@ -444,7 +444,7 @@ struct Validated {
     permit: OwnedSemaphorePermit,
 }
 
-/// An envelope that is waiting for its response.
+/// A broadcast envelope whose response has yet to be sent to the client.
 struct Queued {
     labels: Labels,
     /// The monotonic time at which the envelope was queued.
@@ -463,7 +463,8 @@ impl crate::transport::grpc::Broadcast for Broadcast {
 type ResponseStream = Pin<Box<dyn Stream<Item = Result<BroadcastResponse, tonic::Status>> + Send>>;
 
 impl Broadcast {
-    /// Creates the service for the given channels. `ack` selects when a message is acknowledged.
+    /// Creates the Broadcast service. `ack` selects whether it returns `SUCCESS` when the leader
+    /// has accepted a message or only when the message is committed.
     pub fn new(
         channels: Arc<dyn Channels>,
         validator: MessageValidator,
@@ -566,8 +567,8 @@ impl Broadcast {
         found
     }
 
-    /// Returns whether this orderer does not serve the channel. Such a name must not become a
-    /// metric label, because a client can invent it.
+    /// Returns whether the envelope names a channel that this orderer does not serve. That name
+    /// must not become a metric label, because a client can invent it.
     fn is_unserved(&self, header: &ChannelHeader) -> bool {
         !matches!(
             self.channels.find(&header.channel_id),

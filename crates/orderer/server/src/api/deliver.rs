@@ -60,8 +60,8 @@ pub trait Channel: Send + Sync {
     fn outage(&self) -> watch::Receiver<bool>;
 
     /// Returns `true` if the channel serves only other orderers that replicate it, that is,
-    /// best-effort requests from members of its orderer organisations. All other requests get
-    /// `NOT_FOUND`.
+    /// `BEST_EFFORT` Deliver requests from members of its orderer organisations. All other requests
+    /// get `NOT_FOUND`.
     fn is_orderers_only(&self) -> bool {
         false
     }
@@ -192,8 +192,8 @@ impl DeliverStream {
 }
 
 impl Inner {
-    /// Runs all checks that precede the first block, and returns the request's streaming state or
-    /// the rejection status.
+    /// Validates and authorises a Deliver request before its first block is sent, and returns the
+    /// request's streaming state or the rejection status.
     fn start_request(
         &self,
         caller: &Caller,
@@ -226,8 +226,8 @@ impl Inner {
         self.admit(caller, id, channel, &request, now)
     }
 
-    /// Returns `true` if the request is a best-effort request from an authorised orderer. See
-    /// [`Channel::is_orderers_only`].
+    /// Returns `true` if a Deliver request is a `BEST_EFFORT` request from an authorised orderer.
+    /// See [`Channel::is_orderers_only`].
     fn is_orderer_request(
         &self,
         channel: &dyn Channel,

@@ -129,7 +129,7 @@ impl fmt::Display for ConsensusRelation {
 pub enum ChannelStatus {
     /// The orderer is running normally in the channel.
     Active,
-    /// The orderer is fetching blocks to catch up to its join block.
+    /// The orderer is fetching blocks to catch up to the config block with which it joined.
     Onboarding,
     /// The orderer is not serving the channel.
     Inactive,
@@ -171,7 +171,8 @@ pub enum JoinError {
     /// The uploaded bytes cannot be decoded as a block. Contains the decoding error.
     #[error("cannot unmarshal file part config-block into a block: {0}")]
     NotABlock(String),
-    /// The block is not a valid join block. Contains the reason.
+    /// The uploaded block is not a config block with which a channel can be joined. Contains the
+    /// reason.
     #[error("invalid join block: {0}")]
     InvalidBlock(String),
     /// This orderer already has the channel.
@@ -190,7 +191,7 @@ pub enum JoinError {
     /// can be joined.
     #[error("cannot join: channel removal failure")]
     RemovalFailed,
-    /// The join failed for another reason.
+    /// Joining the channel failed for a reason that no other variant covers.
     #[error("cannot join: {0}")]
     Failed(String),
 }
@@ -210,7 +211,7 @@ pub enum RemoveError {
     /// An earlier removal of the channel failed partway through.
     #[error("cannot remove: channel removal failure")]
     RemovalFailed,
-    /// The removal failed for another reason.
+    /// Removing the channel failed for a reason that no other variant covers.
     #[error("cannot remove: {0}")]
     Failed(String),
 }
@@ -221,7 +222,7 @@ pub enum PruneError {
     /// The channel does not exist on this orderer or is currently unusable.
     #[error("cannot prune: channel does not exist, or has failed")]
     ChannelNotExist,
-    /// Pruning failed for another reason.
+    /// Deleting the channel's old blocks failed, although the channel exists.
     #[error("cannot prune: {0}")]
     Failed(String),
 }

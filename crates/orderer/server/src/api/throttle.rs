@@ -21,12 +21,12 @@ use quorate_runtime::Clock;
 use crate::config::Throttling;
 use crate::transport::grpc::{Broadcast, Caller, Requests, Responses};
 
-/// How much of its unused rate a client may spend in one burst, as a duration. Bursts are allowed
-/// because timers are inexact and networks deliver messages in groups.
+/// A throttled Broadcast client may send this much time's worth of messages in one burst. Bursts
+/// are allowed because timers are inexact and networks deliver messages in groups.
 const BURST_ALLOWANCE: Duration = Duration::from_millis(100);
 
-/// Maximum number of clients, and of organisations, that are tracked individually. Any further ones
-/// share a single slot.
+/// Maximum number of Broadcast clients, and of organisations, that get their own share of the rate
+/// limit. Any further ones are throttled together as one.
 const MAX_TRACKED_CLIENTS: usize = 10_000;
 
 /// Wraps a Broadcast service with rate limiting. Returns the service unchanged if the configured
@@ -112,8 +112,8 @@ impl SharedRateLimiter {
         }
     }
 
-    /// Reserves a slot for a message that the client sent at `now`, and returns the time at which
-    /// the message may pass.
+    /// Reserves rate limit capacity for a message that the client sent at `now`, and returns the
+    /// time at which the message may pass.
     fn reserve(&self, client_key: &Arc<[u8]>, now: Duration) -> Duration {
         let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
         if now >= clients.next_pruning {

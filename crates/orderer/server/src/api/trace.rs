@@ -25,16 +25,17 @@ use crate::transport::grpc::{Broadcast, Caller, Deliver, Requests, Responses};
 
 const LOG_TARGET: &str = "orderer.common.server";
 
-/// The maximum number of envelopes queued for writing.
+/// The maximum number of request envelopes that wait to be written to debug trace files.
 const MAX_QUEUED: usize = 256;
 
-/// The maximum total size of the envelopes queued for writing, in bytes. A larger envelope is
-/// traced only if the queue is empty.
+/// The maximum total size of the envelopes that wait to be written to debug trace files, in bytes.
+/// A larger envelope is traced only if the queue is empty.
 const MAX_QUEUED_BYTES: u32 = 16 << 20;
 
 const FILE_MODE: u32 = 0o660;
 
-/// A warning is logged for the first dropped trace, and then once per this many dropped traces.
+/// A warning is logged for the first request that is not traced because the disk is too slow, and
+/// then once per this many such requests.
 const DROP_WARNING_INTERVAL: u64 = 1000;
 
 /// Wraps a Broadcast service so that its requests are written to `dir`. Returns the service

@@ -14,7 +14,8 @@ use quorate_fabric::proto::etcdraft::ClusterMetadata;
 /// active set to its followers.
 const STABLE_TICKS: u32 = 3;
 
-/// Consecutive observations that a node may miss before it counts as inactive.
+/// Consecutive ticks at which the leader may find a follower's Raft `recent_active` flag unset
+/// before that follower counts as inactive.
 ///
 /// Raft clears its `recent_active` flags once per election timeout, and live followers set them
 /// again within a tick or two. Without this tolerance every reset would look like the loss of all
@@ -27,11 +28,11 @@ const MAX_MISSED_OBSERVATIONS: u32 = 2;
 pub(super) struct ActivityTracker {
     active: Vec<RaftId>,
     stable_ticks: u32,
-    /// The number of consecutive observations that each follower has missed.
+    /// Per follower, the consecutive ticks at which Raft did not report it as recently active.
     missed: BTreeMap<RaftId, u32>,
     /// Raft IDs that do not count as active, even if those consenters respond.
     excluded: Vec<RaftId>,
-    /// Encoded `ClusterMetadata` to attach to the next Raft message, by destination.
+    /// The active consenters, as `ClusterMetadata` for the next Raft message to each follower.
     pending_metadata: BTreeMap<RaftId, Bytes>,
 }
 
@@ -67,8 +68,8 @@ impl ActivityTracker {
         self.excluded = excluded;
     }
 
-    /// Updates the active set from the Raft status after a tick. Returns the active IDs when they
-    /// have been stable for long enough to be sent to the followers.
+    /// Updates the set of active consenters from the Raft status after a tick. Returns the active
+    /// IDs when they have been stable for long enough to be sent to the followers.
     pub(super) fn observe(&mut self, status: &Status) -> Option<&[RaftId]> {
         if status.role.leader == RaftId::NONE {
             self.active.clear();
@@ -125,13 +126,14 @@ impl ActivityTracker {
         Some(&self.active)
     }
 
-    /// Takes the metadata to attach to the next Raft message for consenter `to`. The result is
-    /// usually empty.
+    /// Takes the encoded list of active consenters to attach to the next Raft message for consenter
+    /// `to`. The result is usually empty.
     pub(super) fn take_metadata(&mut self, to: RaftId) -> Bytes {
         self.pending_metadata.remove(&to).unwrap_or_default()
     }
 
-    /// Replaces the active set with the one in the leader's metadata, and returns it.
+    /// Replaces the set of active consenters with the one that the leader sent in `metadata`, and
+    /// returns it.
     ///
     /// # Errors
     /// Returns an error if `metadata` is not an encoded `ClusterMetadata`.

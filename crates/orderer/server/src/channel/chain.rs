@@ -95,12 +95,12 @@ pub(super) enum ConfigBlockError {
     Consenters(#[from] ConsentersError),
 }
 
-/// What the other parts of the channel must do about the block that was just appended.
+/// The changes that a just-appended block requires in the rest of the channel's state machine.
 pub(super) struct AppendedBlock {
     pub envelopes: Vec<Bytes>,
     /// The bytes that identify the block's configuration update or channel creation request.
     pub update: Option<Vec<u8>>,
-    /// The new members of the cluster transport, if the block writes `ConsensusType`.
+    /// The consenters to connect to from now on, if the block's update writes `ConsensusType`.
     pub members: Option<Vec<Member>>,
     /// The addition or removal of a member that the block requires Raft to commit next, if any.
     pub membership: Option<MembershipChange>,
@@ -120,13 +120,14 @@ enum BlockContent {
 struct ConfigTransition {
     config: Arc<ChannelConfig>,
     options: RaftOptions,
-    /// The bytes that identify the configuration update.
+    /// The encoded configuration update, by which its waiting submitters are found.
     update: Vec<u8>,
     writes_consensus_type: bool,
     change: Change,
 }
 
-/// The state of a channel at the newest block that was passed to the driver for appending.
+/// A channel's configuration and consenters as of the newest block issued for writing to its
+/// ledger.
 pub(super) struct Chain {
     label: Label,
     signer: Arc<dyn Signer>,
@@ -138,7 +139,7 @@ pub(super) struct Chain {
     consenters: Consenters,
     tip: Tip,
     last_config: BlockNumber,
-    /// The `raft_index` in the newest block's metadata.
+    /// The Raft log index that the newest block's consenter metadata records.
     raft_index: LogIndex,
     /// The number of the newest block that Raft has delivered as committed since the channel
     /// started. The ledger may be ahead of it.
@@ -190,7 +191,8 @@ impl Chain {
         self.tip
     }
 
-    /// Publishes the configuration, the consenters and the `active` ones for message validation.
+    /// Publishes what message validation needs: the channel configuration, the consenters, and the
+    /// `active` consenters, which have recently responded to the leader.
     pub(super) fn publish_view(&self, active: &[RaftId], outbox: &mut Outbox) {
         outbox.push(Action::PublishView(View {
             config: self.config.clone(),
@@ -327,7 +329,7 @@ impl Chain {
     }
 
     /// Returns the number of the block in `snapshot`. If the ledger has a block with that number,
-    /// requests a comparison of the two.
+    /// requests a comparison of the two blocks' hashes to detect a fork.
     pub(super) fn check_snapshot(
         &mut self,
         snapshot: &Snapshot,

@@ -234,9 +234,9 @@ fn validate_size_and_expiry(
 pub struct UpdateContext<'a> {
     /// The current configuration, to which the update applies.
     pub config: &'a ChannelConfig,
-    /// The consenters' Raft IDs, in configuration order.
+    /// The consenters' Raft IDs, in the order in which the channel configuration lists them.
     pub consenters: &'a [RaftId],
-    /// The Raft IDs of the active consenters.
+    /// The Raft IDs of the consenters that have recently responded to the leader.
     pub active: &'a [RaftId],
     /// Signs the resulting `CONFIG` message.
     pub signer: &'a dyn Signer,

@@ -12,17 +12,17 @@ use quorate_fabric::BlockNumber;
 use quorate_fabric::proto::common::Block;
 
 /// Maximum number of committed entries buffered while missing blocks are fetched. Beyond this limit
-/// the buffer is dropped and its blocks are fetched too.
+/// the buffer is dropped and the blocks in its entries are fetched from other orderers too.
 const MAX_BUFFERED_ENTRIES: usize = 64;
 
-/// The entries that are committed but not applied.
+/// A channel's committed Raft entries whose blocks have not been applied to the ledger yet.
 #[derive(Debug)]
 pub(super) struct CommittedEntries {
     applied: LogIndex,
     deferred: Vec<CommittedEntry>,
-    /// Set during a catch-up: the number of the last block to fetch.
+    /// While missing blocks are fetched from other orderers, the number of the last one to fetch.
     catch_up_target: Option<BlockNumber>,
-    /// The entries that were committed during the catch-up.
+    /// The Raft entries that were committed while earlier, missing blocks were being fetched.
     buffered: VecDeque<CommittedEntry>,
 }
 
@@ -36,7 +36,7 @@ impl CommittedEntries {
         }
     }
 
-    /// Returns the index up to which all entries are applied.
+    /// Returns the Raft log index up to which all entries are applied to the ledger.
     pub(super) fn applied(&self) -> LogIndex {
         self.applied
     }
@@ -84,18 +84,18 @@ impl CommittedEntries {
         self.catch_up_target.is_some()
     }
 
-    /// Returns the number of the last block that the running catch-up fetches.
+    /// Returns the number of the last missing block being fetched from other orderers, if any.
     pub(super) fn catch_up_target(&self) -> Option<BlockNumber> {
         self.catch_up_target
     }
 
-    /// Starts a catch-up that ends with block `last`, or changes the end of the running one.
+    /// Records that missing blocks up to `last` are being fetched, replacing any earlier target.
     pub(super) fn catch_up_to(&mut self, last: BlockNumber) {
         self.catch_up_target = Some(last);
     }
 
-    /// During a catch-up, returns the number of the last block that the ledger lacks, including the
-    /// blocks in buffered entries.
+    /// While blocks are being fetched from other orderers, returns the number of the last block
+    /// that the ledger lacks, including the blocks in buffered entries.
     pub(super) fn last_missing_block(&self) -> Option<BlockNumber> {
         let number = |entry: &CommittedEntry| match &entry.kind {
             CommittedKind::Data(data) => Some(Block::decode(data.clone()).ok()?.header?.number),
@@ -105,8 +105,8 @@ impl CommittedEntries {
         Some(buffered.fold(self.catch_up_target?, Ord::max))
     }
 
-    /// Buffers an entry during a catch-up. If the buffer overflows, skips all its entries and
-    /// returns the block number up to which the catch-up must now fetch.
+    /// Buffers a committed Raft entry while earlier blocks are fetched from other orderers. On
+    /// overflow, drops all buffered entries and returns the new last block to fetch.
     pub(super) fn buffer(
         &mut self,
         entry: CommittedEntry,
@@ -123,7 +123,8 @@ impl CommittedEntries {
         last
     }
 
-    /// Ends the catch-up if block `newest` completes it, and then returns the buffered entries.
+    /// Ends the fetching of missing blocks if block `newest` completes it, and then returns the
+    /// Raft entries that were committed meanwhile.
     pub(super) fn finish_catch_up(
         &mut self,
         newest: BlockNumber,

@@ -13,13 +13,13 @@ use super::activity::ActivityTracker;
 use super::label::{Label, log};
 use super::timing::Timing;
 
-/// The progress of this orderer's shutdown or removal.
+/// The progress of this orderer in leaving a channel, at shutdown or after its removal.
 #[derive(Debug)]
 pub(super) struct Departure {
     label: Label,
     timing: Timing,
     shutdown: Option<ShutdownPhase>,
-    /// Ticks left before a leader that was removed from the group halts.
+    /// Ticks left until a leader that was removed from the Raft group stops serving the channel.
     step_down_ticks: Option<u32>,
 }
 
@@ -27,12 +27,13 @@ pub(super) struct Departure {
 enum ShutdownPhase {
     /// This orderer was the leader and is transferring leadership.
     Transferring {
-        /// The consenters that were already asked to take over.
+        /// The consenters that this stopping leader has already asked to take over leadership.
         tried: Vec<RaftId>,
-        /// The time at which the next consenter is asked.
+        /// The time at which another consenter is asked to take over leadership.
         next_attempt: Duration,
     },
-    /// The shutdown needs no leadership transfer, and waits only for pending messages.
+    /// The shutdown needs no leadership transfer, and waits only for accepted messages to be
+    /// ordered.
     Draining,
 }
 
@@ -46,7 +47,7 @@ impl Departure {
         }
     }
 
-    /// Returns the next time at which [`Self::run_timers`] has work to do.
+    /// Returns when the next consenter is to be asked to take over leadership, if a transfer runs.
     pub(super) fn deadline(&self) -> Option<Duration> {
         match self.shutdown {
             Some(ShutdownPhase::Transferring { next_attempt, .. }) => Some(next_attempt),

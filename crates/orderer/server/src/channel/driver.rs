@@ -1,5 +1,5 @@
-//! The driver of the channel state machine: a task that waits for events, passes them in, and
-//! performs the resulting actions in order.
+//! The driver: the task that does all I/O for a channel's ordering state machine. It waits for
+//! events, passes them to the state machine, and performs the resulting actions in order.
 //!
 //! The driver owns the queues. Submissions stay queued while the channel cannot accept more, which
 //! applies backpressure to clients. Consensus messages that do not fit are dropped, because Raft

@@ -24,8 +24,8 @@ pub struct Now {
     pub wall: UnixTime,
 }
 
-/// Identifies a submission so that its response reaches the waiting submitter. Tickets are never
-/// reused.
+/// Identifies a message submitted for ordering, so that its response reaches the waiting submitter.
+/// Tickets are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
@@ -36,7 +36,7 @@ pub struct ForwardId(pub u64);
 /// An input to the channel state machine.
 #[derive(Debug)]
 pub enum Event {
-    /// New submissions. Send this event only while [`Channel::accepts_submissions`] is true.
+    /// New messages to order. Send this event only while [`Channel::accepts_submissions`] is true.
     Submit(Vec<(Ticket, Submission)>),
     /// Another consenter sent a consensus message.
     Message {
@@ -49,8 +49,9 @@ pub enum Event {
     },
     /// The WAL write with this number, and all earlier writes, have become durable.
     Written(u64),
-    /// The result of [`Action::Forward`]. Success means that the leader accepted the transaction
-    /// or, if the leader sends no responses, that the connection took it.
+    /// The result of forwarding a transaction to the leader ([`Action::Forward`]). Success means
+    /// that the leader accepted the transaction or, if the leader sends no responses, that the
+    /// connection took it.
     Forwarded(ForwardId, Result<(), ForwardError>),
     /// Some or all of the blocks requested by [`Action::FetchBlocks`], verified and in order.
     BlocksFetched(Vec<StoredBlock>),
@@ -110,7 +111,8 @@ pub enum Action {
     SyncBlocks,
     /// Append to the WAL. If the write has a number, send [`Event::Written`] when it is durable.
     Persist {
-        /// The number to return in [`Event::Written`], or `None` if no event is expected.
+        /// The write's sequence number, returned in [`Event::Written`], or `None` for no such
+        /// event.
         number: Option<u64>,
         /// The Raft state to write.
         write: WalWrite,
@@ -135,7 +137,7 @@ pub enum Action {
         /// The transaction to forward.
         transaction: Transaction,
     },
-    /// Send the response to a submission.
+    /// Send the success or failure of a submitted message to its waiting submitter.
     Reply(Ticket, Result<(), SubmitError>),
     /// Publish the Raft ID of the new leader, or [`RaftId::NONE`] if there is no leader.
     PublishLeader(RaftId),
@@ -147,10 +149,10 @@ pub enum Action {
         /// How long connection attempts must fail before the leader counts as unreachable.
         timeout: Duration,
     },
-    /// Publish the new state against which messages and readers are validated. This action precedes
-    /// the block that changes the state.
+    /// Publish the new configuration and consenters, against which Broadcast and Deliver requests
+    /// are validated. This action precedes the block that changes the state.
     PublishView(View),
-    /// Replace the channel's members in the cluster transport.
+    /// Replace the set of consenters with which this orderer exchanges the channel's messages.
     SetMembers(Vec<Member>),
     /// Fetch the blocks `first..=last` from other orderers, verify them, and deliver them with
     /// [`Event::BlocksFetched`]. Retry until this succeeds.
@@ -190,6 +192,6 @@ pub struct View {
     pub config: Arc<ChannelConfig>,
     /// The consenters' Raft IDs, in configuration order.
     pub consenters: Arc<[RaftId]>,
-    /// The Raft IDs of the active consenters.
+    /// The Raft IDs of the consenters that have recently responded to the leader.
     pub active: Arc<[RaftId]>,
 }

@@ -12,16 +12,17 @@ use super::events::Action;
 use super::label::{Label, format_ids, log};
 use super::outbox::Outbox;
 
-/// Interval between repeated eviction checks while the channel has no leader.
+/// Interval at which a leaderless consenter asks other orderers again whether it was removed.
 const SUSPICION_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Ticks to wait for responses to a vote request before this orderer suspects its own eviction.
 const VOTE_TIMEOUT_TICKS: u32 = 2;
 
-/// Interval between error logs about waiting for admission to the Raft group.
+/// Interval between the errors that a consenter logs while it awaits admission to the Raft group.
 const ADMISSION_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Tracks how long the channel has been leaderless, and schedules eviction checks.
+/// Tracks how long the channel has been leaderless, and schedules the checks whether this orderer
+/// was removed from its consenters.
 #[derive(Debug)]
 pub(super) struct EvictionSuspicion {
     label: Label,
@@ -54,7 +55,7 @@ impl EvictionSuspicion {
         self.has_requested_votes = false;
     }
 
-    /// Starts a leaderless period, unless one is running.
+    /// Starts to measure how long the channel has had no leader, unless already measuring.
     pub(super) fn on_no_leader(&mut self, now: Duration, cluster_size: usize) {
         if self.leaderless_since.is_some() {
             return;
@@ -70,7 +71,8 @@ impl EvictionSuspicion {
         }
     }
 
-    /// Makes the eviction check due sooner, because a consenter rejected this one as a non-member.
+    /// Brings forward the check whether this orderer was removed from the channel, because another
+    /// consenter rejected it as a non-member.
     pub(super) fn on_rejected(&mut self, now: Duration) {
         if self.next_check > now + SUSPICION_INTERVAL {
             self.next_check = now;

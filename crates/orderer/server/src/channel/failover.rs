@@ -27,8 +27,8 @@ use super::events::Action;
 use super::label::{Label, log};
 use super::outbox::Outbox;
 
-/// Duration of a fast failover, in heartbeat intervals. During this time client messages wait for a
-/// new leader and followers campaign ahead of the election timeout.
+/// For how many heartbeat intervals after detecting a leader crash the followers campaign ahead of
+/// Raft's election timeout, and client messages wait for a new leader.
 const FAILOVER_HEARTBEATS: u32 = 6;
 
 /// How long a follower refrains from campaigning while another member's election runs, in heartbeat
@@ -50,14 +50,14 @@ pub(super) struct FastFailover {
     leaderless: Option<LeaderlessPeriod>,
 }
 
-/// A fast failover in progress, after the leader was presumed dead.
+/// The period after a presumed leader crash in which followers campaign before Raft's timeout.
 #[derive(Debug)]
 struct LeaderlessPeriod {
-    /// The time of this follower's next campaign.
+    /// The time at which this follower next starts a Raft election.
     next_campaign: Duration,
-    /// The time at which fast failover ends and only Raft's own timeouts apply.
+    /// The time at which early elections after a leader crash end and only Raft's timeouts apply.
     end: Duration,
-    /// This follower's position in the campaign order, from 0.
+    /// This follower's position, from 0, in the order in which followers start elections.
     rank: u32,
     /// The term in which both this follower and another member were candidates.
     contested_term: Option<Term>,
@@ -75,7 +75,7 @@ impl FastFailover {
         }
     }
 
-    /// Returns the next time at which [`Self::run_timers`] has work to do.
+    /// Returns when the leader is next presumed dead, or an early election is due or given up.
     pub(super) fn deadline(&self) -> Option<Duration> {
         let leaderless = self.leaderless.as_ref();
         let leaderless = leaderless.map(|leaderless| leaderless.next_campaign.min(leaderless.end));
@@ -87,7 +87,7 @@ impl FastFailover {
         self.leaderless.is_some()
     }
 
-    /// Asks the driver to watch the connection to the leader, if another orderer leads.
+    /// Requests to be notified if connections to the leader fail, unless this orderer leads.
     pub(super) fn watch_leader(&mut self, outbox: &mut Outbox) {
         self.leader_deadline = None;
         outbox.push(Action::WatchLeader {
@@ -97,7 +97,7 @@ impl FastFailover {
         });
     }
 
-    /// Starts over with a new leader, which is [`RaftId::NONE`] if the leader was lost.
+    /// Resets leader crash detection for a new leader, which is [`RaftId::NONE`] if there is none.
     pub(super) fn on_leader_changed(&mut self, now: Duration, leader: RaftId, outbox: &mut Outbox) {
         self.leader = leader;
         self.last_leader_contact = now;
@@ -116,7 +116,8 @@ impl FastFailover {
         }
     }
 
-    /// Observes an incoming Raft message. Call this before the Raft group processes the message.
+    /// Checks an incoming Raft message for evidence of a live leader or a competing election. Call
+    /// this before the Raft group processes the message.
     pub(super) fn observe(
         &mut self,
         now: Duration,
@@ -164,7 +165,7 @@ impl FastFailover {
         }
     }
 
-    /// Runs the failover steps that are due.
+    /// Presumes an unreachable leader dead, or starts an early election, if either is due.
     pub(super) fn run_timers(&mut self, now: Duration, consenters: &[RaftId], group: &mut Group) {
         let heartbeat_interval = self.heartbeat_interval;
         if self.leader_deadline.take_if(|end| *end <= now).is_some() {
@@ -204,7 +205,7 @@ impl FastFailover {
         }
     }
 
-    /// Returns this follower's position in the campaign order, from 0.
+    /// Returns this follower's position, from 0, in the order in which followers start elections.
     fn campaign_rank(&self, consenters: &[RaftId]) -> u32 {
         let mut candidates = consenters.to_vec();
         candidates.retain(|id| *id != self.leader);

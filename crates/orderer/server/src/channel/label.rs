@@ -7,7 +7,7 @@ use quorate_consensus::RaftId;
 /// The log target, which is the name of Fabric's logger for the same messages.
 pub(super) const LOG: &str = "orderer.consensus.etcdraft";
 
-/// Identifies this orderer in one channel. Cheap to clone.
+/// The channel name and Raft ID that label this orderer's log messages. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct Label {
     channel: Arc<str>,

@@ -89,14 +89,15 @@ impl RaftMessages {
         self.held.push_back((number, messages));
     }
 
-    /// Takes the oldest held-back messages if they wait for WAL write `durable` or an earlier one.
+    /// Takes the oldest Raft messages that wait for a WAL write, if that write's sequence number is
+    /// at most `durable`.
     pub(super) fn release(&mut self, durable: u64) -> Option<Vec<Message>> {
         let (_, messages) = self.held.pop_front_if(|(number, _)| *number <= durable)?;
         Some(messages)
     }
 }
 
-/// Encodes and sends `messages`, with the cluster metadata that is due for their recipients.
+/// Encodes and sends Raft `messages`, attaching the list of active consenters where it is due.
 pub(super) fn send(
     messages: Vec<Message>,
     group: &mut Group,

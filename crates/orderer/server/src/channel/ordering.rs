@@ -56,7 +56,7 @@ pub(super) const STOPPED: &str = "chain is stopped";
 const OUTCOME_UNKNOWN: &str = "the message was submitted for ordering but has not appeared in a \
      block: its outcome is unknown";
 
-/// The arguments that the rest of the channel passes to every step of ordering.
+/// The channel state that batching, proposing and forwarding of messages need at every step.
 pub(super) struct Context<'a> {
     pub label: &'a Label,
     pub now: Now,
@@ -88,14 +88,14 @@ pub(super) struct ProposalLimit {
 #[derive(Debug)]
 struct AcceptedMessage {
     envelope: RawEnvelope,
-    /// The configuration sequence at which the message was validated, or `None` if it is not yet
+    /// The channel's config sequence at which the message was validated, or `None` if it is not yet
     /// validated.
     validated_at: Option<u64>,
-    /// The only term in which the message may be ordered. Set if a follower retains the message and
-    /// retries it itself.
+    /// The only Raft term in which the message may be ordered. Set if the forwarding follower keeps
+    /// a copy and resends it to the next leader itself.
     term: Option<Term>,
     ack: Ack,
-    /// The submitter's ticket, or `None` once the response has been sent.
+    /// The ID that routes the response to the submitter, or `None` once the response is sent.
     ticket: Option<Ticket>,
     deadline: Duration,
 }
@@ -130,7 +130,7 @@ impl AcceptedMessage {
     }
 }
 
-/// Returns the tickets of the submitters that still wait for a response to one of `messages`.
+/// Returns the IDs (tickets) of the submitters that still wait for a response to one of `messages`.
 fn tickets(messages: impl IntoIterator<Item = AcceptedMessage>) -> impl Iterator<Item = Ticket> {
     messages.into_iter().filter_map(|message| message.ticket)
 }

@@ -1,11 +1,11 @@
-//! Collects the actions of a channel's parts in the order in which the driver must perform them.
+//! Collects, in execution order, the I/O actions that a channel's state machine requests.
 
 use quorate_fabric::BlockNumber;
 
 use super::SubmitError;
 use super::events::{Action, Ticket};
 
-/// The actions that the driver has not taken yet.
+/// The I/O actions that a channel's state machine has requested and its task has yet to perform.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     actions: Vec<Action>,
@@ -16,7 +16,7 @@ impl Outbox {
         self.actions.push(action);
     }
 
-    /// Sends the same response to each of `tickets`.
+    /// Sends the same response to each of the submitters that `tickets` identify.
     pub(super) fn reply(
         &mut self,
         tickets: impl IntoIterator<Item = Ticket>,
@@ -35,8 +35,9 @@ impl Outbox {
         self.actions.extend(tickets.into_iter().map(reply));
     }
 
-    /// Pushes an [`Action::Compare`], which replaces one that directly precedes it. Because of the
-    /// hash chain, comparing the newest block also covers all earlier blocks.
+    /// Requests a fork check of one ledger block ([`Action::Compare`]), replacing a directly
+    /// preceding request. Because of the hash chain, comparing the newest block also covers all
+    /// earlier blocks.
     pub(super) fn compare(&mut self, number: BlockNumber, hash: [u8; 32]) {
         self.actions
             .pop_if(|action| matches!(action, Action::Compare { .. }));

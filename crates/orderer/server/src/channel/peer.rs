@@ -1,5 +1,5 @@
-//! What a channel passes to [`Peers`](super::Peers) and receives from it. The cluster module
-//! implements the communication.
+//! The consenter addresses, forwarded transactions and errors that a channel exchanges with the
+//! orderer-to-orderer transport, [`Peers`](super::Peers).
 
 use bytes::Bytes;
 use quorate_consensus::{RaftId, Term};
@@ -35,9 +35,9 @@ pub struct Transaction {
     /// The configuration sequence at which the transaction was validated, or `None` if the receiver
     /// must validate it.
     pub validated_at: Option<u64>,
-    /// If set, only the leader of this term may order the transaction, and only during that term.
-    /// The sender retains the transaction and forwards it to the next leader if it does not commit.
-    /// If `None`, the receiver is responsible for getting it ordered.
+    /// If set, only the leader of this Raft term may order the transaction, and only during that
+    /// term. The sender retains the transaction and forwards it to the next leader if it does not
+    /// commit. If `None`, the receiver is responsible for getting it ordered.
     pub term: Option<Term>,
     /// The encoded envelope.
     pub envelope: Bytes,
@@ -49,11 +49,11 @@ pub enum ForwardError {
     /// The other orderer rejected the transaction as invalid. A retry would not help.
     #[error(transparent)]
     Rejected(Rejection),
-    /// The transaction needs validation or a term restriction, and the other orderer is not known
-    /// to support these. Nothing was sent.
+    /// The receiving orderer would have to validate the transaction or order it only in one Raft
+    /// term, and it is not known to support that. Nothing was sent.
     #[error(
-        "the other orderer is not known to validate forwarded transactions or to enforce \
-         term restrictions"
+        "the transaction was not forwarded: the other orderer is not known to validate forwarded \
+         transactions or to restrict them to one Raft term"
     )]
     Unsupported,
     /// The connection is down or broke, or the other orderer cannot order at the moment. The

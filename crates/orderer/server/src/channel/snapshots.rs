@@ -9,7 +9,7 @@ use super::events::Action;
 use super::label::{Label, format_ids, log};
 use super::outbox::Outbox;
 
-/// Counts the bytes since the last snapshot, and takes the next one.
+/// Takes a channel's Raft snapshots, based on the bytes of entries since the previous one.
 #[derive(Debug)]
 pub(super) struct Snapshotter {
     label: Label,

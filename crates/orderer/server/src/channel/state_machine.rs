@@ -52,10 +52,11 @@ pub struct Channel {
     label: Label,
     now: Now,
     group: Group,
-    /// The leader and Raft state that the last `Ready` reported. The group may be ahead of them.
+    /// The leader and this member's role, as Raft last reported them. They may have changed since.
     role: Role,
     halted: bool,
-    /// The counter metrics. The other fields are not kept current: [`Channel::gauges`] fills them.
+    /// The channel's counter metrics. The gauge fields are not kept current here:
+    /// [`Channel::gauges`] fills them in the copy that it returns.
     counters: Gauges,
     outbox: Outbox,
 
@@ -140,7 +141,7 @@ impl Channel {
         self.role.leader
     }
 
-    /// Returns the number and hash of the newest block that was passed to the driver for appending.
+    /// Returns the number and hash of the newest block that was issued for writing to the ledger.
     pub(super) fn tip(&self) -> Tip {
         self.chain.tip()
     }
@@ -201,8 +202,8 @@ impl Channel {
             && self.committed.applied() > covered
     }
 
-    /// Returns whether the driver may offer submissions now. Otherwise they stay queued, which
-    /// applies backpressure to clients.
+    /// Returns whether the channel can take more messages to order now. Otherwise they stay queued,
+    /// which applies backpressure to clients.
     pub fn accepts_submissions(&self) -> bool {
         // A halted channel accepts submissions so that they can be rejected.
         self.halted
@@ -228,8 +229,8 @@ impl Channel {
             .fold(self.ticker.deadline(), Ord::min)
     }
 
-    /// Processes an event. Its effects are returned by [`Channel::actions`]. For a deferred event,
-    /// `now` may be its arrival time.
+    /// Passes an input to the channel's state machine. [`Channel::actions`] returns the resulting
+    /// I/O. If the event was queued, `now` may be its arrival time.
     pub fn handle(&mut self, now: Now, event: Event) {
         self.now = Now {
             monotonic: now.monotonic.max(self.now.monotonic),
@@ -309,7 +310,7 @@ impl Channel {
         }
     }
 
-    /// Returns all actions that are due, in the order in which they must be performed.
+    /// Returns the I/O, such as WAL writes and sends, that the caller must now perform in order.
     pub fn actions(&mut self) -> Vec<Action> {
         self.pump();
         while self.has_more_actions() {
@@ -318,9 +319,9 @@ impl Channel {
         self.outbox.take()
     }
 
-    /// Returns the actions that are known before committed blocks are signed, so that network and
-    /// disk I/O can overlap with signing. If [`Channel::has_more_actions`] is then true, call
-    /// [`Channel::actions`] before submitting more.
+    /// Returns the network and disk I/O that the caller can start before committed blocks are
+    /// signed, so that it overlaps with signing. If [`Channel::has_more_actions`] is then true,
+    /// call [`Channel::actions`] before submitting more.
     pub(super) fn urgent_actions(&mut self) -> Vec<Action> {
         self.pump();
         self.outbox.take()
@@ -450,8 +451,9 @@ impl Channel {
 
     // ---- Raft's `Ready` ----
 
-    /// Applies deferred entries, then turns Raft's `Ready` into actions until there is no more work
-    /// or an entry is committed. After a commit, a leader proposes once more.
+    /// Applies the entries committed earlier, then turns Raft's output (`Ready`) into I/O actions
+    /// until there is no more work or an entry is committed. After a commit, a leader proposes once
+    /// more.
     fn pump(&mut self) {
         self.apply_deferred();
         while !self.committed.has_deferred() && self.process_ready() {}
@@ -639,8 +641,7 @@ impl Channel {
         }
     }
 
-    /// Applies a Raft snapshot, and starts a catch-up if the ledger lacks blocks that the snapshot
-    /// covers.
+    /// Applies a Raft snapshot, and starts to fetch the blocks that it covers and the ledger lacks.
     fn apply_snapshot(&mut self, snapshot: &Snapshot) {
         let number = match self.chain.check_snapshot(snapshot, &mut self.outbox) {
             Ok(number) => number,
@@ -701,7 +702,7 @@ impl Channel {
 
     // ---- shared steps ----
 
-    /// Calls the ordering pipeline with what it needs from the other parts.
+    /// Runs a step of message ordering with the channel state that the step needs.
     fn with_pipeline(&mut self, call: impl FnOnce(&mut Pipeline, &mut Context<'_>)) {
         let mut context = Context {
             limit: self.proposal_limit(),

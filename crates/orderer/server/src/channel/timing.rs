@@ -15,15 +15,15 @@ const MAX_TICK_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 /// leadership to be stable.
 const MIN_HEARTBEATS_PER_ELECTION_TIMEOUT: u32 = 5;
 
-/// The tick settings with which the Raft group runs. They are fixed until it restarts.
+/// A channel's Raft tick interval and timeouts. They are fixed until its Raft group restarts.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Timing {
     options: RaftOptions,
 }
 
 impl Timing {
-    /// Combines the channel's options with `Consensus.TickIntervalOverride`, and logs a warning if
-    /// the result is unsafe.
+    /// Combines the channel's Raft options with `Consensus.TickIntervalOverride`, and logs a
+    /// warning if the result is unsafe.
     pub(super) fn new(
         label: &Label,
         configured: &RaftOptions,
@@ -73,7 +73,8 @@ impl Timing {
         self.tick().saturating_mul(self.election_ticks())
     }
 
-    /// Logs a warning if it is unsafe for the orderers to restart with the options `next`.
+    /// Logs a warning if leadership could become unstable while the orderers restart with the new
+    /// Raft tick settings in `next`.
     pub(super) fn warn_about_restart(&self, label: &Label, next: &RaftOptions) {
         if let Some(mismatch) = timing_mismatch(&self.options, next) {
             log!(

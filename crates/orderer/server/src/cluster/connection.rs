@@ -20,8 +20,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// The backoff between connection attempts.
 const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
-/// A connection that closes sooner than this counts as a failed attempt. In TLS 1.3, a server
-/// rejects the client certificate only after the client has finished its side of the handshake.
+/// A connection to another orderer that closes sooner than this counts as a failed attempt. In TLS
+/// 1.3, a server rejects the client certificate only after the client has finished its side of the
+/// handshake.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 
 pub(crate) const LOG: &str = "orderer.common.cluster";
@@ -36,7 +37,7 @@ enum State {
     Up(Link),
 }
 
-/// The settings and resources that all connections share.
+/// The settings and resources that all connections to other orderers share.
 pub(crate) struct Dialler {
     pub(crate) tls: Option<ClientTls>,
     pub(crate) dial_timeout: Duration,
@@ -46,7 +47,7 @@ pub(crate) struct Dialler {
     pub(crate) up: IntGauge,
 }
 
-/// A reconnecting connection to one destination. It closes when dropped.
+/// A reconnecting connection to another orderer. It closes when dropped.
 pub(crate) struct Connection {
     pub(crate) destination: Destination,
     dialler: Arc<Dialler>,
@@ -100,8 +101,8 @@ impl Connection {
         }
     }
 
-    /// Returns the established link, dialling if there is none. Dropping the future does not cancel
-    /// the dial.
+    /// Returns the open connection to the other orderer, dialling if there is none. Dropping the
+    /// future does not cancel the dial.
     ///
     /// # Errors
     /// Returns an error if the attempt fails, or immediately if the connection is backing off.

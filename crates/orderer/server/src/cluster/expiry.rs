@@ -73,7 +73,7 @@ fn expiry_messages(role: &str, not_after: i64, remaining: i64) -> (Option<String
     (info, warning)
 }
 
-/// Minimum interval between two expiry warnings for the same stream.
+/// Minimum interval between two warnings that the certificate of a stream's peer will expire.
 const WARNING_INTERVAL_SECONDS: i64 = 300;
 
 /// Produces rate-limited expiry warnings for the peer certificate of one stream.
@@ -86,7 +86,7 @@ pub(super) struct ExpiryWatch {
 }
 
 impl ExpiryWatch {
-    /// Creates a watch that starts warning `threshold` before the certificate expires.
+    /// Creates a tracker that starts warning `threshold` before a peer's certificate expires.
     pub(super) fn new(
         certificate: &CertificateSummary,
         endpoint: String,
@@ -101,8 +101,8 @@ impl ExpiryWatch {
         }
     }
 
-    /// Returns the warning that is due at `now` (Unix time in seconds), if any. An empty `channel`
-    /// stands for all channels.
+    /// Returns the certificate expiry warning that is due at `now` (Unix time in seconds), if any.
+    /// An empty `channel` stands for all channels.
     pub(super) fn check(&mut self, now: i64, channel: &str) -> Option<String> {
         let remaining = self.not_after.saturating_sub(now);
         let recently_warned = self

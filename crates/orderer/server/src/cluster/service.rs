@@ -35,8 +35,8 @@ use crate::transport::raw_codec::RawCodec;
 /// enough for the caller to get a proper rejection.
 pub(crate) const MAX_NON_MEMBER_MESSAGE_BYTES: usize = 64 * 1024;
 
-/// Maximum number of channels per stream for which a heartbeat rejection is logged. Each channel is
-/// logged once.
+/// Maximum number of channels for which rejected Raft heartbeats on one incoming stream are logged.
+/// Each channel is logged once.
 const MAX_LOGGED_REJECTIONS: usize = 1_000;
 
 /// The gRPC service `orderer.Cluster`, created by [`super::Transport::service`]. Cheap to clone.
@@ -137,7 +137,7 @@ impl Drop for IngressGuard {
 struct StepCall {
     core: Arc<TransportState>,
     peer: Option<Peer>,
-    /// Whether the caller gets a response to every transaction.
+    /// Whether the calling orderer asked for a response to every transaction that it forwards.
     sends_responses: bool,
     /// Whether the stream carries the heartbeats of many channels, so that a rejected message must
     /// not end it.
@@ -222,8 +222,8 @@ impl StepCall {
     }
 }
 
-/// Reads the messages of a stream. It dispatches consensus messages to their channels directly and
-/// yields the transactions.
+/// Reads another orderer's `Cluster.Step` stream. Dispatches consensus messages to their channels
+/// directly and yields the transactions.
 struct StepReader {
     core: Arc<TransportState>,
     dispatch: Arc<dyn Dispatch>,

@@ -45,17 +45,18 @@ const STEP: &str = "/orderer.Cluster/Step";
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 /// The backoff before reopening a stream that the peer rejected immediately.
 const REOPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
-/// How long to wait for the response headers that confirm support for responses. Fabric's orderers
-/// send no headers until the stream ends.
+/// How long to wait for the gRPC headers by which another orderer confirms that it responds to
+/// forwarded transactions. Fabric's orderers send no headers until the stream ends.
 const NEGOTIATION_TIMEOUT: Duration = Duration::from_millis(300);
-/// A stream that stays open this long was not rejected by the peer, so the reopen backoff resets.
+/// A stream to another orderer that stays open this long was not rejected by the peer, so the
+/// reopen backoff resets.
 const ACCEPTED_AFTER: Duration = Duration::from_secs(1);
 
 /// Capacity of the shared heartbeat queue. It is large because all channels of a process send
 /// heartbeats at the same time.
 const HEARTBEAT_QUEUE_CAPACITY: usize = 8_192;
 
-/// The kind of messages that a stream carries.
+/// The kind of messages that a stream to another orderer carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StreamKind {
     Consensus,
@@ -97,7 +98,7 @@ pub(super) enum SendError {
     /// The peer validated the message and rejected it.
     #[error(transparent)]
     Rejected(Rejection),
-    /// The message requires a response, but the peer is not known to send responses.
+    /// The forwarded transaction needs a response, but the other orderer is not known to send any.
     #[error("the peer does not respond to forwarded transactions")]
     ResponsesUnsupported,
 }
@@ -154,16 +155,16 @@ struct OpenStream {
 #[derive(Default)]
 struct ResponseTracker {
     state: Mutex<ResponseState>,
-    /// Signals, by being cancelled, that the peer's response headers arrived or the stream ended.
+    /// Cancelled when the other orderer's gRPC response headers arrive or the stream ends.
     negotiated: CancellationToken,
 }
 
 #[derive(Default)]
 struct ResponseState {
-    /// Whether the peer has confirmed that it supports the protocol extension for this stream.
+    /// Whether the other orderer has confirmed the Quorate extension that this stream requested.
     supported: bool,
-    /// The number of transactions sent before the confirmation. No caller waits for their
-    /// responses.
+    /// The number of transactions sent before the other orderer confirmed that it sends responses.
+    /// No caller waits for the responses to these.
     responses_to_skip: u64,
     // Holds one waiter per transaction in flight, a number that the channel limits.
     waiting: VecDeque<oneshot::Sender<Result<(), Rejection>>>,
@@ -178,8 +179,8 @@ impl ResponseTracker {
         lock(&self.state).supported = true;
     }
 
-    /// Registers the waiter of a message that was sent. If the peer is not known to respond, the
-    /// waiter gets a success at once.
+    /// Registers the caller that awaits the response to a sent transaction. If the other orderer is
+    /// not known to respond, the caller gets a success at once.
     fn on_sent(&self, waiter: oneshot::Sender<Result<(), Rejection>>) {
         let mut state = lock(&self.state);
         if state.supported {
@@ -192,7 +193,8 @@ impl ResponseTracker {
         }
     }
 
-    /// Passes a response to the oldest waiter. Returns `false` if no response was expected.
+    /// Passes another orderer's response to the caller that has waited longest. Returns `false` if
+    /// no response was expected.
     fn on_response(&self, response: Result<(), Rejection>) -> bool {
         let mut state = lock(&self.state);
         if state.responses_to_skip > 0 {
@@ -207,7 +209,7 @@ impl ResponseTracker {
         true
     }
 
-    /// Fails all waiters because the stream has ended.
+    /// Fails all callers that still await a response, because the stream has ended.
     fn close(&self) {
         let waiting = std::mem::take(&mut lock(&self.state).waiting);
         drop(waiting);
@@ -307,8 +309,8 @@ impl SendQueue {
         }
     }
 
-    /// Queues a message if the peer has confirmed support for this kind of stream and the queue has
-    /// capacity. Returns whether the message was queued.
+    /// Queues a message if the other orderer has confirmed the Quorate extension that this stream
+    /// requested and the queue has capacity. Returns whether the message was queued.
     pub(super) fn try_send_if_supported(&self, request: &[Bytes]) -> bool {
         let mut slot = lock(&self.slot);
         let Ok((stream, _)) = self.get_or_open(&mut slot) else {
@@ -454,14 +456,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The outcome of a stream that has ended.
+/// Why a stream to another orderer ended, and whether its connection survived.
 struct StreamEnd {
     reason: Arc<str>,
     /// Whether the connection is still up, in which case only this stream failed.
     connected: bool,
 }
 
-/// The task that drives one stream until it ends.
+/// The task that sends and receives on one stream to another orderer until the stream ends.
 struct Worker {
     context: Arc<TransportContext>,
     label: Arc<StreamLabel>,
@@ -626,7 +628,7 @@ fn status_text(status: &tonic::Status) -> Arc<str> {
     format!("rpc error: code = {code:?} desc = {message}").into()
 }
 
-/// The request stream, which passes queued messages to the connection.
+/// The request body of a `Cluster.Step` call, which passes queued messages to the connection.
 struct Outgoing {
     context: Arc<TransportContext>,
     label: Arc<StreamLabel>,

@@ -59,12 +59,12 @@ pub struct Consensus {
     /// `SnapDir`: the directory of Raft snapshots, with one subdirectory per channel. Defaults to
     /// `<FileLedger.Location>/etcdraft/snapshot`.
     pub snap_dir: PathBuf,
-    /// The keys that the channels' state machines read.
+    /// The keys that apply to each channel: `EvictionSuspicion` and `TickIntervalOverride`.
     pub channel: ChannelOptions,
 }
 
-/// The keys of the `Consensus` section that apply to every channel. They are passed to each
-/// channel unchanged.
+/// The keys of the `Consensus` section of `orderer.yaml` that apply to every channel. They are
+/// passed to each channel unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChannelOptions {
     /// `EvictionSuspicion`: how long a channel may be without a leader before this orderer suspects

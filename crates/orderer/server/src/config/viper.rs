@@ -1,5 +1,5 @@
-//! Viper's rules, by which Fabric reads its configuration, on top of the runtime's configuration
-//! walker.
+//! Reads `orderer.yaml` by the rules of Viper, Fabric's Go configuration library. It builds on the
+//! walker, Quorate's generic reader of configuration trees.
 //!
 //! The walker looks up keys, tracks which were read, suggests similar names and collects the
 //! problems. This module adds `ORDERER_…` overrides, Go's value formats, the rule that an empty or
@@ -21,7 +21,8 @@ use super::{ConfigNotice, OptionsError};
 /// The prefix of all environment variables that override settings.
 const VARIABLE_PREFIX: &str = "ORDERER";
 
-/// The top-level sections. An `ORDERER_<SECTION>_…` variable is certainly meant for the orderer.
+/// The top-level sections of `orderer.yaml`. An `ORDERER_<SECTION>_…` variable is certainly meant
+/// for the orderer.
 const SECTIONS: [&str; 10] = [
     "General",
     "FileLedger",
@@ -50,7 +51,8 @@ pub(super) fn parse_yaml(text: &str, file: &Path) -> Result<Value, OptionsError>
     Ok(to_value(document.unwrap_or_default(), &origin))
 }
 
-/// Makes every scalar a string, because Viper converts freely between scalar types.
+/// Converts parsed YAML so that every scalar is a string, because Viper, Fabric's configuration
+/// library, converts freely between scalar types.
 fn to_value(node: Json, origin: &Origin) -> Value {
     let convert = |node| to_value(node, origin);
     let kind = match node {
@@ -84,8 +86,9 @@ fn describe(value: &Value) -> &'static str {
     }
 }
 
-/// Calls `read` with the root section of `tree`, and returns its result with the notices that
-/// arose, or all problems. Relative paths are resolved against `dir`.
+/// Decodes the parsed configuration `tree` by calling `read` on its root section. Returns the
+/// result with the messages to log, or all invalid settings. Relative paths are resolved against
+/// `dir`.
 pub(super) fn decode<T>(
     tree: &Value,
     dir: &Path,
@@ -128,7 +131,7 @@ struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Returns `value` if it is a section. Records a problem unless it is a section or empty.
+    /// Returns `value` if it is a YAML mapping. Records an error unless it is a mapping or empty.
     fn section_value<'v>(&self, path: &str, value: &'v Value) -> Option<&'v Value> {
         match &value.kind {
             Kind::Object(_) => return Some(value),
@@ -196,7 +199,8 @@ impl<'a> Section<'a> {
         self
     }
 
-    /// Registers `key` as known, and returns `true` if the file gives it a non-null value.
+    /// Marks `key` as a valid configuration key, and returns `true` if the file gives it a non-null
+    /// value.
     pub(super) fn has(&self, key: &str) -> bool {
         self.walker.has(key)
     }

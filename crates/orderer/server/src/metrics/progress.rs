@@ -8,10 +8,10 @@ use quorate_orderer_admin::status::Progress;
 /// The period over which the block rate is averaged.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
 
-/// The minimum interval between two samples.
+/// The minimum interval between two ledger height samples for the replication rate estimate.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The interval between progress messages in the log.
+/// The interval between log messages about the progress of block replication.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Replication counts as stalled after this long without a block. Consenters fetch blocks in
@@ -27,7 +27,7 @@ pub(crate) struct RateEstimator {
     last_logged: Option<Duration>,
 }
 
-/// The result of sampling the ledger height.
+/// The block replication progress computed from a sample of the ledger height.
 pub(crate) struct ProgressSample {
     pub(crate) progress: Progress,
     /// Whether the progress should be logged now.

@@ -14,7 +14,8 @@ use rand::{RngExt as _, SeedableRng as _};
 /// sampling keeps a uniform subset.
 pub(crate) const MAX_SAMPLES: usize = 512;
 
-/// The maximum number of series for which individual samples are kept for StatsD.
+/// The maximum number of duration series (a metric with one set of label values) whose individual
+/// samples are kept for StatsD.
 const MAX_SERIES: usize = 1024;
 
 /// A family of duration metrics with `N` labels.
@@ -121,7 +122,7 @@ pub(crate) struct SampleBatch {
 
 type SeriesKey = (&'static str, Vec<String>);
 
-/// The sample reservoirs of all duration series.
+/// The durations sampled for the next StatsD write, for every metric and set of label values.
 #[derive(Default)]
 pub(crate) struct SampleRegistry {
     series: Mutex<BTreeMap<SeriesKey, Arc<Mutex<Reservoir>>>>,

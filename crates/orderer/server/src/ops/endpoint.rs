@@ -34,7 +34,7 @@ use crate::transport::https::{
     BodyError, ConnectionSecurity, REQUEST_ID_HEADER, new_request_id, not_found, read_body,
 };
 
-/// A function that produces the orderer's current status overview.
+/// A function that produces the orderer's status report for `/healthz/detailed`.
 pub(crate) type OverviewProvider =
     Arc<dyn Fn() -> BoxFuture<'static, OrdererOverview> + Send + Sync>;
 

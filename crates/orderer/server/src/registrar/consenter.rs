@@ -33,14 +33,14 @@ use crate::cluster::ROTATION_OVERLAP;
 /// larger entry is sent alone.
 const MAX_APPEND_BYTES: u64 = 1 << 20;
 
-/// Maximum number of previous configurations searched for a certificate rotation. A rotated orderer
-/// is usually restarted soon after the update.
+/// Maximum number of previous channel configurations searched for a change of a consenter's TLS
+/// certificate. A rotated orderer is usually restarted soon after the update.
 const MAX_PREVIOUS_CONFIGS: usize = 16;
 
 /// The reason why a channel on disk cannot be started.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The block store failed.
+    /// The channel's block store failed while the channel was being started.
     #[error("cannot access the ledger")]
     Store(#[from] StoreError),
     /// The ledger contains no configuration block.
@@ -85,7 +85,7 @@ pub enum StartError {
     /// The snapshot directory cannot be opened.
     #[error("cannot open the channel's snapshot directory")]
     Snapshots(#[source] std::io::Error),
-    /// The channel state machine cannot be constructed.
+    /// The channel's ordering state cannot be built from its configuration and newest block.
     #[error(transparent)]
     Setup(#[from] SetupError),
 }

@@ -19,14 +19,15 @@ pub(super) enum ChannelError {
     Start(#[from] StartError),
     #[error(transparent)]
     Incarnation(#[from] IncarnationError),
-    /// A blocking task panicked or never ran, so its work must not be treated as done.
+    /// A background task that does a channel's disk I/O panicked or never ran, so its work may be
+    /// incomplete.
     #[error(transparent)]
     Task(#[from] TaskFailure),
-    #[error("its join block is invalid")]
+    #[error("the channel's join block is invalid")]
     InvalidJoinBlock(#[source] JoinError),
-    #[error("its join block belongs to channel {0}")]
+    #[error("the channel's join block belongs to channel {0}")]
     ForeignJoinBlock(String),
-    #[error("the genesis block was not written")]
+    #[error("the genesis block was not written to the channel's ledger")]
     GenesisNotWritten,
     #[error("cannot remove {}", .dir.display())]
     RemoveDir { dir: PathBuf, source: io::Error },

@@ -30,26 +30,28 @@ use crate::registrar::replication::{PullError, Puller, PullerContext, RETRY_MIN}
 
 const LOG: &str = "orderer.common.follower";
 
-/// Number of blocks appended between syncs. Blocks lost in a crash can be pulled again.
+/// Number of replicated blocks that a follower appends between two fsyncs of the ledger. Blocks
+/// lost in a crash can be pulled again.
 const BLOCKS_PER_SYNC: u64 = 100;
 
-/// The point that a follower must reach before it checks whether this orderer is a consenter.
+/// How far an orderer that follows a channel must replicate its ledger before it checks whether it
+/// is a consenter.
 #[derive(Debug, Clone)]
 pub(crate) enum FollowTarget {
     /// No blocks need to be pulled first: the target is the current end of the local ledger.
     CurrentHeight,
-    /// The current end of the ledger, for an orderer that has just halted as a consenter and may
-    /// become one again at once.
+    /// The target is the current end of the local ledger. This is for an orderer that has just
+    /// halted as a consenter and may become one again at once.
     CurrentHeightAfterHalt,
     /// The block with which the channel was joined. The follower pulls the chain up to it.
     Block(StoredBlock),
-    /// The block with this number, which removed this orderer from the consenters.
+    /// Replicate up to the block with this number, which removed this orderer from the consenters.
     Eviction(BlockNumber),
-    /// The newest block that any other orderer has now.
+    /// Replicate up to the newest block that any other orderer has now.
     Newest,
 }
 
-/// The dependencies and settings that [`start`] needs to run a follower.
+/// What [`start`] needs to replicate a channel from other orderers without taking part in Raft.
 pub(crate) struct FollowerStart {
     /// The channel's name.
     pub name: String,
@@ -71,7 +73,7 @@ pub(crate) struct FollowerStart {
     pub metrics: Replication,
     /// Returns whether a configuration lists this orderer as a consenter.
     pub is_member: Arc<dyn Fn(&ChannelConfig) -> bool + Send + Sync>,
-    /// Whether the follower keeps pulling blocks after it has reached its target.
+    /// Whether the follower keeps pulling blocks after it has reached the block given by `target`.
     pub keep_following: bool,
     /// Creates new channels. Set only for a system channel.
     pub creator: Option<Arc<dyn ChannelCreator>>,
@@ -82,27 +84,28 @@ pub(crate) struct FollowerStart {
     pub on_finished: Box<dyn FnOnce() + Send + Sync>,
 }
 
-/// The observable state of a follower.
+/// The state of a follower, which replicates a channel's blocks without taking part in Raft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FollowerState {
-    /// Whether the follower has yet to reach its target.
+    /// Whether the follower is still pulling blocks up to its initial target, such as the join
+    /// block.
     pub onboarding: bool,
     /// Whether the newest known configuration lists this orderer as a consenter.
     pub is_member: bool,
     /// Whether the follower has stopped because of a local failure, such as a disk error.
     pub failed: bool,
-    /// The replication progress, while the follower is behind its sources.
+    /// The replication progress, while the follower is behind the other orderers.
     pub progress: Option<Progress>,
 }
 
-/// A handle to a running follower. Cheap to clone.
+/// A handle to a task that replicates a channel without taking part in Raft. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Follower {
     store: BlockStore,
     state: watch::Receiver<FollowerState>,
     config: watch::Receiver<Arc<ChannelConfig>>,
-    /// The no-leader flag for Deliver. Always `true`, because a follower is not in the Raft group.
-    /// The sender is dropped when the follower exits.
+    /// Whether Deliver must treat the channel as having no leader. Always `true`, because a
+    /// follower is not in the Raft group. The sender is dropped when the follower exits.
     outage: watch::Receiver<bool>,
     rotated_address: Option<Arc<str>>,
 }
@@ -209,7 +212,7 @@ pub(crate) fn start(start: FollowerStart, tasks: &Tasks) -> Follower {
 struct FollowerTask {
     start: FollowerStart,
     state: watch::Sender<FollowerState>,
-    /// Publishes [`FollowerStart::config`] to Deliver streams.
+    /// Publishes the newest known channel configuration, against which Deliver authorises clients.
     config: watch::Sender<Arc<ChannelConfig>>,
     _outage: watch::Sender<bool>,
 }
@@ -390,8 +393,8 @@ impl FollowerTask {
         }
     }
 
-    /// Adopts the configuration of a block that was just appended, and updates the sources and the
-    /// membership.
+    /// Adopts the configuration of a block that was just appended, and updates the orderers to pull
+    /// from and whether this orderer is a consenter.
     fn adopt_config(&mut self, config: Arc<ChannelConfig>, puller: &mut Puller) {
         puller.update_sources(config.orderer_endpoints());
         self.start.config = config;

@@ -106,7 +106,8 @@ fn is_degraded(role: &ChannelRole) -> bool {
     }
 }
 
-/// Returns the rejection details for a channel that this orderer does not order.
+/// Returns the configuration and error text with which Broadcast rejects messages to a channel that
+/// this orderer does not order.
 fn unserved(channel: &str, role: &ChannelRole) -> Unserved {
     match role {
         ChannelRole::Inactive(inactive) => inactive.unserved(),

@@ -25,7 +25,8 @@ pub(super) struct Inactive {
     cached: ArcSwap<CachedConfig>,
     status: InactiveStatus,
     reason: String,
-    /// The no-leader flag for Deliver. Always `true`: an activated channel gets a new role object.
+    /// Whether Deliver must treat the channel as having no leader. Always `true`, because this
+    /// value is discarded when the orderer starts to serve the channel.
     outage: watch::Sender<bool>,
     rotated_address: Option<String>,
 }
@@ -38,12 +39,12 @@ struct CachedConfig {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum InactiveStatus {
-    /// Other orderers serve the channel, and the tracker periodically checks whether this orderer
-    /// was added.
+    /// Other orderers serve the channel, and this orderer polls them to learn whether it was added
+    /// as a consenter.
     Tracked,
     /// Other orderers serve the channel, and this orderer is pulling its blocks.
     Fetching,
-    /// A system channel that was joined at run time and is served after a restart.
+    /// The channel is a system channel that was joined at run time. It is served after a restart.
     AwaitingRestart,
 }
 
@@ -65,7 +66,8 @@ impl Inactive {
         Self::with_status(store, config, status, reason)
     }
 
-    /// Creates the placeholder for a system channel that was joined at run time.
+    /// Creates the entry for a system channel that was joined at run time and is not served until
+    /// the orderer restarts.
     pub(super) fn until_restart(store: BlockStore, config: Arc<ChannelConfig>) -> Self {
         let reason = "system channel creation pending: server requires restart".to_owned();
         Self::with_status(store, config, InactiveStatus::AwaitingRestart, reason)
@@ -111,13 +113,13 @@ impl Inactive {
         }
     }
 
-    /// Returns whether the tracker should periodically check if this orderer was added to the
-    /// channel.
+    /// Returns whether this orderer should poll the others to learn if it became a consenter.
     pub(super) fn is_tracked(&self) -> bool {
         self.status == InactiveStatus::Tracked
     }
 
-    /// Returns the rejection details for Broadcast clients.
+    /// Returns the configuration and error text with which Broadcast rejects this channel's
+    /// messages.
     pub(super) fn unserved(&self) -> Unserved {
         Unserved {
             config: Some(deliver::Channel::config(self)),

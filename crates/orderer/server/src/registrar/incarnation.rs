@@ -17,29 +17,31 @@ use quorate_fabric::BlockNumber;
 use quorate_runtime::Entropy;
 use serde::{Deserialize, Serialize};
 
-/// The name of the directory in `FileLedger.Location`, and the extension of its files.
+/// The directory in `FileLedger.Location` for the files that record each channel's Raft group ID.
+/// It is also the extension of those files.
 const KIND: &str = "incarnation";
 const VERSION: u32 = 1;
-/// The maximum size of an incarnation file, in bytes. A larger file is rejected as corrupt.
+/// The maximum size of the file that records a channel's Raft group ID, in bytes. A larger file is
+/// rejected as corrupt.
 const MAX_FILE_BYTES: usize = 4096;
 
 /// An error in reading or writing an incarnation file, which stores the ID of a channel's Raft
 /// group.
 #[derive(Debug, thiserror::Error)]
 pub enum IncarnationError {
-    /// A disk operation failed.
+    /// The file that records the channel's Raft group ID cannot be accessed on disk.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The file is corrupt or has an unknown format.
+    /// The file that records the channel's Raft group ID is corrupt or has an unknown format.
     #[error(
         "cannot read {}: {reason}. Restore the file from a backup, or remove the channel \
          from this orderer and join it again with its newest configuration block",
         .path.display()
     )]
     Corrupt {
-        /// The path of the incarnation file.
+        /// The path of the file that records the channel's Raft group ID.
         path: PathBuf,
-        /// A description of the defect.
+        /// What is wrong with the file's content.
         reason: String,
     },
 }
@@ -67,7 +69,8 @@ struct IncarnationFile {
 }
 
 impl Incarnations {
-    /// Opens the incarnation directory in `FileLedger.Location`, creating it if necessary.
+    /// Opens the directory in `FileLedger.Location` that records each channel's Raft group ID,
+    /// creating it if necessary.
     ///
     /// # Errors
     /// Returns an error if the directory cannot be created or opened.
@@ -77,7 +80,8 @@ impl Incarnations {
         })
     }
 
-    /// Reads a channel's incarnation, or returns `None` if it has no file.
+    /// Reads a channel's recorded Raft group ID and start mark, or returns `None` if it has no
+    /// file.
     pub(super) fn read(&self, channel: &str) -> Result<Option<Incarnation>, IncarnationError> {
         let Some(text) = self.files.read(channel)? else {
             return Ok(None);
@@ -109,7 +113,7 @@ impl Incarnations {
         Ok(Some(incarnation))
     }
 
-    /// Generates a new group ID for a channel and stores it durably.
+    /// Generates a new Raft group ID for a channel and stores it durably.
     pub(super) fn generate(
         &self,
         channel: &str,
@@ -167,7 +171,7 @@ impl Incarnations {
         self.save(channel, &generated)
     }
 
-    /// Records that the group's first WAL write is durable.
+    /// Records that the channel's Raft group has made its first durable WAL write.
     pub(super) fn mark_started(
         &self,
         channel: &str,
@@ -177,12 +181,12 @@ impl Incarnations {
         self.save(channel, &incarnation)
     }
 
-    /// Durably deletes a channel's incarnation file.
+    /// Durably deletes the file that records a channel's Raft group ID.
     pub(super) fn remove(&self, channel: &str) -> Result<(), IncarnationError> {
         Ok(self.files.remove(channel)?)
     }
 
-    /// Returns the names of the channels that have an incarnation file.
+    /// Returns the names of the channels whose Raft group ID is recorded in a file.
     pub(super) fn channels(&self) -> Result<Vec<String>, IncarnationError> {
         Ok(self.files.channels()?)
     }

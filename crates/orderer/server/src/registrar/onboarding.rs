@@ -6,7 +6,7 @@
 //! channels that list it as a consenter. Onboarding is resumable and does not fetch existing blocks
 //! again.
 //!
-//! Start reading at [`onboard`]. The tracker also uses [`probe`] to detect that this orderer was
+//! Start reading at [`onboard`]. [`probe`] is also used later, to detect that this orderer was
 //! added to a channel.
 
 use std::collections::BTreeMap;
@@ -26,7 +26,8 @@ use crate::registrar::replication::{PullError, Puller};
 /// The log target, which is the name of Fabric's logger for the same messages.
 const LOG: &str = "orderer.common.cluster";
 
-/// Number of blocks appended between syncs. Blocks lost in a crash can be pulled again.
+/// Number of blocks that onboarding appends between two fsyncs of the ledger. Blocks lost in a
+/// crash can be pulled again.
 const BLOCKS_PER_SYNC: u64 = 100;
 
 /// The reason why onboarding could not replicate the channels.
@@ -76,7 +77,7 @@ pub enum OnboardingError {
         #[source]
         source: ConfigError,
     },
-    /// A blocking task panicked.
+    /// A background task panicked while channels were being replicated to this new orderer.
     #[error(transparent)]
     Panicked(#[from] TaskFailure),
 }
@@ -139,8 +140,8 @@ pub(super) async fn probe(
     should_pull(channel, config_block, |config| context.is_member(config))
 }
 
-/// Interprets the configuration block that [`probe`] fetched, and logs the reason if the channel is
-/// skipped.
+/// Returns whether the configuration block fetched from other orderers lists this orderer as a
+/// consenter, so that the channel must be pulled. Logs the reason if it is skipped.
 fn should_pull(
     channel: &str,
     config_block: Result<StoredBlock, PullError>,
@@ -174,8 +175,8 @@ fn should_pull(
     }
 }
 
-/// Pulls a channel up to the greatest height of any source. A failure to pull is only logged,
-/// because Raft or the tracker supplies the remaining blocks later.
+/// Pulls a channel up to the greatest height of any other orderer. A failure to pull is only
+/// logged, because Raft or background replication supplies the remaining blocks later.
 async fn replicate(
     context: &RegistrarContext,
     channel: &str,
@@ -241,7 +242,7 @@ async fn open_ledger(
         .map_err(|source| store_error(channel, source))
 }
 
-/// Creates a verifier that continues from the end of the local ledger.
+/// Creates a verifier for pulled blocks that continues from the end of the local ledger.
 async fn verifier(channel: &str, store: &BlockStore) -> Result<ChainVerifier, OnboardingError> {
     let store = store.clone();
     let read = blocking("read ledger", move || StoredChain::read(store)).await?;

@@ -32,28 +32,29 @@ use probe::{ProbedOrderer, PullSession, ReceivedBlock};
 
 const LOG: &str = "orderer.common.cluster.puller";
 
-/// The backoff after the first failed attempt. It doubles up to [`PullerOptions::retry_timeout`].
+/// The backoff after the first failed attempt to pull a block. It doubles up to
+/// [`PullerOptions::retry_timeout`].
 pub(crate) const RETRY_MIN: Duration = Duration::from_millis(100);
 
-/// A batch of blocks is verified once it reaches this size in bytes. The last block's signature
-/// authenticates the whole batch.
+/// A batch of pulled blocks is verified once it reaches this size in bytes. The last block's
+/// signature authenticates the whole batch.
 const MAX_VERIFY_BATCH_BYTES: usize = 4 << 20;
 
-/// Maximum number of earlier configurations that are searched for a trusted signer of the newest
-/// one.
+/// Maximum number of earlier configurations that are fetched to link another orderer's newest
+/// configuration block, by signatures, to a configuration that this orderer trusts.
 const MAX_CONFIGURATIONS: usize = 100;
 
-/// A persistent fork is logged once per this many failed attempts. Only an operator can repair it,
-/// which takes longer than a few retries.
+/// A fork between the other orderers' chains is logged once per this many failed attempts to pull a
+/// block. Only an operator can repair it, which takes longer than a few retries.
 const FORK_FAILURES_PER_LOG: u32 = 20;
 
-/// If receiving one batch takes longer than this, the puller switches to another orderer that may
-/// be faster.
+/// If receiving one batch of blocks takes longer than this, replication switches to another orderer
+/// that may be faster.
 const SLOW_BATCH_THRESHOLD: Duration = Duration::from_secs(2);
 
-/// How long the puller reads from one orderer before it switches to another, if there is one. The
-/// next orderer's blocks must continue the chain, which exposes an orderer that delivers different
-/// blocks than it showed in the fork check.
+/// How long replication reads blocks from one orderer before it switches to another, if there is
+/// one. The next orderer's blocks must continue the chain, which exposes an orderer that delivers
+/// different blocks than it showed when the chains were compared.
 const SOURCE_ROTATION_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The replication settings from `General.Cluster`.
@@ -104,13 +105,13 @@ pub enum PullError {
     /// The orderers have no leader or are still starting.
     #[error("service unavailable")]
     ServiceUnavailable,
-    /// The orderer returned another Deliver status, given by name.
+    /// The orderer that was asked for blocks returned an unexpected Deliver status, given by name.
     #[error("faulty node, received: status:{0}")]
     Status(String),
-    /// The connection could not be established or broke.
+    /// The connection to the orderer that was asked for blocks could not be established or broke.
     #[error("{0}")]
     Connection(String),
-    /// The orderer did not respond within the pull timeout.
+    /// The orderer that was asked for a block did not respond within `ReplicationPullTimeout`.
     #[error("didn't receive a response within {0}")]
     Timeout(String),
     /// The orderer does not have the block yet.
@@ -173,16 +174,17 @@ pub(crate) struct Puller {
     /// The block that `pull` returned last. It is kept because a caller that failed to store it
     /// requests it again, and the verifier has already moved past it.
     last_returned: Option<StoredBlock>,
-    /// The orderers already chosen in this round. They are chosen again only when all others have
-    /// been tried, so that a fast but failing orderer cannot starve the rest.
+    /// The orderers that blocks were recently requested from. They are chosen again only when all
+    /// others have been tried, so that a fast but failing orderer cannot starve the rest.
     tried: BTreeSet<String>,
-    /// The orderer that was last read from, probed as a fallback if no source has the block. The
-    /// sources listed in an old configuration may no longer exist.
+    /// The orderer that was last read from, asked as a fallback if no configured orderer has the
+    /// block. The orderers listed in an old configuration may no longer exist.
     previous_source: Option<OrdererEndpoint>,
     /// The measured bytes per second of slow orderers. The rate is 0 for an orderer that did not
     /// respond or has pruned the requested block.
     rates: BTreeMap<String, u64>,
-    /// The number of attempts that failed because of a fork since the last block was returned.
+    /// The number of attempts to pull that have failed, since the last block was returned, because
+    /// the other orderers' chains have forked.
     fork_failures: u32,
 }
 
@@ -192,13 +194,14 @@ pub struct PullerContext {
     /// The timeouts and size limits.
     pub options: PullerOptions,
     /// The TLS client credentials and the clock for certificate validation, or `None` for plain
-    /// TCP. The trusted roots come from each source.
+    /// TCP. The trusted root CAs are set per orderer that is pulled from.
     pub tls: Option<ClientTls>,
     /// Whether to fall back to plain TCP for orderers whose general listener has no TLS. Set if
     /// this orderer's general listener has none either. This is safe because blocks are verified,
     /// and such an orderer's traffic is unencrypted anyway.
     pub plaintext: bool,
-    /// `General.Cluster.RootCAs`: CAs that are trusted in addition to each source's own roots.
+    /// `General.Cluster.RootCAs`: CAs that are trusted in addition to the TLS root CAs of the
+    /// orderer that is pulled from.
     pub extra_roots: Vec<Certificate>,
     /// The identity that signs Deliver requests.
     pub signer: Arc<dyn Signer>,
@@ -211,8 +214,8 @@ pub struct PullerContext {
 }
 
 impl Puller {
-    /// Creates a puller that is not connected yet. Without a verifier it checks only hashes, which
-    /// is suitable only for probing.
+    /// Creates a client that pulls a channel's blocks, without connecting yet. Without a verifier
+    /// it checks hashes but not signatures, which is suitable only for querying other orderers.
     #[must_use]
     pub(crate) fn new(
         context: PullerContext,
@@ -330,8 +333,8 @@ impl Puller {
         !self.ready.is_empty()
     }
 
-    /// Returns the ledger height that the current source reported when it was probed, or `None` if
-    /// there is no current source.
+    /// Returns the ledger height that the orderer being pulled from reported when it was chosen, or
+    /// `None` if no orderer is being pulled from.
     pub(crate) fn source_height(&self) -> Option<BlockNumber> {
         self.session
             .as_ref()
@@ -500,8 +503,9 @@ impl Puller {
         self.open(chosen, number).await
     }
 
-    /// Receives and verifies one batch, which ends at the size limit, at the orderer's newest
-    /// block, or after [`SLOW_BATCH_THRESHOLD`]. Returns whether to keep reading from this orderer.
+    /// Receives and verifies one batch of blocks, which ends at the size limit, at the orderer's
+    /// newest block, or after [`SLOW_BATCH_THRESHOLD`]. Returns whether to keep reading from this
+    /// orderer.
     async fn fill_buffer(
         &mut self,
         session: &mut PullSession,
@@ -549,8 +553,8 @@ impl Puller {
         Ok(keep_session && session_age < SOURCE_ROTATION_INTERVAL)
     }
 
-    /// Records the rate of a slow orderer. Returns whether another source has an unknown rate or is
-    /// more than twice as fast.
+    /// Records the block download rate of a slow orderer. Returns whether another orderer has an
+    /// unknown rate or is more than twice as fast.
     fn may_be_faster_than(&mut self, endpoint: &str, bytes: usize, elapsed: Duration) -> bool {
         let rate = (bytes as u64).saturating_mul(1000)
             / u64::try_from(elapsed.as_millis())

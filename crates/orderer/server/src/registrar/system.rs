@@ -203,8 +203,8 @@ impl RegistrarTask {
         Ok(())
     }
 
-    /// Returns the tracker that detects when inactive channels add this orderer, or `None` if there
-    /// is no system channel.
+    /// Returns the poller that detects when this orderer becomes a consenter of a channel that it
+    /// does not serve, or `None` if there is no system channel.
     pub(super) fn tracker(&self) -> Option<Tracker> {
         self.system.as_ref().map(|_| Tracker {
             context: self.context.clone(),
@@ -249,8 +249,8 @@ impl RegistrarTask {
         info!(target: LOG, "Created and started new channel {name}");
     }
 
-    /// Starts pulling an inactive channel after another orderer reported that its newest
-    /// configuration lists this orderer.
+    /// Starts pulling a channel that this orderer does not serve, after another orderer reported
+    /// that its newest configuration lists this orderer.
     pub(super) async fn on_maybe_member(&mut self, name: &str) {
         let role = self.entries.get(name).map(|entry| &entry.role);
         if matches!(role, Some(ChannelRole::Inactive(inactive)) if inactive.is_tracked()) {
@@ -258,8 +258,8 @@ impl RegistrarTask {
         }
     }
 
-    /// Removes the system channel and all inactive channels. The orderer then runs without a system
-    /// channel.
+    /// Removes the system channel and all inactive channels, which only other orderers serve. The
+    /// orderer then runs without a system channel.
     pub(super) async fn remove_system_channel(&mut self, name: &str) -> Result<(), RemoveError> {
         info!(target: LOG, channel = %name, "Removing system channel {name}");
         self.system = None;

@@ -39,34 +39,37 @@ pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// two orderers could never deliver alone.
 const MAX_SMALL_CLUSTER_SIZE: usize = 2;
 
-/// How many consecutive times a channel halts over a wrong Raft ID before it fetches the newest
-/// blocks from other orderers.
+/// How many consecutive times a channel may stop because another consenter addressed this orderer
+/// by a different Raft ID, before it fetches the newest blocks from other orderers.
 ///
 /// Until then it restarts from its own ledger, because the sender may be mistaken. Fabric repeats
 /// that cycle until the channel is removed, and scripts that check for it wait for five cycles.
 const MAX_WRONG_ID_HALTS: u32 = 5;
 
-/// Halts over a wrong Raft ID that are further apart than this do not count as consecutive. A
-/// leader that really addresses this orderer by another ID retries within moments.
+/// A channel stops when another consenter addresses this orderer by a different Raft ID. Two such
+/// stops further apart than this do not count as consecutive. A leader that really addresses this
+/// orderer by another ID retries within moments.
 const WRONG_ID_WINDOW: Duration = Duration::from_secs(3600);
 
-/// A command or a channel notification for the registrar task.
+/// A request to join or remove a channel, or a change in a channel's state, for the task that
+/// manages this orderer's channels.
 pub(super) enum RegistrarRequest {
     /// Join the channel of this configuration block.
     Join(Bytes, oneshot::Sender<Result<ChannelInfo, JoinError>>),
     /// Remove the named channel. The reply is a waiter that resolves when the removal has ended.
     Remove(String, oneshot::Sender<Result<RemovalWaiter, RemoveError>>),
-    /// A consenter has halted.
+    /// This orderer has stopped ordering a channel of which it was a consenter.
     Halted(String, RoleEpoch, Halt),
     /// A follower has pulled a block that removes this orderer from the consenters.
     Removed(String, RoleEpoch),
-    /// A follower has exited, because the orderer became a consenter or the follower reached its
-    /// target.
+    /// This orderer has stopped following a channel, because it became a consenter or has pulled
+    /// all the blocks that it needed.
     FollowerFinished(String, RoleEpoch),
     /// The system channel has created a channel and its genesis block is on disk. The response is
-    /// sent once the channel is in the table.
+    /// sent once the channel can be looked up.
     Created(String, oneshot::Sender<()>),
-    /// Another orderer reports that an inactive channel lists this orderer as a consenter.
+    /// Another orderer reports that a channel that this orderer does not serve now lists this
+    /// orderer as a consenter.
     MaybeMember(String),
     /// The removal of a channel has succeeded or failed. Dropping the sender wakes the waiting
     /// caller.
@@ -84,8 +87,8 @@ pub(super) enum Never {}
 /// Resolves when the removal of a channel has succeeded or failed.
 pub(super) type RemovalWaiter = oneshot::Receiver<Never>;
 
-/// Distinguishes this orderer's successive roles in a channel, so that notifications from an
-/// earlier role are ignored.
+/// A counter that distinguishes this orderer's successive roles (such as follower, then consenter)
+/// in a channel, so that notifications from an earlier role are ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RoleEpoch(u64);
 
@@ -110,13 +113,15 @@ pub(super) struct RegistrarTask {
     wrong_ids: WrongIdCounter,
 }
 
-/// Per channel, the number of consecutive halts over a wrong Raft ID and the time of the latest.
+/// Per channel, how many consecutive times it stopped because another consenter addressed this
+/// orderer by a different Raft ID, and when it last did.
 #[derive(Default)]
 struct WrongIdCounter(BTreeMap<String, (u32, Duration)>);
 
 impl WrongIdCounter {
-    /// Records a wrong-ID halt at `now`. Returns whether the limit is reached, so that the other
-    /// orderers should be consulted.
+    /// Records that a channel stopped at `now` because this orderer was addressed by a different
+    /// Raft ID. Returns whether that happened often enough to fetch the other orderers' newest
+    /// blocks.
     fn record(&mut self, channel: &str, now: Duration) -> bool {
         let (count, last) = self.0.remove(channel).unwrap_or_default();
         let count = if now.saturating_sub(last) > WRONG_ID_WINDOW {
@@ -220,8 +225,9 @@ impl RegistrarTask {
         self.log_if_follower(name);
     }
 
-    /// Deletes the incarnation files of channels whose removal was interrupted by a crash. If such
-    /// a channel were joined again, a group ID without a group would look like a lost WAL.
+    /// Deletes the recorded Raft group IDs (incarnation files) of channels whose removal was
+    /// interrupted by a crash. If such a channel were joined again, a group ID without a group
+    /// would look like a lost WAL.
     ///
     /// Returns the group IDs of the remaining channels, including those that are currently only
     /// followed, or `None` if any incarnation file is unreadable.
@@ -291,9 +297,9 @@ impl RegistrarTask {
             .await
     }
 
-    /// Starts the role that the ledger's newest configuration gives this orderer, or returns `None`
-    /// if the ledger is empty. Unless `target` is `FollowTarget::CurrentHeight`, the orderer first
-    /// follows the channel up to `target`.
+    /// Starts this orderer in the role, such as consenter or follower, that the channel's newest
+    /// stored configuration gives it, or returns `None` if the ledger is empty. Unless `target` is
+    /// `FollowTarget::CurrentHeight`, the orderer first follows the channel up to `target`.
     async fn start_role(
         &mut self,
         name: &str,
@@ -350,7 +356,7 @@ impl RegistrarTask {
         })
     }
 
-    /// Marks a channel as inactive on this orderer, and pulls its blocks up to `target`.
+    /// Marks a channel as served only by other orderers, and pulls its blocks up to `target`.
     fn start_inactive(
         &self,
         name: &str,
@@ -373,7 +379,8 @@ impl RegistrarTask {
         inactive
     }
 
-    /// Spawns a task that propagates a consenter's configuration changes, outages and halt.
+    /// Spawns a task that passes a running channel's configuration changes, loss of its leader and
+    /// stop on to the rest of the orderer.
     fn watch_consenter(
         &self,
         name: &str,
@@ -487,7 +494,7 @@ impl RegistrarTask {
         follower
     }
 
-    /// Processes requests until shutdown.
+    /// Processes channel joins, removals and role changes until shutdown.
     pub(super) async fn run(mut self, mut incoming: mpsc::Receiver<RegistrarRequest>) {
         let shutdown = self.tasks.shutdown().clone();
         loop {
@@ -791,7 +798,8 @@ impl RegistrarTask {
         }
     }
 
-    /// Stops this orderer's current role in a channel and starts the role that the ledger gives it.
+    /// Stops this orderer's current role in a channel and starts the role, such as consenter or
+    /// follower, that the ledger's newest configuration gives it.
     pub(super) async fn change_role(&mut self, name: &str, target: FollowTarget) {
         self.replace_role(name, target).await;
         self.log_if_follower(name);
@@ -821,8 +829,8 @@ impl RegistrarTask {
         self.publish();
     }
 
-    /// Logs the start of a follower if that is the channel's role. Publish the table first, because
-    /// scripts wait for this line and then query the status at once.
+    /// Logs that this orderer has started to follow the channel, if it has. Publish the new role
+    /// first, because scripts wait for this line and then query the status at once.
     fn log_if_follower(&self, name: &str) {
         let role = self.entries.get(name).map(|entry| &entry.role);
         if matches!(role, Some(ChannelRole::Follower(_))) {
@@ -841,7 +849,8 @@ impl RegistrarTask {
         RoleEpoch(self.last_epoch)
     }
 
-    /// Publishes the current roles to the shared table and to the participation metrics.
+    /// Publishes this orderer's current role in each channel to request handlers and to the
+    /// metrics.
     pub(super) fn publish(&self) {
         let roles = self.entries.iter();
         let table = ChannelTable {
@@ -876,7 +885,7 @@ enum StartedRole {
     Follower(BlockStore, Arc<ChannelConfig>, Option<String>),
 }
 
-/// Logs why a channel cannot be served, and returns its role.
+/// Logs why a channel cannot be served, and returns the state that marks it as failed.
 fn failed_to_start(name: &str, error: &ChannelError) -> ChannelRole {
     let reason = error_chain(error);
     error!(target: LOG, channel = %name, "Channel {name} cannot be served: {reason}");

@@ -1,4 +1,4 @@
-//! Detects that an inactive channel has added this orderer as a consenter.
+//! Detects that this orderer was added as a consenter to a channel that it does not serve.
 //!
 //! With a system channel, an orderer does not follow the channels of which it is not a consenter,
 //! so it would not see the change. The tracker therefore polls the other orderers.
@@ -19,15 +19,17 @@ use crate::api::deliver::Channel as _;
 
 const LOG: &str = "orderer.common.onboarding";
 
-/// The delay before the first poll, and the minimum interval between polls.
+/// The delay before this orderer first asks the others whether it was added to a channel, and the
+/// minimum interval between such polls.
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The poll interval is the time since the set of tracked channels last changed, divided by this
-/// value. A recently added channel is thus polled more often than one that has been inactive for
-/// hours.
+/// The orderer polls the channels that it does not serve to learn whether it was added. The
+/// interval is the time since that set of channels last changed, divided by this value. A recently
+/// added channel is thus polled more often than one that has been inactive for hours.
 const POLL_INTERVAL_DIVISOR: u32 = 10;
 
-/// Polls the inactive channels for as long as there is a system channel.
+/// Polls other orderers to learn whether this one was added to a channel that it does not serve.
+/// Runs for as long as there is a system channel.
 pub(super) struct Tracker {
     pub(super) context: Arc<RegistrarContext>,
     pub(super) table: Arc<ArcSwap<ChannelTable>>,
@@ -88,7 +90,8 @@ impl Tracker {
     }
 }
 
-/// Returns the poll interval after the tracked channels have been unchanged for `unchanged_for`.
+/// Returns the interval between checks whether this orderer was added to a channel, after the set
+/// of channels to check has been unchanged for `unchanged_for`.
 fn poll_interval(unchanged_for: Duration, max_interval: Duration) -> Duration {
     (unchanged_for / POLL_INTERVAL_DIVISOR)
         .max(MIN_POLL_INTERVAL)

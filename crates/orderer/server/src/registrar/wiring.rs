@@ -1,5 +1,5 @@
-//! Implements the channel driver's traits with the process-wide cluster transport and block
-//! pullers.
+//! Connects each channel to the orderer's shared services for messaging other consenters and for
+//! pulling blocks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -44,8 +44,9 @@ impl Storage {
     }
 }
 
-/// Saves the system channel's block from `General.BootstrapFile` as a join block, where the
-/// registrar will find it. Does nothing if the orderer already has channels or join blocks.
+/// Saves the system channel's block from `General.BootstrapFile` as if the channel had been joined
+/// with it, so that startup opens the channel. Does nothing if the orderer already has channels or
+/// join blocks.
 fn bootstrap(general: &config::General, ledgers: &Ledgers) -> Result<(), OrdererError> {
     if general.bootstrap_method != BootstrapMethod::File {
         return Ok(());

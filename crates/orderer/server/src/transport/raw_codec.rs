@@ -52,8 +52,8 @@ impl Decoder for RawCodec {
     }
 }
 
-/// The smallest piece that is worth its own system call, in bytes. Shorter pieces that are already
-/// available are concatenated.
+/// The smallest piece of an outgoing gRPC message that is worth its own system call, in bytes.
+/// Shorter pieces that are already available are concatenated.
 const CHUNK_BYTES: usize = 48 * 1024;
 
 /// Builds the body of a gRPC call from messages that are each given in pieces. The body fails at

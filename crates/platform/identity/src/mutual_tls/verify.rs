@@ -35,29 +35,30 @@ pub(super) enum PeerCertificateError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServerNameError {
-    /// The expected name is neither a DNS name nor an IP address.
+    /// The expected TLS server name is neither a DNS name nor an IP address.
     #[error("{0}: {1}")]
     InvalidHost(String, #[source] InvalidDnsNameError),
-    /// An IP address is expected, but the certificate lists none.
+    /// The server is addressed by IP address, but its certificate lists no IP addresses.
     #[error("x509: cannot validate certificate for {0} because it doesn't contain any IP SANs")]
     NoIpAddresses(IpAddr),
-    /// The certificate has no subject alternative name extension.
+    /// The server's certificate has no subject alternative name extension to match the host name.
     #[error("x509: certificate relies on legacy Common Name field, use SANs instead")]
     CommonNameOnly,
-    /// A DNS name is expected, but the subject alternative names include none.
+    /// The server is addressed by DNS name, but its certificate lists no DNS names.
     #[error("x509: certificate is not valid for any names, but wanted to match {0}")]
     NoDnsNames(String),
     /// None of the certificate's subject alternative names matches the expected server name.
     #[error("x509: certificate is valid for {}, not {expected}", .listed.join(", "))]
     Mismatch {
-        /// The certificate's DNS names or its IP addresses, whichever kind was expected.
+        /// The DNS names that the server's certificate lists, or its IP addresses if the server is
+        /// addressed by IP address.
         listed: Vec<String>,
         /// The expected DNS name or IP address.
         expected: String,
     },
 }
 
-/// The purpose for which a peer presents its certificate.
+/// Whether a peer presents its certificate as a TLS client or as a TLS server.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Purpose<'a> {
     /// The peer authenticates as a TLS client.

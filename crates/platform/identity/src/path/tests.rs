@@ -38,7 +38,8 @@ struct TestCert {
     role: Option<CertRole>,
     path_length: Option<u8>,
     permitted: Option<X500Name>,
-    /// An excluded name subtree, used instead of `permitted`.
+    /// A name subtree that the CA certificate's name constraints exclude, used instead of
+    /// `permitted`.
     excluded: Option<X500Name>,
     validity: Validity,
 }

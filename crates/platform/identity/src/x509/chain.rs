@@ -73,10 +73,10 @@ impl FromIterator<Certificate> for Pool {
     }
 }
 
-/// The extended key usage that a chain must allow for its leaf certificate.
+/// The extended key usage that a certificate chain must allow for its leaf certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExtendedUsage {
-    /// No particular usage is required.
+    /// The certificate chain need not allow any particular extended key usage.
     Any,
     /// TLS server authentication. This is Go's default, so MSP validation requires it too.
     Server,
@@ -84,7 +84,7 @@ pub enum ExtendedUsage {
     Client,
 }
 
-/// The certificate pools and the rules for building chains.
+/// The trusted roots, intermediates, time and key usage against which a certificate is validated.
 #[derive(Debug, Clone, Copy)]
 pub struct ChainOptions<'a> {
     /// The trusted root certificates.
@@ -132,7 +132,7 @@ struct ChainSearch<'a> {
 }
 
 impl ChainSearch<'_> {
-    /// Returns all valid chains that start with `partial_chain`.
+    /// Returns all valid certificate chains to a trusted root that start with `partial_chain`.
     fn extend(
         &mut self,
         partial_chain: &[Certificate],
@@ -217,7 +217,8 @@ enum ChainPosition {
     Root,
 }
 
-/// Checks that a certificate is valid at `position` when it is appended to `partial_chain`.
+/// Checks that a certificate is valid as the next one after `partial_chain`, where `position` says
+/// whether it is the leaf, an intermediate or the root.
 fn check_in_chain(
     certificate: &Certificate,
     position: ChainPosition,

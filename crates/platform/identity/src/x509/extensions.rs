@@ -8,8 +8,8 @@ use super::reader::{
     unsigned,
 };
 
-/// The object identifier prefix `2.5.29` of the standard extensions. The constants after it are the
-/// last arc of each.
+/// The object identifier prefix `2.5.29` of the standard X.509 extensions. The following constants
+/// give the last number of each extension's identifier.
 const EXTENSION_PREFIX: &[u8] = &[0x55, 0x1d];
 const SUBJECT_KEY_ID: u8 = 14;
 const KEY_USAGE: u8 = 15;

@@ -110,7 +110,7 @@ impl Curve {
     }
 
     /// Returns the curve order minus `number`, or `None` if `number` is not less than the order.
-    /// `number` must be as wide as the order.
+    /// `number` must have as many bytes as the order.
     fn complement(self, number: &[u8]) -> Option<Vec<u8>> {
         let order = self.order();
         debug_assert_eq!(number.len(), order.len());
@@ -128,8 +128,8 @@ impl Curve {
         Some(out)
     }
 
-    /// Returns whether S exceeds half the curve order. This includes invalid values above the
-    /// order.
+    /// Returns whether the S value of an ECDSA signature exceeds half the curve order. This
+    /// includes invalid values above the order.
     fn is_high(self, s: &[u8]) -> bool {
         let half: &[u8] = match self {
             Self::P256 => const { &halved(P256_ORDER) },
@@ -380,13 +380,14 @@ impl fmt::Debug for PublicKey {
 struct EcdsaScalars<'a> {
     r: &'a [u8],
     s: &'a [u8],
-    /// The original encoding, if it has no trailing bytes and is therefore canonical.
+    /// The signature's original DER encoding, if it has no trailing bytes and is therefore
+    /// canonical.
     canonical_der: Option<&'a [u8]>,
 }
 
 impl<'a> EcdsaScalars<'a> {
-    /// Parses R and S as Go's `asn1.Unmarshal` does, ignoring trailing bytes inside and after the
-    /// sequence.
+    /// Parses the R and S values of an ECDSA signature as Go's `asn1.Unmarshal` does, ignoring
+    /// trailing bytes inside and after the sequence.
     fn read(signature: &'a [u8]) -> Result<Self, X509Error> {
         let malformed = X509Error::MalformedSignature("failed unmashalling signature");
         let mut outer = Reader::new(signature);

@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use super::Report;
 use crate::hocon::{Environment, Kind, MAX_DEPTH, Object, Origin, Value, parse_str};
 
-/// The prefixes that mark an environment variable as an override. A prefix is case-insensitive and
-/// is followed by `_` or `.`.
+/// The prefixes that mark an environment variable as a configuration override. A prefix is
+/// case-insensitive and is followed by `_` or `.`.
 const PREFIXES: [&str; 2] = ["corda", "quorate"];
 
-/// A quoted dotted key with more parts than this is not split.
+/// The maximum number of parts of a quoted configuration key, such as `"dataSource.url"`, that is
+/// split at its dots into nested objects. A longer key is left whole.
 const MAX_KEY_PARTS: usize = 8;
 
 /// Applies environment variables as overrides to a configuration tree.
@@ -139,7 +140,7 @@ fn set_path(node: &mut Value, keys: &[&str], value: Value, origin: &Origin, repo
     }
 }
 
-/// Sets the origin of `value` and of all nested values to `origin`.
+/// Sets the source location of the configuration `value` and of all nested values to `origin`.
 fn set_origin(value: &mut Value, origin: &Origin) {
     value.origin = origin.clone();
     let set = |nested: &mut Value| set_origin(nested, origin);

@@ -1,6 +1,7 @@
 //! "Did you mean" suggestions for misspelt configuration keys.
 
-/// Keys with more characters than this get no suggestion, because they are unlikely to be typos.
+/// The maximum length of an unknown configuration key that gets a "did you mean" suggestion. Longer
+/// keys are unlikely to be typos.
 const MAX_COMPARED_CHARS: usize = 64;
 
 /// Returns the known name that is most similar to `input`, or `None` if no name is close.

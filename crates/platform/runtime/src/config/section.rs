@@ -47,8 +47,9 @@ impl<'a> Section<'a> {
         }
     }
 
-    /// Returns a section for `value`, which was parsed from the file that `key` names. Keys of the
-    /// new section are reported as children of `key`. Without a value, the section is absent.
+    /// Returns a configuration section for a `value` that the caller supplies, such as the parsed
+    /// content of a file that `key` names. Keys of the new section are reported as children of
+    /// `key`. Without a value, the section is absent.
     pub fn external_section<'b>(
         &self,
         key: &str,
@@ -70,8 +71,8 @@ impl<'a> Section<'a> {
         self.value(key).is_some()
     }
 
-    /// Returns the undecoded value of `key` and marks the key as known. Nested keys are not
-    /// checked.
+    /// Returns the undecoded value of `key` and exempts the key and its nested keys from being
+    /// reported as unknown configuration keys.
     pub fn value(&self, key: &str) -> Option<&'a Value> {
         self.known.borrow_mut().insert(key.to_owned());
         let (_, value) = self.member(key)?;
@@ -89,7 +90,8 @@ impl<'a> Section<'a> {
         })
     }
 
-    /// Returns the keys that are set but that no getter has read so far, with their values, sorted.
+    /// Returns this section's keys that are set but that no getter has read so far, with their
+    /// values, sorted.
     pub fn unknown_members(&self) -> impl Iterator<Item = (&'a String, &'a Value)> + use<'a> {
         let known = self.known.borrow();
         let used: BTreeSet<&String> = known
@@ -126,13 +128,13 @@ impl<'a> Section<'a> {
         }
     }
 
-    /// Reports an error about `key`.
+    /// Records a configuration error about `key` of this section, with the key's source location.
     pub fn report_problem(&self, key: &str, reason: impl Into<String>) {
         self.report
             .add_problem(self.origin(key), self.full_key(key), reason);
     }
 
-    /// Reports a warning about `key`.
+    /// Records a configuration warning about `key` of this section, with the key's source location.
     pub fn report_warning(&self, key: &str, reason: impl Into<String>) {
         self.report
             .add_warning(self.origin(key), self.full_key(key), reason);
@@ -163,15 +165,16 @@ impl<'a> Section<'a> {
         }
     }
 
-    /// Records the effective value of a key that the caller decoded itself.
+    /// Records the value of a key that the caller decoded itself, for the listing of the
+    /// configuration in effect.
     pub fn record_setting(&self, key: &str, display_value: impl Into<String>) {
         let origin = self.value(key).map(|value| value.origin.clone());
         self.report
             .add_setting(self.full_key(key), display_value, origin);
     }
 
-    /// Returns the text of `key` without recording it as an effective value. Use this for values
-    /// that need custom formatting when displayed.
+    /// Returns the text of `key` without adding it to the listing of the configuration in effect.
+    /// Use this for values that need custom formatting when displayed.
     pub fn raw_text(&self, key: &str) -> Option<&'a str> {
         let value = self.value(key)?;
         if value.text().is_none() {
@@ -245,7 +248,7 @@ impl<'a> Section<'a> {
     }
 
     /// Returns the value of `key` as a boolean, or `default`. Quoted values are accepted, because
-    /// generated files contain them.
+    /// generated configuration files contain them.
     pub fn boolean_or(&self, key: &str, default: bool) -> bool {
         let value = self.raw_text(key).and_then(|text| {
             let decoded = match text.to_ascii_lowercase().as_str() {
@@ -376,7 +379,8 @@ impl<'a> Section<'a> {
         items.iter().enumerate().map(indexed_section).collect()
     }
 
-    /// Finishes decoding this section and reports the keys that were never requested as unknown.
+    /// Finishes decoding this configuration section and reports the keys that were never requested
+    /// as unknown.
     ///
     /// Dropping the section has the same effect, so keep it alive until all its keys have been
     /// read.
@@ -407,7 +411,8 @@ impl<'a> Section<'a> {
     }
 
     fn unknown_key_message(&self, key: &str) -> String {
-        /// An unknown-key error without a suggestion lists the known keys if at most this many.
+        /// The maximum number of valid keys that the error for an unknown configuration key lists
+        /// when it has no similar key to suggest. With more valid keys, none are listed.
         const MAX_LISTED_KEYS: usize = 12;
         if let Some(suggestion) = self.similar_key(key) {
             return format!("is not a known key; did you mean `{suggestion}`?");
@@ -423,7 +428,8 @@ impl<'a> Section<'a> {
         }
     }
 
-    /// Records a decoded value as the effective one, or reports why decoding failed.
+    /// Records a key's decoded value for the listing of the configuration in effect, or reports why
+    /// decoding it failed.
     fn record<T: fmt::Display>(
         &self,
         key: &str,

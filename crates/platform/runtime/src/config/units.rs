@@ -5,7 +5,7 @@ use std::time::Duration;
 /// The error returned when a string is not a valid duration or size.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum UnitError {
-    /// The number is missing, negative, not decimal or too large.
+    /// The number in a duration or size is missing, negative, not decimal or too large.
     #[error("expected a non-negative number such as 20000, 2.5 or 1e3")]
     Number,
     /// The unit of a duration is unknown.

@@ -21,8 +21,8 @@ const ARRAY_ELEMENT: &str = "\0";
 /// Parser state that is shared between a configuration file and the files it includes.
 #[derive(Default)]
 struct SharedState {
-    /// The most recent sequence number. Sequence numbers order assignments as they were read,
-    /// across all files.
+    /// The counter that numbers HOCON assignments in reading order, across all included files.
+    /// Holds the number used last.
     sequence: u64,
     includes: usize,
     missing: MissingVariables,
@@ -36,16 +36,16 @@ pub(super) struct Parser<'a> {
     source: Arc<str>,
     dir: Option<PathBuf>,
     environment: &'a Environment,
-    /// The key path at which this file was included. Substitutions in the file are looked up
-    /// relative to this path first.
+    /// The path of the HOCON object that contains the `include` directive for the file being
+    /// parsed. Substitutions in the file are looked up relative to this path first.
     base: Rc<[String]>,
-    /// The key path of the value being parsed.
+    /// The key path of the HOCON value being parsed.
     path: Vec<String>,
     include_depth: usize,
     shared: SharedState,
 }
 
-/// The token that terminates an object literal.
+/// The token that ends the HOCON object being parsed.
 #[derive(Clone, Copy, PartialEq)]
 enum ObjectEnd {
     Brace,
@@ -160,7 +160,8 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Parses `key = value` and its variants. Returns whether the value ended with `}`.
+    /// Parses one HOCON object member, such as `key = value`. Returns whether the value ended with
+    /// `}`.
     fn parse_member(&mut self, slot: &mut Slot) -> Result<bool, Error> {
         let origin = self.current_origin();
         let keys = self.parse_key()?;
@@ -215,8 +216,8 @@ impl<'a> Parser<'a> {
         })
     }
 
-    /// Parses names separated by dots. Quoted parts are taken literally. Whitespace inside a name
-    /// is kept, and whitespace around it is dropped.
+    /// Parses a HOCON key path: names separated by dots. Quoted parts are taken literally.
+    /// Whitespace inside a name is kept, and whitespace around it is dropped.
     fn parse_dotted_path(
         &mut self,
         description: &str,
@@ -277,8 +278,8 @@ impl<'a> Parser<'a> {
         Ok(names)
     }
 
-    /// Parses a value, which may be a concatenation of several pieces on one line. Returns the
-    /// value and whether it ended with an object's `}`, or `None` if there is no value.
+    /// Parses a HOCON value, which may be a concatenation of several pieces on one line. Returns
+    /// the value and whether it ended with an object's `}`, or `None` if there is no value.
     fn parse_value(&mut self) -> Result<Option<(Expression, bool)>, Error> {
         let origin = self.current_origin();
         let mut pieces: Vec<Piece> = Vec::new();

@@ -20,25 +20,26 @@ pub(super) enum Expression {
     Array(Vec<Expression>, Origin),
     Object(Box<Slot>),
     Substitution(Substitution),
-    /// Adjacent strings, lists or objects that are concatenated.
+    /// Adjacent strings, lists or objects in one HOCON value, which are concatenated.
     Concatenation(Vec<Piece>, Origin),
 }
 
 pub(super) enum Piece {
     Value(Expression),
-    /// The whitespace between two pieces. It is kept only if the concatenation yields a string.
+    /// The whitespace between two parts of a HOCON concatenation. It is kept only if the
+    /// concatenation yields a string.
     Whitespace(String),
 }
 
 pub(super) struct Substitution {
     pub(super) path: Vec<String>,
-    /// The key path at which the containing file was included. The substitution is looked up
-    /// relative to this path first.
+    /// The path of the HOCON object into which the substitution's file was included. The `${...}`
+    /// substitution is looked up relative to this path first.
     pub(super) base: Rc<[String]>,
     /// The path of the key whose value contains this substitution.
     pub(super) key_path: Rc<[String]>,
-    /// The substitution's position in reading order. Assignments with higher sequence numbers come
-    /// after it.
+    /// The position of the `${...}` substitution in the order in which the configuration is read.
+    /// Assignments with higher sequence numbers come after it.
     pub(super) sequence: u64,
     pub(super) optional: bool,
     pub(super) origin: Origin,
@@ -54,10 +55,11 @@ pub(super) struct Assignment {
 pub(super) struct Slot {
     path: Rc<[String]>,
     origin: Origin,
-    /// The sequence numbers, in ascending order, at which an object literal or a dotted key made
-    /// this slot an object.
+    /// The positions in reading order, ascending, at which an object literal or a dotted key made
+    /// this HOCON key's value an object.
     object_marks: Vec<u64>,
-    /// All assignments other than object literals, in ascending order of sequence number.
+    /// All assignments to this HOCON key other than object literals, in the order in which they
+    /// were read.
     history: Vec<Assignment>,
     members: BTreeMap<String, Slot>,
 }
@@ -77,7 +79,7 @@ impl Slot {
         self.object_marks.push(sequence);
     }
 
-    /// Records an assignment to the nested member at the path `keys`.
+    /// Records a HOCON assignment to the key at the path `keys` below this key.
     pub(super) fn assign(&mut self, keys: &[String], assignment: Assignment) {
         let Some((key, rest)) = keys.split_first() else {
             match assignment.value {
@@ -95,7 +97,7 @@ impl Slot {
         member.assign(rest, assignment);
     }
 
-    /// Merges a slot that was parsed later into this slot.
+    /// Adds the assignments in `later`, which were parsed afterwards, to those of this HOCON key.
     pub(super) fn merge(&mut self, later: Slot) {
         if self.object_marks.is_empty() && self.history.is_empty() && self.members.is_empty() {
             *self = later;
@@ -128,8 +130,8 @@ impl Slot {
 }
 
 impl Assignment {
-    /// Returns the first sequence number that this assignment covers. An object's members have
-    /// lower numbers than the assignment of the object itself.
+    /// Returns the position in reading order at which this HOCON assignment starts. An object's
+    /// members are numbered before the assignment of the object itself.
     fn first_sequence(&self) -> u64 {
         match &self.value {
             Expression::Object(slot) => slot.object_marks.first().copied().unwrap_or(self.sequence),
@@ -138,13 +140,13 @@ impl Assignment {
     }
 }
 
-/// The result of looking up a key path.
+/// The result of looking up the value of a key path in a HOCON configuration.
 #[derive(Clone)]
 enum Lookup {
-    /// Nothing was assigned to the path.
+    /// The configuration assigns no value to the key path.
     Absent,
-    /// A parent of the path was set to a non-object value, which hides earlier assignments to the
-    /// path.
+    /// A parent of the key path was set to a non-object value, which hides earlier assignments to
+    /// the path.
     Hidden,
     Present(Value),
 }
@@ -171,7 +173,7 @@ impl Lookup {
     }
 }
 
-/// A sequence limit that includes every assignment.
+/// The upper bound on reading-order positions with which a lookup considers every HOCON assignment.
 const NO_LIMIT: u64 = u64::MAX;
 
 pub(super) fn resolve(
@@ -198,7 +200,7 @@ pub(super) fn resolve(
     Ok(result?.value().unwrap_or_else(empty))
 }
 
-/// A key path and an exclusive upper limit on the sequence numbers of the assignments to consider.
+/// A HOCON lookup: the key path, and the position in reading order before which assignments count.
 type Query = (Vec<String>, u64);
 
 struct Resolver<'a> {
@@ -212,8 +214,8 @@ struct Resolver<'a> {
 }
 
 impl<'a> Resolver<'a> {
-    /// Resolves the value at the path `rest` below `slot`, using the assignments with sequence
-    /// numbers strictly between `after` and `before`.
+    /// Resolves the HOCON value at the key path `rest` below `slot`, using only the assignments
+    /// whose position in reading order is strictly between `after` and `before`.
     fn value(
         &mut self,
         slot: &'a Slot,
@@ -260,8 +262,8 @@ impl<'a> Resolver<'a> {
         Ok(found)
     }
 
-    /// Merges into `found` the member assignments with sequence numbers strictly between `after`
-    /// and `before`.
+    /// Merges into `found` the assignments to a HOCON object's members whose position in reading
+    /// order is strictly between `after` and `before`.
     fn overlay_members(
         &mut self,
         slot: &'a Slot,
@@ -452,8 +454,8 @@ impl<'a> Resolver<'a> {
         Ok(list)
     }
 
-    /// Increments the recursion depth and checks its limit. The caller decrements the depth on
-    /// success. An error aborts the whole resolution.
+    /// Increments the recursion depth of HOCON substitution resolution and checks its limit. The
+    /// caller decrements the depth on success. An error aborts the whole resolution.
     fn enter(&mut self, origin: &Origin) -> Result<(), Error> {
         self.depth += 1;
         if self.depth > MAX_RESOLUTION_DEPTH {
@@ -491,7 +493,7 @@ fn concatenation_error(value: &Value) -> Error {
     Error::new(&value.origin, reason)
 }
 
-/// Looks up the path `rest` inside an assigned value.
+/// Looks up the key path `rest` inside an already resolved HOCON value.
 fn descend(mut value: Value, rest: &[String]) -> Lookup {
     for key in rest {
         match value.kind {

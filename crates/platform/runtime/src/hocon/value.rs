@@ -17,7 +17,8 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// Creates an origin that refers to a whole file, without a line or column.
+    /// Creates a source location that refers to a whole configuration file, without a line or
+    /// column.
     pub fn file(source: Arc<str>) -> Self {
         Self {
             source,
@@ -26,12 +27,12 @@ impl Origin {
         }
     }
 
-    /// Creates an origin that refers to the environment variable `name`.
+    /// Creates the source location of a configuration value set by the environment variable `name`.
     pub fn environment(name: &str) -> Self {
         Self::file(Arc::from(format!("{ENVIRONMENT_PREFIX}{name}")))
     }
 
-    /// Returns the name of the environment variable that this origin refers to, if any.
+    /// Returns the name of the environment variable that set the configuration value, if one did.
     pub fn environment_variable(&self) -> Option<&str> {
         let name = self.source.strip_prefix(ENVIRONMENT_PREFIX);
         name.filter(|_| self.line == 0)
@@ -140,8 +141,8 @@ impl Value {
         }
     }
 
-    /// Merges `other` over this value. Two objects are merged recursively. In all other cases,
-    /// `other` replaces this value.
+    /// Merges `other` over this configuration value. Two objects are merged recursively. In all
+    /// other cases, `other` replaces this value.
     pub(crate) fn merged_with(self, other: Value) -> Value {
         match (self.kind, other.kind) {
             (Kind::Object(mut base), Kind::Object(overrides)) => {
@@ -158,8 +159,8 @@ impl Value {
         }
     }
 
-    /// Returns the cost of copying this value: the number of nested values plus the length of their
-    /// keys and text.
+    /// Returns the cost of copying this value, which counts towards the work limit for HOCON
+    /// substitutions: the number of nested values plus the length of their keys and text.
     pub(super) fn weight(&self) -> usize {
         1 + match &self.kind {
             Kind::Null | Kind::Boolean(_) => 0,

@@ -96,8 +96,8 @@ impl Visit for Line {
     }
 }
 
-/// Escapes control characters, so that each event stays on one line even if it contains text from a
-/// peer.
+/// Escapes control characters, so that each log event stays on one line even if it contains text
+/// from a peer.
 pub(super) struct EscapingWriter<'a>(pub(super) &'a mut String);
 
 impl fmt::Write for EscapingWriter<'_> {

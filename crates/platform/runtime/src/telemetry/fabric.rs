@@ -80,8 +80,8 @@ enum TimePiece {
     Hour,
     Minute,
     Second,
-    /// Fractional seconds: a dot followed by `digits` digits. If `trimmed` is set, trailing zeros
-    /// are omitted.
+    /// The fractional seconds of a log timestamp: a dot followed by `digits` digits. If `trimmed`
+    /// is set, trailing zeros are omitted.
     Fraction {
         digits: usize,
         trimmed: bool,
@@ -310,7 +310,7 @@ impl Column {
 /// The process-wide sequence number of log lines. Gaps in the output reveal missing lines.
 static LINE_COUNTER: AtomicU64 = AtomicU64::new(0);
 
-/// Writes events in Fabric's layout.
+/// Formats log events as lines in the layout of Fabric's logs.
 pub(super) struct FabricFormatter(pub(super) FabricFormat);
 
 impl<S, N> FormatEvent<S, N> for FabricFormatter
@@ -383,7 +383,7 @@ where
     }
 }
 
-/// Formats span fields in logfmt, in the same way as event fields.
+/// Formats the fields of `tracing` spans as `key=value` pairs (logfmt), like those of log events.
 pub(super) struct LogfmtFields;
 
 impl<'writer> FormatFields<'writer> for LogfmtFields {

@@ -29,7 +29,8 @@ pub(super) fn logger(target: &str) -> Cow<'_, str> {
 pub(super) struct LevelFilterLayer {
     pub(super) default: LevelFilter,
     pub(super) loggers: BTreeMap<String, LevelFilter>,
-    /// Levels that apply only to the named logger and not to its descendants.
+    /// Log levels that apply only to the named logger, and not to loggers below it in the dotted
+    /// hierarchy.
     pub(super) exact: BTreeMap<String, LevelFilter>,
     /// The top-level logger names (up to the first dot) of all components that have tried to log.
     pub(super) seen_components: Arc<Mutex<BTreeSet<String>>>,
@@ -57,8 +58,8 @@ impl LevelFilterLayer {
         }
     }
 
-    /// Returns the configured loggers whose top-level name matches no component that has tried to
-    /// log.
+    /// Returns the configured logger names that may be misspelt: their part before the first dot
+    /// matches no component that has tried to log.
     pub(super) fn unmatched_loggers(&self) -> Vec<String> {
         let seen_components = lock(&self.seen_components);
         let loggers = self.loggers.keys();

@@ -46,7 +46,7 @@ impl RollingFile {
     }
 }
 
-/// Each call of `write` must pass whole lines, as `tracing-subscriber` does.
+/// Each call of `write` must pass whole log lines, as `tracing-subscriber` does.
 impl Write for &RollingFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.write_line(bytes)?;

@@ -21,13 +21,13 @@ const MAX_SPEC_BYTES: usize = 8 * 1024;
 pub enum Level {
     /// Disables logging.
     Off,
-    /// Failures that need an operator's attention.
+    /// The log level for failures that need an operator's attention.
     Error,
-    /// Unexpected conditions that may indicate a problem.
+    /// The log level for unexpected conditions that may indicate a problem.
     Warn,
-    /// Normal events of interest to operators.
+    /// The log level for normal events of interest to operators.
     Info,
-    /// Diagnostic details for developers.
+    /// The log level for diagnostic details that developers need.
     Debug,
     /// The most verbose level, which logs everything.
     Trace,
@@ -98,9 +98,10 @@ impl SpecError {
 pub struct LogSpec {
     default: Level,
     loggers: BTreeMap<String, Level>,
-    /// Levels that apply only to the named logger and not to its descendants.
+    /// Log levels that apply only to the named logger, and not to loggers below it in the dotted
+    /// hierarchy.
     exact: BTreeMap<String, Level>,
-    /// Fabric's canonical text of the specification. If set, `Display` prints it instead of
+    /// Fabric's canonical text of the logging specification. If set, `Display` prints it instead of
     /// formatting the other fields.
     canonical: Option<String>,
 }
@@ -112,7 +113,7 @@ impl Default for LogSpec {
 }
 
 impl LogSpec {
-    /// Creates a specification with the same level for all loggers.
+    /// Creates a logging specification with the same level for all loggers.
     pub fn level(level: Level) -> Self {
         Self {
             default: level,
@@ -122,8 +123,8 @@ impl LogSpec {
         }
     }
 
-    /// Parses a specification exactly as Fabric does, with Fabric's level names, logger name rules,
-    /// error messages and canonical form.
+    /// Parses a logging specification exactly as Fabric does, with Fabric's level names, logger
+    /// name rules, error messages and canonical form.
     ///
     /// A trailing dot selects only the named logger and not its descendants. `payload` logs
     /// everything. `dpanic`, `panic` and `fatal` log errors, because Quorate has no higher

@@ -200,7 +200,7 @@ async fn try_order(cluster: &LocalOrderers, message: &RawEnvelope) -> bool {
         let mut responses = client.broadcast(requests).await?;
         match responses.message().await? {
             Some(response) if response.status() == Status::Success => Ok(()),
-            _ => bail!("the orderer did not accept the message"),
+            _ => bail!("the orderer did not accept the benchmark's Broadcast message"),
         }
     };
     matches!(timeout(CATCH_UP_TIMEOUT, exchange).await, Ok(Ok(())))

@@ -22,10 +22,10 @@ use crate::registry::{Body, BodyError, panic_text};
 use crate::session::SessionTable;
 use crate::state::{FlowState, SharedState};
 
-/// The approximate memory used by a flow body in addition to its journalled replies, in bytes.
+/// The approximate bytes of memory that a loaded flow uses besides its recorded operation results.
 const BODY_OVERHEAD_BYTES: usize = 2_048;
 
-/// The result of running a flow body.
+/// The result of running a flow's async function until it suspends or finishes.
 pub(super) enum Polled {
     Suspended,
     Finished(Result<String, FlowError>),
@@ -39,13 +39,13 @@ enum Residency {
     Loaded {
         state: SharedState,
         future: Body,
-        /// The share of the memory budget that the body holds while suspended.
+        /// The share of the memory budget that the suspended flow holds while it stays in memory.
         permit: Option<Permit>,
     },
     Unloaded {
         mailboxes: Mailboxes,
-        /// Set if the body was evicted because the memory budget was exhausted. Describes the event
-        /// that the flow is waiting for, which triggers a reload.
+        /// Set if the suspended flow was dropped from memory because the budget was exhausted.
+        /// Describes the event that the flow is waiting for, which triggers a reload.
         evicted_wait: Option<String>,
     },
 }
@@ -66,7 +66,7 @@ impl FlowBody {
         matches!(&self.0, Residency::Unloaded { evicted_wait, .. } if evicted_wait.is_some())
     }
 
-    /// Locks and returns the flow's `FlowState`, or `None` if the body is not in memory.
+    /// Locks and returns the flow's `FlowState`, or `None` if the flow is not in memory.
     pub(super) fn state(&self) -> Option<MutexGuard<'_, FlowState>> {
         match &self.0 {
             Residency::Loaded { state, .. } => Some(state.lock()),
@@ -89,7 +89,7 @@ impl FlowBody {
         }
     }
 
-    /// Creates a body that first replays the journal entries in `replay`.
+    /// Creates the flow's future, which first replays the operation results in `replay`.
     pub(super) fn load(
         &mut self,
         flow: FlowId,
@@ -115,7 +115,7 @@ impl FlowBody {
         Ok(())
     }
 
-    /// Drops the body and its uncommitted step, but keeps its pending messages.
+    /// Drops the flow's future and its uncommitted changes, but keeps its pending messages.
     pub(super) fn unload(&mut self) {
         let mut mailboxes = self.with_mailboxes(mem::take);
         if self.is_loaded() {
@@ -124,7 +124,7 @@ impl FlowBody {
         *self = Self::unloaded(mailboxes);
     }
 
-    /// Runs the body until it suspends or finishes. Returns `None` if the body is not loaded.
+    /// Runs the flow until it suspends or finishes. Returns `None` if it is not in memory.
     pub(super) fn poll(&mut self, now: Timestamp) -> Option<Polled> {
         let Residency::Loaded { state, future, .. } = &mut self.0 else {
             return None;
@@ -149,8 +149,8 @@ impl FlowBody {
         })
     }
 
-    /// Charges a suspended body to the share of `party` in the memory budget, or evicts the body if
-    /// it does not fit.
+    /// Charges a suspended flow's memory to the budget share of `party`, or drops the flow from
+    /// memory if it does not fit.
     pub(super) fn reserve_memory_or_evict(
         &mut self,
         budget: &Quota,

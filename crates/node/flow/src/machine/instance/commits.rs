@@ -8,34 +8,35 @@ use crate::commit::{Checkpoint, FlowStatus, StepCommit};
 use crate::header::{FlowHeader, HospitalRecord, SessionEndpoint};
 use crate::ids::SessionId;
 
-/// The last committed header of a flow. A header that cannot be decoded is preserved as raw bytes.
+/// The header (sessions, deadline, etc.) of a flow's last checkpoint. A header that cannot be
+/// decoded is preserved as raw bytes.
 pub(super) enum DurableHeader {
     Decoded(Box<FlowHeader>),
     Unreadable {
         bytes: Vec<u8>,
-        /// The sessions that the flow could have opened, at most one per journal entry.
+        /// The sessions that the flow could have opened, at most one per recorded operation.
         sessions: Vec<SessionId>,
     },
 }
 
-/// What a flow does once its commit is durable.
+/// What a flow does next once its checkpoint has been committed to the database.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum AfterCommit {
-    /// Wait for a message or a timer.
+    /// After the commit, the flow waits for a message or a timer.
     Wait,
-    /// Send the pending request to the host.
+    /// After the commit, the node performs the flow's pending request, such as signing.
     Execute,
-    /// Continue running the flow body.
+    /// After the commit, the flow's code continues to run.
     Continue,
-    /// Leave the machine, because the flow has finished.
+    /// After the commit, the flow is removed from memory, because it has finished.
     End,
-    /// Do nothing, because the flow was paused or hospitalised.
+    /// After the commit, the flow does not run, because it was paused or hospitalised.
     StayStopped,
 }
 
 struct PendingCommit {
     after: AfterCommit,
-    /// The new header, unless the commit keeps the current one.
+    /// The flow's new checkpoint header, unless the commit keeps the current one.
     header: Option<Box<FlowHeader>>,
     new_entries: usize,
 }
@@ -46,14 +47,14 @@ pub(super) struct Commits {
     /// The status written by the flow's last commit.
     status: FlowStatus,
     header: DurableHeader,
-    /// The number of journal entries that are durable.
+    /// The number of the flow's operation results (journal entries) that are in the database.
     entries: usize,
     journal_bytes: usize,
     /// True if the stored checkpoint is corrupt. Only the commit that ends the flow may overwrite
     /// it.
     read_only: bool,
     pending: Option<PendingCommit>,
-    /// An operator command that arrived during a commit and is applied after it.
+    /// A kill, pause or retry command that waits for the flow's commit to complete.
     deferred: Option<Command>,
 }
 
@@ -95,12 +96,12 @@ impl Commits {
         self.pending.is_some()
     }
 
-    /// Returns the size of the journal in bytes, which approximates the memory used by the body.
+    /// Returns the size of the flow's replay journal in bytes, which estimates its memory use.
     pub(super) fn journal_bytes(&self) -> usize {
         self.journal_bytes
     }
 
-    /// Returns the durable header, unless it is unreadable.
+    /// Returns the header of the flow's last checkpoint, unless it is unreadable.
     pub(super) fn header(&self) -> Option<&FlowHeader> {
         match &self.header {
             DurableHeader::Decoded(header) => Some(header),
@@ -108,7 +109,7 @@ impl Commits {
         }
     }
 
-    /// Returns the durable sessions whose messages are routed to this flow.
+    /// Returns the sessions in the flow's last checkpoint, whose messages are routed to the flow.
     pub(super) fn endpoints(&self) -> Vec<SessionEndpoint> {
         match &self.header {
             DurableHeader::Decoded(header) => header.endpoints().collect(),
@@ -124,7 +125,7 @@ impl Commits {
         checkpoint.damage.is_none() && checkpoint.entries.len() < self.entries
     }
 
-    /// Begins the commit of a step of the flow body, and returns the encoded header.
+    /// Begins the commit of a flow's new checkpoint, and returns the checkpoint's encoded header.
     pub(super) fn begin_step(
         &mut self,
         step: &StepCommit,
@@ -136,8 +137,8 @@ impl Commits {
         self.begin(after, Some(header), step.entries.len())
     }
 
-    /// Begins the commit that pauses or hospitalises the flow, and returns the encoded header.
-    /// Returns `None` if the stored checkpoint is corrupt and must not be overwritten.
+    /// Begins the commit that pauses or hospitalises the flow, and returns the checkpoint's encoded
+    /// header. Returns `None` if the stored checkpoint is corrupt and must not be overwritten.
     pub(super) fn begin_stop(
         &mut self,
         status: FlowStatus,
@@ -154,7 +155,7 @@ impl Commits {
         Some(self.begin(AfterCommit::StayStopped, header, 0))
     }
 
-    /// Begins the commit that kills the flow, and returns the encoded header.
+    /// Begins the commit that kills the flow, and returns its checkpoint's encoded header.
     pub(super) fn begin_kill(&mut self) -> Vec<u8> {
         self.begin(AfterCommit::End, None, 0)
     }
@@ -178,7 +179,7 @@ impl Commits {
         encoded
     }
 
-    /// Records that the commit is durable. Returns `None` if no commit was in progress.
+    /// Records that the flow's commit is durable. Returns `None` if no commit was in progress.
     pub(super) fn succeed(&mut self) -> Option<AfterCommit> {
         let commit = self.pending.take()?;
         self.is_stored = true;
@@ -189,8 +190,8 @@ impl Commits {
         Some(commit.after)
     }
 
-    /// Records that the commit failed, and also returns the sessions that it would have created.
-    /// Returns `None` if no commit was in progress.
+    /// Records that the flow's commit failed, and also returns the sessions that it would have
+    /// created. Returns `None` if no commit was in progress.
     pub(super) fn fail(&mut self) -> Option<(AfterCommit, Vec<SessionEndpoint>)> {
         let commit = self.pending.take()?;
         let mut lost = Vec::new();
@@ -204,8 +205,8 @@ impl Commits {
         Some((commit.after, lost))
     }
 
-    /// Defers an operator command until the commit completes. The latest command wins, except that
-    /// a kill is never overridden.
+    /// Defers an operator command until the flow's commit completes. The latest command wins,
+    /// except that a kill is never overridden.
     pub(super) fn defer(&mut self, command: Command) {
         if self.deferred != Some(Command::Kill) {
             self.deferred = Some(command);

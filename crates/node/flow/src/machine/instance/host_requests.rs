@@ -1,4 +1,4 @@
-//! Tracks a flow's request to the host, and decides when a failed request is retried.
+//! Tracks a flow's request for the node to sign, query or similar, and decides when to retry it.
 
 use std::mem;
 
@@ -14,20 +14,20 @@ pub(super) enum RequestState {
     #[default]
     Idle,
     InFlight,
-    /// The flow body that made the request has been dropped, so the reply will be discarded.
+    /// The flow was dropped from memory after it made the request, so the reply is discarded.
     Abandoned,
 }
 
-/// What the flow does with the result of a host request.
+/// What a flow does with the result of a request that the node performed for it.
 pub(super) enum Verdict {
     Reply(Reply),
     RetryAt(Timestamp),
-    /// All attempts have failed. Holds the reason for the flow hospital.
+    /// All attempts at the flow's request failed. Holds the reason for hospitalising the flow.
     GiveUp(String),
 }
 
-/// The host requests of one flow. At most one is outstanding, so a stale reply cannot be mistaken
-/// for the reply to a later request with the same sequence number.
+/// Tracks the requests that the node performs for one flow. At most one is outstanding, so a stale
+/// reply cannot be mistaken for the reply to a later request with the same sequence number.
 #[derive(Default)]
 pub(super) struct HostRequests {
     state: RequestState,
@@ -35,12 +35,12 @@ pub(super) struct HostRequests {
 }
 
 impl HostRequests {
-    /// Returns the retry status of the pending request, if the request has failed.
+    /// Returns the retry status of the flow's pending request to the node, if it has failed.
     pub(super) fn failure(&self) -> Option<&TransientFailure> {
         self.failure.as_ref()
     }
 
-    /// Marks a host request as in flight. Returns false if an earlier one is still outstanding.
+    /// Marks a flow's request to the node as sent. Returns false if an earlier one is outstanding.
     pub(super) fn try_begin(&mut self) -> bool {
         if self.state != RequestState::Idle {
             return false;
@@ -52,7 +52,7 @@ impl HostRequests {
         true
     }
 
-    /// Records that the host has responded, and returns the previous state.
+    /// Records that the node has answered the flow's request. Returns its previous state.
     pub(super) fn end(&mut self) -> RequestState {
         mem::take(&mut self.state)
     }
@@ -64,7 +64,7 @@ impl HostRequests {
         self.failure = None;
     }
 
-    /// Applies the retry policy to the result of an attempt at `operation`.
+    /// Decides whether the flow gets the result of `operation`, retries it or is hospitalised.
     pub(super) fn evaluate(
         &mut self,
         operation: &'static str,

@@ -2,8 +2,8 @@
 
 #[derive(Default)]
 pub(super) struct Loads {
-    /// True if a load has been requested and not cancelled. If false, the result of an outstanding
-    /// load is ignored.
+    /// True if a load of the flow from the store was requested and not cancelled. If false, the
+    /// result of an outstanding load is ignored.
     is_wanted: bool,
     outstanding: u32,
 }

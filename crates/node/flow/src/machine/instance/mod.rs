@@ -49,7 +49,7 @@ pub(super) enum Command {
     Retry,
 }
 
-/// Whether a flow stays in the machine after a commit.
+/// Whether a flow is still unfinished after a commit, or has ended and must be removed.
 #[derive(PartialEq, Eq)]
 pub(super) enum Lifecycle {
     Continues,
@@ -60,7 +60,7 @@ pub(super) enum Lifecycle {
 pub(super) struct FlowInstance {
     id: FlowId,
     start: FlowStart,
-    /// The entropy seed, kept to restart the body of a flow that has no durable state yet.
+    /// The seed of the flow's random bytes, kept to restart a flow that has no checkpoint yet.
     seed: [u8; 32],
     /// The flow's status. Never terminal, as a flow is removed once its final commit is durable.
     status: FlowStatus,
@@ -72,15 +72,15 @@ pub(super) struct FlowInstance {
     commits: Commits,
     loads: Loads,
     host: HostRequests,
-    /// Messages for a flow whose header is unreadable and whose sessions are therefore unknown.
+    /// Messages for a flow whose checkpoint header is unreadable, so that its sessions are unknown.
     unrouted: DeliveryQueue,
-    /// Charges a responder's journal to the storage quota of the initiating peer.
+    /// Charges a responder flow's stored operation results to the initiating peer's storage quota.
     storage_permit: Option<Permit>,
 }
 
 // Starting, restoring and removing.
 impl FlowInstance {
-    /// Creates a flow and runs its first step.
+    /// Creates a flow and runs it until it first suspends or finishes.
     pub(super) fn start(
         id: FlowId,
         start: FlowStart,
@@ -97,7 +97,7 @@ impl FlowInstance {
     }
 
     /// Resumes a stored flow, or hospitalises it if its checkpoint is unreadable. `previous` is the
-    /// instance that requested the load, if any.
+    /// flow's in-memory entry that requested the load, if any.
     pub(super) fn restore(
         checkpoint: Checkpoint,
         seed: [u8; 32],
@@ -179,7 +179,7 @@ impl FlowInstance {
         self.awaits_load() && !self.commits.is_stale(checkpoint)
     }
 
-    /// Records that a load from the store failed. Hospitalises the flow if no other load remains.
+    /// Records a failure to load the flow. Hospitalises it if no other load is pending.
     pub(super) fn on_not_restored(&mut self, cause: &str, env: &mut Environment) {
         self.loads.complete();
         if self.awaits_load() && self.loads.outstanding() == 0 {
@@ -188,7 +188,7 @@ impl FlowInstance {
         }
     }
 
-    /// Stops routing messages to this flow, and returns its unrouted messages for routing again.
+    /// Stops routing messages to this flow, and returns those with no known session for rerouting.
     pub(super) fn unroute(&mut self, env: &mut Environment) -> DeliveryQueue {
         for endpoint in self.commits.endpoints() {
             env.routes.remove(&endpoint);
@@ -213,7 +213,7 @@ impl FlowInstance {
         env.actions.push(Action::Load { flow: self.id });
     }
 
-    /// Creates the flow's body and runs it, replaying the journal entries in `replay` first.
+    /// Creates the flow's future and runs it, replaying the operation results in `replay` first.
     fn load_body(&mut self, replay: VecDeque<Entry>, env: &mut Environment) {
         let Some(header) = self.commits.header().cloned() else {
             return;
@@ -227,7 +227,7 @@ impl FlowInstance {
         }
     }
 
-    /// Drops the flow body and whatever it was waiting for, but keeps its pending messages.
+    /// Drops the flow's future and what it was waiting for, but keeps its pending messages.
     fn unload(&mut self) {
         self.body.unload();
         self.host.abandon();
@@ -246,7 +246,7 @@ impl FlowInstance {
 
 // Running and committing steps.
 impl FlowInstance {
-    /// Polls the flow body until it suspends or finishes, and commits the step if necessary.
+    /// Runs the flow until it suspends or finishes, and commits a checkpoint if necessary.
     fn advance(&mut self, env: &mut Environment) {
         self.timer = None;
         match self.body.poll(env.now) {
@@ -317,7 +317,7 @@ impl FlowInstance {
         self.commit(step, AfterCommit::End, env);
     }
 
-    /// Fills `step` with the output of the flow body, and emits its commit.
+    /// Fills `step` with the flow's uncommitted changes, and emits the action that commits them.
     fn commit(&mut self, mut step: StepCommit, after: AfterCommit, env: &mut Environment) {
         let Some(header) = self.body.state().map(|mut state| state.end_step(&mut step)) else {
             return;
@@ -393,8 +393,8 @@ impl FlowInstance {
 
 // Waiting for the host, for timers and for messages.
 impl FlowInstance {
-    /// Sends the flow's pending request to the host. If an earlier request is still outstanding,
-    /// the new request is sent when that one completes.
+    /// Asks the node to perform the flow's pending request. If an earlier request is still
+    /// outstanding, the new request is sent when that one completes.
     fn dispatch_host_request(&mut self, env: &mut Environment) {
         if let Some(state) = self.body.state()
             && let Some((sequence, request)) = state.host_request()
@@ -437,7 +437,7 @@ impl FlowInstance {
         }
     }
 
-    /// Returns the sequence number and kind of the host request on which the body is suspended.
+    /// Returns the sequence number and kind of the request to the node that the flow is awaiting.
     fn pending_host_request(&self) -> Option<(u32, &'static str)> {
         let state = self.body.state()?;
         let (sequence, request) = state.host_request()?;
@@ -559,7 +559,7 @@ impl FlowInstance {
 
 // The flow hospital and operator commands.
 impl FlowInstance {
-    /// Abandons the flow's current step and admits the flow to the flow hospital.
+    /// Discards the flow's uncommitted changes and admits the flow to the flow hospital.
     fn hospitalise(&mut self, cause: &str, env: &mut Environment) {
         self.hospital_record = Some(HospitalRecord {
             reason: truncate_reason(cause),
@@ -575,7 +575,7 @@ impl FlowInstance {
             .map_or(0, |record| record.visits)
     }
 
-    /// Pauses or hospitalises the flow: drops its body from memory and commits `status`.
+    /// Pauses or hospitalises the flow: drops its future from memory and commits `status`.
     fn stop(&mut self, status: FlowStatus, env: &mut Environment) {
         self.unload();
         self.set_status(status, env);
@@ -706,8 +706,8 @@ impl FlowInstance {
         }
     }
 
-    /// Reads the header of the loaded body, or else the durable header. Returns `None` if the
-    /// header is unreadable.
+    /// Reads the flow's header (sessions, deadline, etc.) from memory, or else from its last
+    /// checkpoint. Returns `None` if the header is unreadable.
     fn with_header<R>(&self, read: impl FnOnce(&FlowHeader) -> R) -> Option<R> {
         match self.body.state() {
             Some(mut state) => Some(read(state.sessions().header())),

@@ -12,11 +12,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use super::starts::{StartError, StartRequest, StartedFlow};
 use crate::flows::change_log::FlowChangeLog;
 
-/// The maximum number of commands queued for the driver.
+/// The maximum number of commands queued for the flow driver.
 const QUEUE_CAPACITY: usize = 8_192;
 
-/// The maximum total size, in bytes, of the messages queued for the driver. Beyond it, senders wait
-/// (backpressure). A single message may exceed it.
+/// The maximum total size, in bytes, of the P2P messages queued for the flow driver. Beyond it,
+/// senders wait (backpressure). A single message may exceed it.
 const MAX_QUEUED_BYTES: usize = 32 * 1024 * 1024;
 
 /// An action that an operator applies to one flow.
@@ -30,7 +30,7 @@ pub(crate) enum OperatorAction {
 /// The reason why a checkpoint or message could not be read for a flow.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReadError {
-    #[error("the record is no longer in the database")]
+    #[error("the record that the flow needs is no longer in the database")]
     Missing,
     #[error(transparent)]
     Store(quorate_storage::Error),
@@ -43,7 +43,8 @@ pub(super) enum DriverCommand {
     Deliver {
         inbox: InboxId,
         envelope: Envelope,
-        /// The message's share of the queue's byte budget.
+        /// Counts this message's size against the byte limit of the flow driver's queue until
+        /// dropped.
         _budget_permit: OwnedSemaphorePermit,
     },
     Restore(Vec<Checkpoint>, oneshot::Sender<()>),
@@ -72,7 +73,7 @@ pub(super) enum DriverCommand {
     },
     SetDraining(bool),
     SetNetworkView(Arc<NetworkView>),
-    /// Requests all unfinished flows, and the number of the latest change that they reflect.
+    /// Requests all unfinished flows, and the flow change log position that they reflect.
     Snapshot(oneshot::Sender<(u64, Vec<FlowView>)>),
     Views(Vec<FlowId>, oneshot::Sender<Vec<FlowView>>),
     FindByClientId(ClientId, oneshot::Sender<Option<(FlowId, Origin)>>),
@@ -91,12 +92,12 @@ pub(crate) struct DriverHandle {
 }
 
 impl DriverHandle {
-    /// Sends a command. It is dropped if the driver has stopped.
+    /// Sends a command to the flow driver. The command is dropped if the driver has stopped.
     async fn send(&self, command: DriverCommand) {
         let _ = self.commands.send(command).await;
     }
 
-    /// Sends a command and waits for its reply. Returns `None` if the driver has stopped.
+    /// Sends a command to the flow driver and awaits the reply. Returns `None` if it has stopped.
     async fn request<T>(
         &self,
         command: impl FnOnce(oneshot::Sender<T>) -> DriverCommand,
@@ -131,13 +132,13 @@ impl DriverHandle {
             .await;
     }
 
-    /// Notifies the driver that all inbox messages have been delivered, so that flow timers may
-    /// fire.
+    /// Notifies the flow driver that all messages stored in the inbox before startup have been
+    /// delivered, so that flow timers may fire.
     pub(crate) async fn notify_inbox_replayed(&self) {
         self.send(DriverCommand::InboxReplayed).await;
     }
 
-    /// Delivers a message that is already durable in the inbox.
+    /// Passes a received P2P message, already stored in the database inbox, to the flow driver.
     pub(crate) async fn deliver(&self, inbox: InboxId, envelope: Envelope) {
         let size = envelope.body.size().clamp(1, MAX_QUEUED_BYTES);
         let byte_budget = Arc::clone(&self.byte_budget)
@@ -164,18 +165,18 @@ impl DriverHandle {
         self.request(command).await.unwrap_or(false)
     }
 
-    /// Turns draining mode on or off.
+    /// Turns flow draining mode on or off. While on, clients and peers cannot start flows.
     pub(crate) async fn set_draining(&self, draining: bool) {
         self.send(DriverCommand::SetDraining(draining)).await;
     }
 
-    /// Replaces the view of the network that flows see.
+    /// Replaces the network map and parameters that flows see.
     pub(crate) async fn set_network_view(&self, network_view: Arc<NetworkView>) {
         self.send(DriverCommand::SetNetworkView(network_view)).await;
     }
 
-    /// Returns all unfinished flows and the number of the latest change that they reflect, or
-    /// `None` if the driver has stopped.
+    /// Returns all unfinished flows and the flow change log position that they reflect, or `None`
+    /// if the flow driver has stopped.
     pub(crate) async fn snapshot(&self) -> Option<(u64, Vec<FlowView>)> {
         self.request(DriverCommand::Snapshot).await
     }
@@ -214,18 +215,18 @@ impl DriverHandle {
         }
     }
 
-    /// Returns whether the driver still processes commands.
+    /// Returns whether the flow driver task still processes commands.
     pub(crate) async fn is_responsive(&self) -> bool {
         let command = |reply| DriverCommand::Views(Vec::new(), reply);
         self.request(command).await.is_some()
     }
 
-    /// Returns the log of flow changes.
+    /// Returns the in-memory log of recent flow status changes.
     pub(crate) fn changes(&self) -> &FlowChangeLog {
         &self.changes
     }
 
-    /// Returns the task group that lives as long as the driver.
+    /// Returns the task group that lives as long as the flow driver.
     pub(crate) fn tasks(&self) -> &Tasks {
         &self.tasks
     }

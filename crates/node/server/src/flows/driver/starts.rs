@@ -15,7 +15,7 @@ use quorate_runtime::tasks::error_chain;
 use quorate_storage::{FlowRecord, Store};
 use tokio::sync::oneshot;
 
-/// The flow that a start request created or reattached to.
+/// The flow that a start request created or found by its client id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StartedFlow {
     /// The id of the flow.
@@ -27,7 +27,7 @@ pub(crate) struct StartedFlow {
 /// The reason why a flow was not started.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
-    /// The flow state machine rejected the request.
+    /// The flow state machine rejected the request to start the flow.
     #[error(transparent)]
     Rejected(#[from] FlowStartError),
     /// The client id was already used for a request with a different class or different arguments.
@@ -44,13 +44,13 @@ pub(crate) enum StartError {
         /// The class of the existing flow, if it differs from the requested class.
         class: Option<String>,
     },
-    /// The client id belongs to another user.
-    #[error("the client id belongs to another user; use another client id")]
+    /// The flow's client id (idempotency key) is already used by another RPC user.
+    #[error("the client id belongs to another user's flow; use another client id")]
     ClientIdOfOtherUser,
-    /// The database could not look up the client id or record the start.
+    /// The database could not look up the client id or record the start of the flow.
     #[error("cannot record the flow start: {0}")]
     Store(String),
-    /// The node is stopping.
+    /// The flow was not started because the node is stopping.
     #[error("this instance is stopping; retry on the instance that takes over")]
     Stopping,
 }
@@ -68,8 +68,8 @@ pub(super) struct StartRequest {
 /// A locally started flow that has not finished.
 struct TrackedFlow {
     start: FlowStart,
-    /// The callers waiting for the start to become durable: first the original caller, then those
-    /// that repeated the request.
+    /// The callers waiting for the flow's start to be committed: first the original caller, then
+    /// those that repeated the request.
     waiting: Vec<StartReply>,
 }
 
@@ -87,7 +87,7 @@ pub(super) struct StartRegistry {
 }
 
 impl StartRegistry {
-    /// Creates an empty registry. Finished flows are looked up in `store`.
+    /// Creates an empty registry of started flows. Finished flows are looked up in `store`.
     pub(super) fn new(store: Store) -> Self {
         Self {
             store,
@@ -146,7 +146,7 @@ impl StartRegistry {
         }
     }
 
-    /// Hands `request` back if the driver can start a new flow for it immediately.
+    /// Returns `request` if the flow driver can start a new flow for it immediately.
     ///
     /// A request with a client id is never handed back. It is reattached to a running flow, or
     /// queued until the client id has been looked up in the database.
@@ -181,8 +181,8 @@ impl StartRegistry {
         }
     }
 
-    /// Applies a lookup result to a request. Returns the request if a new flow must be started, and
-    /// otherwise replies to the caller.
+    /// Handles a flow start request after its client id was looked up in the database. Returns the
+    /// request if a new flow must be started, and otherwise replies to the caller.
     pub(super) fn resolve(
         &mut self,
         stored: &LookupResult,
@@ -199,8 +199,9 @@ impl StartRegistry {
         None
     }
 
-    /// Handles a request whose client id belongs to a running flow. A matching request gets its
-    /// reply once that flow's start is durable. Any other request is returned to the caller.
+    /// Handles a flow start request whose client id belongs to a running flow. A matching request
+    /// gets its reply once that flow's start is durable. Any other request is returned to the
+    /// caller.
     fn reattach(&mut self, request: StartRequest) -> Option<StartRequest> {
         let client_id = request.start.client_id.as_ref();
         let Some(&flow) = client_id.and_then(|id| self.by_client.get(id)) else {
@@ -219,8 +220,8 @@ impl StartRegistry {
     }
 }
 
-/// Returns the existing flow if the request repeats its user, class and arguments, and an error
-/// otherwise. Arguments are compared as JSON values, not as text.
+/// Returns the existing flow for a reused client id if the start request has the same user, class
+/// and arguments, and an error otherwise. Arguments are compared as JSON values, not as text.
 fn match_existing(
     flow: FlowId,
     existing: &FlowStart,

@@ -498,7 +498,8 @@ async fn loopback_messages_wait_for_router_to_open() {
     assert_eq!(node.router.replay_inbox().await.unwrap(), 0);
 }
 
-/// The limit matters because the returned transactions are stored in the flow's journal.
+/// The byte limit on a flow's request for transactions matters because the returned transactions
+/// are stored in the flow's journal.
 #[tokio::test]
 async fn transaction_request_respects_byte_limit() {
     let (node, driver) = TestNode::with_idle_driver().await;
@@ -534,8 +535,9 @@ async fn transaction_request_respects_byte_limit() {
     }
 }
 
-/// Forged parameter hashes must not suppress the warning for a genuine party. The warning is logged
-/// even though the party's transaction is rejected, because the mismatch may be the cause.
+/// Forged network parameter hashes must not suppress the warning that a genuine party uses
+/// different parameters. The warning is logged even though the party's transaction is rejected,
+/// because the mismatch may be the cause.
 #[tokio::test]
 async fn parameter_mismatch_is_logged_only_for_known_signers() {
     let (node, driver) = TestNode::with_idle_driver().await;

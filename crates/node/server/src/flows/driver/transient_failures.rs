@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use quorate_flow::{FlowId, TransientFailure};
 
-/// How long further failures of the same operation with the same reason are left out of the log,
-/// across all flows.
+/// How long further failures of the same flow operation with the same reason are left out of the
+/// log, across all flows.
 const LOG_WINDOW: Duration = Duration::from_secs(10);
 
-/// The maximum number of lines logged within [`LOG_WINDOW`], for all reasons together.
+/// The maximum number of log lines about retried flow operations within [`LOG_WINDOW`].
 const MAX_LINES_PER_WINDOW: usize = 20;
 
-/// Tracks recently logged transient failures in order to suppress duplicates.
+/// Tracks recently logged transient failures of flow operations in order to suppress duplicates.
 #[derive(Default)]
 pub(super) struct RetryLog {
     /// The time, operation and reason of each failure logged within the current window.
@@ -42,8 +42,8 @@ impl RetryLog {
         );
     }
 
-    /// Decides whether to log a failure. Returns the number of failures suppressed since the last
-    /// logged one, or `None` to suppress this one too.
+    /// Decides whether to log a failed flow operation. Returns the number of failures suppressed
+    /// since the last logged one, or `None` to suppress this one too.
     fn admit(&mut self, now: Duration, operation: &'static str, reason: &str) -> Option<u64> {
         self.logged
             .retain(|(at, ..)| now.saturating_sub(*at) < LOG_WINDOW);

@@ -24,18 +24,19 @@ use super::files::{
 /// with a warning.
 pub const MAX_NODE_INFOS: usize = 10_000;
 
-/// The maximum number of directory entries of any kind that are examined.
+/// The maximum number of directory entries of any kind that are examined for node info files.
 const MAX_DIRECTORY_ENTRIES: usize = 8 * MAX_NODE_INFOS;
 
-/// How often an unchanged invalid file is verified again. Its certificates may have become valid in
-/// the meantime.
+/// How often an unchanged invalid node info file is verified again. Its certificates may have
+/// become valid in the meantime.
 const REVALIDATE_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) struct NodeInfoDirectory {
     path: PathBuf,
     trust_root: Certificate,
     files: BTreeMap<String, FileEntry>,
-    /// The current problem with the directory itself, kept so that it is logged only once.
+    /// The current problem with the node info directory itself, kept so that it is logged only
+    /// once.
     problem: Option<String>,
 }
 
@@ -48,8 +49,8 @@ enum FileStatus {
     Valid(Arc<VerifiedNodeInfo>),
     Invalid {
         validated_at: Duration,
-        /// Whether the failure has been logged. The first failure of a new file is not logged,
-        /// because a copy may still be in progress.
+        /// Whether the failure to load this node info file has been logged. The first failure of a
+        /// new file is not logged, because a copy may still be in progress.
         reported: bool,
     },
 }
@@ -68,7 +69,7 @@ impl VerifiedNodeInfo {
     }
 }
 
-/// The wall-clock and monotonic time of one poll.
+/// The wall-clock and monotonic time of one poll of the node info directory.
 #[derive(Clone, Copy)]
 pub(super) struct PollTime {
     pub(super) wall: UnixTime,
@@ -99,8 +100,7 @@ impl NodeInfoDirectory {
         self.files.contains_key(&node_info_file(node))
     }
 
-    /// Polls the directory. Returns whether the set of files or the verified node infos have
-    /// changed.
+    /// Polls the node info directory. Returns whether its files or verified node infos changed.
     ///
     /// With `defer_reports`, an invalid file is logged only when a second poll finds it unchanged.
     pub(super) fn poll(&mut self, now: PollTime, defer_reports: bool) -> bool {
@@ -250,8 +250,8 @@ fn list_node_info_files(dir: &Path) -> io::Result<(BTreeSet<String>, usize)> {
     Ok((names, skipped))
 }
 
-/// The serial and key last seen in a file for each node. It prevents an older node info from
-/// changing a node's key.
+/// The serial and identity key last seen in each node's node info file. It prevents an older node
+/// info from changing a node's key.
 #[derive(Default)]
 pub(super) struct KnownKeys(BTreeMap<X500Name, (u64, PublicKey)>);
 

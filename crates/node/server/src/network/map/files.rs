@@ -113,7 +113,8 @@ pub(crate) fn read_parameters(
     })
 }
 
-/// Reads, decodes and verifies a file. `expected` describes its content in errors.
+/// Reads, decodes and verifies a signed network map file. `expected` describes its content in
+/// errors.
 pub(super) fn read_signed<S, T>(
     path: &Path,
     expected: &'static str,
@@ -172,7 +173,7 @@ pub(crate) fn write_public(path: &Path, bytes: &[u8]) -> io::Result<()> {
 pub(crate) struct WatchedFile {
     path: PathBuf,
     seen: Option<FileFingerprint>,
-    /// The fingerprint at the last failed read. The first failure of a changed file is not
+    /// The file's metadata at the last failed read. The first failure of a changed file is not
     /// reported, because a copy may still be in progress.
     last_failed: Option<FileFingerprint>,
 }

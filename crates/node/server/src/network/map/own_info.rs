@@ -55,11 +55,11 @@ pub enum LocalNodeInfoError {
 pub struct PublishedNodeInfo {
     /// The content of the node info.
     pub info: NodeInfo,
-    /// The signed form of the node info.
+    /// The node info with its signature, as it is distributed to other nodes.
     pub signed: SignedNodeInfo,
     /// The path of the node info file.
     pub path: PathBuf,
-    /// Whether the file was just written, rather than already being up to date.
+    /// Whether the node info file was just written, rather than already being up to date.
     pub written: bool,
 }
 

@@ -26,9 +26,9 @@ use super::files::{
 /// Verified network parameters together with their signed form.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VerifiedParameters {
-    /// The signed form of the parameters.
+    /// The network parameters with their signature, as they are distributed to the nodes.
     pub signed: SignedNetworkParameters,
-    /// The decoded parameters.
+    /// The network parameters, decoded from their signed form.
     pub parameters: NetworkParameters,
 }
 
@@ -38,9 +38,10 @@ pub type AcceptedParametersSender = watch::Sender<Option<Arc<VerifiedParameters>
 /// A verified proposal to update the network parameters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ParametersProposal {
-    /// The signed form of the proposal.
+    /// The proposed network parameters update with its signature, as it is distributed to the
+    /// nodes.
     pub signed: SignedParametersUpdate,
-    /// The decoded proposal, with its description and deadline.
+    /// The decoded network parameters proposal, with its description and deadline.
     pub update: ParametersUpdate,
     /// The proposed network parameters.
     pub parameters: NetworkParameters,
@@ -65,7 +66,7 @@ impl ParametersProposal {
         })
     }
 
-    /// Verifies a signed proposal against the trust root.
+    /// Verifies a signed network parameters proposal against the trust root.
     pub(crate) fn verify(
         signed: SignedParametersUpdate,
         trust_root: &Certificate,
@@ -85,7 +86,7 @@ impl ParametersProposal {
 pub(super) struct KnownParameters {
     pub(super) current: Arc<NetworkParameters>,
     pub(super) hash: SecureHash,
-    /// A proposal with a later epoch than the current parameters.
+    /// The proposed network parameters, if their epoch is later than the current one.
     pub(super) proposed: Option<Arc<ParametersProposal>>,
 }
 
@@ -129,15 +130,15 @@ impl ParametersWatcher {
         &self.known
     }
 
-    /// Waits until other network parameters that the node operator has accepted take effect.
+    /// Waits until the network parameters that the node operator accepted take effect.
     pub(super) async fn agreed(&mut self) {
         if self.agreed.changed().await.is_err() {
             std::future::pending().await
         }
     }
 
-    /// Polls the files and the accepted parameters. Returns whether the current or the proposed
-    /// parameters have changed.
+    /// Polls the network parameter files and the parameters that the operator accepted. Returns
+    /// whether the current or the proposed parameters have changed.
     pub(super) fn poll(&mut self, now: UnixTime) -> bool {
         let replaced = self.poll_parameters_file(now);
         let agreed = self.poll_accepted();
@@ -209,7 +210,7 @@ impl ParametersWatcher {
         true
     }
 
-    /// Activates the parameters that the operator has accepted. Also writes them to the
+    /// Activates the network parameters that the operator has accepted. Also writes them to the
     /// `network-parameters` file, for the next start and for operators to copy.
     fn poll_accepted(&mut self) -> bool {
         let Some(agreed) = self.agreed.borrow_and_update().clone() else {

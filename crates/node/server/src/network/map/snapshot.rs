@@ -22,7 +22,8 @@ pub struct NetworkSnapshot {
     nodes: BTreeMap<X500Name, Arc<VerifiedNodeInfo>>,
     /// All addressable parties by name, including services.
     parties: BTreeMap<X500Name, Party>,
-    /// Maps each service name to the legal names of the nodes that provide the service.
+    /// Maps each service identity's name, such as a notary's, to the legal names of the nodes that
+    /// provide the service.
     providers: BTreeMap<X500Name, Vec<X500Name>>,
     known: KnownParameters,
 }

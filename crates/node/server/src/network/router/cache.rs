@@ -48,11 +48,12 @@ pub(super) struct CachedMessage {
 /// The length and age of a peer's outbound queue, for metrics.
 #[derive(Default)]
 struct QueueDepth {
-    /// The sequence number of the last queued message. `settled` is that of the last acknowledged
-    /// message.
+    /// The sequence number of the last message queued for the peer. `settled` is that of the last
+    /// acknowledged message.
     queued: u64,
     settled: u64,
-    /// The time since which the queue has been non-empty without any acknowledgement.
+    /// The time since which the peer's outbound queue has been non-empty without any
+    /// acknowledgement.
     since: Option<Instant>,
 }
 
@@ -85,7 +86,8 @@ impl TailCache {
         depth.settled = depth.settled.max(settled);
     }
 
-    /// Returns each queue's peer, its length, and how long it has had no acknowledgement.
+    /// Returns, for each outbound queue, its peer, its length and the time without an
+    /// acknowledgement.
     pub(super) fn depths(&self) -> impl Iterator<Item = (&X500Name, u64, Option<Duration>)> {
         self.by_peer.iter().map(|(peer, QueueTail { depth, .. })| {
             (peer, depth.length(), depth.since.map(|at| at.elapsed()))

@@ -13,19 +13,19 @@ use quorate_runtime::traces::{Span, SpanKind};
 use quorate_runtime::{Clock, Traces};
 use quorate_storage::Queued;
 
-/// The maximum number of open send spans. Further messages get no span.
+/// The maximum number of open trace spans for sent messages. Further messages get no span.
 const MAX_OPEN_SPANS: usize = 10_000;
 
 /// Records trace spans for sent and received messages.
 pub(crate) struct MessageSpans {
     traces: Traces,
     clock: Clock,
-    /// The open send spans, by recipient and sequence number.
+    /// The open trace spans of unacknowledged messages, by recipient and sequence number.
     open_spans: Mutex<BTreeMap<(X500Name, u64), Span>>,
 }
 
 impl MessageSpans {
-    /// Creates a recorder that exports its spans to `traces`.
+    /// Creates a recorder of trace spans for P2P messages, which exports them to `traces`.
     pub(crate) fn new(traces: Traces, clock: Clock) -> Self {
         Self {
             traces,
@@ -40,7 +40,7 @@ impl MessageSpans {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts the send spans of messages that have been durably queued.
+    /// Starts a trace span for each outgoing message that has been durably queued.
     pub(crate) fn start_send_spans(&self, queued: &[Queued]) {
         if !self.traces.is_enabled() {
             return;
@@ -60,7 +60,7 @@ impl MessageSpans {
         }
     }
 
-    /// Finishes the send spans of the messages that `peer` has acknowledged, up to sequence number
+    /// Finishes the trace spans of the messages that `peer` has acknowledged, up to sequence number
     /// `up_to`.
     pub(crate) fn finish_send_spans(&self, peer: &X500Name, up_to: u64) {
         if !self.traces.is_enabled() {
@@ -75,7 +75,7 @@ impl MessageSpans {
         self.finish_spans(finished);
     }
 
-    /// Starts and returns the receive spans of messages that have just arrived.
+    /// Starts and returns the trace spans of messages that have just arrived.
     pub(crate) fn start_receive_spans(&self, envelopes: &[Envelope]) -> Vec<Span> {
         if !self.traces.is_enabled() {
             return Vec::new();
@@ -88,7 +88,7 @@ impl MessageSpans {
             .collect()
     }
 
-    /// Finishes the spans at the current time and exports them.
+    /// Finishes the trace spans at the current time and exports them.
     pub(crate) fn finish_spans(&self, spans: Vec<Span>) {
         for mut span in spans {
             span.times.1 = self.clock.now_micros();

@@ -35,7 +35,7 @@ pub(super) struct AccessSession {
     expires_at: Option<UnixTime>,
     /// Whether only members of the channel's orderer organisations may read.
     orderers_only: bool,
-    /// The config sequence number under which the client last satisfied the readers policy.
+    /// The channel's config sequence when the Deliver client last satisfied the readers policy.
     granted_sequence: Option<u64>,
 }
 

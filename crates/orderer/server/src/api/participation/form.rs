@@ -14,11 +14,12 @@ use crate::transport::https::read_body;
 /// The name of the form part that contains the config block.
 const BLOCK_PART_NAME: &str = "config-block";
 
-/// The number of unexpected form parts after which parsing stops. A single unexpected part already
-/// makes the form invalid.
+/// The number of unexpected parts in a channel join request's multipart form after which parsing
+/// stops. A single unexpected part already makes the form invalid.
 const MAX_PARTS: usize = 8;
 
-/// The reason why a join request is rejected. The API returns the message to the client.
+/// The reason why the multipart form of a channel join request is rejected. The API returns the
+/// message to the client.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum FormError {
     #[error("unsupported Content-Type: [{}]", .0.join(" "))]

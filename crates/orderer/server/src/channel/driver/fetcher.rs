@@ -35,7 +35,7 @@ pub trait BlockFetcher: Send + Sync + 'static {
     fn check_membership(&self) -> BoxFuture<'static, Option<MembershipStatus>>;
 }
 
-/// A completed request to the other orderers.
+/// The result of asking other orderers for missing blocks or for this orderer's membership.
 pub(super) enum Fetched {
     /// Some or all of the missing blocks up to number `last`.
     Blocks {
@@ -46,14 +46,14 @@ pub(super) enum Fetched {
     Membership(Option<Event>),
 }
 
-/// The requests that a channel has in progress with other orderers.
+/// A channel's running requests to other orderers: block fetches and membership checks.
 pub(super) struct Fetcher {
     source: Arc<dyn BlockFetcher>,
     blocks: Option<BoxFuture<'static, Vec<StoredBlock>>>,
     /// The number of the last block that the fetch in progress (the `blocks` field) requests.
     last: BlockNumber,
     membership: Option<BoxFuture<'static, Option<MembershipStatus>>>,
-    /// Estimates the rate of a catch-up across all of its fetches.
+    /// Estimates how fast missing blocks arrive from other orderers, across successive fetches.
     rate_estimator: RateEstimator,
     progress: Option<Progress>,
 }
@@ -80,13 +80,13 @@ impl Fetcher {
         self.blocks.is_some()
     }
 
-    /// Starts a membership check, unless one is in progress.
+    /// Starts to ask other orderers whether this one is still a consenter, unless already asking.
     pub(super) fn check_membership(&mut self) {
         self.membership
             .get_or_insert_with(|| self.source.check_membership());
     }
 
-    /// Waits for a request to complete. Cancellation-safe.
+    /// Waits for a block fetch or a membership check to complete. Cancellation-safe.
     pub(super) async fn next(&mut self) -> Fetched {
         tokio::select! {
             blocks = await_optional(self.blocks.as_mut()) => {
@@ -107,8 +107,8 @@ impl Fetcher {
         self.progress
     }
 
-    /// Updates the catch-up progress and its metrics for a ledger of `height` blocks, and logs the
-    /// progress periodically.
+    /// Updates the progress and metrics of fetching missing blocks for a ledger of `height` blocks,
+    /// and logs the progress periodically.
     pub(super) fn update_progress(
         &mut self,
         now: Duration,

@@ -40,7 +40,8 @@ struct Shared {
 }
 
 impl ChannelHandle {
-    /// Creates a handle, and the driver's ends of its published values and control requests.
+    /// Creates a channel's handle, and the counterparts with which the channel's task publishes its
+    /// state and receives status and shutdown requests.
     pub(super) fn new(
         label: Label,
         config: Arc<ChannelConfig>,
@@ -132,7 +133,8 @@ impl ChannelHandle {
         self.request(ControlRequest::PrepareShutdown).await;
     }
 
-    /// Sends a control request and waits for the response. Returns `None` if the channel stopped.
+    /// Sends a status or shutdown request to the channel's task and waits for the response. Returns
+    /// `None` if the channel stopped.
     async fn request<T>(&self, request: fn(oneshot::Sender<T>) -> ControlRequest) -> Option<T> {
         let (reply, response) = oneshot::channel();
         self.shared.control.send(request(reply)).await.ok()?;
@@ -184,15 +186,15 @@ impl std::fmt::Debug for ChannelHandle {
     }
 }
 
-/// A request to the driver that is not a submission or a consensus message.
+/// A status or shutdown request to the task that runs a channel.
 pub(super) enum ControlRequest {
     /// Requests the Raft status.
     Status(oneshot::Sender<RaftStatus>),
-    /// Starts a graceful shutdown. The driver responds when the process may exit.
+    /// Starts a graceful shutdown. The channel's task responds when the process may exit.
     PrepareShutdown(oneshot::Sender<()>),
 }
 
-/// Publishes the values that a [`ChannelHandle`] returns.
+/// The sending side through which a channel's task updates the state that its handles read.
 pub(super) struct Publisher {
     view: watch::Sender<View>,
     leader: watch::Sender<RaftId>,

@@ -1,4 +1,5 @@
-//! Queues a channel's incoming consensus messages. An idle channel defers heartbeats to its tick.
+//! Queues a channel's incoming consensus messages. An idle channel processes Raft heartbeats only
+//! at its next tick, to save wake-ups.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -145,7 +146,8 @@ impl Inbox {
         self.receiver.recv_many(batch, MAX_MESSAGE_BATCH).await > 0
     }
 
-    /// Turns a received message into an event, and stops counting it against the size limit.
+    /// Converts a dequeued Raft message into an input for the channel's state machine, and stops
+    /// counting its bytes against the queue's size limit.
     pub(super) fn release(&self, message: Message) -> Event {
         self.shared
             .queued_bytes
@@ -157,7 +159,7 @@ impl Inbox {
         self.shared.may_defer.store(may_defer, Ordering::Relaxed);
     }
 
-    /// Takes the deferred heartbeats with their arrival times.
+    /// Takes the Raft heartbeats that were held until the next tick, with their arrival times.
     pub(super) fn take_heartbeats(&self) -> impl Iterator<Item = (Now, Event)> + use<> {
         let deferred = std::mem::take(&mut *self.shared.deferred());
         deferred

@@ -12,7 +12,8 @@ use super::await_optional;
 use crate::channel::events::{Event, ForwardId};
 use crate::channel::peer::{ForwardError, Member, Transaction};
 
-/// Interval at which the driver polls the transport for rejections and certificate rotations.
+/// Interval at which a channel checks whether other consenters have rejected this orderer as a
+/// non-member, and which of them still use their TLS certificates from before a rotation.
 const PEER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A channel's connection to its other consenters.
@@ -55,13 +56,13 @@ pub trait Peers: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<(), ForwardError>>;
 }
 
-/// The transport, and the operations that a channel has in progress on it.
+/// A channel's access to its other consenters, with its running forwards and its leader monitor.
 pub(super) struct PeerLink {
     peers: Arc<dyn Peers>,
     forwards: FuturesUnordered<BoxFuture<'static, Event>>,
-    /// Resolves when the watched leader becomes unreachable.
+    /// Resolves when connections to the channel's current leader keep failing.
     leader_watch: Option<BoxFuture<'static, Event>>,
-    /// The last result of [`Peers::rotated`] that was passed to the state machine.
+    /// The consenters last reported to the channel as still using pre-rotation TLS certificates.
     rotated: Vec<RaftId>,
     next_poll: Duration,
 }
@@ -99,7 +100,8 @@ impl PeerLink {
         });
     }
 
-    /// Waits until a forward completes or the leader becomes unreachable. Cancellation-safe.
+    /// Waits until forwarding a transaction to the leader completes or the leader becomes
+    /// unreachable. Cancellation-safe.
     pub(super) async fn next_event(&mut self) -> Event {
         tokio::select! {
             Some(forwarded) = self.forwards.next() => forwarded,
@@ -110,13 +112,14 @@ impl PeerLink {
         }
     }
 
-    /// Returns the result of a forward that has already completed.
+    /// Returns the result of forwarding a transaction to the leader, if one is already available.
     pub(super) fn completed_forward(&mut self) -> Option<Event> {
         self.forwards.next().now_or_never().flatten()
     }
 
-    /// Returns the transport's new rejections and certificate rotations. Polls the transport at
-    /// most once per [`PEER_POLL_INTERVAL`].
+    /// Returns events for consenters that have newly rejected this orderer as a non-member, and for
+    /// changes in which consenters still use pre-rotation certificates. Polls the transport at most
+    /// once per [`PEER_POLL_INTERVAL`].
     pub(super) fn poll(&mut self, now: Duration) -> Vec<Event> {
         let mut events = Vec::new();
         if now < self.next_poll {

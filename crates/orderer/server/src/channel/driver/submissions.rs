@@ -1,4 +1,4 @@
-//! Queues a channel's submissions, and routes each response to its submitter.
+//! Queues the messages submitted to a channel for ordering, and routes each response to its sender.
 
 use std::collections::HashMap;
 
@@ -8,16 +8,16 @@ use crate::channel::events::{Event, Ticket};
 use crate::channel::ordering::STOPPED;
 use crate::channel::{Submission, SubmitError};
 
-/// Capacity of a channel's submission queue.
+/// Maximum number of messages that wait in a channel's queue to be accepted for ordering.
 const MAX_QUEUED_SUBMISSIONS: usize = 1024;
 
-/// Maximum number of submissions dequeued at once. The channel must park the rest if it pauses
-/// after the first.
+/// Maximum number of submitted messages that a channel dequeues at once. If ordering pauses after
+/// the first, the channel must keep the rest in memory.
 const MAX_SUBMISSION_BATCH: usize = 256;
 
 type SubmitResult = Result<(), SubmitError>;
 
-/// A queued submission whose result can be awaited.
+/// A message that is queued for ordering, whose result can be awaited.
 #[derive(Debug)]
 #[must_use = "the submission may fail, so its result should be awaited"]
 pub struct PendingSubmission(oneshot::Receiver<SubmitResult>);
@@ -76,8 +76,8 @@ pub(super) struct Submissions {
 }
 
 impl Submissions {
-    /// Waits for submissions and gives each a ticket. Returns `None` once the queue is closed and
-    /// empty. Cancellation-safe.
+    /// Waits for messages to order, and gives each a ticket: an ID for routing its response.
+    /// Returns `None` once the queue is closed and empty. Cancellation-safe.
     pub(super) async fn receive(&mut self) -> Option<Event> {
         let count = self
             .receiver

@@ -48,14 +48,14 @@ pub enum CreateChannelError {
     /// The orderer is shutting down and starts no more channels.
     #[error("the orderer is stopping")]
     Stopping,
-    /// The requesting channel has no [`ChannelCreator`].
-    #[error("this channel was not started as a system channel")]
+    /// The channel whose block requests the creation is not run as a system channel.
+    #[error("cannot create a channel through a channel that was not started as a system channel")]
     NotSystemChannel,
 }
 
 /// The dependencies that [`start`] needs to run a channel.
 pub struct ChannelStart {
-    /// The initial state of the state machine.
+    /// The initial state of the channel's ordering state machine.
     pub setup: ChannelSetup,
     /// The channel's block store.
     pub store: BlockStore,
@@ -83,7 +83,8 @@ pub struct ChannelStart {
 /// Starts the driver task of a channel.
 ///
 /// The task exits when the channel halts ([`ChannelHandle::halted`] gives the reason) or when
-/// `tasks` is stopped. Aborting the task loses no message that was acknowledged in committed mode.
+/// `tasks` is stopped. Aborting the task loses no message that was acknowledged under `Quorate.Ack:
+/// committed`.
 ///
 /// # Errors
 /// Returns an error if the Raft options are invalid, or if the consenter set cannot be derived from
@@ -136,7 +137,7 @@ pub fn start(start: ChannelStart, tasks: &Tasks) -> Result<ChannelHandle, SetupE
     Ok(handle)
 }
 
-/// The reason why the driver task exits.
+/// The reason why the task that runs a channel exits.
 enum Stop {
     /// A shutdown was requested.
     Requested,
@@ -165,7 +166,7 @@ struct Driver {
     raft_state: RaftStateWriter,
     creator: Option<Arc<dyn ChannelCreator>>,
     metrics: ChannelMetrics,
-    /// The values that `metrics` last recorded.
+    /// The channel's metric values at the last export, from which counter increments are computed.
     recorded: Gauges,
 }
 
@@ -178,7 +179,7 @@ impl Driver {
         self.metrics.remove(self.label.channel());
     }
 
-    /// Logs the cause if the driver failed, and returns the halt reason for the channel's handle.
+    /// Logs the cause if the channel's task failed, and returns the stop reason to publish.
     fn report(&self, stop: Stop) -> Option<Halt> {
         let reason = match stop {
             Stop::Requested => return None,
@@ -310,8 +311,9 @@ impl Driver {
             .update_progress(now, height, &self.label, &self.metrics);
     }
 
-    /// Requests a snapshot if the shared WAL is too large and this channel exceeds its share. The
-    /// resulting actions are performed in the next loop iteration, at most one tick later.
+    /// Requests a snapshot if the shared WAL is too large and this channel uses more than its share
+    /// of it. The resulting actions are performed in the next loop iteration, at most one tick
+    /// later.
     fn enforce_wal_share(&mut self) {
         if let Some(share) = self.raft_state.quota()
             && self.core.wal_usage_exceeds(share)
@@ -321,7 +323,7 @@ impl Driver {
         }
     }
 
-    /// Performs all pending actions in order.
+    /// Performs, in order, the I/O that the channel's state machine has requested.
     async fn perform_actions(&mut self) -> Result<(), Stop> {
         let urgent = self.core.urgent_actions();
         self.perform_batch(urgent).await?;

@@ -18,7 +18,8 @@ pub(super) struct RaftStateWriter {
     snapshots: Arc<SnapshotFiles>,
     clock: Clock,
     on_first_write: Option<Box<dyn FnOnce() + Send>>,
-    /// Holds one item per write in progress, which Raft's limit on in-flight entries keeps small.
+    /// The results of completed WAL writes. Raft's limit on in-flight entries keeps this queue
+    /// short.
     completions: mpsc::UnboundedReceiver<Result<u64, WalError>>,
     complete: mpsc::UnboundedSender<Result<u64, WalError>>,
 }
@@ -48,7 +49,8 @@ impl RaftStateWriter {
         self.wal.group_quota()
     }
 
-    /// Starts a WAL write. [`Self::written`] reports any failure, but success only with a `number`.
+    /// Starts a WAL write. [`Self::written`] later reports a failure in every case, and a success
+    /// only if the write was given a sequence `number`.
     pub(super) fn persist(
         &self,
         number: Option<u64>,
@@ -69,7 +71,7 @@ impl RaftStateWriter {
         self.wal.append(self.group, write, Box::new(on_durable));
     }
 
-    /// Waits for a write to complete, and returns its number. Cancellation-safe.
+    /// Waits for a WAL write to complete, and returns its sequence number. Cancellation-safe.
     pub(super) async fn written(&mut self) -> Result<u64, WalError> {
         let completion = self.completions.recv().await;
         let number = completion.expect("this writer holds a sender")?;

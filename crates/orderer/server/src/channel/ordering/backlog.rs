@@ -1,4 +1,4 @@
-//! Queues the normal messages that can be neither ordered nor forwarded right now.
+//! Queues the non-configuration messages that can be neither ordered nor forwarded to a leader now.
 
 use std::collections::VecDeque;
 
@@ -10,7 +10,7 @@ use crate::channel::label::log;
 /// The new submissions and the retries that wait to be ordered or forwarded, each in arrival order.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
-    /// Submissions that were already dequeued when the channel had to pause.
+    /// Submitted messages that had already left the channel's queue when ordering had to pause.
     parked: VecDeque<(Ticket, Submission)>,
     /// Accepted messages that must be ordered or forwarded again.
     retries: VecDeque<AcceptedMessage>,
@@ -38,7 +38,8 @@ impl Backlog {
         self.retries.extend(messages);
     }
 
-    /// Queues a retry, and pauses the forwarding of all retries until [`Self::resume_forwarding`].
+    /// Queues a message for another ordering attempt, and forwards no such messages to the leader
+    /// until [`Self::resume_forwarding`].
     pub(super) fn retry_later(&mut self, message: AcceptedMessage) {
         self.retries.push_back(message);
         self.forwarding_paused = true;
@@ -56,7 +57,7 @@ impl Backlog {
         self.retries.pop_front()
     }
 
-    /// Drops the retries at the front of the queue whose deadline has passed.
+    /// Drops the oldest messages that wait for another ordering attempt, if they have timed out.
     pub(super) fn expire(&mut self, cx: &mut Context<'_>) {
         let now = cx.now.monotonic;
         while let Some(message) = self.retries.pop_front_if(|message| message.deadline <= now) {
@@ -70,12 +71,12 @@ impl Backlog {
         }
     }
 
-    /// Drops the submissions that were waiting to be accepted, and returns their tickets.
+    /// Drops the messages that wait to be accepted for ordering, and returns their tickets.
     pub(super) fn drain_parked(&mut self) -> impl Iterator<Item = Ticket> {
         self.parked.drain(..).map(|(ticket, _)| ticket)
     }
 
-    /// Drops the retries and returns their tickets.
+    /// Drops the messages that wait for another ordering attempt, and returns their tickets.
     pub(super) fn drain_retries(&mut self) -> impl Iterator<Item = Ticket> {
         tickets(self.retries.drain(..))
     }

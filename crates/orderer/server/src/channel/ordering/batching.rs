@@ -7,7 +7,7 @@ use quorate_fabric::config::BatchSize;
 use super::AcceptedMessage;
 use super::cutter::BlockCutter;
 
-/// The leader's pending batch.
+/// The messages that the leader has collected for the next block, and their batch timeout.
 #[derive(Debug)]
 pub(super) struct Batcher {
     cutter: BlockCutter<AcceptedMessage>,
@@ -16,7 +16,7 @@ pub(super) struct Batcher {
     is_overdue: bool,
     /// The arrival time of the first message in the pending batch.
     since: Option<Duration>,
-    /// The fill durations of recent batches, until the driver collects them.
+    /// How long recent batches took to fill, kept until they are exported as metrics.
     fill_durations: Vec<Duration>,
 }
 
@@ -76,7 +76,7 @@ impl Batcher {
         batches
     }
 
-    /// Completes the pending batch, if there is one.
+    /// Removes and returns the messages collected for the next block, if there are any.
     pub(super) fn cut(&mut self, now: Duration) -> Option<Vec<AcceptedMessage>> {
         let batch = self.abandon();
         if batch.is_empty() {

@@ -27,7 +27,7 @@ impl<T> BlockCutter<T> {
         }
     }
 
-    /// Replaces the limits. They take effect with the next message.
+    /// Replaces the batch size limits. They take effect with the next message.
     pub(super) fn set_limits(&mut self, limits: BatchSize) {
         self.limits = limits;
     }

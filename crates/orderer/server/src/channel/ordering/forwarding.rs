@@ -28,7 +28,7 @@ use crate::channel::peer::{ForwardError, Transaction};
 /// in their queue.
 const MAX_FORWARDS: usize = 1024;
 
-/// Maximum number of forwarded messages whose submitters are waiting for the block to commit.
+/// Maximum number of messages forwarded to the leader whose submitters wait for the commit.
 const MAX_WAITING: usize = 65_536;
 
 /// How long a submitter keeps waiting after an election, in case a message forwarded to the
@@ -47,14 +47,14 @@ pub(super) struct Forwarder {
     waiters: CommitWaiters,
     /// Whether the leader is assumed unable to restrict a message to one Raft term, as in Fabric.
     leader_ignores_terms: bool,
-    /// A lower bound on the Raft terms of the messages that this follower keeps for resending.
+    /// No message that this follower keeps for resending was forwarded before this Raft term.
     oldest_retained_term: Term,
 }
 
 #[derive(Debug)]
 enum PendingForward {
     Normal(AcceptedMessage),
-    /// A retained message that was forwarded to the leader of the given term.
+    /// A message that was forwarded to the leader of this Raft term, and is kept for resending.
     Retained(Ticket, Term),
     Config(UpdateId),
 }
@@ -68,7 +68,7 @@ impl Forwarder {
         self.forwards.len() < MAX_FORWARDS
     }
 
-    /// Returns whether another message may be forwarded: `MAX_FORWARDS` and `MAX_WAITING` allow it.
+    /// Returns whether the limits on unfinished forwards to the leader allow one more message.
     pub(super) fn has_room(&self) -> bool {
         self.can_forward() && self.waiters.by_ticket.len() < MAX_WAITING
     }
@@ -226,7 +226,8 @@ impl Forwarder {
         outbox.reply(committed, Ok(()));
     }
 
-    /// Queues the retained messages that were forwarded before `term` for a retry, oldest first.
+    /// Queues for resending, oldest first, the uncommitted messages that this follower forwarded
+    /// before Raft term `term` and kept a copy of.
     pub(super) fn retry_before(&mut self, term: Term, backlog: &mut Backlog) {
         if term <= self.oldest_retained_term {
             return;
@@ -241,7 +242,8 @@ impl Forwarder {
         backlog.retry(lost.filter_map(|(_, waiter)| Some(waiter.retained?.message)));
     }
 
-    /// Shortens the wait for messages that are not retained, after a new leader was elected.
+    /// After an election, shortens the commit timeout of the forwarded messages that this follower
+    /// cannot resend.
     ///
     /// Most messages forwarded to the previous leader were lost with it. A previous leader that is
     /// still running passes them on at once. So the submitters get an unknown outcome soon, rather
@@ -274,7 +276,7 @@ impl Forwarder {
             .reply_unavailable(expired.map(|(ticket, _)| ticket), OUTCOME_UNKNOWN);
     }
 
-    /// Drops all forwards and returns the tickets of their submitters.
+    /// Stops tracking all messages forwarded to the leader, and returns their submitters' tickets.
     pub(super) fn drain(&mut self) -> impl Iterator<Item = Ticket> {
         let forwards = std::mem::take(&mut self.forwards).into_values();
         let enqueued = forwards.filter_map(|forward| match forward {
@@ -354,7 +356,7 @@ impl CommitWaiters {
         removed.into_iter()
     }
 
-    /// Returns the retained message with this ticket, if it was forwarded in `term`.
+    /// Returns the copy kept for resending of submission `ticket`, if it was forwarded in `term`.
     fn retained(&mut self, ticket: Ticket, term: Term) -> Option<&mut Retained> {
         let retained = self.by_ticket.get_mut(&ticket)?.retained.as_mut()?;
         (retained.term == term).then_some(retained)

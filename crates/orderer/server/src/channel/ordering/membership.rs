@@ -8,7 +8,7 @@ use quorate_consensus::{MembershipChange, RaftId};
 use super::Context;
 use crate::channel::label::log;
 
-/// The membership change that this leader is proposing, if any.
+/// The addition or removal of a Raft member that this leader is proposing, if any.
 #[derive(Debug, Default)]
 pub(super) struct MembershipProposal {
     change: Option<MembershipChange>,
@@ -18,7 +18,7 @@ pub(super) struct MembershipProposal {
 }
 
 impl MembershipProposal {
-    /// Starts a change. The removal of another member is left to
+    /// Starts a Raft membership change. The removal of another member is left to
     /// [`Self::propose_removal_if_ready`], and any other change is proposed at once.
     pub(super) fn start(change: MembershipChange, cx: &mut Context<'_>) -> Self {
         let removes_other =

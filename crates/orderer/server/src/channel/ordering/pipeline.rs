@@ -1,5 +1,5 @@
-//! Routes each submission through the parts of ordering. Start reading at [`Pipeline::submit`] and
-//! [`Pipeline::process_pending`].
+//! Routes each submitted message to batching and proposing on a leader, or to forwarding on a
+//! follower. Start reading at [`Pipeline::submit`] and [`Pipeline::process_pending`].
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ pub(in crate::channel) struct Pipeline {
     membership: MembershipProposal,
     forwarder: Forwarder,
     updates: ConfigUpdates,
-    /// The newest term of which an entry has been applied, together with all earlier entries.
+    /// The newest Raft term from which this orderer has applied a log entry.
     applied_term: Term,
 }
 
@@ -55,7 +55,7 @@ impl Pipeline {
         }
     }
 
-    /// Returns whether no message is pending in any stage.
+    /// Returns whether no message is waiting, being batched, proposed or forwarded to the leader.
     pub(in crate::channel) fn is_idle(&self) -> bool {
         self.backlog.is_empty()
             && self.batcher.is_empty()
@@ -78,7 +78,7 @@ impl Pipeline {
             && !self.updates.is_transferring()
     }
 
-    /// Returns the time at which [`Self::on_batch_timeout`] is due.
+    /// Returns the time at which the batch timeout of the next block expires, if it is running.
     pub(in crate::channel) fn batch_deadline(&self) -> Option<Duration> {
         self.batcher.deadline()
     }
@@ -164,8 +164,8 @@ impl Pipeline {
         }
     }
 
-    /// Returns the next message to retry. Messages restricted to another term are rejected instead,
-    /// because their follower retries them.
+    /// Returns the next message to retry. Messages that may be ordered only in another Raft term
+    /// are rejected instead, because the follower that forwarded them resends them.
     fn next_retry(&mut self, outbox: &mut Outbox) -> Option<AcceptedMessage> {
         loop {
             let message = self.backlog.next_retry()?;
@@ -388,7 +388,7 @@ impl Pipeline {
 
     // ---- timers and shutdown ----
 
-    /// Resumes the work that was paused, and drops the messages that have timed out.
+    /// Resumes paused proposing and forwarding at a Raft tick, and drops timed-out messages.
     pub(in crate::channel) fn tick(&mut self, cx: &mut Context<'_>) {
         self.backlog.resume_forwarding();
         self.proposer.tick();

@@ -16,7 +16,7 @@ use crate::channel::events::Ticket;
 use crate::channel::label::log;
 use crate::channel::outbox::Outbox;
 
-/// This orderer's leadership and its unresolved proposals.
+/// This orderer's state as Raft leader, and the blocks it proposed whose outcome is unknown.
 #[derive(Debug, Default)]
 pub(super) struct Proposer {
     leading: Option<Leadership>,
@@ -26,7 +26,7 @@ pub(super) struct Proposer {
 #[derive(Debug, Default)]
 struct Leadership {
     term: Term,
-    /// Whether the first entry of this term, and therefore every earlier entry, has been applied.
+    /// Whether the first Raft entry of this leader's term, and so every earlier one, is applied.
     term_applied: bool,
     /// The block that the next proposal follows, or `None` until the leader accepts requests.
     tip: Option<Tip>,
@@ -60,8 +60,8 @@ impl Proposer {
         self.leading.is_some()
     }
 
-    /// Returns whether a message restricted to `term` may be ordered, which requires that this
-    /// orderer leads that term. Unrestricted messages always may.
+    /// Returns whether a message that is valid only in Raft term `term` may be ordered, which
+    /// requires that this orderer leads that term. Returns `true` if `term` is `None`.
     pub(super) fn may_order_in(&self, term: Option<Term>) -> bool {
         let leading = self.leading.as_ref();
         term.is_none_or(|term| leading.is_some_and(|leading| leading.term == term))
@@ -95,7 +95,7 @@ impl Proposer {
             })
     }
 
-    /// Starts accepting requests. The first proposal follows block `tip`.
+    /// Lets this new leader accept messages to order. Its first block will follow block `tip`.
     pub(super) fn start_serving(&mut self, tip: Tip) {
         if let Some(leading) = &mut self.leading {
             leading.tip = Some(tip);
@@ -188,7 +188,8 @@ impl Proposer {
         }
     }
 
-    /// Resolves proposals against a committed block, and returns whether this orderer proposed it.
+    /// Matches a committed block with this orderer's proposed blocks, and returns whether it is one
+    /// of them.
     ///
     /// If so, its submitters get their responses. If the block displaced a proposal, the messages
     /// of all proposals in flight are queued for a retry.
@@ -211,14 +212,14 @@ impl Proposer {
         false
     }
 
-    /// Queues the messages of all proposals from before `term` for a retry.
+    /// Queues the messages of all blocks proposed before Raft term `term` to be ordered again.
     pub(super) fn retry_before(&mut self, term: Term, backlog: &mut Backlog) {
         while let Some(block) = self.in_flight.pop_front_if(|block| block.term < term) {
             backlog.retry(block.messages);
         }
     }
 
-    /// Drops all proposals and returns the tickets of their messages.
+    /// Drops all proposed, uncommitted blocks, and returns the tickets of their messages.
     pub(super) fn drain(&mut self) -> impl Iterator<Item = Ticket> {
         tickets(self.in_flight.drain(..).flat_map(|block| block.messages))
     }

@@ -25,7 +25,7 @@ const MAX_CONFIG_UPDATES: usize = 32;
 /// removal or rotation itself.
 const TRANSFER_ELECTION_TIMEOUTS: u32 = 3;
 
-/// Identifies a pending update. IDs increase in arrival order.
+/// Identifies a pending channel configuration update. IDs increase in arrival order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct UpdateId(u64);
 
@@ -79,7 +79,8 @@ impl ConfigUpdates {
         self.pending.is_empty()
     }
 
-    /// Returns whether this leader is transferring leadership before an update.
+    /// Returns whether this leader is transferring leadership because a pending configuration
+    /// update removes it or rotates its certificate.
     pub(super) fn is_transferring(&self) -> bool {
         self.transfer.is_some()
     }
@@ -143,7 +144,8 @@ impl ConfigUpdates {
         self.set_stage(id, Stage::InFlight);
     }
 
-    /// Records that an update was forwarded. Unless it commits, it is queued again at `retry_at`.
+    /// Records that a configuration update was forwarded to the leader. Unless it commits, it is
+    /// queued again at `retry_at`.
     pub(super) fn mark_forwarded(&mut self, id: UpdateId, retry_at: Duration) {
         self.set_stage(id, Stage::Forwarded(retry_at));
     }
@@ -154,7 +156,7 @@ impl ConfigUpdates {
         }
     }
 
-    /// Queues a forwarded update again at the next tick.
+    /// Schedules a configuration update that could not be forwarded for a retry at the next tick.
     pub(super) fn on_forward_failed(&mut self, id: UpdateId, now: Duration) {
         if let Some(update) = self.pending.get_mut(&id)
             && let Stage::Forwarded(retry_at) = &mut update.stage
@@ -167,7 +169,8 @@ impl ConfigUpdates {
         self.requeue_if(|stage| matches!(stage, Stage::Forwarded(_)));
     }
 
-    /// Ends any leadership transfer, and queues all updates for the next leader.
+    /// Ends any leadership transfer, and queues all pending configuration updates for the next
+    /// leader.
     pub(super) fn stop_leading(&mut self) {
         self.transfer = None;
         self.requeue_if(|_| true);
@@ -217,7 +220,7 @@ impl ConfigUpdates {
         Some(transferee)
     }
 
-    /// Transfers leadership to `transferee`, and holds update `id` back meanwhile.
+    /// Transfers leadership to `transferee`, and delays configuration update `id` meanwhile.
     pub(super) fn start_transfer(
         &mut self,
         id: UpdateId,
@@ -275,12 +278,13 @@ impl ConfigUpdates {
         }
     }
 
-    /// Drops all updates and returns their tickets.
+    /// Drops all pending configuration updates, and returns their submitters' tickets.
     pub(super) fn drain(&mut self) -> Vec<Ticket> {
         self.remove_if(|_| true)
     }
 
-    /// Removes the updates that match `predicate` and returns their tickets, oldest update first.
+    /// Removes the configuration updates that match `predicate`, and returns the tickets of their
+    /// waiting submitters, oldest update first.
     fn remove_if(&mut self, predicate: impl Fn(&PendingUpdate) -> bool) -> Vec<Ticket> {
         let mut tickets = Vec::new();
         self.pending.retain(|_, update| {

@@ -18,7 +18,8 @@ use quorate_fabric::BlockNumber;
 use super::probe::{MAX_PROBES, ProbedOrderer};
 use super::{LOG, PullError, Puller};
 
-/// The result of comparing another orderer's chain with that of the chosen orderer.
+/// The result of comparing another orderer's chain with that of the orderer chosen to pull blocks
+/// from.
 #[derive(Debug)]
 struct ForkCheck {
     endpoint: String,

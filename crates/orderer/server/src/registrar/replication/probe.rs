@@ -30,14 +30,14 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::{LOG, PullError, Puller};
 
-/// Maximum number of orderers that are probed concurrently.
+/// Maximum number of orderers that are asked for their ledger height concurrently.
 pub(super) const MAX_PROBES: usize = 16;
 /// The error text of a TLS handshake with a server that does not use TLS.
 pub(super) const NO_TLS: &str = "first record does not look like a TLS handshake";
 /// The length of the nonce in a signature header, as in Fabric.
 const NONCE_BYTES: usize = 24;
 
-/// An orderer that responded to a probe, with its newest block.
+/// An orderer that responded to a request for its newest block, with that block.
 pub(super) struct ProbedOrderer {
     pub(super) endpoint: String,
     link: Link,
@@ -75,7 +75,7 @@ impl ReceivedBlock {
 /// An open Deliver stream from one orderer.
 pub(super) struct PullSession {
     pub(super) endpoint: String,
-    /// The number of the orderer's newest block when it was probed.
+    /// The number of the other orderer's newest block before this stream was opened.
     pub(super) last: BlockNumber,
     /// The number of the next block on the stream.
     pub(super) next: BlockNumber,
@@ -124,8 +124,8 @@ fn read_ahead(mut responses: DeliverStream, bytes: usize, tasks: &Tasks) -> Deli
 }
 
 impl Puller {
-    /// Probes all sources and returns those that have block `requested`, at least one. If no source
-    /// has it, also probes the orderer that was last read from.
+    /// Asks all known orderers for their newest block, and returns those that have block
+    /// `requested`, at least one. If none has it, also asks the orderer that was last read from.
     pub(super) async fn probe(
         &self,
         requested: BlockNumber,
@@ -259,8 +259,8 @@ impl Puller {
         })
     }
 
-    /// Fetches one block from a probed orderer. A pruned block is not logged as an error, because
-    /// this call is not used to replicate the chain.
+    /// Fetches one block from an orderer whose height is known. A pruned block is not logged as an
+    /// error, because this call is not used to replicate the chain.
     pub(super) async fn fetch_block(
         &self,
         probed: &ProbedOrderer,

@@ -32,7 +32,7 @@ impl StreamMetrics {
         }
     }
 
-    /// Counts the start of a call and returns a tracker for it.
+    /// Counts the start of a gRPC call, and returns the object that records its further metrics.
     pub(crate) fn start_call(&self) -> CallTracker {
         let started = &self.metrics.stream_requests_received;
         started.with([self.service, self.method]).inc();

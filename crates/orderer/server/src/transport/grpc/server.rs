@@ -176,7 +176,7 @@ type Handler<R> = Box<dyn FnOnce(Caller, Requests) -> Responses<R> + Send>;
 
 /// Adapts one call of a method to tonic's `StreamingService` trait.
 struct MethodCall<R> {
-    /// The call's tracker, permit and handler. Set to `None` when the call starts.
+    /// The call's metrics recorder, concurrency permit and handler, or `None` once it has started.
     call: Option<(CallTracker, OwnedSemaphorePermit, Handler<R>)>,
     max_response_bytes: usize,
 }
