@@ -47,13 +47,13 @@ pub(crate) enum SignError {
     Timeout,
     #[error("no bridge currently serves the node whose TLS key must sign the handshake")]
     NoBridge,
-    #[error("the node whose TLS key must sign the handshake is not connected to the bridge")]
+    #[error("no node with this identity is connected")]
     NoNode,
     #[error("this process has no keys for signing peer handshakes")]
     NoKeys,
     #[error("the requested key is not this node's TLS key")]
     WrongKey,
-    #[error("the data to sign is not a TLS 1.3 handshake, which is all that the TLS key may sign")]
+    #[error("only TLS 1.3 handshakes are signed")]
     NotHandshake,
     #[error("only TLS server handshakes are signed for the other end of this firewall link")]
     NotServerHandshake,
