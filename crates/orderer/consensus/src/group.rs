@@ -190,10 +190,11 @@ impl Group {
         }
     }
 
-    /// Starts an election. Does nothing if this member is already the leader or must abstain from
-    /// elections.
+    /// Starts an election. Does nothing if this member is already the leader, is not a voter or
+    /// must abstain from elections.
     pub fn campaign(&mut self) {
-        if self.is_abstaining() {
+        // The `raft` crate lets a non-voter campaign on request, and panics if it wins.
+        if !self.node.raft.promotable() || self.is_abstaining() {
             return;
         }
         if self.must_defer_campaign() {

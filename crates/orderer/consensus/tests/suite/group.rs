@@ -339,6 +339,19 @@ fn a_leader_that_removes_itself_steps_down() {
 }
 
 #[test]
+fn non_member_does_not_campaign() {
+    let mut cluster = Cluster::led_by_first(&[1, 2]);
+    cluster.change_members(1, Remove(RaftId(1))).unwrap();
+    cluster.settle();
+    // Member 1 has been removed, and member 3 does not know any members yet.
+    cluster.join(3);
+    for id in [1, 3] {
+        cluster.group(id).campaign();
+        assert_eq!(cluster.group(id).status().role.state, GroupState::Follower);
+    }
+}
+
+#[test]
 fn recovering_member_does_not_vote() {
     let mut cluster = Cluster::led_by_first(&[1, 2, 3]);
     cluster.propose(1, "a");
