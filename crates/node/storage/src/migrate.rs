@@ -10,7 +10,7 @@
 //! records a negative `applied_at` time in `quorate_migrations` for each migration whose table
 //! still needs a backfill.
 //!
-//! A release never changes a published migration. It adds a new version instead.
+//! A release never changes the statements of a published migration. It adds a new version.
 
 use quorate_identity::SecureHash;
 use quorate_ledger::Timestamp;
@@ -44,6 +44,15 @@ const CORE_VERSIONS: [(&str, &str); 4] = [
         "new queue epochs after a restore",
         include_str!("migrations/0004-restored.sql"),
     ),
+];
+
+/// The checksums that earlier builds recorded for core versions 1 to 4. They covered the SQL
+/// comments, which have since been reworded.
+const LEGACY_CHECKSUMS: [&str; 4] = [
+    "1BE8AA57B51AA9BE8CC96C8D84D2D79976DEEE2C91AAD341F6C69503ACECDDCB",
+    "E44C3EAFDC6E3C90AD845CEC5EC07F96FC2E8E921AA85DEDA73EC886E781DA12",
+    "CFC3BA54DDD9B3E8EAB6B5DD9ADE0BB9D9D02B5D578FE31EAB52E9B57CA6812B",
+    "9C1C370FB4791B9CE2CA21E3DF1F01160E0FB889526FEF79D03285DF7962AB43",
 ];
 
 #[cfg(test)]
@@ -133,6 +142,13 @@ struct AppliedMigration {
 }
 
 impl KnownMigration {
+    /// Returns whether a checksum that is recorded in the database belongs to this migration.
+    fn has_checksum(&self, recorded: &str) -> bool {
+        let mut legacy = (1..).zip(LEGACY_CHECKSUMS);
+        recorded == self.checksum
+            || self.component == CORE && legacy.any(|entry| entry == (self.version, recorded))
+    }
+
     /// Returns the SQL that applies the migration and records it in `quorate_migrations`.
     fn script(&self, engine: Engine) -> String {
         let Self {
@@ -157,6 +173,12 @@ impl KnownMigration {
     }
 }
 
+/// Returns the checksum of `sql` without its comment lines, so that comments can be corrected.
+fn statements_checksum(sql: &str) -> String {
+    let statements: Vec<&str> = sql.lines().filter(|line| !line.starts_with("--")).collect();
+    SecureHash::sha256(statements.join("\n").as_bytes()).to_string()
+}
+
 fn known(store: &Store) -> Vec<KnownMigration> {
     let engine = store.engine();
     let mut all: Vec<KnownMigration> = CORE_VERSIONS
@@ -166,7 +188,7 @@ fn known(store: &Store) -> Vec<KnownMigration> {
             component: CORE.into(),
             version,
             description: (*description).into(),
-            checksum: SecureHash::sha256(sql.as_bytes()).to_string(),
+            checksum: statements_checksum(sql),
             sql: engine.expand(sql),
             backfill_schema: None,
         })
@@ -331,7 +353,7 @@ fn compare(known: &[KnownMigration], mut applied: Vec<AppliedMigration>) -> Vec<
         });
         let state = match index.map(|index| applied.remove(index)) {
             None => MigrationState::Pending,
-            Some(row) if row.checksum != migration.checksum => MigrationState::Changed,
+            Some(row) if !migration.has_checksum(&row.checksum) => MigrationState::Changed,
             Some(row) if row.needs_backfill => MigrationState::BackfillPending(row.applied_at),
             Some(row) => MigrationState::Applied(row.applied_at),
         };

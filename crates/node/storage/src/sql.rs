@@ -7,7 +7,7 @@
 //! * `{random16}`: 16 random bytes.
 //! * `{bytes}` and `{text}`: the binary and text column types.
 //! * `{clustered}`: the option for a small table that is stored in its primary key index.
-//! * `{fleeting}`: the option for a table whose rows are too short-lived to be worth compressing.
+//! * `{uncompressed}`: the option for a table whose rows are too short-lived to compress.
 //! * `{rows}`: in a [`BatchStatement`], the input rows as a table named `d`.
 //!
 //! Statements take the name of their operation, such as "reading the inbox", for error messages.
@@ -63,7 +63,7 @@ impl Engine {
             (" {clustered}", ("", " WITHOUT ROWID")),
             // The maximum that PostgreSQL allows. A row that fits on a page is neither split nor
             // compressed.
-            (" {fleeting}", (" WITH (toast_tuple_target = 8160)", "")),
+            (" {uncompressed}", (" WITH (toast_tuple_target = 8160)", "")),
         ] {
             sql = match self {
                 Self::Postgres => sql.replace(placeholder, postgres),

@@ -1,4 +1,5 @@
--- Who may write: one row per resource. All times are the database's, in microseconds since 1970.
+-- All times are in microseconds since the Unix epoch, by the database's clock.
+-- A lease names the process that may write to a resource. Its generation is the fencing token.
 CREATE TABLE leases (
     resource {text} NOT NULL PRIMARY KEY,
     generation BIGINT NOT NULL,
@@ -32,7 +33,8 @@ CREATE TABLE counters (
 );
 INSERT INTO counters (name, value) VALUES ('vault', 0);
 
--- status: 0 in flight, 1 final. visibility: which states the vault keeps, 0 none, 1 relevant, 2 all.
+-- status: 0 in flight, 1 final.
+-- visibility: which outputs the vault keeps: 0 none, 1 relevant, 2 all.
 CREATE TABLE transactions (
     tx_id {bytes} NOT NULL PRIMARY KEY,
     bytes {bytes} NOT NULL,
@@ -42,7 +44,8 @@ CREATE TABLE transactions (
     generation BIGINT NOT NULL
 );
 
--- status: 0 unconsumed, 1 consumed. participants: hashes of the participants' keys, 32 bytes each.
+-- status: 0 unconsumed, 1 consumed.
+-- participants: the hashes of the participants' keys, 32 bytes each.
 CREATE TABLE vault_states (
     tx_id {bytes} NOT NULL,
     idx BIGINT NOT NULL,
@@ -63,7 +66,8 @@ CREATE INDEX vault_unconsumed ON vault_states (state_type, produced_seq, idx) WH
 CREATE INDEX vault_produced ON vault_states (produced_seq);
 CREATE INDEX vault_consumed ON vault_states (consumed_seq) WHERE consumed_seq IS NOT NULL;
 
--- States consumed by a recorded transaction that the vault does not hold: their producer may be recorded later.
+-- Consumed states that are not in the vault. The transaction that produced them may be recorded
+-- later.
 CREATE TABLE vault_consumptions (
     tx_id {bytes} NOT NULL,
     idx BIGINT NOT NULL,
@@ -71,7 +75,8 @@ CREATE TABLE vault_consumptions (
     PRIMARY KEY (tx_id, idx)
 ) {clustered};
 
--- Apart from vault_states: locks come and go, and rewriting the wide row with all its indexes would cost more.
+-- Soft locks. They change often, so a column in the wide, heavily indexed vault_states would cost
+-- more.
 CREATE TABLE vault_locks (
     tx_id {bytes} NOT NULL,
     idx BIGINT NOT NULL,
@@ -100,23 +105,23 @@ CREATE TABLE flows (
 );
 CREATE INDEX flows_unfinished ON flows (flow_id) WHERE finished_at IS NULL;
 
--- What one step of a flow has added to its journal. seq: the number of the first entry. entries: of each its length, in
--- 8 bytes with the lowest first, and then its bytes.
+-- One row per flow step. seq: the number of the step's first journal entry.
+-- entries: the step's entries, each prefixed with its length as 8 little-endian bytes.
 CREATE TABLE journal (
     flow_id {bytes} NOT NULL,
     seq BIGINT NOT NULL,
     entries {bytes} NOT NULL,
     PRIMARY KEY (flow_id, seq)
-) {fleeting};
+) {uncompressed};
 
--- sequence: the number in the sender's queue, plus what earlier epochs of that queue have used.
+-- sequence: the message's number in the sender's queue, offset by the queue's earlier epochs.
 CREATE TABLE inbox (
     peer {text} NOT NULL,
     sequence BIGINT NOT NULL,
     envelope {bytes} NOT NULL,
     received_at BIGINT NOT NULL,
     PRIMARY KEY (peer, sequence)
-) {fleeting};
+) {uncompressed};
 CREATE TABLE inbound_marks (
     peer {text} NOT NULL,
     epoch {bytes} NOT NULL,
@@ -136,9 +141,9 @@ CREATE TABLE outbox (
     envelope {bytes} NOT NULL,
     enqueued_at BIGINT NOT NULL,
     PRIMARY KEY (peer, sequence)
-) {fleeting};
+) {uncompressed};
 
--- The bytes come last: SQLite has to read them to get to what stands behind.
+-- The content is the last column, because SQLite would have to read it to reach a later column.
 CREATE TABLE attachments (
     id {bytes} NOT NULL PRIMARY KEY,
     uploader {text} NOT NULL,

@@ -1,4 +1,4 @@
--- What users asked for by RPC, each noted before it is done. allowed: 0 refused for lack of a permission, 1 not.
+-- RPC calls, each recorded before it runs. allowed: 0 if the user lacked the permission, else 1.
 CREATE TABLE rpc_audit (
     recorded_at BIGINT NOT NULL,
     invocation_id {bytes} NOT NULL,
@@ -10,6 +10,6 @@ CREATE TABLE rpc_audit (
     PRIMARY KEY (recorded_at, invocation_id)
 ) {clustered};
 
--- When the first message of the epoch came. Not known of rows that a former release has written: the clean-up gives
--- them the time at which it sees them first.
+-- The arrival time of the epoch's first message. It is NULL in rows from an earlier release, until
+-- the cleanup task sets it to the current time.
 ALTER TABLE inbound_marks ADD COLUMN begun_at BIGINT;

@@ -1,5 +1,5 @@
--- Only of messages that waited when the database was restored from a backup: the life of the queue in which they have
--- their numbers. All others have theirs in the peer's present one.
+-- The original queue epoch of a message that was queued before the database was restored from a
+-- backup. NULL means the current epoch in outbox_peers.
 ALTER TABLE outbox ADD COLUMN epoch {bytes};
--- 1: the database was restored from a backup, and the next message may have any later number.
+-- 1 if the database was restored from a backup, so the next message may skip sequence numbers.
 ALTER TABLE inbound_marks ADD COLUMN resumes BIGINT;

@@ -5,6 +5,7 @@ use quorate_ledger::vault::{Cmp, Criteria, VaultQuery};
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::migrate::{self, Backfill, MigrationState};
 use quorate_storage::{Engine, Error, SchemaError, Store, lease};
+use quorate_testkit::assert_contains;
 use rstest::rstest;
 
 use crate::support::*;
@@ -152,6 +153,14 @@ async fn incompatible_migration_history_is_rejected(#[values(Sqlite, Postgres)] 
     );
     db.run_sql("DELETE FROM quorate_migrations WHERE version = 999")
         .await;
+    // Earlier builds recorded a checksum that also covered the SQL comments.
+    db.run_sql(
+        "UPDATE quorate_migrations
+         SET checksum = 'CFC3BA54DDD9B3E8EAB6B5DD9ADE0BB9D9D02B5D578FE31EAB52E9B57CA6812B'
+         WHERE component = 'quorate' AND version = 3",
+    )
+    .await;
+    migrate::check_current(&store).await.unwrap();
     db.run_sql("UPDATE quorate_migrations SET checksum = 'other' WHERE component = 'quorate'")
         .await;
     let changed = SchemaError::Changed {
