@@ -53,7 +53,7 @@ pub const MAX_REFERENCE_BYTES: usize = 32;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Cash {
-    /// The amount and currency.
+    /// The amount and currency of the cash.
     pub amount: Amount,
     /// The party against which the cash is a claim.
     pub issuer: Party,
@@ -337,6 +337,7 @@ impl Contract for CashContract {
 }
 
 /// The cash commands of a transaction, each with its signers.
+#[derive(Default)]
 struct CashCommands {
     issues: BTreeMap<Token, BTreeSet<PublicKey>>,
     exits: BTreeMap<Token, (i64, BTreeSet<PublicKey>)>,
@@ -345,11 +346,7 @@ struct CashCommands {
 
 impl CashCommands {
     fn parse(tx: &LedgerTransaction) -> Result<Self, ContractViolation> {
-        let mut found = Self {
-            issues: BTreeMap::new(),
-            exits: BTreeMap::new(),
-            moves: None,
-        };
+        let mut found = Self::default();
         for command in tx.commands_starting_with(COMMAND_PREFIX) {
             let signers = command.signers.iter().cloned().collect();
             let is_duplicate = match command.kind.as_str() {
@@ -562,7 +559,7 @@ pub enum BalanceError {
     /// This version of the application cannot decode a cash state.
     #[error("cannot decode a cash state")]
     State(#[from] StateError),
-    /// A balance overflowed.
+    /// The sum of the cash in one currency does not fit in a signed 64-bit integer.
     #[error(transparent)]
     Amount(#[from] AmountError),
 }
@@ -576,15 +573,11 @@ pub fn balances<'a>(
     states: impl IntoIterator<Item = &'a StateAndRef>,
 ) -> Result<BTreeMap<Currency, Amount>, BalanceError> {
     let mut balances = BTreeMap::new();
-    for state in states {
-        if !state.state.is::<Cash>() {
-            continue;
-        }
-        let Amount { quantity, currency } = state.read::<Cash>()?.amount;
-        let balance = balances
-            .entry(currency)
-            .or_insert_with(|| Amount::new(0, currency));
-        *balance = balance.checked_add(Amount::new(quantity, currency))?;
+    for state in states.into_iter().filter(|state| state.state.is::<Cash>()) {
+        let amount = state.read::<Cash>()?.amount;
+        let zero = Amount::new(0, amount.currency);
+        let balance = balances.entry(amount.currency).or_insert(zero);
+        *balance = balance.checked_add(amount)?;
     }
     Ok(balances)
 }

@@ -42,7 +42,7 @@ pub struct IssueResult {
     pub tx: TxId,
     /// The reference of the new cash state.
     pub state: StateRef,
-    /// The amount issued.
+    /// The amount of cash that the flow issued.
     pub amount: Amount,
 }
 
@@ -93,7 +93,7 @@ pub struct Payment {
 pub struct PaymentResult {
     /// The ID of the payment transaction.
     pub tx: TxId,
-    /// The amount paid.
+    /// The amount of cash paid to the recipient.
     pub amount: Amount,
     /// The legal name of the recipient.
     pub recipient: X500Name,
@@ -162,11 +162,8 @@ impl Responder for ReceivePayment {
 /// node in a single currency, and name the issuers of that cash with their genuine keys.
 async fn check_payment(ctx: &Context, wire: &WireTransaction) -> Result<(), FlowError> {
     check_output_contracts(wire, &[Cash::CONTRACT])?;
-    if !wire
-        .commands()
-        .iter()
-        .all(|command| command.kind == cash::MOVE)
-    {
+    let mut commands = wire.commands().iter();
+    if commands.any(|command| command.kind != cash::MOVE) {
         return Err(failed(
             "a payment must have no command other than cash.Move",
         ));
@@ -245,9 +242,9 @@ pub struct IssueAndPay {
 /// The result of the [`IssueAndPay`] flow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IssueAndPayResult {
-    /// The result of the issuance.
+    /// The result of issuing the cash, the first step of `cash.IssueAndPay`.
     pub issued: IssueResult,
-    /// The result of the payment.
+    /// The result of paying the cash, the second step of `cash.IssueAndPay`.
     pub paid: PaymentResult,
 }
 
@@ -324,17 +321,11 @@ impl Flow for Exit {
         let mut builder = coins.add_inputs(TransactionBuilder::new(notary.clone()));
         builder = coins::add_outputs(builder, &split.remainder, &me, code, notary);
         for (token, quantity) in &split.spent {
-            builder = builder.add_command(cash::exit_command(
-                token,
-                *quantity,
-                [me.owning_key.clone()],
-            ));
+            let exit = cash::exit_command(token, *quantity, [me.owning_key.clone()]);
+            builder = builder.add_command(exit);
         }
-        if split
-            .remainder
-            .keys()
-            .any(|token| !split.spent.contains_key(token))
-        {
+        let mut kept = split.remainder.keys();
+        if kept.any(|token| !split.spent.contains_key(token)) {
             builder = builder.add_command(cash::move_command([me.owning_key.clone()]));
         }
         let signed = coins::build_and_sign(&ctx, builder).await?;

@@ -53,7 +53,7 @@ pub struct Iou {
     pub borrower: Party,
     /// The original amount of the debt.
     pub amount: Amount,
-    /// The amount that has been repaid so far.
+    /// The part of the IOU's debt that the borrower has repaid so far.
     pub paid: Amount,
     /// The issuer of the cash in which the debt must be settled.
     pub issuer: Party,
@@ -318,10 +318,8 @@ struct SettlementTotals(BTreeMap<(PublicKey, Currency, PublicKey), i64>);
 impl SettlementTotals {
     fn add(&mut self, iou: &Iou, paid: i64) -> Result<(), ContractViolation> {
         let (currency, issuer) = (iou.amount.currency, iou.issuer.owning_key.clone());
-        let due = self
-            .0
-            .entry((iou.lender.owning_key.clone(), currency, issuer))
-            .or_default();
+        let key = (iou.lender.owning_key.clone(), currency, issuer);
+        let due = self.0.entry(key).or_default();
         *due = due
             .checked_add(paid)
             .ok_or_else(|| ContractViolation::new(AmountError::Overflow(currency).to_string()))?;

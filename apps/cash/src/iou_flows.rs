@@ -53,7 +53,7 @@ pub struct IssueIouResult {
     pub tx: TxId,
     /// The linear ID of the new IOU.
     pub iou: UniqueId,
-    /// The amount owed.
+    /// The amount that the borrower owes under the new IOU.
     pub amount: Amount,
 }
 
@@ -142,7 +142,7 @@ pub struct SettleIouResult {
     pub iou: UniqueId,
     /// The amount paid in this settlement.
     pub amount: Amount,
-    /// The amount that is still owed.
+    /// The amount that the borrower still owes on the IOU after the settlement.
     pub outstanding: Amount,
 }
 
@@ -326,14 +326,10 @@ async fn receive_iou(
     let reference: StateRef = session.receive().await?;
     let received = receive_transaction(ctx, session, SignaturePolicy::All).await?;
     let transaction = received.transaction;
-    let state = match transaction.wire().output(reference.index) {
-        Some(state) if state.reference == reference => state,
-        _ => {
-            return Err(session.malformed(
-                "the IOU",
-                "the transaction does not produce the referenced state",
-            ));
-        }
+    let output = transaction.wire().output(reference.index);
+    let Some(state) = output.filter(|state| state.reference == reference) else {
+        let problem = "the transaction does not produce the referenced state";
+        return Err(session.malformed("the IOU", problem));
     };
     let iou: Iou = state
         .read()
@@ -378,12 +374,10 @@ async fn sell(
         )));
     }
     session.send(&input.reference).await?;
-    let transactions = ctx.transactions(vec![input.reference.tx]).await?;
+    let tx = input.reference.tx;
+    let transactions = ctx.transactions(vec![tx]).await?;
     let [transaction] = transactions.as_slice() else {
-        return Err(FlowError::unknown(format_args!(
-            "transaction {}",
-            input.reference.tx
-        )));
+        return Err(FlowError::unknown(format_args!("transaction {tx}")));
     };
     send_transaction(ctx, session, transaction).await?;
     let (input, sold) = (input.reference, iou.with_lender(&buyer));

@@ -19,9 +19,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
-use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::{ClientTls, Credentials, Roots};
-use quorate_runtime::Clock;
 
 #[derive(Args)]
 pub(crate) struct Arguments {
@@ -106,7 +104,6 @@ pub(crate) fn load_client_tls(
     let Some(roots) = roots else {
         return Ok(None);
     };
-    let file_name = |path: &Path| path.display().to_string();
     let trusted = read_file(roots)?;
     let credentials = match client_files {
         Some((certificate, key)) => {
@@ -116,12 +113,11 @@ pub(crate) fn load_client_tls(
         }
         None => None,
     };
-    let system = Clock::system();
-    let clock = Arc::new(move || UnixTime(system.now_seconds()));
     Ok(Some(ClientTls {
         credentials,
-        roots: Roots::from_pem([trusted.as_slice()]).with_context(|| file_name(roots))?,
-        clock,
+        roots: Roots::from_pem([trusted.as_slice()])
+            .with_context(|| roots.display().to_string())?,
+        clock: Arc::new(crate::now),
         grace,
         alpn: Vec::new(),
     }))

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
-use quorate_identity::{TlsParty, UnixTime, X500Name, link_keys};
+use quorate_identity::{TlsParty, X500Name, link_keys};
 use quorate_messaging::firewall::{
     Configuration, FILE_NAME, Firewall, FirewallContext, FirewallHandle, LoadOptions,
 };
@@ -22,9 +22,7 @@ use sd_notify::NotifyState;
 use zeroize::Zeroizing;
 
 use crate::password_file;
-use crate::service::{
-    self, MISCONFIGURED, RESERVED_VARIABLES, STOPPED_BY_SIGNAL, print_banner, stop_on_signals,
-};
+use crate::service::{self, MISCONFIGURED, RESERVED_VARIABLES, print_banner, stop_on_signals};
 
 /// Timeout for closing peer connections at shutdown. Cutting a connection off loses no messages.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -197,12 +195,8 @@ async fn serve(arguments: Arguments, configuration: Configuration) -> Result<Exi
         tracing::warn!(%report, "some tasks had not finished at shutdown");
     }
     show!("Firewall as {mode} has stopped: {reason}");
-    tracing::info!(reason, "the firewall has stopped");
-    Ok(if reason == STOPPED_BY_SIGNAL {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    tracing::info!(reason = reason.to_string(), "the firewall has stopped");
+    Ok(crate::exit_code(reason.is_clean()))
 }
 
 /// Spawns a task that reports each change of the firewall's status to the console and to systemd.
@@ -254,34 +248,28 @@ impl KeyFiles {
         })
     }
 
-    fn paths(&self, side: &str) -> (PathBuf, PathBuf) {
-        let file = |name: String| self.dir.join(name);
-        (
-            file(format!("{side}.json")),
-            file(format!("{side}-trust.json")),
-        )
+    /// Returns the paths of the key store and the trust store for one side of a firewall link.
+    fn paths(&self, side: &str) -> [PathBuf; 2] {
+        [format!("{side}.json"), format!("{side}-trust.json")].map(|name| self.dir.join(name))
     }
 
     /// Fails if a key store to be generated exists. Mixing new and old ones would break the TLS
     /// link.
     fn check_not_existing(&self, names: &[&str]) -> Result<()> {
-        for name in names {
-            let (key_store, trust_store) = self.paths(name);
-            for path in [key_store, trust_store] {
-                if path.exists() {
-                    bail!(
-                        "{} already exists; generate the new keys in another directory, then \
-                         replace the keys on both sides of the link",
-                        path.display()
-                    );
-                }
+        for path in names.iter().flat_map(|name| self.paths(name)) {
+            if path.exists() {
+                bail!(
+                    "{} already exists; generate the new keys in another directory, then \
+                     replace the keys on both sides of the link",
+                    path.display()
+                );
             }
         }
         Ok(())
     }
 
     fn save(&self, name: &str, party: &TlsParty) -> Result<()> {
-        let (key_store, trust_store) = self.paths(name);
+        let [key_store, trust_store] = self.paths(name);
         link_keys::save(
             party,
             (&key_store, self.key_store_password.as_str()),
@@ -301,8 +289,7 @@ fn generate_tunnel_keys(arguments: &KeysArguments, base: &Path) -> Result<ExitCo
         subject.with_common_name(SIDES[0])?,
         subject.with_common_name(SIDES[1])?,
     ];
-    let now = UnixTime(Clock::system().now_seconds());
-    let parties = link_keys::generate(&subject.with_common_name("tunnel")?, &names, now)?;
+    let parties = link_keys::generate(&subject.with_common_name("tunnel")?, &names, crate::now())?;
     for (name, party) in SIDES.iter().zip(&parties) {
         files.save(name, party)?;
     }
@@ -310,14 +297,9 @@ fn generate_tunnel_keys(arguments: &KeysArguments, base: &Path) -> Result<ExitCo
         "Copy the two float stores to each float and the two bridge stores to each bridge. \
          Then set"
     );
-    show!(
-        "in {FILE_NAME} of bridges: expectedCertificateSubject = \"{}\"",
-        names[1]
-    );
-    show!(
-        "in {FILE_NAME} of floats : expectedCertificateSubject = \"{}\"",
-        names[0]
-    );
+    let [bridge, float] = &names;
+    show!("in {FILE_NAME} of bridges: expectedCertificateSubject = \"{float}\"");
+    show!("in {FILE_NAME} of floats : expectedCertificateSubject = \"{bridge}\"");
     Ok(ExitCode::SUCCESS)
 }
 
@@ -327,9 +309,8 @@ fn generate_artemis_keys(arguments: &KeysArguments, base: &Path) -> Result<ExitC
     files.check_not_existing(&[KEY_NAME])?;
     let subject = &arguments.subject;
     let names = [subject.with_common_name(KEY_NAME)?];
-    let now = UnixTime(Clock::system().now_seconds());
     let ca_name = subject.with_common_name("artemis root")?;
-    for party in link_keys::generate(&ca_name, &names, now)? {
+    for party in link_keys::generate(&ca_name, &names, crate::now())? {
         files.save(KEY_NAME, &party)?;
     }
     show!(

@@ -34,6 +34,8 @@ use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser, Subcommand};
 use quorate_devtools::{bench, demo};
 use quorate_flow::App;
+use quorate_identity::UnixTime;
+use quorate_runtime::Clock;
 use quorate_runtime::tasks::error_chain;
 
 use node::configuration::load_options;
@@ -106,17 +108,12 @@ pub fn run(apps: Vec<Arc<dyn App>>) -> ExitCode {
         Some(arguments) => Arguments::parse_from(arguments),
         None => Arguments::parse(),
     };
-    if rustls::crypto::aws_lc_rs::default_provider()
-        .install_default()
-        .is_err()
-    {
+    let provider = rustls::crypto::aws_lc_rs::default_provider();
+    if provider.install_default().is_err() {
         eprintln!("quorate: a cryptographic provider is already installed");
         return ExitCode::FAILURE;
     }
-    let runtime = match tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-    {
+    let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => {
             eprintln!("quorate: cannot start: {error}");
@@ -154,6 +151,22 @@ pub(crate) fn print(text: &str) -> std::io::Result<()> {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(error),
         _ => Ok(()),
     }
+}
+
+fn print_json(value: &impl serde::Serialize) -> anyhow::Result<()> {
+    Ok(print(&(serde_json::to_string_pretty(value)? + "\n"))?)
+}
+
+fn exit_code(succeeded: bool) -> ExitCode {
+    if succeeded {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
+}
+
+fn now() -> UnixTime {
+    UnixTime(Clock::system().now_seconds())
 }
 
 fn canonical_base_directory(path: &Path) -> anyhow::Result<PathBuf> {

@@ -35,7 +35,7 @@ use quorate_runtime::telemetry::{self, FileOptions, LogSpec};
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks, host, http, in_use};
 
 use self::configuration::NodeLocation;
-use crate::service::{self, STOPPED_BY_SIGNAL, print_banner, stop_on_signals};
+use crate::service::{self, print_banner, stop_on_signals};
 
 /// Timeout for stopping the tasks that run alongside the node, such as the operations endpoint.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -148,12 +148,9 @@ pub(crate) async fn run(mut arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Re
 /// Reports a fatal node error on standard error and in the log, and returns the matching exit code.
 fn report_failure(error: &anyhow::Error, reason: FailureReason) -> ExitCode {
     let error = error_chain(error.as_ref());
+    let hint = explain::error_code_hint(reason);
     // Standard error may already be closed.
-    let _ = writeln!(
-        io::stderr(),
-        "quorate: {error} {}",
-        explain::error_code_hint(reason)
-    );
+    let _ = writeln!(io::stderr(), "quorate: {error} {hint}");
     tracing::error!(error, code = reason.code, "the node cannot run");
     explain::exit_code(reason)
 }
@@ -168,10 +165,8 @@ async fn serve(
     // This comes before logging starts, because the log file belongs to the other process.
     let check_not_running = || async { check_not_running(&configuration.base_directory) };
     let is_running = |error: &NodeError| matches!(error, NodeError::AlreadyRunning { .. });
-    if check_not_running()
-        .await
-        .is_err_and(|error| is_running(&error))
-    {
+    let checked = check_not_running().await;
+    if checked.is_err_and(|error| is_running(&error)) {
         let timeout = in_use::TIMEOUT;
         let message = "another node is using this directory";
         let _ = writeln!(
@@ -181,10 +176,8 @@ async fn serve(
     }
     in_use::retry(is_running, check_not_running).await?;
     let host = host::host_name().unwrap_or_else(|_| "localhost".to_owned());
-    let log_file = configuration
-        .base_directory
-        .join("logs")
-        .join(format!("node-{host}.log"));
+    let log_directory = configuration.base_directory.join("logs");
+    let log_file = log_directory.join(format!("node-{host}.log"));
     let logging = &configuration.logging;
     let logs = telemetry::init(&telemetry::Options {
         spec: arguments
@@ -213,25 +206,15 @@ async fn serve(
         );
     }
     service::report_warnings(&configuration.findings);
-    show!(
-        "Database connection url is        : {}",
-        configuration.database.url
-    );
-    let advertised: Vec<String> = configuration
-        .advertised_addresses
-        .iter()
-        .map(ToString::to_string)
-        .collect();
-    show!(
-        "Advertised P2P messaging addresses: {}",
-        advertised.join(", ")
-    );
+    let url = &configuration.database.url;
+    show!("Database connection url is        : {url}");
+    let addresses = configuration.advertised_addresses.iter();
+    let advertised = Vec::from_iter(addresses.map(ToString::to_string)).join(", ");
+    show!("Advertised P2P messaging addresses: {advertised}");
 
     if let Some(problem) = apps::find_omitted(&configuration, &apps).await? {
-        return Ok(report_failure(
-            &anyhow!(problem),
-            FailureReason::CONFIGURATION,
-        ));
+        let error = anyhow!(problem);
+        return Ok(report_failure(&error, FailureReason::CONFIGURATION));
     }
     let apps = apps::installed(&configuration, apps);
 
@@ -270,16 +253,10 @@ async fn serve(
         tasks: tasks.clone(),
     })
     .await?;
-    let apps: Vec<String> = node
-        .applications()
-        .iter()
-        .map(|(name, version)| format!("{name} (version {version})"))
-        .collect();
-    show!(
-        "Loaded {} app(s)                  : {}",
-        apps.len(),
-        apps.join(", ")
-    );
+    let describe = |(name, version): &(String, u32)| format!("{name} (version {version})");
+    let apps: Vec<String> = node.applications().iter().map(describe).collect();
+    let (count, apps) = (apps.len(), apps.join(", "));
+    show!("Loaded {count} app(s)                  : {apps}");
     let organisation = node.legal_name().organisation().to_owned();
 
     stop_on_signals(&tasks)?;
@@ -287,94 +264,94 @@ async fn serve(
         .listen(&base_directory, Clock::system(), &tasks)?;
     heartbeat::spawn(node.control(), Clock::system(), &tasks);
     let shutdown = tasks.shutdown().clone();
-    // systemd considers the node ready in every role, even if it cannot currently serve.
-    // The startup time is measured from process start, unless the node first had to wait as a
-    // standby or for an error to clear.
     let mut starting = Some(started);
-    let result = node
-        .run(&tasks, |milestone| match milestone {
-            LifecycleEvent::DatabaseUnavailable(error) => {
-                starting = None;
-                let (cause, hint) = (
-                    error_chain(&error),
-                    explain::error_code_hint(error.reason()),
-                );
-                service::notify_ready(&format!("cannot serve: {cause}"));
-                show!(
-                    "Node for \"{organisation}\" cannot serve and will keep retrying: \
-                     {cause} {hint}"
-                );
-            }
-            LifecycleEvent::Standby {
-                holder,
-                expires_in,
-                waits_for_promotion,
-            } => {
-                starting = None;
-                service::notify_ready(&format!("standby: {holder} holds the lease"));
-                show!(
-                    "Node for \"{organisation}\" is on standby: {holder} holds the lease, \
-                     which expires in {:.1} s without a heartbeat",
-                    expires_in.as_secs_f64()
-                );
-                if waits_for_promotion {
-                    show!("It takes over only after you run `quorate node promote`");
-                }
-            }
-            LifecycleEvent::ReadOnly { rpc, web } => {
-                service::notify_ready(&format!("read-only: RPC {rpc}"));
-                show!("RPC connection address            : {rpc}");
-                if let Some(web) = web {
-                    show!("Web address                       : {web}");
-                }
-                show!(
-                    "Node for \"{organisation}\" is read-only: it serves queries, and peers \
-                     cannot connect to it"
-                );
-            }
-            LifecycleEvent::SteppedDown { reason } => {
-                starting = None;
-                service::notify_ready(&format!("standby: {reason}"));
-                show!("Node for \"{organisation}\" is no longer active: {reason}");
-            }
-            LifecycleEvent::Active {
-                addresses,
-                generation,
-                startup_time: elapsed,
-            } => {
-                let elapsed = starting.take().map_or(elapsed, |started| started.elapsed());
-                service::notify_ready(&format!(
-                    "active in generation {generation}: P2P {}, RPC {}",
-                    addresses.p2p, addresses.rpc
-                ));
-                show!("P2P messaging listens on          : {}", addresses.p2p);
-                show!("RPC connection address            : {}", addresses.rpc);
-                if let Some(web) = addresses.web {
-                    show!("Web address                       : {web}");
-                }
-                show!(
-                    "Node for \"{organisation}\" started up and registered in {:.2} sec \
-                     (lease generation {generation})",
-                    elapsed.as_secs_f64()
-                );
-            }
-        })
-        .await;
+    let on_event = |event| report_event(event, &organisation, &mut starting);
+    let result = node.run(&tasks, on_event).await;
     let (reason, failure) = (shutdown.reason(), shutdown.failure::<NodeError>());
     let report = tasks.stop(STOP_TIMEOUT).await;
     if !report.is_clean() {
         tracing::warn!(%report, "some tasks had not finished at shutdown");
     }
     result?;
-    let reason = reason.unwrap_or_else(|| "the node exited without a shutdown request".to_owned());
-    if reason == STOPPED_BY_SIGNAL || reason.starts_with("an operator") {
+    let reason = reason.unwrap_or_else(|| "the node exited without a shutdown request".into());
+    if reason.is_clean() {
         show!("Node for \"{organisation}\" has stopped: {reason}");
-        tracing::info!(reason, "the node has stopped");
+        tracing::info!(reason = reason.to_string(), "the node has stopped");
         return Ok(ExitCode::SUCCESS);
     }
     // The shutdown was not requested, so report it like a startup failure, with an error code.
     match failure {
         Some(failure) => Err(failure.into()),
-        None => bail!(reason),
+        None => bail!("{reason}"),
+    }
+}
+
+/// Reports a change of the node's role on the console and to systemd, which considers the node
+/// ready in every role, even if it cannot currently serve.
+///
+/// The startup time is measured from the process start in `starting`, unless the node first had to
+/// wait as a standby or for an error to clear.
+fn report_event(event: LifecycleEvent, organisation: &str, starting: &mut Option<Instant>) {
+    let starting = starting.take();
+    match event {
+        LifecycleEvent::DatabaseUnavailable(error) => {
+            let cause = error_chain(&error);
+            let hint = explain::error_code_hint(error.reason());
+            service::notify_ready(&format!("cannot serve: {cause}"));
+            show!(
+                "Node for \"{organisation}\" cannot serve and will keep retrying: {cause} {hint}"
+            );
+        }
+        LifecycleEvent::Standby {
+            holder,
+            expires_in,
+            waits_for_promotion,
+        } => {
+            service::notify_ready(&format!("standby: {holder} holds the lease"));
+            show!(
+                "Node for \"{organisation}\" is on standby: {holder} holds the lease, \
+                 which expires in {:.1} s without a heartbeat",
+                expires_in.as_secs_f64()
+            );
+            if waits_for_promotion {
+                show!("It takes over only after you run `quorate node promote`");
+            }
+        }
+        LifecycleEvent::ReadOnly { rpc, web } => {
+            service::notify_ready(&format!("read-only: RPC {rpc}"));
+            show!("RPC connection address            : {rpc}");
+            if let Some(web) = web {
+                show!("Web address                       : {web}");
+            }
+            show!(
+                "Node for \"{organisation}\" is read-only: it serves queries, and peers \
+                 cannot connect to it"
+            );
+        }
+        LifecycleEvent::SteppedDown { reason } => {
+            service::notify_ready(&format!("standby: {reason}"));
+            show!("Node for \"{organisation}\" is no longer active: {reason}");
+        }
+        LifecycleEvent::Active {
+            addresses,
+            generation,
+            startup_time: elapsed,
+        } => {
+            let elapsed = starting.map_or(elapsed, |started| started.elapsed());
+            service::notify_ready(&format!(
+                "active in generation {generation}: P2P {}, RPC {}",
+                addresses.p2p, addresses.rpc
+            ));
+            show!("P2P messaging listens on          : {}", addresses.p2p);
+            show!("RPC connection address            : {}", addresses.rpc);
+            if let Some(web) = addresses.web {
+                show!("Web address                       : {web}");
+            }
+            show!(
+                "Node for \"{organisation}\" started up and registered in {:.2} sec \
+                 (lease generation {generation})",
+                elapsed.as_secs_f64()
+            );
+        }
     }
 }

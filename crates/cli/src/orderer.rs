@@ -84,14 +84,6 @@ pub(crate) fn arguments_if_invoked_as_orderer() -> Option<Vec<std::ffi::OsString
 }
 
 pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
-    if let Some(Command::Version) = arguments.command {
-        show!(
-            "orderer:\n Version: {}\n Commit SHA: {}",
-            crate::RELEASE,
-            crate::REVISION
-        );
-        return Ok(ExitCode::SUCCESS);
-    }
     let environment = config_environment(arguments.config_path.as_deref());
     match arguments.command {
         Some(Command::Status(status)) => return status::run(&status, &environment).await,
@@ -99,7 +91,12 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
         Some(Command::Backup(backup)) => return backup::back_up(&backup, &environment),
         Some(Command::Restore(restore)) => return backup::restore(&restore, &environment).await,
         Some(Command::Prune(prune)) => return prune::run(&prune, &environment).await,
-        Some(Command::Start | Command::Version) | None => {}
+        Some(Command::Version) => {
+            let (version, commit) = (crate::RELEASE, crate::REVISION);
+            show!("orderer:\n Version: {version}\n Commit SHA: {commit}");
+            return Ok(ExitCode::SUCCESS);
+        }
+        Some(Command::Start) | None => {}
     }
     let loaded = match config::load(&environment) {
         Ok(loaded) => loaded,

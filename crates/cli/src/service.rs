@@ -2,8 +2,8 @@
 //! notifications, reserved environment variables and console output at startup.
 
 use anyhow::Result;
-use quorate_runtime::Tasks;
 use quorate_runtime::config::DecodeSummary;
+use quorate_runtime::{ShutdownReason, Tasks};
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -30,9 +30,6 @@ pub(crate) const RESERVED_VARIABLES: [&str; 8] = [
     "QUORATE_RPC_USER",
 ];
 
-/// The shutdown reason for SIGTERM and SIGINT.
-pub(crate) const STOPPED_BY_SIGNAL: &str = "received a termination signal";
-
 /// Requests the shutdown of `tasks` when the process receives SIGTERM or SIGINT.
 pub(crate) fn stop_on_signals(tasks: &Tasks) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
@@ -40,8 +37,8 @@ pub(crate) fn stop_on_signals(tasks: &Tasks) -> Result<()> {
     let shutdown = tasks.shutdown().clone();
     tasks.spawn("signals", async move {
         tokio::select! {
-            _ = terminate.recv() => shutdown.request(STOPPED_BY_SIGNAL),
-            _ = interrupt.recv() => shutdown.request(STOPPED_BY_SIGNAL),
+            _ = terminate.recv() => shutdown.request(ShutdownReason::Signal),
+            _ = interrupt.recv() => shutdown.request(ShutdownReason::Signal),
             () = shutdown.requested() => {}
         }
     });

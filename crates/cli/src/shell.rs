@@ -20,10 +20,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Args;
-use quorate_identity::UnixTime;
 use quorate_identity::rpc_tls::rpc_client_config;
 use quorate_rpc::{Client, ClientError, Event, Events, Options, Password, Tls};
-use quorate_runtime::Clock;
 use serde_json::Value;
 
 use self::commands::{CommandError, NextStep, ShellSession, Sink};
@@ -182,7 +180,7 @@ fn client_options(args: &ShellArgs) -> anyhow::Result<Options> {
         let file = path.display();
         let context = || format!("cannot load the trusted certificates from {file}");
         let trusted = std::fs::read(path).with_context(context)?;
-        let clock = Arc::new(|| UnixTime(Clock::system().now_seconds()));
+        let clock = Arc::new(crate::now);
         options.tls = Some(Tls {
             config: rpc_client_config(&trusted, &[], clock).with_context(context)?,
             server_name: args.tls_server_name.clone(),
@@ -214,12 +212,9 @@ fn print_failure(failure: &CommandError) {
     if matches!(failure, CommandError::OutputClosed) {
         return;
     }
+    let text = escape_controls(&failure.to_string());
     // If standard error cannot be written, the exit code still reports the failure.
-    let _ = writeln!(
-        std::io::stderr().lock(),
-        "{}",
-        escape_controls(&failure.to_string())
-    );
+    let _ = writeln!(std::io::stderr().lock(), "{text}");
 }
 
 /// Runs each line of standard input as a command and returns the exit code. Stops at the first
@@ -283,7 +278,7 @@ async fn interactive(
     if let Some((address, name)) = &connected {
         let greeting = format!(
             "Connected to {name} at {address}. Type 'help' to list the commands or 'bye' \
-                 to exit."
+             to exit."
         );
         let _ = output.line(&greeting);
     }

@@ -16,6 +16,7 @@ use quorate_cash::{
 use quorate_flow::standard::{FinalityOutcome, RecoverFinality, StandardApp};
 use quorate_flow::{App, Flow, FlowError};
 use quorate_ledger::{NotaryError, UniqueId};
+use quorate_testkit::assert_contains;
 use serde_json::{Value, json};
 
 fn cash() -> Vec<Arc<dyn App>> {
@@ -70,12 +71,6 @@ fn ious(node: &Node) -> Vec<Iou> {
 
 fn failure<T: std::fmt::Debug>(result: Result<T, FlowError>) -> String {
     result.expect_err("the flow must fail").to_string()
-}
-
-#[track_caller]
-fn assert_contains(text: &impl std::fmt::Display, part: &str) {
-    let text = text.to_string();
-    assert!(text.contains(part), "'{part}' is not in: {text}");
 }
 
 #[test]

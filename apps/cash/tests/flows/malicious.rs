@@ -21,11 +21,12 @@ use quorate_ledger::{
     Command, Contract, ContractState, ContractViolation, LedgerTransaction, SignedTransaction,
     StateAndRef, StateRef, TransactionBuilder, TransactionState, TxId, UniqueId, notary_change,
 };
+use quorate_testkit::assert_contains;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::network::{TestNetwork, party};
-use crate::{assert_contains, balance, cash as honest, cash_and, ious, issue, name, pay};
+use crate::{balance, cash as honest, cash_and, ious, issue, name, pay};
 
 struct MaliciousApp;
 

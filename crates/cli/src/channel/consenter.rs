@@ -126,11 +126,8 @@ impl Join {
         };
         let (certificate, key) = (&self.admin_client_cert, &self.admin_client_key);
         let client_files = certificate.as_deref().zip(key.as_deref());
-        let tls = load_client_tls(
-            self.admin_ca_file.as_deref(),
-            client_files,
-            access.time_shift(),
-        )?;
+        let roots = self.admin_ca_file.as_deref();
+        let tls = load_client_tls(roots, client_files, access.time_shift())?;
         Ok(Some(AdminClient::new(address, tls, access.timeout())?))
     }
 }

@@ -46,12 +46,10 @@ impl FromStr for BlockArgument {
             "newest" => BlockSelector::Newest,
             "oldest" => BlockSelector::Oldest,
             "config" => BlockSelector::Config,
-            number => BlockSelector::Number(
-                number
-                    .parse()
-                    .map(BlockNumber)
-                    .context("expected newest, oldest, config or a block number")?,
-            ),
+            number => {
+                let expected = "expected newest, oldest, config or a block number";
+                BlockSelector::Number(BlockNumber(number.parse().context(expected)?))
+            }
         }))
     }
 }
@@ -90,12 +88,8 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
 
     // Fabric's `peer channel fetch` prints this line to standard error, and scripts depend on it.
     eprintln!("Received block: {}", block.number());
-    let default = || {
-        PathBuf::from(format!(
-            "{}_{}.block",
-            arguments.access.channel, arguments.block
-        ))
-    };
+    let channel = &arguments.access.channel;
+    let default = || PathBuf::from(format!("{channel}_{}.block", arguments.block));
     let path = arguments.file.clone().unwrap_or_else(default);
     if path == Path::new("-") {
         let mut out = io::stdout().lock();
@@ -104,12 +98,8 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
     } else {
         write_atomically(&path, block.encoded(), IfExists::Replace)
             .with_context(|| format!("cannot write {}", path.display()))?;
-        show!(
-            "block {} of channel {} written to {}",
-            block.number(),
-            arguments.access.channel,
-            path.display()
-        );
+        let (number, path) = (block.number(), path.display());
+        show!("block {number} of channel {channel} written to {path}");
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -119,18 +109,13 @@ fn explain_error(error: &DeliverError, arguments: &Arguments, msp: &LocalMsp) ->
     let access = &arguments.access;
     let channel = &access.channel;
     let advice = match error {
-        DeliverError::Rejected {
-            status: refusal, ..
-        } => match refusal {
-            RejectionStatus::NotFound => match arguments.block.0 {
-                BlockSelector::Number(number) => format!(
-                    "the orderer does not have channel {channel}, does not have block \
-                     {number} yet (--wait waits for the next block), or has pruned it (try \
-                     another orderer or the archive)"
-                ),
-                _ => return access.explain(error, msp),
-            },
-            RejectionStatus::ServiceUnavailable => format!(
+        DeliverError::Rejected { status, .. } => match (status, arguments.block.0) {
+            (RejectionStatus::NotFound, BlockSelector::Number(number)) => format!(
+                "the orderer does not have channel {channel}, does not have block \
+                 {number} yet (--wait waits for the next block), or has pruned it (try \
+                 another orderer or the archive)"
+            ),
+            (RejectionStatus::ServiceUnavailable, _) => format!(
                 "the orderer knows no leader for channel {channel}, or is still starting; \
                  try another orderer, or use --best-effort to read the blocks that this one \
                  has"

@@ -10,11 +10,10 @@ use clap::Args;
 use quorate_blockstore::StoredBlock;
 use quorate_fabric::config::{ChannelConfig, raft_config};
 use quorate_fabric::envelope::ChannelId;
-use quorate_identity::UnixTime;
 use quorate_orderer_admin::deliver_client::NONCE_BYTES;
 use quorate_orderer_admin::genesis::{DiskFiles, Profile};
 use quorate_orderer_admin::warnings::warnings;
-use quorate_runtime::{Clock, Entropy};
+use quorate_runtime::Entropy;
 
 use super::{IfExists, write_atomically};
 
@@ -55,7 +54,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         "a channel name must start with a lower-case letter and contain only lower-case \
          letters, digits, dots and dashes",
     )?;
-    let now = UnixTime(Clock::system().now_seconds());
+    let now = crate::now();
     let (profile, dir) = load_profile(arguments)?;
     let name = &arguments.profile;
     let nonce: [u8; NONCE_BYTES] = Entropy::system().bytes();

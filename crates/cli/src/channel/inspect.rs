@@ -39,12 +39,11 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         Some(config_block) => Some(verify(&document, config_block)?),
         None => None,
     };
-    let output = if arguments.json {
-        serde_json::to_string_pretty(&document.json())? + "\n"
+    if arguments.json {
+        crate::print_json(&document.json())?;
     } else {
-        document.text()
-    };
-    crate::print(&output)?;
+        crate::print(&document.text())?;
+    }
     Ok(match verdict {
         None => ExitCode::SUCCESS,
         Some(Ok(())) => {

@@ -84,7 +84,7 @@ impl AdminArgs {
 
     fn print_response(&self, response: &impl Serialize, text: &str) -> Result<ExitCode> {
         if self.json {
-            crate::print(&(serde_json::to_string_pretty(response)? + "\n"))?;
+            crate::print_json(response)?;
         } else {
             show!("{text}");
         }
@@ -122,16 +122,11 @@ pub(super) async fn run(command: Command) -> Result<ExitCode> {
 }
 
 fn format_channel(channel: &ChannelInfoResponse) -> String {
-    let ChannelInfoResponse {
-        name,
-        consensus_relation,
-        status,
-        height,
-        replication,
-        ..
-    } = channel;
-    let summary = format!("channel {name}: {consensus_relation}, {status}, height {height}");
-    match replication {
+    let summary = format!(
+        "channel {}: {}, {}, height {}",
+        channel.name, channel.consensus_relation, channel.status, channel.height
+    );
+    match &channel.replication {
         Some(progress) => format!("{summary}; replicating: {progress}"),
         None => summary,
     }

@@ -4,10 +4,11 @@
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
+use quorate_fabric::BlockNumber;
 use quorate_fabric::config::{ChannelConfig, UpdateReview};
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::msp::LocalMsp;
@@ -78,6 +79,7 @@ impl UpdateOptions {
             },
         };
         let cosigners = self.sign_as.iter().filter(|_| !self.dry_run);
+        let warnings = Mutex::default();
         let result = change(&Reconfiguration {
             session: &session,
             mode,
@@ -86,7 +88,7 @@ impl UpdateOptions {
                 .collect::<Result<_>>()?,
             force: self.force,
             files: &DiskFiles(dir),
-            on_event: &|event| print_event(event, access, &msp),
+            on_event: &|event| print_event(event, access, &msp, &warnings),
         })
         .await;
         session.close().await;
@@ -117,11 +119,23 @@ fn load_signer(text: &str) -> Result<LocalMsp> {
         .with_context(|| format!("cannot load the MSP directory {dir}"))
 }
 
-fn print_event(event: Event<'_>, access: &ChannelAccess, msp: &LocalMsp) {
+/// Prints the progress of a channel reconfiguration. `warnings` holds the warnings printed so far,
+/// because `consenter add --join` validates its update both before and after the orderer joins.
+fn print_event(
+    event: Event<'_>,
+    access: &ChannelAccess,
+    msp: &LocalMsp,
+    warnings: &Mutex<BTreeSet<String>>,
+) {
     match event {
         Event::Unchanged => show!("the channel already has this configuration"),
         Event::Proposed { current, review } => print_summary(current, review),
-        Event::Warning(text) => eprintln!("warning: {text}"),
+        Event::Warning(text) => {
+            let mut printed = warnings.lock().unwrap_or_else(PoisonError::into_inner);
+            if printed.insert(text.to_owned()) {
+                eprintln!("warning: {text}");
+            }
+        }
         Event::Probed(members) => {
             show!("current consenters");
             for member in members {
@@ -160,11 +174,17 @@ fn print_event(event: Event<'_>, access: &ChannelAccess, msp: &LocalMsp) {
             let (relation, status) = (&info.consensus_relation, &info.status);
             show!("{address}: {relation}, {status}, {progress}");
         }
-        Event::CaughtUp { address, height } => show!("{address} has {height} blocks"),
+        Event::CaughtUp { address, height } => show!("{address} has {}", format_height(height)),
         Event::Active { address, height } => {
-            show!("{address} is an active consenter with {height} blocks");
+            let blocks = format_height(height);
+            show!("{address} is an active consenter with {blocks}");
         }
     }
+}
+
+fn format_height(BlockNumber(height): BlockNumber) -> String {
+    let unit = if height == 1 { "block" } else { "blocks" };
+    format!("{height} {unit}")
 }
 
 /// Formats an error with a remedy that names this program's options. Returns `None` if there is no
@@ -194,7 +214,7 @@ fn explain(error: &ReconfigureError, access: &ChannelAccess, msp: &LocalMsp) -> 
         {
             format!(
                 "{text}\nif the TLS CA has expired or is unknown to the channel, first add the new \
-             CA to its organisation: `quorate channel set --org orderer/NAME --org-msp-dir DIR`"
+                 CA to its organisation: `quorate channel set --org orderer/NAME --org-msp-dir DIR`"
             )
         }
         E::AlreadyAConsenter { .. } => {
@@ -364,6 +384,12 @@ fn format_progress(info: &ChannelInfoResponse, target: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_block_is_singular() {
+        assert_eq!(format_height(BlockNumber(1)), "1 block");
+        assert_eq!(format_height(BlockNumber(2)), "2 blocks");
+    }
 
     #[test]
     fn progress_shows_time_estimate_when_known() {

@@ -121,10 +121,8 @@ enum State {
 pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
     let desired = arguments.settings.desired()?;
     let change = async |channel: &Reconfiguration<'_>| Ok(channel.apply(&desired).await?);
-    arguments
-        .options
-        .run(&arguments.access, PathBuf::new(), change)
-        .await?;
+    let (options, access) = (&arguments.options, &arguments.access);
+    options.run(access, PathBuf::new(), change).await?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -163,12 +161,10 @@ impl Settings {
                     "channel" => &mut desired.capabilities,
                     "orderer" => &mut desired.orderer.capabilities,
                     "application" => &mut desired.application.capabilities,
-                    _ => {
-                        bail!(
-                            "invalid capability {text:?}: the group must be channel, orderer \
-                             or application"
-                        )
-                    }
+                    _ => bail!(
+                        "invalid capability {text:?}: the group must be channel, orderer \
+                         or application"
+                    ),
                 };
                 capabilities.insert(name.to_owned(), required);
             }

@@ -53,77 +53,46 @@ pub(super) struct SignArguments {
 }
 
 pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
-    let Arguments {
-        files,
-        access,
-        options,
-    } = arguments;
-    match UpdateInput::read(files)? {
-        UpdateInput::Desired { desired, dir } => {
-            let change = async |channel: &Reconfiguration<'_>| Ok(channel.apply(&desired).await?);
-            options.run(access, dir, change).await?;
+    let (access, options) = (&arguments.access, &arguments.options);
+    let mut copies = Vec::new();
+    for path in &arguments.files {
+        let bytes = read_file(path)?;
+        if let Some((_, update)) = decode_update(&bytes) {
+            copies.push(update);
+            continue;
         }
-        UpdateInput::Update(update) => {
-            let change =
-                async |channel: &Reconfiguration<'_>| Ok(channel.apply_update(update).await?);
-            options.run(access, PathBuf::new(), change).await?;
+        let name = path.display();
+        if let Some(other) = Document::detect(&bytes) {
+            let kind = other.kind();
+            bail!("{name} contains a {kind}, not a configuration update");
         }
+        let Ok(text) = String::from_utf8(bytes) else {
+            bail!("{name} is neither YAML nor a configuration update");
+        };
+        if arguments.files.len() > 1 {
+            bail!("{name} is not a configuration update; a YAML file must be the only file given");
+        }
+        let desired = DesiredConfig::from_yaml(&text).with_context(|| name.to_string())?;
+        let dir = path.parent().unwrap_or(Path::new("")).to_owned();
+        let change = async |channel: &Reconfiguration<'_>| Ok(channel.apply(&desired).await?);
+        options.run(access, dir, change).await?;
+        return Ok(ExitCode::SUCCESS);
     }
+    let update = merge_signatures(copies)?;
+    let change = async |channel: &Reconfiguration<'_>| Ok(channel.apply_update(update).await?);
+    options.run(access, PathBuf::new(), change).await?;
     Ok(ExitCode::SUCCESS)
-}
-
-/// The input of `quorate channel update`: desired changes from a YAML file, or a configuration
-/// update with the merged signatures of all its copies.
-enum UpdateInput {
-    Desired {
-        desired: Box<DesiredConfig>,
-        dir: PathBuf,
-    },
-    Update(ConfigUpdateEnvelope),
-}
-
-impl UpdateInput {
-    fn read(files: &[PathBuf]) -> Result<Self> {
-        let mut copies = Vec::new();
-        for path in files {
-            let bytes = read_file(path)?;
-            if let Some((_, update)) = decode_update(&bytes) {
-                copies.push(update);
-                continue;
-            }
-            let name = path.display();
-            if let Some(other) = Document::detect(&bytes) {
-                let kind = other.kind();
-                bail!("{name} contains a {kind}, not a configuration update");
-            }
-            let Ok(text) = String::from_utf8(bytes) else {
-                bail!("{name} is neither YAML nor a configuration update");
-            };
-            if files.len() > 1 {
-                bail!(
-                    "{name} is not a configuration update; a YAML file must be the only file \
-                     given"
-                );
-            }
-            let desired = DesiredConfig::from_yaml(&text).with_context(|| name.to_string())?;
-            let dir = path.parent().unwrap_or(Path::new("")).to_owned();
-            let desired = Box::new(desired);
-            return Ok(Self::Desired { desired, dir });
-        }
-        Ok(Self::Update(merge_signatures(copies)?))
-    }
 }
 
 /// Decodes an `Envelope`, `ConfigUpdateEnvelope` or bare `ConfigUpdate`. Returns the channel name
 /// and the update with any signatures.
 fn decode_update(bytes: &[u8]) -> Option<(String, ConfigUpdateEnvelope)> {
-    let channel = |update: &ConfigUpdateEnvelope| {
-        let update = ConfigUpdate::decode(&update.config_update[..]);
-        update.map(|update| update.channel_id).unwrap_or_default()
-    };
     match Document::detect(bytes)? {
         Document::Envelope(envelope) => parse_config_update(&envelope).ok(),
-        Document::ConfigUpdateEnvelope(update) => Some((channel(&update), *update)),
+        Document::ConfigUpdateEnvelope(signed) => {
+            let update = ConfigUpdate::decode(&signed.config_update[..]).unwrap_or_default();
+            Some((update.channel_id, *signed))
+        }
         Document::ConfigUpdate(update) => {
             let channel = update.channel_id.clone();
             let signed = ConfigUpdateEnvelope {

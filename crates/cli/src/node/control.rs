@@ -26,11 +26,7 @@ pub(super) async fn run(location: &NodeLocation, request: ControlRequest) -> Res
     if !response.message.is_empty() {
         show!("{}", response.message);
     }
-    Ok(if response.ok {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(crate::exit_code(response.ok))
 }
 
 /// Sends a request to the running instance's control socket. The timeout is needed because a

@@ -192,41 +192,7 @@ fn print_application_sql(
 
 async fn run_with_store(arguments: &Arguments, store: &Store) -> Result<ExitCode> {
     match &arguments.command {
-        Command::Status => {
-            let migrations = migrate::status(store).await?;
-            let location_flags = store.command_args();
-            show!("Database: {}", store.name());
-            print_table(&migrations);
-            let pending = migrations
-                .iter()
-                .filter(|migration| migration.state == MigrationState::Pending)
-                .count();
-            match migrate::check_current(store).await {
-                Ok(()) => {
-                    show!("The schema is current.");
-                    let needs_backfill = |entry: &Migration| {
-                        matches!(entry.state, MigrationState::BackfillPending(_))
-                    };
-                    if migrations.iter().any(needs_backfill) {
-                        show!(
-                            "The node backfills the marked tables when it becomes active. To \
-                             backfill them now, run `quorate database \
-                             execute-migration{location_flags}` while no instance is active."
-                        );
-                    }
-                    Ok(ExitCode::SUCCESS)
-                }
-                Err(_) if pending > 0 => {
-                    show!(
-                        "{pending} missing: view them with `quorate database \
-                         dry-run{location_flags}`, apply them with `quorate database \
-                         execute-migration{location_flags}`."
-                    );
-                    Ok(ExitCode::from(NOT_CURRENT))
-                }
-                Err(error) => Err(error.into()),
-            }
-        }
+        Command::Status => return print_status(store).await,
         Command::DryRun => {
             let script = migrate::dry_run(store).await?;
             if script.is_empty() {
@@ -234,7 +200,6 @@ async fn run_with_store(arguments: &Arguments, store: &Store) -> Result<ExitCode
             } else {
                 print!("{script}");
             }
-            Ok(ExitCode::SUCCESS)
         }
         Command::ExecuteMigration => {
             let applied = migrate::execute(store).await?;
@@ -264,7 +229,6 @@ async fn run_with_store(arguments: &Arguments, store: &Store) -> Result<ExitCode
                      active."
                 );
             }
-            Ok(ExitCode::SUCCESS)
         }
         Command::ReleaseLock => {
             let terminated = migrate::release_lock(store).await?;
@@ -278,9 +242,8 @@ async fn run_with_store(arguments: &Arguments, store: &Store) -> Result<ExitCode
             } else {
                 show!("Terminated {terminated} migration(s). Their changes were rolled back.");
             }
-            Ok(ExitCode::SUCCESS)
         }
-        Command::Restored => mark_restored(arguments, store).await,
+        Command::Restored => mark_restored(arguments, store).await?,
         Command::RpcAudit(selection) => {
             migrate::check_current(store).await?;
             if !print_rpc_audit(selection, store).await? {
@@ -291,14 +254,13 @@ async fn run_with_store(arguments: &Arguments, store: &Store) -> Result<ExitCode
                     store.name()
                 );
             }
-            Ok(ExitCode::SUCCESS)
         }
         Command::SpentStates { state, json } => {
             migrate::check_current(store).await?;
-            match state {
+            return match state {
                 Some(state) => print_spent_state(state, *json, store).await,
                 None => print_spent_states(*json, store).await,
-            }
+            };
         }
         Command::Query { sql, limit } => {
             let mut out = BufWriter::new(io::stdout());
@@ -306,13 +268,42 @@ async fn run_with_store(arguments: &Arguments, store: &Store) -> Result<ExitCode
                 writeln!(out, "{row}")?;
             }
             out.flush()?;
-            Ok(ExitCode::SUCCESS)
         }
         Command::CreateMigrationSql { .. } => bail!("this command does not use a database"),
     }
+    Ok(ExitCode::SUCCESS)
 }
 
-async fn mark_restored(arguments: &Arguments, store: &Store) -> Result<ExitCode> {
+async fn print_status(store: &Store) -> Result<ExitCode> {
+    let migrations = migrate::status(store).await?;
+    let location_flags = store.command_args();
+    show!("Database: {}", store.name());
+    print_table(&migrations);
+    let states = || migrations.iter().map(|migration| &migration.state);
+    let pending = states()
+        .filter(|state| **state == MigrationState::Pending)
+        .count();
+    if let Err(error) = migrate::check_current(store).await {
+        if pending == 0 {
+            return Err(error.into());
+        }
+        show!(
+            "{pending} missing: view them with `quorate database dry-run{location_flags}`, \
+             apply them with `quorate database execute-migration{location_flags}`."
+        );
+        return Ok(ExitCode::from(NOT_CURRENT));
+    }
+    show!("The schema is current.");
+    if states().any(|state| matches!(state, MigrationState::BackfillPending(_))) {
+        show!(
+            "The node backfills the marked tables when it becomes active. To backfill them now, \
+             run `quorate database execute-migration{location_flags}` while no instance is active."
+        );
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn mark_restored(arguments: &Arguments, store: &Store) -> Result<()> {
     if arguments.mode == Mode::Notary {
         bail!(
             "the shared database of a notary's workers must not be restored to an earlier \
@@ -327,7 +318,7 @@ async fn mark_restored(arguments: &Arguments, store: &Store) -> Result<ExitCode>
          would repeat the work done since the backup. Start the node, review `flow list`, and \
          retry or kill each flow."
     );
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Prints the matching RPC audit records, oldest first. Reads them in pages, because there may be
@@ -452,18 +443,16 @@ fn audit_json(record: &RpcAuditRecord) -> serde_json::Value {
 }
 
 fn format_audit_record(record: &RpcAuditRecord) -> String {
-    let RpcAuditRecord {
-        recorded_at,
-        username,
-        interface,
-        action,
-        parameters,
-        allowed,
-        ..
-    } = record;
-    let allowed = if *allowed { "allowed" } else { "REJECTED" };
+    let allowed = if record.allowed {
+        "allowed"
+    } else {
+        "REJECTED"
+    };
     let id = call_id(record);
-    format!("{recorded_at}  {id}  {allowed}  {username}  {interface}  {action}({parameters})")
+    format!(
+        "{}  {id}  {allowed}  {}  {}  {}({})",
+        record.recorded_at, record.username, record.interface, record.action, record.parameters
+    )
 }
 
 fn call_id(record: &RpcAuditRecord) -> String {

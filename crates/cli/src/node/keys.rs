@@ -4,12 +4,10 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::Subcommand;
-use quorate_identity::UnixTime;
 use quorate_identity::node_keys::KeyPurpose;
 use quorate_node::config::{FILE_NAME, NodeConfiguration};
 use quorate_node::keys::{BACKUP_SUFFIX, hsm, renew_certificates};
 use quorate_node::network::map::node_info_file;
-use quorate_runtime::Clock;
 
 #[derive(Subcommand)]
 pub(super) enum HsmCommand {
@@ -20,8 +18,7 @@ pub(super) enum HsmCommand {
 }
 
 pub(super) fn renew(configuration: &NodeConfiguration) -> Result<ExitCode> {
-    let now = UnixTime(Clock::system().now_seconds());
-    let expires = renew_certificates(&configuration.key_options(), now)?;
+    let expires = renew_certificates(&configuration.key_options(), crate::now())?;
     let dir = configuration.certificates_directory.display();
     show!("New certificates were written to {dir}. The earliest expiry is {expires}.");
     show!("The previous key stores are kept in the same directory as *{BACKUP_SUFFIX}.");
@@ -72,12 +69,8 @@ pub(super) fn run_hsm_command(
         } else {
             ""
         };
-        let (token, key) = (&entry.token, &entry.key);
-        show!(
-            "{token}  {}  {}  ({purpose}{suffix})",
-            key.label,
-            key.public
-        );
+        let (token, label, public) = (&entry.token, &entry.key.label, &entry.key.public);
+        show!("{token}  {label}  {public}  ({purpose}{suffix})");
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -30,20 +30,17 @@ pub(super) fn run(arguments: Arguments, location: &NodeLocation) -> Result<ExitC
         );
     };
     let file = &arguments.file.unwrap_or_else(|| location.file());
-    let target = arguments
-        .write
-        .as_ref()
-        .map(|target| target.as_deref().unwrap_or(file));
     let text = Zeroizing::new(
         fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?,
     );
     let (obfuscated, count) = key
         .obfuscate(&text)
         .with_context(|| file.display().to_string())?;
-    let Some(target) = target else {
+    let Some(target) = &arguments.write else {
         print!("{obfuscated}");
         return Ok(ExitCode::SUCCESS);
     };
+    let target = target.as_deref().unwrap_or(file);
     replace_file(file, target, &obfuscated)
         .with_context(|| format!("cannot write {}", target.display()))?;
     println!("{count} value(s) obfuscated in {}", target.display());

@@ -8,9 +8,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use quorate_identity::UnixTime;
 use quorate_identity::rpc_tls::RpcIdentity;
-use quorate_runtime::Clock;
 
 use crate::password_file;
 
@@ -32,10 +30,8 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: &Arguments, base_directory: &Path) -> Result<ExitCode> {
     let password = password_file::read_new(&arguments.key_store_password_file)?;
-    let (key_store, trust) = (
-        base_directory.join(KEY_STORE),
-        base_directory.join(TRUST_FILE),
-    );
+    let key_store = base_directory.join(KEY_STORE);
+    let trust = base_directory.join(TRUST_FILE);
     for path in [&key_store, &trust] {
         if path.exists() {
             bail!(
@@ -48,8 +44,7 @@ pub(super) fn run(arguments: &Arguments, base_directory: &Path) -> Result<ExitCo
                 .with_context(|| format!("cannot create the directory {}", dir.display()))?;
         }
     }
-    let now = UnixTime(Clock::system().now_seconds());
-    let identity = RpcIdentity::self_signed(&arguments.hosts, now)?;
+    let identity = RpcIdentity::self_signed(&arguments.hosts, crate::now())?;
     identity.save(&key_store, &password)?;
     let mut trust_file = fs::File::create_new(&trust)
         .with_context(|| format!("cannot create the trust file {}", trust.display()))?;

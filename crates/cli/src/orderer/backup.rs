@@ -11,7 +11,7 @@ use clap::Args;
 use quorate_blockstore::backup::{self, ChainOnDisk, chain_dir, compare_with_chain};
 use quorate_blockstore::{CopyError, CopySummary};
 use quorate_fabric::BlockNumber;
-use quorate_orderer::restore::{self, RestoreError, RestoreOutcome, compare_with_orderers};
+use quorate_orderer::restore::{self, RestoreError, compare_with_orderers};
 use quorate_orderer::{config, service};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Clock, Entropy, Tasks};
@@ -86,14 +86,8 @@ pub(super) fn back_up(
 }
 
 fn format_copied(copied: &CopySummary) -> String {
-    let CopySummary {
-        first,
-        height,
-        head,
-        added,
-        ..
-    } = copied;
-    let head = head.map_or_else(|| "none".to_owned(), hex::encode);
+    let (first, height, added) = (copied.first, copied.height, copied.added);
+    let head = copied.head.map_or_else(|| "none".to_owned(), hex::encode);
     match height.checked_sub(1) {
         Some(last) if height > first => {
             format!("blocks {first} to {last} (newest hash {head}; {added} bytes are new)")
@@ -219,26 +213,16 @@ async fn restore_channel(
         }
         Err(error) => return Err(error.into()),
     };
-    let RestoreOutcome {
-        copied,
-        recovering: lost_raft_state,
-    } = restored;
-    show!(
-        "channel {channel}: {} are in the ledger",
-        format_copied(&copied)
-    );
+    let blocks = format_copied(&restored.copied);
+    show!("channel {channel}: {blocks} are in the ledger");
     if arguments.begin_at.is_some() {
-        restore::reset_raft_group(
-            location,
-            channel,
-            BlockNumber(copied.height),
-            &Entropy::system(),
-        )?;
+        let height = BlockNumber(restored.copied.height);
+        restore::reset_raft_group(location, channel, height, &Entropy::system())?;
         show!(
             "channel {channel}: the channel resumes from this block once a majority of its \
              consenters have been restored in the same way and are running"
         );
-    } else if lost_raft_state {
+    } else if restored.recovering {
         show!(
             "channel {channel}: this orderer has lost its Raft votes and acknowledgements; \
              it will start as a follower and will not vote until a leader has brought it up \

@@ -2,7 +2,7 @@
 //! the ledger.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -56,10 +56,8 @@ pub(super) async fn run(
     let channel = &arguments.channel;
     let dir = chain_dir(&location, channel);
     if !dir.is_dir() {
-        bail!(
-            "there is no ledger for channel {channel} in {}",
-            location.display()
-        );
+        let location = location.display();
+        bail!("there is no ledger for channel {channel} in {location}");
     }
     let (first, height) = block_range(&dir, channel)?;
     let below = match (arguments.below, arguments.keep_blocks) {
@@ -76,13 +74,9 @@ pub(super) async fn run(
         return Ok(ExitCode::SUCCESS);
     }
     // Write a verified, durable copy first. Only blocks in that copy may be removed.
-    let archived = copy(
-        &dir,
-        &chain_dir(&arguments.archive, channel),
-        channel,
-        CopyExtent::WholeFilesBelow(below),
-    )
-    .context("cannot write the archive, so nothing was removed")?;
+    let archive = chain_dir(&arguments.archive, channel);
+    let archived = copy(&dir, &archive, channel, CopyExtent::WholeFilesBelow(below))
+        .context("cannot write the archive, so nothing was removed")?;
     let below = archived.height;
     let pruned = match &arguments.orderer_address {
         Some(address) => {
@@ -91,11 +85,7 @@ pub(super) async fn run(
         }
         None => prune_offline(&location, channel, below)?,
     };
-    let PruneSummary {
-        first,
-        files,
-        bytes,
-    } = pruned;
+    let (first, files, bytes) = (pruned.first, pruned.files, pruned.bytes);
     if files == 0 {
         show!(
             "channel {channel}: nothing to remove, because only whole block files are pruned \
@@ -112,7 +102,7 @@ pub(super) async fn run(
 }
 
 /// Returns the number of the first stored block and the height of the chain in `dir`.
-fn block_range(dir: &std::path::Path, channel: &str) -> Result<(u64, u64)> {
+fn block_range(dir: &Path, channel: &str) -> Result<(u64, u64)> {
     let mut walk = ChainReader::open(dir, channel)?;
     let first = walk.first_block();
     let mut height = first;
@@ -122,7 +112,7 @@ fn block_range(dir: &std::path::Path, channel: &str) -> Result<(u64, u64)> {
     Ok((first, height))
 }
 
-fn prune_offline(location: &std::path::Path, channel: &str, below: u64) -> Result<PruneSummary> {
+fn prune_offline(location: &Path, channel: &str, below: u64) -> Result<PruneSummary> {
     let ledgers = Ledgers::open(location).map_err(|error| match error {
         StoreError::InUse { .. } => anyhow::Error::new(error).context(
             "the orderer is running: pass its admin endpoint (-o, --ca-file, --client-cert, \

@@ -80,18 +80,14 @@ pub(super) async fn run(
             .retain(|name, _| arguments.channels.contains(name));
     }
     if arguments.json {
-        crate::print(&(serde_json::to_string_pretty(&overview)? + "\n"))?;
+        crate::print_json(&overview)?;
     } else {
         let now = OffsetDateTime::now_utc().unix_timestamp();
         let all = arguments.all || !arguments.channels.is_empty();
         crate::print(&format_overview(&address, &overview, all, now))?;
     }
     let healthy = overview.ready && overview.checks.values().all(|outcome| outcome == "OK");
-    Ok(if healthy {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(crate::exit_code(healthy))
 }
 
 /// Converts a listen address to an address to connect to, replacing a wildcard IP address with
@@ -127,10 +123,8 @@ fn format_overview(address: &str, overview: &OrdererOverview, all: bool, now: i6
         let channels = || overview.channels.values();
         let groups = channels().filter_map(|channel| channel.raft.as_ref());
         let led = groups.filter(|raft| raft.leader == raft.id).count();
-        let attention = match channels()
-            .filter(|channel| needs_attention(channel))
-            .count()
-        {
+        let flagged = channels().filter(|channel| needs_attention(channel));
+        let attention = match flagged.count() {
             0 => "none need attention".to_owned(),
             flagged => format!("{flagged} MAY NEED ATTENTION"),
         };
@@ -186,31 +180,24 @@ fn needs_attention(channel: &ChannelOverview) -> bool {
 }
 
 fn format_channel(name: &str, channel: &ChannelOverview, now: i64) -> String {
-    let ChannelOverview {
-        consensus_relation,
-        status,
-        height,
-        first_block,
-        reason,
-        advice,
-        replication,
-        raft,
-    } = channel;
-    let mut out = format!("channel {name}: {consensus_relation}, {status}, {height} blocks");
-    if *first_block > 0 {
-        let _ = write!(out, " (starting at block {first_block})");
+    let mut out = format!(
+        "channel {name}: {}, {}, {} blocks",
+        channel.consensus_relation, channel.status, channel.height
+    );
+    if channel.first_block > 0 {
+        let _ = write!(out, " (starting at block {})", channel.first_block);
     }
     out.push('\n');
-    if let Some(reason) = reason {
+    if let Some(reason) = &channel.reason {
         let _ = writeln!(out, "  FAILED: {reason}");
     }
-    if let Some(advice) = advice {
+    if let Some(advice) = &channel.advice {
         let _ = writeln!(out, "  TO DO: {advice}");
     }
-    if let Some(progress) = replication {
+    if let Some(progress) = &channel.replication {
         let _ = writeln!(out, "  replicating: {progress}");
     }
-    if let Some(raft) = raft {
+    if let Some(raft) = &channel.raft {
         out.push_str(&format_raft(raft, now));
     }
     out

@@ -59,7 +59,7 @@ fn verify(arguments: &Arguments, environment: &BTreeMap<String, String>) -> Resu
         reports.push(report);
     }
     if arguments.json {
-        crate::print(&(serde_json::to_string_pretty(&reports)? + "\n"))?;
+        crate::print_json(&reports)?;
     } else if reports.is_empty() && all_readable {
         show!("there are no channels in {}", location.display());
     }

@@ -9,6 +9,8 @@ use std::fmt;
 
 use serde_json::{Map, Number, Value};
 
+use super::output::escape_controls;
+
 /// Maximum length of the argument text, in bytes.
 const MAX_BYTES: usize = 1024 * 1024;
 /// Maximum nesting depth of lists and objects.
@@ -19,7 +21,6 @@ const MAX_DEPTH: usize = 32;
 pub(crate) struct ParseError {
     /// The byte offset of the error in the argument text.
     pub(crate) at: usize,
-    /// A description of the error.
     pub(crate) message: String,
     /// The text around the error, with a caret under the error position.
     excerpt: String,
@@ -241,14 +242,7 @@ impl Parser<'_> {
             return Ok(self.text[body..at].replace("''", "'"));
         }
         // Unlike JSON, allow literal control characters by escaping them before parsing.
-        let mut json = String::with_capacity(at + 2 - start);
-        for c in self.text[start..=at].chars() {
-            match c {
-                '\n' => json.push_str("\\n"),
-                c if c.is_control() => json.push_str(&format!("\\u{:04x}", u32::from(c))),
-                c => json.push(c),
-            }
-        }
+        let json = escape_controls(&self.text[start..=at]).replace('\n', "\\n");
         serde_json::from_str(&json)
             .map_err(|_| self.error_at(start, "this string contains an invalid JSON escape"))
     }
@@ -270,13 +264,10 @@ impl Parser<'_> {
             }
             match c {
                 '{' | '[' | '"' => {
-                    return Err(self.error_at(
-                        at,
-                        format!(
-                            "unexpected '{c}' in an unquoted string: put quotes around the \
-                             whole string"
-                        ),
-                    ));
+                    let message = format!(
+                        "unexpected '{c}' in an unquoted string: put quotes around the whole string"
+                    );
+                    return Err(self.error_at(at, message));
                 }
                 ':' if in_object && self.text[at + 1..].starts_with([' ', '\t', '\n']) => {
                     return Err(self.error_at(
@@ -332,8 +323,7 @@ fn starts_like_number(text: &str) -> bool {
 
 /// Returns the length in bytes of the field name at the start of `text`, or 0 if there is none.
 fn name_length(text: &str) -> usize {
-    let first = text.starts_with(|c: char| c.is_alphabetic() || c == '_');
-    if !first {
+    if !text.starts_with(|c: char| c.is_alphabetic() || c == '_') {
         return 0;
     }
     text.find(|c: char| !(c.is_alphanumeric() || matches!(c, '_' | '-' | '.' | '$')))

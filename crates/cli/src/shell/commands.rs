@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::future::Future;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -114,9 +113,7 @@ fn remove_certificates(value: &mut Value) {
 /// What the shell does after a command.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum NextStep {
-    /// Read the next command.
     Continue,
-    /// End the session.
     Exit,
 }
 
@@ -305,6 +302,11 @@ fn parse_fields(text: &str) -> Result<Map<String, Value>, CommandError> {
     arguments::parse(text).map_err(CommandError::usage)
 }
 
+fn string_fields(pairs: &[(&str, &str)]) -> Map<String, Value> {
+    let field = |&(name, value): &(&str, &str)| (name.to_owned(), Value::from(value));
+    pairs.iter().map(field).collect()
+}
+
 fn single_argument<'a>(text: &'a str, description: &str) -> Result<&'a str, CommandError> {
     match split_word(text) {
         ("", _) => Err(CommandError::Usage(format!("{description} is missing"))),
@@ -435,30 +437,27 @@ impl ShellSession {
                 "unknown operation '{name}'{hint} ('run' lists the operations)"
             ))
         })?;
-        let mut request_fields = parse_fields(rest)?;
+        let mut fields = parse_fields(rest)?;
         if method == Method::StartFlow {
             // Each flow declares which of its arguments are parties.
-            if let Some(Value::String(class)) = request_fields.get("flow").cloned() {
+            if let Some(Value::String(class)) = fields.get("flow").cloned() {
                 let mut empty = Map::new();
-                let arguments = request_fields
-                    .get_mut("arguments")
-                    .and_then(Value::as_object_mut);
+                let arguments = fields.get_mut("arguments").and_then(Value::as_object_mut);
                 let flow = self.resolve_flow(&class, arguments.unwrap_or(&mut empty));
                 let flow = flow.await?;
-                request_fields.insert("flow".to_owned(), flow.into());
+                fields.insert("flow".to_owned(), flow.into());
             }
         } else {
-            self.resolve_parties(&mut request_fields, &names::PARTY_FIELDS, true)
+            self.resolve_parties(&mut fields, &names::PARTY_FIELDS, true)
                 .await?;
         }
         if method == Method::NetworkMapFeed && self.is_interactive() {
             let sink = &mut WithoutCertificates(sink);
-            return invoke(&self.client, name, method, request_fields, sink)
+            return invoke(&self.client, name, method, fields, sink)
                 .await
                 .map(drop);
         }
-        let Some(mut response) = invoke(&self.client, name, method, request_fields, sink).await?
-        else {
+        let Some(mut response) = invoke(&self.client, name, method, fields, sink).await? else {
             return Ok(());
         };
         if matches!(method, Method::NodeInfo | Method::NetworkMapSnapshot)
@@ -533,7 +532,7 @@ impl ShellSession {
                         "the legal name of a notary is missing ('run notaryIdentities' lists them)";
                     return Err(CommandError::Usage(why.to_owned()));
                 }
-                let mut arguments = Map::from_iter([("notary".to_owned(), Value::from(name))]);
+                let mut arguments = string_fields(&[("notary", name)]);
                 self.resolve_parties(&mut arguments, &["notary"], false)
                     .await?;
                 self.run_flow("quorate.CheckNotary", arguments.into(), sink)
@@ -567,16 +566,13 @@ impl ShellSession {
 
     /// Kills, pauses or retries one flow. Fails if the node did not apply the action, so that
     /// scripts can detect it.
-    async fn control_flow<F>(
+    async fn control_flow<F: Future<Output = Result<bool, ClientError>>>(
         &self,
         past_tense: &str,
         rest: &str,
         action: impl FnOnce(FlowId) -> F,
         sink: &mut dyn Sink,
-    ) -> Result<(), CommandError>
-    where
-        F: Future<Output = Result<bool, ClientError>>,
-    {
+    ) -> Result<(), CommandError> {
         let id = single_argument(rest, "a flow id")?;
         let id: FlowId = id.parse().map_err(CommandError::usage)?;
         if action(id.clone()).await? {
@@ -709,17 +705,15 @@ impl ShellSession {
         self.awaited_flow = Some(flow.id().clone());
         let result = self.wait_for_result(&flow, sink).await;
         self.awaited_flow = None;
+        let (id, seconds) = (flow.id(), self.flow_timeout.as_secs());
         let result = result.map_err(|error| match error {
             ClientError::TimedOut { .. } => CommandError::Unreachable(format!(
-                "flow {} did not finish within {} s; it is still running, and 'flow result \
-                 {}' continues waiting",
-                flow.id(),
-                self.flow_timeout.as_secs(),
-                flow.id()
+                "flow {id} did not finish within {seconds} s; it is still running, and 'flow \
+                 result {id}' continues waiting"
             )),
             other => other.into(),
         })?;
-        self.print_value(&json!({ "flowId": flow.id(), "result": result }), sink)
+        self.print_value(&json!({ "flowId": id, "result": result }), sink)
     }
 
     /// Waits for the result of a flow. In an interactive session, prints its progress steps in the
@@ -777,15 +771,9 @@ impl ShellSession {
 
     async fn attachments(&self, rest: &str, sink: &mut dyn Sink) -> Result<(), CommandError> {
         let (command, rest) = split_word(rest);
-        let fields = |pairs: &[(&str, &str)]| -> Map<String, Value> {
-            pairs
-                .iter()
-                .map(|(name, value)| ((*name).to_owned(), json!(value)))
-                .collect()
-        };
         match command {
             "upload" if !rest.is_empty() => {
-                let fields = fields(&[("file", rest.trim())]);
+                let fields = string_fields(&[("file", rest.trim())]);
                 self.call(Method::UploadAttachment, fields, sink).await
             }
             "trustInfo" => {
@@ -793,7 +781,7 @@ impl ShellSession {
                 sink.line(TRUST_INFO)
             }
             "exists" => {
-                let fields = fields(&[("id", single_argument(rest, "a hash")?)]);
+                let fields = string_fields(&[("id", single_argument(rest, "a hash")?)]);
                 self.call(Method::AttachmentExists, fields, sink).await
             }
             "save" => {
@@ -801,7 +789,7 @@ impl ShellSession {
                 if file.is_empty() {
                     return Err(CommandError::Usage("a hash and a file are required".into()));
                 }
-                let fields = fields(&[("id", id), ("file", file.trim())]);
+                let fields = string_fields(&[("id", id), ("file", file.trim())]);
                 self.call(Method::OpenAttachment, fields, sink).await
             }
             "upload" => Err(CommandError::Usage("a file is missing".into())),

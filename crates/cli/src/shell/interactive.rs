@@ -144,11 +144,8 @@ async fn wait_for_hangup() {
         ticks.tick().await;
         let mut poll_fds = [PollFd::new(&stdin, PollFlags::empty())];
         let result = poll(&mut poll_fds, Some(&Timespec::default()));
-        if result.is_ok()
-            && poll_fds[0]
-                .revents()
-                .intersects(PollFlags::HUP | PollFlags::ERR)
-        {
+        let hangup = PollFlags::HUP | PollFlags::ERR;
+        if result.is_ok() && poll_fds[0].revents().intersects(hangup) {
             return;
         }
     }
@@ -181,10 +178,8 @@ fn open_private_history(path: &Path) -> anyhow::Result<FileBackedHistory> {
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     options.open(path)?;
-    Ok(FileBackedHistory::with_file(
-        HISTORY_LINES,
-        path.to_owned(),
-    )?)
+    let history = FileBackedHistory::with_file(HISTORY_LINES, path.to_owned())?;
+    Ok(history)
 }
 
 /// Completes command names, RPC operation names and flow classes.

@@ -125,10 +125,8 @@ impl OperationArguments {
     }
 
     fn required<T: DeserializeOwned>(&mut self, name: &str) -> Result<T, CommandError> {
-        match self.optional(name)? {
-            Some(value) => Ok(value),
-            None => Err(self.usage_error(format!("'{name}' is missing"))),
-        }
+        self.optional(name)?
+            .ok_or_else(|| self.usage_error(format!("'{name}' is missing")))
     }
 
     /// Moves the fields of the object argument `name` to the top level. Corda nests some arguments
@@ -168,9 +166,8 @@ impl OperationArguments {
     }
 
     fn wait(&mut self) -> Result<Duration, CommandError> {
-        Ok(Duration::from_millis(
-            self.optional("waitMillis")?.unwrap_or(0),
-        ))
+        let millis = self.optional("waitMillis")?.unwrap_or(0);
+        Ok(Duration::from_millis(millis))
     }
 }
 
@@ -245,12 +242,8 @@ pub(super) async fn invoke(
         Method::StateMachinesFeed => {
             args.expect_no_more()?;
             let mut watcher = client.watch_flows().await?;
-            loop {
-                let flow = watcher.next().await?;
-                if !sink.item(to_json(flow)?)? {
-                    return Ok(None);
-                }
-            }
+            while sink.item(to_json(watcher.next().await?)?)? {}
+            Ok(None)
         }
         Method::PauseAllFlows => control_flows(client, args, FlowControl::PauseAll).await,
         Method::PauseAllHospitalizedFlows => {
@@ -345,12 +338,8 @@ pub(super) async fn invoke(
         Method::NetworkMapFeed => {
             args.expect_no_more()?;
             let mut watcher = client.watch_network_map().await?;
-            loop {
-                let change = watcher.next().await?;
-                if !sink.item(to_json(change)?)? {
-                    return Ok(None);
-                }
-            }
+            while sink.item(to_json(watcher.next().await?)?)? {}
+            Ok(None)
         }
         Method::NotaryIdentities if operation == NOTARY_BY_NAME => {
             let name: X500Name = args.single("x500Name")?;

@@ -97,11 +97,8 @@ pub(super) fn abbreviated_parties<'a>(
     let mut found = Vec::new();
     for (name, value) in fields {
         if parties.contains(&name.as_str()) {
-            found.extend(
-                strings(value)
-                    .into_iter()
-                    .filter(|text| !text.contains('=')),
-            );
+            let names = strings(value).into_iter();
+            found.extend(names.filter(|text| !text.contains('=')));
         } else if nested {
             let inner = objects(value).into_iter();
             found.extend(inner.flat_map(|fields| abbreviated_parties(fields, parties, true)));

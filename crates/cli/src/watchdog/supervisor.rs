@@ -49,7 +49,6 @@ pub(super) enum ChildExit {
     Code(u8),
     /// The supervised node process was killed by this signal.
     Signal(i32),
-    /// The supervised node process could not be started.
     NotStarted,
 }
 
@@ -58,9 +57,7 @@ pub(super) enum ChildExit {
 pub(super) enum Event {
     /// The deadline returned by [`Supervisor::next_deadline`] was reached.
     Timer,
-    /// The requested health check has completed.
     HealthChecked(NodeHealth),
-    /// The supervised node process has exited.
     Exited(ChildExit),
     /// The watchdog received a signal to stop.
     Stop,
@@ -69,7 +66,6 @@ pub(super) enum Event {
 /// An action that the watchdog must perform for its restart state machine, [`Supervisor`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Start the supervised node process.
     Start,
     /// Check the node's health and report it as [`Event::HealthChecked`], unless the node exits
     /// first.
@@ -78,7 +74,6 @@ pub(super) enum Action {
     Terminate,
     /// Send SIGKILL to the supervised node process.
     Kill,
-    /// Write this message to the watchdog's log.
     Log(String),
     /// Exit the watchdog with this outcome.
     Finish(Outcome),
@@ -231,10 +226,8 @@ impl Supervisor {
             NodeHealth::Failed(reason) => {
                 // Failed checks do not count during startup, when the child may be migrating or
                 // connecting.
-                if running
-                    .transitioning_since
-                    .is_some_and(|since| now.saturating_sub(since) < limits.start_timeout)
-                {
+                let since = running.transitioning_since;
+                if since.is_some_and(|since| now.saturating_sub(since) < limits.start_timeout) {
                     return Vec::new();
                 }
                 running.failures += 1;
@@ -281,11 +274,7 @@ impl Supervisor {
 
     fn schedule_restart(&mut self, now: Duration, exit: ChildExit) -> Vec<Action> {
         let limits = &self.limits;
-        while let Some(first) = self.restarts.front()
-            && *first + limits.window <= now
-        {
-            self.restarts.pop_front();
-        }
+        self.restarts.retain(|&at| now < at + limits.window);
         let recent_restarts = u32::try_from(self.restarts.len()).unwrap_or(u32::MAX);
         if limits.max_restarts != 0 && recent_restarts >= limits.max_restarts {
             return self.finish(Outcome::GaveUp);

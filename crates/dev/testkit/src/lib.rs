@@ -8,10 +8,11 @@
 //! * [`postgres`]: private PostgreSQL servers; [`softhsm`]: private hardware security modules.
 //! * [`clock`]: running a process with a wrong clock; [`paused`]: tokio's paused clock with real
 //!   sockets.
-//! * [`hostile`]: seeded mutation of valid input; [`log_capture`]: capturing what the code under test logs.
-//! * [`poll`]: waiting for a condition.
+//! * [`hostile`]: seeded mutation of valid input; [`log_capture`]: capturing log output.
+//! * [`poll`]: waiting for a condition; [`assert_contains`]: checking an error or other text.
 //! * [`grafana`]: the metrics that a dashboard queries.
 
+use std::fmt::Display;
 use std::path::PathBuf;
 
 pub mod clock;
@@ -29,6 +30,13 @@ pub mod postgres;
 pub mod softhsm;
 pub mod test_dir;
 pub mod tier;
+
+/// Asserts that `text`, as formatted by [`Display`], contains the substring `part`.
+#[track_caller]
+pub fn assert_contains(text: &(impl Display + ?Sized), part: &str) {
+    let text = text.to_string();
+    assert!(text.contains(part), "{part:?} is not in: {text}");
+}
 
 /// Returns Cargo's target directory if this process is a test binary
 /// (`<target>/<profile>/deps/<name>`).

@@ -68,9 +68,8 @@ impl LogCapture {
             if let Some(line) = self.find_line(text) {
                 return line;
             }
-            let within_timeout = started.elapsed() < WAIT_TIMEOUT;
             assert!(
-                within_timeout,
+                started.elapsed() < WAIT_TIMEOUT,
                 "timed out waiting for a log line containing '{text}': {:#?}",
                 self.take()
             );

@@ -37,7 +37,7 @@ pub enum PostgresError {
          install them (Debian, Ubuntu: apt-get install postgresql)"
     )]
     NotInstalled {
-        /// The directories that were searched.
+        /// The directories that were searched for the PostgreSQL binaries.
         searched: String,
     },
     /// This process runs as root, and there is no unprivileged account for the server.
@@ -49,7 +49,7 @@ pub enum PostgresError {
     /// An external command could not be started.
     #[error("cannot run {program}")]
     Run {
-        /// The name of the command.
+        /// The name of the external command, such as `initdb` or `psql`.
         program: String,
         /// The I/O error from starting the command.
         #[source]
@@ -58,7 +58,7 @@ pub enum PostgresError {
     /// An external command exited with a failure status.
     #[error("{program} failed: {output}")]
     Failed {
-        /// The name of the command.
+        /// The name of the external command, such as `initdb` or `psql`.
         program: String,
         /// The command's standard error and standard output.
         output: String,
@@ -66,19 +66,19 @@ pub enum PostgresError {
     /// A file or directory of the cluster could not be created or read.
     #[error("cannot prepare {path}")]
     File {
-        /// The path of the file or directory.
+        /// The path of the PostgreSQL server's file or directory that cannot be accessed.
         path: PathBuf,
         /// The I/O error from accessing the path.
         #[source]
         source: io::Error,
     },
-    /// The server did not become ready.
+    /// The private PostgreSQL server did not become ready for connections in time.
     #[error(
         "the PostgreSQL server on port {port} did not become ready within {TIMEOUT:?}; \
          server log: {log}"
     )]
     NotReady {
-        /// The TCP port of the server.
+        /// The TCP port of the PostgreSQL server that did not become ready.
         port: u16,
         /// The server's log since its last start.
         log: String,
@@ -184,7 +184,8 @@ impl Postgres {
     }
 
     fn initdb(&self) -> Result<(), PostgresError> {
-        let mut initdb = self.command("initdb");
+        let mut initdb = self.unprivileged_command(self.bin_dir.join("initdb"));
+        initdb.current_dir(self.dir.path()).stdin(Stdio::null());
         initdb.arg("-D").arg(self.data_dir());
         initdb.args(["-U", USER, "-A", "trust", "-E", "UTF8", "--locale=C"]);
         initdb.args(["--no-sync", "--no-instructions", "--wal-segsize=4"]);
@@ -246,7 +247,10 @@ impl Postgres {
         }
         let log = create_log(&self.log_path()).map_err(file_error(&self.log_path()))?;
         // `read` returns when this process writes a signal name, closes the pipe or dies.
-        let script = r#""$0" "$@" </dev/null & server=$!; read -r line; kill -"${line:-QUIT}" $server; wait $server"#;
+        let script = concat!(
+            r#""$0" "$@" </dev/null & server=$!; "#,
+            r#"read -r line; kill -"${line:-QUIT}" $server; wait $server"#
+        );
         let mut supervisor = self.unprivileged_command("sh");
         supervisor
             .args(["-c", script])
@@ -383,12 +387,6 @@ impl Postgres {
         self.data_dir().join("postmaster.pid")
     }
 
-    fn command(&self, program: &str) -> Command {
-        let mut command = self.unprivileged_command(self.bin_dir.join(program));
-        command.current_dir(self.dir.path()).stdin(Stdio::null());
-        command
-    }
-
     /// Builds a command for `program` that runs as the unprivileged account if this process runs as
     /// root.
     fn unprivileged_command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
@@ -419,11 +417,10 @@ fn check_output(program: &str, output: io::Result<Output>) -> Result<String, Pos
         program: program.into(),
         source,
     })?;
-    let text = String::from_utf8_lossy(&output.stdout)
-        .trim_end()
-        .to_owned();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let text = stdout.trim_end();
     if output.status.success() {
-        return Ok(text);
+        return Ok(text.to_owned());
     }
     let stderr = String::from_utf8_lossy(&output.stderr);
     Err(PostgresError::Failed {
@@ -447,13 +444,10 @@ fn find_binaries() -> Result<PathBuf, PostgresError> {
     candidates.sort_by(|a, b| b.cmp(a));
     let mut dirs: Vec<PathBuf> = candidates.into_iter().map(|(_, path)| path).collect();
     if let Ok(output) = Command::new("pg_config").arg("--bindir").output() {
-        dirs.push(PathBuf::from(
-            String::from_utf8_lossy(&output.stdout).trim(),
-        ));
+        dirs.push(String::from_utf8_lossy(&output.stdout).trim().into());
     }
-    dirs.extend(std::env::split_paths(
-        &std::env::var_os("PATH").unwrap_or_default(),
-    ));
+    let search_path = std::env::var_os("PATH").unwrap_or_default();
+    dirs.extend(std::env::split_paths(&search_path));
     let has_all_binaries = |path: &&PathBuf| {
         ["initdb", "postgres", "psql"]
             .iter()
@@ -474,13 +468,8 @@ fn find_binaries() -> Result<PathBuf, PostgresError> {
 /// run the server itself.
 fn unprivileged_account() -> Result<Option<Account>, PostgresError> {
     let proc_self = Path::new("/proc/self");
-    let user = fs::metadata(proc_self)
-        .map_err(|source| PostgresError::File {
-            path: proc_self.to_owned(),
-            source,
-        })?
-        .uid();
-    if user != 0 {
+    let metadata = fs::metadata(proc_self).map_err(file_error(proc_self))?;
+    if metadata.uid() != 0 {
         return Ok(None);
     }
     let accounts = fs::read_to_string("/etc/passwd").unwrap_or_default();

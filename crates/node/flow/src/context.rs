@@ -131,7 +131,7 @@ impl Context {
 
     /// Suspends the flow for `duration`. A crash and restart does not extend the sleep.
     pub async fn sleep(&self, duration: Duration) -> Result<(), FlowError> {
-        self.perform(Request::Sleep { duration }).await
+        self.perform(Request::Sleep(duration)).await
     }
 
     /// Returns 32 unpredictable bytes. A replay of the flow returns the same bytes.
@@ -148,22 +148,19 @@ impl Context {
     /// Runs another flow as a sub-flow of this flow. Peers handle the sub-flow's sessions with the
     /// responder registered for the sub-flow.
     pub async fn sub_flow<F: Flow>(&self, flow: F) -> Result<F::Output, FlowError> {
-        self.perform(Request::EnterSubFlow { flow: F::NAME })
-            .await?;
+        self.perform(Request::EnterSubFlow(F::NAME)).await?;
         flow.call(Self::new(&self.state, F::NAME)).await
     }
 
     /// Looks up a party in the network map by its legal name.
     pub async fn party(&self, name: &X500Name) -> Result<Party, FlowError> {
-        let name = name.clone();
-        let reply = self.operation(Request::Party { name }).await?;
+        let reply = self.operation(Request::Party(name.clone())).await?;
         expect_reply!(reply, Reply::Party, "a party")
     }
 
     /// Looks up a party in the network map by its identity key.
     pub async fn party_of_key(&self, key: &PublicKey) -> Result<Party, FlowError> {
-        let request = Request::PartyOfKey { key: key.clone() };
-        let reply = self.operation(request).await?;
+        let reply = self.operation(Request::PartyOfKey(key.clone())).await?;
         expect_reply!(reply, Reply::Party, "a party")
     }
 
@@ -176,8 +173,7 @@ impl Context {
     /// Returns the legal names of the nodes that act for `party`. For a service, these are all the
     /// nodes that provide it.
     pub async fn nodes_of(&self, party: &X500Name) -> Result<Vec<X500Name>, FlowError> {
-        let party = party.clone();
-        let reply = self.operation(Request::NodesOf { party }).await?;
+        let reply = self.operation(Request::NodesOf(party.clone())).await?;
         expect_reply!(reply, Reply::Names, "names")
     }
 
@@ -195,8 +191,7 @@ impl Context {
 
     /// Returns the name and code hash of the installed contract called `name`.
     pub async fn contract(&self, name: &str) -> Result<ContractRef, FlowError> {
-        let name = name.to_owned();
-        let reply = self.operation(Request::Contract { name }).await?;
+        let reply = self.operation(Request::Contract(name.to_owned())).await?;
         expect_reply!(reply, Reply::Contract, "a contract")
     }
 
@@ -387,10 +382,8 @@ impl Context {
     /// The attachment is stored only when a transaction that references it is recorded, so a peer
     /// cannot fill the store by sending transactions that are never recorded.
     pub(crate) fn hold_attachment(&self, attachment: Attachment) {
-        self.state
-            .lock()
-            .received_attachments()
-            .insert(attachment.id(), attachment);
+        let (id, mut state) = (attachment.id(), self.state.lock());
+        state.received_attachments().insert(id, attachment);
     }
 
     /// Returns the content of an attachment.
@@ -514,9 +507,8 @@ impl Session {
             return self.receive_bytes_within(self.timeout).await;
         };
         loop {
-            let received = self
-                .receive_payload(None, Some(service.failover.clone()))
-                .await;
+            let failover = Some(service.failover.clone());
+            let received = self.receive_payload(None, failover).await;
             let Err(FlowError::TimedOut { .. }) = &received else {
                 return received;
             };
@@ -587,7 +579,7 @@ impl Session {
 
     /// Ends the session now. Otherwise it stays open until this flow finishes.
     pub async fn close(&self) -> Result<(), FlowError> {
-        self.ctx.perform(Request::Close { session: self.id }).await
+        self.ctx.perform(Request::Close(self.id)).await
     }
 
     /// Builds the error for an invalid message from this session's peer. `expected` describes what

@@ -48,9 +48,8 @@ impl FlowHeader {
 
     /// Returns the flow's side of each of its sessions.
     pub(crate) fn endpoints(&self) -> impl Iterator<Item = SessionEndpoint> {
-        self.sessions
-            .iter()
-            .map(|(id, session)| (*id, session.initiator))
+        let sessions = self.sessions.iter();
+        sessions.map(|(id, session)| (*id, session.initiator))
     }
 }
 

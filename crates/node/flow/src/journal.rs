@@ -43,7 +43,7 @@ pub enum SignaturePolicy {
 pub enum LockTarget {
     /// Locks states until the sum of a column in an application schema reaches an amount.
     Sum {
-        /// The name of the application schema.
+        /// The name of the application schema whose table has the column to sum.
         schema: String,
         /// The name of the `BigInt` column to sum.
         column: String,
@@ -307,39 +307,25 @@ pub(crate) enum Request {
         /// what is received, so the determinism check during replay ignores it.
         failover: Option<FailoverWait>,
     },
-    Close {
-        session: SessionId,
-    },
-    Sleep {
-        duration: Duration,
-    },
+    Close(SessionId),
+    Sleep(Duration),
     Now,
     Entropy,
-    EnterSubFlow {
-        flow: &'static str,
-    },
+    EnterSubFlow(&'static str),
     Record {
         recordings: Vec<Recording>,
         /// The attachments that peers have sent and that the recorded transactions reference.
         attachments: Vec<Attachment>,
     },
-    Party {
-        name: X500Name,
-    },
-    PartyOfKey {
-        key: PublicKey,
-    },
+    Party(X500Name),
+    PartyOfKey(PublicKey),
     Notaries,
     /// Looks up the nodes that act for a party.
-    NodesOf {
-        party: X500Name,
-    },
+    NodesOf(X500Name),
     /// Looks up the names of the services that this node provides.
     Services,
     Parameters,
-    Contract {
-        name: String,
-    },
+    Contract(String),
     Host(HostRequest),
 }
 
@@ -349,19 +335,19 @@ impl Request {
             Self::OpenSession { .. } => "open-session",
             Self::Send { .. } => "send",
             Self::Receive { .. } => "receive",
-            Self::Close { .. } => "close",
-            Self::Sleep { .. } => "sleep",
+            Self::Close(_) => "close",
+            Self::Sleep(_) => "sleep",
             Self::Now => "now",
             Self::Entropy => "entropy",
-            Self::EnterSubFlow { .. } => "enter",
+            Self::EnterSubFlow(_) => "enter",
             Self::Record { .. } => "record",
-            Self::Party { .. } => "party",
-            Self::PartyOfKey { .. } => "party-of-key",
+            Self::Party(_) => "party",
+            Self::PartyOfKey(_) => "party-of-key",
             Self::Notaries => "notaries",
-            Self::NodesOf { .. } => "answering",
+            Self::NodesOf(_) => "answering",
             Self::Services => "services",
             Self::Parameters => "parameters",
-            Self::Contract { .. } => "contract",
+            Self::Contract(_) => "contract",
             Self::Host(request) => request.kind(),
         }
     }
@@ -382,13 +368,13 @@ impl Request {
                     Some(timeout) => fingerprint.text(timeout.as_micros()),
                 }
             }
-            Self::Close { session } => fingerprint.bytes(session.as_bytes()),
-            Self::Sleep { duration } => fingerprint.text(duration.as_micros()),
+            Self::Close(session) => fingerprint.bytes(session.as_bytes()),
+            Self::Sleep(duration) => fingerprint.text(duration.as_micros()),
             Self::Now | Self::Entropy | Self::Notaries | Self::Services | Self::Parameters => {
                 &mut fingerprint
             }
-            Self::NodesOf { party } => fingerprint.text(party),
-            Self::EnterSubFlow { flow } => fingerprint.text(flow),
+            Self::NodesOf(party) => fingerprint.text(party),
+            Self::EnterSubFlow(flow) => fingerprint.text(flow),
             Self::Record { recordings, .. } => {
                 for recording in recordings {
                     fingerprint
@@ -406,9 +392,9 @@ impl Request {
                 }
                 &mut fingerprint
             }
-            Self::Party { name } => fingerprint.text(name),
-            Self::PartyOfKey { key } => fingerprint.text(key),
-            Self::Contract { name } => fingerprint.text(name),
+            Self::Party(name) => fingerprint.text(name),
+            Self::PartyOfKey(key) => fingerprint.text(key),
+            Self::Contract(name) => fingerprint.text(name),
             Self::Host(request) => request.fingerprint(&mut fingerprint),
         };
         fingerprint.finish()
@@ -418,10 +404,7 @@ impl Request {
 impl HostRequest {
     fn fingerprint<'a>(&self, fingerprint: &'a mut Fingerprint) -> &'a mut Fingerprint {
         match self {
-            Self::Sign { id, by } => {
-                fingerprint.text(id);
-                fingerprint.texts(by)
-            }
+            Self::Sign { id, by } => fingerprint.text(id).texts(by),
             Self::SignNotarisation { request } => fingerprint.bytes(&request.encode()),
             Self::Notarise { requester, message } => {
                 fingerprint.text(&requester.name).bytes(&message.encode())
@@ -443,10 +426,7 @@ impl HostRequest {
             Self::MissingTransactions { ids } | Self::Transactions { ids, .. } => {
                 fingerprint.texts(ids)
             }
-            Self::InFlight { id, before } => {
-                fingerprint.texts(id);
-                fingerprint.text(before)
-            }
+            Self::InFlight { id, before } => fingerprint.texts(id).text(before),
             Self::MarkConsumed { states } => {
                 fingerprint.texts(states.iter().map(|(state, _)| state))
             }

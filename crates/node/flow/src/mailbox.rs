@@ -135,10 +135,8 @@ impl Mailboxes {
     /// Returns the messages that the flow has processed, which its commit deletes from the inbox.
     pub(crate) fn begin_commit(&mut self) -> Vec<InboxId> {
         self.committing = mem::take(&mut self.consumed);
-        self.committing
-            .iter()
-            .map(|(_, message)| message.inbox.clone())
-            .collect()
+        let messages = self.committing.iter();
+        messages.map(|(_, message)| message.inbox.clone()).collect()
     }
 
     pub(crate) fn commit_succeeded(&mut self) {
@@ -153,10 +151,9 @@ impl Mailboxes {
     /// Requeues the messages processed since the flow's last commit, and unloads all payloads.
     pub(crate) fn abandon_step(&mut self) {
         self.requeue_consumed();
-        self.queued
-            .values_mut()
-            .flatten()
-            .for_each(PendingMessage::evict);
+        for message in self.queued.values_mut().flatten() {
+            message.evict();
+        }
     }
 
     fn requeue_consumed(&mut self) {
@@ -187,26 +184,31 @@ enum Content {
     Evicted { last: bool, fetch_requested: bool },
 }
 
+impl Content {
+    fn evicted(last: bool) -> Self {
+        Self::Evicted {
+            last,
+            fetch_requested: false,
+        }
+    }
+}
+
 impl PendingMessage {
     /// Wraps a received message. `permits` are its reservations in the node's limit on waiting
     /// messages and in the sender's storage quota.
     pub(crate) fn new(
         inbox: InboxId,
         sequence: u64,
-        body: SessionMessage,
+        mut body: SessionMessage,
         permits: Option<(Permit, Permit)>,
         budget: &Quota,
     ) -> Self {
         // Truncate text from the peer before keeping it.
-        let body = match body {
-            SessionMessage::Error { message } => SessionMessage::Error {
-                message: truncate_reason(&message),
-            },
-            SessionMessage::Reject { reason: text } => SessionMessage::Reject {
-                reason: truncate_reason(&text),
-            },
-            other => other,
-        };
+        if let SessionMessage::Error { message: text } | SessionMessage::Reject { reason: text } =
+            &mut body
+        {
+            *text = truncate_reason(text);
+        }
         let permit = budget.try_acquire(&inbox.peer, evictable_size(&body));
         Self {
             inbox,
@@ -260,19 +262,15 @@ impl PendingMessage {
     /// Takes the message body. A payload is moved out and not copied, so it must be reloaded from
     /// the inbox if the message is requeued.
     pub(crate) fn take(&mut self) -> Option<SessionMessage> {
-        match &mut self.content {
-            Content::InMemory(body, _) if evictable_size(body) == 0 => Some(body.clone()),
-            Content::InMemory(body, _) => {
-                let last = is_last(body);
-                let body = mem::replace(body, SessionMessage::Confirm);
-                self.content = Content::Evicted {
-                    last,
-                    fetch_requested: false,
-                };
-                Some(body)
-            }
-            Content::Evicted { .. } => None,
+        let Content::InMemory(body, _) = &mut self.content else {
+            return None;
+        };
+        if evictable_size(body) == 0 {
+            return Some(body.clone());
         }
+        let body = mem::replace(body, SessionMessage::Confirm);
+        self.content = Content::evicted(is_last(&body));
+        Some(body)
     }
 
     /// Returns true if this is the sender's last message in the session.
@@ -295,11 +293,7 @@ impl PendingMessage {
         if let Content::InMemory(body, _) = &self.content
             && evictable_size(body) > 0
         {
-            let last = is_last(body);
-            self.content = Content::Evicted {
-                last,
-                fetch_requested: false,
-            };
+            self.content = Content::evicted(is_last(body));
         }
     }
 
@@ -323,10 +317,7 @@ impl PendingMessage {
                     let permit = budget.try_acquire(&self.inbox.peer, evictable_size(&body));
                     Content::InMemory(body, permit)
                 }
-                None => Content::Evicted {
-                    last,
-                    fetch_requested: false,
-                },
+                None => Content::evicted(last),
             };
         }
     }

@@ -117,16 +117,10 @@ pub enum MessageError {
 }
 
 #[derive(BorshSerialize, BorshDeserialize)]
-enum Versioned {
-    V1(Envelope),
+enum Versioned<E> {
+    V1(E),
     /// Version 2 of the envelope format, which adds a trace context. Used only when tracing is on.
-    V2(Envelope, TraceContext),
-}
-
-#[derive(BorshSerialize)]
-enum VersionedRef<'a> {
-    V1(&'a Envelope),
-    V2(&'a Envelope, TraceContext),
+    V2(E, TraceContext),
 }
 
 impl Envelope {
@@ -172,23 +166,16 @@ impl Envelope {
             message: truncate_reason(cause),
         };
         let (sender, recipient) = (self.recipient.clone(), self.sender.clone());
-        let reply_session = (self.session, !self.from_initiator);
-        let reply = Self::new(
-            sender,
-            recipient,
-            reply_session,
-            0,
-            self.owner.clone(),
-            body.clone(),
-        );
+        let (endpoint, owner) = ((self.session, !self.from_initiator), self.owner.clone());
+        let reply = Self::new(sender, recipient, endpoint, 0, owner, body.clone());
         (Self { body, ..self }, reply)
     }
 
     /// Encodes the envelope in its versioned wire format.
     pub fn encode(&self) -> Vec<u8> {
         let versioned = match self.trace {
-            None => VersionedRef::V1(self),
-            Some(trace) => VersionedRef::V2(self, trace),
+            None => Versioned::V1(self),
+            Some(trace) => Versioned::V2(self, trace),
         };
         borsh::to_vec(&versioned).expect("writing to memory cannot fail")
     }
@@ -199,15 +186,13 @@ impl Envelope {
         if bytes.len() > MAX_ENVELOPE_BYTES {
             return Err(MessageError::TooLarge { size: bytes.len() });
         }
-        Ok(
-            match borsh::from_slice(bytes).map_err(MessageError::Malformed)? {
-                Versioned::V1(envelope) => envelope,
-                Versioned::V2(envelope, trace) => Self {
-                    trace: Some(trace),
-                    ..envelope
-                },
-            },
-        )
+        let versioned: Versioned<Self> =
+            borsh::from_slice(bytes).map_err(MessageError::Malformed)?;
+        let (envelope, trace) = match versioned {
+            Versioned::V1(envelope) => (envelope, None),
+            Versioned::V2(envelope, trace) => (envelope, Some(trace)),
+        };
+        Ok(Self { trace, ..envelope })
     }
 }
 

@@ -3,7 +3,6 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -114,6 +113,7 @@ struct RegisteredFlow {
 pub struct FlowRegistry {
     flows: BTreeMap<&'static str, RegisteredFlow>,
     responders: BTreeMap<&'static str, ResponderFactory>,
+    /// The name and version of the application whose flows are being registered.
     installing: (String, u32),
     conflict: Option<RegistryError>,
 }
@@ -170,10 +170,8 @@ impl FlowRegistry {
 
     /// Returns the names of the flows that clients may start.
     pub fn startable(&self) -> impl Iterator<Item = &'static str> + '_ {
-        self.flows
-            .iter()
-            .filter(|(_, flow)| flow.startable)
-            .map(|(name, _)| *name)
+        let startable = self.flows.iter().filter(|(_, flow)| flow.startable);
+        startable.map(|(name, _)| *name)
     }
 
     /// Returns the names of the arguments of `flow` that hold a legal name or a list of legal

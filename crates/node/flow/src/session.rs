@@ -85,12 +85,10 @@ impl SessionTable {
     /// is queued, which means that sending is pointless.
     pub(crate) fn send(&mut self, id: SessionId, payload: Vec<u8>) -> Result<(), FlowError> {
         let peer = &self.usable(id)?.peer;
-        let error = self
-            .mailboxes
-            .queued(id)
-            .find_map(|message| peer_error(peer, message.body()?));
-        if let Some(error) = error {
-            return Err(error);
+        for body in self.mailboxes.queued(id).filter_map(PendingMessage::body) {
+            if let Some(error) = peer_error(peer, body) {
+                return Err(error);
+            }
         }
         self.send_payload(id, Some(payload));
         Ok(())

@@ -101,9 +101,7 @@ enum WaitCondition {
         /// Sessions with the service nodes tried earlier, whose late replies are also accepted.
         earlier: Vec<SessionId>,
     },
-    Time {
-        until: Timestamp,
-    },
+    Time(Timestamp),
     Host(Box<HostRequest>),
 }
 
@@ -112,7 +110,7 @@ impl PendingOperation {
     fn deadline(&self) -> Option<Timestamp> {
         match self.condition {
             WaitCondition::Message { until, .. } => until,
-            WaitCondition::Time { until } => Some(until),
+            WaitCondition::Time(until) => Some(until),
             WaitCondition::Host(_) => None,
         }
     }
@@ -269,7 +267,7 @@ impl FlowState {
                 Some(peer) => format!("a message from {peer}"),
                 None => "a message".to_owned(),
             },
-            WaitCondition::Time { until } => format!("a timer at {until}"),
+            WaitCondition::Time(until) => format!("a timer at {until}"),
             WaitCondition::Host(_) => format!("the node to complete '{}'", pending.kind),
         })
     }
@@ -284,7 +282,7 @@ impl FlowState {
         let has_expired = until.is_some_and(has_expired);
         let reply = match &pending.condition {
             WaitCondition::Host(_) => return Readiness::Busy,
-            WaitCondition::Time { .. } => has_expired.then_some(Reply::Done),
+            WaitCondition::Time(_) => has_expired.then_some(Reply::Done),
             WaitCondition::Message {
                 session,
                 timeout,
@@ -373,18 +371,16 @@ impl FlowState {
         let (kind, tag) = (requested.kind(), requested.tag());
         if let Some(entry) = self.replay.pop_front() {
             if entry.kind != kind || entry.tag != tag {
-                let message = format!(
+                let detail = match entry.kind == kind {
+                    true => " with different arguments",
+                    false => "",
+                };
+                return self.record_misuse(format!(
                     "the flow is not deterministic: its journal records operation {sequence} \
-                     as '{}', but its code now requests '{kind}'{}; kill the flow, or install \
-                     the application version that started it and retry",
-                    entry.kind,
-                    if entry.kind == kind {
-                        " with different arguments"
-                    } else {
-                        ""
-                    },
-                );
-                return self.record_misuse(message);
+                     as '{}', but its code now requests '{kind}'{detail}; kill the flow, or \
+                     install the application version that started it and retry",
+                    entry.kind
+                ));
             }
             self.next_sequence += 1;
             *slot = Some(sequence);
@@ -398,9 +394,8 @@ impl FlowState {
         *slot = Some(sequence);
         match self.perform(sequence, requested) {
             Ok(reply) => {
-                self.output
-                    .entries
-                    .push((sequence, encode_entry(kind, tag, &reply)));
+                let entry = encode_entry(kind, tag, &reply);
+                self.output.entries.push((sequence, entry));
                 Poll::Ready(reply)
             }
             Err(condition) => {
@@ -419,9 +414,8 @@ impl FlowState {
     fn poll_reply(&mut self, sequence: u32) -> Poll<Reply> {
         match (&self.pending, self.reply.take()) {
             (Some(pending), Some(reply)) if pending.sequence == sequence => {
-                self.output
-                    .entries
-                    .push((sequence, encode_entry(pending.kind, pending.tag, &reply)));
+                let entry = encode_entry(pending.kind, pending.tag, &reply);
+                self.output.entries.push((sequence, entry));
                 self.pending = None;
                 Poll::Ready(reply)
             }
@@ -490,18 +484,18 @@ impl FlowState {
                     earlier,
                 });
             }
-            Request::Close { session } => {
+            Request::Close(session) => {
                 self.sessions.close(session, SessionMessage::End);
                 Reply::Done
             }
-            Request::Sleep { duration } => {
+            Request::Sleep(duration) => {
                 let restored = self.take_restored_deadline(sequence);
                 let until = restored.unwrap_or(self.deadline(duration));
-                return Err(WaitCondition::Time { until });
+                return Err(WaitCondition::Time(until));
             }
             Request::Now => Reply::Time(self.now),
             Request::Entropy => Reply::Entropy(self.entropy(b"quorate flow entropy", sequence)),
-            Request::EnterSubFlow { .. } => Reply::Done,
+            Request::EnterSubFlow(_) => Reply::Done,
             Request::Record {
                 recordings,
                 attachments,
@@ -510,22 +504,22 @@ impl FlowState {
                 self.output.attachments.extend(attachments);
                 Reply::Done
             }
-            Request::Party { name } => match self.network.party(&name) {
+            Request::Party(name) => match self.network.party(&name) {
                 Some(party) => Reply::Party(party.clone()),
                 None => unknown_party(&name),
             },
-            Request::PartyOfKey { key } => match self.network.party_of_key(&key) {
+            Request::PartyOfKey(key) => match self.network.party_of_key(&key) {
                 Some(party) => Reply::Party(party.clone()),
                 None => unknown(format!("the party with key {key}")),
             },
             Request::Notaries => Reply::Notaries(self.network.notaries.clone()),
-            Request::NodesOf { party } => Reply::Names(self.network.nodes_of(&party)),
+            Request::NodesOf(party) => Reply::Names(self.network.nodes_of(&party)),
             Request::Services => {
                 let services = self.network.services.iter();
                 Reply::Names(services.map(|service| service.name.clone()).collect())
             }
             Request::Parameters => Reply::Hash(self.network.parameters),
-            Request::Contract { name } => match self.network.contracts.get(&name) {
+            Request::Contract(name) => match self.network.contracts.get(&name) {
                 Some(code) => Reply::Contract(ContractRef { name, code: *code }),
                 None => unknown(format!(
                     "contract '{name}' (no installed application provides it)"

@@ -33,12 +33,8 @@ pub struct TraceContextError;
 
 impl fmt::Display for TraceContext {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "00-{}-{}-01",
-            hex::encode(self.trace),
-            hex::encode(self.span)
-        )
+        let (trace, span) = (hex::encode(self.trace), hex::encode(self.span));
+        write!(f, "00-{trace}-{span}-01")
     }
 }
 

@@ -19,7 +19,7 @@ pub enum DecodeError {
     /// The input exceeds the size limit for this type of value.
     #[error("{what}: {size} bytes exceed the limit of {max}")]
     TooLarge {
-        /// The type of value being decoded.
+        /// The name of the type of value that could not be decoded, e.g. "transaction".
         what: &'static str,
         /// The size of the input, in bytes.
         size: usize,
@@ -30,7 +30,7 @@ pub enum DecodeError {
     /// invalid field.
     #[error("{what}: malformed encoding; the data is corrupt or was written by a newer version")]
     Malformed {
-        /// The type of value being decoded.
+        /// The name of the type of value that could not be decoded, e.g. "transaction".
         what: &'static str,
         /// The underlying decoder error.
         #[source]
@@ -39,7 +39,7 @@ pub enum DecodeError {
     /// The input continues after the end of the value.
     #[error("{what}: {count} bytes follow the end of the value")]
     TrailingBytes {
-        /// The type of value being decoded.
+        /// The name of the type of value that could not be decoded, e.g. "transaction".
         what: &'static str,
         /// The number of trailing bytes.
         count: usize,
@@ -47,13 +47,13 @@ pub enum DecodeError {
     /// The input can be decoded, but is not the canonical encoding of the value.
     #[error("{what}: not in canonical form")]
     NotCanonical {
-        /// The type of value being decoded.
+        /// The name of the type of value that could not be decoded, e.g. "transaction".
         what: &'static str,
     },
     /// The value is well formed but violates a rule of its type.
     #[error("{what}: {reason}")]
     Invalid {
-        /// The type of value being decoded.
+        /// The name of the type of value that could not be decoded, e.g. "transaction".
         what: &'static str,
         /// A description of the violated rule.
         reason: String,
@@ -90,12 +90,9 @@ pub fn decode<T: BorshSerialize + BorshDeserialize>(
     bytes: &[u8],
     max: usize,
 ) -> Result<T, DecodeError> {
-    if bytes.len() > max {
-        return Err(DecodeError::TooLarge {
-            what,
-            size: bytes.len(),
-            max,
-        });
+    let size = bytes.len();
+    if size > max {
+        return Err(DecodeError::TooLarge { what, size, max });
     }
     let mut rest = bytes;
     let value = T::deserialize(&mut rest).map_err(|source| {
@@ -105,10 +102,8 @@ pub fn decode<T: BorshSerialize + BorshDeserialize>(
             .unwrap_or_else(|source| DecodeError::Malformed { what, source })
     })?;
     if !rest.is_empty() {
-        return Err(DecodeError::TrailingBytes {
-            what,
-            count: rest.len(),
-        });
+        let count = rest.len();
+        return Err(DecodeError::TrailingBytes { what, count });
     }
     let mut comparer = ComparingWriter { expected: bytes };
     match value.serialize(&mut comparer) {
@@ -146,13 +141,9 @@ struct ComparingWriter<'a> {
 
 impl Write for ComparingWriter<'_> {
     fn write(&mut self, written: &[u8]) -> io::Result<usize> {
-        match self.expected.strip_prefix(written) {
-            Some(rest) => {
-                self.expected = rest;
-                Ok(written.len())
-            }
-            None => Err(io::Error::from(io::ErrorKind::InvalidData)),
-        }
+        let rest = self.expected.strip_prefix(written);
+        self.expected = rest.ok_or(io::ErrorKind::InvalidData)?;
+        Ok(written.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -163,6 +154,14 @@ impl Write for ComparingWriter<'_> {
 /// Creates an `InvalidData` I/O error, for use in hand-written Borsh implementations.
 pub(crate) fn invalid_data(reason: impl ToString) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.to_string())
+}
+
+/// Formats an error followed by its direct cause, if it has one.
+pub(crate) fn message_with_cause(error: &dyn std::error::Error) -> String {
+    match error.source() {
+        Some(cause) => format!("{error}: {cause}"),
+        None => error.to_string(),
+    }
 }
 
 /// Implements `serde` for a type that has `encode` and `decode` methods, as a base64 string of its
@@ -180,10 +179,7 @@ macro_rules! serde_as_base64 {
                 let bytes = $crate::canonical::base64_bytes::deserialize(deserializer)?;
                 <$type>::decode(&bytes).map_err(|error| {
                     // Serde errors have no source chain, so include the cause in the message.
-                    let cause = std::error::Error::source(&error)
-                        .map(|cause| format!(": {cause}"))
-                        .unwrap_or_default();
-                    serde::de::Error::custom(format!("{error}{cause}"))
+                    serde::de::Error::custom($crate::canonical::message_with_cause(&error))
                 })
             }
         }
@@ -216,9 +212,8 @@ pub(crate) use {borsh_as_bytes, serde_as_base64};
 pub(crate) fn read_bounded<R: io::Read>(reader: &mut R, max: usize) -> io::Result<Vec<u8>> {
     let length = u32::deserialize_reader(reader)? as usize;
     if length > max {
-        return Err(invalid_data(format!(
-            "{length} bytes exceed the limit of {max}"
-        )));
+        let reason = format!("{length} bytes exceed the limit of {max}");
+        return Err(invalid_data(reason));
     }
     // Do not preallocate, because the length is untrusted.
     let mut bytes = Vec::new();

@@ -12,7 +12,6 @@
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{Party, PublicKey, SecureHash};
-use serde::{Deserialize, Serialize};
 
 use crate::{
     canonical::{self, DecodeError},
@@ -28,22 +27,8 @@ pub const GROUP_COUNT: usize = 9;
 
 /// The component groups of a transaction, numbered as in Corda. The numbers are hashed into the
 /// transaction ID.
-#[derive(
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Debug,
-    BorshSerialize,
-    BorshDeserialize,
-    Serialize,
-    Deserialize,
-)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, BorshSerialize, BorshDeserialize)]
 #[borsh(use_discriminant = true)]
-#[serde(rename_all = "camelCase")]
 #[repr(u8)]
 pub enum ComponentGroup {
     /// The references of the input states.
@@ -113,13 +98,11 @@ impl ComponentGroup {
 }
 
 /// A command without its signers, as stored in the group [`ComponentGroup::Commands`].
-#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct CommandData {
     /// The kind of command, e.g. `cash.Move`.
     pub kind: String,
-    /// The canonical encoding of the command's data (base64 in JSON).
-    #[serde(with = "canonical::base64_bytes")]
+    /// The canonical encoding of the command's data.
     pub data: Vec<u8>,
 }
 
@@ -207,13 +190,10 @@ impl RawTransaction {
     pub(crate) fn new(salt: [u8; 32], groups: EncodedGroups) -> Self {
         let groups = (0u8..)
             .zip(groups)
-            .filter(|(_, components)| !components.is_empty());
-        Self {
-            salt,
-            groups: groups
-                .map(|(group, components)| RawGroup { group, components })
-                .collect(),
-        }
+            .filter(|(_, components)| !components.is_empty())
+            .map(|(group, components)| RawGroup { group, components })
+            .collect();
+        Self { salt, groups }
     }
 
     /// Returns the salt and the component groups. Rejects groups that are unknown, empty,
@@ -233,9 +213,8 @@ impl RawTransaction {
                 return Err(invalid("is empty, repeated or out of order"));
             }
             if count > limit {
-                return Err(invalid(&format!(
-                    "has {count} components, but the limit is {limit}"
-                )));
+                let problem = format!("has {count} components, but the limit is {limit}");
+                return Err(invalid(&problem));
             }
             last = Some(group);
             groups[kind.number()] = components;

@@ -15,7 +15,7 @@ use std::{
 use quorate_identity::{Party, PublicKey, SecureHash};
 
 use crate::{
-    canonical::DecodeError,
+    canonical::{DecodeError, message_with_cause},
     limits::MAX_ATTACHMENT_BYTES,
     reference::{AttachmentId, StateRef, TxId},
     state::{ContractRef, ContractState, StateAndRef, StateError, TransactionState, values_of},
@@ -64,10 +64,7 @@ impl ContractViolation {
 impl From<StateError> for ContractViolation {
     fn from(error: StateError) -> Self {
         // Include the cause, because a violation is sent to other parties as plain text.
-        let cause = std::error::Error::source(&error)
-            .map(|cause| format!(": {cause}"))
-            .unwrap_or_default();
-        Self::new(format!("{error}{cause}"))
+        Self::new(message_with_cause(&error))
     }
 }
 
@@ -128,27 +125,20 @@ impl ContractRegistry {
         let name = contract.name.clone();
         match self.by_name.get(&name) {
             None => VerificationError::UnknownContract { name },
-            Some(versions) => {
-                let known = versions.keys().copied().collect();
-                VerificationError::CodeMismatch {
-                    name,
-                    code: contract.code,
-                    known,
-                }
-            }
+            Some(versions) => VerificationError::CodeMismatch {
+                name,
+                code: contract.code,
+                known: versions.keys().copied().collect(),
+            },
         }
     }
 }
 
 impl fmt::Debug for ContractRegistry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_map()
-            .entries(
-                self.by_name
-                    .iter()
-                    .map(|(name, versions)| (name, versions.keys())),
-            )
-            .finish()
+        let contracts = self.by_name.iter();
+        let codes = contracts.map(|(name, versions)| (name, versions.keys()));
+        f.debug_map().entries(codes).finish()
     }
 }
 
@@ -166,15 +156,12 @@ impl Attachment {
     /// Returns an error if the content is larger than [`MAX_ATTACHMENT_BYTES`].
     pub fn new(content: impl Into<Arc<[u8]>>) -> Result<Self, AttachmentTooLargeError> {
         let content = content.into();
-        if content.len() > MAX_ATTACHMENT_BYTES {
-            return Err(AttachmentTooLargeError {
-                size: content.len(),
-            });
+        let size = content.len();
+        if size > MAX_ATTACHMENT_BYTES {
+            return Err(AttachmentTooLargeError { size });
         }
-        Ok(Self {
-            id: AttachmentId::of(&content),
-            content,
-        })
+        let id = AttachmentId::of(&content);
+        Ok(Self { id, content })
     }
 
     /// Returns the attachment's ID, which is the hash of its content.
@@ -300,11 +287,8 @@ pub enum VerificationError {
 }
 
 fn join_hashes(hashes: &[SecureHash]) -> String {
-    hashes
-        .iter()
-        .map(ToString::to_string)
-        .collect::<Vec<_>>()
-        .join(", ")
+    let hashes: Vec<_> = hashes.iter().map(ToString::to_string).collect();
+    hashes.join(", ")
 }
 
 impl LedgerTransaction {
@@ -365,11 +349,8 @@ impl LedgerTransaction {
         if self.wire.is_notary_change() {
             return self.verify_notary_change();
         }
-        let states = self
-            .inputs
-            .iter()
-            .map(|input| &input.state)
-            .chain(self.outputs());
+        let inputs = self.inputs.iter().map(|input| &input.state);
+        let states = inputs.chain(self.outputs());
         let named: BTreeSet<&ContractRef> = states.map(|state| &state.contract).collect();
         for contract in named {
             let Some(implementation) = contracts.get(contract) else {
@@ -410,12 +391,8 @@ impl LedgerTransaction {
         let Some(expected) = self.notary() else {
             return Ok(());
         };
-        match self
-            .inputs
-            .iter()
-            .chain(&self.references)
-            .find(|state| state.state.notary != *expected)
-        {
+        let mut states = self.inputs.iter().chain(&self.references);
+        match states.find(|state| state.state.notary != *expected) {
             Some(mismatch) => Err(VerificationError::NotaryMismatch {
                 state: mismatch.reference,
                 found: mismatch.state.notary.clone(),
@@ -450,11 +427,6 @@ impl LedgerTransaction {
         self.wire.outputs()
     }
 
-    /// Returns the output states with their state references.
-    pub fn outputs_with_refs(&self) -> Vec<StateAndRef> {
-        self.wire.outputs_with_refs()
-    }
-
     /// Returns the transaction's commands.
     pub fn commands(&self) -> &[Command] {
         self.wire.commands()
@@ -483,11 +455,6 @@ impl LedgerTransaction {
         values_of(self.inputs.iter().map(|input| &input.state))
     }
 
-    /// Decodes the reference states of type `S`. See [`inputs_of`](Self::inputs_of).
-    pub fn references_of<S: ContractState>(&self) -> Result<Vec<S>, StateError> {
-        values_of(self.references.iter().map(|reference| &reference.state))
-    }
-
     /// Decodes the output states of type `S`. See [`inputs_of`](Self::inputs_of).
     pub fn outputs_of<S: ContractState>(&self) -> Result<Vec<S>, StateError> {
         values_of(self.outputs())
@@ -495,10 +462,8 @@ impl LedgerTransaction {
 
     /// Returns the commands of the given kind.
     pub fn commands_of(&self, kind: &str) -> Vec<&Command> {
-        self.commands()
-            .iter()
-            .filter(|command| command.kind == kind)
-            .collect()
+        let commands = self.commands().iter();
+        commands.filter(|command| command.kind == kind).collect()
     }
 
     /// Returns the commands whose kind starts with `prefix`, e.g. `cash.`.
@@ -516,20 +481,16 @@ impl LedgerTransaction {
     pub fn single_command(&self, kind: &str) -> Result<&Command, ContractViolation> {
         match self.commands_of(kind).as_slice() {
             [command] => Ok(command),
-            commands => {
-                let count = commands.len();
-                Err(ContractViolation::new(format!(
-                    "there must be exactly one command {kind}, but there are {count}"
-                )))
-            }
+            commands => Err(ContractViolation::new(format!(
+                "there must be exactly one command {kind}, but there are {}",
+                commands.len()
+            ))),
         }
     }
 
     /// Returns the required signers of all commands of the given kind.
     pub fn signers_of(&self, kind: &str) -> BTreeSet<&PublicKey> {
-        self.commands_of(kind)
-            .into_iter()
-            .flat_map(|command| &command.signers)
-            .collect()
+        let commands = self.commands_of(kind).into_iter();
+        commands.flat_map(|command| &command.signers).collect()
     }
 }

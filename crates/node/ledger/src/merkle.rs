@@ -20,12 +20,14 @@ pub fn root(leaves: &[SecureHash]) -> SecureHash {
     }
     let mut level = padded(leaves);
     while level.len() > 1 {
-        level = level
-            .chunks_exact(2)
-            .map(|pair| pair[0].concat(&pair[1]))
-            .collect();
+        level = level_above(&level);
     }
     level[0]
+}
+
+fn level_above(level: &[SecureHash]) -> Vec<SecureHash> {
+    let pairs = level.chunks_exact(2);
+    pairs.map(|pair| pair[0].concat(&pair[1])).collect()
 }
 
 fn padded(leaves: &[SecureHash]) -> Vec<SecureHash> {
@@ -35,7 +37,7 @@ fn padded(leaves: &[SecureHash]) -> Vec<SecureHash> {
 }
 
 /// Returns the number of levels above the leaves in a tree with the given number of leaves.
-pub(crate) fn depth_of(leaves: usize) -> u32 {
+fn depth_of(leaves: usize) -> u32 {
     leaves.next_power_of_two().trailing_zeros()
 }
 
@@ -43,9 +45,7 @@ pub(crate) fn depth_of(leaves: usize) -> u32 {
 ///
 /// The proof establishes the depth of the tree but not the number of leaves, because hidden nodes
 /// may be leaves or padding.
-#[derive(
-    Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, BorshSerialize, Serialize, Deserialize,
-)]
+#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, Serialize, Deserialize)]
 #[serde(try_from = "UncheckedProof", rename_all = "camelCase")]
 pub struct MerkleProof {
     depth: u8,
@@ -104,32 +104,22 @@ impl MerkleProof {
             hashes: Vec::new(),
         };
         let mut proof = Self::try_from(unchecked)?;
-        if positions
-            .iter()
-            .any(|&position| position as usize >= leaves.len())
-        {
+        let is_outside = |&position: &u32| position as usize >= leaves.len();
+        if positions.iter().any(is_outside) {
             return Err(ProofError::InvalidPositions);
         }
         let mut level = padded(leaves);
         let mut known = positions.to_vec();
         while level.len() > 1 {
             let mut parents = Vec::with_capacity(known.len());
-            let mut index = 0;
-            while let Some(&position) = known.get(index) {
-                let sibling = position ^ 1;
-                if known.get(index + 1) == Some(&sibling) {
-                    index += 1;
-                } else {
-                    proof.hashes.push(level[sibling as usize]);
+            for siblings in known.chunk_by(|left, right| left / 2 == right / 2) {
+                if let [alone] = *siblings {
+                    proof.hashes.push(level[(alone ^ 1) as usize]);
                 }
-                parents.push(position / 2);
-                index += 1;
+                parents.push(siblings[0] / 2);
             }
             known = parents;
-            level = level
-                .chunks_exact(2)
-                .map(|pair| pair[0].concat(&pair[1]))
-                .collect();
+            level = level_above(&level);
         }
         Ok(proof)
     }
@@ -151,10 +141,7 @@ impl MerkleProof {
             for (position, proof) in proofs.iter_mut().enumerate() {
                 proof.hashes.push(level[(position >> height) ^ 1]);
             }
-            level = level
-                .chunks_exact(2)
-                .map(|pair| pair[0].concat(&pair[1]))
-                .collect();
+            level = level_above(&level);
         }
         proofs
     }
@@ -167,11 +154,6 @@ impl MerkleProof {
     /// Returns the positions of the proved leaves, in ascending order.
     pub fn positions(&self) -> &[u32] {
         &self.positions
-    }
-
-    /// Returns the depth of the proof's Merkle tree: the number of levels above the leaves.
-    pub fn depth(&self) -> u8 {
-        self.depth
     }
 
     /// Computes the Merkle root, given the `leaves` at this proof's positions. The caller must
@@ -187,12 +169,8 @@ impl MerkleProof {
             });
         }
         let mut hashes = self.hashes.iter();
-        let mut level: Vec<(u32, SecureHash)> = self
-            .positions
-            .iter()
-            .copied()
-            .zip(leaves.iter().copied())
-            .collect();
+        let positions = self.positions.iter().copied();
+        let mut level: Vec<(u32, SecureHash)> = positions.zip(leaves.iter().copied()).collect();
         for _ in 0..self.depth {
             let mut parents = Vec::with_capacity(level.len());
             let mut nodes = level.iter().copied().peekable();
@@ -220,13 +198,8 @@ impl MerkleProof {
 impl TryFrom<UncheckedProof> for MerkleProof {
     type Error = ProofError;
 
-    fn try_from(
-        UncheckedProof {
-            depth,
-            positions,
-            hashes,
-        }: UncheckedProof,
-    ) -> Result<Self, ProofError> {
+    fn try_from(proof: UncheckedProof) -> Result<Self, ProofError> {
+        let (depth, positions) = (proof.depth, proof.positions);
         if depth > MAX_MERKLE_DEPTH {
             return Err(ProofError::TooDeep { depth });
         }
@@ -238,7 +211,7 @@ impl TryFrom<UncheckedProof> for MerkleProof {
         Ok(Self {
             depth,
             positions,
-            hashes,
+            hashes: proof.hashes,
         })
     }
 }

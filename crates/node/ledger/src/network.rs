@@ -391,9 +391,8 @@ impl SignedNodeInfo {
             });
         }
         let message = SignaturePurpose::NodeInfo.message(&self.raw);
-        for (index, (identity, signature)) in
-            info.identities.iter().zip(&self.signatures).enumerate()
-        {
+        let signed = info.identities.iter().zip(&self.signatures);
+        for (index, (identity, signature)) in signed.enumerate() {
             // The first identity must be a legal identity. The others may be service identities.
             let leaf = identity.path.leaf();
             let role = match leaf.role() {

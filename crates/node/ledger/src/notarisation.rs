@@ -36,11 +36,8 @@ use crate::{
 /// reference states.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct NotarisationRequest {
-    /// The input states to mark as consumed.
     inputs: BTreeSet<StateRef>,
-    /// The reference states, which must be unconsumed.
     references: BTreeSet<StateRef>,
-    /// The ID of the transaction to notarise.
     tx: TxId,
 }
 
@@ -72,11 +69,8 @@ impl NotarisationRequest {
 
     /// Creates the notarisation request for a transaction.
     pub fn for_transaction(wire: &WireTransaction) -> Self {
-        Self::new(
-            wire.inputs().iter().copied(),
-            wire.references().iter().copied(),
-            wire.id(),
-        )
+        let (inputs, references) = (wire.inputs().iter(), wire.references().iter());
+        Self::new(inputs.copied(), references.copied(), wire.id())
     }
 
     /// Returns the input states to mark as consumed, in ascending order.
@@ -104,10 +98,9 @@ impl NotarisationRequest {
         const WHAT: &str = "notarisation request";
         let request: Self = canonical::decode_v1(WHAT, bytes, MAX_VALUE_BYTES)?;
         if request.inputs.len() > MAX_INPUTS || request.references.len() > MAX_REFERENCES {
-            return Err(DecodeError::invalid(
-                WHAT,
-                "the number of input or reference states exceeds the limit for a transaction",
-            ));
+            let reason =
+                "the number of input or reference states exceeds the limit for a transaction";
+            return Err(DecodeError::invalid(WHAT, reason));
         }
         Ok(request)
     }
@@ -138,10 +131,8 @@ impl NotarisationRequest {
     /// Verifies a signature over this request. The caller must check that the key belongs to the
     /// requester.
     pub fn verify(&self, signature: &RequestSignature) -> Result<(), SignatureError> {
-        signature.by.verify(
-            &self.signed_bytes(signature.platform_version),
-            &signature.signature,
-        )
+        let signed = self.signed_bytes(signature.platform_version);
+        signature.by.verify(&signed, &signature.signature)
     }
 
     fn signed_bytes(&self, platform_version: u32) -> Vec<u8> {
@@ -265,18 +256,14 @@ impl NotarisationMessage {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "notarisation message";
         let message: Self = canonical::decode_v1(WHAT, bytes, MAX_VALUE_BYTES)?;
-        match &message.payload {
-            NotarisationPayload::Full { dependencies, .. }
-                if dependencies.len() > MAX_NOTARISATION_DEPENDENCIES =>
-            {
-                let reason = format!(
-                    "{} dependencies exceed the limit of {MAX_NOTARISATION_DEPENDENCIES}",
-                    dependencies.len()
-                );
-                Err(DecodeError::invalid(WHAT, reason))
-            }
-            _ => Ok(message),
+        if let NotarisationPayload::Full { dependencies, .. } = &message.payload
+            && dependencies.len() > MAX_NOTARISATION_DEPENDENCIES
+        {
+            let (count, max) = (dependencies.len(), MAX_NOTARISATION_DEPENDENCIES);
+            let reason = format!("{count} dependencies exceed the limit of {max}");
+            return Err(DecodeError::invalid(WHAT, reason));
         }
+        Ok(message)
     }
 }
 
@@ -329,13 +316,11 @@ impl NotarisationResponse {
                 "the number of conflicts exceeds the number of states that a transaction can \
                  have"
             }
-            Self::Refused(error)
-                if error
-                    .reason()
-                    .is_some_and(|reason| reason.len() > MAX_REASON_BYTES) =>
-            {
-                "the error text is too long"
-            }
+            Self::Refused(
+                NotaryError::TransactionInvalid(text)
+                | NotaryError::RequestSignatureInvalid(text)
+                | NotaryError::General(text),
+            ) if text.len() > MAX_REASON_BYTES => "the error text is too long",
             _ => return Ok(response),
         };
         Err(DecodeError::invalid(WHAT, reason))
@@ -406,15 +391,6 @@ pub enum NotaryError {
 }
 
 impl NotaryError {
-    fn reason(&self) -> Option<&String> {
-        match self {
-            Self::TransactionInvalid(reason)
-            | Self::RequestSignatureInvalid(reason)
-            | Self::General(reason) => Some(reason),
-            _ => None,
-        }
-    }
-
     fn reason_mut(&mut self) -> Option<&mut String> {
         match self {
             Self::TransactionInvalid(reason)

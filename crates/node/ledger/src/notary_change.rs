@@ -9,9 +9,7 @@
 //! This module only builds such transactions. [`WireTransaction`] checks their structure, and
 //! [`LedgerTransaction::verify`](crate::LedgerTransaction::verify) checks the other rules.
 
-use std::collections::BTreeSet;
-
-use quorate_identity::{Party, PublicKey};
+use quorate_identity::Party;
 
 use crate::{
     builder::TransactionBuilder,
@@ -34,10 +32,9 @@ pub fn build(
         let found = other.state.notary.clone();
         return Err(NotaryChangeError::MixedNotaries(other.reference, found, from.clone()).into());
     }
-    let signers: BTreeSet<PublicKey> = states
+    let signers = states
         .iter()
-        .flat_map(|state| state.state.participants.clone())
-        .collect();
+        .flat_map(|state| state.state.participants.clone());
     let mut builder = TransactionBuilder::new(from.clone())
         .add_command(Command::new(Command::NOTARY_CHANGE, signers).with_data(to));
     for StateAndRef { state, reference } in states {

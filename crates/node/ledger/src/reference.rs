@@ -130,21 +130,12 @@ impl FromStr for StateRef {
     type Err = ReferenceError;
 
     fn from_str(text: &str) -> Result<Self, ReferenceError> {
+        const EXPECTED: &str = "a state reference (a transaction id and an index, as in 1A2B…(0))";
         let parts = text.strip_suffix(')').and_then(|text| text.split_once('('));
         parts
             .filter(|(_, index)| index.bytes().all(|byte| byte.is_ascii_digit()))
-            .and_then(|(tx, index)| {
-                Some(Self {
-                    tx: tx.parse().ok()?,
-                    index: index.parse().ok()?,
-                })
-            })
-            .ok_or_else(|| {
-                ReferenceError::new(
-                    "a state reference (a transaction id and an index, as in 1A2B…(0))",
-                    text,
-                )
-            })
+            .and_then(|(tx, index)| Some(Self::new(tx.parse().ok()?, index.parse().ok()?)))
+            .ok_or_else(|| ReferenceError::new(EXPECTED, text))
     }
 }
 
@@ -179,16 +170,8 @@ impl From<[u8; 16]> for UniqueId {
 
 impl fmt::Display for UniqueId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = hex::encode(self.0);
-        write!(
-            f,
-            "{}-{}-{}-{}-{}",
-            &text[..8],
-            &text[8..12],
-            &text[12..16],
-            &text[16..20],
-            &text[20..]
-        )
+        let groups = [0..4, 4..6, 6..8, 8..10, 10..16];
+        f.write_str(&groups.map(|group| hex::encode(&self.0[group])).join("-"))
     }
 }
 

@@ -116,7 +116,7 @@ impl<T: Into<ColumnValue>> From<Option<T>> for ColumnValue {
 /// A column of an application's table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Column {
-    /// The name of the column.
+    /// The name of the column in the application's database table.
     pub name: &'static str,
     /// The data type of the column.
     pub kind: ColumnKind,
@@ -192,7 +192,7 @@ pub struct Index {
 /// The structure of an application's table after all schema versions are applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TableDescription {
-    /// The name of the table.
+    /// The name of the application's table in the database.
     pub name: &'static str,
     /// The application's columns, in the order in which they were added.
     pub columns: Vec<Column>,
@@ -217,24 +217,24 @@ pub enum SchemaError {
          characters from a–z, 0–9 and _, start with a letter, and avoid SQL keywords"
     )]
     Identifier {
-        /// The name of the schema.
+        /// The name of the application schema in which the error was found.
         schema: String,
-        /// The invalid identifier.
+        /// The schema, table, column or index name that is not a valid identifier.
         name: String,
     },
     /// A name is reserved for the node's own tables or columns.
     #[error("schema {schema}: the name {name} is reserved by the node")]
     Reserved {
-        /// The name of the schema.
+        /// The name of the application schema in which the error was found.
         schema: String,
-        /// The reserved name.
+        /// The table or column name that the node reserves for its own use.
         name: String,
     },
     /// The table name does not start with the schema name, so it could collide with another
     /// application's table.
     #[error("schema {schema}: the table must be called {schema} or {schema}_…, not {table}")]
     TableName {
-        /// The name of the schema.
+        /// The name of the application schema in which the error was found.
         schema: String,
         /// The invalid table name.
         table: String,
@@ -242,7 +242,7 @@ pub enum SchemaError {
     /// A schema version cannot be applied to the previous version.
     #[error("schema {schema}, version {version}: {reason}")]
     Version {
-        /// The name of the schema.
+        /// The name of the application schema in which the error was found.
         schema: String,
         /// The number of the schema version that cannot be applied, starting at 1.
         version: usize,
@@ -252,7 +252,7 @@ pub enum SchemaError {
     /// The schema's mapping function panicked or returned a row that does not match the table.
     #[error("schema {schema}: cannot map a {state_type} to a row: {reason}")]
     Row {
-        /// The name of the schema.
+        /// The name of the application schema in which the error was found.
         schema: String,
         /// The type of the state that could not be converted into a table row.
         state_type: String,
@@ -307,10 +307,9 @@ impl MappedSchema {
             reason,
         };
         // States can come from counterparties, so their content must not be able to crash the node.
-        let mapped = catch_unwind(AssertUnwindSafe(|| (self.map)(state)));
-        let mapped =
-            mapped.map_err(|_| row_error("the application's mapping function panicked".to_owned()));
-        let Some(row) = mapped? else {
+        let mapped = catch_unwind(AssertUnwindSafe(|| (self.map)(state)))
+            .map_err(|_| row_error("the application's mapping function panicked".to_owned()))?;
+        let Some(row) = mapped else {
             return Ok(None);
         };
         let (values, columns) = (row.len(), table.columns.len());
@@ -318,30 +317,24 @@ impl MappedSchema {
             return Err(row_error(format!("{values} values for {columns} columns")));
         }
         for (value, column) in row.iter().zip(&table.columns) {
-            let name = column.name;
-            match value.kind() {
-                None if !column.nullable => {
-                    return Err(row_error(format!("column {name} must have a value")));
+            let (name, expected) = (column.name, column.kind);
+            let reason = match (value.kind(), value.check()) {
+                (None, _) if !column.nullable => format!("column {name} must have a value"),
+                (Some(kind), _) if kind != expected => {
+                    format!("column {name} has type {expected:?}, but the value has type {kind:?}")
                 }
-                Some(kind) if kind != column.kind => {
-                    return Err(row_error(format!(
-                        "column {name} has type {:?}, but the value has type {kind:?}",
-                        column.kind
-                    )));
-                }
-                _ => value
-                    .check()
-                    .map_err(|reason| row_error(format!("column {name}: {reason}")))?,
-            }
+                (_, Err(reason)) => format!("column {name}: {reason}"),
+                (_, Ok(())) => continue,
+            };
+            return Err(row_error(reason));
         }
         Ok(Some(row))
     }
 
     fn check_names(&self) -> Result<(), SchemaError> {
         let schema = self.name;
-        for name in [schema, self.table] {
-            self.check_identifier(name)?;
-        }
+        self.check_identifier(schema)?;
+        self.check_identifier(self.table)?;
         if schema == "quorate" || NODE_TABLES.contains(&self.table) {
             return Err(SchemaError::Reserved {
                 schema: schema.to_owned(),

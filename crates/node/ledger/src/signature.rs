@@ -143,10 +143,8 @@ impl TransactionSignature {
         let signed = match &self.proof {
             None => *id.hash(),
             Some(proof) => proof.root(&[batch_leaf(id)]).map_err(|source| {
-                TransactionSignatureError::Proof {
-                    by: self.by.clone(),
-                    source,
-                }
+                let by = self.by.clone();
+                TransactionSignatureError::Proof { by, source }
             })?,
         };
         self.by
@@ -161,20 +159,17 @@ impl TransactionSignature {
     /// Checks the scheme and the shape of the batch proof, which does not require the transaction.
     /// This also limits the size of the signature.
     pub(crate) fn check_structure(&self) -> Result<(), TransactionSignatureError> {
-        if self.metadata.scheme != self.by.scheme().code() {
-            return Err(TransactionSignatureError::Scheme {
-                by: self.by.clone(),
-                scheme: self.metadata.scheme,
-            });
+        let (by, scheme) = (&self.by, self.metadata.scheme);
+        if scheme != by.scheme().code() {
+            let by = by.clone();
+            return Err(TransactionSignatureError::Scheme { by, scheme });
         }
-        match &self.proof {
-            Some(proof) if !proof.is_single_leaf() => {
-                Err(TransactionSignatureError::NotSingleLeaf {
-                    by: self.by.clone(),
-                })
-            }
-            _ => Ok(()),
+        if let Some(proof) = &self.proof
+            && !proof.is_single_leaf()
+        {
+            return Err(TransactionSignatureError::NotSingleLeaf { by: by.clone() });
         }
+        Ok(())
     }
 }
 

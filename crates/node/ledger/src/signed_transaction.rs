@@ -5,7 +5,6 @@ use std::{
     sync::Arc,
 };
 
-use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{KeyPair, PublicKey};
 use schemars::JsonSchema;
 
@@ -25,11 +24,6 @@ use crate::{
 pub struct SignedTransaction {
     wire: Arc<WireTransaction>,
     signatures: Arc<[TransactionSignature]>,
-}
-
-#[derive(BorshSerialize, BorshDeserialize)]
-enum Versioned<W, S> {
-    V1 { wire: W, signatures: S },
 }
 
 /// The error returned when a transaction's signatures are missing, invalid or too many.
@@ -67,10 +61,8 @@ pub enum SignaturesError {
 }
 
 fn join_short_keys(keys: &BTreeSet<PublicKey>) -> String {
-    keys.iter()
-        .map(PublicKey::to_string_short)
-        .collect::<Vec<_>>()
-        .join(", ")
+    let keys: Vec<_> = keys.iter().map(PublicKey::to_string_short).collect();
+    keys.join(", ")
 }
 
 impl SignedTransaction {
@@ -117,10 +109,8 @@ impl SignedTransaction {
             by_key.entry(signature.by.clone()).or_insert(signature);
         }
         if by_key.len() > MAX_SIGNATURES {
-            return Err(SignaturesError::TooMany {
-                tx,
-                count: by_key.len(),
-            });
+            let count = by_key.len();
+            return Err(SignaturesError::TooMany { tx, count });
         }
         Ok(Self {
             wire: Arc::clone(&self.wire),
@@ -209,10 +199,8 @@ impl SignedTransaction {
         let mut missing = self.missing_signers();
         missing.retain(|key| !allowed_to_be_missing.contains(key));
         if !missing.is_empty() {
-            return Err(SignaturesError::Missing {
-                tx: self.id(),
-                missing,
-            });
+            let tx = self.id();
+            return Err(SignaturesError::Missing { tx, missing });
         }
         self.check_signatures_valid()
     }
@@ -220,34 +208,27 @@ impl SignedTransaction {
     /// Returns the versioned canonical encoding of the signed transaction. The cached encoding of
     /// the inner transaction is reused.
     pub fn encode(&self) -> Vec<u8> {
-        canonical::encode(&Versioned::V1 {
-            wire: &*self.wire,
-            signatures: &*self.signatures,
-        })
+        canonical::encode_v1((&*self.wire, &*self.signatures))
     }
 
     /// Decodes a signed transaction and checks its structural rules. Signatures are not verified.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "signed transaction";
-        let Versioned::<WireTransaction, Vec<TransactionSignature>>::V1 { wire, signatures } =
-            canonical::decode(WHAT, bytes, MAX_TRANSACTION_BYTES)?;
-        if signatures.len() > MAX_SIGNATURES {
-            let reason = format!(
-                "{} signatures exceed the limit of {MAX_SIGNATURES}",
-                signatures.len()
-            );
+        let (wire, signatures): (WireTransaction, Vec<TransactionSignature>) =
+            canonical::decode_v1(WHAT, bytes, MAX_TRANSACTION_BYTES)?;
+        let count = signatures.len();
+        if count > MAX_SIGNATURES {
+            let reason = format!("{count} signatures exceed the limit of {MAX_SIGNATURES}");
             return Err(DecodeError::invalid(WHAT, reason));
         }
         if !signatures.windows(2).all(|pair| pair[0].by < pair[1].by) {
-            return Err(DecodeError::invalid(
-                WHAT,
-                "the signatures are not sorted by key, or a key has signed twice",
-            ));
+            let reason = "the signatures are not sorted by key, or a key has signed twice";
+            return Err(DecodeError::invalid(WHAT, reason));
         }
-        let structure = signatures
+        signatures
             .iter()
-            .try_for_each(TransactionSignature::check_structure);
-        structure.map_err(|error| DecodeError::invalid(WHAT, error))?;
+            .try_for_each(TransactionSignature::check_structure)
+            .map_err(|error| DecodeError::invalid(WHAT, error))?;
         Ok(Self {
             wire: Arc::new(wire),
             signatures: signatures.into(),

@@ -54,19 +54,7 @@ pub trait ContractState: BorshSerialize + BorshDeserialize + Serialize + Deseria
 
 /// A state as stored on the ledger: the encoded application value with its type, contract,
 /// participants and notary.
-#[derive(
-    Clone,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Debug,
-    BorshSerialize,
-    BorshDeserialize,
-    Serialize,
-    Deserialize,
-)]
+#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct TransactionState {
     /// The contract that verifies every transaction that consumes or produces this state.
@@ -108,7 +96,7 @@ pub enum StateError {
     InvalidData {
         /// The name of the state type.
         state_type: &'static str,
-        /// The decoding error.
+        /// The error from decoding the state's data into the application's type.
         #[source]
         source: DecodeError,
     },
@@ -174,17 +162,11 @@ impl TransactionState {
                 contract: self.contract.name.clone(),
             });
         }
-        let state: S =
-            canonical::decode("state", &self.data, MAX_WIRE_BYTES).map_err(|source| {
-                StateError::InvalidData {
-                    state_type: S::TYPE,
-                    source,
-                }
-            })?;
+        let state_type = S::TYPE;
+        let state: S = canonical::decode("state", &self.data, MAX_WIRE_BYTES)
+            .map_err(|source| StateError::InvalidData { state_type, source })?;
         if state.participants() != self.participants {
-            return Err(StateError::ParticipantMismatch {
-                state_type: S::TYPE,
-            });
+            return Err(StateError::ParticipantMismatch { state_type });
         }
         Ok(state)
     }
@@ -226,10 +208,8 @@ pub(crate) fn check_type_name(what: &'static str, name: &str) -> Result<(), Comp
     if is_valid {
         return Ok(());
     }
-    Err(ComponentError::InvalidName(
-        name.chars().take(40).collect(),
-        what,
-    ))
+    let start = name.chars().take(40).collect();
+    Err(ComponentError::InvalidName(start, what))
 }
 
 /// Decodes the states of type `S`, skipping states of other types.
@@ -244,19 +224,7 @@ pub(crate) fn values_of<'a, S: ContractState>(
 }
 
 /// A state together with the reference that identifies it on the ledger.
-#[derive(
-    Clone,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Debug,
-    BorshSerialize,
-    BorshDeserialize,
-    Serialize,
-    Deserialize,
-)]
+#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct StateAndRef {
     /// The content of the state.

@@ -110,10 +110,8 @@ impl FilteredTransaction {
             let signers_of_command =
                 group == ComponentGroup::Signers && visible.contains_key(&ComponentGroup::Commands);
             if signers_of_command || keep(&component) {
-                visible
-                    .entry(group)
-                    .or_default()
-                    .push((position, component));
+                let components = visible.entry(group).or_default();
+                components.push((position, component));
             }
         }
         if visible.is_empty() {
@@ -159,28 +157,17 @@ impl FilteredTransaction {
         const WHAT: &str = "tear-off";
         let content: TearOffContent = canonical::decode_v1(WHAT, bytes, MAX_VALUE_BYTES)?;
         let mut visible = BTreeMap::new();
-        for FilteredGroup {
-            group,
-            proof,
-            components,
-        } in &content.groups
-        {
-            if components.len() != proof.positions().len() || components.len() > group.limit() {
-                return Err(DecodeError::invalid(
-                    WHAT,
-                    TearOffError::GroupHashMismatch(*group),
-                ));
+        for revealed in &content.groups {
+            let (group, positions) = (revealed.group, revealed.proof.positions());
+            if revealed.components.len() != positions.len() || positions.len() > group.limit() {
+                let error = TearOffError::GroupHashMismatch(group);
+                return Err(DecodeError::invalid(WHAT, error));
             }
-            let decode = |(&position, component): (&u32, &FilteredComponent)| {
-                Ok((position, Component::decode(*group, &component.bytes)?))
-            };
-            let components: Result<_, DecodeError> = proof
-                .positions()
-                .iter()
-                .zip(components)
-                .map(decode)
-                .collect();
-            visible.insert(*group, components?);
+            let mut components = Vec::new();
+            for (&position, component) in positions.iter().zip(&revealed.components) {
+                components.push((position, Component::decode(group, &component.bytes)?));
+            }
+            visible.insert(group, components);
         }
         let tear_off = Self {
             content: Arc::new(content),
@@ -196,28 +183,23 @@ impl FilteredTransaction {
     /// [`decode`](Self::decode) already does this, but a signer may repeat the check before
     /// signing.
     pub fn verify(&self) -> Result<(), TearOffError> {
-        let TearOffContent {
-            id,
-            group_hashes,
-            groups,
-        } = &*self.content;
+        let (id, groups) = (self.content.id, &self.content.groups);
+        let group_hashes = &self.content.group_hashes;
         if groups.is_empty() {
-            return Err(TearOffError::Empty(*id));
+            return Err(TearOffError::Empty(id));
         }
-        if component::transaction_id(group_hashes) != *id {
-            return Err(TearOffError::IdMismatch(*id));
+        if component::transaction_id(group_hashes) != id {
+            return Err(TearOffError::IdMismatch(id));
         }
         if !groups.windows(2).all(|pair| pair[0].group < pair[1].group) {
             return Err(TearOffError::GroupOrder);
         }
-        for group in groups {
-            let root = group.proof.root(&group.leaves());
-            let root = root.map_err(|source| TearOffError::Proof {
-                group: group.group,
-                source,
-            })?;
-            if root != group_hashes[group.group.number()] {
-                return Err(TearOffError::GroupHashMismatch(group.group));
+        for revealed in groups {
+            let group = revealed.group;
+            let root = revealed.proof.root(&revealed.leaves());
+            let root = root.map_err(|source| TearOffError::Proof { group, source })?;
+            if root != group_hashes[group.number()] {
+                return Err(TearOffError::GroupHashMismatch(group));
             }
         }
         Ok(())
@@ -227,28 +209,22 @@ impl FilteredTransaction {
     /// counts as fully visible.
     pub fn check_all_visible(&self, group: ComponentGroup) -> Result<(), TearOffError> {
         let expected = self.content.group_hashes[group.number()];
-        let revealed = self
-            .content
-            .groups
-            .iter()
-            .find(|revealed| revealed.group == group);
+        let mut groups = self.content.groups.iter();
+        let revealed = groups.find(|revealed| revealed.group == group);
         // Compute the root from the visible leaves alone. A hidden leaf would change the result.
         let root = merkle::root(&revealed.map(FilteredGroup::leaves).unwrap_or_default());
-        if root == expected {
-            Ok(())
-        } else {
-            Err(TearOffError::Hidden(group))
+        if root != expected {
+            return Err(TearOffError::Hidden(group));
         }
+        Ok(())
     }
 
     /// Checks that the signers of all commands are visible, and that every command that `key` must
     /// sign is visible.
     pub fn check_commands_visible(&self, key: &PublicKey) -> Result<(), TearOffError> {
         self.check_all_visible(ComponentGroup::Signers)?;
-        let visible: Vec<u32> = self
-            .visible_in(ComponentGroup::Commands)
-            .map(|(position, _)| position)
-            .collect();
+        let commands = self.visible_in(ComponentGroup::Commands);
+        let visible: Vec<u32> = commands.map(|(position, _)| position).collect();
         for (position, component) in self.visible_in(ComponentGroup::Signers) {
             let must_sign =
                 matches!(component, Component::Signers(signers) if signers.contains(key));
@@ -324,29 +300,26 @@ impl FilteredTransaction {
 
     /// Returns the notary, if the transaction has one and it is visible.
     pub fn notary(&self) -> Option<&Party> {
-        self.visible_in(ComponentGroup::Notary)
-            .find_map(|(_, component)| match component {
-                Component::Notary(notary) => Some(notary),
-                _ => None,
-            })
+        match self.visible_in(ComponentGroup::Notary).next() {
+            Some((_, Component::Notary(notary))) => Some(notary),
+            _ => None,
+        }
     }
 
     /// Returns the time window, if the transaction has one and it is visible.
     pub fn time_window(&self) -> Option<TimeWindow> {
-        self.visible_in(ComponentGroup::TimeWindow)
-            .find_map(|(_, component)| match component {
-                Component::TimeWindow(window) => Some(*window),
-                _ => None,
-            })
+        match self.visible_in(ComponentGroup::TimeWindow).next() {
+            Some((_, Component::TimeWindow(window))) => Some(*window),
+            _ => None,
+        }
     }
 
     /// Returns the network parameters hash, if the transaction has one and it is visible.
     pub fn parameters(&self) -> Option<SecureHash> {
-        self.visible_in(ComponentGroup::Parameters)
-            .find_map(|(_, component)| match component {
-                Component::Parameters(hash) => Some(*hash),
-                _ => None,
-            })
+        match self.visible_in(ComponentGroup::Parameters).next() {
+            Some((_, Component::Parameters(hash))) => Some(*hash),
+            _ => None,
+        }
     }
 }
 

@@ -79,10 +79,8 @@ impl Timestamp {
 impl Add<Duration> for Timestamp {
     type Output = Self;
     fn add(self, duration: Duration) -> Self {
-        Self(
-            self.0
-                .saturating_add(i64::try_from(duration.as_micros()).unwrap_or(i64::MAX)),
-        )
+        let micros = i64::try_from(duration.as_micros()).unwrap_or(i64::MAX);
+        Self(self.0.saturating_add(micros))
     }
 }
 
@@ -90,10 +88,8 @@ impl Add<Duration> for Timestamp {
 impl Sub<Duration> for Timestamp {
     type Output = Self;
     fn sub(self, duration: Duration) -> Self {
-        Self(
-            self.0
-                .saturating_sub(i64::try_from(duration.as_micros()).unwrap_or(i64::MAX)),
-        )
+        let micros = i64::try_from(duration.as_micros()).unwrap_or(i64::MAX);
+        Self(self.0.saturating_sub(micros))
     }
 }
 
@@ -160,9 +156,7 @@ serde_as_text!(Timestamp);
 
 /// The period in which a transaction may be notarised. It has an inclusive start, an exclusive end,
 /// or both.
-#[derive(
-    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, BorshSerialize, Serialize, Deserialize,
-)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, Serialize, Deserialize)]
 #[serde(try_from = "UncheckedTimeWindow")]
 pub struct TimeWindow {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -190,9 +184,9 @@ pub enum TimeWindowError {
     /// The end of the window is not after its start.
     #[error("the time window from {from} until {until} is empty")]
     Empty {
-        /// The start of the window.
+        /// The inclusive start of the empty time window.
         from: Timestamp,
-        /// The end of the window.
+        /// The exclusive end of the empty time window, which is not after its start.
         until: Timestamp,
     },
 }

@@ -29,19 +29,7 @@ use crate::{
 };
 
 /// A command, which declares the intent of a transaction and the keys that must sign it.
-#[derive(
-    Clone,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Debug,
-    BorshSerialize,
-    BorshDeserialize,
-    Serialize,
-    Deserialize,
-)]
+#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Command {
     /// The kind of command by which contracts recognise it, e.g. `cash.Move`.
@@ -118,13 +106,13 @@ pub enum BuildError {
     /// A command has no signers.
     #[error("command {kind} has no signers")]
     NoSigners {
-        /// The kind of the command.
+        /// The kind of the offending command, e.g. `cash.Move`.
         kind: String,
     },
     /// The signers of a command are unsorted or contain duplicates.
     #[error("the signers of command {kind} are not in ascending order or contain duplicates")]
     UnsortedSigners {
-        /// The kind of the command.
+        /// The kind of the offending command, e.g. `cash.Move`.
         kind: String,
     },
     /// The transaction lists the same state or attachment twice.
@@ -145,7 +133,7 @@ pub enum BuildError {
          change the notary in a separate transaction"
     )]
     OutputNotary {
-        /// The index of the output.
+        /// The index of the output whose notary differs from that of its transaction.
         index: usize,
         /// The notary of the output.
         found: Party,
@@ -160,7 +148,7 @@ pub enum BuildError {
          separate identity (notary.serviceLegalName)"
     )]
     NotaryAsSigner {
-        /// The kind of the command.
+        /// The kind of the offending command, e.g. `cash.Move`.
         kind: String,
         /// The notary of the transaction.
         notary: Party,
@@ -426,7 +414,15 @@ impl TransactionParts {
 
     /// Checks the structural rules, which require no data other than the transaction.
     fn check(&self) -> Result<(), BuildError> {
-        self.check_counts()?;
+        for (group, count) in [
+            (ComponentGroup::Inputs, self.inputs.len()),
+            (ComponentGroup::Outputs, self.outputs.len()),
+            (ComponentGroup::Commands, self.commands.len()),
+            (ComponentGroup::Attachments, self.attachments.len()),
+            (ComponentGroup::References, self.references.len()),
+        ] {
+            check_count(group.component_name(), count, group.limit())?;
+        }
         if self.inputs.is_empty() && self.outputs.is_empty() {
             return Err(BuildError::Empty);
         }
@@ -460,9 +456,8 @@ impl TransactionParts {
     }
 
     fn is_notary_change(&self) -> bool {
-        self.commands
-            .iter()
-            .any(|command| command.kind == Command::NOTARY_CHANGE)
+        let mut commands = self.commands.iter();
+        commands.any(|command| command.kind == Command::NOTARY_CHANGE)
     }
 
     /// Checks the notary change rules that do not require the input states to be resolved.
@@ -504,19 +499,6 @@ impl TransactionParts {
         }
     }
 
-    fn check_counts(&self) -> Result<(), BuildError> {
-        for (group, count) in [
-            (ComponentGroup::Inputs, self.inputs.len()),
-            (ComponentGroup::Outputs, self.outputs.len()),
-            (ComponentGroup::Commands, self.commands.len()),
-            (ComponentGroup::Attachments, self.attachments.len()),
-            (ComponentGroup::References, self.references.len()),
-        ] {
-            check_count(group.component_name(), count, group.limit())?;
-        }
-        Ok(())
-    }
-
     fn check_commands(&self) -> Result<(), BuildError> {
         if self.commands.is_empty() {
             return Err(BuildError::NoCommand);
@@ -526,11 +508,8 @@ impl TransactionParts {
             if signers.is_empty() {
                 return Err(BuildError::NoSigners { kind: kind.clone() });
             }
-            check_count(
-                "signers of one command",
-                signers.len(),
-                MAX_SIGNERS_PER_COMMAND,
-            )?;
+            let count = signers.len();
+            check_count("signers of one command", count, MAX_SIGNERS_PER_COMMAND)?;
             if !signers.windows(2).all(|pair| pair[0] < pair[1]) {
                 return Err(BuildError::UnsortedSigners { kind: kind.clone() });
             }
@@ -541,32 +520,20 @@ impl TransactionParts {
 
     /// Returns the canonical encoding of every component, by group.
     fn encode_groups(&self) -> EncodedGroups {
-        /// A borrowed view of a [`Command`] that encodes exactly like [`CommandData`]. A test
-        /// checks the equivalence.
-        #[derive(BorshSerialize)]
-        struct CommandDataRef<'a> {
-            kind: &'a str,
-            data: &'a [u8],
+        fn encoded<T: BorshSerialize>(components: impl IntoIterator<Item = T>) -> Vec<Vec<u8>> {
+            let encode = |component: T| canonical::encode(&component);
+            components.into_iter().map(encode).collect()
         }
-        fn encoded<'a, T: BorshSerialize + 'a>(
-            components: impl IntoIterator<Item = T>,
-        ) -> Vec<Vec<u8>> {
-            components
-                .into_iter()
-                .map(|component| canonical::encode(&component))
-                .collect()
-        }
+        let commands = || self.commands.iter();
         [
             encoded(&self.inputs),
             encoded(&self.outputs),
-            encoded(self.commands.iter().map(|command| CommandDataRef {
-                kind: &command.kind,
-                data: &command.data,
-            })),
+            // The pair encodes exactly like `CommandData`. A test checks the equivalence.
+            encoded(commands().map(|command| (&command.kind, &command.data))),
             encoded(&self.attachments),
             encoded(&self.notary),
             encoded(self.time_window),
-            encoded(self.commands.iter().map(|command| &command.signers)),
+            encoded(commands().map(|command| &command.signers)),
             encoded(&self.references),
             encoded(self.parameters),
         ]
@@ -577,19 +544,13 @@ impl TransactionParts {
             salt,
             ..Self::default()
         };
-        let mut signers = Vec::new();
+        let (mut commands, mut signers) = (Vec::new(), Vec::new());
         for group in ComponentGroup::ALL {
             for bytes in &groups[group.number()] {
                 match Component::decode(group, bytes)? {
                     Component::Input(input) => parts.inputs.push(input),
                     Component::Output(output) => parts.outputs.push(output),
-                    Component::Command(CommandData { kind, data }) => {
-                        parts.commands.push(Command {
-                            kind,
-                            data,
-                            signers: Vec::new(),
-                        });
-                    }
+                    Component::Command(command) => commands.push(command),
                     Component::Attachment(attachment) => parts.attachments.push(attachment),
                     Component::Notary(notary) => parts.notary = Some(notary),
                     Component::TimeWindow(window) => parts.time_window = Some(window),
@@ -599,13 +560,17 @@ impl TransactionParts {
                 }
             }
         }
-        if signers.len() != parts.commands.len() {
-            let (signers, commands) = (signers.len(), parts.commands.len());
+        if signers.len() != commands.len() {
+            let (signers, commands) = (signers.len(), commands.len());
             let reason = format!("there are {commands} commands but {signers} signer lists");
             return Err(DecodeError::invalid("transaction", reason));
         }
-        for (command, signers) in parts.commands.iter_mut().zip(signers) {
-            command.signers = signers;
+        for (CommandData { kind, data }, signers) in commands.into_iter().zip(signers) {
+            parts.commands.push(Command {
+                kind,
+                data,
+                signers,
+            });
         }
         Ok(parts)
     }

@@ -14,7 +14,7 @@ use crate::{
         MAX_SORT_KEYS,
     },
     reference::{StateRef, TxId, UniqueId},
-    schema::{self, ColumnValue},
+    schema::{ColumnValue, is_identifier},
     state::StateAndRef,
     time::Timestamp,
 };
@@ -82,10 +82,10 @@ pub enum Criteria {
     Notaries(Vec<X500Name>),
     /// Matches states that this node recorded within a time range.
     RecordedBetween {
-        /// The inclusive start of the range.
+        /// Matches only states that were recorded at or after this time.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         from: Option<Timestamp>,
-        /// The exclusive end of the range.
+        /// Matches only states that were recorded before this time.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         until: Option<Timestamp>,
     },
@@ -95,11 +95,11 @@ pub enum Criteria {
     Participants(Vec<PublicKey>),
     /// Matches states by comparing a column of an application's table with a value.
     Column {
-        /// The name of the schema.
+        /// The name of the application schema whose table has the column to compare.
         schema: String,
-        /// The name of the column.
+        /// The name of the application table column to compare with the value.
         column: String,
-        /// The comparison operator.
+        /// The operator that compares the column with the value.
         op: Cmp,
         /// The value with which the column is compared.
         value: ColumnValue,
@@ -172,9 +172,7 @@ impl Criteria {
     }
 
     fn check(&self, depth: usize, budget: &mut usize) -> Result<(), QueryError> {
-        let Some(depth) = depth.checked_sub(1) else {
-            return Err(QueryError::TooDeep);
-        };
+        let depth = depth.checked_sub(1).ok_or(QueryError::TooDeep)?;
         *budget = budget.checked_sub(1).ok_or(QueryError::TooManyCriteria)?;
         let check_count = |count: usize| match count {
             0..=MAX_CRITERION_VALUES => Ok(()),
@@ -194,23 +192,15 @@ impl Criteria {
                 op,
                 value,
             } => {
-                // These names are interpolated into SQL, so allow only valid schema identifiers.
-                for name in [schema, column] {
-                    if !schema::is_identifier(name) {
-                        return Err(QueryError::Identifier {
-                            name: name.chars().take(40).collect(),
-                        });
-                    }
-                }
-                match (op, value) {
-                    (Cmp::Equal | Cmp::NotEqual, _) | (Cmp::StartsWith, ColumnValue::Text(_)) => {}
-                    (Cmp::StartsWith, _) | (_, ColumnValue::Null) => {
-                        return Err(QueryError::Comparison {
-                            column: column.clone(),
-                            op: *op,
-                        });
-                    }
-                    _ => {}
+                check_column_name(schema, column)?;
+                let is_applicable = match op {
+                    Cmp::Equal | Cmp::NotEqual => true,
+                    Cmp::StartsWith => matches!(value, ColumnValue::Text(_)),
+                    _ => *value != ColumnValue::Null,
+                };
+                if !is_applicable {
+                    let column = column.clone();
+                    return Err(QueryError::Comparison { column, op: *op });
                 }
                 value.check().map_err(|error| QueryError::Value {
                     column: column.clone(),
@@ -223,6 +213,17 @@ impl Criteria {
             Self::Not(part) => part.check(depth, budget),
         }
     }
+}
+
+/// Allows only valid schema identifiers, because these names are interpolated into SQL.
+fn check_column_name(schema: &str, column: &str) -> Result<(), QueryError> {
+    for name in [schema, column] {
+        if !is_identifier(name) {
+            let name = name.chars().take(40).collect();
+            return Err(QueryError::Identifier { name });
+        }
+    }
+    Ok(())
 }
 
 /// The attribute by which vault states are sorted.
@@ -239,9 +240,9 @@ pub enum SortKey {
     Reference,
     /// Sorts by a column of an application's table, with states that have no row last.
     Column {
-        /// The name of the schema.
+        /// The name of the application schema whose table has the column to sort by.
         schema: String,
-        /// The name of the column.
+        /// The name of the application table column by which vault states are sorted.
         column: String,
     },
 }
@@ -250,7 +251,7 @@ pub enum SortKey {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Sort {
-    /// The attribute to sort by.
+    /// The attribute by which the vault query sorts the states.
     pub by: SortKey,
     /// True to sort in descending order.
     #[serde(default)]
@@ -325,14 +326,8 @@ impl VaultQuery {
             return Err(QueryError::TooManySortKeys);
         }
         for sort in &self.sort {
-            if let SortKey::Column { schema, column } = &sort.by
-                && let Some(name) = [schema, column]
-                    .into_iter()
-                    .find(|name| !schema::is_identifier(name))
-            {
-                return Err(QueryError::Identifier {
-                    name: name.chars().take(40).collect(),
-                });
+            if let SortKey::Column { schema, column } = &sort.by {
+                check_column_name(schema, column)?;
             }
         }
         self.criteria.validate()
@@ -343,13 +338,13 @@ impl VaultQuery {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum QueryError {
-    /// The page number is zero.
+    /// The vault query requests page 0, but page numbers start at 1.
     #[error("vault query page numbers start at 1")]
     PageNumber,
     /// The page size is zero or exceeds the limit.
     #[error("invalid page size {size}; request 1 to {MAX_PAGE_SIZE} states")]
     PageSize {
-        /// The requested page size.
+        /// The number of states per page that the vault query requested.
         size: u32,
     },
     /// The query has too many sort keys.
@@ -379,26 +374,26 @@ pub enum QueryError {
     /// The comparison operator does not apply to the type of the value.
     #[error("cannot compare column {column}: operator {op:?} does not apply to this type of value")]
     Comparison {
-        /// The name of the column.
+        /// The application table column in the vault query's invalid comparison.
         column: String,
-        /// The comparison operator.
+        /// The comparison operator that does not apply to the vault query's value.
         op: Cmp,
     },
-    /// The comparison value is too large or contains a NUL character.
+    /// A vault query compares a column with a value that is too large or contains a NUL character.
     #[error("invalid value for column {column}: {reason}")]
     Value {
-        /// The name of the column.
+        /// The application table column for which the vault query supplied an invalid value.
         column: String,
-        /// The reason why the value is invalid.
+        /// The reason why the vault query's value cannot be compared with the column.
         reason: String,
     },
     /// No installed application declares the schema or column. `VaultQuery::validate` cannot detect
     /// this, so the error comes from code that has the schemas, such as the store.
     #[error("no installed application has a column {schema}.{column}")]
     UnknownColumn {
-        /// The name of the schema.
+        /// The application schema in which the vault query expected the column.
         schema: String,
-        /// The name of the column.
+        /// The column that the vault query names but no installed application declares.
         column: String,
     },
 }
@@ -428,31 +423,20 @@ pub struct VaultState {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Page {
-    /// The states on this page.
+    /// The vault states on this page of the query's result.
     pub states: Vec<VaultState>,
     /// The total number of matching states across all pages.
     pub total: u64,
     /// The number of this page, starting at 1.
     pub number: u32,
-    /// The requested page size.
+    /// The number of states per page that the vault query requested.
     pub size: u32,
 }
 
 /// A position in the stream of vault updates. A subscriber resumes with the updates that follow its
 /// cursor.
 #[derive(
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Debug,
-    Default,
-    Serialize,
-    Deserialize,
-    JsonSchema,
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(transparent)]
 pub struct Cursor(pub u64);

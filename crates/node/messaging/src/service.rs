@@ -36,7 +36,7 @@ pub enum BindError {
     Listen {
         /// The address that could not be bound.
         address: SocketAddr,
-        /// The operating system's error.
+        /// The operating system's error from binding the address on which to listen for peers.
         #[source]
         source: std::io::Error,
     },

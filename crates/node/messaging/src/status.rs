@@ -23,7 +23,7 @@ pub struct Status {
 /// The inbound and outbound messaging status of one peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerStatus {
-    /// The legal name of the peer.
+    /// The legal name of the peer that this messaging status describes.
     pub peer: X500Name,
     /// The peer's addresses, in the order in which they are tried.
     pub addresses: Vec<HostAndPort>,
@@ -72,11 +72,11 @@ pub enum OutboundState {
 /// An event that reports that a connection to or from a peer was opened or closed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// The legal name of the peer.
+    /// The legal name of the peer whose connection was opened or closed.
     pub peer: X500Name,
-    /// Whether the connection is inbound or outbound.
+    /// Whether the peer (inbound) or this node (outbound) opened the connection.
     pub direction: Direction,
-    /// Whether the connection was opened or closed.
+    /// Whether the connection to or from the peer was opened or closed.
     pub change: Change,
 }
 

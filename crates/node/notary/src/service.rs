@@ -111,7 +111,7 @@ struct RequestData {
     message: Option<(InboxId, ReturnAddress)>,
 }
 
-/// Signals that the notary service must stop.
+/// Signals that a batch could not be committed and the notary service must stop.
 struct FatalError;
 
 /// The reason why one attempt to commit a batch of notarisation requests failed.

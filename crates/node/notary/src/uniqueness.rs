@@ -24,7 +24,7 @@ pub struct Batch {
 #[derive(Debug, thiserror::Error)]
 #[error("the batch of notarisation requests was not committed to the database")]
 pub struct UniquenessError {
-    /// The error from the store.
+    /// The error that the store returned when committing the notary batch.
     #[source]
     pub source: CommitError,
     /// True if retrying the same batch of notarisation requests may succeed.

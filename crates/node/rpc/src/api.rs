@@ -83,16 +83,11 @@ impl FromStr for FlowId {
             .strip_prefix('[')
             .and_then(|rest| rest.strip_suffix(']'))
             .unwrap_or(text);
-        let digits: String = match bare.len() {
-            32 => bare.to_ascii_lowercase(),
-            36 => {
-                let is_dash_placement_valid =
-                    |(i, c): (usize, char)| (c == '-') == matches!(i, 8 | 13 | 18 | 23);
-                if !bare.char_indices().all(is_dash_placement_valid) {
-                    return Err(invalid());
-                }
-                bare.replace('-', "").to_ascii_lowercase()
-            }
+        let is_dash_placement_valid =
+            |(i, c): (usize, char)| (c == '-') == matches!(i, 8 | 13 | 18 | 23);
+        let digits = match bare.len() {
+            32 => bare.to_owned(),
+            36 if bare.char_indices().all(is_dash_placement_valid) => bare.replace('-', ""),
             _ => return Err(invalid()),
         };
         let mut bytes = [0; 16];

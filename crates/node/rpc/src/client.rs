@@ -14,7 +14,6 @@ mod error;
 mod options;
 
 use std::fmt;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,16 +41,16 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 pub enum Event {
     /// The client has connected and logged in to the node.
     Connected {
-        /// The address that the client connected to.
+        /// The `host:port` address of the node that the RPC client connected to.
         address: String,
         /// The legal name of the node.
         legal_name: X500Name,
     },
     /// The connection was lost, and the client is reconnecting.
     Disconnected {
-        /// The address of the lost connection.
+        /// The `host:port` address of the node to which the RPC connection was lost.
         address: String,
-        /// The reason for the disconnection.
+        /// The reason why the RPC connection was lost.
         reason: String,
     },
 }
@@ -229,6 +228,7 @@ impl Client {
         F: Fn(Stub, Duration) -> R,
         R: Future<Output = Result<tonic::Response<P>, tonic::Status>>,
     {
+        let method = call.method;
         let mut retries = 0;
         loop {
             let delay = connection::backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY, retries);
@@ -247,26 +247,17 @@ impl Client {
                     }
                     let has_time_to_retry = Instant::now() + delay < call.deadline;
                     if !(error.retryable && call.idempotent && has_time_to_retry) {
-                        return Err(ClientError::Rejected {
-                            method: call.method,
-                            error,
-                        });
+                        return Err(ClientError::Rejected { method, error });
                     }
                 }
-                AttemptError::ResponseLost(reason) => {
-                    if !call.idempotent {
-                        return Err(ClientError::OutcomeUnknown {
-                            method: call.method,
-                            reason,
-                        });
-                    }
-                    if Instant::now() >= call.deadline {
-                        return Err(ClientError::TimedOut {
-                            method: call.method,
-                            waited: call.started.elapsed(),
-                        });
-                    }
+                AttemptError::ResponseLost(reason) if !call.idempotent => {
+                    return Err(ClientError::OutcomeUnknown { method, reason });
                 }
+                AttemptError::ResponseLost(_) if Instant::now() >= call.deadline => {
+                    let waited = call.started.elapsed();
+                    return Err(ClientError::TimedOut { method, waited });
+                }
+                AttemptError::ResponseLost(_) => {}
             }
             // The delay also gives the connection task time to detect a broken connection.
             back_off(&mut retries).await;
@@ -282,10 +273,8 @@ impl Client {
             Ok(Ok(connection_state)) => match &*connection_state {
                 ConnectionState::Connected { stub, .. } => return Ok(stub.clone()),
                 ConnectionState::Rejected(error) => {
-                    return Err(ClientError::Rejected {
-                        method: call.method,
-                        error: error.clone(),
-                    });
+                    let (method, error) = (call.method, error.clone());
+                    return Err(ClientError::Rejected { method, error });
                 }
                 ConnectionState::Disconnected { reason } => reason.clone(),
             },

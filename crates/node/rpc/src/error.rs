@@ -63,17 +63,13 @@ const CODES: [(ErrorCode, &str); 13] = [
 impl ErrorCode {
     /// Returns the code's name as it appears in responses, such as `NOT_FOUND`.
     pub fn as_str(self) -> &'static str {
-        CODES
-            .iter()
-            .find(|(code, _)| *code == self)
-            .map_or("INTERNAL", |(_, name)| name)
+        let entry = CODES.iter().find(|(code, _)| *code == self);
+        entry.map_or("INTERNAL", |(_, name)| name)
     }
 
     fn from_name(name: &str) -> Option<Self> {
-        CODES
-            .iter()
-            .find(|(_, known)| *known == name)
-            .map(|(code, _)| *code)
+        let entry = CODES.iter().find(|(_, known)| *known == name);
+        entry.map(|(code, _)| *code)
     }
 
     /// Returns the HTTP status for a response with this error code.
@@ -245,10 +241,8 @@ impl From<RpcError> for tonic::Status {
             remedy: truncated(error.remedy.as_deref().unwrap_or_default()).to_owned(),
         };
         let bytes = prost::Message::encode_to_vec(&info);
-        status.metadata_mut().insert_bin(
-            ERROR_TRAILER,
-            tonic::metadata::MetadataValue::from_bytes(&bytes),
-        );
+        let trailer = tonic::metadata::MetadataValue::from_bytes(&bytes);
+        status.metadata_mut().insert_bin(ERROR_TRAILER, trailer);
         status
     }
 }

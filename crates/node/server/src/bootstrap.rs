@@ -213,33 +213,25 @@ fn services(
     plan: &NetworkPlan,
     existing: &ExistingKeys<'_>,
 ) -> Result<BTreeMap<X500Name, Identity>, BootstrapError> {
-    let mut services: BTreeMap<X500Name, (Identity, &X500Name)> = BTreeMap::new();
+    let mut services: BTreeMap<&X500Name, (&Identity, &X500Name)> = BTreeMap::new();
     for node in &plan.nodes {
         let name = node.name();
-        let held_identity = existing[name]
-            .keys()
-            .and_then(NodeKeys::notary_service)
-            .filter(|held_identity| Some(held_identity.name()) == node.service_name());
-        let Some(held_identity) = held_identity else {
+        let held = existing[name].keys().and_then(NodeKeys::notary_service);
+        let Some(held) = held.filter(|held| Some(held.name()) == node.service_name()) else {
             continue;
         };
-        match services.get(held_identity.name()) {
-            Some((other, holder)) if other.key().public() != held_identity.key().public() => {
-                return Err(BootstrapError::ServiceKeyMismatch {
-                    service: held_identity.name().clone(),
-                    first: (*holder).clone(),
-                    second: name.clone(),
-                });
-            }
-            Some(_) => {}
-            None => {
-                services.insert(held_identity.name().clone(), (held_identity.clone(), name));
-            }
+        let (first, holder) = *services.entry(held.name()).or_insert((held, name));
+        if first.key().public() != held.key().public() {
+            return Err(BootstrapError::ServiceKeyMismatch {
+                service: held.name().clone(),
+                first: holder.clone(),
+                second: name.clone(),
+            });
         }
     }
     Ok(services
         .into_iter()
-        .map(|(service, (identity, _))| (service, identity))
+        .map(|(service, (identity, _))| (service.clone(), identity.clone()))
         .collect())
 }
 
@@ -253,8 +245,7 @@ fn check_no_identity_lost(
 ) -> Result<(), BootstrapError> {
     for node in &plan.nodes {
         let keys = existing[node.name()].keys();
-        // An HSM still holds the keys when the files are gone, so the identity is recovered from
-        // it.
+        // An HSM still holds the keys when the files are gone, so the identity can be recovered.
         let in_hsm = node.configuration.crypto_services.identity.is_some();
         if keys.is_none()
             && !in_hsm
@@ -312,8 +303,7 @@ fn check_no_identity_replaced(
             .map(|other| other.directory.join(ADDITIONAL_NODE_INFOS_DIRECTORY));
         for dir in std::iter::once(node.directory.clone()).chain(received) {
             let path = dir.join(&file);
-            // Ignore an invalid node info. Operators empty this file to remove a node from the
-            // network.
+            // Ignore an invalid node info, because operators empty this file to remove a node.
             let Ok((_, info)) = read_node_info(&path, root, now) else {
                 continue;
             };

@@ -41,8 +41,8 @@ use quorate_identity::{NodeKeys, X500Name};
 use quorate_ledger::network::NetworkHostAndPort;
 use quorate_runtime::Secret;
 use quorate_runtime::config::{
-    ConfigError, DecodeSummary, OnUnknownKeys, Problem, REDACTED, Report, Section,
-    apply_environment, expand_dotted_keys,
+    ConfigError, DecodeSummary, OnUnknownKeys, REDACTED, Report, Section, apply_environment,
+    expand_dotted_keys,
 };
 use quorate_runtime::hocon::{self, Environment, Kind, Value};
 use quorate_runtime::telemetry::{DEFAULT_MAX_FILE_BYTES, DEFAULT_MAX_ROTATED_FILES, LogSpec};
@@ -123,8 +123,7 @@ pub struct NodeConfiguration {
     pub events_to_record: EventsToRecord,
     /// The schedule and tasks of maintenance windows, if enabled.
     pub maintenance: Option<MaintenanceMode>,
-    /// The settings for periodic health checks of the network's notaries. `None` disables the
-    /// checks.
+    /// The settings for periodic health checks of the network's notaries, if enabled.
     pub notary_health_check: Option<NotaryHealthCheck>,
     /// Which private keys are stored in an HSM, and how to reach it.
     pub crypto_services: CryptoServices,
@@ -139,8 +138,7 @@ pub struct NodeConfiguration {
     pub telemetry: Option<Endpoint>,
     /// The log levels, format and rotation limits.
     pub logging: LoggingConfiguration,
-    /// The warnings and notes produced while reading `node.conf`, and the effective value of every
-    /// key.
+    /// The warnings and notes from reading `node.conf`, and the effective value of every key.
     pub findings: DecodeSummary,
 }
 
@@ -270,24 +268,6 @@ impl NodeConfiguration {
         Self::from_tree(tree, base_directory, options)
     }
 
-    /// Returns all problems in a node's configuration, or an empty list if it is valid.
-    /// `quorate node validate-configuration` prints this list.
-    ///
-    /// # Errors
-    /// Returns an error if the file cannot be read or parsed as HOCON, because no further checks
-    /// are possible.
-    pub fn validate(
-        base_directory: &Path,
-        file: Option<&Path>,
-        options: &LoadOptions,
-    ) -> Result<Vec<Problem>, ConfigurationError> {
-        match Self::load(base_directory, file, options) {
-            Ok(_) => Ok(Vec::new()),
-            Err(ConfigurationError::Invalid(problems)) => Ok(problems.0),
-            Err(unreadable) => Err(unreadable),
-        }
-    }
-
     /// Formats the effective configuration, one key per line with the origin of its value. Secrets
     /// are redacted.
     pub fn describe(&self) -> String {
@@ -320,8 +300,7 @@ impl NodeConfiguration {
                 setting.value = REDACTED.to_owned();
             }
         }
-        // Any missing value was reported as a problem, so the function has already returned in that
-        // case.
+        // Every missing value is reported as a problem, so `finish` has failed if there is one.
         let configuration = decoded.expect("a configuration without problems is complete");
         Ok(Self {
             findings,
@@ -347,6 +326,8 @@ fn deobfuscate(
     report: &Report,
     obfuscated_keys: &mut BTreeSet<String>,
 ) {
+    let origin = &value.origin;
+    let report_problem = |reason: &str| report.add_problem(Some(origin.clone()), path, reason);
     match &mut value.kind {
         Kind::Object(members) => {
             for (name, member) in members {
@@ -363,16 +344,11 @@ fn deobfuscate(
                 deobfuscate(element, path, key, report, obfuscated_keys);
             }
         }
-        Kind::String(text) if obfuscation::is_marked(text) => report.add_problem(
-            Some(value.origin.clone()),
-            path,
-            "is marked for obfuscation but is still plain text; run quorate node \
-             obfuscate-config",
+        Kind::String(text) if obfuscation::is_marked(text) => report_problem(
+            "is marked for obfuscation but is still plain text; run quorate node obfuscate-config",
         ),
         Kind::String(text) if obfuscation::is_obfuscated(text) => match key {
-            None => report.add_problem(
-                Some(value.origin.clone()),
-                path,
+            None => report_problem(
                 "is obfuscated; set the seed and passphrase in CONFIG_OBFUSCATION_SEED and \
                  CONFIG_OBFUSCATION_PASSPHRASE",
             ),
@@ -381,9 +357,7 @@ fn deobfuscate(
                     *text = revealed.to_string();
                     obfuscated_keys.insert(path.to_owned());
                 }
-                Err(error) => {
-                    report.add_problem(Some(value.origin.clone()), path, error.to_string());
-                }
+                Err(error) => report_problem(&error.to_string()),
             },
         },
         _ => {}
@@ -419,13 +393,10 @@ fn decode(
             "additionalP2PAddresses"
         };
         if is_wildcard(address) {
-            root.report_problem(
-                key,
-                format!(
-                    "{address} is a wildcard address, but peers need a real address to \
-                     connect to"
-                ),
+            let reason = format!(
+                "{address} is a wildcard address, but peers need a real address to connect to"
             );
+            root.report_problem(key, reason);
         }
         if advertised[..index].contains(address) {
             root.report_problem(key, format!("{address} is listed twice"));
@@ -549,14 +520,12 @@ fn check_distinct_ports(root: &Section<'_>, listeners: &[(&str, Option<&NetworkH
             let Some(other) = other else { continue };
             let overlaps =
                 address.host() == other.host() || is_wildcard(address) || is_wildcard(other);
-            if overlaps && address.port() == other.port() {
-                root.report_problem(
-                    key,
-                    format!(
-                        "port {} is also used by `{other_key}`; give each a different port",
-                        address.port()
-                    ),
+            let port = address.port();
+            if overlaps && port == other.port() {
+                let reason = format!(
+                    "port {port} is also used by `{other_key}`; give each a different port"
                 );
+                root.report_problem(key, reason);
             }
         }
     }
@@ -575,21 +544,17 @@ fn password(
         }
         Some(password) => {
             if !dev_mode && password.expose() == development_password {
-                root.report_warning(
-                    key,
-                    "is the development password, which is publicly known; choose another \
-                     password",
-                );
+                let reason =
+                    "is the development password, which is publicly known; choose another password";
+                root.report_warning(key, reason);
             }
             Some(password)
         }
         None if dev_mode => Some(Secret::new(development_password)),
         None => {
-            root.report_problem(
-                key,
-                "is missing; choose a password, or set devMode = true for a development \
-                 network",
-            );
+            let reason =
+                "is missing; choose a password, or set devMode = true for a development network";
+            root.report_problem(key, reason);
             None
         }
     }

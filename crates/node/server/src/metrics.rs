@@ -10,7 +10,11 @@ use quorate_flow::FlowStatus;
 use quorate_runtime::Metrics;
 use quorate_runtime::metrics::DURATION_BUCKETS;
 
-/// The metrics of flow execution.
+/// Converts a count to the value of a Prometheus gauge, saturating at the maximum.
+fn gauge_value(count: impl TryInto<i64>) -> i64 {
+    count.try_into().unwrap_or(i64::MAX)
+}
+
 pub(crate) struct FlowMetrics {
     pub(crate) started: IntCounter,
     pub(crate) hospitalised: IntCounter,
@@ -112,10 +116,8 @@ impl FlowMetrics {
         self.queue.set(waiting as i64);
         self.in_flight.set(counts.values().sum::<usize>() as i64);
         self.held.set(held as i64);
-        for status in FlowStatus::ALL
-            .into_iter()
-            .filter(|status| !status.is_terminal())
-        {
+        let statuses = FlowStatus::ALL.into_iter();
+        for status in statuses.filter(|status| !status.is_terminal()) {
             let count = counts.get(&status).copied().unwrap_or(0);
             self.by_status
                 .with_label_values(&[status.name()])
@@ -124,21 +126,12 @@ impl FlowMetrics {
     }
 }
 
-/// The metrics of transactions that have been in flight (not finalised) for too long.
-pub(crate) struct InFlightMetrics {
-    pub(crate) overdue: IntGauge,
-}
-
-impl InFlightMetrics {
-    pub(crate) fn new(metrics: &Metrics) -> Self {
-        Self {
-            overdue: metrics.gauge(
-                "quorate_transactions_in_flight_overdue",
-                "Transactions in flight for more than ten minutes, whose notarisation \
-                 outcome is unknown.",
-            ),
-        }
-    }
+/// Registers the gauge of transactions that have been in flight (not finalised) for too long.
+pub(crate) fn overdue_transactions_gauge(metrics: &Metrics) -> IntGauge {
+    metrics.gauge(
+        "quorate_transactions_in_flight_overdue",
+        "Transactions in flight for more than ten minutes, whose notarisation outcome is unknown.",
+    )
 }
 
 /// The results of notary health checks.
@@ -173,8 +166,9 @@ impl NotaryCheckMetrics {
             .with_label_values(&target)
             .set(i64::from(millis.is_some()));
         if let Some(millis) = millis {
-            let millis = i64::try_from(millis).unwrap_or(i64::MAX);
-            self.millis.with_label_values(&target).set(millis);
+            self.millis
+                .with_label_values(&target)
+                .set(gauge_value(millis));
         }
     }
 }
@@ -245,7 +239,7 @@ impl RouterMetrics {
 
     /// Adds `count` messages to the inbound queue gauge until the returned guard is dropped.
     pub(crate) fn inbound(&self, count: usize) -> InboundGuard {
-        let count = i64::try_from(count).unwrap_or(i64::MAX);
+        let count = gauge_value(count);
         self.inbound.add(count);
         InboundGuard {
             count,
@@ -254,12 +248,11 @@ impl RouterMetrics {
     }
 
     pub(crate) fn outbound_total(&self, count: u64) {
-        self.outbound_total
-            .set(i64::try_from(count).unwrap_or(i64::MAX));
+        self.outbound_total.set(gauge_value(count));
     }
 
     pub(crate) fn bridges(&self, count: usize) {
-        self.bridges.set(i64::try_from(count).unwrap_or(i64::MAX));
+        self.bridges.set(gauge_value(count));
     }
 
     pub(crate) fn set_peer_queue(
@@ -270,10 +263,11 @@ impl RouterMetrics {
         connected: bool,
     ) {
         let labels = &[peer];
-        let clamp = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-        self.length.with_label_values(labels).set(clamp(length));
+        self.length
+            .with_label_values(labels)
+            .set(gauge_value(length));
         let age = age.map_or(0, |age| age.as_secs());
-        self.age.with_label_values(labels).set(clamp(age));
+        self.age.with_label_values(labels).set(gauge_value(age));
         self.connected
             .with_label_values(labels)
             .set(i64::from(connected));
@@ -293,7 +287,6 @@ impl Drop for InboundGuard {
     }
 }
 
-/// The metrics of maintenance windows and tasks.
 pub(crate) struct MaintenanceMetrics {
     pub(crate) windows: IntCounter,
     pub(crate) overruns: IntCounter,
@@ -380,8 +373,7 @@ impl RoleMetrics {
 
     pub(crate) fn active(&self, generation: u64) {
         self.active.set(1);
-        self.generation
-            .set(i64::try_from(generation).unwrap_or(i64::MAX));
+        self.generation.set(gauge_value(generation));
         self.terms.inc();
     }
 

@@ -108,7 +108,7 @@ pub enum Error {
          this process is fenced and can no longer write"
     )]
     Fenced {
-        /// The name of the leased resource.
+        /// The name of the resource that the database lease protects.
         resource: String,
         /// The generation (fencing token) of the lease that this process held and has lost.
         generation: u64,
@@ -118,7 +118,7 @@ pub enum Error {
     /// A lease takeover is blocked by a process that this process cannot terminate.
     #[error("cannot take over the lease '{resource}': {reason}")]
     TakeoverBlocked {
-        /// The name of the leased resource.
+        /// The name of the resource that the database lease protects.
         resource: String,
         /// A description of what blocks the lease takeover and how the operator can resolve it.
         reason: String,
@@ -135,7 +135,7 @@ pub enum Error {
          report a bug"
     )]
     Corrupt {
-        /// A description of the corrupt value.
+        /// A description of the stored value that cannot be decoded.
         what: String,
         /// The reason why the value cannot be decoded.
         reason: String,
@@ -147,15 +147,15 @@ pub enum Error {
          them. Lease generations will continue from the last one issued"
     )]
     Lease {
-        /// The name of the leased resource.
+        /// The name of the resource that the database lease protects.
         resource: String,
-        /// The reason why the row is invalid.
+        /// The reason why the lease's database row is invalid.
         reason: String,
     },
     /// A number is too large for a signed 64-bit database column.
     #[error("the number {value} exceeds the database's maximum of 2^63 - 1")]
     NumberTooLarge {
-        /// The number that is out of range.
+        /// The number that does not fit into a signed 64-bit database column.
         value: u64,
     },
 }

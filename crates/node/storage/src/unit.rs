@@ -469,7 +469,8 @@ pub enum RejectionError {
     /// A soft lock request refers to an unknown schema or column, is invalid, or exceeds a limit.
     #[error("the query for the states to lock is invalid")]
     Query(#[source] quorate_ledger::vault::QueryError),
-    /// The notary could not build its responses, so its decisions were not written either.
+    /// The notary failed to sign its responses to a batch of notarisation requests. The commit was
+    /// rolled back, so no input state of that batch was recorded as spent.
     #[error("cannot build the notary's responses")]
     ResponseFailed(#[source] SigningError),
     /// The database rejected a SQL statement of the commit, for example for violating a constraint.

@@ -23,7 +23,7 @@ use crate::certificate::{
 use crate::der;
 use crate::hash::SecureHash;
 use crate::identity::Identity;
-use crate::key_store::{KeyStore, KeyStoreError, KeyStoreReader, insert_identity};
+use crate::key_store::{KeyStoreError, KeyStoreReader, ROOT_ALIAS, write_identities};
 use crate::keys::{KeyPair, PublicKey, SignatureScheme};
 use crate::name::{Attribute, NameError, X500Name};
 use crate::signing::{RemoteError, SigningError, SigningKey, encode_for_x509};
@@ -55,15 +55,15 @@ const NODE_CA_PATH_LENGTH: u8 = 0;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum IssueError {
-    /// The issuer's own certificate is not valid at the time of issuance.
+    /// A CA cannot issue a certificate, because its own has expired or is not valid yet.
     #[error("the certificate of the issuer {issuer} is only valid from {} to {}, but the current \
          time is {now}", .validity.not_before, .validity.not_after)]
     IssuerNotValid {
-        /// The name of the issuer.
+        /// The legal name of the issuing CA whose own certificate has expired or is not valid yet.
         issuer: X500Name,
-        /// The validity period of the issuer's certificate.
+        /// The validity period of the issuing CA's own certificate.
         validity: Validity,
-        /// The time at which issuance was attempted.
+        /// The time at which the CA was asked to issue a certificate.
         now: UnixTime,
     },
     /// The CA does not issue certificates with the requested role.
@@ -76,15 +76,15 @@ pub enum IssueError {
     /// its root, doorman or network map signer is added.
     #[error("cannot derive the names of the network's CAs from {name}")]
     Name {
-        /// The name that was given for the CA.
+        /// The X.500 name that was given for the new network CA.
         name: X500Name,
-        /// The reason why the derived name is invalid.
+        /// The reason why the network CA's name is invalid once a common name is added.
         source: NameError,
     },
     /// The HSM that holds the issuer's key failed to sign the certificate.
     #[error("cannot sign a certificate with the key of {issuer}")]
     Signing {
-        /// The name of the issuer.
+        /// The legal name of the issuing CA whose HSM key failed to sign a certificate.
         issuer: X500Name,
         /// The error that the HSM reported.
         source: SigningError,
@@ -92,7 +92,7 @@ pub enum IssueError {
     /// The key provider, such as an HSM, failed to generate the key that was to be certified.
     #[error("cannot generate a key for {subject}")]
     Key {
-        /// The name of the key's intended owner.
+        /// The legal name of the node for which a key could not be generated.
         subject: X500Name,
         /// The error that the key provider reported.
         source: RemoteError,
@@ -100,7 +100,7 @@ pub enum IssueError {
     /// The certificate library failed to build the certificate.
     #[error("cannot build the certificate of {subject}: {reason}")]
     Build {
-        /// The subject of the certificate.
+        /// The subject of the certificate that could not be built.
         subject: X500Name,
         /// The error message of the certificate library.
         reason: String,
@@ -108,9 +108,9 @@ pub enum IssueError {
     /// The newly built certificate cannot be parsed by this crate.
     #[error("cannot parse the newly built certificate of {subject}")]
     ReadBack {
-        /// The subject of the certificate.
+        /// The subject of the newly built certificate that could not be parsed.
         subject: X500Name,
-        /// The parse error.
+        /// The reason why the newly built certificate could not be parsed.
         source: CertificateError,
     },
 }
@@ -242,18 +242,15 @@ impl CertificateAuthority {
         };
         let root_key = SigningKey::from(root_key);
         let root_name = with_common_name("Root CA")?;
-        let root = issue(
-            &CertificateSpec {
-                name: &root_name,
-                key: root_key.public(),
-                role: None,
-                path_length: Some(ROOT_PATH_LENGTH),
-                permitted: None,
-                validity,
-            },
-            &root_name,
-            &root_key,
-        )?;
+        let root_spec = CertificateSpec {
+            name: &root_name,
+            key: root_key.public(),
+            role: None,
+            path_length: Some(ROOT_PATH_LENGTH),
+            permitted: None,
+            validity,
+        };
+        let root = issue(&root_spec, &root_name, &root_key)?;
         let root = CertificatePath::new(vec![root]).expect("a single certificate is a valid path");
         let root = Identity::new_unchecked(root_key, root);
         let doorman = root.issue(&CertificateSpec {
@@ -351,11 +348,12 @@ impl CertificateAuthority {
     /// # Errors
     /// Returns an error if the file cannot be written.
     pub fn save(&self, path: &Path, password: &str) -> Result<(), KeyStoreError> {
-        let mut store = KeyStore::new();
-        insert_identity(&mut store, ROOT_ALIAS, &self.root);
-        insert_identity(&mut store, DOORMAN_ALIAS, &self.doorman);
-        insert_identity(&mut store, NETWORK_MAP_ALIAS, &self.network_map);
-        store.write(path, password)
+        let identities = [
+            (ROOT_ALIAS, &self.root),
+            (DOORMAN_ALIAS, &self.doorman),
+            (NETWORK_MAP_ALIAS, &self.network_map),
+        ];
+        write_identities(path, password, &identities)
     }
 
     /// Loads a CA from a key store written by [`CertificateAuthority::save`].
@@ -364,20 +362,18 @@ impl CertificateAuthority {
     /// Returns an error if the key store cannot be read or lacks an entry. The error states the
     /// cause and the remedy.
     pub fn load(path: &Path, password: &str) -> Result<Self, KeyStoreError> {
-        let store = KeyStore::read(path, password)?;
-        let reader = KeyStoreReader { path };
+        let store = KeyStoreReader::open(path, password)?;
         Ok(Self {
-            root: reader.identity(&store, ROOT_ALIAS, None)?,
-            doorman: reader.identity(&store, DOORMAN_ALIAS, None)?,
-            network_map: reader.identity(&store, NETWORK_MAP_ALIAS, None)?,
+            root: store.identity(ROOT_ALIAS, None)?,
+            doorman: store.identity(DOORMAN_ALIAS, None)?,
+            network_map: store.identity(NETWORK_MAP_ALIAS, None)?,
         })
     }
 }
 
-/// The alias of the doorman's entry in the CA's key store. The other entries' aliases follow.
+/// The aliases of the doorman and of the network map signer in the CA's key store.
 const DOORMAN_ALIAS: &str = "cordaintermediateca";
 const NETWORK_MAP_ALIAS: &str = "networkmap";
-pub(crate) const ROOT_ALIAS: &str = "cordarootca";
 
 /// The seed of the development CA's keys. It is public on purpose: see
 /// [`CertificateAuthority::development`].
@@ -482,10 +478,8 @@ fn serial_number(subject: &CertificateSpec<'_>, issuer: &X500Name) -> Vec<u8> {
 }
 
 fn distinguished_name(name: &X500Name) -> DistinguishedName {
-    let attributes: Vec<_> = name.attributes().collect();
     let mut distinguished = DistinguishedName::new();
-    // The encoded order is the reverse of the text order: see `X500Name::to_der`.
-    for (attribute, value) in attributes.into_iter().rev() {
+    for (attribute, value) in name.attributes_in_der_order() {
         let kind = match attribute {
             Attribute::CommonName => DnType::CommonName,
             Attribute::OrganisationUnit => DnType::OrganizationalUnitName,
@@ -495,11 +489,10 @@ fn distinguished_name(name: &X500Name) -> DistinguishedName {
             Attribute::Country => DnType::CountryName,
         };
         let value = match attribute {
-            Attribute::Country => DnValue::PrintableString(
-                value
-                    .try_into()
-                    .expect("a country code is two capital letters"),
-            ),
+            Attribute::Country => {
+                let code = value.try_into();
+                DnValue::PrintableString(code.expect("a country code is two capital letters"))
+            }
             _ => DnValue::Utf8String(value.to_owned()),
         };
         distinguished.push(kind, value);

@@ -198,15 +198,15 @@ pub enum CertificateError {
     /// The certificate's subject or issuer is not a valid legal name.
     #[error("the {field} of the certificate is not a valid legal name")]
     Name {
-        /// The invalid field: `subject` or `issuer`.
+        /// The certificate field that is not a valid legal name: `subject` or `issuer`.
         field: &'static str,
-        /// The reason why the name is invalid.
+        /// The reason why the certificate's subject or issuer is not a valid legal name.
         source: NameError,
     },
     /// The certificate's public key is malformed or uses an unsupported algorithm.
     #[error("the public key in the certificate of {subject} is invalid or unsupported")]
     Key {
-        /// The subject of the certificate.
+        /// The subject of the certificate whose public key was rejected.
         subject: X500Name,
         /// The reason why the public key was rejected.
         source: KeyError,
@@ -217,7 +217,7 @@ pub enum CertificateError {
          with SHA-256 are supported"
     )]
     SignatureAlgorithm {
-        /// The subject of the certificate.
+        /// The subject of the certificate whose signature is malformed or unsupported.
         subject: X500Name,
         /// The object identifier of the signature algorithm.
         algorithm: String,
@@ -225,11 +225,11 @@ pub enum CertificateError {
     /// A certificate extension is duplicated, is malformed, or is critical but unknown.
     #[error("the extension {oid} of the certificate of {subject} is {problem}")]
     Extension {
-        /// The subject of the certificate.
+        /// The subject of the certificate that has the rejected extension.
         subject: X500Name,
-        /// The object identifier of the extension.
+        /// The object identifier of the rejected certificate extension, in dotted notation.
         oid: String,
-        /// A description of the problem with the extension.
+        /// The reason why the certificate extension was rejected, such as `malformed`.
         problem: &'static str,
     },
     /// The PEM text is malformed or contains no certificate.
@@ -251,7 +251,7 @@ pub enum CertificateError {
 #[derive(Clone)]
 pub struct Certificate(Arc<CertificateFields>);
 
-pub(crate) struct CertificateFields {
+struct CertificateFields {
     der: CertificateDer<'static>,
     signed: Range<usize>,
     signature_scheme: SignatureScheme,
@@ -262,7 +262,7 @@ pub(crate) struct CertificateFields {
     issuer: X500Name,
     public_key: PublicKey,
     validity: Validity,
-    pub(crate) extensions: Extensions,
+    extensions: Extensions,
 }
 
 #[derive(Default)]
@@ -421,12 +421,8 @@ fn encode_certificate(signed: &[u8], scheme: SignatureScheme, signature: &[u8]) 
         SignatureScheme::Ed25519 => &[0x2b, 0x65, 0x70],
         SignatureScheme::EcdsaP256 => &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x02],
     };
-    let algorithm = der::element(
-        der::SEQUENCE,
-        &der::element(der::OBJECT_IDENTIFIER, algorithm),
-    );
-    let signature = der::element(der::BIT_STRING, &[&[0][..], signature].concat());
-    der::element(der::SEQUENCE, &[signed, &algorithm, &signature].concat())
+    let algorithm = der::sequence(&[&der::element(der::OBJECT_IDENTIFIER, algorithm)]);
+    der::sequence(&[signed, &algorithm, &der::bit_string(signature)])
 }
 
 fn read_signature(
@@ -500,7 +496,7 @@ impl Extensions {
 
 fn read_role(value: &[u8]) -> Option<CertRole> {
     match value {
-        [crate::der::INTEGER, 1, number] => CertRole::from_number(*number),
+        [der::INTEGER, 1, number] => CertRole::from_number(*number),
         _ => None,
     }
 }
@@ -565,10 +561,8 @@ impl CertificatePath {
     /// Returns the DER encodings of the path's certificates, leaf first.
     #[must_use]
     pub fn to_ders(&self) -> Vec<Vec<u8>> {
-        self.0
-            .iter()
-            .map(|certificate| certificate.der().to_vec())
-            .collect()
+        let ders = self.0.iter().map(Certificate::der);
+        ders.map(|der| der.to_vec()).collect()
     }
 
     /// Returns the leaf certificate, the first in the path.

@@ -29,6 +29,16 @@ pub(crate) fn element(tag: u8, content: &[u8]) -> Vec<u8> {
     out
 }
 
+/// Encodes a DER sequence of already encoded elements.
+pub(crate) fn sequence(elements: &[&[u8]]) -> Vec<u8> {
+    element(SEQUENCE, &elements.concat())
+}
+
+/// Encodes a DER bit string that has no unused bits.
+pub(crate) fn bit_string(bytes: &[u8]) -> Vec<u8> {
+    element(BIT_STRING, &[&[0][..], bytes].concat())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -77,12 +77,7 @@ impl SecureHash {
 
 impl fmt::Display for SecureHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut text = [0; 2 * HASH_BYTES];
-        for (byte, digits) in self.0.iter().zip(text.chunks_exact_mut(2)) {
-            digits[0] = b"0123456789ABCDEF"[usize::from(byte >> 4)];
-            digits[1] = b"0123456789ABCDEF"[usize::from(byte & 15)];
-        }
-        f.pad(std::str::from_utf8(&text).expect("hexadecimal digits are ASCII"))
+        f.pad(&hex::encode_upper(self.0))
     }
 }
 

@@ -23,7 +23,7 @@ use quorate_atomic_file::SECRET_MODE;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use crate::certificate::{CertificateError, CertificatePath, MAX_PATH_CERTIFICATES};
+use crate::certificate::{Certificate, CertificateError, CertificatePath, MAX_PATH_CERTIFICATES};
 use crate::hash::SecureHash;
 use crate::identity::{Identity, KeyMismatch};
 use crate::keys::{KeyError, KeyPair, PublicKey};
@@ -34,6 +34,9 @@ pub const MAX_KEY_STORE_BYTES: u64 = 1_048_576;
 
 /// The maximum number of entries in a key store.
 pub const MAX_ENTRIES: usize = 64;
+
+/// The alias of the root CA, both in a trust store and in the CA's own key store.
+pub(crate) const ROOT_ALIAS: &str = "cordarootca";
 
 const FORMAT: &str = "quorate-key-store";
 const FORMAT_VERSION: u32 = 1;
@@ -58,7 +61,8 @@ const MAX_KDF_LANES: u32 = 4;
 #[non_exhaustive]
 pub enum KeyStoreError {
     /// The key store file does not exist.
-    #[error("the key store {} does not exist; correct the path or restore the file from a backup", .path.display())]
+    #[error("the key store {} does not exist; correct the path or restore the file from a backup",
+        .path.display())]
     Missing {
         /// The path of the key store.
         path: PathBuf,
@@ -68,7 +72,7 @@ pub enum KeyStoreError {
     Io {
         /// The path of the key store.
         path: PathBuf,
-        /// The failed operation: `read` or `written`.
+        /// What could not be done with the key store file: `read` or `written`.
         action: &'static str,
         /// The underlying I/O error.
         source: io::Error,
@@ -77,7 +81,7 @@ pub enum KeyStoreError {
     #[error("{} is not a Quorate key store (Java key stores are not supported); the file was not \
          modified", .path.display())]
     UnknownFormat {
-        /// The path of the file.
+        /// The path of the file that was expected to be a key store.
         path: PathBuf,
     },
     /// The key store file is empty or truncated.
@@ -93,11 +97,12 @@ pub enum KeyStoreError {
     UnsupportedVersion {
         /// The path of the key store.
         path: PathBuf,
-        /// The format version of the file.
+        /// The unsupported format version that the key store file states.
         version: u32,
     },
     /// The key store password is wrong.
-    #[error("wrong password for the key store {}; check keyStorePassword and trustStorePassword", .path.display())]
+    #[error("wrong password for the key store {}; check keyStorePassword and trustStorePassword",
+        .path.display())]
     WrongPassword {
         /// The path of the key store.
         path: PathBuf,
@@ -116,25 +121,27 @@ pub enum KeyStoreError {
     MissingEntry {
         /// The path of the key store.
         path: PathBuf,
-        /// The alias of the missing entry.
+        /// The alias of the entry that is missing from the key store.
         alias: String,
     },
     /// A certificate in the key store is invalid or unsupported.
-    #[error("a certificate of the entry \"{alias}\" in the key store {} is invalid", .path.display())]
+    #[error("a certificate of the entry \"{alias}\" in the key store {} is invalid",
+        .path.display())]
     Certificate {
         /// The path of the key store.
         path: PathBuf,
-        /// The alias of the entry.
+        /// The alias of the key store entry whose certificate was rejected.
         alias: String,
         /// The reason why the certificate was rejected.
         source: CertificateError,
     },
     /// A private key in the key store is invalid or unsupported.
-    #[error("the private key of the entry \"{alias}\" in the key store {} is invalid", .path.display())]
+    #[error("the private key of the entry \"{alias}\" in the key store {} is invalid",
+        .path.display())]
     Key {
         /// The path of the key store.
         path: PathBuf,
-        /// The alias of the entry.
+        /// The alias of the key store entry whose private key was rejected.
         alias: String,
         /// The reason why the private key was rejected.
         source: KeyError,
@@ -150,7 +157,7 @@ pub enum KeyStoreError {
     KeyInFile {
         /// The path of the key store.
         path: PathBuf,
-        /// The alias of the entry.
+        /// The alias of the key store entry whose private key should be in an HSM.
         alias: String,
     },
     /// The private key of a key store entry is in an HSM, but no HSM is configured.
@@ -163,15 +170,16 @@ pub enum KeyStoreError {
     KeyNotInFile {
         /// The path of the key store.
         path: PathBuf,
-        /// The alias of the entry.
+        /// The alias of the key store entry whose private key is in an HSM.
         alias: String,
     },
     /// The HSM did not provide access to the private key of a key store entry.
-    #[error("cannot access the HSM key for the entry \"{alias}\" in the key store {}", .path.display())]
+    #[error("cannot access the HSM key for the entry \"{alias}\" in the key store {}",
+        .path.display())]
     Hsm {
         /// The path of the key store.
         path: PathBuf,
-        /// The alias of the entry.
+        /// The alias of the key store entry whose private key the HSM did not provide.
         alias: String,
         /// The error that the HSM reported.
         source: RemoteError,
@@ -182,13 +190,14 @@ pub enum KeyStoreError {
     Mismatch {
         /// The path of the key store.
         path: PathBuf,
-        /// The alias of the entry.
+        /// The alias of the key store entry whose private key does not match its certificate.
         alias: String,
-        /// The details of the mismatched keys.
+        /// The fingerprints of the certificate's public key and of the stored private key.
         source: KeyMismatch,
     },
     /// The key store to be written has more than [`MAX_ENTRIES`] entries.
-    #[error("cannot write the key store {}: {count} entries exceed the limit of {MAX_ENTRIES}", .path.display())]
+    #[error("cannot write the key store {}: {count} entries exceed the limit of {MAX_ENTRIES}",
+        .path.display())]
     TooManyEntries {
         /// The path of the key store.
         path: PathBuf,
@@ -238,11 +247,6 @@ impl KeyStore {
         self.insert(alias, certificates, Some(private_key));
     }
 
-    /// Stores a trusted certificate (DER) under `alias`, replacing any existing entry.
-    pub fn insert_certificate(&mut self, alias: &str, certificate: Vec<u8>) {
-        self.insert(alias, vec![certificate], None);
-    }
-
     fn insert(&mut self, alias: &str, certificates: Vec<Vec<u8>>, key: Option<Zeroizing<Vec<u8>>>) {
         let entry = Entry {
             certificates,
@@ -282,13 +286,8 @@ impl KeyStore {
             });
         }
         let sealed = self.seal(password);
-        quorate_atomic_file::replace(path, &sealed, SECRET_MODE).map_err(|source| {
-            KeyStoreError::Io {
-                path: path.to_owned(),
-                action: "written",
-                source,
-            }
-        })
+        quorate_atomic_file::replace(path, &sealed, SECRET_MODE)
+            .map_err(|source| write_error(path, source))
     }
 
     /// Reads and decrypts a key store file.
@@ -297,10 +296,7 @@ impl KeyStore {
     /// Returns an error if the file is missing, truncated, corrupt or not a key store, or if the
     /// password is wrong.
     pub fn read(path: &Path, password: &str) -> Result<Self, KeyStoreError> {
-        let bytes = read_limited(path)?;
-        let reader = KeyStoreReader { path };
-        let sealed = reader.parse(&bytes)?;
-        reader.open(sealed, password)
+        SealedFile::parse(path, &read_limited(path)?)?.open(path, password)
     }
 
     fn seal(&self, password: &str) -> Vec<u8> {
@@ -393,15 +389,81 @@ impl Kdf {
             return None;
         }
         let params = Params::new(self.memory_kib, self.iterations, self.lanes, None).ok()?;
-        let mut key = Zeroizing::new([0; 32]);
-        Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
-            .hash_password_into(password.as_bytes(), salt, &mut *key)
-            .ok()?;
-        RandomizedNonceKey::new(&AES_256_GCM, &*key).ok()
+        derive_key(params, password, salt)
     }
 }
 
+/// Derives an AES-256-GCM key from a password with argon2id. Returns `None` if argon2id rejects the
+/// input, such as a salt that is too short.
+pub(crate) fn derive_key(
+    params: Params,
+    password: &str,
+    salt: &[u8],
+) -> Option<RandomizedNonceKey> {
+    let mut key = Zeroizing::new([0; 32]);
+    Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
+        .hash_password_into(password.as_bytes(), salt, &mut *key)
+        .ok()?;
+    RandomizedNonceKey::new(&AES_256_GCM, &*key).ok()
+}
+
 impl SealedFile {
+    fn parse(path: &Path, bytes: &[u8]) -> Result<Self, KeyStoreError> {
+        let version = match serde_json::from_slice::<Header>(bytes) {
+            Ok(header) if header.format == FORMAT => header.version,
+            Err(error) if error.is_eof() => {
+                return Err(KeyStoreError::Truncated { path: path.into() });
+            }
+            _ => return Err(KeyStoreError::UnknownFormat { path: path.into() }),
+        };
+        if version != FORMAT_VERSION {
+            let path = path.to_owned();
+            return Err(KeyStoreError::UnsupportedVersion { path, version });
+        }
+        let file: Self = serde_json::from_slice(bytes)
+            .map_err(|error| corrupt(path, format!("line {}", error.line())))?;
+        if file.entries.len() > MAX_ENTRIES {
+            return Err(corrupt(path, "too many entries"));
+        }
+        Ok(file)
+    }
+
+    fn open(self, path: &Path, password: &str) -> Result<KeyStore, KeyStoreError> {
+        let salt = BASE64
+            .decode(&self.kdf.salt)
+            .map_err(|_| corrupt(path, "invalid salt"))?;
+        let key = self
+            .kdf
+            .derive(password, &salt)
+            .ok_or_else(|| corrupt(path, "invalid key derivation settings"))?;
+        if open_bytes(&key, "password check", &self.password_check).is_none() {
+            return Err(KeyStoreError::WrongPassword { path: path.into() });
+        }
+        if open_bytes(&key, &self.content_purpose(), &self.seal).is_none() {
+            return Err(corrupt(path, "the integrity check failed"));
+        }
+        let mut store = KeyStore::new();
+        for entry in self.entries {
+            let alias = entry.alias;
+            if entry.certificates.len() > MAX_PATH_CERTIFICATES {
+                let detail = format!("too many certificates in entry \"{alias}\"");
+                return Err(corrupt(path, detail));
+            }
+            let corrupt_entry = |problem| corrupt(path, format!("{problem} of entry \"{alias}\""));
+            let open_key = |sealed: String| {
+                open_bytes(&key, &private_key_purpose(&alias), &sealed)
+                    .ok_or_else(|| corrupt_entry("cannot decrypt the private key"))
+            };
+            let private_key = entry.private_key.map(open_key).transpose()?;
+            let certificates = entry.certificates.iter().map(|text| BASE64.decode(text));
+            let certificates = certificates
+                .collect::<Result<_, _>>()
+                .map_err(|_| corrupt_entry("cannot decode the certificates"))?;
+            store.insert(&alias, certificates, private_key);
+        }
+        Ok(store)
+    }
+
     /// Returns the AES-GCM associated data that authenticates the whole key store file. It is
     /// derived from the hash of every other field of the file.
     fn content_purpose(&self) -> String {
@@ -446,90 +508,39 @@ fn open_bytes(key: &RandomizedNonceKey, purpose: &str, sealed: &str) -> Option<Z
     Some(sealed)
 }
 
-/// Reads the entries of one key store file and adds the file's path to every error.
-pub(crate) struct KeyStoreReader<'a> {
-    pub(crate) path: &'a Path,
+fn write_error(path: &Path, source: io::Error) -> KeyStoreError {
+    KeyStoreError::Io {
+        path: path.to_owned(),
+        action: "written",
+        source,
+    }
 }
 
-impl KeyStoreReader<'_> {
-    fn corrupt(&self, detail: impl Into<String>) -> KeyStoreError {
-        KeyStoreError::Corrupt {
-            path: self.path.to_owned(),
-            detail: detail.into(),
-        }
+fn corrupt(path: &Path, detail: impl Into<String>) -> KeyStoreError {
+    let (path, detail) = (path.to_owned(), detail.into());
+    KeyStoreError::Corrupt { path, detail }
+}
+
+/// Parses the entries of one key store file and adds the file's path to every error.
+pub(crate) struct KeyStoreReader {
+    path: PathBuf,
+    store: KeyStore,
+}
+
+impl KeyStoreReader {
+    pub(crate) fn open(path: &Path, password: &str) -> Result<Self, KeyStoreError> {
+        let store = KeyStore::read(path, password)?;
+        let path = path.to_owned();
+        Ok(Self { path, store })
     }
 
-    fn parse(&self, bytes: &[u8]) -> Result<SealedFile, KeyStoreError> {
-        let path = || self.path.to_owned();
-        let header: Header = serde_json::from_slice(bytes).map_err(|error| {
-            if error.is_eof() {
-                KeyStoreError::Truncated { path: path() }
-            } else {
-                KeyStoreError::UnknownFormat { path: path() }
-            }
-        })?;
-        if header.format != FORMAT {
-            return Err(KeyStoreError::UnknownFormat { path: path() });
-        }
-        if header.version != FORMAT_VERSION {
-            return Err(KeyStoreError::UnsupportedVersion {
-                path: path(),
-                version: header.version,
-            });
-        }
-        let file: SealedFile = serde_json::from_slice(bytes)
-            .map_err(|error| self.corrupt(format!("line {}", error.line())))?;
-        if file.entries.len() > MAX_ENTRIES {
-            return Err(self.corrupt("too many entries"));
-        }
-        Ok(file)
+    pub(crate) fn contains(&self, alias: &str) -> bool {
+        self.store.entries.contains_key(alias)
     }
 
-    fn open(&self, file: SealedFile, password: &str) -> Result<KeyStore, KeyStoreError> {
-        let salt = BASE64
-            .decode(&file.kdf.salt)
-            .map_err(|_| self.corrupt("invalid salt"))?;
-        let key = file
-            .kdf
-            .derive(password, &salt)
-            .ok_or_else(|| self.corrupt("invalid key derivation settings"))?;
-        if open_bytes(&key, "password check", &file.password_check).is_none() {
-            return Err(KeyStoreError::WrongPassword {
-                path: self.path.to_owned(),
-            });
-        }
-        if open_bytes(&key, &file.content_purpose(), &file.seal).is_none() {
-            return Err(self.corrupt("the integrity check failed"));
-        }
-        let mut store = KeyStore::new();
-        for entry in file.entries {
-            let alias = entry.alias;
-            if entry.certificates.len() > MAX_PATH_CERTIFICATES {
-                return Err(self.corrupt(format!("too many certificates in entry \"{alias}\"")));
-            }
-            let corrupt = |problem| self.corrupt(format!("{problem} of entry \"{alias}\""));
-            let open_key = |sealed: String| {
-                open_bytes(&key, &private_key_purpose(&alias), &sealed)
-                    .ok_or_else(|| corrupt("cannot decrypt the private key"))
-            };
-            let private_key = entry.private_key.map(open_key).transpose()?;
-            let certificates = entry.certificates.iter().map(|text| BASE64.decode(text));
-            let certificates = certificates
-                .collect::<Result<_, _>>()
-                .map_err(|_| corrupt("cannot decode the certificates"))?;
-            store.insert(&alias, certificates, private_key);
-        }
-        Ok(store)
-    }
-
-    pub(crate) fn certificate_path(
-        &self,
-        store: &KeyStore,
-        alias: &str,
-    ) -> Result<CertificatePath, KeyStoreError> {
-        let ders = store.certificates(alias);
-        let (path, alias) = (self.path.to_owned(), alias.to_owned());
-        let Some(ders) = ders else {
+    fn certificate_path(&self, alias: &str) -> Result<CertificatePath, KeyStoreError> {
+        let (path, alias) = (self.path.clone(), alias.to_owned());
+        let Some(ders) = self.store.certificates(&alias) else {
             return Err(KeyStoreError::MissingEntry { path, alias });
         };
         CertificatePath::from_ders(ders).map_err(|source| KeyStoreError::Certificate {
@@ -543,45 +554,34 @@ impl KeyStoreReader<'_> {
     /// `hsm_lookup` is given, from the HSM, where it is looked up by the certificate's public key.
     pub(crate) fn identity(
         &self,
-        store: &KeyStore,
         alias: &str,
         hsm_lookup: Option<&HsmKeyLookup<'_>>,
     ) -> Result<Identity, KeyStoreError> {
-        let path = || self.path.to_owned();
-        let certificates = self.certificate_path(store, alias)?;
-        let key = match (store.private_key(alias), hsm_lookup) {
+        let certificates = self.certificate_path(alias)?;
+        let (path, alias) = (self.path.clone(), alias.to_owned());
+        let key = match (self.store.private_key(&alias), hsm_lookup) {
             (Some(pkcs8), None) => {
                 KeyPair::from_pkcs8(pkcs8)
                     .map(SigningKey::from)
                     .map_err(|source| KeyStoreError::Key {
-                        path: path(),
-                        alias: alias.to_owned(),
+                        path: path.clone(),
+                        alias: alias.clone(),
                         source,
                     })?
             }
             (None, Some(find)) => {
                 find(certificates.leaf().public_key()).map_err(|source| KeyStoreError::Hsm {
-                    path: path(),
-                    alias: alias.to_owned(),
+                    path: path.clone(),
+                    alias: alias.clone(),
                     source,
                 })?
             }
-            (Some(_), Some(_)) => {
-                return Err(KeyStoreError::KeyInFile {
-                    path: path(),
-                    alias: alias.to_owned(),
-                });
-            }
-            (None, None) => {
-                return Err(KeyStoreError::KeyNotInFile {
-                    path: path(),
-                    alias: alias.to_owned(),
-                });
-            }
+            (Some(_), Some(_)) => return Err(KeyStoreError::KeyInFile { path, alias }),
+            (None, None) => return Err(KeyStoreError::KeyNotInFile { path, alias }),
         };
         Identity::new(key, certificates).map_err(|source| KeyStoreError::Mismatch {
-            path: path(),
-            alias: alias.to_owned(),
+            path,
+            alias,
             source,
         })
     }
@@ -590,18 +590,39 @@ impl KeyStoreReader<'_> {
 /// A function that finds the HSM key that belongs to a public key.
 pub(crate) type HsmKeyLookup<'a> = dyn Fn(&PublicKey) -> Result<SigningKey, RemoteError> + 'a;
 
-/// Stores an identity under `alias`. If its private key is in an HSM, only the certificates are
-/// stored.
-pub(crate) fn insert_identity(store: &mut KeyStore, alias: &str, identity: &Identity) {
-    let private_key = identity.key().pair().map(KeyPair::to_pkcs8);
-    store.insert(alias, identity.path().to_ders(), private_key);
+/// Writes a key store with the given identities, by alias. For a private key that is in an HSM,
+/// only the certificates are stored.
+pub(crate) fn write_identities(
+    path: &Path,
+    password: &str,
+    identities: &[(&str, &Identity)],
+) -> Result<(), KeyStoreError> {
+    let mut store = KeyStore::new();
+    for (alias, identity) in identities {
+        let private_key = identity.key().pair().map(KeyPair::to_pkcs8);
+        store.insert(alias, identity.path().to_ders(), private_key);
+    }
+    store.write(path, password)
+}
+
+pub(crate) fn read_trust_store(path: &Path, password: &str) -> Result<Certificate, KeyStoreError> {
+    let root = KeyStoreReader::open(path, password)?.certificate_path(ROOT_ALIAS)?;
+    Ok(root.leaf().clone())
+}
+
+pub(crate) fn write_trust_store(
+    path: &Path,
+    password: &str,
+    root: &Certificate,
+) -> Result<(), KeyStoreError> {
+    let mut store = KeyStore::new();
+    store.insert(ROOT_ALIAS, vec![root.der().to_vec()], None);
+    store.write(path, password)
 }
 
 fn read_limited(path: &Path) -> Result<Vec<u8>, KeyStoreError> {
     let read_error = |source: io::Error| match source.kind() {
-        io::ErrorKind::NotFound => KeyStoreError::Missing {
-            path: path.to_owned(),
-        },
+        io::ErrorKind::NotFound => KeyStoreError::Missing { path: path.into() },
         _ => KeyStoreError::Io {
             path: path.to_owned(),
             action: "read",
@@ -613,16 +634,14 @@ fn read_limited(path: &Path) -> Result<Vec<u8>, KeyStoreError> {
         .and_then(|file| file.take(MAX_KEY_STORE_BYTES + 1).read_to_end(&mut bytes))
         .map_err(read_error)?;
     if bytes.len() as u64 > MAX_KEY_STORE_BYTES {
-        return Err(KeyStoreError::UnknownFormat {
-            path: path.to_owned(),
-        });
+        return Err(KeyStoreError::UnknownFormat { path: path.into() });
     }
     Ok(bytes)
 }
 
 /// Creates a directory and its parents, accessible only to the owner. An existing directory is left
 /// unchanged.
-pub(crate) fn create_private_dir(directory: &Path) -> io::Result<()> {
+pub(crate) fn create_private_dir(directory: &Path) -> Result<(), KeyStoreError> {
     if directory.is_dir() {
         return Ok(());
     }
@@ -630,5 +649,7 @@ pub(crate) fn create_private_dir(directory: &Path) -> io::Result<()> {
     builder.recursive(true);
     #[cfg(unix)]
     std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-    builder.create(directory)
+    builder
+        .create(directory)
+        .map_err(|source| write_error(directory, source))
 }

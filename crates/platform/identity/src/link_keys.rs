@@ -8,11 +8,9 @@
 
 use std::path::Path;
 
-use crate::ca::{CertificateAuthority, IssueError, ROOT_ALIAS};
+use crate::ca::{CertificateAuthority, IssueError};
 use crate::certificate::UnixTime;
-use crate::key_store::{
-    KeyStore, KeyStoreError, KeyStoreReader, create_private_dir, insert_identity,
-};
+use crate::key_store::{self, KeyStoreError, KeyStoreReader};
 use crate::keys::SignatureScheme;
 use crate::name::X500Name;
 use crate::node_keys::{KeyPurpose, NodeKeys};
@@ -48,12 +46,10 @@ pub fn load(
     (key_store, key_store_password): (&Path, &str),
     (trust_store, trust_store_password): (&Path, &str),
 ) -> Result<TlsParty, KeyStoreError> {
-    let trust = KeyStore::read(trust_store, trust_store_password)?;
-    let root = KeyStoreReader { path: trust_store }.certificate_path(&trust, ROOT_ALIAS)?;
-    let keys = KeyStore::read(key_store, key_store_password)?;
-    let alias = KeyPurpose::Tls.alias();
-    let identity = KeyStoreReader { path: key_store }.identity(&keys, alias, None)?;
-    Ok(TlsParty::new(identity, root.leaf().clone()))
+    let root = key_store::read_trust_store(trust_store, trust_store_password)?;
+    let keys = KeyStoreReader::open(key_store, key_store_password)?;
+    let identity = keys.identity(KeyPurpose::Tls.alias(), None)?;
+    Ok(TlsParty::new(identity, root))
 }
 
 /// Writes the key store and the trust store that [`load`] reads, creating their directories
@@ -67,17 +63,9 @@ pub fn save(
     (trust_store, trust_store_password): (&Path, &str),
 ) -> Result<(), KeyStoreError> {
     for path in [key_store, trust_store] {
-        let dir = path.parent().unwrap_or(Path::new("."));
-        create_private_dir(dir).map_err(|source| KeyStoreError::Io {
-            path: dir.to_owned(),
-            action: "written",
-            source,
-        })?;
+        key_store::create_private_dir(path.parent().unwrap_or(Path::new(".")))?;
     }
-    let mut trust = KeyStore::new();
-    trust.insert_certificate(ROOT_ALIAS, party.trust_root().der().to_vec());
-    trust.write(trust_store, trust_store_password)?;
-    let mut keys = KeyStore::new();
-    insert_identity(&mut keys, KeyPurpose::Tls.alias(), party.identity());
-    keys.write(key_store, key_store_password)
+    key_store::write_trust_store(trust_store, trust_store_password, party.trust_root())?;
+    let identities = [(KeyPurpose::Tls.alias(), party.identity())];
+    key_store::write_identities(key_store, key_store_password, &identities)
 }

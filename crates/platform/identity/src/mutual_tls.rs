@@ -21,7 +21,6 @@ use std::time::Duration;
 
 use rustls::client::Resumption;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::CryptoProvider;
 use rustls::server::NoServerSessionStorage;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -30,8 +29,8 @@ use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime as TlsTime};
 
 use crate::certificate::UnixTime;
-use crate::handshake::impl_handshake_signature_checks;
-use crate::tls::{Clock, PROTOCOL_VERSIONS, PROVIDER_IS_COMPLETE, provider, time_provider};
+use crate::handshake::{impl_handshake_signature_checks, provider};
+use crate::tls::{Clock, PROTOCOL_VERSIONS, client_builder, server_builder};
 use crate::x509::{Certificate, Pool};
 
 pub use verify::{MAX_PEER_CERTIFICATES, ServerNameError};
@@ -49,7 +48,7 @@ pub enum MutualTlsError {
     Unreadable {
         /// A description of the expected content, such as `a private key`.
         expected: &'static str,
-        /// The parse error.
+        /// The reason why the TLS certificate or private key could not be parsed.
         reason: String,
     },
     /// The private key does not match the certificate.
@@ -102,6 +101,10 @@ impl Credentials {
     #[must_use]
     pub fn certificate(&self) -> &[u8] {
         self.certified.cert.first().map_or(&[], |der| der.as_ref())
+    }
+
+    fn resolver(&self) -> Arc<SingleCertAndKey> {
+        Arc::new(SingleCertAndKey::from(Arc::clone(&self.certified)))
     }
 }
 
@@ -249,17 +252,12 @@ impl ServerTls {
     /// certificate was rejected.
     #[must_use]
     pub fn handshake_config(&self) -> (Arc<ServerConfig>, HandshakeRejection) {
-        let provider = provider();
         let rejection = HandshakeRejection::default();
-        let builder =
-            ServerConfig::builder_with_details(provider.clone(), time_provider(self.clock.clone()))
-                .with_protocol_versions(PROTOCOL_VERSIONS)
-                .expect(PROVIDER_IS_COMPLETE);
+        let builder = server_builder(PROTOCOL_VERSIONS, self.clock.clone());
         let builder = match self.client_auth {
             ClientAuth::None => builder.with_no_client_auth(),
             auth => builder.with_client_cert_verifier(Arc::new(Verifier {
                 roots: self.roots.clone(),
-                provider,
                 mandatory: auth == ClientAuth::Required,
                 verifies_chain: auth != ClientAuth::Requested,
                 grace: self.grace,
@@ -267,8 +265,7 @@ impl ServerTls {
                 rejection: rejection.clone(),
             })),
         };
-        let resolver = SingleCertAndKey::from(CertifiedKey::clone(&self.credentials.certified));
-        let mut config = builder.with_cert_resolver(Arc::new(resolver));
+        let mut config = builder.with_cert_resolver(self.credentials.resolver());
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         config.alpn_protocols.clone_from(&self.alpn);
@@ -307,27 +304,18 @@ impl ClientTls {
     /// of the pinned keys (see [`public_key`]).
     #[must_use]
     pub fn handshake_config(&self, pinned: &[Vec<u8>]) -> (Arc<ClientConfig>, HandshakeRejection) {
-        let provider = provider();
         let rejection = HandshakeRejection::default();
         let verifier = Verifier {
             roots: self.roots.clone(),
-            provider: provider.clone(),
             mandatory: true,
             verifies_chain: true,
             grace: self.grace,
             pinned: pinned.to_vec(),
             rejection: rejection.clone(),
         };
-        let builder =
-            ClientConfig::builder_with_details(provider, time_provider(self.clock.clone()))
-                .with_protocol_versions(PROTOCOL_VERSIONS)
-                .expect(PROVIDER_IS_COMPLETE)
-                .dangerous()
-                .with_custom_certificate_verifier(Arc::new(verifier));
+        let builder = client_builder(PROTOCOL_VERSIONS, self.clock.clone(), verifier);
         let mut config = match &self.credentials {
-            Some(credentials) => builder.with_client_cert_resolver(Arc::new(
-                SingleCertAndKey::from(CertifiedKey::clone(&credentials.certified)),
-            )),
+            Some(credentials) => builder.with_client_cert_resolver(credentials.resolver()),
             None => builder.with_no_client_auth(),
         };
         config.resumption = Resumption::disabled();
@@ -447,22 +435,14 @@ fn alert_text(alert: AlertDescription) -> String {
 }
 
 /// The certificate verifier used by both clients and servers.
+#[derive(Debug)]
 struct Verifier {
     roots: Roots,
-    provider: Arc<CryptoProvider>,
     mandatory: bool,
     verifies_chain: bool,
     grace: Duration,
     pinned: Vec<Vec<u8>>,
     rejection: HandshakeRejection,
-}
-
-impl fmt::Debug for Verifier {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Verifier")
-            .field("mandatory", &self.mandatory)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Verifier {
@@ -506,7 +486,7 @@ impl ServerCertVerifier for Verifier {
             .map(|()| ServerCertVerified::assertion())
     }
 
-    impl_handshake_signature_checks!(provider.signature_verification_algorithms);
+    impl_handshake_signature_checks!();
 }
 
 impl ClientCertVerifier for Verifier {
@@ -536,5 +516,5 @@ impl ClientCertVerifier for Verifier {
             .map(|()| ClientCertVerified::assertion())
     }
 
-    impl_handshake_signature_checks!(provider.signature_verification_algorithms);
+    impl_handshake_signature_checks!();
 }

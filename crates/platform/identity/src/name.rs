@@ -9,6 +9,7 @@
 //! Start with [`X500Name`]. [`crate::path`] decides whether a certificate may use a name.
 
 use std::fmt;
+use std::io;
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -116,7 +117,7 @@ pub enum NameError {
     /// The text of the X.500 legal name is longer than [`MAX_NAME_BYTES`].
     #[error("the legal name has {length} bytes, which exceeds the limit of {MAX_NAME_BYTES} bytes")]
     TextTooLong {
-        /// The length of the name, in bytes.
+        /// The length of the rejected legal name's text, in bytes.
         length: usize,
     },
     /// A comma-separated part of the X.500 name is not of the form `keyword=value`.
@@ -144,11 +145,12 @@ pub enum NameError {
     #[error("the attribute {0} of the legal name is empty; give it a value or leave it out")]
     Empty(Attribute),
     /// The value of an attribute of the X.500 legal name exceeds its length limit.
-    #[error("the attribute {attribute} of the legal name has {length} characters; at most {} are allowed", .attribute.max_chars())]
+    #[error("the attribute {attribute} of the legal name has {length} characters; at most {} \
+         are allowed", .attribute.max_chars())]
     TooLong {
         /// The attribute whose value is too long.
         attribute: Attribute,
-        /// The length of the value, in characters.
+        /// The length of the X.500 attribute's rejected value, in characters.
         length: usize,
     },
     /// The value of an attribute of the X.500 legal name contains a character that is not allowed.
@@ -159,7 +161,7 @@ pub enum NameError {
         u32::from(*.character)
     )]
     ForbiddenCharacter {
-        /// The attribute that contains the character.
+        /// The attribute of the X.500 legal name that contains a forbidden character.
         attribute: Attribute,
         /// The first forbidden character in the value.
         character: char,
@@ -306,6 +308,13 @@ impl X500Name {
         })
     }
 
+    /// Returns the name's attributes in encoded order, the reverse of the text order (RFC 1779).
+    pub(crate) fn attributes_in_der_order(&self) -> Vec<(Attribute, &str)> {
+        let mut attributes: Vec<_> = self.attributes().collect();
+        attributes.reverse();
+        attributes
+    }
+
     /// Returns the canonical text of the name.
     #[must_use]
     pub fn as_str(&self) -> &str {
@@ -316,18 +325,15 @@ impl X500Name {
     /// certificates: C, ST, L, O, OU, CN.
     #[must_use]
     pub fn to_der(&self) -> Vec<u8> {
-        let mut parts: Vec<_> = self.attributes().collect();
-        // The text order is the reverse of the encoded order, as RFC 1779 specifies.
-        parts.reverse();
         let mut names = Vec::new();
-        for (attribute, value) in parts {
+        for (attribute, value) in self.attributes_in_der_order() {
             let tag = match attribute {
                 Attribute::Country => der::PRINTABLE_STRING,
                 _ => der::UTF8_STRING,
             };
-            let mut pair = der::element(der::OBJECT_IDENTIFIER, &attribute.oid());
-            pair.extend(der::element(tag, value.as_bytes()));
-            names.extend(der::element(der::SET, &der::element(der::SEQUENCE, &pair)));
+            let oid = der::element(der::OBJECT_IDENTIFIER, &attribute.oid());
+            let pair = der::sequence(&[&oid, &der::element(tag, value.as_bytes())]);
+            names.extend(der::element(der::SET, &pair));
         }
         der::element(der::SEQUENCE, &names)
     }
@@ -362,10 +368,8 @@ impl X500Name {
                 .ok_or_else(|| NameError::UnknownAttribute {
                     keyword: excerpt(&pair.attr_type().to_id_string()),
                 })?;
-            builder.set(
-                attribute,
-                pair.as_str().map_err(|_| NameError::MalformedDer)?,
-            )?;
+            let value = pair.as_str().map_err(|_| NameError::MalformedDer)?;
+            builder.set(attribute, value)?;
         }
         builder.build()
     }
@@ -387,11 +391,8 @@ impl X500Name {
     /// all attributes of `base`.
     #[must_use]
     pub fn is_within(&self, base: &Self) -> bool {
-        let mut attributes: Vec<_> = self.attributes().collect();
-        let mut base_attributes: Vec<_> = base.attributes().collect();
-        attributes.reverse();
-        base_attributes.reverse();
-        attributes.starts_with(&base_attributes)
+        let prefix = base.attributes_in_der_order();
+        self.attributes_in_der_order().starts_with(&prefix)
     }
 
     fn with(&self, attribute: Attribute, value: &str) -> Result<Self, NameError> {
@@ -461,11 +462,8 @@ fn check_value(attribute: Attribute, value: &str) -> Result<(), NameError> {
     if length > attribute.max_chars() {
         return Err(NameError::TooLong { attribute, length });
     }
-    if let Some(character) = value
-        .chars()
-        .enumerate()
-        .find_map(|(index, c)| (!is_allowed_char(attribute, index, c)).then_some(c))
-    {
+    let is_forbidden = |&(index, c): &(usize, char)| !is_allowed_char(attribute, index, c);
+    if let Some((_, character)) = value.chars().enumerate().find(is_forbidden) {
         return Err(NameError::ForbiddenCharacter {
             attribute,
             character,
@@ -597,7 +595,7 @@ impl<'de> Deserialize<'de> for X500Name {
 }
 
 impl BorshSerialize for X500Name {
-    fn serialize<W: std::io::Write>(&self, writer: &mut W) -> std::io::Result<()> {
+    fn serialize<W: io::Write>(&self, writer: &mut W) -> io::Result<()> {
         BorshSerialize::serialize(&*self.0, writer)
     }
 }
@@ -605,9 +603,8 @@ impl BorshSerialize for X500Name {
 impl BorshDeserialize for X500Name {
     /// Decodes a legal name from borsh. Accepts only its canonical text, because data that is
     /// signed or hashed must have a single encoding.
-    fn deserialize_reader<R: std::io::Read>(reader: &mut R) -> std::io::Result<Self> {
-        let invalid =
-            |error: NameError| std::io::Error::new(std::io::ErrorKind::InvalidData, error);
+    fn deserialize_reader<R: io::Read>(reader: &mut R) -> io::Result<Self> {
+        let invalid = |error: NameError| io::Error::new(io::ErrorKind::InvalidData, error);
         let length = u32::deserialize_reader(reader)? as usize;
         if length > MAX_NAME_BYTES {
             return Err(invalid(NameError::TextTooLong { length }));
@@ -615,13 +612,11 @@ impl BorshDeserialize for X500Name {
         let mut bytes = vec![0; length];
         reader.read_exact(&mut bytes)?;
         let text = String::from_utf8(bytes)
-            .map_err(|error| std::io::Error::new(std::io::ErrorKind::InvalidData, error))?;
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         let name: Self = text.parse().map_err(invalid)?;
         if name.as_str() != text {
-            return Err(std::io::Error::new(
-                std::io::ErrorKind::InvalidData,
-                "the legal name is not in its canonical form",
-            ));
+            let reason = "the legal name is not in its canonical form";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
         Ok(name)
     }

@@ -6,12 +6,10 @@
 
 use std::path::Path;
 
-use crate::ca::{CertificateAuthority, IssueError, ROOT_ALIAS};
+use crate::ca::{CertificateAuthority, IssueError};
 use crate::certificate::{CertRole, Certificate, UnixTime};
 use crate::identity::Identity;
-use crate::key_store::{
-    HsmKeyLookup, KeyStore, KeyStoreError, KeyStoreReader, create_private_dir, insert_identity,
-};
+use crate::key_store::{self, HsmKeyLookup, KeyStoreError, KeyStoreReader};
 use crate::keys::{KeyPair, PublicKey, SignatureScheme};
 use crate::name::X500Name;
 use crate::party::Party;
@@ -48,7 +46,7 @@ pub enum KeyPurpose {
 }
 
 impl KeyPurpose {
-    /// All key purposes.
+    /// All uses of a node's keys: node CA, legal identity, notary service and TLS.
     pub const ALL: [Self; 4] = [
         Self::NodeCa,
         Self::LegalIdentity,
@@ -318,27 +316,21 @@ impl NodeKeys {
         key_store_password: &str,
         trust_store_password: &str,
     ) -> Result<(), KeyStoreError> {
-        create_private_dir(directory).map_err(|source| KeyStoreError::Io {
-            path: directory.to_owned(),
-            action: "written",
-            source,
-        })?;
-        let mut trust = KeyStore::new();
-        trust.insert_certificate(ROOT_ALIAS, self.trust_root().der().to_vec());
-        trust.write(&directory.join(TRUST_STORE), trust_store_password)?;
+        key_store::create_private_dir(directory)?;
+        let trust_store = directory.join(TRUST_STORE);
+        key_store::write_trust_store(&trust_store, trust_store_password, &self.trust_root)?;
 
-        let mut ssl = KeyStore::new();
-        insert_identity(&mut ssl, KeyPurpose::Tls.alias(), self.tls());
-        ssl.write(&directory.join(SSL_KEY_STORE), key_store_password)?;
+        let tls = [(KeyPurpose::Tls.alias(), &self.tls)];
+        key_store::write_identities(&directory.join(SSL_KEY_STORE), key_store_password, &tls)?;
 
-        let mut node = KeyStore::new();
-        insert_identity(&mut node, KeyPurpose::NodeCa.alias(), self.node_ca());
-        let identity = self.legal_identity();
-        insert_identity(&mut node, KeyPurpose::LegalIdentity.alias(), identity);
-        if let Some(service) = self.notary_service() {
-            insert_identity(&mut node, KeyPurpose::NotaryService.alias(), service);
+        let mut node = vec![
+            (KeyPurpose::NodeCa.alias(), &self.node_ca),
+            (KeyPurpose::LegalIdentity.alias(), &self.legal_identity),
+        ];
+        if let Some(service) = &self.notary_service {
+            node.push((KeyPurpose::NotaryService.alias(), service));
         }
-        node.write(&directory.join(NODE_KEY_STORE), key_store_password)
+        key_store::write_identities(&directory.join(NODE_KEY_STORE), key_store_password, &node)
     }
 
     /// Loads the node's two key stores and its trust store from `directory`. Call
@@ -371,32 +363,25 @@ impl NodeKeys {
         key_store_password: &str,
         trust_store_password: &str,
     ) -> Result<Self, KeyStoreError> {
-        let identity = |reader: &KeyStoreReader<'_>, store: &KeyStore, purpose: KeyPurpose| {
+        let identity = |store: &KeyStoreReader, purpose: KeyPurpose| {
             let find = |public: &PublicKey| provider.find_key(purpose, public);
             let hsm_lookup = provider
                 .is_in_hsm(purpose)
                 .then_some(&find as &HsmKeyLookup<'_>);
-            reader.identity(store, purpose.alias(), hsm_lookup)
+            store.identity(purpose.alias(), hsm_lookup)
         };
-        let trust_path = directory.join(TRUST_STORE);
-        let trust = KeyStore::read(&trust_path, trust_store_password)?;
-        let root = KeyStoreReader { path: &trust_path }.certificate_path(&trust, ROOT_ALIAS)?;
-        let trust_root: Certificate = root.leaf().clone();
-
-        let ssl_path = directory.join(SSL_KEY_STORE);
-        let ssl = KeyStore::read(&ssl_path, key_store_password)?;
-        let tls = identity(&KeyStoreReader { path: &ssl_path }, &ssl, KeyPurpose::Tls)?;
-
-        let node_path = directory.join(NODE_KEY_STORE);
-        let node = KeyStore::read(&node_path, key_store_password)?;
-        let reader = KeyStoreReader { path: &node_path };
-        let notary_service = match node.certificates(KeyPurpose::NotaryService.alias()) {
-            Some(_) => Some(identity(&reader, &node, KeyPurpose::NotaryService)?),
-            None => None,
+        let trust_root =
+            key_store::read_trust_store(&directory.join(TRUST_STORE), trust_store_password)?;
+        let ssl = KeyStoreReader::open(&directory.join(SSL_KEY_STORE), key_store_password)?;
+        let tls = identity(&ssl, KeyPurpose::Tls)?;
+        let node = KeyStoreReader::open(&directory.join(NODE_KEY_STORE), key_store_password)?;
+        let notary_service = match node.contains(KeyPurpose::NotaryService.alias()) {
+            true => Some(identity(&node, KeyPurpose::NotaryService)?),
+            false => None,
         };
         Ok(Self {
-            node_ca: identity(&reader, &node, KeyPurpose::NodeCa)?,
-            legal_identity: identity(&reader, &node, KeyPurpose::LegalIdentity)?,
+            node_ca: identity(&node, KeyPurpose::NodeCa)?,
+            legal_identity: identity(&node, KeyPurpose::LegalIdentity)?,
             tls,
             notary_service,
             trust_root,

@@ -6,13 +6,14 @@
 //! and passphrase. This keeps passwords out of backups and listings. It does not protect against an
 //! attacker who can also read the node's passphrase.
 
-use argon2::{Algorithm, Argon2, Params, Version};
-use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
+use argon2::Params;
+use aws_lc_rs::aead::{Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use zeroize::Zeroizing;
 
 use crate::hash::SecureHash;
+use crate::key_store::derive_key;
 
 /// The marker that starts a plain-text secret that is to be encrypted in a configuration file.
 pub const SECRET_MARKER: &str = "<encrypt{";
@@ -76,14 +77,8 @@ impl ObfuscationKey {
         let salt = SecureHash::sha256_parts(&[PURPOSE, seed.as_bytes()]);
         let params = Params::new(KDF_MEMORY_KIB, KDF_ITERATIONS, 1, None)
             .expect("the argon2 parameters are valid constants");
-        let mut key = Zeroizing::new([0; 32]);
-        Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
-            .hash_password_into(passphrase.as_bytes(), salt.as_bytes(), &mut *key)
-            .expect("the salt and key lengths are valid for argon2");
-        Self(
-            RandomizedNonceKey::new(&AES_256_GCM, &*key)
-                .expect("any 32 bytes are a valid AES-256 key"),
-        )
+        let key = derive_key(params, passphrase, salt.as_bytes());
+        Self(key.expect("the salt and key lengths are valid for argon2 and AES-256"))
     }
 
     /// Encrypts every secret marked as `<encrypt{secret}>` in the text of a configuration file.
@@ -98,20 +93,17 @@ impl ObfuscationKey {
         for (index, line) in text.split_inclusive('\n').enumerate() {
             let number = index + 1;
             let mut rest = line;
-            while let Some(start) = rest.find(SECRET_MARKER) {
-                let (before, marked) = rest.split_at(start);
-                let marked = &marked[SECRET_MARKER.len()..];
-                let end = marked
-                    .find(MARKER_END)
+            while let Some((before, marked)) = rest.split_once(SECRET_MARKER) {
+                let (secret, after) = marked
+                    .split_once(MARKER_END)
                     .ok_or(ObfuscationError::Unterminated { line: number })?;
-                let secret = &marked[..end];
                 if secret.len() > MAX_SECRET_BYTES {
                     return Err(ObfuscationError::TooLong { line: number });
                 }
                 out.push_str(before);
                 out.push_str(&self.encrypt(secret));
                 count += 1;
-                rest = &marked[end + MARKER_END.len()..];
+                rest = after;
             }
             out.push_str(rest);
         }
@@ -138,15 +130,13 @@ impl ObfuscationKey {
     pub fn reveal(&self, value: &str) -> Result<Zeroizing<String>, ObfuscationError> {
         let mut out = Zeroizing::new(String::new());
         let mut rest = value;
-        while let Some(start) = rest.find(OBFUSCATED_START) {
-            let (before, obfuscated) = rest.split_at(start);
-            let obfuscated = &obfuscated[OBFUSCATED_START.len()..];
-            let end = obfuscated
-                .find(MARKER_END)
+        while let Some((before, marked)) = rest.split_once(OBFUSCATED_START) {
+            let (obfuscated, after) = marked
+                .split_once(MARKER_END)
                 .ok_or(ObfuscationError::Malformed)?;
             out.push_str(before);
-            out.push_str(&self.decrypt(&obfuscated[..end])?);
-            rest = &obfuscated[end + MARKER_END.len()..];
+            out.push_str(&self.decrypt(obfuscated)?);
+            rest = after;
         }
         out.push_str(rest);
         Ok(out)
@@ -203,37 +193,16 @@ mod tests {
             "{obfuscated}"
         );
         let lines: Vec<_> = obfuscated.lines().collect();
-        let value = |line: &str| {
-            line.split('"')
-                .nth(1)
-                .expect("the line has a quoted value")
-                .to_owned()
-        };
-        assert_eq!(
-            key.reveal(&value(lines[1]))
-                .expect("the key matches")
-                .as_str(),
-            "x;p{a}s$s"
-        );
-        assert_eq!(
-            key.reveal(&value(lines[2]))
-                .expect("the key matches")
-                .as_str(),
-            "-ü"
-        );
+        let value = |line: usize| lines[line].split('"').nth(1).unwrap();
+        assert_eq!(key.reveal(value(1)).unwrap().as_str(), "x;p{a}s$s");
+        assert_eq!(key.reveal(value(2)).unwrap().as_str(), "-ü");
 
         // The same secret encrypts differently each time, and a different passphrase or seed cannot
         // decrypt it.
-        assert_ne!(
-            key.obfuscate(text).expect("the markers are well formed").0,
-            obfuscated
-        );
+        assert_ne!(key.obfuscate(text).unwrap().0, obfuscated);
         for other in [("seed", "Passphrase"), ("Seed", "passphrase")] {
             let other = ObfuscationKey::derive(other.0, other.1);
-            assert_eq!(
-                other.reveal(&value(lines[1])),
-                Err(ObfuscationError::WrongKey)
-            );
+            assert_eq!(other.reveal(value(1)), Err(ObfuscationError::WrongKey));
         }
     }
 
@@ -245,16 +214,11 @@ mod tests {
             Err(ObfuscationError::Unterminated { line: 2 })
         );
         for malformed in ["<{}>", "<{a:b}>", "<{AAAA:AAAA}>", "<{x}>", "<{:}>"] {
-            assert_eq!(
-                key.reveal(malformed),
-                Err(ObfuscationError::Malformed),
-                "{malformed}"
-            );
+            let revealed = key.reveal(malformed);
+            assert_eq!(revealed, Err(ObfuscationError::Malformed), "{malformed}");
         }
         let empty_ciphertext = format!("<{{{}:}}>", BASE64.encode([0; NONCE_LEN]));
-        assert_eq!(
-            key.reveal(&empty_ciphertext),
-            Err(ObfuscationError::WrongKey)
-        );
+        let revealed = key.reveal(&empty_ciphertext);
+        assert_eq!(revealed, Err(ObfuscationError::WrongKey));
     }
 }

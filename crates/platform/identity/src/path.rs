@@ -36,7 +36,7 @@ pub enum PathError {
          in the path belongs to {next}"
     )]
     BrokenChain {
-        /// The subject of the certificate.
+        /// The subject of the certificate whose issuer is not next in the path.
         subject: X500Name,
         /// The issuer that the certificate names.
         issuer: X500Name,
@@ -46,7 +46,7 @@ pub enum PathError {
     /// A certificate's signature was not made with its issuer's key.
     #[error("the certificate of {subject} was not signed by the key of {issuer}")]
     BadSignature {
-        /// The subject of the certificate.
+        /// The subject of the certificate whose signature is invalid.
         subject: X500Name,
         /// The issuer that the certificate names.
         issuer: X500Name,
@@ -57,11 +57,11 @@ pub enum PathError {
          is {now}; check the clocks"
     )]
     NotYetValid {
-        /// The subject of the certificate.
+        /// The subject of the certificate that is not valid yet.
         subject: X500Name,
         /// The start of the certificate's validity period.
         not_before: UnixTime,
-        /// The time of the validation.
+        /// The time at which the certificate path was validated.
         now: UnixTime,
     },
     /// A certificate in the path has expired.
@@ -70,11 +70,11 @@ pub enum PathError {
          renew the certificate"
     )]
     Expired {
-        /// The subject of the certificate.
+        /// The subject of the certificate that has expired.
         subject: X500Name,
         /// The end of the certificate's validity period.
         not_after: UnixTime,
-        /// The time of the validation.
+        /// The time at which the certificate path was validated.
         now: UnixTime,
     },
     /// A certificate was issued by a certificate that is not a CA.
@@ -107,15 +107,16 @@ pub enum PathError {
     #[error("the certificate of {subject} has the role {}, which cannot be issued by a \
          certificate with the role {}", role_text(*.role), role_text(*.issuer_role))]
     RoleHierarchy {
-        /// The subject of the certificate.
+        /// The subject of the certificate whose role its issuer may not certify.
         subject: X500Name,
-        /// The role of the certificate.
+        /// The Corda role of the rejected certificate, or `None` if it has none, like a root.
         role: Option<CertRole>,
         /// The role of the certificate's issuer.
         issuer_role: Option<CertRole>,
     },
     /// The leaf certificate does not have the expected role.
-    #[error("the certificate of {subject} has the role {}, but the role {expected} is required", role_text(*.role))]
+    #[error("the certificate of {subject} has the role {}, but the role {expected} is required",
+        role_text(*.role))]
     WrongRole {
         /// The subject of the leaf certificate.
         subject: X500Name,

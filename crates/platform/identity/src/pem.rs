@@ -28,19 +28,12 @@ pub struct Block {
 #[must_use]
 pub fn first(text: &[u8]) -> Option<(Block, &[u8])> {
     let mut rest = text;
-    let mut at_start = true;
-    for _ in 0..=MAX_MALFORMED_BLOCKS {
+    for skipped in 0..=MAX_MALFORMED_BLOCKS {
         // A block must start at the beginning of a line.
-        let start = loop {
-            let offset = find(rest, BEGIN)?;
-            if (offset == 0 && at_start) || (offset > 0 && rest[offset - 1] == b'\n') {
-                break offset;
-            }
-            rest = &rest[offset + BEGIN.len()..];
-            at_start = false;
+        rest = match rest.strip_prefix(BEGIN) {
+            Some(after) if skipped == 0 => after,
+            _ => &rest[find_after_newline(rest, BEGIN)? + BEGIN.len()..],
         };
-        rest = &rest[start + BEGIN.len()..];
-        at_start = false;
         match block(rest) {
             Valid(block, rest) => return Some((block, rest)),
             Malformed => {}
@@ -69,10 +62,7 @@ pub fn encode(label: &str, bytes: &[u8]) -> String {
         out.extend(line.iter().map(|byte| char::from(*byte)));
         out.push('\n');
     }
-    out.push_str("-----END ");
-    out.push_str(label);
-    out.push_str("-----\n");
-    out
+    out + "-----END " + label + "-----\n"
 }
 
 enum ParseOutcome<'a> {
@@ -104,23 +94,13 @@ fn block(text: &[u8]) -> ParseOutcome<'_> {
     // `BEGIN` line directly.
     let end = if headers == 0 && rest.starts_with(END) {
         0
+    } else if let Some(end) = find_after_newline(rest, END) {
+        end
     } else {
-        let mut searched = 0;
-        loop {
-            match find(&rest[searched..], END) {
-                None => return Unterminated,
-                Some(offset) if searched + offset > 0 && rest[searched + offset - 1] == b'\n' => {
-                    break searched + offset;
-                }
-                Some(offset) => searched += offset + END.len(),
-            }
-        }
+        return Unterminated;
     };
     let (end_line, after) = line(&rest[end + END.len()..]);
-    if end_line
-        .strip_suffix(DASHES)
-        .is_none_or(|end_label| end_label != label)
-    {
+    if end_line.strip_suffix(DASHES) != Some(label) {
         return Malformed;
     }
     let digits: Vec<u8> = rest[..end]
@@ -128,17 +108,15 @@ fn block(text: &[u8]) -> ParseOutcome<'_> {
         .copied()
         .filter(|byte| !matches!(byte, b' ' | b'\t' | b'\r' | b'\n'))
         .collect();
-    match STANDARD.decode(digits) {
-        Ok(bytes) => Valid(
-            Block {
-                label: String::from_utf8_lossy(label).into_owned(),
-                encrypted,
-                bytes,
-            },
-            after,
-        ),
-        Err(_) => Malformed,
-    }
+    let Ok(bytes) = STANDARD.decode(digits) else {
+        return Malformed;
+    };
+    let block = Block {
+        label: String::from_utf8_lossy(label).into_owned(),
+        encrypted,
+        bytes,
+    };
+    Valid(block, after)
 }
 
 /// Splits off the first line, without its line ending and trailing whitespace, and returns it with
@@ -148,8 +126,12 @@ fn line(text: &[u8]) -> (&[u8], &[u8]) {
         Some(offset) => (&text[..offset], &text[offset + 1..]),
         None => (text, &[][..]),
     };
-    let line = line.strip_suffix(b"\r").unwrap_or(line);
     (line.trim_ascii_end(), rest)
+}
+
+/// Returns the offset of the first occurrence of `marker` that directly follows a newline.
+fn find_after_newline(text: &[u8], marker: &[u8]) -> Option<usize> {
+    find(text, &[&b"\n"[..], marker].concat()).map(|newline| newline + 1)
 }
 
 fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {
@@ -198,7 +180,8 @@ mod tests {
 
     #[test]
     fn encrypted_block_is_detected_from_headers() {
-        let pem = "-----BEGIN EC PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES\n\nAAAA\n-----END EC PRIVATE KEY-----\n";
+        let pem = "-----BEGIN EC PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES\n\n\
+                   AAAA\n-----END EC PRIVATE KEY-----\n";
         let (block, rest) = first(pem.as_bytes()).unwrap();
         assert!(block.encrypted && rest.is_empty());
         assert_eq!(block.bytes, [0, 0, 0]);

@@ -14,13 +14,10 @@ use std::sync::Arc;
 
 use rcgen::{CertificateParams, DnType};
 use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::server::{NoServerSessionStorage, VerifierBuilderError};
-use rustls::{
-    CertificateError as TlsCertificateError, ClientConfig, DigitallySignedStruct, RootCertStore,
-    ServerConfig, SignatureScheme as TlsSignatureScheme,
-};
+use rustls::{CertificateError as TlsCertificateError, ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{
     CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime as TlsTime,
@@ -30,9 +27,10 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 use zeroize::Zeroizing;
 
 use crate::certificate::UnixTime;
+use crate::handshake::{impl_handshake_signature_checks, provider};
 use crate::key_store::{KeyStore, KeyStoreError};
 use crate::pem;
-use crate::tls::{Clock, PROTOCOL_VERSIONS, PROVIDER_IS_COMPLETE, provider, time_provider};
+use crate::tls::{Clock, PROTOCOL_VERSIONS, client_builder, server_builder};
 
 /// The validity period of a generated RPC certificate, in days.
 pub const RPC_CERTIFICATE_DAYS: i64 = 3_650;
@@ -49,13 +47,13 @@ pub enum RpcTlsError {
     /// A PEM text does not contain the expected certificate or private key.
     #[error("the PEM text contains no valid {expected}")]
     Pem {
-        /// The expected content: `certificate` or `private key`.
+        /// What the PEM text should have contained: `certificate` or `private key`.
         expected: &'static str,
     },
     /// The private key is unsupported or does not match the certificate.
     #[error("the private key is unsupported or does not match the certificate")]
     Key(#[source] rustls::Error),
-    /// The RPC client's PEM file of trusted certificates contains no certificates or too many.
+    /// The RPC client's PEM file of trusted certificates contains too many certificates.
     #[error(
         "a trust file must contain 1 to {MAX_TRUSTED_CERTIFICATES} certificates, but this \
          file contains {count}"
@@ -199,9 +197,7 @@ pub fn rpc_server_config(
     let key = any_supported_type(&identity.key).map_err(RpcTlsError::Key)?;
     let certified = rustls::sign::CertifiedKey::new(identity.certificates.clone(), key);
     certified.keys_match().map_err(RpcTlsError::Key)?;
-    let mut config = ServerConfig::builder_with_details(provider(), time_provider(clock))
-        .with_protocol_versions(PROTOCOL_VERSIONS)
-        .expect(PROVIDER_IS_COMPLETE)
+    let mut config = server_builder(PROTOCOL_VERSIONS, clock)
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(certified)));
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
@@ -235,16 +231,11 @@ pub fn rpc_client_config(
                 source,
             })?;
     }
-    let provider = provider();
-    let web_pki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone())
+    let web_pki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
         .build()
         .map_err(RpcTlsError::Verifier)?;
-    let mut config = ClientConfig::builder_with_details(provider, time_provider(clock))
-        .with_protocol_versions(PROTOCOL_VERSIONS)
-        .expect(PROVIDER_IS_COMPLETE)
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(PinnedOrWebPkiVerifier { trusted, web_pki }))
-        .with_no_client_auth();
+    let verifier = PinnedOrWebPkiVerifier { trusted, web_pki };
+    let mut config = client_builder(PROTOCOL_VERSIONS, clock, verifier).with_no_client_auth();
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
     Ok(Arc::new(config))
 }
@@ -298,27 +289,5 @@ impl ServerCertVerifier for PinnedOrWebPkiVerifier {
         Ok(ServerCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.web_pki
-            .verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.web_pki
-            .verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<TlsSignatureScheme> {
-        self.web_pki.supported_verify_schemes()
-    }
+    impl_handshake_signature_checks!();
 }

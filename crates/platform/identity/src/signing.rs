@@ -13,9 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rustls::sign::{Signer as TlsSigner, SigningKey as TlsSigningKey};
-use rustls::{
-    SignatureAlgorithm as TlsSignatureAlgorithm, SignatureScheme as TlsSignatureScheme, sign,
-};
+use rustls::{SignatureAlgorithm as TlsSignatureAlgorithm, SignatureScheme as TlsSignatureScheme};
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 
 use crate::keys::{KeyPair, PublicKey, Signature, SignatureScheme};
@@ -119,7 +117,7 @@ impl SigningKey {
         Self(KeyLocation::Remote { public, signer })
     }
 
-    /// Returns the public key.
+    /// Returns the public key that verifies the signatures of this signing key.
     #[must_use]
     pub fn public(&self) -> &PublicKey {
         match &self.0 {
@@ -220,17 +218,8 @@ pub(crate) fn encode_for_x509(scheme: SignatureScheme, signature: &Signature) ->
 #[derive(Debug)]
 struct RemoteTlsKey(SigningKey);
 
-impl RemoteTlsKey {
-    fn scheme(&self) -> TlsSignatureScheme {
-        match self.0.public().scheme() {
-            SignatureScheme::Ed25519 => TlsSignatureScheme::ED25519,
-            SignatureScheme::EcdsaP256 => TlsSignatureScheme::ECDSA_NISTP256_SHA256,
-        }
-    }
-}
-
 impl TlsSigningKey for RemoteTlsKey {
-    fn choose_scheme(&self, offered: &[TlsSignatureScheme]) -> Option<Box<dyn sign::Signer>> {
+    fn choose_scheme(&self, offered: &[TlsSignatureScheme]) -> Option<Box<dyn TlsSigner>> {
         offered
             .contains(&self.scheme())
             .then(|| Box::new(RemoteTlsKey(self.0.clone())) as Box<dyn TlsSigner>)
@@ -278,7 +267,10 @@ impl TlsSigner for RemoteTlsKey {
     }
 
     fn scheme(&self) -> TlsSignatureScheme {
-        RemoteTlsKey::scheme(self)
+        match self.0.public().scheme() {
+            SignatureScheme::Ed25519 => TlsSignatureScheme::ED25519,
+            SignatureScheme::EcdsaP256 => TlsSignatureScheme::ECDSA_NISTP256_SHA256,
+        }
     }
 }
 

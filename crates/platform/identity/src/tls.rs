@@ -16,23 +16,20 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::client::Resumption;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
+use rustls::client::{Resumption, WantsClientCert};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::time_provider::TimeProvider;
 use rustls::{
-    CertificateError as TlsCertificateError, ClientConfig, DistinguishedName, OtherError,
-    ServerConfig,
+    CertificateError as TlsCertificateError, ClientConfig, ConfigBuilder, DistinguishedName,
+    OtherError, ServerConfig, SupportedProtocolVersion, WantsVerifier,
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime as TlsTime};
 
-use crate::certificate::{
-    CertRole, Certificate, CertificateError, CertificatePath, MAX_PATH_CERTIFICATES, UnixTime,
-};
-use crate::handshake::impl_handshake_signature_checks;
+use crate::certificate::{CertRole, Certificate, CertificateError, CertificatePath, UnixTime};
+use crate::handshake::{impl_handshake_signature_checks, provider};
 use crate::identity::Identity;
 use crate::name::X500Name;
 use crate::node_keys::NodeKeys;
@@ -99,7 +96,7 @@ pub struct TlsParty {
     identity: Identity,
     trust_root: Certificate,
     served_names: Vec<X500Name>,
-    versions: &'static [&'static rustls::SupportedProtocolVersion],
+    versions: &'static [&'static SupportedProtocolVersion],
 }
 
 impl TlsParty {
@@ -160,15 +157,15 @@ impl TlsParty {
     /// Builds the TLS configuration for a listener, which requires a client certificate.
     #[must_use]
     pub fn server_config(&self, clock: Clock) -> Arc<ServerConfig> {
-        let provider = provider();
-        let verifier = Arc::new(PathVerifier::new(&self.trust_root, &provider, None));
+        let verifier = Arc::new(PathVerifier {
+            trust_root: self.trust_root.clone(),
+            expected: None,
+        });
         let resolver = Arc::new(SniResolver {
             hosts: self.served_names.iter().map(X500Name::sni_hash).collect(),
             certified: Arc::new(certified_key(&self.identity)),
         });
-        let mut config = ServerConfig::builder_with_details(provider, time_provider(clock))
-            .with_protocol_versions(self.versions)
-            .expect(PROVIDER_IS_COMPLETE)
+        let mut config = server_builder(self.versions, clock)
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(resolver);
         config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -181,15 +178,12 @@ impl TlsParty {
     /// with the [`server_name`] of the target party.
     #[must_use]
     pub fn client_config(&self, expected: Option<&[X500Name]>, clock: Clock) -> Arc<ClientConfig> {
-        let provider = provider();
-        let expected = expected.map(<[X500Name]>::to_vec);
-        let verifier = Arc::new(PathVerifier::new(&self.trust_root, &provider, expected));
+        let verifier = PathVerifier {
+            trust_root: self.trust_root.clone(),
+            expected: expected.map(<[X500Name]>::to_vec),
+        };
         let certified = certified_key(&self.identity);
-        let mut config = ClientConfig::builder_with_details(provider, time_provider(clock))
-            .with_protocol_versions(self.versions)
-            .expect(PROVIDER_IS_COMPLETE)
-            .dangerous()
-            .with_custom_certificate_verifier(verifier)
+        let mut config = client_builder(self.versions, clock, verifier)
             .with_client_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(certified)));
         config.resumption = Resumption::disabled();
         Arc::new(config)
@@ -207,14 +201,8 @@ pub fn validate_peer_path(
     certificates: &[impl AsRef<[u8]>],
     now: UnixTime,
 ) -> Result<X500Name, PeerError> {
-    let length = certificates.len();
-    if length == 0 {
+    if certificates.is_empty() {
         return Err(PeerError::NoCertificate);
-    }
-    if length > MAX_PATH_CERTIFICATES {
-        return Err(PeerError::Certificate(CertificateError::PathLength {
-            length,
-        }));
     }
     let path = CertificatePath::from_ders(certificates).map_err(PeerError::Certificate)?;
     validate_path(&path, root, now, CertRole::Tls).map_err(PeerError::Path)
@@ -260,23 +248,16 @@ pub enum HandshakeSide {
 #[must_use]
 pub fn certificate_verify_side(message: &[u8]) -> Option<HandshakeSide> {
     const PADDING: [u8; 64] = [b' '; 64];
-    const CONTEXTS: [(HandshakeSide, &[u8]); 2] = [
-        (
-            HandshakeSide::Server,
-            b"TLS 1.3, server CertificateVerify\0",
-        ),
-        (
-            HandshakeSide::Client,
-            b"TLS 1.3, client CertificateVerify\0",
-        ),
-    ];
+    const SERVER: &[u8] = b"TLS 1.3, server CertificateVerify\0";
+    const CLIENT: &[u8] = b"TLS 1.3, client CertificateVerify\0";
     /// The lengths of SHA-256 and SHA-384, the hashes of all supported cipher suites.
     const HASH_BYTES: [usize; 2] = [32, 48];
     let rest = message.strip_prefix(&PADDING)?;
-    CONTEXTS.into_iter().find_map(|(side, context)| {
-        let hash = rest.strip_prefix(context)?;
-        HASH_BYTES.contains(&hash.len()).then_some(side)
-    })
+    let (side, hash) = match rest.strip_prefix(SERVER) {
+        Some(hash) => (HandshakeSide::Server, hash),
+        None => (HandshakeSide::Client, rest.strip_prefix(CLIENT)?),
+    };
+    HASH_BYTES.contains(&hash.len()).then_some(side)
 }
 
 /// Returns the legal name of the peer of an established connection, given the certificates that it
@@ -309,19 +290,32 @@ pub fn peer_rejection(error: &rustls::Error) -> Option<&PeerError> {
     }
 }
 
-pub(crate) const PROTOCOL_VERSIONS: &[&rustls::SupportedProtocolVersion] =
+pub(crate) const PROTOCOL_VERSIONS: &[&SupportedProtocolVersion] =
     &[&rustls::version::TLS13, &rustls::version::TLS12];
 
-const TLS13_ONLY: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
+const TLS13_ONLY: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
-pub(crate) const PROVIDER_IS_COMPLETE: &str = "the provider supports TLS 1.3 and 1.2";
+const PROVIDER_IS_COMPLETE: &str = "the provider supports TLS 1.3 and 1.2";
 
-pub(crate) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
+pub(crate) fn server_builder(
+    versions: &[&'static SupportedProtocolVersion],
+    clock: Clock,
+) -> ConfigBuilder<ServerConfig, WantsVerifier> {
+    ServerConfig::builder_with_details(provider(), Arc::new(ClockAdapter(clock)))
+        .with_protocol_versions(versions)
+        .expect(PROVIDER_IS_COMPLETE)
 }
 
-pub(crate) fn time_provider(clock: Clock) -> Arc<dyn TimeProvider> {
-    Arc::new(ClockAdapter(clock))
+pub(crate) fn client_builder(
+    versions: &[&'static SupportedProtocolVersion],
+    clock: Clock,
+    verifier: impl ServerCertVerifier + 'static,
+) -> ConfigBuilder<ClientConfig, WantsClientCert> {
+    ClientConfig::builder_with_details(provider(), Arc::new(ClockAdapter(clock)))
+        .with_protocol_versions(versions)
+        .expect(PROVIDER_IS_COMPLETE)
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier))
 }
 
 struct ClockAdapter(Clock);
@@ -355,12 +349,12 @@ struct SniResolver {
 
 impl ResolvesServerCert for SniResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let served = self.hosts.is_empty()
-            || hello.server_name().is_none_or(|requested| {
-                self.hosts
-                    .iter()
-                    .any(|host| host.eq_ignore_ascii_case(requested))
-            });
+        let serves = |name: &str| {
+            self.hosts
+                .iter()
+                .any(|host| host.eq_ignore_ascii_case(name))
+        };
+        let served = self.hosts.is_empty() || hello.server_name().is_none_or(serves);
         served.then(|| self.certified.clone())
     }
 }
@@ -372,54 +366,29 @@ struct PathVerifier {
     trust_root: Certificate,
     /// The legal names that the TLS peer may have. `None` accepts every member of the network.
     expected: Option<Vec<X500Name>>,
-    algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl PathVerifier {
-    fn new(
-        trust_root: &Certificate,
-        provider: &CryptoProvider,
-        expected: Option<Vec<X500Name>>,
-    ) -> Self {
-        Self {
-            trust_root: trust_root.clone(),
-            expected,
-            algorithms: provider.signature_verification_algorithms,
-        }
-    }
-
     fn verify(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: TlsTime,
     ) -> Result<(), rustls::Error> {
-        self.check(end_entity, intermediates, now).map_err(|error| {
-            rustls::Error::InvalidCertificate(TlsCertificateError::Other(OtherError(Arc::new(
-                error,
-            ))))
-        })
-    }
-
-    fn check(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        now: TlsTime,
-    ) -> Result<(), PeerError> {
-        let ders: Vec<&[u8]> = std::iter::once(end_entity)
-            .chain(intermediates)
-            .map(|der| der.as_ref())
-            .collect();
+        let reject = |error: PeerError| {
+            let cause = TlsCertificateError::Other(OtherError(Arc::new(error)));
+            rustls::Error::InvalidCertificate(cause)
+        };
+        let ders: Vec<_> = std::iter::once(end_entity).chain(intermediates).collect();
         let now = UnixTime(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
-        let found = validate_peer_path(&self.trust_root, &ders, now)?;
-        match &self.expected {
-            Some(expected) if !expected.contains(&found) => Err(PeerError::UnexpectedName {
-                found,
-                expected: expected.clone(),
-            }),
-            _ => Ok(()),
+        let found = validate_peer_path(&self.trust_root, &ders, now).map_err(reject)?;
+        if let Some(expected) = &self.expected
+            && !expected.contains(&found)
+        {
+            let expected = expected.clone();
+            return Err(reject(PeerError::UnexpectedName { found, expected }));
         }
+        Ok(())
     }
 }
 
@@ -437,7 +406,7 @@ impl ServerCertVerifier for PathVerifier {
         Ok(ServerCertVerified::assertion())
     }
 
-    impl_handshake_signature_checks!(algorithms);
+    impl_handshake_signature_checks!();
 }
 
 impl ClientCertVerifier for PathVerifier {
@@ -455,5 +424,5 @@ impl ClientCertVerifier for PathVerifier {
         Ok(ClientCertVerified::assertion())
     }
 
-    impl_handshake_signature_checks!(algorithms);
+    impl_handshake_signature_checks!();
 }

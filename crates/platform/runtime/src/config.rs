@@ -262,10 +262,7 @@ impl DecodeSummary {
     pub fn describe(&self) -> String {
         let mut text = String::new();
         for Setting { key, value, origin } in &self.settings {
-            let source = match origin {
-                Some(origin) => origin.to_string(),
-                None => "default".to_owned(),
-            };
+            let source = origin.as_ref().map_or("default".into(), Origin::to_string);
             text.push_str(&format!("{key} = {value}  # {source}\n"));
         }
         text

@@ -41,5 +41,5 @@ pub use clock::{Clock, ManualClock};
 pub use config::Secret;
 pub use entropy::Entropy;
 pub use metrics::Metrics;
-pub use tasks::{Shutdown, Tasks};
+pub use tasks::{Shutdown, ShutdownReason, Tasks};
 pub use traces::Traces;

@@ -23,9 +23,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::future::Future;
-use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::Router;
@@ -33,12 +31,12 @@ use axum::extract::{DefaultBodyLimit, RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::listener::{BindError, Listener};
-use crate::tasks::lock;
+use crate::tasks::{error_chain, lock};
 use crate::telemetry::LogControl;
 use crate::{Clock, Metrics, Tasks, go_json};
 
@@ -49,7 +47,21 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// `/logspec`.
 pub const MAX_BODY_BYTES: usize = 16 * 1024;
 
-type CheckFuture = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
+/// The reason why a health check failed. The operations endpoint reports it with its causes.
+pub type CheckError = Box<dyn std::error::Error + Send + Sync>;
+
+/// The outcome of one health check.
+pub type CheckResult = Result<(), CheckError>;
+
+/// Returns `OK` for a health check that passed, or else its error with all causes.
+pub fn describe_check(outcome: &CheckResult) -> String {
+    match outcome {
+        Ok(()) => "OK".to_owned(),
+        Err(error) => error_chain(&**error),
+    }
+}
+
+type CheckFuture = BoxFuture<'static, CheckResult>;
 type HealthCheck = Arc<dyn Fn() -> CheckFuture + Send + Sync>;
 
 /// The set of health checks of a process. Cheap to clone.
@@ -64,12 +76,12 @@ impl Health {
         Self::default()
     }
 
-    /// Adds or replaces the health check of `component`. A failing check returns its reason, which
-    /// must not contain secrets because the endpoint shows it to any client.
+    /// Adds or replaces the health check of `component`. The error of a failing check and its
+    /// causes must not contain secrets, because the endpoint shows them to any client.
     pub fn register<F, A>(&self, component: impl Into<String>, check: F)
     where
         F: Fn() -> A + Send + Sync + 'static,
-        A: Future<Output = Result<(), String>> + Send + 'static,
+        A: Future<Output = CheckResult> + Send + 'static,
     {
         let check: HealthCheck = Arc::new(move || -> CheckFuture { Box::pin(check()) });
         lock(&self.checks).insert(component.into(), check);
@@ -83,18 +95,18 @@ impl Health {
 
     /// Runs all health checks concurrently, for at most five seconds, and returns each component's
     /// result. A panic in a check aborts the request but not the process.
-    pub async fn run(&self) -> BTreeMap<String, Result<(), String>> {
+    pub async fn run(&self) -> BTreeMap<String, CheckResult> {
         self.run_with_timeout(CHECK_TIMEOUT).await
     }
 
-    async fn run_with_timeout(&self, timeout: Duration) -> BTreeMap<String, Result<(), String>> {
+    async fn run_with_timeout(&self, timeout: Duration) -> BTreeMap<String, CheckResult> {
         let checks = lock(&self.checks).clone();
         // The checks run concurrently with a shared deadline, so a slow check cannot make the
         // others time out.
         let deadline = tokio::time::Instant::now() + timeout;
         let outcomes = checks.into_iter().map(|(name, check)| async move {
             let outcome = tokio::time::timeout_at(deadline, check()).await;
-            let timed_out = |_| Err(format!("no response within {timeout:?}"));
+            let timed_out = |_| Err(CheckError::from(format!("no response within {timeout:?}")));
             (name, outcome.unwrap_or_else(timed_out))
         });
         join_all(outcomes).await.into_iter().collect()
@@ -153,7 +165,7 @@ type Reporter = Arc<dyn Fn() -> ReadinessReport + Send + Sync>;
 /// status `starting`.
 #[derive(Clone)]
 pub struct Readiness {
-    reporter: Arc<RwLock<Reporter>>,
+    reporter: Arc<Mutex<Reporter>>,
 }
 
 impl Readiness {
@@ -161,7 +173,7 @@ impl Readiness {
     pub fn new() -> Self {
         let starting: Reporter = Arc::new(|| ReadinessReport::new(false, "starting"));
         Self {
-            reporter: Arc::new(RwLock::new(starting)),
+            reporter: Arc::new(Mutex::new(starting)),
         }
     }
 
@@ -173,19 +185,12 @@ impl Readiness {
     /// Sets a function that computes the readiness report for each request, for details that change
     /// over time. The function must not block.
     pub fn set_reporter(&self, reporter: impl Fn() -> ReadinessReport + Send + Sync + 'static) {
-        *self
-            .reporter
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = Arc::new(reporter);
+        *lock(&self.reporter) = Arc::new(reporter);
     }
 
     /// Returns the current readiness report.
     pub fn report(&self) -> ReadinessReport {
-        let reporter = self
-            .reporter
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let reporter = lock(&self.reporter).clone();
         reporter()
     }
 }
@@ -274,10 +279,8 @@ impl Operations {
         }
         let outcomes = self.health.run().await.into_iter();
         let failed_checks: Vec<Value> = outcomes
-            .filter(|(component, _)| !excluded.contains(&component.as_str()))
-            .filter_map(|(component, outcome)| {
-                Some(json!({"component": component, "reason": outcome.err()?}))
-            })
+            .filter(|(name, outcome)| outcome.is_err() && !excluded.contains(&name.as_str()))
+            .map(|(name, outcome)| json!({"component": name, "reason": describe_check(&outcome)}))
             .collect();
         let (code, status) = availability(failed_checks.is_empty());
         let body = Body {
@@ -330,9 +333,9 @@ async fn healthz(State(operations): Shared, RawQuery(query): RawQuery) -> Respon
 async fn healthz_detailed(State(operations): Shared) -> Response {
     let outcomes = operations.health.run().await;
     let (code, status) = availability(outcomes.values().all(Result::is_ok));
-    let checks: BTreeMap<&String, &str> = outcomes
+    let checks: BTreeMap<&String, String> = outcomes
         .iter()
-        .map(|(name, outcome)| (name, outcome.as_ref().err().map_or("OK", String::as_str)))
+        .map(|(name, outcome)| (name, describe_check(outcome)))
         .collect();
     let body = json!({
         "status": status,

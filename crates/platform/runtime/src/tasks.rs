@@ -13,7 +13,7 @@
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::task::Context;
@@ -43,13 +43,63 @@ pub struct Shutdown {
 
 struct ShutdownInner {
     token: CancellationToken,
-    reason: OnceLock<ShutdownReason>,
+    request: OnceLock<ShutdownRequest>,
     parent: Option<Shutdown>,
 }
 
-/// The reason for a shutdown request.
-struct ShutdownReason {
-    text: String,
+/// The reason why the shutdown of a process or task group was requested.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ShutdownReason {
+    /// The process received SIGTERM or SIGINT.
+    Signal,
+    /// An operator requested an immediate shutdown of the node over RPC.
+    Operator,
+    /// An operator requested a draining shutdown of the node, and all flows have since finished.
+    OperatorAfterDrain,
+    /// The description of any other reason for a shutdown, such as a failed task.
+    Other(String),
+}
+
+impl ShutdownReason {
+    /// Returns whether a signal or an operator requested the shutdown, so that it is not a failure.
+    pub fn is_clean(&self) -> bool {
+        !matches!(self, Self::Other(_))
+    }
+}
+
+impl fmt::Display for ShutdownReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Signal => "received a termination signal",
+            Self::Operator => "an operator requested shutdown",
+            Self::OperatorAfterDrain => {
+                "an operator requested shutdown, and all flows have finished"
+            }
+            Self::Other(text) => text.as_str(),
+        })
+    }
+}
+
+impl Default for ShutdownReason {
+    fn default() -> Self {
+        Self::Other(String::new())
+    }
+}
+
+impl From<String> for ShutdownReason {
+    fn from(text: String) -> Self {
+        Self::Other(text)
+    }
+}
+
+impl From<&str> for ShutdownReason {
+    fn from(text: &str) -> Self {
+        Self::Other(text.to_owned())
+    }
+}
+
+struct ShutdownRequest {
+    reason: ShutdownReason,
     /// The error that caused the shutdown, if it was requested with [`Shutdown::fail`].
     failure: Option<Arc<dyn Any + Send + Sync>>,
 }
@@ -69,7 +119,7 @@ impl Shutdown {
     fn with_token(token: CancellationToken, parent: Option<Shutdown>) -> Self {
         let inner = Arc::new(ShutdownInner {
             token,
-            reason: OnceLock::new(),
+            request: OnceLock::new(),
             parent,
         });
         Self { inner }
@@ -77,9 +127,9 @@ impl Shutdown {
 
     /// Requests shutdown on this signal and all child signals created from it. Only the first
     /// reason is kept.
-    pub fn request(&self, reason: impl Into<String>) {
-        self.request_with_reason(ShutdownReason {
-            text: reason.into(),
+    pub fn request(&self, reason: impl Into<ShutdownReason>) {
+        self.trigger(ShutdownRequest {
+            reason: reason.into(),
             failure: None,
         });
     }
@@ -87,16 +137,16 @@ impl Shutdown {
     /// Requests shutdown because of an error. The error can later be retrieved with
     /// [`Shutdown::failure`].
     pub fn fail<E: std::error::Error + Send + Sync + 'static>(&self, failure: Arc<E>) {
-        self.request_with_reason(ShutdownReason {
-            text: error_chain(&*failure),
+        self.trigger(ShutdownRequest {
+            reason: ShutdownReason::Other(error_chain(&*failure)),
             failure: Some(failure),
         });
     }
 
-    fn request_with_reason(&self, reason: ShutdownReason) {
+    fn trigger(&self, request: ShutdownRequest) {
         // Store the reason before cancelling, because a woken task may read it immediately.
         if !self.is_requested() {
-            let _ = self.inner.reason.set(reason);
+            let _ = self.inner.request.set(request);
         }
         self.inner.token.cancel();
     }
@@ -108,22 +158,22 @@ impl Shutdown {
 
     /// Returns the reason for the shutdown, taken from this signal or its nearest ancestor that has
     /// one. Returns `None` if shutdown has not been requested.
-    pub fn reason(&self) -> Option<String> {
-        Some(self.nearest_reason()?.text.clone())
+    pub fn reason(&self) -> Option<ShutdownReason> {
+        Some(self.nearest_request()?.reason.clone())
     }
 
     /// Returns the error that caused the shutdown, if there is one and it has the type `E`.
     pub fn failure<E: Send + Sync + 'static>(&self) -> Option<Arc<E>> {
-        let failure = self.nearest_reason()?.failure.clone()?;
+        let failure = self.nearest_request()?.failure.clone()?;
         failure.downcast().ok()
     }
 
-    fn nearest_reason(&self) -> Option<&ShutdownReason> {
+    fn nearest_request(&self) -> Option<&ShutdownRequest> {
         if !self.is_requested() {
             return None;
         }
         self.ancestors()
-            .find_map(|signal| signal.inner.reason.get())
+            .find_map(|signal| signal.inner.request.get())
     }
 
     /// Iterates over this shutdown signal, its parent, and so on up to the root signal.
@@ -366,9 +416,8 @@ impl Tasks {
             let _ = tokio::time::timeout(ABORT_TIMEOUT, drain(self.inner.clone())).await;
         }
         self.inner.for_each_group(&mut |inner| {
-            report
-                .failures
-                .extend(lock(&inner.registry).failures.iter().cloned())
+            let registry = lock(&inner.registry);
+            report.failures.extend_from_slice(&registry.failures);
         });
         report.aborted.sort();
         report.failures.truncate(MAX_RECORDED_FAILURES);
@@ -413,16 +462,14 @@ impl Tasks {
         set.spawn(async move {
             let guard = guard;
             let outcome = match AssertUnwindSafe(Box::pin(future)).catch_unwind().await {
-                Ok(output) => output
-                    .into_error_message()
-                    .map(|failure| format!("failed: {failure}")),
+                Ok(output) => match output.into_error_message() {
+                    Some(failure) => Some(format!("failed: {failure}")),
+                    None if essential && !shutdown.is_requested() => {
+                        Some("exited unexpectedly".to_owned())
+                    }
+                    None => None,
+                },
                 Err(payload) => Some(format!("panicked: {}", panic_text(payload.as_ref()))),
-            };
-            let outcome = match outcome {
-                None if essential && !shutdown.is_requested() => {
-                    Some("exited unexpectedly".to_owned())
-                }
-                outcome => outcome,
             };
             if let Some(outcome) = outcome {
                 let failure = TaskFailure {
@@ -614,8 +661,8 @@ mod tests {
         child.spawn_essential("listener", async {});
         root.shutdown().requested().await;
         assert_eq!(
-            root.shutdown().reason().as_deref(),
-            Some("task `messaging/listener` exited unexpectedly")
+            root.shutdown().reason(),
+            Some("task `messaging/listener` exited unexpectedly".into())
         );
         assert!(child.shutdown().is_requested());
         // Exiting after shutdown was requested is not a failure.
@@ -635,7 +682,7 @@ mod tests {
         };
         child.root().fail(failure("ended early"));
         child.fail(failure("came late"));
-        assert_eq!(child.reason().as_deref(), Some("task `flows` ended early"));
+        assert_eq!(child.reason(), Some("task `flows` ended early".into()));
         assert_eq!(child.failure::<TaskFailure>(), Some(failure("ended early")));
         assert!(child.failure::<std::io::Error>().is_none());
         let requested_shutdown = Shutdown::new();

@@ -21,7 +21,7 @@ mod spec;
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tracing::level_filters::LevelFilter;
 use tracing::{Dispatch, Event, Subscriber};
@@ -30,6 +30,7 @@ use tracing_subscriber::{Layer, Registry, reload};
 
 use crate::Metrics;
 use crate::metrics::families::IntCounterVec;
+use crate::tasks::lock;
 use filter::LevelFilterLayer;
 
 pub use fabric::{FabricFormat, FormatError};
@@ -110,12 +111,14 @@ impl FileOptions {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The log file cannot be opened.
-    #[error("cannot open the log file {}; check that its directory exists and is writable", path.display())]
+    #[error(
+        "cannot open the log file {}; check that its directory exists and is writable",
+        path.display()
+    )]
     File {
         /// The path of the log file.
         path: PathBuf,
         /// The I/O error from opening the log file.
-        #[source]
         source: io::Error,
     },
     /// Logging has already been initialised in this process.
@@ -126,11 +129,7 @@ pub enum Error {
 /// A handle for reading and changing log levels at run time. Cheap to clone.
 #[derive(Clone)]
 pub struct LogControl {
-    inner: Arc<LogControlInner>,
-}
-
-struct LogControlInner {
-    spec: Mutex<LogSpec>,
+    spec: Arc<Mutex<LogSpec>>,
     filter: Option<reload::Handle<LevelFilterLayer, Registry>>,
 }
 
@@ -138,30 +137,20 @@ impl LogControl {
     /// Creates a handle that is not attached to any logger, for tests.
     pub fn detached() -> Self {
         Self {
-            inner: Arc::new(LogControlInner {
-                spec: Mutex::new(LogSpec::default()),
-                filter: None,
-            }),
+            spec: Arc::default(),
+            filter: None,
         }
     }
 
     /// Returns the log levels currently in effect, as a logging specification.
     pub fn spec(&self) -> LogSpec {
-        self.inner
-            .spec
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        lock(&self.spec).clone()
     }
 
     /// Replaces the log levels with those in `spec`. The change applies immediately to all loggers.
     pub fn set(&self, spec: LogSpec) {
-        let mut current = self
-            .inner
-            .spec
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        if let Some(filter) = &self.inner.filter {
+        let mut current = lock(&self.spec);
+        if let Some(filter) = &self.filter {
             // Reloading fails only if the subscriber has been dropped, in which case the levels no
             // longer matter.
             let _ = filter.reload(spec.levels());
@@ -172,13 +161,11 @@ impl LogControl {
     /// Returns the logger names in the current log level specification that may be misspelt: their
     /// part before the first dot matches no component that has tried to log so far.
     pub fn unmatched_loggers(&self) -> Vec<String> {
-        let filter = self.inner.filter.as_ref();
-        let unmatched_loggers = filter.and_then(|filter| {
-            filter
-                .with_current(LevelFilterLayer::unmatched_loggers)
-                .ok()
-        });
-        unmatched_loggers.unwrap_or_default()
+        let Some(filter) = &self.filter else {
+            return Vec::new();
+        };
+        let loggers = filter.with_current(LevelFilterLayer::unmatched_loggers);
+        loggers.unwrap_or_default()
     }
 }
 
@@ -232,16 +219,11 @@ pub fn build(options: &Options) -> Result<(Dispatch, LogControl), Error> {
         .with(counter_layer)
         .with(console)
         .with(file);
-    let control = LogControlInner {
-        spec: Mutex::new(options.spec.clone()),
+    let control = LogControl {
+        spec: Arc::new(Mutex::new(options.spec.clone())),
         filter: Some(handle),
     };
-    Ok((
-        Dispatch::new(subscriber),
-        LogControl {
-            inner: Arc::new(control),
-        },
-    ))
+    Ok((Dispatch::new(subscriber), control))
 }
 
 fn layer<S, W>(writer: W, layout: &Layout) -> Box<dyn Layer<S> + Send + Sync>
@@ -308,6 +290,14 @@ impl<S: Subscriber> Layer<S> for EntryCounterLayer {
 mod tests {
     use super::*;
 
+    fn file_options(path: &std::path::Path) -> Options {
+        Options {
+            console: None,
+            file: Some(FileOptions::new(path)),
+            ..Options::default()
+        }
+    }
+
     fn lines(path: &std::path::Path) -> Vec<String> {
         std::fs::read_to_string(path)
             .unwrap()
@@ -320,14 +310,12 @@ mod tests {
     fn corda_layout_escapes_control_characters() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("logs/node-host.log");
-        let options = Options {
-            console: None,
-            file: Some(FileOptions::new(&path)),
-            ..Options::default()
-        };
-        let (dispatch, _) = build(&options).unwrap();
+        let (dispatch, _) = build(&file_options(&path)).unwrap();
         tracing::dispatcher::with_default(&dispatch, || {
-            tracing::info!(target: "quorate_messaging::bridge", peer = "O=B\n[ERROR] forged", tries = 3, "Bridge\rup");
+            tracing::info!(
+                target: "quorate_messaging::bridge",
+                peer = "O=B\n[ERROR] forged", tries = 3, "Bridge\rup"
+            );
             let span = tracing::info_span!("flow", id = 7);
             span.in_scope(|| tracing::warn!(target: "other", "within"));
         });
@@ -392,12 +380,7 @@ mod tests {
     fn levels_change_at_run_time() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("node.log");
-        let options = Options {
-            console: None,
-            file: Some(FileOptions::new(&path)),
-            ..Options::default()
-        };
-        let (dispatch, control) = build(&options).unwrap();
+        let (dispatch, control) = build(&file_options(&path)).unwrap();
         let log_both = || {
             tracing::debug!(target: "quorate_node::flows", "a");
             tracing::debug!(target: "quorate_messaging", "b");
@@ -435,10 +418,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("node.log");
         let options = Options {
-            console: None,
-            file: Some(FileOptions::new(&path)),
             layout: Layout::Json,
-            ..Options::default()
+            ..file_options(&path)
         };
         let (dispatch, _) = build(&options).unwrap();
         tracing::dispatcher::with_default(&dispatch, || tracing::info!(n = 1, "hello"));
@@ -460,7 +441,10 @@ mod tests {
         };
         let (dispatch, _) = build(&options).unwrap();
         tracing::dispatcher::with_default(&dispatch, || {
-            tracing::info!(target: "orderer.consensus.etcdraft", snapshot = "a b", node = 2, channel = "c1", "Raft leader changed: 0 -> 1");
+            tracing::info!(
+                target: "orderer.consensus.etcdraft",
+                snapshot = "a b", node = 2, channel = "c1", "Raft leader changed: 0 -> 1"
+            );
             tracing::debug!(target: "orderer.consensus.etcdraft.sub", "shown");
             tracing::debug!(target: "orderer.consensus.etcdraftx", "not shown");
             tracing::debug!(target: "exact", "shown");

@@ -85,11 +85,8 @@ impl HeldSessions {
     pub(super) fn oldest_per_peer(&self) -> impl Iterator<Item = (&X500Name, u64, &str)> {
         self.peers.iter().filter_map(|(peer, held)| {
             let (arrival, deliveries) = held.first_key_value()?;
-            Some((
-                peer,
-                *arrival,
-                deliveries.front()?.initiating_flow.as_deref()?,
-            ))
+            let class = deliveries.front()?.initiating_flow.as_deref()?;
+            Some((peer, *arrival, class))
         })
     }
 

@@ -173,11 +173,8 @@ impl Machine {
 
     /// Returns the time at which the next [`Event::Tick`] is due.
     pub fn next_wakeup(&self) -> Option<Timestamp> {
-        let (at, _) = self
-            .flows
-            .next_timer()
-            .filter(|_| !self.env.replaying_inbox)?;
-        Some(at)
+        let (at, _) = self.flows.next_timer()?;
+        (!self.env.replaying_inbox).then_some(at)
     }
 
     /// Returns the number of unfinished flows.
@@ -299,21 +296,15 @@ impl Machine {
     }
 
     fn on_restore(&mut self, checkpoint: Checkpoint, seed: [u8; 32]) {
-        let flow = checkpoint.flow;
-        if self.flows.consume_tombstone(flow)
-            || self
-                .flows
-                .update(flow, |instance| instance.accept_reload(&checkpoint))
-                == Some(false)
+        let (flow, flows, env) = (checkpoint.flow, &mut self.flows, &mut self.env);
+        if flows.consume_tombstone(flow)
+            || flows.update(flow, |instance| instance.accept_reload(&checkpoint)) == Some(false)
         {
             return;
         }
-        let mut previous = self.flows.remove(flow);
-        let unrouted = previous
-            .as_mut()
-            .map(|previous| previous.unroute(&mut self.env));
-        let instance = FlowInstance::restore(checkpoint, seed, previous, &mut self.env);
-        self.flows.insert(flow, instance);
+        let mut previous = flows.remove(flow);
+        let unrouted = previous.as_mut().map(|previous| previous.unroute(env));
+        flows.insert(flow, FlowInstance::restore(checkpoint, seed, previous, env));
         self.reroute(unrouted.unwrap_or_default());
     }
 

@@ -65,21 +65,17 @@ impl Machine {
                 .update(flow, |instance| instance.deliver(delivery, &mut self.env));
             return;
         }
-        if delivery.from_initiator {
-            if self.held.contains(&delivery) {
-                let limit = self.env.limits.messages_per_session;
-                if let EnqueueResult::Rejected(inbox) = self.held.append(delivery, limit) {
-                    self.env.discard(inbox);
-                }
-                return;
+        if delivery.from_initiator && self.held.contains(&delivery) {
+            let limit = self.env.limits.messages_per_session;
+            if let EnqueueResult::Rejected(inbox) = self.held.append(delivery, limit) {
+                self.env.discard(inbox);
             }
-            if delivery.initiating_flow.is_some() {
-                self.on_initiate(delivery);
-                return;
-            }
+        } else if delivery.from_initiator && delivery.initiating_flow.is_some() {
+            self.on_initiate(delivery);
+        } else {
+            // The session's flow has finished or never existed.
+            self.env.discard(delivery.message.inbox);
         }
-        // The session's flow has finished or never existed.
-        self.env.discard(delivery.message.inbox);
     }
 
     /// Returns the responder for the message's session if that flow's checkpoint is unreadable. The
@@ -97,13 +93,8 @@ impl Machine {
     fn on_initiate(&mut self, mut delivery: Delivery) {
         let class = delivery.initiating_flow.as_deref().unwrap_or_default();
         let flow = FlowId::for_responder(&delivery.sender, delivery.session);
-        if self
-            .env
-            .network
-            .local_identity(&delivery.recipient)
-            .is_none()
-            || self.flows.get(flow).is_some()
-        {
+        let recipient = self.env.network.local_identity(&delivery.recipient);
+        if recipient.is_none() || self.flows.get(flow).is_some() {
             self.env.discard(delivery.message.inbox);
         } else if !self.env.registry.has_responder(class) {
             // Reject immediately instead of waiting for the application to be installed, because
@@ -154,12 +145,8 @@ impl Machine {
     /// Starts the responder flow for a new session.
     fn start_responder(&mut self, flow: FlowId, delivery: Delivery) {
         let (peer, id) = (delivery.sender, delivery.session);
-        let me = self
-            .env
-            .network
-            .local_identity(&delivery.recipient)
-            .cloned();
-        let (Some(class), Some(me)) = (delivery.initiating_flow, me) else {
+        let me = self.env.network.local_identity(&delivery.recipient);
+        let (Some(class), Some(me)) = (delivery.initiating_flow, me.cloned()) else {
             return;
         };
         let trace = delivery

@@ -27,10 +27,8 @@ pub(super) enum Category {
 
 impl Category {
     fn of(instance: &FlowInstance) -> Self {
-        match (
-            instance.is_responder(),
-            standard::is_system(instance.class()),
-        ) {
+        let is_system = standard::is_system(instance.class());
+        match (instance.is_responder(), is_system) {
             (false, false) => Self::Started,
             (false, true) => Self::SystemStarted,
             (true, false) => Self::Responder,

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_ledger::{Attachment, AttachmentId, SignedTransaction, TxId};
+use quorate_ledger::{Attachment, AttachmentId, SignedTransaction, TxId, canonical};
 
 use crate::commit::{Finality, StatesToRecord};
 use crate::context::{Context, Session};
@@ -251,11 +251,9 @@ async fn fetch_attachments(
     if attachments.is_empty() {
         return Ok(());
     }
-    let missing = ctx
-        .missing_attachments(attachments.into_iter().collect())
-        .await?;
+    let ids = attachments.into_iter().collect();
     let mut bytes = 0;
-    for id in missing {
+    for id in ctx.missing_attachments(ids).await? {
         send_message(session, &ExchangeMessage::RequestAttachment(id)).await?;
         let ExchangeMessage::DeliverAttachment(data) = receive_message(session).await? else {
             return Err(session.malformed("an attachment", WRONG_TYPE));
@@ -307,11 +305,7 @@ fn attachments_of(transaction: &SignedTransaction) -> BTreeSet<AttachmentId> {
 }
 
 async fn send_message(session: &Session, message: &ExchangeMessage) -> Result<(), FlowError> {
-    let bytes = borsh::to_vec(message).map_err(|e| {
-        let peer = session.counterparty();
-        FlowError::internal(format!("cannot serialise a message to {peer}: {e}"))
-    })?;
-    session.send_bytes(bytes).await
+    session.send_bytes(canonical::encode(message)).await
 }
 
 async fn receive_message(session: &Session) -> Result<ExchangeMessage, FlowError> {

@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 
 use quorate_identity::{PublicKey, X500Name};
-use quorate_ledger::{NotaryError, SignedTransaction, TransactionSignature, TxId};
+use quorate_ledger::{NotaryError, SignedTransaction, TransactionSignature, TxId, canonical};
 
 use crate::commit::{Finality, StatesToRecord};
 use crate::context::{Context, Session};
@@ -142,8 +142,7 @@ async fn record_final(ctx: &Context, transaction: &SignedTransaction) -> Result<
 /// are ignored, because a failed peer cannot undo finality and must not prevent the other peers
 /// from being notified.
 async fn send_notary_signatures(session: &Session, signatures: &[TransactionSignature]) {
-    let bytes = borsh::to_vec(signatures).expect("writing to memory cannot fail");
-    let _ = session.send_bytes(bytes).await;
+    let _ = session.send_bytes(canonical::encode(signatures)).await;
 }
 
 /// Sends a transaction that is final without notarisation to all peers. A rejection by one peer
@@ -277,11 +276,8 @@ where
                 .await?;
         }
         // The initiator's final message carries the reason for the abort.
-        let error = match session.receive_bytes().await {
-            Err(reason) => reason,
-            Ok(_) => session.malformed("the reason for the abort", "received another payload"),
-        };
-        return Err(error);
+        session.receive_bytes().await?;
+        return Err(session.malformed("the reason for the abort", "received another payload"));
     }
     let signatures: Vec<TransactionSignature> = borsh::from_slice(&bytes)
         .map_err(|error| invalid_signatures_error(session, &transaction, error))?;
@@ -301,11 +297,9 @@ fn invalid_signatures_error(
     transaction: &SignedTransaction,
     error: impl std::fmt::Display,
 ) -> FlowError {
+    let (peer, id) = (session.counterparty(), transaction.id());
     FlowError::NeedsOperator(format!(
-        "{} sent invalid signatures for transaction {} ({error}); the transaction may be \
-         notarised, so request it from {} before killing this flow",
-        session.counterparty(),
-        transaction.id(),
-        session.counterparty(),
+        "{peer} sent invalid signatures for transaction {id} ({error}); the transaction may be \
+         notarised, so request it from {peer} before killing this flow"
     ))
 }

@@ -66,20 +66,12 @@ async fn request_until_decided(
         .cloned()
         .ok_or_else(|| FlowError::failed(format!("transaction {id} does not specify a notary")))?;
     let validating = is_validating(ctx, &notary).await?;
-    let request_signature = ctx
-        .sign_notarisation(NotarisationRequest::for_transaction(wire))
-        .await?;
+    let request = NotarisationRequest::for_transaction(wire);
+    let signature = ctx.sign_notarisation(request).await?;
     let mut attempt = 0;
     let mut earlier: Vec<Session> = Vec::new();
     loop {
-        let session = send_request(
-            ctx,
-            transaction,
-            &request_signature,
-            &notary.name,
-            validating,
-        )
-        .await?;
+        let session = send_request(ctx, transaction, &signature, &notary.name, validating).await?;
         let session = match timeout {
             Some(timeout) => session.with_timeout(timeout),
             None => {
@@ -141,29 +133,26 @@ pub(super) async fn send_request(
     to: &X500Name,
     validating: bool,
 ) -> Result<Session, FlowError> {
-    let payload = if validating {
-        NotarisationPayload::Full {
-            tx: transaction.clone(),
-            dependencies: Vec::new(),
-        }
+    let (flow, payload) = if validating {
+        let (tx, dependencies) = (transaction.clone(), Vec::new());
+        (
+            VALIDATING_NOTARISE,
+            NotarisationPayload::Full { tx, dependencies },
+        )
     } else {
-        NotarisationPayload::filtered(transaction.wire()).map_err(|error| {
+        let tear_off = NotarisationPayload::filtered(transaction.wire()).map_err(|error| {
             FlowError::failed(format!(
                 "cannot build the tear-off of transaction {}: {error}",
                 transaction.id()
             ))
-        })?
+        })?;
+        (NOTARISE, tear_off)
     };
     let message = NotarisationMessage {
         payload,
         request_signature: signature.clone(),
     };
-    let name = if validating {
-        VALIDATING_NOTARISE
-    } else {
-        NOTARISE
-    };
-    let session = ctx.session_for(to, name).await?;
+    let session = ctx.session_for(to, flow).await?;
     session.send_bytes(message.encode()).await?;
     Ok(session)
 }
@@ -227,11 +216,9 @@ impl Responder for ValidatingNotarise {
         // Do not fetch or store the backchain of a transaction that names a different notary.
         let me = ctx.me();
         let notary = transaction.wire().notary();
-        let is_validating_notary = ctx
-            .notaries()
-            .await?
-            .into_iter()
-            .any(|known| Some(&known.identity) == notary && known.validating);
+        let mut notaries = ctx.notaries().await?.into_iter();
+        let is_validating_notary =
+            notaries.any(|known| Some(&known.identity) == notary && known.validating);
         // The request may be addressed to the notary service or to one of the nodes that provide
         // it.
         let is_own_notary = match notary {
@@ -241,19 +228,14 @@ impl Responder for ValidatingNotarise {
             _ => false,
         };
         if !is_own_notary {
-            let detail = format!(
-                "{} is not the validating notary of this transaction",
-                me.name
-            );
+            let name = &me.name;
+            let detail = format!("{name} is not the validating notary of this transaction");
             return Err(session.malformed("a notarisation request", detail));
         }
         let dependencies = resolve_backchain(&ctx, &session, &transaction).await?;
+        let policy = SignaturePolicy::AllButNotary;
         let verification = ctx
-            .verify_with(
-                &transaction,
-                dependencies.clone(),
-                SignaturePolicy::AllButNotary,
-            )
+            .verify_with(&transaction, dependencies.clone(), policy)
             .await;
         accept(&session).await?;
         let response = match verification {

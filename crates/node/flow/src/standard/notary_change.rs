@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use quorate_identity::{PublicKey, X500Name};
-use quorate_ledger::{SignedTransaction, StateRef, TxId, notary_change};
+use quorate_ledger::vault::Criteria;
+use quorate_ledger::{SignedTransaction, StateRef, TransactionState, TxId, notary_change};
 use serde::{Deserialize, Serialize};
 
 use crate::commit::StatesToRecord;
@@ -12,7 +13,6 @@ use crate::error::FlowError;
 use crate::journal::LockTarget;
 use crate::standard::finality::{finalise, receive_finality};
 use crate::standard::signatures::{add_signatures, collect_signatures, sign_transaction};
-use quorate_ledger::vault::Criteria;
 
 /// Maximum number of states in one notary change.
 const MAX_STATES: usize = 500;
@@ -90,22 +90,17 @@ impl Responder for ChangeNotaryResponder {
             // state.
             let mut states = wire.outputs().iter();
             if !states.all(|state| state.participants.contains(&initiator)) {
-                return Err(FlowError::failed(
-                    "only a participant of a state can request a notary change",
-                ));
+                let reason = "only a participant of a state can request a notary change";
+                return Err(FlowError::failed(reason));
             }
-            let has_known_notary = |state: &quorate_ledger::TransactionState| {
-                notaries
-                    .iter()
-                    .any(|notary| notary.identity == state.notary)
+            let has_known_notary = |state: &TransactionState| {
+                notaries.iter().any(|known| known.identity == state.notary)
             };
-            if wire.outputs().iter().all(has_known_notary) {
-                Ok(())
-            } else {
-                Err(FlowError::failed(
-                    "the new notary is not in this node's network parameters",
-                ))
+            if !wire.outputs().iter().all(has_known_notary) {
+                let reason = "the new notary is not in this node's network parameters";
+                return Err(FlowError::failed(reason));
             }
+            Ok(())
         })
         .await?;
         let id = Some(transaction.id());

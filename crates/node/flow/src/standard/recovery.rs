@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_identity::{KeyPair, SecureHash, X500Name};
+use quorate_identity::{KeyPair, Party, SecureHash, X500Name};
 use quorate_ledger::{
     Command, Contract, ContractRef, ContractViolation, LedgerTransaction, NotaryError,
     SignedTransaction, TimeWindow, TransactionBuilder, TransactionState, TxId, sign_transaction,
@@ -71,7 +71,7 @@ impl Contract for ProbeContract {
 pub(super) async fn build_probe(
     ctx: &Context,
     builder: TransactionBuilder,
-    notary: &quorate_identity::Party,
+    notary: &Party,
 ) -> Result<SignedTransaction, FlowError> {
     let state = TransactionState {
         contract: ContractRef {
@@ -107,18 +107,14 @@ pub(super) async fn resolve_in_flight(
     transaction: &SignedTransaction,
     states: StatesToRecord,
 ) -> Result<(FinalityOutcome, Option<SignedTransaction>), FlowError> {
-    let (outcome, transaction) = match query_outcome(ctx, transaction).await? {
-        FinalityOutcome::Final if transaction.wire().needs_notary() => {
-            let signatures = notarise_within(ctx, transaction, NOTARY_TIMEOUT).await?;
-            (
-                FinalityOutcome::Final,
-                add_signatures(transaction, signatures)?,
-            )
-        }
-        other => (other, transaction.clone()),
-    };
+    let outcome = query_outcome(ctx, transaction).await?;
+    let mut transaction = transaction.clone();
     match outcome {
         FinalityOutcome::Final => {
+            if transaction.wire().needs_notary() {
+                let signatures = notarise_within(ctx, &transaction, NOTARY_TIMEOUT).await?;
+                transaction = add_signatures(&transaction, signatures)?;
+            }
             ctx.record(vec![transaction.clone()], states, Finality::Final)
                 .await?;
             Ok((outcome, Some(transaction)))
@@ -146,27 +142,20 @@ async fn query_outcome(
         // The notary cannot be probed for a transaction without inputs.
         return outcome_by_time_window(ctx, wire.time_window()).await;
     };
-    let builder = wire
-        .inputs()
-        .iter()
-        .fold(TransactionBuilder::new(notary.clone()), |builder, input| {
-            builder.add_reference(*input)
-        });
+    let mut builder = TransactionBuilder::new(notary.clone());
+    for input in wire.inputs() {
+        builder = builder.add_reference(*input);
+    }
     let probe_transaction = build_probe(ctx, builder, notary).await?;
     match notarise_within(ctx, &probe_transaction, NOTARY_TIMEOUT).await {
         Ok(_) => outcome_by_time_window(ctx, wire.time_window()).await,
         Err(FlowError::Notary {
             error: NotaryError::Conflict { consumed, .. },
             ..
-        }) => {
-            let consumed_by_this_transaction =
-                consumed.values().all(|by| by.tx == transaction.id());
-            Ok(if consumed_by_this_transaction {
-                FinalityOutcome::Final
-            } else {
-                FinalityOutcome::Void
-            })
-        }
+        }) => match consumed.values().all(|by| by.tx == transaction.id()) {
+            true => Ok(FinalityOutcome::Final),
+            false => Ok(FinalityOutcome::Void),
+        },
         Err(error) => Err(error),
     }
 }
@@ -177,12 +166,10 @@ async fn outcome_by_time_window(
 ) -> Result<FinalityOutcome, FlowError> {
     let until = window.and_then(|window| window.until());
     let now = ctx.now().await?;
-    let has_expired = until.is_some_and(|until| until + EXPIRY_GRACE_PERIOD < now);
-    Ok(if has_expired {
-        FinalityOutcome::Void
-    } else {
-        FinalityOutcome::InFlight
-    })
+    match until {
+        Some(until) if until + EXPIRY_GRACE_PERIOD < now => Ok(FinalityOutcome::Void),
+        _ => Ok(FinalityOutcome::InFlight),
+    }
 }
 
 /// A flow that finds and records whether transactions that are not final were notarised.
@@ -228,9 +215,7 @@ impl Flow for RecoverFinality {
         };
         let found = ctx.in_flight_transactions(self.transaction, before).await?;
         if let (Some(id), []) = (self.transaction, found.as_slice()) {
-            return Err(FlowError::unknown(format_args!(
-                "in-flight transaction {id}"
-            )));
+            return Err(FlowError::unknown(format!("in-flight transaction {id}")));
         }
         let mut recovered = Vec::with_capacity(found.len());
         // Skip notaries that have timed out, so that they do not delay the transactions of other
@@ -238,10 +223,8 @@ impl Flow for RecoverFinality {
         let mut unresponsive: BTreeMap<Option<X500Name>, String> = BTreeMap::new();
         for transaction in found {
             let id = transaction.id();
-            let notary = transaction
-                .wire()
-                .notary()
-                .map(|notary| notary.name.clone());
+            let notary = transaction.wire().notary();
+            let notary = notary.map(|notary| notary.name.clone());
             if let Some(error) = unresponsive.get(&notary) {
                 recovered.push(RecoveryResult {
                     transaction: id,

@@ -1,9 +1,6 @@
 //! Collects the signatures of several parties on one transaction.
 
-use std::collections::BTreeSet;
-
-use quorate_identity::PublicKey;
-use quorate_ledger::{SignedTransaction, TransactionSignature};
+use quorate_ledger::{SignedTransaction, TransactionSignature, canonical};
 
 use crate::commit::{Finality, StatesToRecord};
 use crate::context::{Context, Session};
@@ -34,14 +31,10 @@ pub async fn collect_signatures(
         let bytes = session.receive_bytes().await?;
         let signatures: Vec<TransactionSignature> =
             borsh::from_slice(&bytes).map_err(|error| session.malformed("signatures", error))?;
-        if signatures.len() > MAX_SIGNATURES {
-            return Err(session.malformed(
-                "signatures",
-                format!(
-                    "received {} signatures, which is too many",
-                    signatures.len()
-                ),
-            ));
+        let count = signatures.len();
+        if count > MAX_SIGNATURES {
+            let reason = format!("received {count} signatures, which is too many");
+            return Err(session.malformed("signatures", reason));
         }
         for signature in &signatures {
             signature
@@ -84,22 +77,15 @@ where
     .await?;
     let transaction = received.transaction;
     let me = ctx.me();
-    let required: BTreeSet<PublicKey> = transaction.required_signers();
     let initiator = ctx.party(session.counterparty()).await?;
-    if transaction
-        .missing_signers()
-        .contains(&initiator.owning_key)
-    {
-        return Err(session.malformed(
-            "a transaction to sign",
-            "the sender has not signed the transaction",
-        ));
+    let missing = transaction.missing_signers();
+    if missing.contains(&initiator.owning_key) {
+        let reason = "the sender has not signed the transaction";
+        return Err(session.malformed("a transaction to sign", reason));
     }
-    if !required.contains(&me.owning_key) {
-        return Err(session.malformed(
-            "a transaction to sign",
-            "the transaction does not require this node's signature",
-        ));
+    if !transaction.required_signers().contains(&me.owning_key) {
+        let reason = "the transaction does not require this node's signature";
+        return Err(session.malformed("a transaction to sign", reason));
     }
     check(transaction.clone()).await?;
     ctx.record(received.dependencies, StatesToRecord::None, Finality::Final)
@@ -113,8 +99,7 @@ where
     } else {
         ctx.sign(transaction.id(), vec![me.owning_key]).await?
     };
-    let bytes = borsh::to_vec(&signatures).expect("writing to memory cannot fail");
-    session.send_bytes(bytes).await?;
+    session.send_bytes(canonical::encode(&signatures)).await?;
     add_signatures(&transaction, signatures)
 }
 

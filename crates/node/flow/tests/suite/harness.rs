@@ -604,11 +604,6 @@ impl Harness {
     }
 }
 
-#[track_caller]
-pub(crate) fn assert_contains(text: &str, part: &str) {
-    assert!(text.contains(part), "expected {part:?} in {text:?}");
-}
-
 pub(crate) fn discard(inbox: InboxId) -> Action {
     Action::Discard { inbox, reply: None }
 }

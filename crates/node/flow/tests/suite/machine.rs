@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::harness::{
-    Harness, LIMITS, Op, assert_contains, data, discard, greet_then, initiate, name, only_commit,
-    only_request, session, text, transaction,
+    Harness, LIMITS, Op, data, discard, greet_then, initiate, name, only_commit, only_request,
+    session, text, transaction,
 };
 use quorate_flow::{
     Action, Context, Event, Flow, FlowError, FlowId, FlowRegistry, FlowStartError, FlowStatus,
     HostError, HostRequest, NetworkView, Reply, SessionId, SessionMessage, TransientFailure,
 };
 use quorate_ledger::{AttachmentId, NotaryError};
+use quorate_testkit::assert_contains;
 use serde::{Deserialize, Serialize};
 
 fn chat_script() -> Vec<Op> {

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use crate::harness::{
-    Harness, LIMITS, Op, assert_contains, data, discard, greet_then, initiate, only_commit,
-    registry, session, text,
+    Harness, LIMITS, Op, data, discard, greet_then, initiate, only_commit, registry, session, text,
 };
 use quorate_flow::{Action, Event, FlowId, FlowStatus, Limits, SessionId, SessionMessage};
+use quorate_testkit::assert_contains;
 
 /// Returns a harness with a memory budget of zero, so that every waiting flow and message is
 /// evicted.

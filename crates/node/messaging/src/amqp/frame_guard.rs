@@ -10,6 +10,7 @@
 //! the number of frames. This module performs no I/O.
 
 use std::collections::VecDeque;
+use std::io;
 use std::sync::{Arc, Mutex};
 
 use quorate_runtime::tasks::lock;
@@ -63,6 +64,12 @@ const CLOSE: u8 = 0x18;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("protocol violation by the peer: {0}")]
 pub(crate) struct ProtocolError(&'static str);
+
+impl From<ProtocolError> for io::Error {
+    fn from(violation: ProtocolError) -> Self {
+        Self::new(io::ErrorKind::InvalidData, violation)
+    }
+}
 
 type GuardResult<T> = Result<T, ProtocolError>;
 
@@ -322,14 +329,11 @@ impl FrameGuard {
         }
         let payload = &body[fields.end..];
         let mut delivery = match self.delivery.take() {
-            Some(partial) => {
+            Some(mut partial) => {
                 let remaining = partial.body_remaining.checked_sub(payload.len() as u64);
-                let remaining =
+                partial.body_remaining =
                     remaining.ok_or(ProtocolError("a message longer than its declared body"))?;
-                Delivery {
-                    body_remaining: remaining,
-                    ..partial
-                }
+                partial
             }
             None => Delivery {
                 received_bytes: 0,
@@ -511,12 +515,14 @@ fn skip_value(bytes: &[u8], offset: usize, depth: usize) -> GuardResult<usize> {
         return skip_value(bytes, value, depth + 1);
     }
     let offset = offset + 1;
-    let end = match code >> 4 {
-        0xc | 0xd => return skip_compound(bytes, offset, code, depth),
-        0xe | 0xf => return skip_array(bytes, offset, code),
-        _ => skip_primitive(bytes, offset, code)?,
-    };
-    (end <= bytes.len()).then_some(end).ok_or(TRUNCATED)
+    match code {
+        0xc0 | 0xc1 | 0xd0 | 0xd1 => skip_compound(bytes, offset, code, depth),
+        0xe0 | 0xf0 => skip_array(bytes, offset, code),
+        _ => {
+            let end = skip_primitive(bytes, offset, code)?;
+            (end <= bytes.len()).then_some(end).ok_or(TRUNCATED)
+        }
+    }
 }
 
 /// Returns the end offset of a fixed-width or variable-width AMQP value with the format code
@@ -560,9 +566,6 @@ fn extent(bytes: &[u8], offset: usize, wide: bool) -> GuardResult<(u32, usize, u
 }
 
 fn skip_compound(bytes: &[u8], offset: usize, code: u8, depth: usize) -> GuardResult<usize> {
-    if !matches!(code, 0xc0 | 0xc1 | 0xd0 | 0xd1) {
-        return Err(ProtocolError("a value of unknown type"));
-    }
     let (count, mut offset, end) = extent(bytes, offset, code >> 4 == 0xd)?;
     for _ in 0..count {
         offset = skip_value(&bytes[..end], offset, depth + 1)?;
@@ -576,9 +579,6 @@ fn skip_compound(bytes: &[u8], offset: usize, code: u8, depth: usize) -> GuardRe
 /// Validates an AMQP array and returns its end offset. Messaging uses arrays only for symbols, so
 /// arrays of lists or of arrays are rejected.
 fn skip_array(bytes: &[u8], offset: usize, code: u8) -> GuardResult<usize> {
-    if !matches!(code, 0xe0 | 0xf0) {
-        return Err(ProtocolError("a value of unknown type"));
-    }
     let (count, start, end) = extent(bytes, offset, code == 0xf0)?;
     let (element, mut offset) = (read_u8(&bytes[..end], start)?, start + 1);
     for _ in 0..count {

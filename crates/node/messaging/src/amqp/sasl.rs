@@ -86,21 +86,20 @@ impl SaslAcceptor for ExternalSasl {
     }
 
     fn on_init(&mut self, init: SaslInit) -> SaslServerFrame {
-        let code = if init.mechanism.as_str() == EXTERNAL {
-            SaslCode::Ok
-        } else {
-            SaslCode::Auth
-        };
-        SaslServerFrame::Outcome(SaslOutcome {
-            code,
-            additional_data: None,
-        })
+        match init.mechanism.as_str() {
+            EXTERNAL => outcome_frame(SaslCode::Ok),
+            _ => outcome_frame(SaslCode::Auth),
+        }
     }
 
     fn on_response(&mut self, _response: SaslResponse) -> SaslServerFrame {
-        SaslServerFrame::Outcome(SaslOutcome {
-            code: SaslCode::Sys,
-            additional_data: None,
-        })
+        outcome_frame(SaslCode::Sys)
     }
+}
+
+fn outcome_frame(code: SaslCode) -> SaslServerFrame {
+    SaslServerFrame::Outcome(SaslOutcome {
+        code,
+        additional_data: None,
+    })
 }

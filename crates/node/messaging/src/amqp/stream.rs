@@ -109,10 +109,9 @@ impl GuardedStream {
             read_ahead: read_ahead.clone(),
             failure: Mutex::default(),
         });
-        let guard = FrameGuard::new(side, max_message, read_ahead);
         let stream = Self {
             tls,
-            guard,
+            guard: FrameGuard::new(side, max_message, read_ahead),
             buffer: Vec::new(),
             consumed: 0,
             checked: 0,
@@ -172,19 +171,12 @@ impl AsyncRead for GuardedStream {
                 );
                 return Poll::Ready(Err(this.record_failure(error)));
             }
-            let last_read_millis = this.state.started.elapsed().as_millis();
-            this.state.last_read_millis.store(
-                u64::try_from(last_read_millis).unwrap_or(u64::MAX),
-                Ordering::Relaxed,
-            );
+            let millis = this.state.started.elapsed().as_millis();
+            let millis = u64::try_from(millis).unwrap_or(u64::MAX);
+            this.state.last_read_millis.store(millis, Ordering::Relaxed);
             this.buffer.extend_from_slice(read.filled());
-            match this.guard.check(&mut this.buffer) {
-                Ok(checked) => this.checked = checked,
-                Err(violation) => {
-                    let error = io::Error::new(io::ErrorKind::InvalidData, violation);
-                    return Poll::Ready(Err(this.record_failure(error)));
-                }
-            }
+            let checked = this.guard.check(&mut this.buffer);
+            this.checked = checked.map_err(|violation| this.record_failure(violation.into()))?;
         }
     }
 }

@@ -136,12 +136,12 @@ impl AuditLog {
         };
         // Unauthenticated clients and probes connect constantly, so only failures of known peers
         // are logged at info level.
-        let way = label(direction);
+        let label = label(direction);
         match peer {
             Some(peer) => {
-                tracing::info!(direction = way, address, %peer, "connection rejected: {reason}");
+                tracing::info!(direction = label, address, %peer, "connection rejected: {reason}");
             }
-            None => tracing::debug!(direction = way, address, "connection rejected: {reason}"),
+            None => tracing::debug!(direction = label, address, "connection rejected: {reason}"),
         }
         let mut fields = self.fields("refused", direction, address);
         if let Some(peer) = peer {

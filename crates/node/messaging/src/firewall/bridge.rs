@@ -232,13 +232,8 @@ impl Bridge {
         }
         let identity = node.path.leaf().subject();
         let elapsed = started.elapsed();
-        let connection = self.audit.connected(
-            Direction::Outbound,
-            &request.address,
-            &found,
-            identity,
-            elapsed,
-        );
+        let (audit, address) = (&self.audit, &request.address);
+        let connection = audit.connected(Direction::Outbound, address, &found, identity, elapsed);
         let guard = FrameGuard::relay(Side::Sender, request.max_message);
         let summary = relay(tls, stream, guard, self.lifetime).await;
         connection.record_disconnect(&summary);

@@ -77,11 +77,7 @@ impl FromStr for FirewallMode {
 
 impl std::fmt::Display for FirewallMode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::SenderReceiver => "SenderReceiver",
-            Self::BridgeInner => "BridgeInner",
-            Self::FloatOuter => "FloatOuter",
-        })
+        std::fmt::Debug::fmt(self, f)
     }
 }
 
@@ -199,9 +195,9 @@ pub enum LinkError {
         path.display()
     )]
     Certificates {
-        /// The path of the key store.
+        /// The path of the key store whose certificates fail validation.
         path: PathBuf,
-        /// The certificate validation error.
+        /// The reason why the certificates in the firewall link's key store fail validation.
         #[source]
         source: PathError,
     },
@@ -212,12 +208,12 @@ pub enum LinkError {
 pub struct LinkFiles {
     /// The path of the key store with the TLS key for a bridge's link to a node or float.
     pub key_store: PathBuf,
-    /// The password of the key store.
+    /// The password of the key store for a bridge's link to a node or float.
     pub key_store_password: Secret,
     /// The path of the trust store with the root certificate for a bridge's link to a node or
     /// float.
     pub trust_store: PathBuf,
-    /// The password of the trust store.
+    /// The password of the trust store for a bridge's link to a node or float.
     pub trust_store_password: Secret,
     /// Whether this internal firewall link has its own key store and trust store. If not, it uses
     /// copies of a node's stores.
@@ -261,12 +257,8 @@ impl Configuration {
     ) -> Result<Self, ConfigurationError> {
         let report = Report::new(options.on_unknown_keys);
         let mut tree = expand_dotted_keys(tree);
-        apply_environment(
-            &mut tree,
-            &options.environment,
-            &options.reserved_variables,
-            &report,
-        );
+        let (environment, reserved) = (&options.environment, &options.reserved_variables);
+        apply_environment(&mut tree, environment, reserved, &report);
         let root = Section::root(&tree, &report);
         let decoded = decode(&root, base);
         root.finish();
@@ -356,10 +348,8 @@ fn decode(root: &Section<'_>, base: &Path) -> Option<Configuration> {
     if let Some(phrase) = &phrase
         && !(1..=MAX_PHRASE_BYTES).contains(&phrase.len())
     {
-        root.report_problem(
-            "healthCheckPhrase",
-            format!("must have between 1 and {MAX_PHRASE_BYTES} bytes"),
-        );
+        let rule = format!("must have between 1 and {MAX_PHRASE_BYTES} bytes");
+        root.report_problem("healthCheckPhrase", rule);
     }
     let operations = root.section("operations");
     let operations_address = operations.parsed::<HostAndPort>("address");
@@ -463,12 +453,10 @@ impl LinkFiles {
             (&self.trust_store, self.trust_store_password.expose()),
         )?;
         let (path, root) = (party.identity().path(), party.trust_root());
-        validate_path(path, root, now, CertRole::Tls).map_err(|source| {
-            LinkError::Certificates {
-                path: self.key_store.clone(),
-                source,
-            }
-        })?;
+        if let Err(source) = validate_path(path, root, now, CertRole::Tls) {
+            let path = self.key_store.clone();
+            return Err(LinkError::Certificates { path, source });
+        }
         let expires = path.expires_at();
         if expires < now.plus_days(EXPIRY_WARNING_DAYS) {
             tracing::warn!(
@@ -551,19 +539,16 @@ fn proxy(section: Section<'_>) -> Option<Proxy> {
     }
     let is_invalid = |text: &str| text.len() > MAX_CREDENTIAL_BYTES || text.contains('\0');
     if user_text.is_some_and(|user| is_invalid(user) || user.is_empty()) {
-        section.report_problem(
-            "userName",
-            format!("must have between 1 and {MAX_CREDENTIAL_BYTES} bytes and no NUL character"),
-        );
+        let rule =
+            format!("must have between 1 and {MAX_CREDENTIAL_BYTES} bytes and no NUL character");
+        section.report_problem("userName", rule);
     }
     if version == Some(ProxyVersion::Http) && user_text.is_some_and(|user| user.contains(':')) {
         section.report_problem("userName", "must not contain a colon for an HTTP proxy");
     }
     if password_text.is_some_and(is_invalid) {
-        section.report_problem(
-            "password",
-            format!("must have at most {MAX_CREDENTIAL_BYTES} bytes and no NUL character"),
-        );
+        let rule = format!("must have at most {MAX_CREDENTIAL_BYTES} bytes and no NUL character");
+        section.report_problem("password", rule);
     }
     section.finish();
     Some(Proxy {
@@ -615,13 +600,9 @@ fn float_outer(section: Section<'_>, defaults: &Defaults<'_>) -> Option<FloatOut
 }
 
 fn expected_subject(section: &Section<'_>, owner: &str) -> Option<X500Name> {
-    section.required(
-        "expectedCertificateSubject",
-        &format!(
-            "specify the subject of {owner}, for example \"CN=float, O=Tunnel, L=London, \
-             C=GB\""
-        ),
-    )
+    let example = "CN=float, O=Tunnel, L=London, C=GB";
+    let hint = format!("specify the subject of {owner}, for example \"{example}\"");
+    section.required("expectedCertificateSubject", &hint)
 }
 
 fn check_address_list(section: &Section<'_>, key: &str, addresses: &[HostAndPort], limit: usize) {

@@ -196,14 +196,8 @@ impl Float {
             Err(error) => return reject(Some(&name), &error_chain(&error)),
         };
         let identity = service.path.leaf().subject();
-        let address = from.to_string();
-        let connection = self.audit.connected(
-            Direction::Inbound,
-            &address,
-            &name,
-            identity,
-            started.elapsed(),
-        );
+        let (audit, address, elapsed) = (&self.audit, from.to_string(), started.elapsed());
+        let connection = audit.connected(Direction::Inbound, &address, &name, identity, elapsed);
         let guard = FrameGuard::relay(Side::Receiver, service.max_message);
         let summary = relay(tls, inside, guard, self.lifetime).await;
         connection.record_disconnect(&summary);

@@ -183,33 +183,33 @@ impl Firewall {
                 source: Box::new(source),
             })
         };
-        let tls = |address: &HostAndPort, party: &TlsParty, expected: Option<&X500Name>| {
-            Endpoint::Tls(Arc::new(TlsEndpoint {
-                address: address.clone(),
-                party: party.clone(),
-                expected: expected.cloned(),
-                clock: certificate_clock.clone(),
-            }))
-        };
+        let endpoints =
+            |addresses: &[HostAndPort], party: &TlsParty, expected: Option<&X500Name>| {
+                let endpoint = |address: &HostAndPort| {
+                    Endpoint::Tls(Arc::new(TlsEndpoint {
+                        address: address.clone(),
+                        party: party.clone(),
+                        expected: expected.cloned(),
+                        clock: certificate_clock.clone(),
+                    }))
+                };
+                addresses.iter().map(endpoint).collect::<Vec<_>>()
+            };
         let bridge = match &configuration.outbound {
             Some(outbound) => {
                 let party = load("outboundConfig.artemisSSLConfiguration", &outbound.link)?;
                 // A bridge that uses a copy of a node's TLS key connects only to that node.
                 let own_name =
                     (!outbound.link.has_own_keys).then(|| party.identity().name().clone());
-                let nodes = outbound
-                    .nodes
-                    .iter()
-                    .map(|address| tls(address, &party, own_name.as_ref()))
-                    .collect();
+                let nodes = endpoints(&outbound.nodes, &party, own_name.as_ref());
                 let floats = match &configuration.bridge_inner {
                     Some(inner) => {
                         let party = load("bridgeInnerConfig.tunnelSSLConfiguration", &inner.link)?;
-                        let expected = Some(&inner.expected_subject);
-                        let addresses = inner.float_addresses.iter();
-                        addresses
-                            .map(|address| tls(address, &party, expected))
-                            .collect()
+                        endpoints(
+                            &inner.float_addresses,
+                            &party,
+                            Some(&inner.expected_subject),
+                        )
                     }
                     None => Vec::new(),
                 };
@@ -231,11 +231,7 @@ impl Firewall {
         let bridge_acceptor = match &configuration.float_outer {
             Some(outer) => {
                 const KEY: &str = "floatOuterConfig.floatAddress";
-                let address_error = |source| FirewallError::Address {
-                    key: KEY,
-                    address: outer.float_address.clone(),
-                    source,
-                };
+                let address_error = |source| address_error(KEY, &outer.float_address, source);
                 let address = socket_address(KEY, &outer.float_address)?;
                 let bind =
                     || async { Listener::bind_resolved("tunnel", address).map_err(address_error) };
@@ -403,15 +399,17 @@ fn in_process_endpoint(hub: Arc<Hub>, tasks: Tasks) -> Endpoint {
 }
 
 fn socket_address(key: &'static str, address: &HostAndPort) -> Result<SocketAddr, FirewallError> {
-    let address_error = |source| FirewallError::Address {
+    let no_address = || io::Error::other("the host name resolves to no address");
+    (address.host.as_str(), address.port)
+        .to_socket_addrs()
+        .and_then(|mut found| found.next().ok_or_else(no_address))
+        .map_err(|source| address_error(key, address, source))
+}
+
+fn address_error(key: &'static str, address: &HostAndPort, source: io::Error) -> FirewallError {
+    FirewallError::Address {
         key,
         address: address.clone(),
         source,
-    };
-    let mut found = (address.host.as_str(), address.port)
-        .to_socket_addrs()
-        .map_err(address_error)?;
-    found
-        .next()
-        .ok_or_else(|| address_error(io::Error::other("the host name resolves to no address")))
+    }
 }

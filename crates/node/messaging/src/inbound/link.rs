@@ -9,7 +9,6 @@
 //! still appears open, and message order must not depend on which connection is read first.
 
 use std::error::Error;
-
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 
@@ -66,7 +65,6 @@ enum CloseReason {
     Lost(String),
     #[error("this node is stopping")]
     Stopping,
-    /// A newer connection from the same peer replaced this one.
     #[error("a newer connection from the same party replaced this one")]
     Superseded,
     #[error("nothing was received from the peer within the idle timeout")]
@@ -290,7 +288,7 @@ impl ReceiverLink<'_> {
                 }
                 delivery = self.link.receiver.recv::<Data>() => delivery,
             };
-            if let Some(close_reason) = self.receive_batch(delivery).await {
+            if let Err(close_reason) = self.receive_batch(delivery).await {
                 return close_reason;
             }
         }
@@ -301,15 +299,15 @@ impl ReceiverLink<'_> {
     async fn receive_batch(
         &mut self,
         first: Result<Delivery<Data>, RecvError>,
-    ) -> Option<CloseReason> {
+    ) -> Result<(), CloseReason> {
         let mut batch = Batch::default();
         let mut next = Some(first);
         // The batch ends when no more messages are available or an error occurs.
         let stopped_by = loop {
             let delivery = match next.take() {
                 Some(Ok(delivery)) => delivery,
-                Some(Err(error)) => break Some(self.classify_recv_error(error).await),
-                None => break None,
+                Some(Err(error)) => break Err(self.classify_recv_error(error).await),
+                None => break Ok(()),
             };
             self.monitor.message_consumed();
             let (info, message) = delivery.into_parts();
@@ -318,17 +316,13 @@ impl ReceiverLink<'_> {
                 Err(reason) => {
                     let error =
                         definitions::Error::new(AmqpError::NotAllowed, reason.to_string(), None);
-                    if let Some(close_reason) = self.deliver(&mut batch).await {
-                        return Some(close_reason);
-                    }
+                    self.deliver(&mut batch).await?;
                     let _ = self.link.receiver.reject(info, error.clone()).await;
-                    return Some(CloseReason::ProtocolViolation(error));
+                    return Err(CloseReason::ProtocolViolation(error));
                 }
             };
-            if batch.epoch != received.epoch
-                && let Some(close_reason) = self.deliver(&mut batch).await
-            {
-                return Some(close_reason);
+            if batch.epoch != received.epoch {
+                self.deliver(&mut batch).await?;
             }
             batch.epoch = received.epoch;
             batch.bytes += received.body.len();
@@ -346,7 +340,7 @@ impl ReceiverLink<'_> {
             }
         };
         // The messages that arrived before an error are still valid.
-        self.deliver(&mut batch).await.or(stopped_by)
+        self.deliver(&mut batch).await.and(stopped_by)
     }
 
     /// Decodes a message, and checks its sender, recipient, size and sequence number.
@@ -379,9 +373,9 @@ impl ReceiverLink<'_> {
     }
 
     /// Stores a batch of received messages durably, then acknowledges or rejects them to the peer.
-    async fn deliver(&mut self, batch: &mut Batch) -> Option<CloseReason> {
+    async fn deliver(&mut self, batch: &mut Batch) -> Result<(), CloseReason> {
         if batch.messages.is_empty() {
-            return None;
+            return Ok(());
         }
         let batch = std::mem::take(batch);
         let count = batch.messages.len() as u64;
@@ -403,23 +397,21 @@ impl ReceiverLink<'_> {
                 let error = definitions::Error::new(AmqpError::PreconditionFailed, reason, None);
                 let _ = receiver.reject_all(batch.deliveries, error).await;
             }
-            return Some(CloseReason::Rejected(rejection.reason));
+            return Err(CloseReason::Rejected(rejection.reason));
         }
         peer.received.fetch_add(count, Ordering::Relaxed);
         let unbatched = peer.unbatched_remaining.load(Ordering::Relaxed);
         let remaining = unbatched.saturating_sub(count);
         peer.unbatched_remaining.store(remaining, Ordering::Relaxed);
-        if let Err(error) = receiver.accept_all(batch.deliveries).await {
-            return Some(CloseReason::Lost(error_chain(&error)));
-        }
+        let accepted = receiver.accept_all(batch.deliveries).await;
+        accepted.map_err(|error| CloseReason::Lost(error_chain(&error)))?;
         self.accepted_since_credit += count as u32;
         if self.accepted_since_credit >= CREDIT_STEP {
             self.accepted_since_credit = 0;
-            if let Err(error) = receiver.set_credit(CREDIT).await {
-                return Some(CloseReason::Lost(error_chain(&error)));
-            }
+            let granted = receiver.set_credit(CREDIT).await;
+            granted.map_err(|error| CloseReason::Lost(error_chain(&error)))?;
         }
-        None
+        Ok(())
     }
 
     async fn classify_recv_error(&mut self, error: RecvError) -> CloseReason {

@@ -5,8 +5,7 @@
 //! returns an event, and the events are handled synchronously.
 
 use std::collections::VecDeque;
-
-use std::future::{Future, pending};
+use std::future::pending;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -340,8 +339,8 @@ impl<'a> SenderLink<'a> {
             idle_check,
             ..
         } = self;
-        let starved = self.no_credit_since.is_some();
-        let reading = fetching.is_some();
+        let needs_credit = self.no_credit_since.is_some();
+        let is_fetching = fetching.is_some();
         let (stopping, retry_at) = (self.stopping, self.queue_retry_at);
         let oldest = in_flight.front_mut().map(|first| &mut first.disposition);
         let retry = retry_at.map(|until| Box::pin(sleep_until(until)));
@@ -361,10 +360,10 @@ impl<'a> SenderLink<'a> {
             detached = link.sender.on_detach() => SenderEvent::Closed(error_chain(&detached)),
             // Leave a wake-up pending during a fetch, because the fetch may not include the message
             // that the wake-up announces.
-            () = owner.peer.wake.notified(), if !reading => SenderEvent::Woken,
+            () = owner.peer.wake.notified(), if !is_fetching => SenderEvent::Woken,
             _ = idle_check.tick() => SenderEvent::IdleCheck,
             () = await_or_pending(retry) => SenderEvent::Retry,
-            () = sleep(CREDIT_POLL_INTERVAL / 10), if starved => SenderEvent::Retry,
+            () = sleep(CREDIT_POLL_INTERVAL / 10), if needs_credit => SenderEvent::Retry,
         }
     }
 
@@ -484,16 +483,10 @@ impl<'a> SenderLink<'a> {
     /// Closes the connection and returns the close reason, refined by any error that the peer
     /// reported.
     async fn close(self, close_reason: CloseReason) -> CloseReason {
-        let Self {
-            owner,
-            link,
-            settling,
-            ..
-        } = self;
-        let peer_reason = link
-            .close(!matches!(close_reason, CloseReason::TimedOut))
-            .await;
-        if let Some((up_to, settling)) = settling {
+        let owner = self.owner;
+        let graceful = !matches!(close_reason, CloseReason::TimedOut);
+        let peer_reason = self.link.close(graceful).await;
+        if let Some((up_to, settling)) = self.settling {
             match settling.await {
                 Ok(()) => owner.reported_up_to = owner.reported_up_to.max(up_to),
                 Err(error) => owner.queue_failed(&error),

@@ -99,8 +99,7 @@ impl PeerSender {
     /// idle or shutdown is requested.
     async fn deliver_queue(&mut self) {
         loop {
-            let outcome = self.dial_round().await;
-            let (delay, is_unreachable) = match outcome {
+            let (delay, is_unreachable) = match self.dial_round().await {
                 DialOutcome::Stopped => return,
                 DialOutcome::NoAddress => {
                     self.set_state(OutboundState::NoAddress);
@@ -280,13 +279,11 @@ impl PeerSender {
             self.set_state(OutboundState::Connecting(address.clone()));
         }
         let mut dialled = pin!(dial(&self.context, &self.peer.name, address));
-        match timeout(DIAL_STAGGER, &mut dialled).await {
-            Ok(dialled) => dialled,
-            Err(_) => {
-                drop(permit);
-                dialled.await
-            }
+        if let Ok(result) = timeout(DIAL_STAGGER, &mut dialled).await {
+            return result;
         }
+        drop(permit);
+        dialled.await
     }
 
     /// Requests the outbound queue to replace an oversized message with a smaller one, so that
@@ -327,8 +324,8 @@ impl PeerSender {
     }
 
     fn reconnect_delay(&mut self) -> Duration {
-        let returned = self.peer.state().reconnected_at;
-        self.backoff.reset_if_reconnected(returned);
+        let reconnected_at = self.peer.state().reconnected_at;
+        self.backoff.reset_if_reconnected(reconnected_at);
         self.next_delay(false)
     }
 

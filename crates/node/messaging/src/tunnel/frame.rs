@@ -223,10 +223,7 @@ async fn read_bytes(stream: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>, Fr
     }
     // Allocate as bytes arrive, instead of trusting the announced length.
     let mut bytes = Vec::new();
-    stream
-        .take(u64::from(length))
-        .read_to_end(&mut bytes)
-        .await?;
+    stream.take(length.into()).read_to_end(&mut bytes).await?;
     if bytes.len() < length as usize {
         return Err(FrameError::Closed);
     }
@@ -253,12 +250,13 @@ pub(crate) async fn write_frame<T: BorshSerialize>(
 
 #[cfg(test)]
 mod tests {
+    use futures::executor::block_on;
     use proptest::prelude::*;
 
     use super::*;
 
     fn read<T: BorshDeserialize>(bytes: &[u8]) -> Result<T, FrameError> {
-        futures::executor::block_on(read_frame(&mut &bytes[..]))
+        block_on(read_frame(&mut &bytes[..]))
     }
 
     #[test]
@@ -269,7 +267,7 @@ mod tests {
             key: SecureHash::sha256(b"key"),
             message: vec![1, 2, 3],
         };
-        futures::executor::block_on(write_frame(&mut bytes, &frame)).unwrap();
+        block_on(write_frame(&mut bytes, &frame)).unwrap();
         match read::<ControlFrame>(&bytes).unwrap() {
             ControlFrame::Sign { id: 7, message, .. } => assert_eq!(message, [1, 2, 3]),
             other => panic!("{other:?}"),
@@ -289,8 +287,8 @@ mod tests {
             version: VERSION + 1,
             ..Greeting::new(Purpose::Control { session: [1; 16] })
         };
-        futures::executor::block_on(write_frame(&mut bytes, &greeting)).unwrap();
-        let read = |mut bytes: &[u8]| futures::executor::block_on(Greeting::read(&mut bytes));
+        block_on(write_frame(&mut bytes, &greeting)).unwrap();
+        let read = |mut bytes: &[u8]| block_on(Greeting::read(&mut bytes));
         assert!(matches!(read(&bytes), Err(FrameError::Version(2))));
         bytes[4] = b'X';
         assert!(matches!(read(&bytes), Err(FrameError::BadMagic)));
@@ -305,7 +303,7 @@ mod tests {
         fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
             let _ = read::<ControlFrame>(&bytes);
             let _ = read::<OpenRequest>(&bytes);
-            let _ = futures::executor::block_on(Greeting::read(&mut &bytes[..]));
+            let _ = block_on(Greeting::read(&mut &bytes[..]));
         }
     }
 }

@@ -97,24 +97,17 @@ impl Hub {
         from: &str,
         shutdown: &Shutdown,
     ) -> Option<(InboundPeer, BoxStream)> {
-        let purpose = match timeout(STEP_TIMEOUT, Greeting::read(&mut stream)).await {
-            Ok(Ok(purpose)) => purpose,
-            Ok(Err(FrameError::Closed)) => return None,
-            Ok(Err(error)) => {
-                tracing::warn!(bridge = %name, from, "rejected a tunnel connection: {error}");
-                return None;
-            }
-            Err(_) => {
-                tracing::debug!(
-                    bridge = %name, from,
-                    "a tunnel connection sent no greeting in time"
-                );
-                return None;
-            }
+        let Ok(greeting) = timeout(STEP_TIMEOUT, Greeting::read(&mut stream)).await else {
+            tracing::debug!(bridge = %name, from, "a tunnel connection sent no greeting in time");
+            return None;
         };
-        match purpose {
-            Purpose::InboundPeer(arrival) => return Some((arrival, stream)),
-            Purpose::Spare { session } => {
+        match greeting {
+            Err(FrameError::Closed) => {}
+            Err(error) => {
+                tracing::warn!(bridge = %name, from, "rejected a tunnel connection: {error}");
+            }
+            Ok(Purpose::InboundPeer(arrival)) => return Some((arrival, stream)),
+            Ok(Purpose::Spare { session }) => {
                 // A spare connection whose link has just closed is dropped.
                 if let Some(link) = lock(&self.links).by_session.get_mut(&session)
                     && link.spares.len() < MAX_SPARES
@@ -123,7 +116,7 @@ impl Hub {
                 }
                 self.ready.notify_waiters();
             }
-            Purpose::Control { session } => {
+            Ok(Purpose::Control { session }) => {
                 self.run_control(stream, session, name, from, shutdown)
                     .await;
             }

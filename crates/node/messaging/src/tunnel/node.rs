@@ -117,10 +117,8 @@ impl Signer for NodeSigner {
         let signing_key = self.signing_key.clone();
         Box::pin(async move {
             // Signing may block on an HSM.
-            let signed = blocking("signing for the firewall", move || {
-                signing_key.sign(&message)
-            })
-            .await;
+            let sign = move || signing_key.sign(&message);
+            let signed = blocking("signing for the firewall", sign).await;
             let signature = signed.map_err(|error| SignError::Key(error.into()))?;
             let signature = signature.map_err(|error| SignError::Key(error.into()))?;
             Ok(signature.as_bytes().to_vec())

@@ -21,11 +21,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The traffic volume of a relayed connection and the reason why it closed.
 #[derive(Debug)]
 pub(crate) struct RelaySummary {
-    /// The number of bytes received from the peer.
+    /// The number of bytes that the firewall received from the peer and relayed.
     pub(crate) received: u64,
-    /// The number of bytes sent to the peer.
+    /// The number of bytes that the firewall relayed to the peer.
     pub(crate) sent: u64,
-    /// A description of why the connection closed.
     pub(crate) reason: String,
 }
 
@@ -113,9 +112,7 @@ async fn copy(
         }
         let valid_len = match &mut guard {
             None => buffer.len(),
-            Some(guard) => guard
-                .check(&mut buffer)
-                .map_err(|violation| io::Error::new(io::ErrorKind::InvalidData, violation))?,
+            Some(guard) => guard.check(&mut buffer)?,
         };
         write_with_timeout(to, &buffer[..valid_len]).await?;
         *count += valid_len as u64;

@@ -82,9 +82,8 @@ impl Client {
         &self,
         client_id: ClientId,
     ) -> Result<RunningFlow, ClientError> {
-        let status = self
-            .flow_status(FlowKey::Client(client_id.clone()), Duration::ZERO)
-            .await?;
+        let key = FlowKey::Client(client_id.clone());
+        let status = self.flow_status(key, Duration::ZERO).await?;
         Ok(RunningFlow {
             client: self.clone(),
             handle: FlowHandle {
@@ -148,17 +147,14 @@ impl Client {
                 attempt_timeout: wait + self.options().connect_timeout,
                 idempotent: true,
             };
-            let status = self
-                .flow_status_call(call, status_request(key.clone(), wait))
-                .await?;
+            let request = status_request(key.clone(), wait);
+            let status = self.flow_status_call(call, request).await?;
             if status.state.is_finished() {
                 return into_result(status);
             }
             if Instant::now() >= deadline {
-                return Err(ClientError::TimedOut {
-                    method,
-                    waited: started.elapsed(),
-                });
+                let waited = started.elapsed();
+                return Err(ClientError::TimedOut { method, waited });
             }
         }
     }
@@ -353,7 +349,7 @@ impl RunningFlow {
     /// Removes the flow's client id and stored result from the node. Call this after processing the
     /// result. Returns `false` if nothing was removed.
     pub async fn remove_client_id(self) -> Result<bool, ClientError> {
-        match self.handle.client_id.clone() {
+        match self.handle.client_id {
             Some(id) => self.client.remove_client_id(id).await,
             None => Ok(false),
         }

@@ -45,12 +45,30 @@ impl Client {
     /// Returns a stream of all current flows and their later changes. The stream resumes after a
     /// reconnection.
     pub async fn watch_flows(&self) -> Result<FlowWatcher, ClientError> {
-        FlowWatcher::open(self.clone()).await
+        let open_stream: OpenStream<_, _> = |mut stub, cursor| {
+            Box::pin(async move { stub.watch_flows(proto::WatchFlowsRequest { cursor }).await })
+        };
+        let method = Method::StateMachinesFeed;
+        Ok(FlowWatcher {
+            feed: ResumableStream::open(self.clone(), method, open_stream, 0).await?,
+            cursor: 0,
+            partial_update: Vec::new(),
+            running: BTreeMap::new(),
+            pending: VecDeque::new(),
+            missing_outcomes: VecDeque::new(),
+        })
     }
 
     /// Returns a stream of the current network map entries and their later changes.
     pub async fn watch_network_map(&self) -> Result<NetworkMapWatcher, ClientError> {
-        NetworkMapWatcher::open(self.clone()).await
+        let open_stream: OpenStream<_, _> =
+            |mut stub, ()| Box::pin(async move { stub.watch_network_map(proto::Empty {}).await });
+        let method = Method::NetworkMapFeed;
+        Ok(NetworkMapWatcher {
+            feed: ResumableStream::open(self.clone(), method, open_stream, ()).await?,
+            known: BTreeMap::new(),
+            pending: VecDeque::new(),
+        })
     }
 }
 
@@ -240,20 +258,6 @@ impl std::fmt::Debug for FlowWatcher {
 }
 
 impl FlowWatcher {
-    async fn open(client: Client) -> Result<Self, ClientError> {
-        let open_stream: OpenStream<_, _> = |mut stub, cursor| {
-            Box::pin(async move { stub.watch_flows(proto::WatchFlowsRequest { cursor }).await })
-        };
-        Ok(Self {
-            feed: ResumableStream::open(client, Method::StateMachinesFeed, open_stream, 0).await?,
-            cursor: 0,
-            partial_update: Vec::new(),
-            running: BTreeMap::new(),
-            pending: VecDeque::new(),
-            missing_outcomes: VecDeque::new(),
-        })
-    }
-
     /// Returns the status of the next new or changed flow. All unfinished flows are returned first,
     /// followed by changes. Intermediate states may be skipped. Cancellation-safe.
     ///
@@ -273,11 +277,8 @@ impl FlowWatcher {
                 return Ok(flow);
             }
             if !self.missing_outcomes.is_empty() {
-                let batch = self
-                    .missing_outcomes
-                    .iter()
-                    .take(MAX_CONCURRENT_OUTCOME_QUERIES)
-                    .cloned();
+                let flows = self.missing_outcomes.iter();
+                let batch = flows.take(MAX_CONCURRENT_OUTCOME_QUERIES).cloned();
                 let outcomes = batch.map(|flow| query_outcome(self.feed.client.clone(), flow));
                 let outcomes = try_join_all(outcomes).await?;
                 self.missing_outcomes.drain(..outcomes.len());
@@ -358,16 +359,6 @@ impl std::fmt::Debug for NetworkMapWatcher {
 }
 
 impl NetworkMapWatcher {
-    async fn open(client: Client) -> Result<Self, ClientError> {
-        let open_stream: OpenStream<_, _> =
-            |mut stub, ()| Box::pin(async move { stub.watch_network_map(proto::Empty {}).await });
-        Ok(Self {
-            feed: ResumableStream::open(client, Method::NetworkMapFeed, open_stream, ()).await?,
-            known: BTreeMap::new(),
-            pending: VecDeque::new(),
-        })
-    }
-
     /// Waits for the next change to the network map. Every existing node is first reported as
     /// added. After a reconnection, the differences from the last known map are reported.
     /// Cancellation-safe.

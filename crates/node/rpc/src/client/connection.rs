@@ -6,7 +6,6 @@
 //! address. Cancelling the task closes the connection, and calls in flight lose their responses.
 
 use std::collections::hash_map::RandomState;
-use std::future::Future;
 use std::hash::{BuildHasher, Hasher};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -52,7 +51,7 @@ pub(crate) type Stub = NodeRpcClient<Connection>;
 pub(super) enum ConnectionState {
     /// There is no connection, and the background task is trying to establish one.
     Disconnected {
-        /// The most recent connection error.
+        /// The most recent error in connecting to the node.
         reason: String,
     },
     /// The client is logged in and can make calls.
@@ -118,19 +117,14 @@ struct Target {
 impl Target {
     fn new(address: &str, options: &Options) -> Result<Self, OptionsError> {
         let (host, port) = parse_host_and_port(address)?;
-        let server_name = match &options.tls {
-            None => None,
+        let (scheme, server_name) = match &options.tls {
+            None => ("http", None),
             Some(tls) => {
                 let name = tls.server_name.as_deref().unwrap_or(host);
                 let name = ServerName::try_from(name.to_owned())
                     .map_err(|_| OptionsError::ServerName(name.to_owned()))?;
-                Some(name)
+                ("https", Some(name))
             }
-        };
-        let scheme = if server_name.is_some() {
-            "https"
-        } else {
-            "http"
         };
         let origin = format!("{scheme}://{address}")
             .parse()
@@ -330,13 +324,12 @@ impl Reconnector {
         };
         let mut config = (*tls.config).clone();
         config.alpn_protocols = vec![b"h2".to_vec()];
-        let stream = tokio_rustls::TlsConnector::from(Arc::new(config))
-            .connect(name.clone(), tcp)
-            .await
-            .map_err(|error| {
-                ConnectError::Transient(format!("the TLS handshake failed: {error}"))
-            })?;
-        Ok(Box::new(stream))
+        let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+        let tls_error = |error: std::io::Error| {
+            ConnectError::Transient(format!("the TLS handshake failed: {error}"))
+        };
+        let stream = connector.connect(name.clone(), tcp).await;
+        Ok(Box::new(stream.map_err(tls_error)?))
     }
 }
 
@@ -386,7 +379,6 @@ fn disconnect_reason(close_result: Result<(), hyper::Error>) -> String {
     }
 }
 
-/// Formats an error and its causes as one string.
 fn error_chain(error: &(dyn std::error::Error + 'static)) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base64::Engine;
@@ -16,6 +16,7 @@ use quorate_flow::FlowTrace;
 use quorate_identity::SecureHash;
 use quorate_rpc::methods::{CORDA_RPC_OPS, FLOW_MANAGER_RPC_OPS};
 use quorate_rpc::{ErrorCode, Method, Password, RpcError};
+use quorate_runtime::tasks::lock;
 
 /// The limit on a user's failed logins from an address that the user has not logged in from before.
 ///
@@ -67,7 +68,7 @@ const INTERFACE_ALIASES: [(&str, &str); 3] = [
 pub struct RpcUser {
     /// The name that the user logs in with.
     pub username: String,
-    /// The user's password.
+    /// The password that the RPC user logs in with.
     pub password: Password,
     /// The user's permissions, each of the form `ALL`, `InvokeRpc.<operation>` or
     /// `StartFlow.<flow class>`.
@@ -86,7 +87,7 @@ pub enum UsersError {
     /// A user's password is empty or too long.
     #[error("the password of RPC user '{0}' is empty or longer than {MAX_CREDENTIAL_BYTES} bytes")]
     InvalidPassword(String),
-    /// Two users have the same name.
+    /// Two configured RPC users have the same name.
     #[error("RPC user '{0}' is configured twice")]
     Duplicate(String),
     /// A permission string has an invalid syntax.
@@ -97,7 +98,7 @@ pub enum UsersError {
     InvalidPermission {
         /// The user that has the invalid permission.
         user: String,
-        /// The invalid permission string.
+        /// The RPC permission string that has an invalid syntax.
         permission: String,
     },
 }
@@ -183,7 +184,6 @@ impl Permissions {
         self.invoke.exact.extend(granted);
     }
 
-    /// Returns whether the user may invoke the operation.
     pub(super) fn may_invoke(&self, method: Method) -> bool {
         let matches_pattern = || method.names().any(|name| self.invoke.matches(name));
         self.all
@@ -191,8 +191,7 @@ impl Permissions {
             || !method.spec().admin_only && matches_pattern()
     }
 
-    /// Returns whether the user's permissions name the RPC operation exactly, not only by a
-    /// wildcard.
+    /// Returns whether the user's permissions name the RPC operation exactly, not by a wildcard.
     fn is_granted_by_name(&self, method: Method) -> bool {
         method.names().any(|name| self.invoke.exact.contains(name))
     }
@@ -226,8 +225,7 @@ impl fmt::Debug for Caller {
 }
 
 impl Caller {
-    /// Returns an error that names the missing permission, unless the user may invoke the
-    /// operation.
+    /// Returns an error that names the missing permission, unless the RPC user may invoke `method`.
     pub(super) fn require(&self, method: Method) -> Result<(), RpcError> {
         if self.permissions.may_invoke(method) {
             return Ok(());
@@ -235,8 +233,7 @@ impl Caller {
         Err(self.permission_denied(&method.permission()))
     }
 
-    /// Returns an error that names the missing permission, unless the user may start the flow
-    /// class.
+    /// Returns an error that names the missing permission, unless the RPC user may start `flow`.
     pub(super) fn require_start(&self, flow: &str) -> Result<(), RpcError> {
         if self.permissions.may_start(flow) {
             return Ok(());
@@ -245,13 +242,9 @@ impl Caller {
     }
 
     fn permission_denied(&self, permission: &str) -> RpcError {
-        RpcError::new(
-            ErrorCode::PermissionDenied,
-            format!("user '{}' lacks the permission {permission}", self.user),
-        )
-        .with_remedy(format!(
-            "add \"{permission}\" to the user's permissions in node.conf"
-        ))
+        let message = format!("user '{}' lacks the permission {permission}", self.user);
+        let remedy = format!("add \"{permission}\" to the user's permissions in node.conf");
+        RpcError::new(ErrorCode::PermissionDenied, message).with_remedy(remedy)
     }
 }
 
@@ -273,8 +266,8 @@ fn digest(password: &str) -> SecureHash {
     SecureHash::sha256_parts(&[b"quorate rpc password", password.as_bytes()])
 }
 
-fn constant_time_eq(left: &SecureHash, correct: &SecureHash) -> bool {
-    let pairs = left.as_bytes().iter().zip(correct.as_bytes());
+fn constant_time_eq(left: &SecureHash, right: &SecureHash) -> bool {
+    let pairs = left.as_bytes().iter().zip(right.as_bytes());
     let difference = pairs.fold(0, |sum, (a, b)| sum | std::hint::black_box(a ^ b));
     difference == 0
 }
@@ -349,7 +342,6 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Creates the state of a new, unauthenticated connection.
     pub(super) fn new(peer: std::net::SocketAddr) -> Self {
         Self {
             peer,
@@ -357,10 +349,8 @@ impl Connection {
         }
     }
 
-    /// Returns whether a user has logged in on this connection.
     pub(super) fn has_logged_in(&self) -> bool {
-        let verified = self.verified.lock();
-        verified.unwrap_or_else(PoisonError::into_inner).is_some()
+        lock(&self.verified).is_some()
     }
 }
 
@@ -400,10 +390,7 @@ impl Authenticator {
                  user",
             )
         })?;
-        let mut verified = connection
-            .verified
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut verified = lock(&connection.verified);
         let header_hash = SecureHash::sha256(header);
         if let Some((known, caller)) = &*verified
             && constant_time_eq(known, &header_hash)
@@ -411,21 +398,17 @@ impl Authenticator {
             return Ok(caller.clone());
         }
         let (user, password) = parse_basic_auth(header).ok_or_else(|| {
-            RpcError::new(
-                ErrorCode::Unauthenticated,
-                "the authorization header is not valid Basic authentication",
-            )
+            let message = "the authorization header is not valid Basic authentication";
+            RpcError::new(ErrorCode::Unauthenticated, message)
         })?;
         let address = connection.peer.ip();
-        let mut logins = self.logins.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logins = lock(&self.logins);
         let delay = logins.required_delay(&user, address, now);
         if !delay.is_zero() {
             let seconds = delay.as_secs() + 1;
-            return Err(RpcError::new(
-                ErrorCode::TooManyAttempts,
-                "too many failed logins from this address",
-            )
-            .with_remedy(format!("try again in {seconds} s, or from another address")));
+            let message = "too many failed logins from this address";
+            let remedy = format!("try again in {seconds} s, or from another address");
+            return Err(RpcError::new(ErrorCode::TooManyAttempts, message).with_remedy(remedy));
         }
         let Some((user, permissions)) = self.users.verify_password(&user, &password) else {
             logins.record_failure(&user, address, now);

@@ -127,8 +127,7 @@ impl RpcDispatcher {
             caller.trace = Some(self.new_call_trace(header("traceparent")));
         }
         if let Err(error) = &result
-            // Do not log missing credentials. A browser's first request never has any and gets a
-            // 401 response.
+            // Do not log missing credentials, because a browser's first request never has any.
             && let Some(authorization) = authorization
         {
             let user = self.authenticator.claimed_user(authorization);
@@ -343,8 +342,8 @@ impl RpcDispatcher {
     /// Creates the trace context of a call. The call joins the caller's trace if `traceparent` is
     /// valid, and otherwise starts a new trace.
     fn new_call_trace(&self, traceparent: Option<&[u8]>) -> FlowTrace {
-        let parent = traceparent.and_then(|text| std::str::from_utf8(text).ok()?.parse().ok());
-        let parent: Option<TraceContext> = parent;
+        let text = traceparent.and_then(|bytes| std::str::from_utf8(bytes).ok());
+        let parent = text.and_then(|text| text.parse::<TraceContext>().ok());
         let random: [u8; 32] = self.entropy.bytes();
         let (mut trace_id, mut span) = ([0; 16], [0; 8]);
         trace_id.copy_from_slice(&random[..16]);

@@ -34,8 +34,8 @@ use super::dispatcher::{RpcDispatcher, ServerState};
 use super::feed::{self, Feed};
 use super::listen::{ListenOptions, Listener};
 
-/// The keep-alive ping interval for idle clients, and the timeout for their response.
-const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(20));
+/// The keep-alive ping interval for idle gRPC clients, and also the timeout for their response.
+const KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// The maximum number of concurrent calls on one connection. The client queues any further calls.
 const MAX_STREAMS: u32 = 4096;
 /// The size in bytes at which a list response is split into another message.
@@ -74,11 +74,10 @@ impl RpcServer {
             dispatcher,
             shutdown: owner.shutdown().clone(),
         });
-        let (interval, keep_alive_timeout) = KEEP_ALIVE;
         let mut http = http2::Builder::new(TokioExecutor::new());
         http.timer(TokioTimer::new())
-            .keep_alive_interval(interval)
-            .keep_alive_timeout(keep_alive_timeout)
+            .keep_alive_interval(KEEP_ALIVE)
+            .keep_alive_timeout(KEEP_ALIVE)
             .max_concurrent_streams(MAX_STREAMS)
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES);
@@ -212,12 +211,11 @@ fn check_size<M: Message>(message: M) -> Reply<M> {
     if bytes <= MAX_MESSAGE_BYTES {
         return Ok(message);
     }
-    Err(RpcError::new(
-        ErrorCode::TooLarge,
-        format!("the response has {bytes} bytes, which exceeds the limit of {MAX_MESSAGE_BYTES}"),
-    )
-    .with_remedy("request a smaller page, or less data per call")
-    .into())
+    let message =
+        format!("the response has {bytes} bytes, which exceeds the limit of {MAX_MESSAGE_BYTES}");
+    let remedy = "request a smaller page, or less data per call";
+    let error = RpcError::new(ErrorCode::TooLarge, message).with_remedy(remedy);
+    Err(error.into())
 }
 
 async fn hello(
@@ -418,12 +416,10 @@ async fn open_attachment(
 ) -> Reply<Feed<proto::AttachmentChunk>> {
     let id = Wire::from_proto("id", request.id)?;
     let bytes = server.call(&caller, methods::OpenAttachment { id }).await?;
-    let chunks = bytes
+    let parts = bytes
         .chunks(api::ATTACHMENT_CHUNK_BYTES)
         .map(<[u8]>::to_vec);
-    let chunks: Vec<_> = chunks
-        .map(|data| Ok(proto::AttachmentChunk { data }))
-        .collect();
+    let chunks = Vec::from_iter(parts.map(|data| Ok(proto::AttachmentChunk { data })));
     Ok(stream::iter(chunks).boxed())
 }
 
@@ -498,18 +494,16 @@ fn abbreviate(flow: api::FlowStatus) -> proto::FlowStatus {
 /// Splits a list into one or more parts of about [`PART_BYTES`] each. The list of all flows, for
 /// example, may not fit into one message.
 fn split_into_parts<M: Message>(items: Vec<M>) -> Vec<Vec<M>> {
-    let mut parts = vec![Vec::new()];
-    let mut bytes = 0;
+    let (mut parts, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
     for item in items {
         let size = item.encoded_len();
         if bytes > 0 && bytes + size > PART_BYTES {
-            parts.push(Vec::new());
+            parts.push(std::mem::take(&mut part));
             bytes = 0;
         }
         bytes += size;
-        if let Some(part) = parts.last_mut() {
-            part.push(item);
-        }
+        part.push(item);
     }
+    parts.push(part);
     parts
 }

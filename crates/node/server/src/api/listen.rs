@@ -25,7 +25,6 @@ use super::access;
 const MAX_CONNECTIONS: usize = 1024;
 /// The default for [`ListenOptions::unread_timeout`].
 const UNREAD_TIMEOUT: Duration = Duration::from_secs(60);
-/// The timeout for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an unauthenticated connection may take to close gracefully when the RPC server stops.
 const UNAUTHENTICATED_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -127,13 +126,9 @@ impl Listener {
                 return None;
             };
             let (tls, serve_http) = (self.tls.clone(), serve_http.clone());
-            let handling = Box::pin(handle_connection(
-                stream,
-                connection,
-                tls,
-                serve_http,
-                owner.clone(),
-            ));
+            let owner = owner.clone();
+            let handling = handle_connection(stream, connection, tls, serve_http, owner);
+            let handling = Box::pin(handling);
             Some(async move {
                 let result = slot.run(handling).await;
                 if let Err(error) = result.unwrap_or_else(|evicted| Err(evicted.into())) {

@@ -12,8 +12,8 @@ use quorate_ledger::{Attachment, AttachmentId};
 use quorate_messaging::OutboundState;
 use quorate_rpc::methods::Operations;
 use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
-use quorate_runtime::Shutdown;
 use quorate_runtime::tasks::error_chain;
+use quorate_runtime::{Shutdown, ShutdownReason};
 use quorate_storage::{CommitError, NewAttachment, UnitOfWork, Writer};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout_at};
@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout_at};
 use super::dispatcher::stopping_error;
 use super::queries::{
     DRAINING_SETTING, Queries, client_id, flow_id, flow_not_found, status_from_record,
-    to_api_flow_state,
+    to_api_client_id, to_api_flow_id, to_api_flow_state,
 };
 use super::rpc_audit::RpcAudit;
 use super::{AuditedCall, Caller, NodeOperations};
@@ -83,8 +83,7 @@ impl ActiveOperations {
         Ok(finished.map(|flow| (flow, false)))
     }
 
-    /// Returns the status of a flow, whether it is running, recently finished or stored in the
-    /// database.
+    /// Returns the status of a flow that is running, recently finished or stored in the database.
     async fn status(&self, flow: FlowId) -> RpcResult<Option<api::FlowStatus>> {
         if let Some(view) = self.flows.view(flow).await {
             return Ok(Some(self.status_from_view(view)));
@@ -109,14 +108,11 @@ impl ActiveOperations {
     async fn changed_flows(&self, changes: Vec<FlowChange>) -> Vec<api::FlowStatus> {
         let (mut running, mut flows) = (BTreeSet::new(), Vec::new());
         for (flow, record) in changes {
-            match record {
-                None => {
-                    running.insert(flow);
-                }
-                Some(record) => {
-                    running.remove(&flow);
-                    flows.push(status_from_record(Arc::unwrap_or_clone(record)));
-                }
+            if let Some(record) = record {
+                running.remove(&flow);
+                flows.push(status_from_record(Arc::unwrap_or_clone(record)));
+            } else {
+                running.insert(flow);
             }
         }
         if !running.is_empty() {
@@ -128,11 +124,9 @@ impl ActiveOperations {
 
     fn status_from_view(&self, view: FlowView) -> api::FlowStatus {
         api::FlowStatus {
-            flow_id: api::FlowId::from_bytes(*view.flow.as_bytes()),
+            flow_id: to_api_flow_id(view.flow),
             class: view.class,
-            client_id: view
-                .client_id
-                .and_then(|id| api::ClientId::new(id.as_str()).ok()),
+            client_id: view.client_id.as_ref().and_then(to_api_client_id),
             state: to_api_flow_state(view.status),
             progress: view.progress,
             waiting_for: view.waiting_for,
@@ -175,19 +169,15 @@ impl ActiveOperations {
 
     /// Deletes a flow's client id if it belongs to `user`, or to any user if `user` is `None`.
     async fn forget_client_id(&self, user: Option<&str>, id: api::ClientId) -> RpcResult<bool> {
-        let flow = match self.find_by_client_id(user, &id).await? {
-            None => return Ok(false),
-            Some((_, true)) => {
-                return Err(RpcError::new(
-                    ErrorCode::Conflict,
-                    format!(
-                        "the flow with client id '{id}' is still running; wait for it to finish, \
-                         or kill it"
-                    ),
-                ));
-            }
-            Some((flow, false)) => flow,
+        let Some((flow, is_running)) = self.find_by_client_id(user, &id).await? else {
+            return Ok(false);
         };
+        if is_running {
+            let message = format!(
+                "the flow with client id '{id}' is still running; wait for it to finish, or kill it"
+            );
+            return Err(RpcError::new(ErrorCode::Conflict, message));
+        }
         // Delete by flow id, because the client id may have been reused by now.
         let mut unit = UnitOfWork::new();
         unit.forgotten.push(flow);
@@ -239,8 +229,7 @@ impl ActiveOperations {
                 "cannot clear draining mode, so it stays on after a restart"
             );
         }
-        self.shutdown
-            .request("an operator requested shutdown, and all flows have finished");
+        self.shutdown.request(ShutdownReason::OperatorAfterDrain);
     }
 
     /// Runs `work` in its own task, so that it completes even if the caller is cancelled. This
@@ -266,7 +255,7 @@ impl ActiveOperations {
 /// Returns a flow's hospital record, or `None` if the flow is neither hospitalised nor retrying an
 /// operation.
 pub(crate) fn hospital_record(view: FlowView) -> Option<api::HospitalRecord> {
-    let flow_id = api::FlowId::from_bytes(*view.flow.as_bytes());
+    let flow_id = to_api_flow_id(view.flow);
     if view.status == FlowStatus::Hospitalised {
         return Some(api::HospitalRecord {
             flow_id,
@@ -353,7 +342,7 @@ impl Operations<Caller> for ActiveOperations {
         let parent = caller.trace.map(|trace| trace.own);
         let started = self.flows.start(start, parent).await.map_err(start_error)?;
         Ok(api::FlowHandle {
-            flow_id: api::FlowId::from_bytes(*started.flow.as_bytes()),
+            flow_id: to_api_flow_id(started.flow),
             client_id: request.client_id,
             reattached: started.reattached,
         })
@@ -542,7 +531,7 @@ impl Operations<Caller> for ActiveOperations {
 
     async fn graceful_shutdown(&self, caller: &Caller, drain: bool) -> RpcResult<()> {
         if !drain {
-            self.shutdown.request("an operator requested shutdown");
+            self.shutdown.request(ShutdownReason::Operator);
             return Ok(());
         }
         self.set_flows_draining_mode(caller, true).await?;

@@ -96,8 +96,7 @@ impl Queries {
         }
     }
 
-    /// Returns up to `limit` vault updates after the cursor `after`, or `None` if there are none
-    /// yet.
+    /// Returns up to `limit` vault updates after the cursor `after`, or `None` if there are none.
     pub(crate) async fn vault_updates_since(
         &self,
         after: Cursor,
@@ -134,10 +133,9 @@ impl Queries {
             last = records.last().and_then(|r| r.start.client_id.clone());
         }
         let finished = records.into_iter().filter_map(|record| {
-            let id = record.start.client_id.as_ref()?;
             Some(api::FinishedFlow {
-                client_id: api::ClientId::new(id.as_str()).ok()?,
-                flow_id: api::FlowId::from_bytes(*record.flow.as_bytes()),
+                client_id: to_api_client_id(record.start.client_id.as_ref()?)?,
+                flow_id: to_api_flow_id(record.flow),
                 class: record.start.class,
                 succeeded: record.status == FlowStatus::Completed,
                 finished_at: record.finished_at,
@@ -251,7 +249,7 @@ impl Operations<Caller> for Queries {
             let entries = checkpoint.entries.iter();
             let journal: Vec<_> = entries.map(|(_, bytes)| describe_entry(bytes)).collect();
             api::Checkpoint {
-                flow_id: api::FlowId::from_bytes(*checkpoint.flow.as_bytes()),
+                flow_id: to_api_flow_id(checkpoint.flow),
                 class: checkpoint.start.class,
                 content: serde_json::json!({
                     "status": checkpoint.status.name(),
@@ -279,13 +277,11 @@ impl Operations<Caller> for Queries {
     }
 
     async fn vault_query(&self, _: &Caller, query: VaultQuery) -> RpcResult<api::VaultPage> {
-        let page = self.store.vault_query(&query).await.map_err(|e| {
-            if e.is_transient() {
-                store_error(e)
-            } else {
-                RpcError::invalid(error_chain(&e))
-            }
-        })?;
+        let page = match self.store.vault_query(&query).await {
+            Ok(page) => page,
+            Err(error) if error.is_transient() => return Err(store_error(error)),
+            Err(error) => return Err(RpcError::invalid(error_chain(&error))),
+        };
         let states = page.states.into_iter().map(|row| {
             let content = self.applications.read_state(&row.state.state);
             api::VaultState::new(row, content)
@@ -415,7 +411,6 @@ impl Operations<Caller> for Queries {
     }
 }
 
-/// Converts a stored flow record into the API's flow status.
 pub(crate) fn status_from_record(record: FlowRecord) -> api::FlowStatus {
     let (result, error) = match record.outcome {
         Some(FlowOutcome::Completed { result }) => (serde_json::from_str(&result).ok(), None),
@@ -424,12 +419,9 @@ pub(crate) fn status_from_record(record: FlowRecord) -> api::FlowStatus {
         None => (None, None),
     };
     api::FlowStatus {
-        flow_id: api::FlowId::from_bytes(*record.flow.as_bytes()),
+        flow_id: to_api_flow_id(record.flow),
         class: record.start.class,
-        client_id: record
-            .start
-            .client_id
-            .and_then(|id| api::ClientId::new(id.as_str()).ok()),
+        client_id: record.start.client_id.as_ref().and_then(to_api_client_id),
         state: to_api_flow_state(record.status),
         progress: record.progress,
         waiting_for: None,
@@ -451,6 +443,14 @@ pub(crate) fn flow_not_found(key: &api::FlowKey) -> RpcError {
         // The client id may also belong to another user.
         api::FlowKey::Client(_) => error,
     }
+}
+
+pub(crate) fn to_api_flow_id(flow: FlowId) -> api::FlowId {
+    api::FlowId::from_bytes(*flow.as_bytes())
+}
+
+pub(crate) fn to_api_client_id(id: &ClientId) -> Option<api::ClientId> {
+    api::ClientId::new(id.as_str()).ok()
 }
 
 pub(crate) fn to_api_flow_state(status: FlowStatus) -> api::FlowState {

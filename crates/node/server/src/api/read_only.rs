@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_ledger::vault::Cursor;
 use quorate_rpc::methods::Operations;
 use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
-use quorate_runtime::Shutdown;
+use quorate_runtime::{Shutdown, ShutdownReason};
 use tokio::time::{Instant, sleep};
 
 use super::queries::{Queries, client_id, flow_id, flow_not_found};
@@ -134,7 +134,7 @@ impl Operations<Caller> for ReadOnlyOperations {
             let reason = "there are no flows to drain; request an immediate shutdown instead";
             return Err(rejection(reason));
         }
-        self.shutdown.request("an operator requested shutdown");
+        self.shutdown.request(ShutdownReason::Operator);
         Ok(())
     }
 }

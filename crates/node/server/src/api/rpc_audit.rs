@@ -1,11 +1,11 @@
 //! RPC auditing: each call is durably recorded in the database before it is executed.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use prometheus::IntCounter;
 use quorate_rpc::{ErrorCode, RpcError};
-use quorate_runtime::tasks::error_chain;
+use quorate_runtime::tasks::{error_chain, lock};
 use quorate_runtime::{Clock, Entropy, Metrics};
 use quorate_storage::{CommitError, InvocationId, RpcInvocation, UnitOfWork, Writer};
 use tokio::sync::Semaphore;
@@ -129,7 +129,7 @@ struct InvocationIdGenerator {
 impl InvocationIdGenerator {
     fn next(&self) -> InvocationId {
         let now = u64::try_from(self.clock.now_micros()).unwrap_or(0);
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = lock(&self.last);
         *last = now.max(last.saturating_add(1));
         let mut id = [0; 16];
         let (timestamp, random) = id.split_at_mut(8);

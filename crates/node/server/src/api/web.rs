@@ -187,10 +187,8 @@ impl<C: Call> FromRequest<ServerState> for Arguments<C> {
         let path = RawPathParams::from_request_parts(&mut parts, web).await;
         let path = path.map_err(|error| RpcError::invalid(error.body_text()))?;
         // A method whose arguments are all in the path ignores the query string.
-        let query = parts
-            .uri
-            .query()
-            .filter(|_| C::FIELD_COUNT > path.iter().count());
+        let uses_query = C::FIELD_COUNT > path.iter().count();
+        let query = parts.uri.query().filter(|_| uses_query);
         let mut pairs = form_urlencoded::Serializer::new(query.unwrap_or_default().to_owned());
         let pairs = pairs.extend_pairs(path.iter()).finish();
         let pairs = serde_urlencoded::Deserializer::new(form_urlencoded::parse(pairs.as_bytes()));
@@ -208,10 +206,8 @@ async fn json_body<T: DeserializeOwned>(request: Request) -> RpcResult<T> {
         .and_then(|value| value.split(';').next())
         .is_some_and(|value| value.trim().eq_ignore_ascii_case("application/json"));
     if !is_json {
-        return Err(
-            RpcError::invalid("the request body is not declared as JSON")
-                .with_remedy("send the header Content-Type: application/json"),
-        );
+        let error = RpcError::invalid("the request body is not declared as JSON");
+        return Err(error.with_remedy("send the header Content-Type: application/json"));
     }
     let bytes = body(request.into_body(), MAX_MESSAGE_BYTES).await?;
     serde_json::from_slice(&bytes)
@@ -219,27 +215,20 @@ async fn json_body<T: DeserializeOwned>(request: Request) -> RpcResult<T> {
 }
 
 async fn body(body: Body, limit: usize) -> RpcResult<Bytes> {
-    match tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, limit)).await {
-        Ok(Ok(bytes)) => Ok(bytes),
-        Ok(Err(_)) => Err(RpcError::new(
-            ErrorCode::TooLarge,
-            format!("the request body is truncated or exceeds {limit} bytes"),
-        )),
-        Err(_) => Err(RpcError::new(
-            ErrorCode::TimedOut,
-            "timed out reading the request body",
-        )),
-    }
+    let read = tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, limit)).await;
+    let timed_out = |_| RpcError::new(ErrorCode::TimedOut, "timed out reading the request body");
+    read.map_err(timed_out)?.map_err(|_| {
+        let message = format!("the request body is truncated or exceeds {limit} bytes");
+        RpcError::new(ErrorCode::TooLarge, message)
+    })
 }
 
 /// Rejects cross-origin requests, so that another site cannot use a browser's stored credentials
 /// (CSRF).
 async fn reject_cross_origin(request: Request, next: Next) -> Response {
     if is_cross_origin(request.headers()) {
-        let error = RpcError::new(
-            ErrorCode::PermissionDenied,
-            "cross-origin requests are not allowed",
-        );
+        let message = "cross-origin requests are not allowed";
+        let error = RpcError::new(ErrorCode::PermissionDenied, message);
         return ErrorResponse(error).into_response();
     }
     next.run(request).await
@@ -256,19 +245,16 @@ fn is_cross_origin(headers: &HeaderMap) -> bool {
 async fn headers(mut response: Response) -> Response {
     let headers = response.headers_mut();
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    headers.insert(
-        "x-content-type-options",
-        HeaderValue::from_static("nosniff"),
-    );
+    let no_sniff = HeaderValue::from_static("nosniff");
+    headers.insert("x-content-type-options", no_sniff);
     let policy = HeaderValue::from_static("default-src 'none'; style-src 'unsafe-inline'");
     headers.insert("content-security-policy", policy);
     response
 }
 
 async fn not_found() -> ErrorResponse {
-    ErrorResponse(
-        RpcError::not_found("no such path").with_remedy("/openapi.json lists the available paths"),
-    )
+    let remedy = "/openapi.json lists the available paths";
+    ErrorResponse(RpcError::not_found("no such path").with_remedy(remedy))
 }
 
 async fn method_not_allowed() -> Response {

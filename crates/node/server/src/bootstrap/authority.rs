@@ -109,12 +109,8 @@ impl NetworkCa {
         let password_file = file.with_file_name(PASSWORD_FILE);
         quorate_atomic_file::replace(&password_file, password.expose().as_bytes(), SECRET_MODE)
             .map_err(BootstrapError::io(&password_file, "write"))?;
-        self.ca
-            .save(file, password.expose())
-            .map_err(|source| BootstrapError::CaFile {
-                path: file.clone(),
-                source: Box::new(source),
-            })
+        let saved = self.ca.save(file, password.expose());
+        saved.map_err(|source| ca_file_error(file, source))
     }
 
     pub(super) fn certificate_authority(&self) -> &CertificateAuthority {
@@ -158,9 +154,11 @@ fn load(work_dir: &Path, file: &Path) -> Result<Option<CertificateAuthority>, Bo
     match CertificateAuthority::load(file, password.expose()) {
         Ok(ca) => Ok(Some(ca)),
         Err(KeyStoreError::Missing { .. }) => Ok(None),
-        Err(source) => Err(BootstrapError::CaFile {
-            path: file.to_owned(),
-            source: Box::new(source),
-        }),
+        Err(source) => Err(ca_file_error(file, source)),
     }
+}
+
+fn ca_file_error(file: &Path, source: KeyStoreError) -> BootstrapError {
+    let (path, source) = (file.to_owned(), Box::new(source));
+    BootstrapError::CaFile { path, source }
 }

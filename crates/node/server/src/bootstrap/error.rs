@@ -16,7 +16,7 @@ use crate::network::map::{LocalNodeInfoError, NetworkFileError};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BootstrapError {
-    /// The directory contains no node configurations.
+    /// The network bootstrapper's directory contains no node configurations.
     #[error(
         "{} contains neither *{CONFIGURATION_SUFFIX} files nor node directories with a \
          {FILE_NAME}; add one *{CONFIGURATION_SUFFIX} file for each node",
@@ -101,9 +101,9 @@ pub enum BootstrapError {
     NotaryValidationMismatch {
         /// The legal name of the notary that both workers provide.
         service: X500Name,
-        /// The name of the first worker.
+        /// The legal name of the first of the two conflicting notary workers.
         first: X500Name,
-        /// The name of the second worker.
+        /// The legal name of the second of the two conflicting notary workers.
         second: X500Name,
     },
     /// Two workers of one notary service do not share a database.
@@ -115,9 +115,9 @@ pub enum BootstrapError {
     NotaryDatabaseNotShared {
         /// The legal name of the notary that both workers provide.
         service: X500Name,
-        /// The name of the first worker.
+        /// The legal name of the first of the two conflicting notary workers.
         first: X500Name,
-        /// The name of the second worker.
+        /// The legal name of the second of the two conflicting notary workers.
         second: X500Name,
     },
     /// A notary service has the same legal name as a node.
@@ -140,9 +140,9 @@ pub enum BootstrapError {
     ServiceKeyMismatch {
         /// The legal name of the notary that both workers provide.
         service: X500Name,
-        /// The name of the first worker.
+        /// The legal name of the first of the two conflicting notary workers.
         first: X500Name,
-        /// The name of the second worker.
+        /// The legal name of the second of the two conflicting notary workers.
         second: X500Name,
     },
     /// A node has a database from an earlier run, but its keys are missing.
@@ -287,7 +287,7 @@ pub enum BootstrapError {
     /// A file system operation failed.
     #[error("cannot {action} {}; check its owner and permissions", .path.display())]
     Io {
-        /// The path of the file or directory.
+        /// The path of the file or directory that the bootstrapper could not access.
         path: PathBuf,
         /// The operation that failed: `read`, `write` or `move`.
         action: &'static str,

@@ -182,8 +182,7 @@ impl ExistingParameters {
             .collect()
     }
 
-    /// Returns a warning for each notary that the operator asked to distrust, where that has no
-    /// effect.
+    /// Returns a warning for each request to distrust a notary that has no effect.
     pub(super) fn ineffective_distrust_warnings(
         &self,
         options: &BootstrapOptions,
@@ -330,8 +329,7 @@ fn propose(
     })
 }
 
-/// Signs the network parameters. Fails if they require a newer platform version than this binary
-/// has.
+/// Signs the network parameters. Fails if they require a newer platform version than this binary's.
 pub(super) fn sign(
     parameters: &NetworkParameters,
     ca: &NetworkCa,

@@ -66,8 +66,8 @@ impl PlannedNode {
     }
 }
 
-/// The `*_node.conf` files and node directories found in the network directory, each sorted by
-/// name.
+/// The `*_node.conf` files and node directories in the network directory, each sorted by name.
+#[derive(Default)]
 struct ConfigSources {
     /// Each `*_node.conf` file, paired with the node directory named after it.
     files: Vec<(PathBuf, PathBuf)>,
@@ -77,10 +77,7 @@ struct ConfigSources {
 impl ConfigSources {
     fn find(dir: &Path) -> Result<Self, BootstrapError> {
         let read_error = || BootstrapError::io(dir, "read");
-        let mut sources = Self {
-            files: Vec::new(),
-            directories: Vec::new(),
-        };
+        let mut sources = Self::default();
         for entry in fs::read_dir(dir).map_err(read_error())? {
             let path = entry.map_err(read_error())?.path();
             let Some(name) = path.file_name().and_then(|name| name.to_str()) else {
@@ -100,16 +97,12 @@ impl ConfigSources {
             }
         }
         let count = sources.files.len() + sources.directories.len();
+        let directory = dir.to_owned();
         if count == 0 {
-            return Err(BootstrapError::NoConfigurations {
-                directory: dir.to_owned(),
-            });
+            return Err(BootstrapError::NoConfigurations { directory });
         }
         if count > MAX_NODES {
-            return Err(BootstrapError::TooManyNodes {
-                directory: dir.to_owned(),
-                count,
-            });
+            return Err(BootstrapError::TooManyNodes { directory, count });
         }
         sources.files.sort();
         sources.directories.sort();
@@ -158,10 +151,8 @@ impl NetworkPlan {
                 origin: ConfigSource::File(file),
             };
             // A new configuration file replaces the configuration of an existing node.
-            if nodes
-                .get(&name)
-                .is_some_and(|existing| matches!(existing.origin, ConfigSource::Directory))
-            {
+            let existing = nodes.get(&name);
+            if existing.is_some_and(|node| matches!(node.origin, ConfigSource::Directory)) {
                 nodes.remove(&name);
             }
             insert(&mut nodes, node)?;
@@ -209,6 +200,10 @@ impl NetworkPlan {
             let notary = node.configuration.notary.as_ref();
             notary.is_some_and(|notary| notary.service.validating)
         };
+        let uses_shared_database = |node: &PlannedNode| {
+            let notary = node.configuration.notary.as_ref();
+            notary.is_some_and(|notary| notary.shared_database.is_some())
+        };
         for node in &self.nodes {
             let Some(service) = node.service_name() else {
                 continue;
@@ -219,39 +214,28 @@ impl NetworkPlan {
                     provider: node.name().clone(),
                 });
             }
-            match services.get(service) {
-                Some(other) if validating(other) != validating(node) => {
-                    return Err(BootstrapError::NotaryValidationMismatch {
-                        service: service.clone(),
-                        first: other.name().clone(),
-                        second: node.name().clone(),
-                    });
-                }
-                Some(other) if !both_use_shared_database(other, node) => {
-                    return Err(BootstrapError::NotaryDatabaseNotShared {
-                        service: service.clone(),
-                        first: other.name().clone(),
-                        second: node.name().clone(),
-                    });
-                }
-                Some(_) => {}
-                None => {
-                    services.insert(service, node);
-                }
+            let Some(&other) = services.get(service) else {
+                services.insert(service, node);
+                continue;
+            };
+            if validating(other) != validating(node) {
+                return Err(BootstrapError::NotaryValidationMismatch {
+                    service: service.clone(),
+                    first: other.name().clone(),
+                    second: node.name().clone(),
+                });
+            }
+            // Do not compare the URLs, because workers may use different names for one server.
+            if !(uses_shared_database(other) && uses_shared_database(node)) {
+                return Err(BootstrapError::NotaryDatabaseNotShared {
+                    service: service.clone(),
+                    first: other.name().clone(),
+                    second: node.name().clone(),
+                });
             }
         }
         Ok(())
     }
-}
-
-/// Returns whether both notary workers configure a shared database. The URLs are not compared,
-/// because each worker may use a different name for the same server.
-fn both_use_shared_database(first: &PlannedNode, other: &PlannedNode) -> bool {
-    let shared = |node: &PlannedNode| {
-        let notary = node.configuration.notary.as_ref();
-        notary.is_some_and(|notary| notary.shared_database.is_some())
-    };
-    shared(first) && shared(other)
 }
 
 fn insert(

@@ -102,12 +102,8 @@ impl fmt::Display for BootstrapReport {
                 ConfigurationChange::Installed => ", node.conf moved in",
                 ConfigurationChange::Replaced => ", node.conf replaced",
             };
-            writeln!(
-                f,
-                "{}: {} ({keys}{configuration})",
-                node.name,
-                node.directory.display()
-            )?;
+            let (name, directory) = (&node.name, node.directory.display());
+            writeln!(f, "{name}: {directory} ({keys}{configuration})")?;
         }
         for notary in &self.parameters.notaries {
             let kind = if notary.validating {

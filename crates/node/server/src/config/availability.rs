@@ -193,13 +193,10 @@ fn mutual_exclusion(
     let name = match configured.map_or_else(host_name, Ok) {
         Ok(name) => name,
         Err(error) => {
-            section.report_problem(
-                "machineName",
-                format!(
-                    "is missing, and the host name cannot be used: {error}; set machineName \
-                     explicitly"
-                ),
+            let reason = format!(
+                "is missing, and the host name cannot be used: {error}; set machineName explicitly"
             );
+            section.report_problem("machineName", reason);
             return None;
         }
     };

@@ -159,14 +159,10 @@ fn decode_hsm(
         return None;
     };
     let path = base.join(&file);
-    let tree = match hocon::parse_file(&path, &substitution_variables(&options.environment, base)) {
-        Ok(tree) => tree,
-        Err(error) => {
-            section.report_problem(FILE, error_chain(&error));
-            return None;
-        }
-    };
-    let mut tree = expand_dotted_keys(tree);
+    let variables = substitution_variables(&options.environment, base);
+    let tree = hocon::parse_file(&path, &variables)
+        .inspect_err(|error| section.report_problem(FILE, error_chain(error)));
+    let mut tree = expand_dotted_keys(tree.ok()?);
     let mut obfuscated_keys = std::collections::BTreeSet::new();
     let key = options.obfuscation.as_deref();
     deobfuscate(&mut tree, FILE, key, report, &mut obfuscated_keys);

@@ -60,12 +60,8 @@ impl DatabaseConfiguration {
         options.user = self.user.clone();
         options.password = self.password.clone();
         options.schema = self.schema.clone();
-        if let Some(readers) = self.readers {
-            options.readers = readers;
-        }
-        if let Some(timeout) = self.connect_timeout {
-            options.connect_timeout = timeout;
-        }
+        options.readers = self.readers.unwrap_or(options.readers);
+        options.connect_timeout = self.connect_timeout.unwrap_or(options.connect_timeout);
         options.command_args = self.command_args.clone();
         options
     }
@@ -112,23 +108,16 @@ pub(super) fn decode(
             None
         }
     };
-    if let (Some(class), Some(url)) = (class, &url) {
-        let url_engine = if matches!(url, DatabaseUrl::Postgres { .. }) {
-            Engine::Postgres
-        } else {
-            Engine::Sqlite
-        };
-        if class != url_engine {
-            properties.report_problem(
-                "dataSourceClassName",
-                "selects a different database engine than dataSource.url; make them agree",
-            );
-        }
+    let is_sqlite = matches!(url, Some(DatabaseUrl::Sqlite { .. }));
+    if url.is_some() && class.is_some_and(|class| (class == Engine::Sqlite) != is_sqlite) {
+        properties.report_problem(
+            "dataSourceClassName",
+            "selects a different database engine than dataSource.url; make them agree",
+        );
     }
     let user = source.text("user").or_else(|| properties.text("username"));
     let password = source.secret("password");
     let password = password.or_else(|| properties.secret("password"));
-    let is_sqlite = matches!(url, Some(DatabaseUrl::Sqlite { .. }));
     if is_sqlite && (user.is_some() || password.is_some()) {
         source.report_warning("user", "has no effect: a SQLite file has no users");
     }
@@ -244,20 +233,16 @@ fn url(source: &Section<'_>, key: &str) -> UrlSetting {
             UrlSetting::Missing
         };
     };
-    match text.parse::<DatabaseUrl>() {
+    let problem = match text.parse::<DatabaseUrl>() {
         Ok(url) => {
             source.record_setting(key, url.to_string());
-            UrlSetting::Valid(url)
+            return UrlSetting::Valid(url);
         }
-        Err(UrlError::Engine { engine }) => {
-            source.report_problem(key, unsupported_engine_message(engine_name(&engine)));
-            UrlSetting::Invalid
-        }
-        Err(error) => {
-            source.report_problem(key, error.to_string());
-            UrlSetting::Invalid
-        }
-    }
+        Err(UrlError::Engine { engine }) => unsupported_engine_message(engine_name(&engine)),
+        Err(error) => error.to_string(),
+    };
+    source.report_problem(key, problem);
+    UrlSetting::Invalid
 }
 
 /// Returns the database engine that `dataSourceClassName` selects. An unsupported engine is

@@ -32,11 +32,10 @@ pub(super) fn decode(enterprise: &Section<'_>, base: &Path) -> Option<ExternalBr
         LINK_HSM,
         "the keys of the bridge link are stored in files and are useless outside that link",
     );
-    let link = enterprise.section(LINK);
-    Some(ExternalBridge {
-        link: link
-            .is_present()
-            .then(|| LinkFiles::decode(link, base))
-            .flatten(),
-    })
+    let section = enterprise.section(LINK);
+    if !section.is_present() {
+        return Some(ExternalBridge { link: None });
+    }
+    let link = LinkFiles::decode(section, base);
+    Some(ExternalBridge { link })
 }

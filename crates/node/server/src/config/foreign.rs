@@ -134,13 +134,6 @@ const NO_EFFECT: &[(&[&str], &str)] = &[
     ),
 ];
 
-/// Corda configuration keys that are rejected, because ignoring them would silently change what the
-/// operator asked for.
-const UNSUPPORTED: &[(&str, &str)] = &[(
-    "relay",
-    "tunnels to a relay are not supported; forward the port by other means and remove this section",
-)];
-
 pub(super) fn decode(root: &Section<'_>) {
     for (keys, reason) in UNNEEDED {
         keys.iter().for_each(|key| root.note_unneeded(key, reason));
@@ -148,9 +141,12 @@ pub(super) fn decode(root: &Section<'_>) {
     for (keys, reason) in NO_EFFECT {
         keys.iter().for_each(|key| root.warn_ignored(key, reason));
     }
-    for (key, reason) in UNSUPPORTED {
-        root.reject_if_set(key, reason);
-    }
+    // Reject keys that cannot be ignored without silently changing what the operator asked for.
+    root.reject_if_set(
+        "relay",
+        "tunnels to a relay are not supported; forward the port by other means and remove this \
+         section",
+    );
     root.reject_if_true(
         "messagingServerExternal",
         "an external message broker is not supported: messages are stored in the node's \

@@ -135,28 +135,23 @@ fn check_provider(section: &Section<'_>) {
     section.reject_if_set("bftSMaRt", BFT);
     section.reject_if_set("mysql", MYSQL);
     section.note_unneeded("extraConfig", "the notary has no further settings");
-    if let Some(class) = section.text("className") {
-        let lower = class.to_ascii_lowercase();
-        if lower.contains("raft") {
-            section.report_problem("className", RAFT);
-        } else if lower.contains("bft") {
-            section.report_problem("className", BFT);
-        } else if lower.contains("mysql") {
-            section.report_problem("className", MYSQL);
-        } else if lower.contains("jpa")
-            || lower.contains("simplenotary")
-            || lower.contains("validatingnotary")
-        {
-            section.note_unneeded(
-                "className",
-                "spent states are stored in the node's database",
-            );
-        } else {
-            section.report_problem(
-                "className",
-                "notaries cannot be loaded by class name; remove this key to use the node's \
-                 database",
-            );
-        }
+    let Some(class) = section.text("className") else {
+        return;
+    };
+    let class = class.to_ascii_lowercase();
+    let built_in = ["jpa", "simplenotary", "validatingnotary"];
+    if class.contains("raft") {
+        section.report_problem("className", RAFT);
+    } else if class.contains("bft") {
+        section.report_problem("className", BFT);
+    } else if class.contains("mysql") {
+        section.report_problem("className", MYSQL);
+    } else if built_in.into_iter().any(|name| class.contains(name)) {
+        let reason = "spent states are stored in the node's database";
+        section.note_unneeded("className", reason);
+    } else {
+        let reason =
+            "notaries cannot be loaded by class name; remove this key to use the node's database";
+        section.report_problem("className", reason);
     }
 }

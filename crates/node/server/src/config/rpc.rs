@@ -27,9 +27,9 @@ pub struct RpcSettings {
 /// The key store that holds the RPC server's certificate.
 #[derive(Debug, Clone)]
 pub struct RpcTls {
-    /// The path of the key store file.
+    /// The path of the key store file with the RPC server's TLS certificate and key.
     pub key_store_path: PathBuf,
-    /// The password of the key store.
+    /// The password of the RPC server's TLS key store.
     pub key_store_password: Secret,
 }
 
@@ -97,10 +97,7 @@ pub(super) fn decode_settings(root: &Section<'_>, base: &Path) -> Option<RpcSett
 }
 
 pub(super) fn users(root: &Section<'_>) -> Vec<RpcUser> {
-    let mut users = Vec::new();
-    for section in root.sections("rpcUsers") {
-        users.extend(user(section));
-    }
+    let mut users = Vec::from_iter(root.sections("rpcUsers").into_iter().filter_map(user));
     let security = root.section("security");
     let service = security.section("authService");
     let source = service.section("dataSource");
@@ -132,9 +129,7 @@ pub(super) fn users(root: &Section<'_>) -> Vec<RpcUser> {
                 "is set in addition to security.authService; keep one of the two",
             );
         }
-        for section in source.sections("users") {
-            users.extend(user(section));
-        }
+        users.extend(source.sections("users").into_iter().filter_map(user));
     }
     source.finish();
     service.note_unneeded("id", "there is only one source of users");

@@ -1,6 +1,8 @@
 use super::*;
 use proptest::prelude::*;
+use quorate_runtime::config::Problem;
 use quorate_storage::DatabaseUrl;
+use quorate_testkit::assert_contains;
 
 use crate::api::Users;
 use crate::maintenance::ProcessedMessageCleanup;
@@ -25,12 +27,6 @@ fn parse_config(
 
 fn parse_with(text: &str, options: &LoadOptions) -> Result<NodeConfiguration, ConfigurationError> {
     NodeConfiguration::parse(text, "node.conf", Path::new(BASE), options)
-}
-
-#[track_caller]
-fn assert_contains(actual: impl ToString, expected: &str) {
-    let actual = actual.to_string();
-    assert!(actual.contains(expected), "{expected}: {actual}");
 }
 
 #[track_caller]
@@ -188,7 +184,7 @@ fn corda_hot_cold_example_is_accepted() {
         }
     }
     let redacted = "rpcUsers[0].password = ********  # node.conf:13:18\n";
-    assert_contains(config.describe(), redacted);
+    assert_contains(&config.describe(), redacted);
 }
 
 #[test]
@@ -773,13 +769,12 @@ fn files_load_from_base_directory() {
     let write = |extra: &str| {
         std::fs::write(directory.path().join(FILE_NAME), minimal_with(extra)).unwrap();
     };
-    let validate = || NodeConfiguration::validate(directory.path(), None, &options(&[])).unwrap();
     write("include \"common\"\nnotary {");
-    assert_contains(load().unwrap_err(), "opened with `{`");
+    assert_contains(&load().unwrap_err(), "opened with `{`");
     write("include \"common\"\nbad = 1");
-    assert_eq!(validate().len(), 1);
+    let error = load().unwrap_err();
+    assert!(matches!(error, ConfigurationError::Invalid(problems) if problems.0.len() == 1));
     write("include \"common\"");
-    assert_eq!(validate(), []);
     let url = load().unwrap().database.url.to_string();
     assert!(url.ends_with("/persistence.db"), "{url}");
 }

@@ -47,9 +47,7 @@ pub enum AppError {
 pub(crate) struct Applications {
     /// The name and version of each application, in installation order.
     pub names: Vec<(String, u32)>,
-    /// The registered flows and responder flows.
     pub registry: Arc<FlowRegistry>,
-    /// The contracts used to verify transactions.
     pub contracts: Arc<ContractRegistry>,
     /// The application-defined tables that states are mapped to.
     pub schemas: Vec<MappedSchema>,

@@ -11,9 +11,10 @@
 //! id.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use quorate_flow::{FlowId, FlowOutcome, Origin};
+use quorate_runtime::tasks::lock;
 use quorate_storage::FlowRecord;
 use tokio::sync::watch;
 
@@ -21,8 +22,7 @@ use tokio::sync::watch;
 /// reload all flows. Also the maximum number of cached flow results.
 const MAX_CHANGES: usize = 16_384;
 
-/// The maximum total size, in bytes, of the finished flow records in one in-memory buffer of
-/// changes.
+/// The maximum total size, in bytes, of the finished flow records in one in-memory change buffer.
 const MAX_RECORD_BYTES: usize = 16 * 1024 * 1024;
 
 /// The maximum size, in bytes, of the finished flow records in one read of the flow change log. A
@@ -134,7 +134,7 @@ impl FlowChangeLog {
     pub(crate) fn push(&self, flow: FlowId, record: Option<Arc<FlowRecord>>) {
         let is_finished = record.is_some();
         let number = {
-            let mut log = self.log();
+            let mut log = lock(&self.log);
             if let Some(record) = record.as_ref().filter(|record| needs_result_cache(record)) {
                 log.finished.insert(record);
             }
@@ -151,7 +151,7 @@ impl FlowChangeLog {
 
     /// Returns the sequence number of the latest flow change.
     pub(crate) fn latest(&self) -> u64 {
-        self.log().latest
+        lock(&self.log).latest
     }
 
     /// Returns one batch of the flow changes that follow sequence number `after`, together with the
@@ -160,7 +160,7 @@ impl FlowChangeLog {
     /// Returns `None` if `after` was not issued by this process or the changes that follow it have
     /// been evicted.
     pub(crate) fn since(&self, after: u64) -> Option<(u64, Vec<FlowChange>)> {
-        let log = self.log();
+        let log = lock(&self.log);
         let new_count = usize::try_from(log.latest.checked_sub(after)?).ok()?;
         let seen_count = log.buffer.changes.len().checked_sub(new_count)?;
         let (mut batch, mut bytes) = (Vec::new(), 0);
@@ -177,7 +177,7 @@ impl FlowChangeLog {
     /// Returns the final record of a flow that recently finished in this process. Flows with a
     /// client id and responder flows are not cached.
     pub(crate) fn recently_finished(&self, flow: FlowId) -> Option<Arc<FlowRecord>> {
-        self.log().finished.records.get(&flow).cloned()
+        lock(&self.log).finished.records.get(&flow).cloned()
     }
 
     /// Waits until the flow change log has an entry with a sequence number above `number`.
@@ -194,10 +194,6 @@ impl FlowChangeLog {
     fn shard(&self, flow: FlowId) -> &watch::Sender<u64> {
         // Flow ids are random, so the first byte spreads them evenly.
         &self.finish_shards[usize::from(flow.as_bytes()[0]) % NOTIFY_SHARDS]
-    }
-
-    fn log(&self) -> MutexGuard<'_, LogState> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

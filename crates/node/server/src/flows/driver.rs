@@ -47,8 +47,7 @@ const EVENTS_PER_ITERATION: usize = 256;
 /// The delay before retrying a flow step that is known not to have been committed.
 const COMMIT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The maximum number of retries of a flow step's database commit that failed with a transient
-/// error.
+/// The maximum number of retries of a flow step's database commit after transient errors.
 const MAX_COMMIT_RETRIES: u32 = 20;
 
 /// The delay before retrying a failed database read of a flow or message.
@@ -68,7 +67,6 @@ const MAX_CONCURRENT_READS: usize = 32;
 /// the clock is noticed within this time.
 const MAX_SLEEP: Duration = Duration::from_secs(10);
 
-/// The components that the flow driver works with.
 pub(crate) struct DriverContext {
     pub(crate) machine: Machine,
     pub(crate) writer: Writer,
@@ -98,14 +96,12 @@ struct StepSummary {
     span: Option<Box<Span>>,
 }
 
-/// The task that owns the flow state machine.
 pub(crate) struct FlowDriver {
     context: DriverContext,
     channel: CommandChannel,
     commits: FuturesUnordered<BoxFuture<'static, CommitResult>>,
     starts: StartRegistry,
-    /// For each flow that awaits a node service, such as signing, a sender that cancels the
-    /// request.
+    /// For each flow that awaits a node service, such as signing, a sender to cancel the request.
     request_cancellers: HashMap<FlowId, oneshot::Sender<()>>,
     /// Limits the flow driver's concurrent database reads to [`MAX_CONCURRENT_READS`].
     read_permits: Arc<Semaphore>,
@@ -215,8 +211,7 @@ impl FlowDriver {
         let (flow, start) = (checkpoint.flow, checkpoint.start.clone());
         let seed = self.context.entropy.bytes();
         self.handle_event(Event::Restore { checkpoint, seed });
-        // A flow that was killed while it was being loaded no longer exists, and its client id is
-        // free.
+        // A flow that was killed while being loaded no longer exists, and its client id is free.
         if self.context.machine.view(flow).is_some() {
             self.starts.register(flow, &start, None);
         }
@@ -314,8 +309,7 @@ impl FlowDriver {
                 self.context.machine.set_network_view(network_view)
             }
             DriverCommand::Snapshot(reply) => {
-                // Only this task appends to the change log, so the number and the views are
-                // consistent.
+                // Only this task appends to the change log, so the position matches the views.
                 let latest = self.channel.flows.changes.latest();
                 let _ = reply.send((latest, self.context.machine.views().collect()));
             }
@@ -331,11 +325,7 @@ impl FlowDriver {
     }
 
     fn start(&mut self, request: StartRequest) {
-        let StartRequest {
-            start,
-            parent,
-            reply,
-        } = request;
+        let (start, reply) = (request.start, request.reply);
         let machine = &self.context.machine;
         if let Err(rejection) = machine.check_start(&start.class, &start.arguments) {
             let _ = reply.send(Err(rejection.into()));
@@ -355,7 +345,7 @@ impl FlowDriver {
         self.handle_event(Event::Start {
             flow,
             start,
-            trace: traced.then(|| FlowTrace::new(flow, parent)),
+            trace: traced.then(|| FlowTrace::new(flow, request.parent)),
             seed,
         });
     }
@@ -371,20 +361,12 @@ impl FlowDriver {
         match action {
             Action::Commit(step) => self.commit(*step),
             Action::Discard { inbox, reply } => {
-                let writer = self.context.writer.clone();
-                self.commits.push(Box::pin(async move {
-                    let unit = || {
-                        let mut unit = UnitOfWork::new();
-                        unit.consumed.push(inbox.clone());
-                        unit.outgoing.extend(reply.as_deref().cloned());
-                        unit
-                    };
-                    CommitResult {
-                        flow: None,
-                        summary: StepSummary::default(),
-                        result: commit_with_retries(&writer, unit).await,
-                    }
-                }));
+                self.queue_commit(None, StepSummary::default(), move || {
+                    let mut unit = UnitOfWork::new();
+                    unit.consumed.push(inbox.clone());
+                    unit.outgoing.extend(reply.as_deref().cloned());
+                    unit
+                });
             }
             Action::Execute {
                 flow,
@@ -432,8 +414,7 @@ impl FlowDriver {
         let commands = self.channel.flows.commands.clone();
         let timer = self.context.metrics.start_request_timer(request.kind());
         self.context.tasks.spawn("request", async move {
-            // Box the future: it is large, and a task is moved several times before it
-            // starts.
+            // Box the future: it is large, and a task is moved several times before it starts.
             let response_future = Box::pin(host.handle_request(flow, category, sequence, request));
             let response = async {
                 tokio::select! {
@@ -444,8 +425,7 @@ impl FlowDriver {
                 }
             };
             let response = AssertUnwindSafe(response);
-            // Turn a panic into an error, because the state machine waits indefinitely for
-            // a result.
+            // Turn a panic into an error, because the state machine waits forever for a result.
             let result = response.catch_unwind().await.unwrap_or_else(|panic| {
                 let reason = format!(
                     "the handler of operation {sequence} panicked: {}",
@@ -455,13 +435,12 @@ impl FlowDriver {
                 Err(FlowError::NeedsOperator(reason).into())
             });
             drop(timer);
-            let _ = commands
-                .send(DriverCommand::HostResult {
-                    flow,
-                    sequence,
-                    result,
-                })
-                .await;
+            let command = DriverCommand::HostResult {
+                flow,
+                sequence,
+                result,
+            };
+            let _ = commands.send(command).await;
         });
     }
 
@@ -482,11 +461,7 @@ impl FlowDriver {
         let permits = Arc::clone(&self.read_permits);
         let shutdown = self.context.tasks.shutdown().clone();
         self.context.tasks.spawn(task_name, async move {
-            let permit = tokio::select! {
-                () = shutdown.requested() => return,
-                permit = permits.acquire_owned() => permit,
-            };
-            let Ok(permit) = permit else {
+            let Some(Ok(permit)) = shutdown.run(permits.acquire_owned()).await else {
                 return;
             };
             let mut attempt = 0;
@@ -564,11 +539,20 @@ impl FlowDriver {
             recorded: step.recordings.clone(),
             span: self.final_span(&step).map(Box::new),
         };
+        self.queue_commit(Some(flow), summary, move || UnitOfWork::step(step.clone()));
+    }
+
+    /// Queues a database commit for the flow driver. `unit` builds the work for each attempt.
+    fn queue_commit(
+        &mut self,
+        flow: Option<FlowId>,
+        summary: StepSummary,
+        unit: impl Fn() -> UnitOfWork + Send + Sync + 'static,
+    ) {
         let writer = self.context.writer.clone();
         self.commits.push(Box::pin(async move {
-            let unit = || UnitOfWork::step(step.clone());
             CommitResult {
-                flow: Some(flow),
+                flow,
                 summary,
                 result: commit_with_retries(&writer, unit).await,
             }
@@ -576,12 +560,8 @@ impl FlowDriver {
     }
 
     fn on_commit_result(&mut self, completed: CommitResult) {
-        let CommitResult {
-            flow,
-            summary,
-            result,
-        } = completed;
-        match (flow, result) {
+        let summary = completed.summary;
+        match (completed.flow, completed.result) {
             (flow, Ok(committed)) => {
                 self.context.router.enqueued(committed.outgoing);
                 if let Some(mut span) = summary.span {
@@ -589,10 +569,9 @@ impl FlowDriver {
                     self.context.traces.record(*span);
                 }
                 if !summary.recorded.is_empty() {
-                    self.context
-                        .host
-                        .publish_vault_updates(&committed.vault_updates);
-                    self.context.host.cache_recorded(&summary.recorded);
+                    let host = &self.context.host;
+                    host.publish_vault_updates(&committed.vault_updates);
+                    host.cache_recorded(&summary.recorded);
                 }
                 let Some(flow) = flow else {
                     return;
@@ -612,11 +591,10 @@ impl FlowDriver {
                 for reply in self.starts.take_waiting(flow) {
                     let _ = reply.send(Err(StartError::Store(reason.clone())));
                 }
-                let event = Event::CommitFailed {
+                self.handle_event(Event::CommitFailed {
                     flow,
                     reason: reason.clone(),
-                };
-                self.handle_event(event);
+                });
                 let final_record = match self.context.machine.view(flow) {
                     Some(_) => None,
                     None => self.on_start_rejected(flow, reason),
@@ -631,8 +609,7 @@ impl FlowDriver {
                 );
             }
             (_, Err(error)) => {
-                // The database is unavailable or the lease is lost, so this instance must stop
-                // serving.
+                // The database is unavailable or the lease is lost, so the instance stops serving.
                 self.context.tasks.shutdown().root().fail(Arc::new(error));
             }
         }
@@ -695,9 +672,8 @@ impl FlowDriver {
         let view = self.context.machine.view(flow)?;
         let success = matches!(outcome, FlowOutcome::Completed { .. });
         let elapsed = self.now().since(view.started_at);
-        self.context
-            .metrics
-            .record_finished(&view.class, success, elapsed);
+        let metrics = &self.context.metrics;
+        metrics.record_finished(&view.class, success, elapsed);
         let start = FlowStart {
             class: view.class,
             arguments: String::new(),
@@ -743,8 +719,7 @@ pub(crate) fn failure_message(json: &str) -> String {
     serde_json::from_str::<FlowError>(json).map_or_else(|_| json.to_owned(), |e| e.to_string())
 }
 
-/// Commits a unit of work, retrying after transient errors, which guarantee that nothing was
-/// committed.
+/// Commits to the database, retrying after transient errors, which mean that nothing was committed.
 async fn commit_with_retries(
     writer: &Writer,
     unit: impl Fn() -> UnitOfWork,

@@ -5,7 +5,7 @@
 //! either changes nothing or is deduplicated by flow id and operation number.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use quorate_flow::{
     Finality, FlowError, FlowId, HostError, HostRequest, Recording, Reply, SideEffect,
@@ -18,7 +18,7 @@ use quorate_ledger::{
     Timestamp, TxId, try_sign_transaction,
 };
 use quorate_notary::NotaryHandle as Notary;
-use quorate_runtime::tasks::{blocking, error_chain};
+use quorate_runtime::tasks::{blocking, error_chain, lock};
 use quorate_storage::{
     CommitError, InFlightTransaction, LockError, LockRequest, NewAttachment, Store, UnitOfWork,
     Writer,
@@ -55,7 +55,6 @@ pub(crate) enum FlowCategory {
     System,
 }
 
-/// The concurrency limits of one flow category.
 struct CategoryPermits {
     requests: Semaphore,
     effects: Semaphore,
@@ -81,12 +80,10 @@ const MAX_CACHED_BYTES: usize = 64 * 1024 * 1024;
 /// and the request's byte limit may allow only a few.
 const READ_BATCH_SIZE: usize = 16;
 
-/// The maximum number of in-flight (unfinalised) transactions that a recovery flow receives per
-/// request.
+/// The maximum number of unfinalised transactions that a recovery flow receives per request.
 const IN_FLIGHT_PAGE_SIZE: u32 = 100;
 
-/// The number of vault updates that a subscriber may lag behind before it must read them from the
-/// database.
+/// How many vault updates a subscriber may lag behind before it must read them from the database.
 const VAULT_UPDATE_CAPACITY: usize = 4_096;
 
 /// The services that the node provides to flows.
@@ -232,7 +229,7 @@ impl FlowHost {
 
     /// Adds transactions to the cache. They must already be stored as final.
     fn cache_transactions<'a>(&self, transactions: impl Iterator<Item = &'a SignedTransaction>) {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = lock(&self.cache);
         for transaction in transactions {
             cache.insert(transaction);
         }
@@ -284,10 +281,9 @@ impl FlowHost {
                 Ok(Reply::Done)
             }
             HostRequest::MissingTransactions { ids } => {
-                let known: BTreeSet<TxId> =
-                    self.final_transactions(&ids).await?.into_keys().collect();
-                let missing = ids.into_iter().filter(|id| !known.contains(id)).collect();
-                Ok(Reply::TxIds(missing))
+                let known = self.final_transactions(&ids).await?;
+                let missing = ids.into_iter().filter(|id| !known.contains_key(id));
+                Ok(Reply::TxIds(missing.collect()))
             }
             HostRequest::Transactions { ids, max_bytes } => {
                 let found = self.transactions_within(ids, max_bytes).await?;
@@ -409,7 +405,7 @@ impl FlowHost {
         let mut found = BTreeMap::new();
         let mut uncached = Vec::new();
         {
-            let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+            let cache = lock(&self.cache);
             for id in ids {
                 match cache.transactions.get(id) {
                     Some(transaction) => drop(found.insert(*id, transaction.clone())),
@@ -529,14 +525,11 @@ impl FlowHost {
         for dependency in dependencies {
             ids.remove(&dependency.id());
         }
-        let ids: Vec<TxId> = ids.into_iter().collect();
-        let mut known = self.final_transactions(&ids).await?;
+        let mut known = self.final_transactions(&Vec::from_iter(ids)).await?;
+        let attachments = attachments.into_iter().map(|item| (item.id(), item));
         let mut resolved = ResolvedReferences {
             states: HashMap::new(),
-            attachments: attachments
-                .into_iter()
-                .map(|item| (item.id(), item))
-                .collect(),
+            attachments: attachments.collect(),
         };
         for id in attachment_ids {
             if !resolved.attachments.contains_key(&id)
@@ -587,13 +580,9 @@ impl FlowHost {
             // The operator has already been notified of this proposal.
             return;
         }
-        let seen = || {
-            let seen = self.parameters.lock();
-            seen.unwrap_or_else(PoisonError::into_inner)
-        };
+        let seen = || lock(&self.parameters);
         let known = seen().is_known(parameters_hash, current);
-        // Anyone can put any hash in a transaction, so consider only known parties with valid
-        // signatures.
+        // Anyone can put any hash in a transaction, so require a known party's valid signature.
         if known || transaction.check_signatures_valid().is_err() {
             return;
         }

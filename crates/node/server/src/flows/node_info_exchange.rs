@@ -6,10 +6,10 @@
 //! operator manages and which each instance has separately.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use quorate_flow::standard::NodeInfoRequest;
 use quorate_flow::{FlowError, HostError, SideEffect};
 use quorate_identity::{PublicKey, X500Name};
@@ -19,6 +19,7 @@ use quorate_storage::{Error as StoreError, Store, UnitOfWork, Writer};
 use serde::Serialize;
 use serde_json::Value;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use crate::flows::host::commit_error;
 use crate::network::map::{NODE_INFO_PREFIX, NetworkSnapshot, NodeInfoImporter, node_info_file};
@@ -61,11 +62,7 @@ pub(crate) async fn load_stored_node_infos(
 }
 
 impl SideEffect for NodeInfoExchange {
-    fn perform(
-        &self,
-        _: String,
-        arguments: Value,
-    ) -> Pin<Box<dyn Future<Output = Result<Value, HostError>> + Send>> {
+    fn perform(&self, _: String, arguments: Value) -> BoxFuture<'static, Result<Value, HostError>> {
         let this = self.clone();
         Box::pin(async move {
             let request: NodeInfoRequest = serde_json::from_value(arguments).map_err(json_error)?;
@@ -163,14 +160,11 @@ impl NodeInfoExchange {
         expected: &BTreeMap<X500Name, SignedNodeInfo>,
     ) -> Result<(), HostError> {
         let mut flow_snapshot = self.flow_snapshot.clone();
-        let flow_snapshot = flow_snapshot.wait_for(|network| {
+        let visible = flow_snapshot.wait_for(|network| {
             let mut expected = expected.iter();
             expected.all(|(name, info)| network.signed_node(name) == Some(info))
         });
-        if tokio::time::timeout(PROPAGATION_TIMEOUT, flow_snapshot)
-            .await
-            .is_err()
-        {
+        if timeout(PROPAGATION_TIMEOUT, visible).await.is_err() {
             let reason = "the new node infos are not visible to flows yet".to_owned();
             return Err(HostError::Transient(reason));
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use prometheus::IntGauge;
 use quorate_flow::standard::{CheckNotary, FinalityOutcome, RecoverFinality, RecoveryResult};
 use quorate_flow::{Flow, FlowOutcome, FlowStart, Origin};
 use quorate_identity::X500Name;
@@ -19,7 +20,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use crate::flows::driver::{DriverHandle, StartError, failure_message};
-use crate::metrics::{InFlightMetrics, NotaryCheckMetrics};
+use crate::metrics::NotaryCheckMetrics;
 use crate::network::map::NetworkSnapshot;
 
 /// The interval between checks for transactions that have stayed unfinalised for too long.
@@ -33,6 +34,9 @@ const OVERDUE_AFTER: Duration = Duration::from_secs(600);
 /// The maximum number of overdue unfinalised transactions that one periodic check counts.
 const MAX_OVERDUE_COUNT: u32 = 10_000;
 
+/// The longest delay before the first notary health check. It gives peers time to start too.
+const MAX_FIRST_CHECK_DELAY: Duration = Duration::from_secs(10);
+
 /// The `notaryHealthCheck` section, which makes the node check the network's notaries periodically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NotaryHealthCheck {
@@ -41,14 +45,6 @@ pub struct NotaryHealthCheck {
     /// How long a notary health check may take before the notary worker counts as unhealthy. No
     /// further check of that worker starts in the meantime.
     pub timeout: Duration,
-}
-
-impl NotaryHealthCheck {
-    /// Returns the delay between node startup and the first notary health check. The delay gives
-    /// peers time to start too.
-    fn initial_delay(&self) -> Duration {
-        self.period.min(Duration::from_secs(10))
-    }
 }
 
 /// The reason why a flow that the node started returned no result.
@@ -100,14 +96,10 @@ pub(crate) struct SystemFlows {
 impl SystemFlows {
     /// Periodically runs the recovery flow for transactions that have stayed unfinalised for too
     /// long, until shutdown is requested.
-    pub(crate) async fn recover_in_flight(self, store: Store, metrics: InFlightMetrics) {
+    pub(crate) async fn recover_in_flight(self, store: Store, overdue: IntGauge) {
         let mut ticker = interval_at(Instant::now() + FIRST_RECOVERY_DELAY, RECOVERY_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            tokio::select! {
-                () = self.shutdown.requested() => return,
-                _ = ticker.tick() => {}
-            }
+        while self.shutdown.run(ticker.tick()).await.is_some() {
             let cutoff = Timestamp::from_micros(self.clock.now_micros()) - OVERDUE_AFTER;
             let count_overdue = async || {
                 let query = store.transactions_in_flight(cutoff, None, MAX_OVERDUE_COUNT);
@@ -130,7 +122,7 @@ impl SystemFlows {
                 }
                 count = count_overdue().await;
             }
-            metrics.overdue.set(count as i64);
+            overdue.set(count as i64);
         }
     }
 
@@ -142,7 +134,8 @@ impl SystemFlows {
         metrics: NotaryCheckMetrics,
     ) {
         type Target = (X500Name, X500Name);
-        let mut ticker = interval_at(Instant::now() + check.initial_delay(), check.period);
+        let initial_delay = check.period.min(MAX_FIRST_CHECK_DELAY);
+        let mut ticker = interval_at(Instant::now() + initial_delay, check.period);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The result of each worker's last check, and the checks in progress.
         let mut last_results: BTreeMap<Target, bool> = BTreeMap::new();
@@ -217,13 +210,9 @@ fn log_recovery(recovered: Result<Vec<RecoveryResult>, SystemFlowError>) {
             return;
         }
     };
-    for RecoveryResult {
-        transaction,
-        outcome,
-        error,
-    } in recovered
-    {
-        match (outcome, error) {
+    for result in recovered {
+        let transaction = result.transaction;
+        match (result.outcome, result.error) {
             (FinalityOutcome::Final, _) => {
                 tracing::info!(%transaction,
                     "an in-flight transaction had been notarised and is now final")

@@ -20,7 +20,6 @@ pub(super) struct ResolvedReferences {
     pub(super) attachments: HashMap<AttachmentId, Attachment>,
 }
 
-/// The reason why a transaction is invalid.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum InvalidTransaction {
     #[error(
@@ -93,10 +92,8 @@ pub(super) fn check_network_rules(
     transaction: &SignedTransaction,
     parameters: &NetworkParameters,
 ) -> Result<(), InvalidTransaction> {
-    let (size, max) = (
-        transaction.encode().len() as u64,
-        parameters.max_transaction_size,
-    );
+    let size = transaction.encode().len() as u64;
+    let max = parameters.max_transaction_size;
     if size > max {
         return Err(InvalidTransaction::TooLarge { size, max });
     }

@@ -46,10 +46,8 @@ impl KeyAliases {
     /// Returns the HSM label of the key used for `purpose`.
     #[must_use]
     pub fn get(&self, purpose: KeyPurpose) -> &str {
-        self.0
-            .iter()
-            .find(|(candidate, _)| *candidate == purpose)
-            .map_or(purpose.alias(), |(_, alias)| alias)
+        let found = self.0.iter().find(|(candidate, _)| *candidate == purpose);
+        found.map_or(purpose.alias(), |(_, alias)| alias)
     }
 }
 

@@ -13,6 +13,7 @@ pub mod hsm;
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use quorate_hsm::HsmError;
@@ -328,7 +329,7 @@ pub const BACKUP_SUFFIX: &str = ".former";
 pub struct ExpiringCertificate {
     /// What the certificate is used for: `legal identity`, `TLS` or `notary service`.
     pub purpose: &'static str,
-    /// The subject of the certificate.
+    /// The legal name in the certificate that expires soon.
     pub name: X500Name,
     /// The time at which the certificate path expires.
     pub expires: UnixTime,
@@ -355,20 +356,18 @@ pub fn expiring_certificates(keys: &NodeKeys, now: UnixTime) -> Vec<ExpiringCert
         ("TLS", Some(keys.tls())),
         ("notary service", keys.notary_service()),
     ];
-    identities
-        .into_iter()
-        .filter_map(|(purpose, identity)| {
-            let identity = identity?;
-            let expires = identity.path().expires_at();
-            let days_left = expires.0.saturating_sub(now.0).div_euclid(UnixTime::DAY);
-            (days_left < EXPIRY_WARNING_DAYS).then(|| ExpiringCertificate {
-                purpose,
-                name: identity.name().clone(),
-                expires,
-                days_left,
-            })
+    let expiring = identities.into_iter().filter_map(|(purpose, identity)| {
+        let identity = identity?;
+        let expires = identity.path().expires_at();
+        let days_left = expires.0.saturating_sub(now.0).div_euclid(UnixTime::DAY);
+        (days_left < EXPIRY_WARNING_DAYS).then(|| ExpiringCertificate {
+            purpose,
+            name: identity.name().clone(),
+            expires,
+            days_left,
         })
-        .collect()
+    });
+    expiring.collect()
 }
 
 /// A node's certificates directory, with the configured passwords and HSMs needed to use it.
@@ -407,8 +406,7 @@ impl DirectoryContents {
 }
 
 impl<'a> CertificatesDirectory<'a> {
-    /// Determines the key store passwords from the configuration and logs in to any configured
-    /// HSMs.
+    /// Takes the key store passwords from the configuration and logs in to any configured HSMs.
     pub(crate) fn new(options: &'a KeyOptions<'a>) -> Result<Self, NodeKeysError> {
         if options.notary_service == Some(options.legal_name) {
             return Err(NodeKeysError::ServiceNamedLikeNode {
@@ -650,7 +648,6 @@ impl<'a> CertificatesDirectory<'a> {
         }
     }
 
-    /// Wraps a key generation error with the node's name.
     pub(crate) fn issue_error(&self, source: IssueError) -> NodeKeysError {
         NodeKeysError::Issue {
             name: self.options.legal_name.clone(),
@@ -681,14 +678,11 @@ impl<'a> CertificatesDirectory<'a> {
     }
 
     fn missing_files(&self) -> Vec<&'static str> {
-        [NODE_KEY_STORE, SSL_KEY_STORE, TRUST_STORE]
-            .into_iter()
-            .filter(|file| {
-                // Do not treat an inaccessible directory as empty. The subsequent read reports the
-                // real error.
-                matches!(self.options.directory.join(file).try_exists(), Ok(false))
-            })
-            .collect()
+        let directory = self.options.directory;
+        let mut files = vec![NODE_KEY_STORE, SSL_KEY_STORE, TRUST_STORE];
+        // Do not treat an inaccessible directory as empty. The later read reports the real error.
+        files.retain(|file| matches!(directory.join(file).try_exists(), Ok(false)));
+        files
     }
 }
 
@@ -698,10 +692,7 @@ impl<'a> CertificatesDirectory<'a> {
 /// A lock on the file is released when the file is closed or the process exits.
 pub(crate) fn open_lock(directory: &Path) -> io::Result<File> {
     let mut builder = fs::DirBuilder::new();
-    builder.recursive(true);
-    #[cfg(unix)]
-    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-    builder.create(directory)?;
+    builder.recursive(true).mode(0o700).create(directory)?;
     File::options()
         .create(true)
         .truncate(false)

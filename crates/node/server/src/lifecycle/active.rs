@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use quorate_messaging::Handle as Messaging;
 use quorate_runtime::tasks::StopReport;
-use quorate_runtime::{Shutdown, Tasks, Traces, in_use};
+use quorate_runtime::{Tasks, Traces, in_use};
 use quorate_storage::{CommitError, Fence, WriteHealth};
 use tokio::sync::{Mutex, watch};
 
@@ -54,13 +54,11 @@ pub(crate) struct ServiceTasks {
 }
 
 impl ServiceTasks {
-    /// Creates empty task groups.
     pub(crate) fn new() -> Self {
-        let tasks = |name| Tasks::with_shutdown(name, Shutdown::new());
         Self {
-            api: tasks("api"),
-            core: tasks("core"),
-            writers: tasks("writers"),
+            api: Tasks::new("api"),
+            core: Tasks::new("core"),
+            writers: Tasks::new("writers"),
             last_commit: Arc::default(),
         }
     }
@@ -99,7 +97,7 @@ pub(crate) struct ActiveNode {
 /// The addresses on which an active node listens.
 #[derive(Debug, Clone)]
 pub struct ListenAddresses {
-    /// The address for connections from other nodes.
+    /// The address on which the node accepts connections from other nodes.
     pub p2p: SocketAddr,
     /// The address for gRPC clients.
     pub rpc: SocketAddr,
@@ -122,8 +120,7 @@ impl ActiveNode {
         let writer = &startup.writer;
         let _ = services.last_commit.set(writer.heartbeats());
         startup.update_database().await?;
-        // Load the accepted network parameters first: the services below depend on the current
-        // ones.
+        // Load the accepted network parameters first, because the services below depend on them.
         let acceptor = startup.start_acceptor().await?;
         node_info_exchange::load_stored_node_infos(&prepared.store, &prepared.introducer).await?;
         // The network map snapshot that flows currently see.
@@ -184,7 +181,7 @@ impl ActiveNode {
         if let Some(error) = stopped.failure::<CommitError>() {
             return Arc::new(NodeError::Commit(CommitError::clone(&error)));
         }
-        let reason = || stopped.reason().unwrap_or_default();
+        let reason = || stopped.reason().unwrap_or_default().to_string();
         let failure = stopped.failure();
         failure.unwrap_or_else(|| Arc::new(NodeError::ServiceStopped(reason())))
     }
@@ -213,8 +210,7 @@ impl ActiveNode {
     }
 }
 
-/// Starts the gRPC server and, if configured, the HTTP server. Returns the addresses they listen
-/// on.
+/// Starts the gRPC server and, if configured, the HTTP server. Returns their listen addresses.
 pub(crate) async fn start_rpc_servers(
     prepared: &PreparedNode,
     operations: Arc<dyn NodeOperations>,
@@ -222,18 +218,15 @@ pub(crate) async fn start_rpc_servers(
     tasks: &Tasks,
 ) -> Result<(SocketAddr, Option<SocketAddr>), NodeError> {
     let configuration = &prepared.configuration;
-    let identification = &prepared.instance_info;
-    let dispatcher = new_dispatcher(
-        operations,
-        RpcOptions {
-            users: Users::new(configuration.rpc_users.iter().cloned())?,
-            legal_name: identification.legal_name.clone(),
-            release: identification.release.clone(),
-            traces,
-            entropy: prepared.entropy.clone(),
-            clock: prepared.clock.clone(),
-        },
-    );
+    let options = RpcOptions {
+        users: Users::new(configuration.rpc_users.iter().cloned())?,
+        legal_name: prepared.instance_info.legal_name.clone(),
+        release: prepared.instance_info.release.clone(),
+        traces,
+        entropy: prepared.entropy.clone(),
+        clock: prepared.clock.clone(),
+    };
+    let dispatcher = new_dispatcher(operations, options);
     // Both servers carry the same passwords, so both use the same TLS configuration.
     let tls = prepared.rpc_tls()?;
     let listen = |address: String| ListenOptions::new(address, tls.clone());

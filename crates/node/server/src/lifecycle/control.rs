@@ -8,13 +8,14 @@
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use quorate_flow::FlowStartError;
 use quorate_flow::standard::SelfCheck;
 use quorate_runtime::listener::accept_loop;
 use quorate_runtime::operations::ReadinessReport;
+use quorate_runtime::tasks::lock;
 use quorate_runtime::{Clock, Tasks};
 use quorate_storage::{Outage, WriteHealth};
 use serde::{Deserialize, Serialize};
@@ -93,8 +94,7 @@ pub enum ControlRequest {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ControlResponse {
-    /// Whether the operator's control request succeeded or, for a health check, the node is
-    /// healthy.
+    /// Whether the operator's request succeeded or, for a health check, the node is healthy.
     pub ok: bool,
     /// A human-readable description of the result of the operator's control request.
     pub message: String,
@@ -182,16 +182,11 @@ impl NodeControl {
     }
 
     pub(crate) fn promotion(&self) -> Option<Promotion> {
-        *self.promotion_slot()
+        *lock(&self.inner.promotion)
     }
 
     pub(crate) fn clear_promotion(&self) {
-        *self.promotion_slot() = None;
-    }
-
-    fn promotion_slot(&self) -> std::sync::MutexGuard<'_, Option<Promotion>> {
-        let slot = self.inner.promotion.lock();
-        slot.unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.inner.promotion) = None;
     }
 
     /// Waits until an operator promotes this instance. Earlier promotions do not wake the caller.
@@ -209,16 +204,11 @@ impl NodeControl {
     pub(crate) fn set_serving(&self, flows: DriverHandle, writes: WriteHealth) {
         use futures::FutureExt as _;
         let _ = self.inner.handover.notified().now_or_never();
-        *self.serving_slot() = Some((flows, writes));
+        *lock(&self.inner.serving) = Some((flows, writes));
     }
 
     pub(crate) fn clear_serving(&self) {
-        *self.serving_slot() = None;
-    }
-
-    fn serving_slot(&self) -> std::sync::MutexGuard<'_, Option<(DriverHandle, WriteHealth)>> {
-        let slot = self.inner.serving.lock();
-        slot.unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.inner.serving) = None;
     }
 
     /// Returns the reason why this standby could not take over now, if one is known.
@@ -260,19 +250,17 @@ impl NodeControl {
         if self.role() != "standby" {
             return Err(RequestError::NotStandby(self.role()));
         }
-        *self.promotion_slot() = Some(if force {
-            Promotion::Force
+        let (promotion, message) = if force {
+            let message =
+                "this instance takes over now; the previously active instance can no longer write";
+            (Promotion::Force, message)
         } else {
-            Promotion::WhenFree
-        });
+            let message = "this instance takes over as soon as the lease expires or is released";
+            (Promotion::WhenFree, message)
+        };
+        *lock(&self.inner.promotion) = Some(promotion);
         self.inner.promoted.notify_waiters();
-        Ok(if force {
-            "this instance takes over now; the previously active instance can no longer \
-             write"
-                .to_owned()
-        } else {
-            "this instance takes over as soon as the lease expires or is released".to_owned()
-        })
+        Ok(message.to_owned())
     }
 
     async fn hand_over(&self) -> Result<String, RequestError> {
@@ -315,7 +303,7 @@ impl NodeControl {
     /// Runs the node's health self-check. An active instance runs a flow that sends messages to its
     /// own node. A standby reports anything that would prevent it from taking over.
     async fn check(&self, clock: &Clock) -> Result<String, RequestError> {
-        let Some((flows, writes)) = self.serving_slot().clone() else {
+        let Some((flows, writes)) = lock(&self.inner.serving).clone() else {
             return match self.role().as_str() {
                 "standby" => match (self.standby_failure(), self.no_active_instance_notice()) {
                     (Some(failure), _) => Err(RequestError::CannotTakeOver(failure)),
@@ -355,8 +343,7 @@ impl NodeControl {
     ) -> Result<(), NodeError> {
         let path = base_directory.join(CONTROL_SOCKET);
         if path.as_os_str().len() > MAX_SOCKET_PATH_BYTES {
-            // The node can run without the socket. Only the local operator commands are
-            // unavailable.
+            // Only the local operator commands need the socket, so the node can still run.
             tracing::warn!(
                 path = %path.display(),
                 "the control socket is disabled, because its path is longer than \

@@ -36,15 +36,15 @@ const NON_EXCLUSIVE_RENEWAL_INTERVAL: Duration = Duration::from_secs(20);
 pub struct NodeOptions {
     /// The validated node configuration.
     pub configuration: NodeConfiguration,
-    /// The installed applications.
+    /// The applications (CorDapps) to install on the node.
     pub apps: Vec<Arc<dyn App>>,
-    /// The release version of the software.
+    /// The release version of the node software, as reported to RPC clients.
     pub release: String,
     /// The source revision that the software was built from.
     pub revision: String,
-    /// The node's clock.
+    /// The clock from which the node reads the time. Tests can supply a manual one.
     pub clock: Clock,
-    /// The source of randomness.
+    /// The node's source of random bytes, for example for flow ids.
     pub entropy: Entropy,
     /// The process's metrics registry.
     pub metrics: Metrics,
@@ -67,8 +67,7 @@ pub struct Node {
     pub(crate) control: NodeControl,
 }
 
-/// Writes the node's signed node info, for distribution to other nodes, and returns the file's
-/// path.
+/// Writes the node's signed node info file, for distribution to other nodes, and returns its path.
 pub fn write_node_info(
     configuration: &NodeConfiguration,
     clock: &Clock,
@@ -85,20 +84,9 @@ impl Node {
     /// Reads the keys and the network map, opens the database and checks its schema. Migrates the
     /// schema if the configuration allows it. Does not start serving.
     pub async fn prepare(options: NodeOptions) -> Result<Self, NodeError> {
-        let NodeOptions {
-            configuration,
-            apps,
-            release,
-            revision,
-            clock,
-            entropy,
-            metrics,
-            health,
-            readiness,
-            tasks,
-        } = options;
+        let (configuration, clock, tasks) = (options.configuration, options.clock, options.tasks);
         let started_at = Timestamp::from_micros(clock.now_micros());
-        let applications = Arc::new(Applications::install(&apps)?);
+        let applications = Arc::new(Applications::install(&options.apps)?);
         let (configuration, keys, bridge_link, map) = {
             let clock = clock.clone();
             blocking("read keys and network map", move || {
@@ -113,14 +101,12 @@ impl Node {
             })
             .await??
         };
-        let store = Store::connect(
-            configuration.database.store_options(),
-            applications.schemas.clone(),
-        )
-        .await?;
-        // A read-only node never migrates. That is left to the instances that write to the
-        // database.
-        if configuration.database.run_migration && !configuration.read_only {
+        let store_options = configuration.database.store_options();
+        let store = Store::connect(store_options, applications.schemas.clone()).await?;
+        if configuration.read_only {
+            // Migration is left to the instances that write to the database.
+            migrate::check_backfilled(&store).await?;
+        } else if configuration.database.run_migration {
             for migration in migrate::execute(&store).await? {
                 tracing::info!(
                     component = migration.component,
@@ -128,8 +114,6 @@ impl Node {
                     "migrated the database"
                 );
             }
-        } else if configuration.read_only {
-            migrate::check_backfilled(&store).await?;
         } else {
             migrate::check_current(&store).await?;
         }
@@ -169,8 +153,8 @@ impl Node {
         let instance_info = InstanceInfo {
             resource: LEASE_RESOURCE.to_owned(),
             instance: holder.instance(),
-            release,
-            revision,
+            release: options.release,
+            revision: options.revision,
             legal_name: configuration.my_legal_name.clone(),
             started_at,
         };
@@ -192,12 +176,12 @@ impl Node {
                 agreement,
                 introducer,
                 clock,
-                entropy,
-                metrics,
+                entropy: options.entropy,
+                metrics: options.metrics,
                 instance_info: Arc::new(instance_info),
             },
-            health,
-            readiness,
+            health: options.health,
+            readiness: options.readiness,
             holder,
             policy,
             control: NodeControl::new(exclusion.enabled),

@@ -56,10 +56,8 @@ impl SharedNotaryDatabase {
         };
         let store = open_store(database).await.map_err(NodeError::NotaryStore)?;
         let ours = describe_identity(service);
-        let theirs = store
-            .setting(NOTARY_SETTING)
-            .await
-            .map_err(NodeError::NotaryStore)?;
+        let theirs = store.setting(NOTARY_SETTING).await;
+        let theirs = theirs.map_err(NodeError::NotaryStore)?;
         if let Some(database) = theirs.filter(|theirs| *theirs != ours) {
             return Err(NodeError::NotaryMismatch { database, ours });
         }
@@ -139,10 +137,8 @@ fn check_sole_provider(
     network: &NetworkSnapshot,
 ) -> Result<(), NodeError> {
     let nodes = network.serving_nodes(notary).into_iter();
-    match nodes
-        .filter(|node| node != own_name && node != notary)
-        .min()
-    {
+    let others = nodes.filter(|node| node != own_name && node != notary);
+    match others.min() {
         None => Ok(()),
         Some(other) => Err(NodeError::NotaryDatabaseNotShared {
             notary: notary.clone(),
@@ -162,14 +158,9 @@ pub(crate) fn enforce_sole_provider(
     check_sole_provider(&notary, &own_name, &network.borrow())?;
     let shutdown = core.shutdown().clone();
     core.spawn("sole notary provider check", async move {
-        loop {
-            tokio::select! {
-                () = shutdown.requested() => return,
-                changed = network.changed() => if changed.is_err() { return },
-            }
-            if let Err(error) =
-                check_sole_provider(&notary, &own_name, &network.borrow_and_update())
-            {
+        while let Some(Ok(())) = shutdown.run(network.changed()).await {
+            let checked = check_sole_provider(&notary, &own_name, &network.borrow_and_update());
+            if let Err(error) = checked {
                 return shutdown.fail(Arc::new(error));
             }
         }

@@ -44,7 +44,7 @@ pub enum MarkRestoredError {
          lost, issuers must reissue this notary's states under another notary"
     )]
     Notary,
-    /// The database cannot be opened or read.
+    /// The database that is to be marked as restored from a backup cannot be opened or read.
     #[error("cannot use the database")]
     Store(#[from] quorate_storage::Error),
     /// The write that marks the database as restored from a backup failed.
@@ -67,18 +67,15 @@ pub async fn mark_restored(
         return Err(MarkRestoredError::Notary);
     }
     let exclusion = &configuration.mutual_exclusion;
-    let policy = if exclusion.enabled {
-        Policy::Exclusive {
-            update_interval: exclusion.update_interval,
-            wait_interval: exclusion.wait_interval,
-        }
+    // A node without mutual exclusion also renews its lease, so a running one is still detected.
+    let (update_interval, wait_interval) = if exclusion.enabled {
+        (exclusion.update_interval, exclusion.wait_interval)
     } else {
-        // A node without mutual exclusion also renews its lease, so a running instance is still
-        // detected.
-        Policy::Exclusive {
-            update_interval: DEFAULT_UPDATE_INTERVAL,
-            wait_interval: DEFAULT_WAIT_INTERVAL,
-        }
+        (DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL)
+    };
+    let policy = Policy::Exclusive {
+        update_interval,
+        wait_interval,
     };
     let holder = Holder::this_process(
         exclusion.machine_name.clone(),

@@ -83,7 +83,7 @@ pub enum LifecycleEvent {
     },
     /// This node instance has acquired the lease and now serves peers and clients.
     Active {
-        /// The addresses on which the instance listens.
+        /// The P2P, RPC and web addresses on which the newly active node instance listens.
         addresses: ListenAddresses,
         /// The lease generation (the fencing token).
         generation: u64,
@@ -106,7 +106,6 @@ pub enum LifecycleEvent {
 
 /// The reason why an active instance stops serving.
 enum StopReason {
-    /// Shutdown of the process was requested.
     Shutdown,
     /// An operator requested that another instance of the node become the active one.
     HandOver,
@@ -128,7 +127,6 @@ impl Node {
         tasks: &Tasks,
         mut on_event: impl FnMut(LifecycleEvent),
     ) -> Result<(), NodeError> {
-        let shutdown = tasks.shutdown().clone();
         let exclusion = &self.prepared.configuration.mutual_exclusion;
         let mut released = None;
         let read_only = self.prepared.configuration.read_only;
@@ -142,35 +140,31 @@ impl Node {
                 .wait_for_lease(tasks, released.take(), &mut on_event)
                 .await?
         {
-            match self.serve(&fence, tasks, &mut on_event).await? {
+            let (backoff, failure) = match self.serve(&fence, tasks, &mut on_event).await? {
                 StopReason::Shutdown => break,
-                StopReason::HandOver => {
-                    let reason = "an operator requested a handover".to_owned();
-                    on_event(LifecycleEvent::SteppedDown { reason });
-                    released = Some(ReleasedLease {
-                        generation: fence.generation(),
-                        until: Instant::now() + HANDOVER_BACKOFF,
-                        failure: None,
-                    });
-                }
+                StopReason::HandOver => (HANDOVER_BACKOFF, None),
                 // Require mutual exclusion. Without it, two instances would keep taking the lease
                 // from each other.
                 StopReason::Failed(failure)
                     if exclusion.enabled && exclusion.when_lost == WhenLost::Standby =>
                 {
-                    let reason = error_chain(failure.as_ref());
-                    on_event(LifecycleEvent::SteppedDown { reason });
-                    released = Some(ReleasedLease {
-                        generation: fence.generation(),
-                        until: Instant::now() + FAILURE_BACKOFF,
-                        failure: Some(failure),
-                    });
+                    (FAILURE_BACKOFF, Some(failure))
                 }
                 StopReason::Failed(failure) => {
-                    shutdown.root().fail(failure);
+                    tasks.shutdown().root().fail(failure);
                     break;
                 }
-            }
+            };
+            let reason = match &failure {
+                Some(failure) => error_chain(failure.as_ref()),
+                None => "an operator requested a handover".to_owned(),
+            };
+            on_event(LifecycleEvent::SteppedDown { reason });
+            released = Some(ReleasedLease {
+                generation: fence.generation(),
+                until: Instant::now() + backoff,
+                failure,
+            });
         }
         self.publish(self.report(false, "stopping"));
         // If the database does not respond, give up. Process exit closes the remaining connections.
@@ -188,7 +182,7 @@ impl Node {
         tasks: &Tasks,
         on_event: &mut impl FnMut(LifecycleEvent),
     ) -> Result<(), NodeError> {
-        let shutdown = tasks.shutdown().clone();
+        let shutdown = tasks.shutdown();
         let operations = Arc::new(ReadOnlyOperations {
             queries: self.prepared.queries(),
             shutdown: shutdown.root(),
@@ -212,14 +206,13 @@ impl Node {
     ) -> Result<StopReason, NodeError> {
         self.publish(self.report(false, "starting"));
         let start_time = Instant::now();
-        let shutdown = tasks.shutdown().clone();
         let services = ServiceTasks::new();
         let mut lease_lost = pin!(self.renew_until_lost(fence, &services));
         let start = ActiveNode::start(&self.prepared, fence.clone(), tasks, &services);
         // Renew the lease during startup, which may take longer than the lease lasts.
         let started = tokio::select! {
             biased;
-            () = shutdown.requested() => Err(StopReason::Shutdown),
+            () = tasks.shutdown().requested() => Err(StopReason::Shutdown),
             failure = &mut lease_lost => Err(StopReason::Failed(Arc::new(failure))),
             started = start => Ok(started),
         };
@@ -234,9 +227,8 @@ impl Node {
                         startup_time: start_time.elapsed(),
                     });
                 };
-                Ok(self
-                    .serve_with(active, fence, tasks, lease_lost, on_event)
-                    .await)
+                let serving = self.serve_with(active, fence, tasks, lease_lost, on_event);
+                Ok(serving.await)
             }
             Ok(Err(error)) if is_transient(&error) => Ok(StopReason::Failed(Arc::new(error))),
             Ok(Err(error)) => Err(error),
@@ -274,10 +266,9 @@ impl Node {
         let metrics = RoleMetrics::new(&self.prepared.metrics);
         metrics.active(fence.generation());
         on_active(active.addresses.clone());
-        let shutdown = tasks.shutdown().clone();
         let stop_reason = loop {
             tokio::select! {
-                () = shutdown.requested() => break StopReason::Shutdown,
+                () = tasks.shutdown().requested() => break StopReason::Shutdown,
                 () = self.control.wait_for_handover_request() => break StopReason::HandOver,
                 failure = active.wait_for_failure() => break StopReason::Failed(failure),
                 failure = &mut lease_lost => break StopReason::Failed(Arc::new(failure)),
@@ -325,7 +316,7 @@ impl Node {
         mut released: Option<ReleasedLease>,
         on_event: &mut impl FnMut(LifecycleEvent),
     ) -> Result<Option<Fence>, NodeError> {
-        let shutdown = tasks.shutdown().clone();
+        let shutdown = tasks.shutdown();
         let store = &self.prepared.store;
         let mut candidate = Candidate::new(store, LEASE_RESOURCE, self.holder.clone(), self.policy);
         let mut reported_generation = None;
@@ -343,10 +334,10 @@ impl Node {
                     tokio::time::sleep(LEASE_POLL_GRACE).await;
                 } => return Ok(None),
             };
-            let polled = polled.map_or_else(
-                |_| Err(NodeError::DatabaseTimeout(LEASE_POLL_TIMEOUT)),
-                |polled| polled.map_err(NodeError::Store),
-            );
+            let polled = match polled {
+                Ok(polled) => polled.map_err(NodeError::Store),
+                Err(_) => Err(NodeError::DatabaseTimeout(LEASE_POLL_TIMEOUT)),
+            };
             if polled.is_ok() && last_failure.take().is_some() {
                 tracing::info!("the standby can use its database again");
                 // Report the lease holder again after the failure. No lease has generation 0.
@@ -368,10 +359,8 @@ impl Node {
                 }
                 Err(error) if is_transient(&error) => {
                     let reason = error.message_with_code();
-                    self.publish(
-                        self.report(false, "standby")
-                            .with_detail(FAILURE_KEY, reason.clone()),
-                    );
+                    let report = self.report(false, "standby");
+                    self.publish(report.with_detail(FAILURE_KEY, reason.clone()));
                     if last_failure.as_ref() != Some(&reason) {
                         tracing::warn!(
                             reason,
@@ -594,13 +583,11 @@ impl Node {
     ) {
         let mut report = self.report(true, "active");
         report = report.with_detail("generation", fence.generation());
-        for (name, flag) in [
-            ("draining", draining),
-            ("stopsWhenDrained", stop_when_drained),
-        ] {
-            if *flag.borrow() {
-                report = report.with_detail(name, true);
-            }
+        if *draining.borrow() {
+            report = report.with_detail("draining", true);
+        }
+        if *stop_when_drained.borrow() {
+            report = report.with_detail("stopsWhenDrained", true);
         }
         self.publish(report);
     }
@@ -617,7 +604,7 @@ impl Node {
         let control = self.control.clone();
         self.health.register("lease", move || {
             let last_failure = control.standby_failure();
-            async move { last_failure.map_or(Ok(()), Err) }
+            async move { last_failure.map_or(Ok(()), |reason| Err(reason.into())) }
         });
     }
 
@@ -625,7 +612,7 @@ impl Node {
         let store = store.clone();
         self.health.register(component, move || {
             let store = store.clone();
-            async move { store.ping().await.map_err(|error| error_chain(&error)) }
+            async move { Ok(store.ping().await?) }
         });
     }
 
@@ -634,12 +621,10 @@ impl Node {
         self.health.register("database", move || {
             let (store, writes) = (store.clone(), writes.clone());
             async move {
-                store.ping().await.map_err(|error| error_chain(&error))?;
-                // A database that responds may still reject writes, for example because its disk is
-                // full.
-                writes
-                    .outage()
-                    .map_or(Ok(()), |outage| Err(outage.to_string()))
+                store.ping().await?;
+                // A database that responds may still reject writes, as when its disk is full.
+                let outage = writes.outage();
+                outage.map_or(Ok(()), |outage| Err(outage.into()))
             }
         });
         if let Some(notary_database) = &self.prepared.notary_database {
@@ -652,7 +637,7 @@ impl Node {
                 if flows.is_responsive().await {
                     Ok(())
                 } else {
-                    Err("the flow driver has stopped".to_owned())
+                    Err("the flow driver has stopped".into())
                 }
             }
         });

@@ -29,7 +29,7 @@ use crate::flows::node_info_exchange::NodeInfoExchange;
 use crate::flows::system::SystemFlows;
 use crate::maintenance::{MaintenanceScheduler, MaintenanceTask, TableCleaner};
 use crate::metrics::{
-    FlowMetrics, InFlightMetrics, MaintenanceMetrics, NotaryCheckMetrics, RouterMetrics,
+    FlowMetrics, MaintenanceMetrics, NotaryCheckMetrics, RouterMetrics, overdue_transactions_gauge,
 };
 use crate::network::agreement::ParametersAcceptor;
 use crate::network::map::NetworkSnapshot;
@@ -118,25 +118,19 @@ impl<'a> Startup<'a> {
     pub(super) async fn start_acceptor(&self) -> Result<Arc<ParametersAcceptor>, NodeError> {
         let agreement = self.prepared.agreement.clone();
         let state = agreement.reload().await?;
-        let acceptor = Arc::new(ParametersAcceptor::new(
-            agreement,
-            state,
-            self.writer.clone(),
-        ));
+        let writer = self.writer.clone();
+        let acceptor = Arc::new(ParametersAcceptor::new(agreement, state, writer));
         let activation = Arc::clone(&acceptor).run(self.core.shutdown().clone());
         self.core.spawn("network parameter activation", activation);
         Ok(acceptor)
     }
 
-    /// Creates the flow state machine. Its timers do not fire until stored messages are
-    /// redelivered.
+    /// Creates the flow state machine. Its timers do not fire until the inbox has been replayed.
     pub(super) fn machine(&self, snapshot: &NetworkSnapshot, draining: bool) -> Machine {
-        let (configuration, applications) =
-            (&self.prepared.configuration, &self.prepared.applications);
-        let network_view = snapshot.network_view(
-            applications.contract_codes(),
-            configuration.flow_timeout.clone(),
-        );
+        let configuration = &self.prepared.configuration;
+        let applications = &self.prepared.applications;
+        let timeout = configuration.flow_timeout.clone();
+        let network_view = snapshot.network_view(applications.contract_codes(), timeout);
         let mut machine = Machine::new(
             Arc::clone(&applications.registry),
             Arc::new(network_view),
@@ -311,10 +305,8 @@ impl<'a> Startup<'a> {
         let codes = prepared.applications.contract_codes();
         let (flows, messaging) = (flows.clone(), messaging.clone());
         let set_addresses = move |snapshot: &NetworkSnapshot| {
-            for party in snapshot
-                .parties()
-                .filter(|party| !own_names.contains(&party.name))
-            {
+            let parties = snapshot.parties();
+            for party in parties.filter(|party| !own_names.contains(&party.name)) {
                 messaging.set_addresses(&party.name, snapshot.addresses(&party.name));
             }
         };
@@ -323,11 +315,7 @@ impl<'a> Startup<'a> {
         set_addresses(&network.borrow());
         let shutdown = tasks.shutdown().clone();
         tasks.spawn("network map follower", async move {
-            loop {
-                tokio::select! {
-                    () = shutdown.requested() => return,
-                    changed = network.changed() => if changed.is_err() { return },
-                }
+            while let Some(Ok(())) = shutdown.run(network.changed()).await {
                 let snapshot = Arc::clone(&network.borrow_and_update());
                 set_addresses(&snapshot);
                 let mut network_view = snapshot.network_view(codes.clone(), timeout.clone());
@@ -373,15 +361,13 @@ impl<'a> Startup<'a> {
         };
         if let Some(check) = prepared.configuration.notary_health_check {
             let metrics = NotaryCheckMetrics::new(&prepared.metrics);
-            let checks =
-                system_flows
-                    .clone()
-                    .check_notaries(check, prepared.network.clone(), metrics);
+            let (system_flows, network) = (system_flows.clone(), prepared.network.clone());
+            let checks = system_flows.check_notaries(check, network, metrics);
             core.spawn("notary health checks", checks);
         }
-        let in_flight = InFlightMetrics::new(&prepared.metrics);
-        let review = system_flows.recover_in_flight(prepared.store.clone(), in_flight);
-        core.spawn("in-flight transaction recovery", review);
+        let overdue = overdue_transactions_gauge(&prepared.metrics);
+        let recovery = system_flows.recover_in_flight(prepared.store.clone(), overdue);
+        core.spawn("in-flight transaction recovery", recovery);
     }
 }
 

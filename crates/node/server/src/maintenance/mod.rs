@@ -89,16 +89,10 @@ impl ProcessedMessageCleanup {
 /// A cleanup task. A maintenance window runs the tasks in the order listed here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MaintenanceTask {
-    /// Deletes expired RPC audit records.
-    RpcAudit {
-        /// How long audit records are kept.
-        retention: Period,
-    },
+    /// Deletes the RPC audit records that are older than `retention`.
+    RpcAudit { retention: Period },
     /// Deletes the message deduplication records of outbound queues that peers have since replaced.
-    ProcessedMessages {
-        /// How long the message deduplication records are kept.
-        retention: Duration,
-    },
+    ProcessedMessages { retention: Duration },
 }
 
 impl MaintenanceTask {
@@ -136,10 +130,8 @@ impl MaintenanceTask {
 /// The reason why a maintenance task failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TaskError {
-    /// The query for expired rows failed.
     #[error(transparent)]
     Read(#[from] quorate_storage::Error),
-    /// The expired rows could not be deleted.
     #[error(transparent)]
     Write(#[from] CommitError),
 }
@@ -230,9 +222,7 @@ impl MaintenanceScheduler {
 
     /// Calls `window` each time the maintenance schedule is due, until shutdown.
     async fn run_windows<F: Future<Output = ()>>(&self, window: impl Fn() -> F) {
-        let MaintenanceMode {
-            schedule, duration, ..
-        } = &self.mode;
+        let (schedule, duration) = (&self.mode.schedule, self.mode.duration);
         let mut now = self.now();
         self.warn_of_overlaps(now);
         while let Some(due) = schedule.next_after(now) {
@@ -263,7 +253,7 @@ impl MaintenanceScheduler {
             let elapsed = self.clock.monotonic().saturating_sub(start_instant);
             self.metrics.windows.inc();
             self.metrics.duration.observe(elapsed.as_secs_f64());
-            if elapsed > *duration {
+            if elapsed > duration {
                 self.metrics.overruns.inc();
                 tracing::warn!(
                     "the maintenance window of {due} (UTC) took {elapsed:.1?}, which exceeds \
@@ -272,8 +262,7 @@ impl MaintenanceScheduler {
             }
             let finished_at = self.now();
             let reason = format!(
-                "the earlier window of {due} (UTC) did not finish until {finished_at} \
-                     (UTC)"
+                "the earlier window of {due} (UTC) did not finish until {finished_at} (UTC)"
             );
             self.log_missed(due, finished_at, &reason);
             // Do not repeat this window, even if the clock was set back while it ran.
@@ -304,16 +293,14 @@ impl MaintenanceScheduler {
     }
 
     fn warn_of_overlaps(&self, now: Timestamp) {
-        let MaintenanceMode {
-            schedule, duration, ..
-        } = &self.mode;
-        let (overlaps, count) = schedule.overlaps(now, now + OVERLAP_HORIZON, *duration);
+        let (schedule, duration) = (&self.mode.schedule, self.mode.duration);
+        let (overlaps, count) = schedule.overlaps(now, now + OVERLAP_HORIZON, duration);
         for Overlap { first, second } in &overlaps {
             tracing::warn!(
                 "maintenance windows overlap: the window of {first} (UTC) may take \
                  {duration:?} and last until {}, but the next one starts at {second}; shorten \
                  maintenanceMode.duration or schedule fewer windows",
-                *first + *duration
+                *first + duration
             );
         }
         if count > overlaps.len() {
@@ -329,8 +316,8 @@ impl MaintenanceScheduler {
     fn log_missed(&self, after: Timestamp, last: Timestamp, reason: &str) {
         let mut count = 0;
         let missed = self.mode.schedule.between(after, last);
-        for (index, due) in missed.take(MAX_MISSED_COUNTED).enumerate() {
-            count = index + 1;
+        for due in missed.take(MAX_MISSED_COUNTED) {
+            count += 1;
             if count <= MAX_MISSED_LOGGED {
                 tracing::warn!(
                     "the maintenance window scheduled to run at {due} (UTC) was missed: {reason}"

@@ -172,13 +172,11 @@ impl fmt::Debug for Schedule {
     }
 }
 
-/// Two consecutive maintenance windows, where the second starts before the first is expected to
-/// finish.
+/// The start times of two consecutive maintenance windows, where the second starts before the first
+/// is expected to finish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Overlap {
-    /// The start time of the first of two overlapping maintenance windows.
     pub(super) first: Timestamp,
-    /// The start time of the second of two overlapping maintenance windows.
     pub(super) second: Timestamp,
 }
 

@@ -184,7 +184,8 @@ impl AgreementFollower {
     /// Reloads the accepted network parameters from the database periodically until shutdown. A
     /// failed read is retried at the next interval.
     pub(crate) async fn follow(self, shutdown: Shutdown) {
-        while next_tick(&self.clock, FOLLOW_INTERVAL, &shutdown).await {
+        let clock = &self.clock;
+        while shutdown.run(clock.sleep(FOLLOW_INTERVAL)).await.is_some() {
             if let Err(error) = self.reload().await {
                 tracing::debug!(error = %error_chain(&error),
                     "cannot read the accepted network parameters");
@@ -242,10 +243,9 @@ impl ParametersAcceptor {
     /// proposal withdraws them first. Runs until shutdown.
     pub(crate) async fn run(self: Arc<Self>, shutdown: Shutdown) {
         let clock = &self.agreement.clock;
-        // The hash of the last proposal that was logged as past its deadline without being
-        // accepted.
+        // The hash of the last unaccepted proposal that was logged as past its deadline.
         let mut overdue = None;
-        while next_tick(clock, ACTIVATION_INTERVAL, &shutdown).await {
+        while let Some(()) = shutdown.run(clock.sleep(ACTIVATION_INTERVAL)).await {
             let now = UnixTime(clock.now_seconds());
             let (epoch, proposed) = {
                 let network = self.agreement.network.borrow();
@@ -302,14 +302,6 @@ impl SeenParameters {
         let is_new = *reported < MAX_REPORTS_PER_PARTY && self.parameters.insert(hash);
         *reported += usize::from(is_new);
         is_new
-    }
-}
-
-/// Sleeps for `interval`. Returns `false` if shutdown was requested first.
-async fn next_tick(clock: &Clock, interval: Duration, shutdown: &Shutdown) -> bool {
-    tokio::select! {
-        () = shutdown.requested() => false,
-        () = clock.sleep(interval) => true,
     }
 }
 

@@ -159,13 +159,9 @@ impl NetworkMap {
             now.wall,
         )?;
         let path = base_directory.join(ADDITIONAL_NODE_INFOS_DIRECTORY);
-        let directory_error = |source| NetworkMapError::Directory {
-            path: path.clone(),
-            source,
-        };
-        fs::create_dir_all(&path)
-            .and_then(|()| fs::read_dir(&path).map(drop))
-            .map_err(directory_error)?;
+        if let Err(source) = fs::create_dir_all(&path).and_then(|()| fs::read_dir(&path)) {
+            return Err(NetworkMapError::Directory { path, source });
+        }
         let mut directory = NodeInfoDirectory::new(path, trust_root.clone());
         directory.poll(now, false);
         let published = own.publish(
@@ -272,14 +268,12 @@ impl NetworkMap {
     pub fn import(&mut self, infos: &[SignedNodeInfo]) -> Vec<ImportResult> {
         let now = poll_time(&self.clock).wall;
         let root = self.directory.trust_root();
-        let verified: Vec<Result<Arc<VerifiedNodeInfo>, NetworkError>> = infos
-            .iter()
-            .map(|signed| {
-                let signed = signed.clone();
-                let info = signed.verify(root, now);
-                info.map(|info| Arc::new(VerifiedNodeInfo { info, signed }))
-            })
-            .collect();
+        let verify = |signed: &SignedNodeInfo| {
+            let info = signed.verify(root, now)?;
+            let signed = signed.clone();
+            Ok::<_, NetworkError>(Arc::new(VerifiedNodeInfo { info, signed }))
+        };
+        let verified: Vec<_> = infos.iter().map(verify).collect();
         let ours: BTreeSet<X500Name> = self.own.info.parties().map(|party| party.name).collect();
         let before = self.snapshot();
         let is_eligible = |candidate: &&Arc<VerifiedNodeInfo>| {
@@ -292,13 +286,8 @@ impl NetworkMap {
             })
         };
         let capacity = MAX_NODE_INFOS.saturating_sub(self.from_peers.len());
-        let candidates: Vec<Arc<VerifiedNodeInfo>> = verified
-            .iter()
-            .flatten()
-            .filter(is_eligible)
-            .take(capacity)
-            .cloned()
-            .collect();
+        let eligible = verified.iter().flatten().filter(is_eligible);
+        let candidates: Vec<Arc<VerifiedNodeInfo>> = eligible.take(capacity).cloned().collect();
         let network = self.publish(&candidates);
         let is_selected = |candidate: &VerifiedNodeInfo| {
             network.signed_node(candidate.name()) == Some(&candidate.signed)
@@ -386,10 +375,7 @@ fn build_snapshot<'a>(
     known_keys: &mut KnownKeys,
     reported: &mut BTreeSet<String>,
 ) -> NetworkSnapshot {
-    let in_files: BTreeSet<&X500Name> = directory
-        .verified()
-        .map(|(_, candidate)| candidate.name())
-        .collect();
+    let in_files: BTreeSet<&X500Name> = directory.verified().map(|(_, info)| info.name()).collect();
     let from_peers = from_peers
         .filter(|candidate| {
             !in_files.contains(candidate.name()) && !directory.has_file_of(candidate.name())

@@ -15,7 +15,7 @@ mod cache;
 pub(crate) mod spans;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockWriteGuard};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -25,7 +25,7 @@ use quorate_messaging::{
     DeliveryError, Epoch, Handle, Inbound, Incoming, OutboundQueue, OutboundState, Outgoing,
     PeerStatus, QueueError,
 };
-use quorate_runtime::tasks::error_chain;
+use quorate_runtime::tasks::{error_chain, lock};
 use quorate_runtime::{Shutdown, Tasks};
 use quorate_storage::{
     CommitError, Committed, Queued, ReceiveOutcome, Received, Store, UnitOfWork, Writer,
@@ -40,8 +40,7 @@ use crate::network::map::NetworkSnapshot;
 /// The number of stored inbox messages read per query when they are redelivered at startup.
 const INBOX_PAGE_SIZE: u32 = 1_000;
 
-/// The maximum number of messages from the node to itself that are moved to its inbox in one
-/// commit.
+/// The maximum number of messages from the node to itself that one commit moves to its inbox.
 const LOOPBACK_BATCH_SIZE: usize = 256;
 
 /// How often the metrics of the P2P message queues are updated.
@@ -60,14 +59,12 @@ pub(crate) trait InboxConsumer: Send + Sync {
     fn consume(&self, messages: Vec<(InboxId, Envelope)>) -> BoxFuture<'_, ()>;
 }
 
-/// The components that the message router works with.
 pub(crate) struct RouterContext {
     pub(crate) store: Store,
     pub(crate) writer: Writer,
     pub(crate) consumer: Box<dyn InboxConsumer>,
     pub(crate) network: watch::Receiver<Arc<NetworkSnapshot>>,
-    /// The names under which this node receives messages: its legal name and its notary service's
-    /// name.
+    /// The names under which this node receives messages: its own and that of its notary service.
     pub(crate) own_names: BTreeSet<X500Name>,
     pub(crate) metrics: RouterMetrics,
     pub(crate) spans: MessageSpans,
@@ -110,17 +107,11 @@ impl MessageRouter {
         });
         let (metrics_router, stopping) = (router.clone(), shutdown.clone());
         tasks.spawn("queue metrics", async move {
-            tokio::select! {
-                () = stopping.requested() => {}
-                () = metrics_router.update_metrics() => {}
-            }
+            stopping.run(metrics_router.update_metrics()).await;
         });
         let worker = router.clone();
         tasks.spawn("loopback messages", async move {
-            tokio::select! {
-                () = shutdown.requested() => {}
-                () = worker.run_loopback(wake) => {}
-            }
+            shutdown.run(worker.run_loopback(wake)).await;
             // Close here too, because nothing else closes the router if startup is aborted.
             worker.close();
         });
@@ -135,7 +126,7 @@ impl MessageRouter {
         *self.messaging_slot() = Some(messaging);
         let waiting = self.context.store.outbox_peers().await?;
         for queue in waiting.into_iter().filter(|queue| queue.waiting > 0) {
-            self.tails().count_stored(&queue);
+            lock(&self.tails).count_stored(&queue);
             self.wake(&queue.peer);
         }
         Ok(())
@@ -148,7 +139,7 @@ impl MessageRouter {
             let bridges = self.messaging().and_then(|messaging| messaging.bridges());
             self.context.metrics.bridges(bridges.unwrap_or_default());
             let mut waiting = 0;
-            for (peer, length, age) in self.tails().depths() {
+            for (peer, length, age) in lock(&self.tails).depths() {
                 waiting += length;
                 let connected = self.peer_status(peer).is_some_and(|peer_status| {
                     matches!(peer_status.outbound, OutboundState::Connected(_))
@@ -195,7 +186,7 @@ impl MessageRouter {
         let mut peers = BTreeSet::new();
         self.context.spans.start_send_spans(&queued);
         {
-            let mut tails = self.tails();
+            let mut tails = lock(&self.tails);
             for message in queued {
                 peers.insert(message.peer.clone());
                 tails.push(message);
@@ -239,10 +230,6 @@ impl MessageRouter {
         }
     }
 
-    fn tails(&self) -> MutexGuard<'_, TailCache> {
-        self.tails.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Stores received messages in the inbox, and passes non-duplicates to the flows or the notary.
     async fn receive(
         &self,
@@ -253,15 +240,12 @@ impl MessageRouter {
         let mut unit = UnitOfWork::receive(received);
         unit.settled.extend(settled);
         let committed = self.commit(unit).await?;
-        let new = committed
-            .received
-            .into_iter()
-            .zip(envelopes)
-            .filter_map(|(reception, envelope)| match reception {
-                ReceiveOutcome::Accepted(inbox) => Some((inbox, envelope)),
-                ReceiveOutcome::Duplicate => None,
-            })
-            .collect();
+        let outcomes = committed.received.into_iter().zip(envelopes);
+        let new = outcomes.filter_map(|(outcome, envelope)| match outcome {
+            ReceiveOutcome::Accepted(inbox) => Some((inbox, envelope)),
+            ReceiveOutcome::Duplicate => None,
+        });
+        let new: Vec<_> = new.collect();
         self.context.consumer.consume(new).await;
         Ok(())
     }
@@ -297,8 +281,7 @@ impl MessageRouter {
             let mut received = Vec::with_capacity(batch.len());
             let mut envelopes = Vec::with_capacity(batch.len());
             for message in batch {
-                let envelope = Envelope::decode(&message.body)?;
-                envelopes.push(envelope);
+                envelopes.push(Envelope::decode(&message.body)?);
                 received.push(Received {
                     peer: own_name.clone(),
                     epoch,
@@ -319,7 +302,7 @@ impl MessageRouter {
         after: u64,
         limit: usize,
     ) -> Result<(Epoch, Vec<Outgoing>), quorate_storage::Error> {
-        if let Some(found) = self.tails().after(peer, after, limit) {
+        if let Some(found) = lock(&self.tails).after(peer, after, limit) {
             return Ok(found);
         }
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
@@ -334,12 +317,9 @@ impl MessageRouter {
             // The sender takes a short batch to mean that the queue is empty, so wake it again.
             self.wake(peer);
         }
-        let messages = stored
-            .messages
-            .into_iter()
-            .map(|(sequence, body)| Outgoing { sequence, body })
-            .collect();
-        Ok((stored.epoch.unwrap_or_default(), messages))
+        let messages = stored.messages.into_iter();
+        let messages = messages.map(|(sequence, body)| Outgoing { sequence, body });
+        Ok((stored.epoch.unwrap_or_default(), messages.collect()))
     }
 
     /// Fails the flow session of a message that is too large to send.
@@ -360,7 +340,7 @@ impl MessageRouter {
         let envelope = match found.first() {
             Some(message) if message.sequence == sequence => Envelope::decode(&message.body)
                 .map_err(|error| QueueError::with_source(failure.clone(), error))?,
-            _ => return Err(QueueError::new(failure.clone())),
+            _ => return Err(QueueError::new(failure)),
         };
         if matches!(envelope.body, SessionMessage::Error { .. }) {
             return Err(QueueError::new(format!(
@@ -378,11 +358,9 @@ impl MessageRouter {
             ..UnitOfWork::default()
         };
         // The cached copy of the message is about to become stale.
-        self.tails().clear(peer);
-        let committed = self
-            .commit(unit)
-            .await
-            .map_err(|error| QueueError::with_source(failure.clone(), error))?;
+        lock(&self.tails).clear(peer);
+        let committed = self.commit(unit).await;
+        let committed = committed.map_err(|error| QueueError::with_source(failure, error))?;
         self.enqueued(committed.outgoing);
         Ok(())
     }
@@ -399,7 +377,7 @@ impl MessageRouter {
 
     fn acknowledge(&self, peer: &X500Name, up_to: u64) {
         self.context.spans.finish_send_spans(peer, up_to);
-        let accepted = self.tails().acknowledge(peer, up_to);
+        let accepted = lock(&self.tails).acknowledge(peer, up_to);
         for message in accepted.values() {
             let waited = message.queued_at.elapsed();
             self.context.metrics.send.observe(waited.as_secs_f64());

@@ -6,6 +6,7 @@ use quorate_ledger::vault::VaultQuery;
 use quorate_rpc::ErrorCode;
 use quorate_rpc::api::{ClientId, FlowKey};
 use quorate_storage::{RpcAuditFilter, RpcAuditRecord, Store};
+use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use serde_json::json;
 

@@ -11,6 +11,7 @@ use quorate_ledger::{
     TransactionBuilder, TransactionState, sign_transaction,
 };
 use quorate_rpc::ErrorCode;
+use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use serde_json::json;
 

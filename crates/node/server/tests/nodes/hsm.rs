@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorate_node::keys::hsm;
 use quorate_rpc::Client;
 use quorate_rpc::api::{FlowKey, FlowState};
+use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use quorate_testkit::softhsm::{PIN, Tokens, library, with_token};
 

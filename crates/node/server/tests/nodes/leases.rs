@@ -8,6 +8,7 @@ use quorate_rpc::api::FlowState;
 use quorate_runtime::Clock;
 use quorate_storage::lease::{AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{CommitError, Error};
+use quorate_testkit::assert_contains;
 use quorate_testkit::poll::{until, within};
 use serde_json::json;
 use tokio::net::TcpStream;

@@ -8,7 +8,7 @@ use quorate_rpc::api::{ClientId, FlowKey, FlowState, NetworkMapChange};
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{Received, Relevance, Store, UnitOfWork};
 use quorate_testkit::poll::until;
-use quorate_testkit::{directory, own_process, tier};
+use quorate_testkit::{assert_contains, directory, own_process, tier};
 use serde_json::json;
 
 use crate::world::*;

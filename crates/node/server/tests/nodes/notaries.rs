@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use quorate_ledger::vault::{Criteria, VaultQuery};
 use quorate_ledger::{StateRef, TxId};
 use quorate_node::NodeError;
-use quorate_testkit::directory;
 use quorate_testkit::poll::until;
+use quorate_testkit::{assert_contains, directory};
 use serde_json::json;
 
 use crate::world::*;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_rpc::api::{AttachmentQuery, ClientId, FlowControl, FlowId, FlowKey, FlowState};
 use quorate_rpc::{Client, ClientError, ErrorCode};
+use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use serde_json::json;
 

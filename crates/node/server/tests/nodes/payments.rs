@@ -7,7 +7,7 @@ use quorate_ledger::vault::{Criteria, StateStatus, VaultQuery};
 use quorate_rpc::api::{ClientId, FlowKey, VaultUpdate};
 use quorate_rpc::{ErrorCode, TrackFrom, VaultTracker};
 use quorate_testkit::poll::until;
-use quorate_testkit::tier;
+use quorate_testkit::{assert_contains, tier};
 use serde_json::json;
 
 use crate::world::*;

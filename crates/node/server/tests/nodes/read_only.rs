@@ -5,6 +5,7 @@ use std::time::Duration;
 use quorate_node::control::ControlRequest;
 use quorate_rpc::api::{ClientId, FlowControl, FlowKey, Role};
 use quorate_rpc::{Client, ErrorCode, Options, Password};
+use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use quorate_testkit::ports::free_port;
 use serde_json::json;

@@ -13,6 +13,7 @@ use quorate_rpc::Client;
 use quorate_rpc::api::ClientId;
 use quorate_runtime::Clock;
 use quorate_storage::{Store, migrate};
+use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use serde_json::json;
 

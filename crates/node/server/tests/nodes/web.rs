@@ -1,5 +1,6 @@
 //! Tests a running node's status page, JSON API, health probes and metrics endpoint.
 
+use quorate_testkit::assert_contains;
 use serde_json::{Value, json};
 
 use crate::world::*;

@@ -475,12 +475,6 @@ pub(crate) async fn start_flow(client: &Client, flow: &str, arguments: Value) ->
     client.start_flow(flow, arguments).await.expect(flow)
 }
 
-#[track_caller]
-pub(crate) fn assert_contains(text: &impl std::fmt::Display, part: &str) {
-    let text = text.to_string();
-    assert!(text.contains(part), "'{part}' is not in: {text}");
-}
-
 pub(crate) async fn stop_all(nodes: impl IntoIterator<Item = ActiveNode>) {
     for node in nodes {
         node.stop().await;

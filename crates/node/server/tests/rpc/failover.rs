@@ -10,13 +10,14 @@ use quorate_rpc::api::{FlowId, FlowKey, FlowState, NetworkMapChange};
 use quorate_rpc::{
     Client, ClientError, ErrorCode, Event, Events, FlowWatcher, TrackFrom, VaultTracker,
 };
+use quorate_testkit::assert_contains;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::fake::{FakeDatabase, Instance, TIMEOUT, entry, options};
-use super::{assert_contains, client_id, connect};
+use super::{client_id, connect};
 
 async fn event(events: &mut Events) -> Event {
     timeout(TIMEOUT, events.next()).await.unwrap().unwrap()

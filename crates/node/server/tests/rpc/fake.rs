@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use quorate_identity::{KeyPair, Party, SecureHash, X500Name};
@@ -97,11 +97,8 @@ impl Tables {
     }
 
     fn running(&self) -> Vec<FlowStatus> {
-        let flows = self.flows.values();
-        flows
-            .filter(|flow| !flow.state.is_finished())
-            .cloned()
-            .collect()
+        let flows = self.flows.values().filter(|flow| !flow.state.is_finished());
+        flows.cloned().collect()
     }
 
     fn network(&self) -> Vec<NodeInfo> {
@@ -129,8 +126,12 @@ impl FakeDatabase {
         Arc::default()
     }
 
+    fn tables(&self) -> MutexGuard<'_, Tables> {
+        self.tables.lock().unwrap()
+    }
+
     fn change<T>(&self, change: impl FnOnce(&mut Tables) -> T) -> T {
-        let outcome = change(&mut self.tables.lock().unwrap());
+        let outcome = change(&mut self.tables());
         self.changed.send_modify(|n| *n += 1);
         outcome
     }
@@ -199,7 +200,7 @@ impl FakeDatabase {
         let search = async {
             loop {
                 changed.borrow_and_update();
-                if let Some(found) = check(&self.tables.lock().unwrap()) {
+                if let Some(found) = check(&self.tables()) {
                     return found;
                 }
                 changed.changed().await.unwrap();
@@ -224,14 +225,11 @@ impl FakeNode {
         key: FlowKey,
         wait: Duration,
     ) -> RpcResult<FlowStatus> {
-        self.shared
-            .status_queries
-            .send_modify(|requested| *requested += 1);
+        let queries = &self.shared.status_queries;
+        queries.send_modify(|count| *count += 1);
         let minimum = self.shared.min_status_queries.load(Ordering::SeqCst);
-        let mut status_queries = self.shared.status_queries.subscribe();
-        let _ = status_queries
-            .wait_for(|requested| *requested >= minimum)
-            .await;
+        let mut queries = queries.subscribe();
+        let _ = queries.wait_for(|count| *count >= minimum).await;
         let find = |tables: &Tables| {
             let found = match &key {
                 FlowKey::Flow(id) => tables.flows.get(id),
@@ -239,7 +237,7 @@ impl FakeNode {
             };
             found.cloned()
         };
-        let now = find(&self.shared.tables.lock().unwrap());
+        let now = find(&self.shared.tables());
         let now = now.ok_or_else(|| RpcError::not_found(format!("{key} is not known")))?;
         let ended = |tables: &Tables| find(tables).filter(|flow| flow.state.is_finished());
         Ok(self.shared.wait(wait, ended).await.unwrap_or(now))
@@ -265,7 +263,7 @@ impl FakeNode {
         user: Option<&str>,
         after: Option<ClientId>,
     ) -> RpcResult<Vec<FinishedFlow>> {
-        let tables = self.shared.tables.lock().unwrap();
+        let tables = self.shared.tables();
         let finished = tables.by_client_id.keys().filter_map(|client_id| {
             let flow = tables.flow_by_client_id(user, client_id)?;
             flow.state.is_finished().then(|| FinishedFlow {
@@ -286,10 +284,8 @@ impl NodeOperations for FakeNode {
         if self.serving.load(Ordering::SeqCst) {
             return Ok(());
         }
-        Err(RpcError::new(
-            ErrorCode::NotReady,
-            "this instance is on standby",
-        ))
+        let reason = "this instance is on standby";
+        Err(RpcError::new(ErrorCode::NotReady, reason))
     }
 }
 
@@ -301,10 +297,8 @@ impl Operations<Caller> for FakeNode {
             std::future::pending::<()>().await;
         }
         if !request.flow.starts_with("test.") && request.flow != "quorate.CheckNotary" {
-            return Err(
-                RpcError::not_found(format!("there is no flow '{}'", request.flow))
-                    .with_remedy("there is: test.Hold"),
-            );
+            let error = RpcError::not_found(format!("there is no flow '{}'", request.flow));
+            return Err(error.with_remedy("there is: test.Hold"));
         }
         assert!(!caller.user.is_empty());
         self.shared.change(|tables| {
@@ -328,10 +322,8 @@ impl Operations<Caller> for FakeNode {
             let n = self.shared.started.fetch_add(1, Ordering::SeqCst) as u8;
             let id = FlowId::from_bytes([n; 16]);
             if let Some(client) = &request.client_id {
-                let owner = caller.user.to_string();
-                tables
-                    .by_client_id
-                    .insert(client.clone(), (owner, id.clone()));
+                let entry = (caller.user.to_string(), id.clone());
+                tables.by_client_id.insert(client.clone(), entry);
             }
             let flow = FlowStatus {
                 flow_id: id.clone(),
@@ -401,7 +393,7 @@ impl Operations<Caller> for FakeNode {
     }
 
     async fn flows(&self, _: &Caller) -> RpcResult<Vec<FlowStatus>> {
-        Ok(self.shared.tables.lock().unwrap().running())
+        Ok(self.shared.tables().running())
     }
 
     async fn flow_updates(
@@ -478,7 +470,7 @@ impl Operations<Caller> for FakeNode {
             next_attempt_at: Some(Timestamp::from_micros(6)),
         };
         let first = record(FlowId::from_bytes([9; 16]), "the database is away".into());
-        let tables = self.shared.tables.lock().unwrap();
+        let tables = self.shared.tables();
         let started = tables.flows.values().cloned();
         let started = started.map(|flow| record(flow.flow_id, flow.progress.unwrap_or_default()));
         Ok(std::iter::once(first).chain(started).collect())
@@ -492,7 +484,7 @@ impl Operations<Caller> for FakeNode {
             content,
         };
         let first = checkpoint(FlowId::from_bytes([9; 16]), json!({ "journal": [1, 2] }));
-        let tables = self.shared.tables.lock().unwrap();
+        let tables = self.shared.tables();
         let started = tables.flows.values().cloned();
         let started = started.map(|flow| checkpoint(flow.flow_id, json!(flow.progress)));
         Ok(std::iter::once(first).chain(started).collect())
@@ -537,7 +529,7 @@ impl Operations<Caller> for FakeNode {
         limit: usize,
         wait: WaitMillis,
     ) -> RpcResult<VaultUpdates> {
-        let latest = Cursor(self.shared.tables.lock().unwrap().updates.len() as u64);
+        let latest = Cursor(self.shared.tables().updates.len() as u64);
         let after = cursor.unwrap_or(latest);
         let found = self.shared.wait(wait.duration(), |tables| {
             let updates_since = tables.updates.get(after.0 as usize..).unwrap_or_default();
@@ -567,8 +559,7 @@ impl Operations<Caller> for FakeNode {
     }
 
     async fn attachment_exists(&self, _: &Caller, id: AttachmentId) -> RpcResult<bool> {
-        let tables = self.shared.tables.lock().unwrap();
-        Ok(tables.attachments.contains_key(&id))
+        Ok(self.shared.tables().attachments.contains_key(&id))
     }
 
     /// Reports all attachments as uploaded by one user at the same time.
@@ -581,7 +572,7 @@ impl Operations<Caller> for FakeNode {
         let is_match = query.uploader.is_none_or(|it| it == "user ops")
             && query.from.is_none_or(|from| from <= stored_at)
             && query.until.is_none_or(|until| stored_at < until);
-        let tables = self.shared.tables.lock().unwrap();
+        let tables = self.shared.tables();
         let found = tables.attachments.iter().filter(|_| is_match);
         let infos = found.map(|(id, bytes)| AttachmentInfo {
             id: *id,
@@ -593,8 +584,7 @@ impl Operations<Caller> for FakeNode {
     }
 
     async fn open_attachment(&self, _: &Caller, id: AttachmentId) -> RpcResult<Vec<u8>> {
-        let tables = self.shared.tables.lock().unwrap();
-        let bytes = tables.attachments.get(&id).cloned();
+        let bytes = self.shared.tables().attachments.get(&id).cloned();
         bytes.ok_or_else(|| RpcError::not_found(format!("attachment {id} is not here")))
     }
 
@@ -603,7 +593,7 @@ impl Operations<Caller> for FakeNode {
     }
 
     async fn network_map_snapshot(&self, _: &Caller) -> RpcResult<Vec<NodeInfo>> {
-        Ok(self.shared.tables.lock().unwrap().network())
+        Ok(self.shared.tables().network())
     }
 
     async fn network_map_updates(
@@ -617,7 +607,7 @@ impl Operations<Caller> for FakeNode {
             (Some(map.hash) != known).then_some(map)
         });
         let other = other.await;
-        Ok(other.unwrap_or_else(|| NetworkMap::new(self.shared.tables.lock().unwrap().network())))
+        Ok(other.unwrap_or_else(|| NetworkMap::new(self.shared.tables().network())))
     }
 
     async fn notary_identities(&self, _: &Caller) -> RpcResult<Vec<Party>> {
@@ -637,7 +627,7 @@ impl Operations<Caller> for FakeNode {
                 parameters: parameters(2),
                 description: "larger messages".into(),
                 update_deadline: Timestamp::from_micros(8_000_000),
-                accepted: self.shared.tables.lock().unwrap().accepted == Some(parameters(2).hash()),
+                accepted: self.shared.tables().accepted == Some(parameters(2).hash()),
             }),
         })
     }
@@ -696,7 +686,7 @@ impl Operations<Caller> for FakeNode {
     }
 
     async fn is_flows_draining_mode(&self, _: &Caller) -> RpcResult<bool> {
-        Ok(self.shared.tables.lock().unwrap().draining)
+        Ok(self.shared.tables().draining)
     }
 
     async fn graceful_shutdown(&self, _: &Caller, _: bool) -> RpcResult<()> {
@@ -851,11 +841,8 @@ impl Drop for Instance {
 /// Returns options for a client that reconnects quickly and keeps its connection on a heavily
 /// loaded host.
 pub(crate) fn options(addresses: &[SocketAddr], user: &str) -> Options {
-    let mut options = Options::new(
-        addresses.iter().map(ToString::to_string),
-        user,
-        Password::from("secret"),
-    );
+    let addresses = addresses.iter().map(ToString::to_string);
+    let mut options = Options::new(addresses, user, Password::from("secret"));
     options.call_timeout = TIMEOUT;
     options.backoff_min = Duration::from_millis(20);
     options.backoff_max = Duration::from_millis(200);
@@ -869,9 +856,7 @@ pub(crate) async fn client_with_short_timeout(instance: &Instance) -> Client {
     let mut options = options(&[instance.rpc], "ops");
     options.call_timeout = Duration::from_secs(1);
     let client = Client::new(options).unwrap();
-    until("the client connects", async || {
-        client.connected_to().is_some()
-    })
-    .await;
+    let is_connected = async || client.connected_to().is_some();
+    until("the client connects", is_connected).await;
     client
 }

@@ -21,6 +21,7 @@ use quorate_rpc::api::{AttachmentQuery, ClientId, FlowControl, FlowId, FlowKey, 
 use quorate_rpc::wire::proto;
 use quorate_rpc::wire::proto::node_rpc_client::NodeRpcClient;
 use quorate_rpc::{Client, ClientError, ErrorCode, Password, Tls};
+use quorate_testkit::assert_contains;
 use quorate_testkit::poll::{until, within};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -35,12 +36,6 @@ fn client_id(text: &str) -> ClientId {
 
 async fn connect(addresses: &[SocketAddr], user: &str) -> Client {
     Client::connect(options(addresses, user)).await.unwrap()
-}
-
-#[track_caller]
-fn assert_contains(text: &impl std::fmt::Display, part: &str) {
-    let text = text.to_string();
-    assert!(text.contains(part), "'{part}' is not in: {text}");
 }
 
 fn has_failed_to_connect(client: &Client) -> bool {

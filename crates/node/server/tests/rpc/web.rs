@@ -1,5 +1,6 @@
 //! Tests the web server with raw HTTP requests.
 
+use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use std::sync::atomic::Ordering;
 
@@ -8,7 +9,6 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::assert_contains;
 use super::fake::{FakeDatabase, Instance, TIMEOUT, entry};
 
 /// `ops:secret`, `app:secret`.

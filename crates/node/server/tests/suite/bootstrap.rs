@@ -9,6 +9,7 @@ use quorate_identity::{CertificateAuthority, NodeKeys, SecureHash, UnixTime, X50
 use quorate_ledger::Timestamp;
 use quorate_ledger::network::SignedNetworkParameters;
 use quorate_node::bootstrap::KeysChange::{Created, Kept, ServiceAdded};
+use quorate_node::bootstrap::ParametersChange::{Unchanged, Updated};
 use quorate_node::bootstrap::{
     BootstrapError, BootstrapOptions, BootstrapReport, ConfigurationChange, KeysChange,
     ParametersChange, ProposalOptions, bootstrap,
@@ -17,8 +18,9 @@ use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_node::keys::load_or_create;
 use quorate_node::network::map::{NetworkMap, VerifiedParameters, node_info_file};
 use quorate_runtime::{Clock, Entropy, ManualClock};
+use quorate_testkit::assert_contains;
 
-use crate::{assert_contains, name};
+use crate::name;
 
 const SECONDS: i64 = 1_800_000_000;
 
@@ -75,7 +77,10 @@ impl NetworkDir {
         bootstrap(&self.options, &self.clock, &Entropy::system())
     }
 
-    fn expect_rejection(&self) -> String {
+    /// Asserts that a run fails with an error that contains all `parts`, and that it adds and
+    /// removes no node files.
+    #[track_caller]
+    fn assert_rejected(&self, parts: &[&str]) {
         let paths = || {
             let mut paths: Vec<_> = self.files().into_keys().collect();
             paths.retain(|path| !path.starts_with(self.path(".bootstrapper")));
@@ -84,7 +89,10 @@ impl NetworkDir {
         let before = paths();
         let error = self.run().map(drop).unwrap_err();
         assert_eq!(paths(), before);
-        quorate_runtime::tasks::error_chain(&error)
+        let error = quorate_runtime::tasks::error_chain(&error);
+        for part in parts {
+            assert_contains(&error, part);
+        }
     }
 
     fn files(&self) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -102,15 +110,17 @@ impl NetworkDir {
         files
     }
 
-    /// Proposes a new maximum transaction size, with a deadline `seconds` after the clock's start.
+    /// Proposes a new maximum transaction size, with a deadline one day after the clock's start.
     /// Returns the proposal's epoch and hash.
-    fn propose(&mut self, size: u64, seconds: i64) -> (u32, SecureHash) {
+    fn propose(&mut self, size: u64) -> (u32, SecureHash) {
         self.options.max_transaction_size = Some(size);
         self.options.proposal = Some(ProposalOptions {
             description: "Smaller transactions".to_owned(),
-            update_deadline: Timestamp::from_seconds(SECONDS + seconds),
+            update_deadline: Timestamp::from_seconds(SECONDS + 86_400),
         });
         let report = self.run().unwrap();
+        self.options.proposal = None;
+        self.options.max_transaction_size = None;
         match report.parameters_change {
             ParametersChange::Proposed { epoch, hash } => (epoch, hash),
             _ => panic!("{report}"),
@@ -141,6 +151,10 @@ impl NetworkDir {
             "the bootstrapper must already have written the node info"
         );
         map
+    }
+
+    fn parameters_hash(&self, directory: &str) -> SecureHash {
+        self.start(directory).snapshot().parameters_hash()
     }
 
     fn parties(&self, directory: &str) -> Vec<String> {
@@ -207,7 +221,7 @@ fn three_configurations_become_a_network() {
     let before = fixture.files();
     let report = fixture.run().unwrap();
     assert_keys(&report, &[Kept; 3]);
-    assert_eq!(report.parameters_change, ParametersChange::Unchanged);
+    assert_eq!(report.parameters_change, Unchanged);
     assert_eq!(fixture.files(), before);
 }
 
@@ -235,23 +249,20 @@ fn directories_are_named_after_the_files() {
 
 #[test]
 fn adding_node_keeps_existing_identities() {
-    let fixture = NetworkDir::with_three_nodes();
+    let mut fixture = NetworkDir::with_three_nodes();
     let first = fixture.run().unwrap();
-    let identity = |report: &BootstrapReport, organisation| {
-        let node = report
-            .nodes
-            .iter()
-            .find(|node| node.name == name(organisation));
+    let party_a_identity = |report: &BootstrapReport| {
+        let mut nodes = report.nodes.iter();
+        let node = nodes.find(|node| node.name == name("PartyA"));
         let directory = node.unwrap().directory.join("certificates");
-        NodeKeys::load(&directory, "cordacadevpass", "trustpass")
-            .unwrap()
-            .party()
+        let keys = NodeKeys::load(&directory, "cordacadevpass", "trustpass");
+        keys.unwrap().party()
     };
     fixture.add_node("PartyC", 10030, DEVELOPMENT);
     let second = fixture.run().unwrap();
     assert_keys(&second, &[Kept, Kept, Kept, Created]);
-    assert_eq!(identity(&second, "PartyA"), identity(&first, "PartyA"));
-    assert_eq!(second.parameters_change, ParametersChange::Unchanged);
+    assert_eq!(party_a_identity(&second), party_a_identity(&first));
+    assert_eq!(second.parameters_change, Unchanged);
     let all = ["Notary", "PartyA", "PartyB", "PartyC"];
     assert_eq!(fixture.parties("PartyA"), all);
     assert_eq!(fixture.parties("PartyC"), all);
@@ -261,10 +272,7 @@ fn adding_node_keeps_existing_identities() {
     fixture.add_node("Notary2", 10040, &notary);
     fixture.add_node("PartyA", 10050, DEVELOPMENT);
     let third = fixture.run().unwrap();
-    assert_eq!(
-        third.parameters_change,
-        ParametersChange::Updated { from_epoch: 1 }
-    );
+    assert_eq!(third.parameters_change, Updated { from_epoch: 1 });
     assert_eq!(third.parameters.epoch, 2);
     assert!(third.parameters.modified_time > first.parameters.modified_time);
     assert_eq!(third.parameters.notaries.len(), 2);
@@ -272,13 +280,12 @@ fn adding_node_keeps_existing_identities() {
     let party_a = party_a.unwrap();
     assert_eq!(party_a.configuration, ConfigurationChange::Replaced);
     assert!(party_a.node_info_changed);
-    assert_eq!(identity(&third, "PartyA"), identity(&first, "PartyA"));
+    assert_eq!(party_a_identity(&third), party_a_identity(&first));
     let network = fixture.start("PartyB").snapshot();
     assert_eq!(network.addresses(&name("PartyA"))[0].port, 10050);
     assert_eq!(network.parameters().epoch, 2);
 
     // An option stays in effect until it is overridden.
-    let mut fixture = fixture;
     fixture.options.max_transaction_size = Some(100_000);
     assert_eq!(fixture.run().unwrap().parameters.epoch, 3);
     fixture.options.max_transaction_size = None;
@@ -299,8 +306,7 @@ fn adding_node_keeps_existing_identities() {
     assert!(!parameters.is_notary(left) && parameters.is_or_was_notary(left));
     let report = fixture.run().unwrap();
     assert_eq!(report.parameters.epoch, 4);
-    let listed = report.to_string().contains("former notary: O=Notary2,");
-    assert!(listed, "{report}");
+    assert_contains(&report, "former notary: O=Notary2,");
     // Simulate a stolen notary key: the replacement notary has the same name.
     fixture.remove_node_infos("Notary2");
     fixture.add_node("Notary2", 10040, &notary);
@@ -322,7 +328,7 @@ fn adding_node_keeps_existing_identities() {
 fn proposed_parameters_apply_only_where_accepted() {
     let mut fixture = NetworkDir::with_three_nodes();
     let first = fixture.run().unwrap();
-    let (epoch, hash) = fixture.propose(100_000, 86_400);
+    let (epoch, hash) = fixture.propose(100_000);
     assert_eq!(epoch, 2);
 
     let (mut a, mut b) = (fixture.start("PartyA"), fixture.start("PartyB"));
@@ -344,23 +350,18 @@ fn proposed_parameters_apply_only_where_accepted() {
     assert_eq!(a.snapshot().proposed_parameters(), None);
     assert!(!b.poll(), "PartyB has not accepted the proposal");
     // Accepted parameters survive a restart.
-    assert_eq!(fixture.start("PartyA").snapshot().parameters_hash(), hash);
-    assert_eq!(
-        fixture.start("PartyB").snapshot().parameters_hash(),
-        first.parameters_hash
-    );
+    assert_eq!(fixture.parameters_hash("PartyA"), hash);
+    assert_eq!(fixture.parameters_hash("PartyB"), first.parameters_hash);
 }
 
 #[test]
 fn proposal_lasts_until_deadline_or_next_change() {
     let mut fixture = NetworkDir::with_three_nodes();
     fixture.run().unwrap();
-    let first = fixture.propose(100_000, 86_400);
+    let first = fixture.propose(100_000);
     // Repeating a proposal does not create a new one that nodes would have to accept again.
-    assert_eq!(fixture.propose(100_000, 86_400), first);
+    assert_eq!(fixture.propose(100_000), first);
     // A node that joins later also receives the proposal.
-    fixture.options.proposal = None;
-    fixture.options.max_transaction_size = None;
     fixture.add_node("PartyC", 10030, DEVELOPMENT);
     let report = fixture.run().unwrap();
     assert_eq!(report.parameters.epoch, 1);
@@ -374,9 +375,7 @@ fn proposal_lasts_until_deadline_or_next_change() {
     assert_eq!(c.snapshot().proposed_parameters().unwrap().hash(), first.1);
 
     // A new proposal replaces the pending one, and an immediate change withdraws the new proposal.
-    assert_eq!(fixture.propose(200_000, 86_400).0, 3);
-    fixture.options.proposal = None;
-    fixture.options.max_transaction_size = None;
+    assert_eq!(fixture.propose(200_000).0, 3);
     fixture.options.event_horizon_days = Some(31);
     let report = fixture.run().unwrap();
     assert_eq!(report.parameters.epoch, 4);
@@ -384,16 +383,11 @@ fn proposal_lasts_until_deadline_or_next_change() {
     assert!(withdrawn(&report, "epoch 3"), "{report}");
 
     // After the deadline, the proposed parameters take effect and are the base for later changes.
-    assert_eq!(fixture.propose(300_000, 86_400).0, 5);
+    assert_eq!(fixture.propose(300_000).0, 5);
     fixture.manual_clock.advance(Duration::from_secs(86_400));
-    fixture.options.proposal = None;
-    fixture.options.max_transaction_size = None;
     fixture.options.event_horizon_days = Some(32);
     let report = fixture.run().unwrap();
-    assert_eq!(
-        report.parameters_change,
-        ParametersChange::Updated { from_epoch: 5 }
-    );
+    assert_eq!(report.parameters_change, Updated { from_epoch: 5 });
     assert_eq!(report.parameters.epoch, 6);
     assert_eq!(report.parameters.max_transaction_size, 300_000);
 }
@@ -423,19 +417,14 @@ fn production_network_has_own_ca() {
     fixture.add_node("Worker2", 10020, &notary);
     let second = fixture.run().unwrap();
     assert_eq!(second.root, first.root);
-    assert_eq!(second.parameters_change, ParametersChange::Unchanged);
+    assert_eq!(second.parameters_change, Unchanged);
     let network = fixture.start("PartyA").snapshot();
     let service: X500Name = service.parse().unwrap();
-    assert_eq!(
-        network.serving_nodes(&service),
-        [name("Worker1"), name("Worker2")]
-    );
-    assert_eq!(
-        network.party(&service),
-        Some(&second.parameters.notaries[0].identity)
-    );
-    let worker = fixture.start("Worker2").snapshot();
+    let workers = [name("Worker1"), name("Worker2")];
+    assert_eq!(network.serving_nodes(&service), workers);
     let notary_of_both = &second.parameters.notaries[0].identity;
+    assert_eq!(network.party(&service), Some(notary_of_both));
+    let worker = fixture.start("Worker2").snapshot();
     assert!(worker.own().parties().any(|own| own == *notary_of_both));
 
     // An existing node becomes a notary worker and keeps its identity.
@@ -448,8 +437,7 @@ fn production_network_has_own_ca() {
     // Nodes cannot be added without the CA.
     std::fs::rename(fixture.path(".bootstrapper"), fixture.path(".away")).unwrap();
     fixture.add_node("PartyB", 10030, PRODUCTION);
-    let error = fixture.expect_rejection();
-    assert_contains(&error, "restore the CA's directory");
+    fixture.assert_rejected(&["restore the CA's directory"]);
 }
 
 #[test]
@@ -468,7 +456,7 @@ fn interrupted_bootstrap_is_completed() {
     fixture.remove_node_infos("PartyB");
     let report = fixture.run().unwrap();
     assert_keys(&report, &[Kept, Created, Created]);
-    assert_eq!(report.parameters_change, ParametersChange::Unchanged);
+    assert_eq!(report.parameters_change, Unchanged);
     for node in ["PartyA", "PartyB", "Notary"] {
         assert_eq!(fixture.parties(node), ["Notary", "PartyA", "PartyB"]);
     }
@@ -483,9 +471,7 @@ fn used_identity_is_not_replaced() {
     std::fs::rename(&notary, &away).unwrap();
 
     // A notary's key is never replaced, because its states cannot be spent without that key.
-    let error = fixture.expect_rejection();
-    assert_contains(&error, "O=Notary,");
-    assert_contains(&error, "restore the certificates directory");
+    fixture.assert_rejected(&["O=Notary,", "restore the certificates directory"]);
     std::fs::create_dir(&notary).unwrap();
     for file in ["nodekeystore.json", "sslkeystore.json", "truststore.json"] {
         std::fs::copy(away.join(file), notary.join(file)).unwrap();
@@ -495,18 +481,14 @@ fn used_identity_is_not_replaced() {
     // A party's database shows that its identity was used.
     std::fs::remove_dir_all(fixture.path("PartyA/certificates")).unwrap();
     fixture.put("PartyA/persistence.db", "what a node writes");
-    let error = fixture.expect_rejection();
-    assert_contains(&error, "O=PartyA,");
-    assert_contains(&error, "PartyA/persistence.db");
+    fixture.assert_rejected(&["O=PartyA,", "PartyA/persistence.db"]);
     std::fs::remove_file(fixture.path("PartyA/persistence.db")).unwrap();
 
     // If the database is elsewhere, the node infos held by other nodes show that the identity was
     // used.
     let file = node_info_file(&name("PartyA"));
     std::fs::remove_file(fixture.path("PartyA").join(&file)).unwrap();
-    let error = fixture.expect_rejection();
-    assert_contains(&error, "O=PartyA,");
-    assert_contains(&error, &file);
+    fixture.assert_rejected(&["O=PartyA,", &file]);
     fixture.remove_node_infos("PartyA");
     assert_keys(&fixture.run().unwrap(), &[Kept, Created, Kept]);
 }
@@ -520,7 +502,7 @@ fn corrupt_or_divergent_parameters_are_repaired() {
     let report = fixture.run().unwrap();
     assert_warning(&report, "PartyA");
     assert_eq!(report.parameters_hash, first.parameters_hash);
-    assert_eq!(report.parameters_change, ParametersChange::Unchanged);
+    assert_eq!(report.parameters_change, Unchanged);
 
     let mut other = first.parameters.clone();
     other.event_horizon_days += 1;
@@ -530,10 +512,7 @@ fn corrupt_or_divergent_parameters_are_repaired() {
     let report = fixture.run().unwrap();
     assert_eq!(report.parameters.epoch, 2);
     for node in ["PartyA", "PartyB", "Notary"] {
-        assert_eq!(
-            fixture.start(node).snapshot().parameters_hash(),
-            report.parameters_hash
-        );
+        assert_eq!(fixture.parameters_hash(node), report.parameters_hash);
     }
 }
 
@@ -544,10 +523,7 @@ fn invalid_network_is_rejected_before_writing() {
         for (file, text) in files {
             fixture.put(file, text);
         }
-        let error = fixture.expect_rejection();
-        for word in words {
-            assert!(error.contains(word), "{word}: {error}");
-        }
+        fixture.assert_rejected(words);
     };
     let assert_pair_rejected = |x: String, y: String, words: &[&str]| {
         assert_rejected(&[("x_node.conf", x), ("y_node.conf", y)], words);
@@ -627,24 +603,22 @@ fn invalid_network_is_rejected_before_writing() {
 fn invalid_options_and_foreign_keys_are_rejected() {
     let mut fixture = NetworkDir::with_three_nodes();
     fixture.options.max_message_size = Some(1 << 40);
-    assert!(fixture.expect_rejection().contains("maxMessageSize"));
+    fixture.assert_rejected(&["maxMessageSize"]);
     fixture.options.max_message_size = None;
     fixture.options.minimum_platform_version = Some(1_000);
-    assert!(fixture.expect_rejection().contains("platform version 1000"));
+    fixture.assert_rejected(&["platform version 1000"]);
     fixture.options.minimum_platform_version = None;
     fixture.options.proposal = Some(ProposalOptions {
         description: String::new(),
         update_deadline: Timestamp::from_seconds(SECONDS),
     });
-    assert!(fixture.expect_rejection().contains("has passed"));
+    fixture.assert_rejected(&["has passed"]);
     fixture.options.proposal = None;
     fixture.run().unwrap();
 
     // A production node cannot join a development network.
     fixture.add_node("PartyR", 10090, PRODUCTION);
-    let error = fixture.expect_rejection();
-    assert_contains(&error, "PartyR");
-    assert_contains(&error, "devMode = false");
+    fixture.assert_rejected(&["PartyR", "devMode = false"]);
     std::fs::remove_file(fixture.path("PartyR_node.conf")).unwrap();
 
     // Keys of another network.
@@ -660,25 +634,16 @@ fn invalid_options_and_foreign_keys_are_rejected() {
     for file in ["nodekeystore.json", "sslkeystore.json", "truststore.json"] {
         copy(&format!("PartyC/certificates/{file}"));
     }
-    let error = fixture.expect_rejection();
-    assert_contains(&error, "different networks");
+    fixture.assert_rejected(&["different networks"]);
     std::fs::remove_dir_all(fixture.path("PartyC")).unwrap();
 
     // Keys with a different password, then keys for a different name.
-    let conf = configuration(
-        "PartyA",
-        10000,
-        "devMode = true, keyStorePassword = \"wrong\"\n",
-    );
+    let wrong_password = "devMode = true, keyStorePassword = \"wrong\"\n";
+    let conf = configuration("PartyA", 10000, wrong_password);
     fixture.put("PartyA/node.conf", &conf);
-    let error = fixture.expect_rejection();
-    assert_contains(&error, "PartyA");
-    assert_contains(&error, "wrong password for the key store");
-    fixture.put(
-        "PartyA/node.conf",
-        &configuration("PartyZ", 10000, DEVELOPMENT),
-    );
-    let error = fixture.expect_rejection();
-    assert_contains(&error, "configured \"PartyZ\"");
+    fixture.assert_rejected(&["PartyA", "wrong password for the key store"]);
+    let conf = configuration("PartyZ", 10000, DEVELOPMENT);
+    fixture.put("PartyA/node.conf", &conf);
+    fixture.assert_rejected(&["configured \"PartyZ\""]);
     assert!(fixture.path("PartyA/certificates").is_dir());
 }

@@ -16,9 +16,3 @@ use quorate_identity::X500Name;
 fn name(organisation: &str) -> X500Name {
     X500Name::new(organisation, "London", "GB").unwrap()
 }
-
-#[track_caller]
-fn assert_contains(text: &impl std::fmt::Display, part: &str) {
-    let text = text.to_string();
-    assert!(text.contains(part), "'{part}' is not in: {text}");
-}

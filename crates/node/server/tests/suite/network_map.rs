@@ -21,16 +21,22 @@ use quorate_node::network::map::{
 };
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Clock, ManualClock, Tasks};
+use quorate_testkit::assert_contains;
 use quorate_testkit::log_capture::LogCapture;
 use rcgen::{CertificateParams, CustomExtension, DistinguishedName, DnType, KeyUsagePurpose};
 
-use crate::{assert_contains, name};
+use crate::name;
 
 const SECONDS: i64 = 1_800_000_000;
 const NOW: UnixTime = UnixTime(SECONDS);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn generate_ca(organisation: &str) -> CertificateAuthority {
     CertificateAuthority::generate(&name(organisation), SignatureScheme::Ed25519, NOW).unwrap()
+}
+
+fn generate_keys(ca: &CertificateAuthority, organisation: &str, now: UnixTime) -> NodeKeys {
+    NodeKeys::generate(ca, &name(organisation), SignatureScheme::Ed25519, now).unwrap()
 }
 
 fn address(port: u16) -> NetworkHostAndPort {
@@ -53,7 +59,7 @@ impl Fixture {
         let (clock, manual_clock) = Clock::manual(SECONDS * 1_000_000);
         let fixture = Self {
             directory: tempfile::tempdir().unwrap(),
-            keys: NodeKeys::generate(&ca, &name("PartyA"), SignatureScheme::Ed25519, NOW).unwrap(),
+            keys: generate_keys(&ca, "PartyA", NOW),
             ca,
             addresses: vec![address(10002)],
             clock,
@@ -80,6 +86,10 @@ impl Fixture {
         NetworkMap::load(self.path(), &own, self.clock.clone())
     }
 
+    fn set_time(&self, time: UnixTime) {
+        self.manual_clock.set_wall_micros(time.0 * 1_000_000);
+    }
+
     fn load_error(&self) -> String {
         error_chain(&self.load().map(drop).unwrap_err())
     }
@@ -89,8 +99,7 @@ impl Fixture {
     }
 
     fn put_parameters(&self, parameters: &NetworkParameters) {
-        let signed = SignedNetworkParameters::sign(parameters, self.ca.network_map()).unwrap();
-        self.put_parameter_bytes(&signed.encode());
+        self.put_parameter_bytes(&sign(parameters, self.ca.network_map()));
     }
 
     fn put_parameter_bytes(&self, bytes: &[u8]) {
@@ -143,12 +152,7 @@ impl Fixture {
         let mut path = vec![Certificate::from_der(certificate.der()).unwrap()];
         path.extend_from_slice(issuer_path.certificates());
         let identity = Identity::new(own_key, CertificatePath::new(path).unwrap()).unwrap();
-        Node {
-            name: identity.name().clone(),
-            identities: vec![identity],
-            addresses: vec![address(10012)],
-            platform_version: 1,
-        }
+        Node::with_identity(&identity, 10012)
     }
 
     fn service(&self, organisation: &str) -> Identity {
@@ -156,6 +160,11 @@ impl Fixture {
             .service_identity(&name(organisation), SignatureScheme::Ed25519, NOW)
             .unwrap()
     }
+}
+
+fn sign(parameters: &NetworkParameters, signer: &Identity) -> Vec<u8> {
+    let signed = SignedNetworkParameters::sign(parameters, signer);
+    signed.unwrap().encode()
 }
 
 /// Replaces a file atomically.
@@ -174,11 +183,13 @@ struct Node {
 
 impl Node {
     fn new(ca: &CertificateAuthority, organisation: &str, port: u16) -> Self {
-        let name = name(organisation);
-        let keys = NodeKeys::generate(ca, &name, SignatureScheme::Ed25519, NOW).unwrap();
+        Self::with_identity(generate_keys(ca, organisation, NOW).legal_identity(), port)
+    }
+
+    fn with_identity(identity: &Identity, port: u16) -> Self {
         Self {
-            name,
-            identities: vec![keys.legal_identity().clone()],
+            name: identity.name().clone(),
+            identities: vec![identity.clone()],
             addresses: vec![address(port)],
             platform_version: 1,
         }
@@ -305,9 +316,7 @@ fn own_node_info_is_written_only_when_changed() {
 
     // The serial grows even if the clock has gone back.
     fixture.addresses.pop();
-    fixture
-        .manual_clock
-        .set_wall_micros((SECONDS - 3_600) * 1_000_000);
+    fixture.set_time(UnixTime(SECONDS - 3_600));
     let back = fixture.load().unwrap().own().clone();
     assert!(back.written && back.info.serial > moved.info.serial);
 
@@ -358,11 +367,7 @@ fn invalid_files_are_reported_once_and_ignored() {
     let dangling = fixture.node_info_dir().join("nodeInfo-dangling");
     std::os::unix::fs::symlink("/nowhere", dangling).unwrap();
     // A TLS key cannot sign a node info.
-    let tls = NodeKeys::generate(&fixture.ca, &name("PartyE"), SignatureScheme::Ed25519, NOW);
-    let impostor = Node {
-        identities: vec![tls.unwrap().tls().clone()],
-        ..fixture.node("PartyE", 10042)
-    };
+    let impostor = Node::with_identity(generate_keys(&fixture.ca, "PartyE", NOW).tls(), 10042);
     fixture.put("nodeInfo-tls", &impostor.signed(1).encode());
     // An outdated platform version.
     let old = Node {
@@ -383,10 +388,8 @@ fn invalid_files_are_reported_once_and_ignored() {
     // An invalid file that replaces a valid one is reported only at the second poll, because it may
     // still be being copied.
     fixture.put(&node_info_file(&good.name), &bytes[..100]);
-    let (_, warnings) = count_warnings(|| map.poll());
-    assert_eq!(warnings, 0);
-    let (_, warnings) = count_warnings(|| map.poll());
-    assert_eq!(warnings, 1);
+    assert_eq!(count_warnings(|| map.poll()).1, 0);
+    assert_eq!(count_warnings(|| map.poll()).1, 1);
     assert_eq!(names(&map.snapshot()), ["PartyA"]);
     fixture.put_node(&good, 2);
     assert!(map.poll());
@@ -400,20 +403,18 @@ fn certificate_validity_is_enforced() {
     fixture.put_node(&node, 1);
     let later = node.identities[0].path().expires_at().plus_seconds(1);
     fixture.put_parameters(&fixture.parameters(Vec::new()));
-    fixture
-        .manual_clock
-        .set_wall_micros(NOW.plus_days(-100).0 * 1_000_000);
+    fixture.set_time(NOW.plus_days(-100));
     assert_contains(&fixture.load_error(), "is not valid before");
 
-    fixture.manual_clock.set_wall_micros(SECONDS * 1_000_000);
+    fixture.set_time(NOW);
     let mut map = fixture.load().unwrap();
     assert_eq!(names(&map.snapshot()), ["PartyA", "PartyB"]);
-    fixture.manual_clock.set_wall_micros(later.0 * 1_000_000);
+    fixture.set_time(later);
     fixture.put_node(&node, 2);
     assert!(map.poll());
     assert_eq!(names(&map.snapshot()), ["PartyA"]);
     // Once the clock is corrected, the unchanged file is accepted.
-    fixture.manual_clock.set_wall_micros(SECONDS * 1_000_000);
+    fixture.set_time(NOW);
     fixture.manual_clock.advance(Duration::from_secs(120));
     assert!(map.poll());
     assert_eq!(names(&map.snapshot()), ["PartyA", "PartyB"]);
@@ -432,8 +433,7 @@ fn highest_serial_wins_and_keys_do_not_roll_back() {
     // A different key with the same serial, then with a lower one.
     for serial in [5, 4] {
         fixture.put("nodeInfo-2", &new.signed(serial).encode());
-        let (_, warnings) = count_warnings(|| map.poll());
-        assert_eq!(warnings, 1, "serial {serial}");
+        assert_eq!(count_warnings(|| map.poll()).1, 1, "serial {serial}");
         assert_eq!(party(&map), Some(old.party()));
     }
     // The outdated node info is ignored even if it is the only one left.
@@ -456,8 +456,7 @@ fn highest_serial_wins_and_keys_do_not_roll_back() {
     // Another node that claims this node's name.
     let twin = fixture.node("PartyA", 10032);
     fixture.put("nodeInfo-3", &twin.signed(u64::MAX).encode());
-    let (_, warnings) = count_warnings(|| map.poll());
-    assert_eq!(warnings, 1);
+    assert_eq!(count_warnings(|| map.poll()).1, 1);
     assert_eq!(
         map.snapshot().own().identities[0].party(),
         fixture.keys.party()
@@ -491,12 +490,7 @@ fn introduction_applies_only_without_file() {
 
     // Valid changes that only an operator may make: addresses that differ from the file, a new key,
     // and another node with this node's name.
-    let moved = Node {
-        name: known.name.clone(),
-        identities: known.identities.clone(),
-        addresses: vec![address(10032)],
-        platform_version: 1,
-    };
+    let moved = Node::with_identity(&known.identities[0], 10032);
     let thief = fixture.node("PartyC", 10042);
     let twin = fixture.node("PartyA", 10052);
     for node in [&moved, &thief, &twin] {
@@ -602,38 +596,32 @@ fn only_holders_of_the_right_key_provide_a_service() {
 fn network_parameters_are_verified_and_only_newer_ones_replace_them() {
     let fixture = Fixture::new();
     let mut parameters = fixture.parameters(Vec::new());
-    let good = SignedNetworkParameters::sign(&parameters, fixture.ca.network_map())
-        .unwrap()
-        .encode();
-    let rejected = |bytes: Option<&[u8]>, expected: &str| {
-        let path = fixture.path().join("network-parameters");
-        match bytes {
-            Some(bytes) => replace(&path, bytes),
-            None => std::fs::remove_file(&path).unwrap(),
-        }
+    let good = sign(&parameters, fixture.ca.network_map());
+    let assert_load_fails = |expected: &str| {
         let error = fixture.load_error();
         assert_contains(&error, "network-parameters");
         assert_contains(&error, expected);
     };
-    rejected(None, "is missing");
-    rejected(Some(b"garbage"), "contains no signed network parameters");
-    rejected(
-        Some(&good[..good.len() - 1]),
-        "contains no signed network parameters",
-    );
+    let rejected = |bytes: &[u8], expected: &str| {
+        fixture.put_parameter_bytes(bytes);
+        assert_load_fails(expected);
+    };
+    std::fs::remove_file(fixture.path().join("network-parameters")).unwrap();
+    assert_load_fails("is missing");
+    for malformed in [&b"garbage"[..], &good[..good.len() - 1]] {
+        rejected(malformed, "contains no signed network parameters");
+    }
     let mut tampered = good.clone();
     tampered[30] ^= 1;
-    rejected(Some(&tampered), "signature");
-    let foreign =
-        SignedNetworkParameters::sign(&parameters, generate_ca("Other Network").network_map());
-    rejected(Some(&foreign.unwrap().encode()), "root");
+    rejected(&tampered, "signature");
+    let foreign = generate_ca("Other Network");
+    rejected(&sign(&parameters, foreign.network_map()), "root");
     // An ordinary member cannot sign network parameters.
-    let member = SignedNetworkParameters::sign(&parameters, fixture.keys.legal_identity());
-    rejected(Some(&member.unwrap().encode()), "role");
-    rejected(Some(&vec![0; 3 << 20]), "exceeds the limit");
+    rejected(&sign(&parameters, fixture.keys.legal_identity()), "role");
+    rejected(&vec![0; 3 << 20], "exceeds the limit");
     parameters.minimum_platform_version = 1_000;
-    let future = SignedNetworkParameters::sign(&parameters, fixture.ca.network_map());
-    rejected(Some(&future.unwrap().encode()), "upgrade this node");
+    let future = sign(&parameters, fixture.ca.network_map());
+    rejected(&future, "upgrade this node");
 
     // Changes at runtime.
     parameters.minimum_platform_version = 1;
@@ -651,11 +639,9 @@ fn network_parameters_are_verified_and_only_newer_ones_replace_them() {
         assert_eq!(count_warnings(|| map.poll()), (false, 1));
     }
     fixture.put_parameter_bytes(&tampered);
-    let (_, warnings) = count_warnings(|| (0..5).any(|_| map.poll()));
-    assert_eq!(warnings, 1);
+    assert_eq!(count_warnings(|| (0..5).any(|_| map.poll())).1, 1);
     std::fs::remove_file(fixture.path().join("network-parameters")).unwrap();
-    let (_, warnings) = count_warnings(|| (0..5).any(|_| map.poll()));
-    assert_eq!(warnings, 1);
+    assert_eq!(count_warnings(|| (0..5).any(|_| map.poll())).1, 1);
     assert_eq!(map.snapshot().parameters_hash(), hash);
 
     parameters.epoch = 3;
@@ -663,6 +649,14 @@ fn network_parameters_are_verified_and_only_newer_ones_replace_them() {
     assert!(map.poll());
     assert_eq!(map.snapshot().parameters(), &parameters);
     assert_eq!(map.snapshot().parameters_hash(), parameters.hash());
+}
+
+async fn wait_until(
+    network: &mut tokio::sync::watch::Receiver<Arc<NetworkSnapshot>>,
+    condition: impl FnMut(&Arc<NetworkSnapshot>) -> bool,
+) {
+    let reached = tokio::time::timeout(TIMEOUT, network.wait_for(condition));
+    reached.await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -674,60 +668,35 @@ async fn files_are_picked_up_while_the_node_runs() {
     fixture.ca =
         CertificateAuthority::generate(&name("Some Network"), SignatureScheme::Ed25519, now)
             .unwrap();
-    fixture.keys =
-        NodeKeys::generate(&fixture.ca, &name("PartyA"), SignatureScheme::Ed25519, now).unwrap();
+    fixture.keys = generate_keys(&fixture.ca, "PartyA", now);
     fixture.put_parameters(&fixture.parameters(Vec::new()));
-    let keys = NodeKeys::generate(&fixture.ca, &name("PartyB"), SignatureScheme::Ed25519, now);
-    let node = Node {
-        name: name("PartyB"),
-        identities: vec![keys.unwrap().legal_identity().clone()],
-        addresses: vec![address(10012)],
-        platform_version: 1,
-    };
+    let keys = generate_keys(&fixture.ca, "PartyB", now);
+    let node = Node::with_identity(keys.legal_identity(), 10012);
 
     // Write the file in two pieces, like a slow copy. Loading the map reads the first piece.
     let bytes = node.signed(1).encode();
     let path = fixture.put(&node_info_file(&node.name), &bytes[..bytes.len() / 2]);
-    let map = fixture
-        .load()
-        .unwrap()
-        .with_poll_interval(Duration::from_millis(10));
+    let map = fixture.load().unwrap();
+    let map = map.with_poll_interval(Duration::from_millis(10));
     let mut network = map.subscribe();
     let tasks = Tasks::new("test");
     map.spawn_watcher(&tasks);
-    let timeout = Duration::from_secs(20);
-    let knows = |known: bool| {
-        let name = node.name.clone();
-        move |network: &Arc<NetworkSnapshot>| network.party(&name).is_some() == known
-    };
 
     assert!(network.borrow().party(&node.name).is_none());
     std::fs::write(&path, &bytes).unwrap();
-    tokio::time::timeout(timeout, network.wait_for(knows(true)))
-        .await
-        .unwrap()
-        .unwrap();
+    wait_until(&mut network, |map| map.party(&node.name).is_some()).await;
 
     let addresses = vec![address(10099)];
     fixture.put_node(&Node { addresses, ..node }, 2);
-    let moved = |network: &Arc<NetworkSnapshot>| {
-        network
-            .addresses(&name("PartyB"))
-            .iter()
-            .any(|address| address.port == 10099)
-    };
-    tokio::time::timeout(timeout, network.wait_for(moved))
-        .await
-        .unwrap()
-        .unwrap();
+    wait_until(&mut network, |map| {
+        let addresses = map.addresses(&name("PartyB"));
+        addresses.iter().any(|address| address.port == 10099)
+    })
+    .await;
 
     std::fs::remove_file(&path).unwrap();
-    let gone = |network: &Arc<NetworkSnapshot>| network.party(&name("PartyB")).is_none();
-    tokio::time::timeout(timeout, network.wait_for(gone))
-        .await
-        .unwrap()
-        .unwrap();
-    let report = tasks.stop(timeout).await;
+    wait_until(&mut network, |map| map.party(&name("PartyB")).is_none()).await;
+    let report = tasks.stop(TIMEOUT).await;
     assert!(report.is_clean(), "{report}");
     // The last snapshot remains readable after shutdown.
     assert_eq!(names(&network.borrow()), ["PartyA"]);

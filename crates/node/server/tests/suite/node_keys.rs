@@ -5,8 +5,9 @@ use std::path::Path;
 use quorate_identity::{CertificateAuthority, NodeKeys, SignatureScheme, UnixTime, X500Name};
 use quorate_node::keys::{KeyOptions, expiring_certificates, load_or_create, renew_certificates};
 use quorate_runtime::Secret;
+use quorate_testkit::assert_contains;
 
-use crate::{assert_contains, name};
+use crate::name;
 
 const NOW: UnixTime = UnixTime(1_800_000_000);
 

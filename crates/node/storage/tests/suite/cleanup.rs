@@ -10,6 +10,7 @@ use quorate_storage::{
     Engine, MAX_CLEANUP_ROWS, MAX_ROWS, RpcAuditFilter, RpcAuditRecord, RpcInvocation, UnitOfWork,
     migrate,
 };
+use quorate_testkit::assert_contains;
 use rstest::rstest;
 
 use crate::support::*;

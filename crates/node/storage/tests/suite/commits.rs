@@ -12,6 +12,7 @@ use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::{
     AttachmentFilter, CommitError, Engine, NewAttachment, RejectionError, Store, UnitOfWork,
 };
+use quorate_testkit::assert_contains;
 use rstest::rstest;
 
 use crate::support::*;

@@ -10,7 +10,7 @@ use quorate_flow::{Checkpoint, FlowId};
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{Engine, Error, Options, Store, UnitOfWork, WriterExit, migrate};
-use quorate_testkit::tier;
+use quorate_testkit::{assert_contains, tier};
 use rstest::rstest;
 use rustix::process::Signal;
 use tokio::time::timeout;

@@ -1,6 +1,5 @@
 //! Test databases and a minimal ledger of coins, each with an amount and a currency.
 
-use std::fmt::Display;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -483,12 +482,6 @@ pub(crate) fn received(epoch: u8, sequence: u64) -> Received {
         sequence,
         envelope,
     }
-}
-
-#[track_caller]
-pub(crate) fn assert_contains(text: &dyn Display, expected: &str) {
-    let text = text.to_string();
-    assert!(text.contains(expected), "no {expected:?} in: {text}");
 }
 
 pub(crate) fn accepted(sequence: u64) -> ReceiveOutcome {

@@ -487,9 +487,11 @@ fn tampered_certificate_is_rejected() {
 }
 
 proptest! {
-
     #[test]
-    fn cut_or_random_certificates_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..64), cut: prop::sample::Index) {
+    fn cut_or_random_certificates_never_panic(
+        bytes in prop::collection::vec(any::<u8>(), 0..64),
+        cut: prop::sample::Index
+    ) {
         let _ = Certificate::from_der(&bytes);
         let _ = Certificate::from_pem(&bytes);
         let der = CertificateAuthority::development().root().der().to_vec();

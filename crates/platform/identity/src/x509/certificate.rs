@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use time::{Date, Month, PrimitiveDateTime, Time};
 
+use super::MAX_DER_BYTES;
+use super::X509Error::{self, Malformed};
 use super::extensions::{Extensions, GeneralName, KeyUsage};
 use super::key::PublicKey;
 use super::name::{name_text, read_name};
-use super::reader::{BIT_STRING, Element, OBJECT_IDENTIFIER, Reader, SEQUENCE, explicit, implicit};
-use super::{MAX_DER_BYTES, X509Error};
+use super::reader::{Element, OBJECT_IDENTIFIER, Reader, SEQUENCE, explicit, implicit};
 use crate::certificate::{UnixTime, Validity};
 use crate::hash::SecureHash;
 use crate::{der, pem};
@@ -18,25 +19,9 @@ use crate::{der, pem};
 const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
 
-/// The object identifiers of the ECDSA signature algorithms, as DER content bytes.
-const OID_ECDSA: [(&[u8], SignatureAlgorithm); 4] = [
-    (
-        &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x01],
-        SignatureAlgorithm::EcdsaSha1,
-    ),
-    (
-        &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x02],
-        SignatureAlgorithm::EcdsaSha256,
-    ),
-    (
-        &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x03],
-        SignatureAlgorithm::EcdsaSha384,
-    ),
-    (
-        &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x04],
-        SignatureAlgorithm::EcdsaSha512,
-    ),
-];
+/// The object identifier prefix of the ECDSA signature algorithms. The bytes after it select the
+/// hash.
+const OID_ECDSA_PREFIX: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04];
 /// The object identifier prefix of PKCS#1. The byte after it selects the hash.
 const OID_RSA_PREFIX: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01];
 const OID_ED25519: &[u8] = &[0x2b, 0x65, 0x70];
@@ -79,14 +64,17 @@ impl SignatureAlgorithm {
     /// Parses the content of an `AlgorithmIdentifier`.
     pub(super) fn read(content: &[u8]) -> Option<Self> {
         let oid = Reader::new(content).expect(OBJECT_IDENTIFIER)?;
-        if let Some((_, found)) = OID_ECDSA.iter().find(|(known, _)| *known == oid) {
-            return Some(*found);
-        }
-        Some(match oid.strip_prefix(OID_RSA_PREFIX) {
-            Some([0x05]) => Self::RsaSha1,
-            Some([0x0b]) => Self::RsaSha256,
-            Some([0x0c]) => Self::RsaSha384,
-            Some([0x0d]) => Self::RsaSha512,
+        let ecdsa_hash = oid.strip_prefix(OID_ECDSA_PREFIX);
+        let rsa_hash = oid.strip_prefix(OID_RSA_PREFIX);
+        Some(match (ecdsa_hash, rsa_hash) {
+            (Some([0x01]), _) => Self::EcdsaSha1,
+            (Some([0x03, 0x02]), _) => Self::EcdsaSha256,
+            (Some([0x03, 0x03]), _) => Self::EcdsaSha384,
+            (Some([0x03, 0x04]), _) => Self::EcdsaSha512,
+            (_, Some([0x05])) => Self::RsaSha1,
+            (_, Some([0x0b])) => Self::RsaSha256,
+            (_, Some([0x0c])) => Self::RsaSha384,
+            (_, Some([0x0d])) => Self::RsaSha512,
             _ if oid == OID_ED25519 => Self::Ed25519,
             _ => Self::Unknown,
         })
@@ -133,12 +121,10 @@ impl Certificate {
     /// Returns an error if the input is not exactly one certificate in strict DER.
     pub fn from_der(der: &[u8]) -> Result<Self, X509Error> {
         if der.len() > MAX_DER_BYTES {
-            return Err(X509Error::Malformed("certificate"));
+            return Err(Malformed("certificate"));
         }
         let mut outer = Reader::new(der);
-        let certificate_content = outer
-            .expect(SEQUENCE)
-            .ok_or(X509Error::Malformed("certificate"))?;
+        let certificate_content = outer.expect(SEQUENCE).ok_or(Malformed("certificate"))?;
         if !outer.is_empty() {
             return Err(X509Error::TrailingData);
         }
@@ -148,10 +134,10 @@ impl Certificate {
             parts.expect_element(SEQUENCE),
             parts.byte_aligned_bit_string(),
         ) else {
-            return Err(X509Error::Malformed("certificate"));
+            return Err(Malformed("certificate"));
         };
         if !parts.is_empty() {
-            return Err(X509Error::Malformed("certificate"));
+            return Err(Malformed("certificate"));
         }
         let range = |part: &[u8]| {
             let start = part.as_ptr() as usize - der.as_ptr() as usize;
@@ -159,57 +145,49 @@ impl Certificate {
         };
 
         let mut fields = Reader::new(signed.content);
-        let version = read_version(&mut fields).ok_or(X509Error::Malformed("version"))?;
-        let serial = fields
-            .integer()
-            .ok_or(X509Error::Malformed("serial number"))?;
+        let version = read_version(&mut fields).ok_or(Malformed("version"))?;
+        let serial = fields.integer().ok_or(Malformed("serial number"))?;
         let inner_algorithm = fields
             .expect_element(SEQUENCE)
-            .ok_or(X509Error::Malformed("signature algorithm identifier"))?;
+            .ok_or(Malformed("signature algorithm identifier"))?;
         // The outer algorithm identifier is not signed. If it could differ, one certificate would
         // have many encodings.
         if inner_algorithm.raw != algorithm.raw {
-            return Err(X509Error::Malformed(
+            return Err(Malformed(
                 "certificate: inner and outer signature algorithm identifiers don't match",
             ));
         }
         let signature_algorithm = SignatureAlgorithm::read(algorithm.content)
-            .ok_or(X509Error::Malformed("signature algorithm identifier"))?;
-        let issuer = fields
-            .expect_element(SEQUENCE)
-            .ok_or(X509Error::Malformed("issuer"))?;
+            .ok_or(Malformed("signature algorithm identifier"))?;
+        let issuer = fields.expect_element(SEQUENCE).ok_or(Malformed("issuer"))?;
         let validity = fields
             .expect(SEQUENCE)
             .and_then(read_validity)
-            .ok_or(X509Error::Malformed("validity"))?;
+            .ok_or(Malformed("validity"))?;
         let subject = fields
             .expect_element(SEQUENCE)
-            .ok_or(X509Error::Malformed("subject"))?;
-        let subject_names =
-            read_name(subject.content).ok_or(X509Error::Malformed("subject: RDNSequence"))?;
-        read_name(issuer.content).ok_or(X509Error::Malformed("issuer: RDNSequence"))?;
+            .ok_or(Malformed("subject"))?;
+        let subject_names = read_name(subject.content).ok_or(Malformed("subject: RDNSequence"))?;
+        read_name(issuer.content).ok_or(Malformed("issuer: RDNSequence"))?;
         let key = fields
             .expect_element(SEQUENCE)
-            .ok_or(X509Error::Malformed("public key"))?;
+            .ok_or(Malformed("public key"))?;
         let public_key = PublicKey::from_spki_der(key.raw)?;
         let mut extensions = Extensions::default();
         if version > 1 {
             for tag in [implicit(1), implicit(2)] {
-                fields
-                    .optional(tag)
-                    .ok_or(X509Error::Malformed("unique identifier"))?;
+                fields.optional(tag).ok_or(Malformed("unique identifier"))?;
             }
         }
-        if version == 3 {
-            let found = fields
+        if version == 3
+            && let Some(content) = fields
                 .optional(explicit(3))
-                .ok_or(X509Error::Malformed("extensions"))?;
-            if let Some(content) = found {
-                extensions = Extensions::read(content)?;
-            }
+                .ok_or(Malformed("extensions"))?
+        {
+            extensions = Extensions::read(content)?;
         }
         if !fields.is_empty() {
-            return Err(X509Error::Malformed("tbs certificate"));
+            return Err(Malformed("tbs certificate"));
         }
         let subject_values = |short: &'static str| {
             subject_names
@@ -372,26 +350,20 @@ impl Certificate {
 
     /// Returns the DNS names among the subject alternative names.
     pub fn dns_names(&self) -> impl Iterator<Item = &str> {
-        self.0
-            .extensions
-            .names
-            .iter()
-            .filter_map(|name| match name {
-                GeneralName::Dns(name) => Some(name.as_str()),
-                _ => None,
-            })
+        let names = self.0.extensions.names.iter();
+        names.filter_map(|name| match name {
+            GeneralName::Dns(name) => Some(name.as_str()),
+            _ => None,
+        })
     }
 
     /// Returns the IP addresses (4 or 16 bytes each) among the subject alternative names.
     pub fn ip_addresses(&self) -> impl Iterator<Item = &[u8]> {
-        self.0
-            .extensions
-            .names
-            .iter()
-            .filter_map(|name| match name {
-                GeneralName::Ip(bytes) => Some(bytes.as_slice()),
-                _ => None,
-            })
+        let names = self.0.extensions.names.iter();
+        names.filter_map(|name| match name {
+            GeneralName::Ip(bytes) => Some(bytes.as_slice()),
+            _ => None,
+        })
     }
 
     /// Returns whether the certificate has a name constraints extension.
@@ -418,16 +390,9 @@ impl Certificate {
     /// # Errors
     /// Returns an error if the result cannot be parsed as a certificate.
     pub fn with_signature(&self, signature: &[u8]) -> Result<Self, X509Error> {
-        let der = der::element(
-            SEQUENCE,
-            &[
-                self.signed(),
-                &self.0.der[self.0.algorithm.clone()],
-                &der::element(BIT_STRING, &[&[0][..], signature].concat()),
-            ]
-            .concat(),
-        );
-        Self::from_der(&der)
+        let algorithm = &self.0.der[self.0.algorithm.clone()];
+        let signature = der::bit_string(signature);
+        Self::from_der(&der::sequence(&[self.signed(), algorithm, &signature]))
     }
 
     /// Checks that `parent` is a CA and that its key signed this certificate.
@@ -446,11 +411,8 @@ impl Certificate {
         if is_not_ca || cannot_sign {
             return Err(X509Error::ConstraintSignature);
         }
-        parent.public_key().verify_signed(
-            self.0.signature_algorithm,
-            self.signed(),
-            &self.0.signature,
-        )
+        let key = parent.public_key();
+        key.verify_signed(self.signature_algorithm(), self.signed(), self.signature())
     }
 
     fn signed(&self) -> &[u8] {
@@ -472,12 +434,8 @@ impl Eq for Certificate {}
 
 impl fmt::Debug for Certificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "Certificate({}, {})",
-            self.subject(),
-            self.serial_decimal()
-        )
+        let (subject, serial) = (self.subject(), self.serial_decimal());
+        write!(f, "Certificate({subject}, {serial})")
     }
 }
 
@@ -518,10 +476,8 @@ pub(super) fn read_time(from: &mut Reader<'_>) -> Option<UnixTime> {
     let (year, rest) = match (tag, digits.len()) {
         (UTC_TIME, 12) => {
             let year = number(&digits[..2]);
-            (
-                if year >= 50 { 1900 + year } else { 2000 + year },
-                &digits[2..],
-            )
+            let century = if year >= 50 { 1900 } else { 2000 };
+            (century + year, &digits[2..])
         }
         (GENERALIZED_TIME, 14) => (number(&digits[..4]), &digits[4..]),
         _ => return None,
@@ -529,11 +485,8 @@ pub(super) fn read_time(from: &mut Reader<'_>) -> Option<UnixTime> {
     let part = |offset: usize| u8::try_from(number(&rest[offset..offset + 2])).ok();
     let date = Date::from_calendar_date(year, Month::try_from(part(0)?).ok()?, part(2)?).ok()?;
     let time = Time::from_hms(part(4)?, part(6)?, part(8)?).ok()?;
-    Some(UnixTime(
-        PrimitiveDateTime::new(date, time)
-            .assume_utc()
-            .unix_timestamp(),
-    ))
+    let utc = PrimitiveDateTime::new(date, time).assume_utc();
+    Some(UnixTime(utc.unix_timestamp()))
 }
 
 /// Formats a big-endian two's complement integer in decimal. Negative numbers, which CAs should not

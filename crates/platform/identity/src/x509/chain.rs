@@ -143,17 +143,11 @@ impl ChainSearch<'_> {
         let mut found = Vec::new();
         let mut failure = None;
         let mut hint = None;
-        let roots = self.options.roots.parents(child);
-        let intermediates = self.options.intermediates.parents(child);
-        let candidates = roots
-            .into_iter()
-            .map(|root| (ChainPosition::Root, root))
-            .chain(
-                intermediates
-                    .into_iter()
-                    .map(|ca| (ChainPosition::Intermediate, ca)),
-            );
-        for (position, candidate) in candidates {
+        let roots = self.options.roots.parents(child).into_iter();
+        let roots = roots.map(|root| (ChainPosition::Root, root));
+        let intermediates = self.options.intermediates.parents(child).into_iter();
+        let intermediates = intermediates.map(|ca| (ChainPosition::Intermediate, ca));
+        for (position, candidate) in roots.chain(intermediates) {
             let is_in_chain = partial_chain.iter().any(|existing| {
                 existing.raw_subject() == candidate.raw_subject()
                     && existing.public_key() == candidate.public_key()
@@ -177,18 +171,16 @@ impl ChainSearch<'_> {
                 continue;
             }
             let longer = [partial_chain, std::slice::from_ref(candidate)].concat();
-            match position {
-                ChainPosition::Root => {
+            let chains = match position {
+                ChainPosition::Root => Ok(vec![longer]),
+                _ => self.extend(&longer),
+            };
+            match chains {
+                Ok(chains) => {
                     failure = None;
-                    found.push(longer);
+                    found.extend(chains);
                 }
-                _ => match self.extend(&longer) {
-                    Ok(more) => {
-                        failure = None;
-                        found.extend(more);
-                    }
-                    Err(error) => failure = Some(error),
-                },
+                Err(error) => failure = Some(error),
             }
         }
         if !found.is_empty() {
@@ -360,14 +352,9 @@ fn covers(constraint: &GeneralName, name: &GeneralName) -> Option<bool> {
         }
         (GeneralName::Ip(constraint), GeneralName::Ip(name)) => {
             let (network, mask) = constraint.split_at(constraint.len() / 2);
-            Some(
-                network.len() == name.len()
-                    && name
-                        .iter()
-                        .zip(network)
-                        .zip(mask)
-                        .all(|((byte, network), mask)| byte & mask == network & mask),
-            )
+            let mut bytes = name.iter().zip(network).zip(mask);
+            let matches = bytes.all(|((byte, network), mask)| byte & mask == network & mask);
+            Some(network.len() == name.len() && matches)
         }
         _ => None,
     }
@@ -384,15 +371,11 @@ fn domain_covers(constraint: &str, domain: &str) -> bool {
         None => (constraint, false),
     };
     let mut labels = domain.rsplit('.');
-    for expected in suffix.rsplit('.') {
-        if !labels
-            .next()
-            .is_some_and(|label| label.eq_ignore_ascii_case(expected))
-        {
-            return false;
-        }
-    }
-    !below_only || labels.next().is_some()
+    let has_suffix = suffix.rsplit('.').all(|expected| {
+        let label = labels.next();
+        label.is_some_and(|label| label.eq_ignore_ascii_case(expected))
+    });
+    has_suffix && (!below_only || labels.next().is_some())
 }
 
 #[cfg(test)]
@@ -421,35 +404,23 @@ mod tests {
     #[test]
     fn constraints_apply_to_names_of_same_kind() {
         let dns = |text: &str| GeneralName::Dns(text.to_owned());
-        let permitted = [dns("org1.test")];
-        assert!(constraint_violation(&dns("peer0.org1.test"), &permitted, &[]).is_none());
-        assert!(constraint_violation(&dns("peer0.org2.test"), &permitted, &[]).is_some());
-        assert!(
-            constraint_violation(
-                &dns("peer0.org1.test"),
-                &permitted,
-                &[dns("peer0.org1.test")]
-            )
-            .is_some()
-        );
-        assert!(
-            constraint_violation(&GeneralName::Ip(vec![10, 0, 0, 1]), &permitted, &[]).is_none()
-        );
-        let network = [GeneralName::Ip(vec![10, 0, 0, 0, 255, 0, 0, 0])];
-        assert!(constraint_violation(&GeneralName::Ip(vec![10, 9, 9, 9]), &network, &[]).is_none());
-        assert!(constraint_violation(&GeneralName::Ip(vec![11, 0, 0, 1]), &network, &[]).is_some());
-        let uri = [GeneralName::Uri("org1.test".to_owned())];
-        assert!(
-            constraint_violation(
-                &GeneralName::Uri("https://x.org1.test:80/y".to_owned()),
-                &uri,
-                &[]
-            )
-            .is_none()
-        );
-        assert!(
-            constraint_violation(&GeneralName::Uri("nonsense".to_owned()), &uri, &[]).is_some()
-        );
+        let uri = |text: &str| GeneralName::Uri(text.to_owned());
+        let ip = |bytes: &[u8]| GeneralName::Ip(bytes.to_vec());
+        let network = ip(&[10, 0, 0, 0, 255, 0, 0, 0]);
+        for (name, permitted, is_allowed) in [
+            (dns("peer0.org1.test"), dns("org1.test"), true),
+            (dns("peer0.org2.test"), dns("org1.test"), false),
+            (ip(&[10, 0, 0, 1]), dns("org1.test"), true),
+            (ip(&[10, 9, 9, 9]), network.clone(), true),
+            (ip(&[11, 0, 0, 1]), network, false),
+            (uri("https://x.org1.test:80/y"), uri("org1.test"), true),
+            (uri("nonsense"), uri("org1.test"), false),
+        ] {
+            let violation = constraint_violation(&name, &[permitted], &[]);
+            assert_eq!(violation.is_none(), is_allowed, "{name:?}");
+        }
+        let (permitted, excluded) = ([dns("org1.test")], [dns("peer0.org1.test")]);
+        assert!(constraint_violation(&dns("peer0.org1.test"), &permitted, &excluded).is_some());
     }
 
     #[test]

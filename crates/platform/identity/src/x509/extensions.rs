@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use super::X509Error;
+use super::X509Error::{self, Malformed};
 use super::reader::{
     BIT_STRING, Element, OBJECT_IDENTIFIER, OCTET_STRING, Reader, SEQUENCE, explicit, implicit,
     unsigned,
@@ -94,7 +94,7 @@ pub(super) struct NameConstraints {
 impl Extensions {
     /// Parses a certificate's extensions from the content of their enclosing explicit tag.
     pub(super) fn read(content: &[u8]) -> Result<Self, X509Error> {
-        let malformed = || X509Error::Malformed("extension");
+        let malformed = || Malformed("extension");
         let mut outer = Reader::new(content);
         let mut list = Reader::new(outer.expect(SEQUENCE).ok_or_else(malformed)?);
         if !outer.is_empty() {
@@ -106,9 +106,7 @@ impl Extensions {
         while !list.is_empty() {
             let (oid, critical, value) = read_extension(&mut list).ok_or_else(malformed)?;
             if !seen.insert(oid) {
-                return Err(X509Error::Malformed(
-                    "certificate: contains duplicate extensions",
-                ));
+                return Err(Malformed("certificate: contains duplicate extensions"));
             }
             let understood = match oid.strip_prefix(EXTENSION_PREFIX) {
                 Some([number]) => found.read_known_extension(*number, value)?,
@@ -126,37 +124,37 @@ impl Extensions {
             SUBJECT_KEY_ID => {
                 let id = Reader::new(value)
                     .expect(OCTET_STRING)
-                    .ok_or(X509Error::Malformed("subject key identifier"))?;
+                    .ok_or(Malformed("subject key identifier"))?;
                 self.subject_key_id = Some(id.to_vec());
             }
             AUTHORITY_KEY_ID => {
                 self.authority_key_id = read_authority_key_id(value)
-                    .ok_or(X509Error::Malformed("authority key identifier"))?
+                    .ok_or(Malformed("authority key identifier"))?
                     .map(<[u8]>::to_vec);
             }
             KEY_USAGE => {
-                self.key_usage = read_key_usage(value).ok_or(X509Error::Malformed("key usage"))?;
+                self.key_usage = read_key_usage(value).ok_or(Malformed("key usage"))?;
             }
             BASIC_CONSTRAINTS => {
-                (self.is_ca, self.max_path) = read_basic_constraints(value)
-                    .ok_or(X509Error::Malformed("basic constraints"))?;
+                (self.is_ca, self.max_path) =
+                    read_basic_constraints(value).ok_or(Malformed("basic constraints"))?;
                 self.has_basic_constraints = true;
             }
             EXTENDED_KEY_USAGE => {
-                self.extended_usage = read_extended_usage(value)
-                    .ok_or(X509Error::Malformed("extended key usages"))?;
+                self.extended_usage =
+                    read_extended_usage(value).ok_or(Malformed("extended key usages"))?;
             }
             SUBJECT_ALTERNATIVE_NAME => {
                 self.names = Reader::new(value)
                     .expect(SEQUENCE)
                     .and_then(read_names)
-                    .ok_or(X509Error::Malformed("subject alternative name"))?;
+                    .ok_or(Malformed("subject alternative name"))?;
                 self.has_names = true;
                 return Ok(!self.names.is_empty());
             }
             NAME_CONSTRAINTS => {
                 let (constraints, understood) =
-                    read_name_constraints(value).ok_or(X509Error::Malformed("name constraints"))?;
+                    read_name_constraints(value).ok_or(Malformed("name constraints"))?;
                 self.name_constraints = Some(constraints);
                 return Ok(understood);
             }
@@ -197,20 +195,15 @@ fn read_key_usage(value: &[u8]) -> Option<KeyUsage> {
 fn read_basic_constraints(value: &[u8]) -> Option<(bool, Option<u32>)> {
     let mut fields = Reader::new(Reader::new(value).expect(SEQUENCE)?);
     let is_ca = fields.optional_boolean()?;
-    let max_path = if fields.is_empty() {
-        None
-    } else {
-        let number = unsigned(fields.integer()?)?;
-        if number.len() > 4 {
-            return None;
-        }
-        Some(
-            number
-                .iter()
-                .fold(0_u32, |number, byte| number << 8 | u32::from(*byte)),
-        )
-    };
-    Some((is_ca, max_path))
+    if fields.is_empty() {
+        return Some((is_ca, None));
+    }
+    let digits = unsigned(fields.integer()?)?;
+    if digits.len() > 4 {
+        return None;
+    }
+    let append = |number: u32, digit: &u8| number << 8 | u32::from(*digit);
+    Some((is_ca, Some(digits.iter().fold(0, append))))
 }
 
 fn read_extended_usage(value: &[u8]) -> Option<Option<ExtendedUsages>> {

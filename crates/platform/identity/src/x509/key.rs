@@ -4,7 +4,6 @@
 //! low S. Fabric tolerates trailing bytes after R and S, so verification first parses both values
 //! and then passes their canonical encoding to aws-lc. Each public key is parsed only once.
 
-use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
@@ -22,7 +21,7 @@ use aws_lc_rs::signature::{
 use zeroize::Zeroizing;
 
 use super::certificate::SignatureAlgorithm;
-use super::reader::{BIT_STRING, OBJECT_IDENTIFIER, Reader, SEQUENCE, unsigned};
+use super::reader::{OBJECT_IDENTIFIER, Reader, SEQUENCE, unsigned};
 use super::{MAX_DER_BYTES, X509Error};
 use crate::{der, pem};
 
@@ -260,12 +259,12 @@ impl PublicKey {
         let (KeyKind::Ecdsa(curve), Some(verifier)) = (self.0.kind, &self.0.verifier) else {
             return Err(X509Error::UnsupportedAlgorithm);
         };
-        let scalars = EcdsaScalars::read(signature)?;
-        if curve.is_high(scalars.s) {
+        let (r, s) = read_scalars(signature)?;
+        if curve.is_high(s) {
             return Err(X509Error::HighS);
         }
         verifier
-            .verify_digest_sig(digest, &scalars.canonical())
+            .verify_digest_sig(digest, &encode(r, s))
             .map_err(|_| X509Error::SignatureMismatch("ECDSA"))
     }
 
@@ -281,25 +280,19 @@ impl PublicKey {
         message: &[u8],
         signature: &[u8],
     ) -> Result<(), X509Error> {
+        use Curve::{P256, P384, P521};
+        use KeyKind::Ecdsa;
         use SignatureAlgorithm as Of;
         let (verifier, name): (&'static dyn VerificationAlgorithm, _) =
             match (algorithm, self.0.kind) {
                 (Of::EcdsaSha1, _) => return Err(X509Error::InsecureAlgorithm("ECDSA-SHA1")),
                 (Of::RsaSha1, _) => return Err(X509Error::InsecureAlgorithm("SHA1-RSA")),
-                (Of::EcdsaSha256, KeyKind::Ecdsa(curve)) => (curve.sha256(), "ECDSA"),
-                (Of::EcdsaSha384, KeyKind::Ecdsa(Curve::P256)) => {
-                    (&ECDSA_P256_SHA384_ASN1, "ECDSA")
-                }
-                (Of::EcdsaSha384, KeyKind::Ecdsa(Curve::P384)) => {
-                    (&ECDSA_P384_SHA384_ASN1, "ECDSA")
-                }
-                (Of::EcdsaSha384, KeyKind::Ecdsa(Curve::P521)) => {
-                    (&ECDSA_P521_SHA384_ASN1, "ECDSA")
-                }
-                (Of::EcdsaSha512, KeyKind::Ecdsa(Curve::P521)) => {
-                    (&ECDSA_P521_SHA512_ASN1, "ECDSA")
-                }
-                (Of::EcdsaSha512, KeyKind::Ecdsa(curve)) => {
+                (Of::EcdsaSha256, Ecdsa(curve)) => (curve.sha256(), "ECDSA"),
+                (Of::EcdsaSha384, Ecdsa(P256)) => (&ECDSA_P256_SHA384_ASN1, "ECDSA"),
+                (Of::EcdsaSha384, Ecdsa(P384)) => (&ECDSA_P384_SHA384_ASN1, "ECDSA"),
+                (Of::EcdsaSha384, Ecdsa(P521)) => (&ECDSA_P521_SHA384_ASN1, "ECDSA"),
+                (Of::EcdsaSha512, Ecdsa(P521)) => (&ECDSA_P521_SHA512_ASN1, "ECDSA"),
+                (Of::EcdsaSha512, Ecdsa(curve)) => {
                     // aws-lc has no algorithm for this combination. ECDSA only uses the leftmost
                     // bits of the hash, so truncating it is equivalent.
                     return self.verify_truncated_sha512(curve, message, signature);
@@ -321,13 +314,11 @@ impl PublicKey {
         message: &[u8],
         signature: &[u8],
     ) -> Result<(), X509Error> {
-        let (verifier, shorter): (
-            &'static dyn VerificationAlgorithm,
-            &'static digest::Algorithm,
-        ) = match curve {
-            Curve::P256 => (&ECDSA_P256_SHA256_ASN1, &SHA256),
-            Curve::P384 | Curve::P521 => (&ECDSA_P384_SHA384_ASN1, &SHA384),
-        };
+        let (verifier, shorter): (&'static dyn VerificationAlgorithm, &digest::Algorithm) =
+            match curve {
+                Curve::P256 => (&ECDSA_P256_SHA256_ASN1, &SHA256),
+                Curve::P384 | Curve::P521 => (&ECDSA_P384_SHA384_ASN1, &SHA384),
+            };
         let hash = digest(&digest::SHA512, message);
         let hash = Digest::import_less_safe(&hash.as_ref()[..shorter.output_len()], shorter)
             .expect("the hash was truncated to the expected length");
@@ -345,15 +336,15 @@ impl PublicKey {
         let KeyKind::Ecdsa(curve) = self.0.kind else {
             return Err(X509Error::UnsupportedAlgorithm);
         };
-        let scalars = EcdsaScalars::read(signature)?;
-        if !curve.is_high(scalars.s) {
+        let (r, s) = read_scalars(signature)?;
+        if !curve.is_high(s) {
             return Ok(None);
         }
         let s = curve
-            .padded(scalars.s)
+            .padded(s)
             .and_then(|s| curve.complement(&s))
             .ok_or(X509Error::MalformedSignature("invalid signature"))?;
-        Ok(Some(encode(scalars.r, &s)))
+        Ok(Some(encode(r, &s)))
     }
 }
 
@@ -367,58 +358,30 @@ impl Eq for PublicKey {}
 
 impl fmt::Debug for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "PublicKey({:?}, {})",
-            self.0.kind,
-            hex::encode(&self.0.bits)
-        )
+        let bits = hex::encode(&self.0.bits);
+        write!(f, "PublicKey({:?}, {bits})", self.0.kind)
     }
 }
 
-/// The R and S values of an ECDSA signature, without leading zeros.
-struct EcdsaScalars<'a> {
-    r: &'a [u8],
-    s: &'a [u8],
-    /// The signature's original DER encoding, if it has no trailing bytes and is therefore
-    /// canonical.
-    canonical_der: Option<&'a [u8]>,
-}
-
-impl<'a> EcdsaScalars<'a> {
-    /// Parses the R and S values of an ECDSA signature as Go's `asn1.Unmarshal` does, ignoring
-    /// trailing bytes inside and after the sequence.
-    fn read(signature: &'a [u8]) -> Result<Self, X509Error> {
-        let malformed = X509Error::MalformedSignature("failed unmashalling signature");
-        let mut outer = Reader::new(signature);
-        let Some(content) = outer.expect(SEQUENCE) else {
-            return Err(malformed);
-        };
-        let mut inner = Reader::new(content);
-        let (Some(r), Some(s)) = (inner.integer(), inner.integer()) else {
-            return Err(malformed);
-        };
-        let canonical_der = (outer.is_empty() && inner.is_empty()).then_some(signature);
-        let positive = |number| unsigned(number).filter(|digits| !digits.is_empty());
-        let r = positive(r).ok_or(X509Error::MalformedSignature(
-            "invalid signature, R must be larger than zero",
-        ))?;
-        let s = positive(s).ok_or(X509Error::MalformedSignature(
-            "invalid signature, S must be larger than zero",
-        ))?;
-        Ok(Self {
-            r,
-            s,
-            canonical_der,
-        })
-    }
-
-    fn canonical(&self) -> Cow<'a, [u8]> {
-        match self.canonical_der {
-            Some(canonical_der) => Cow::Borrowed(canonical_der),
-            None => Cow::Owned(encode(self.r, self.s)),
-        }
-    }
+/// Returns the R and S values of an ECDSA signature, without leading zeros. Like Go's
+/// `asn1.Unmarshal`, it ignores trailing bytes inside and after the sequence.
+fn read_scalars(signature: &[u8]) -> Result<(&[u8], &[u8]), X509Error> {
+    let malformed = X509Error::MalformedSignature("failed unmashalling signature");
+    let Some(content) = Reader::new(signature).expect(SEQUENCE) else {
+        return Err(malformed);
+    };
+    let mut inner = Reader::new(content);
+    let (Some(r), Some(s)) = (inner.integer(), inner.integer()) else {
+        return Err(malformed);
+    };
+    let positive = |number| unsigned(number).filter(|digits| !digits.is_empty());
+    let r = positive(r).ok_or(X509Error::MalformedSignature(
+        "invalid signature, R must be larger than zero",
+    ))?;
+    let s = positive(s).ok_or(X509Error::MalformedSignature(
+        "invalid signature, S must be larger than zero",
+    ))?;
+    Ok((r, s))
 }
 
 /// Encodes an ECDSA signature in DER.
@@ -432,7 +395,7 @@ fn encode(r: &[u8], s: &[u8]) -> Vec<u8> {
         content.extend_from_slice(number);
         der::element(der::INTEGER, &content)
     };
-    der::element(der::SEQUENCE, &[integer(r), integer(s)].concat())
+    der::sequence(&[&integer(r), &integer(s)])
 }
 
 /// An ECDSA private key that signs as Fabric clients and nodes do. Cheap to clone. `Debug` never
@@ -506,18 +469,12 @@ impl SigningKey {
             Curve::P384 => OID_P384,
             Curve::P521 => OID_P521,
         };
-        let algorithm = [
-            der::element(OBJECT_IDENTIFIER, OID_EC),
-            der::element(OBJECT_IDENTIFIER, oid),
-        ]
-        .concat();
-        let bits = [&[0], pair.public_key().as_ref()].concat();
-        let spki = [
-            der::element(SEQUENCE, &algorithm),
-            der::element(BIT_STRING, &bits),
-        ]
-        .concat();
-        let public = PublicKey::from_spki_der(&der::element(SEQUENCE, &spki))?;
+        let algorithm = der::sequence(&[
+            &der::element(OBJECT_IDENTIFIER, OID_EC),
+            &der::element(OBJECT_IDENTIFIER, oid),
+        ]);
+        let bits = der::bit_string(pair.public_key().as_ref());
+        let public = PublicKey::from_spki_der(&der::sequence(&[&algorithm, &bits]))?;
         Ok(Self(Arc::new(SigningKeyInner {
             curve,
             pair,

@@ -66,11 +66,8 @@ fn dotted(oid: &[u8]) -> String {
 
 fn read_string(value: Element<'_>) -> Option<String> {
     let ascii = |allowed: fn(&u8) -> bool| {
-        value
-            .content
-            .iter()
-            .all(allowed)
-            .then(|| value.content.iter().map(|byte| char::from(*byte)).collect())
+        let text = value.content.iter().copied().map(char::from);
+        value.content.iter().all(allowed).then(|| text.collect())
     };
     match value.tag {
         0x0c => std::str::from_utf8(value.content).ok().map(str::to_owned),
@@ -93,17 +90,13 @@ fn read_string(value: Element<'_>) -> Option<String> {
 
 /// Formats a distinguished name as RFC 2253 specifies, with the last relative name first.
 pub(super) fn name_text(names: &DistinguishedName) -> String {
-    let relative: Vec<String> = names
-        .iter()
-        .rev()
-        .map(|name| {
-            let pairs: Vec<String> = name
-                .iter()
-                .map(|(kind, value)| format!("{kind}={}", escaped(value)))
-                .collect();
-            pairs.join("+")
-        })
-        .collect();
+    let mut relative = Vec::new();
+    for name in names.iter().rev() {
+        let pairs = name
+            .iter()
+            .map(|(kind, value)| format!("{kind}={}", escaped(value)));
+        relative.push(pairs.collect::<Vec<_>>().join("+"));
+    }
     relative.join(",")
 }
 

@@ -1,12 +1,9 @@
 //! A strict DER reader, which accepts only one encoding of each value and skips nothing.
 
-pub(super) const BOOLEAN: u8 = 0x01;
-pub(super) const INTEGER: u8 = 0x02;
-pub(super) const BIT_STRING: u8 = 0x03;
+pub(super) use crate::der::{BIT_STRING, INTEGER, OBJECT_IDENTIFIER, SEQUENCE, SET};
+
+const BOOLEAN: u8 = 0x01;
 pub(super) const OCTET_STRING: u8 = 0x04;
-pub(super) const OBJECT_IDENTIFIER: u8 = 0x06;
-pub(super) const SEQUENCE: u8 = 0x30;
-pub(super) const SET: u8 = 0x31;
 
 /// Returns the tag byte of the constructed context-specific tag `number`.
 pub(super) const fn explicit(number: u8) -> u8 {
@@ -115,9 +112,8 @@ impl<'a> Reader<'a> {
     /// Reads an optional boolean that defaults to `false`.
     pub(super) fn optional_boolean(&mut self) -> Option<bool> {
         match self.optional(BOOLEAN)? {
-            None => Some(false),
+            None | Some([0]) => Some(false),
             Some([0xff]) => Some(true),
-            Some([0]) => Some(false),
             Some(_) => None,
         }
     }
@@ -147,11 +143,7 @@ mod tests {
 
     #[test]
     fn non_minimal_lengths_are_rejected() {
-        let content_len = |bytes: &[u8]| {
-            Reader::new(bytes)
-                .element()
-                .map(|element| element.content.len())
-        };
+        let content_len = |bytes: &[u8]| Some(Reader::new(bytes).element()?.content.len());
         assert_eq!(content_len(&[4, 1, 9]), Some(1));
         assert_eq!(content_len(&[4, 0x81, 1, 9]), None);
         assert_eq!(content_len(&[4, 0x80, 0, 0]), None);

@@ -33,11 +33,8 @@ fn file(name: &str) -> Vec<u8> {
 }
 
 fn load_credentials(name: &str) -> Credentials {
-    Credentials::from_pem(
-        &file(&format!("{name}/server.crt")),
-        &file(&format!("{name}/server.key")),
-    )
-    .unwrap()
+    let read = |extension: &str| file(&format!("{name}/server.{extension}"));
+    Credentials::from_pem(&read("crt"), &read("key")).unwrap()
 }
 
 fn tls_dir(index: u32) -> String {
@@ -144,10 +141,8 @@ fn handshake(
     let (config, server_rejection) = server.handshake_config();
     let mut right = ServerConnection::new(config).unwrap();
     let text = |error: rustls::Error, rejection: &HandshakeRejection| {
-        failure_text(
-            &io::Error::new(io::ErrorKind::InvalidData, error),
-            rejection,
-        )
+        let error = io::Error::new(io::ErrorKind::InvalidData, error);
+        failure_text(&error, rejection)
     };
     let (left_end, right_end) = exchange(&mut left, &mut right);
     let outcome = HandshakeOutcome {
@@ -158,10 +153,8 @@ fn handshake(
         assert!(!left.is_handshaking() && !right.is_handshaking());
         assert_eq!(left.alpn_protocol(), Some(b"h2".as_slice()));
         let shown = right.peer_certificates().map(|shown| shown[0].to_vec());
-        let expected = client
-            .credentials
-            .as_ref()
-            .map(|own| own.certificate().to_vec());
+        let own = client.credentials.as_ref();
+        let expected = own.map(|own| own.certificate().to_vec());
         if server.client_auth == ClientAuth::None {
             assert_eq!(shown, None);
         } else {
@@ -209,10 +202,8 @@ fn client_certificate_is_optional_unless_required() {
 #[test]
 fn expired_server_is_accepted_only_within_grace_period() {
     let mut left = client(Some(orderer(0)));
-    let mut right = server(
-        load_credentials("special/orderer4-tls-expired"),
-        ClientAuth::Required,
-    );
+    let expired = load_credentials("special/orderer4-tls-expired");
+    let mut right = server(expired, ClientAuth::Required);
     let outcome = handshake(&left, &right, "127.0.0.1", None);
     assert_eq!(outcome.server_error(), "remote error: tls: bad certificate");
     assert_eq!(
@@ -393,17 +384,13 @@ fn paths_over_intermediates_follow_the_rules() {
         path.intermediate_path_length = Some(0);
         path.two_intermediates = true;
     });
+    let server_only = connect(|path| path.intermediate_usage = vec![ForServers]);
+    let may_not_sign = connect(|path| path.intermediate_may_not_sign = true);
     for (outcome, reason) in [
         (connect(|path| path.leaf_usage = vec![ForServers]), USAGE),
-        (
-            connect(|path| path.intermediate_usage = vec![ForServers]),
-            USAGE,
-        ),
+        (server_only, USAGE),
         (connect(|path| path.intermediate_is_no_ca = true), NOT_A_CA),
-        (
-            connect(|path| path.intermediate_may_not_sign = true),
-            NOT_A_CA,
-        ),
+        (may_not_sign, NOT_A_CA),
         (too_long, TOO_LONG),
     ] {
         assert!(outcome.server_error().contains(reason), "{outcome:?}");
@@ -436,9 +423,8 @@ fn both_sides_support_tls_1_2() {
         (chain, key)
     };
     let mut trusted = rustls::RootCertStore::empty();
-    trusted
-        .add(CertificateDer::from_pem_slice(&ca()).unwrap())
-        .unwrap();
+    let root = CertificateDer::from_pem_slice(&ca()).unwrap();
+    trusted.add(root).unwrap();
     let (chain, key) = pair(0);
     let tls12_client = rustls::ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&old)
@@ -484,10 +470,8 @@ fn both_sides_support_tls_1_2() {
 fn mismatched_certificate_and_key_are_rejected() {
     let certificate = file(&format!("{}/server.crt", tls_dir(0)));
     let [key, other] = [0, 1].map(|index| file(&format!("{}/server.key", tls_dir(index))));
-    assert!(matches!(
-        Credentials::from_pem(&certificate, &other),
-        Err(MutualTlsError::KeyMismatch)
-    ));
+    let mismatched = Credentials::from_pem(&certificate, &other);
+    assert!(matches!(mismatched, Err(MutualTlsError::KeyMismatch)));
     assert!(Credentials::from_pem(&key, &certificate).is_err());
     assert!(Credentials::from_pem(b"", b"").is_err());
     assert!(format!("{:?}", Credentials::from_pem(&certificate, &key)).len() < 40);

@@ -34,14 +34,9 @@ fn any_order_and_spacing_gives_the_canonical_text() {
         .and_then(|n| n.with_common_name("Alice"))
         .expect("a legal name");
     assert_eq!(built, full);
-    assert_eq!(
-        name("O=Société Générale, L=Zürich, C=CH").locality(),
-        "Zürich"
-    );
-    assert_eq!(
-        name("O=Castle, L=King's Lynn, C=GB").locality(),
-        "King's Lynn"
-    );
+    let locality = |text: &str| name(text).locality().to_owned();
+    assert_eq!(locality("O=Société Générale, L=Zürich, C=CH"), "Zürich");
+    assert_eq!(locality("O=Castle, L=King's Lynn, C=GB"), "King's Lynn");
     for city in [
         "București",
         "Constanța",
@@ -58,56 +53,34 @@ fn any_order_and_spacing_gives_the_canonical_text() {
 #[test]
 fn each_rule_has_its_own_error() {
     use Attribute::*;
+    use NameError::*;
     let long = |n: usize| "a".repeat(n);
-    let cases = [
-        ("L=Osaka,C=JP", NameError::MissingAttribute(Organisation)),
-        ("O=PartyA,C=JP", NameError::MissingAttribute(Locality)),
-        ("O=PartyA,L=Osaka", NameError::MissingAttribute(Country)),
-        (
-            "O=PartyA,O=PartyB,L=Osaka,C=JP",
-            NameError::DuplicateAttribute(Organisation),
-        ),
-        ("O=,L=Osaka,C=JP", NameError::Empty(Organisation)),
-        ("O=X,L=Osaka,C=JP", NameError::TooFewLetters),
-        ("O=1234,L=Osaka,C=JP", NameError::TooFewLetters),
-        ("O=Party  A,L=Osaka,C=JP", NameError::Spaces(Organisation)),
-        (
-            "O=My Node,L=Osaka,C=JP",
-            NameError::ForbiddenWord { word: "node" },
-        ),
-        (
-            "O=SERVERS Ltd,L=Osaka,C=JP",
-            NameError::ForbiddenWord { word: "server" },
-        ),
-        (
-            "O=PartyA,L=Osaka,C=XX",
-            NameError::UnknownCountry { code: "XX".into() },
-        ),
-        (
-            "O=PartyA,L=Osaka,C=jp",
-            NameError::UnknownCountry { code: "jp".into() },
-        ),
-        (
-            "O=PartyA,L=Osaka,C=JP,DC=net",
-            NameError::UnknownAttribute {
-                keyword: "DC".into(),
-            },
-        ),
-        (
-            "O=PartyA,L=Osaka,C=JP,",
-            NameError::Malformed {
-                part: String::new(),
-            },
-        ),
-        (
-            "",
-            NameError::Malformed {
-                part: String::new(),
-            },
-        ),
-    ];
-    for (text, expected) in cases {
-        assert_eq!(parse_error(text), expected, "{text}");
+    let check = |text: &str, expected: NameError| assert_eq!(parse_error(text), expected, "{text}");
+    check("L=Osaka,C=JP", MissingAttribute(Organisation));
+    check("O=PartyA,C=JP", MissingAttribute(Locality));
+    check("O=PartyA,L=Osaka", MissingAttribute(Country));
+    check(
+        "O=PartyA,O=PartyB,L=Osaka,C=JP",
+        DuplicateAttribute(Organisation),
+    );
+    check("O=,L=Osaka,C=JP", Empty(Organisation));
+    check("O=X,L=Osaka,C=JP", TooFewLetters);
+    check("O=1234,L=Osaka,C=JP", TooFewLetters);
+    check("O=Party  A,L=Osaka,C=JP", Spaces(Organisation));
+    check("O=My Node,L=Osaka,C=JP", ForbiddenWord { word: "node" });
+    check(
+        "O=SERVERS Ltd,L=Osaka,C=JP",
+        ForbiddenWord { word: "server" },
+    );
+    for code in ["XX", "jp"] {
+        let text = format!("O=PartyA,L=Osaka,C={code}");
+        check(&text, UnknownCountry { code: code.into() });
+    }
+    let keyword = "DC".into();
+    check("O=PartyA,L=Osaka,C=JP,DC=net", UnknownAttribute { keyword });
+    for text in ["O=PartyA,L=Osaka,C=JP,", ""] {
+        let part = String::new();
+        check(text, Malformed { part });
     }
     for (attribute, limit) in [
         (CommonName, 64),
@@ -123,48 +96,34 @@ fn each_rule_has_its_own_error() {
             .collect();
         let text = |n| format!("{rest}{attribute}={}", long(n));
         assert!(text(limit).parse::<X500Name>().is_ok(), "{attribute}");
-        assert_eq!(
-            parse_error(&text(limit + 1)),
-            NameError::TooLong {
-                attribute,
-                length: limit + 1
-            }
-        );
+        let length = limit + 1;
+        check(&text(length), TooLong { attribute, length });
     }
     for character in [
         '=', '$', '"', '\'', '\\', '+', ';', '<', '\0', '\t', '\n', '\u{7f}', 'а', '中',
         '\u{200b}', '\u{202e}', '\u{301}', 'ſ', '×', 'ǃ', 'ƿ', 'ǆ', 'ẛ',
     ] {
-        assert_eq!(
-            parse_error(&format!("O=Par{character}tyA,L=Osaka,C=JP")),
-            NameError::ForbiddenCharacter {
-                attribute: Organisation,
-                character
-            }
-        );
+        let expected = ForbiddenCharacter {
+            attribute: Organisation,
+            character,
+        };
+        check(&format!("O=Par{character}tyA,L=Osaka,C=JP"), expected);
     }
-    assert!(matches!(
-        parse_error(&long(MAX_NAME_BYTES + 1)),
-        NameError::TextTooLong { .. }
-    ));
+    let error = parse_error(&long(MAX_NAME_BYTES + 1));
+    assert!(matches!(error, TextTooLong { .. }));
     // Each value is within its limit, but the whole name would be too long to parse again.
     let (half, whole) = ("ế".repeat(64), "ế".repeat(128));
     let full = X500Name::new(&whole, &half, "VN")
         .and_then(|n| n.with_state(&half))
         .and_then(|n| n.with_organisation_unit(&half))
         .and_then(|n| n.with_common_name(&half));
-    assert!(
-        matches!(full, Err(NameError::TextTooLong { .. })),
-        "{full:?}"
-    );
+    assert!(matches!(full, Err(TextTooLong { .. })), "{full:?}");
     // Error messages truncate untrusted input and contain no control characters.
     let shown = parse_error(&format!("O=PartyA,L=Osaka,C=\u{1b}[31m{}", long(500))).to_string();
     assert!(shown.len() < 200 && !shown.contains('\u{1b}'), "{shown}");
     // The constructor does not trim values.
-    assert_eq!(
-        X500Name::new(" PartyA", "Osaka", "JP"),
-        Err(NameError::Spaces(Organisation))
-    );
+    let untrimmed = X500Name::new(" PartyA", "Osaka", "JP");
+    assert_eq!(untrimmed, Err(Spaces(Organisation)));
 }
 
 #[test]

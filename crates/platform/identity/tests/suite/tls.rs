@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use quorate_identity::PathError::{Expired, NotYetValid, UntrustedRoot};
 use quorate_identity::rpc_tls::{RpcIdentity, rpc_client_config, rpc_server_config};
 use quorate_identity::tls::peer_rejection;
 use quorate_identity::{
-    CertificateAuthority, Clock, NodeKeys, PathError, PeerError, SignatureScheme, UnixTime,
-    X500Name, peer_name, server_name, tls_client_config, tls_server_config,
+    CertificateAuthority, Clock, NodeKeys, PeerError, SignatureScheme, UnixTime, X500Name,
+    peer_name, server_name, tls_client_config, tls_server_config,
 };
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::{
@@ -164,10 +165,8 @@ fn tls_1_2_works_too() {
         ends.1.protocol_version(),
         Some(rustls::ProtocolVersion::TLSv1_2)
     );
-    assert_eq!(
-        peer_name(ends.1.peer_certificates().expect("certificates")).expect("a name"),
-        party_a()
-    );
+    let certificates = ends.1.peer_certificates().expect("certificates");
+    assert_eq!(peer_name(certificates).expect("a name"), party_a());
 }
 
 #[test]
@@ -221,18 +220,12 @@ fn foreign_root_is_rejected_by_both_sides() {
     let (a, b) = (keys(&ours, &party_a()), keys(&theirs, &party_b()));
     let outcome = connect(&a, &b, NOW);
     let error = outcome.client_rejection();
-    assert!(matches!(
-        error,
-        PeerError::Path(PathError::UntrustedRoot { .. })
-    ));
+    assert!(matches!(error, PeerError::Path(UntrustedRoot { .. })));
     // If the client skips validation, the server rejects the connection.
     let insecure = insecure_client(Some(&a));
     let outcome = connect_to(&insecure, &b, &party_b());
     let error = outcome.server_rejection();
-    assert!(matches!(
-        error,
-        PeerError::Path(PathError::UntrustedRoot { .. })
-    ));
+    assert!(matches!(error, PeerError::Path(UntrustedRoot { .. })));
 }
 
 #[test]
@@ -240,13 +233,10 @@ fn validity_period_is_enforced() {
     let (a, b) = development_keys();
     let outcome = connect(&a, &b, NOW.plus_days(4_000));
     let error = outcome.client_rejection();
-    assert!(matches!(error, PeerError::Path(PathError::Expired { .. })));
+    assert!(matches!(error, PeerError::Path(Expired { .. })));
     let outcome = connect(&a, &b, NOW.plus_days(-3));
     let error = outcome.client_rejection();
-    assert!(matches!(
-        error,
-        PeerError::Path(PathError::NotYetValid { .. })
-    ));
+    assert!(matches!(error, PeerError::Path(NotYetValid { .. })));
     // The server validates against its own clock.
     let outcome = handshake(
         tls_client_config(&a, &[party_b()], clock(NOW)),
@@ -254,7 +244,7 @@ fn validity_period_is_enforced() {
         server_name(&party_b()),
     );
     let error = outcome.server_rejection();
-    assert!(matches!(error, PeerError::Path(PathError::Expired { .. })));
+    assert!(matches!(error, PeerError::Path(Expired { .. })));
 }
 
 #[test]
@@ -313,10 +303,8 @@ fn rpc_client_trusts_pinned_certificate_while_valid() {
         (&server, NOW.plus_days(4_000)),
         (&server, NOW.plus_days(-2)),
     ] {
-        assert!(matches!(
-            connect(trust, "rpc.example", now),
-            Outcome::ClientRejected(_)
-        ));
+        let outcome = connect(trust, "rpc.example", now);
+        assert!(matches!(outcome, Outcome::ClientRejected(_)));
     }
     assert!(rpc_client_config(b"nothing", &[], clock(NOW)).is_err());
     assert!(RpcIdentity::from_pem(b"nothing", b"nothing").is_err());

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, SHA512, digest};
+use p256::ecdsa::Signature;
 use p256::ecdsa::signature::hazmat::PrehashSigner as _;
 use quorate_identity::UnixTime;
 use quorate_identity::pem;
@@ -87,12 +88,8 @@ fn cas_of_all_key_types_verify() {
         );
         assert_eq!(build_chains(&root, &options(&both)).unwrap(), [[root]]);
         let error = build_chains(&leaf, &options(&pool(&[&other_root]))).unwrap_err();
-        assert!(
-            error.to_string().starts_with(
-                "x509: certificate signed by unknown authority (possibly because of \"x509: "
-            ),
-            "{error}"
-        );
+        let prefix = "x509: certificate signed by unknown authority (possibly because of \"x509: ";
+        assert!(error.to_string().starts_with(prefix), "{error}");
     }
 }
 
@@ -123,10 +120,8 @@ fn every_curve_signs_low_and_verifies() {
 fn high_s_is_rejected_and_can_be_normalised() {
     let key = SigningKey::generate();
     let low = key.sign(b"message");
-    let (r, s) = p256::ecdsa::Signature::from_der(&low)
-        .unwrap()
-        .split_scalars();
-    let high = p256::ecdsa::Signature::from_scalars(r.to_bytes(), (-s).to_bytes()).unwrap();
+    let (r, s) = Signature::from_der(&low).unwrap().split_scalars();
+    let high = Signature::from_scalars(r.to_bytes(), (-s).to_bytes()).unwrap();
     let high = high.to_der().as_bytes().to_vec();
     assert_eq!(
         key.public_key().verify(b"message", &high),
@@ -165,7 +160,7 @@ fn verification_matches_wycheproof_under_fabric_rules() {
                 .to_low_s(&test.sig)
                 .and_then(|lowered| key.verify(&test.msg, lowered.as_deref().unwrap_or(&test.sig)));
             if test.result == TestResult::Valid {
-                let s = p256::ecdsa::Signature::from_der(&test.sig).unwrap().s();
+                let s = Signature::from_der(&test.sig).unwrap().s();
                 if s.to_bytes()[..] > (-s).to_bytes()[..] {
                     assert_eq!(result, Err(X509Error::HighS), "{case}");
                     high += 1;
@@ -215,7 +210,7 @@ fn long_hash_is_truncated_to_curve_size() {
     let key = SigningKey::generate();
     let secret = p256::ecdsa::SigningKey::from_slice(&key.private_scalar()).unwrap();
     let hash = digest(&SHA512, b"message");
-    let signature: p256::ecdsa::Signature = secret.sign_prehash(hash.as_ref()).unwrap();
+    let signature: Signature = secret.sign_prehash(hash.as_ref()).unwrap();
     let signature = signature.to_der();
     let check = |algorithm, message: &[u8]| {
         key.public_key()
@@ -261,10 +256,9 @@ fn key_usage_and_validity_are_checked() {
         count_chains(NOW, ExtendedUsage::Server),
         Err(X509Error::IncompatibleUsage)
     );
+    let early = count_chains(UnixTime(0), ExtendedUsage::Any).unwrap_err();
     assert_eq!(
-        count_chains(UnixTime(0), ExtendedUsage::Any)
-            .unwrap_err()
-            .to_string(),
+        early.to_string(),
         "x509: certificate has expired or is not yet valid: current time 1970-01-01T00:00:00Z is \
          before 2024-01-01T00:00:00Z"
     );

@@ -226,7 +226,6 @@ impl<'a> Section<'a> {
     {
         if !self.has(key) {
             self.report_problem(key, format!("is missing; {remedy}"));
-            return None;
         }
         self.parsed(key)
     }
@@ -387,22 +386,16 @@ impl<'a> Section<'a> {
     pub fn finish(self) {}
 
     fn elements(&self, key: &str) -> impl Iterator<Item = (&'a Value, &'a str)> + '_ {
-        let values: &'a [Value] = match self.value(key) {
-            None => &[],
-            Some(Value {
-                kind: Kind::Array(items),
-                ..
-            }) => items,
-            Some(single) => std::slice::from_ref(single),
-        };
+        let values: &'a [Value] = self.value(key).map_or(&[], |value| match &value.kind {
+            Kind::Array(items) => items.as_slice(),
+            _ => std::slice::from_ref(value),
+        });
         let key = key.to_owned();
         values.iter().filter_map(move |value| {
             let text = value.text();
             if text.is_none() {
-                let reason = format!(
-                    "contains {} where a single value is expected",
-                    value.type_description()
-                );
+                let actual = value.type_description();
+                let reason = format!("contains {actual} where a single value is expected");
                 self.report
                     .add_problem(Some(value.origin.clone()), self.full_key(&key), reason);
             }

@@ -102,7 +102,6 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Parses an object literal, `{ … }`.
     fn parse_object(&mut self) -> Result<Slot, Error> {
         let opened_at = self.current_origin();
         self.bump();
@@ -151,8 +150,7 @@ impl<'a> Parser<'a> {
         self.skip_space();
         match self.peek() {
             None | Some(',' | '\n' | '}' | '#') => Ok(()),
-            Some('/') if self.peek_at(1) == Some('/') => Ok(()),
-            Some(_) if ended_with_brace => Ok(()),
+            Some(_) if ended_with_brace || self.is_at_comment() => Ok(()),
             Some(found) => Err(self.error(format!(
                 "unexpected {}; put the value in double quotes, or start a new line",
                 describe_char(found)
@@ -345,7 +343,6 @@ impl<'a> Parser<'a> {
         Ok(Some((value, ended_with_brace)))
     }
 
-    /// Parses an array literal, `[ … ]`.
     fn parse_array(&mut self) -> Result<Expression, Error> {
         let opened_at = self.current_origin();
         self.bump();

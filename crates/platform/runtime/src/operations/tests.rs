@@ -75,7 +75,7 @@ async fn healthz_uses_fabric_format() {
     let health = &endpoint.operations.health;
     health.register("database", move || {
         let up = up_flag.load(Ordering::SeqCst);
-        std::future::ready(up.then_some(()).ok_or("connection refused".to_owned()))
+        std::future::ready(up.then_some(()).ok_or("connection refused".into()))
     });
     health.register("flows", || async { Ok(()) });
     let unavailable = json!({
@@ -106,10 +106,7 @@ async fn healthz_uses_fabric_format() {
 #[tokio::test(start_paused = true)]
 async fn hung_check_fails_without_delaying_others() {
     let health = Health::new();
-    health.register("hung", || async {
-        std::future::pending::<()>().await;
-        Ok(())
-    });
+    health.register("hung", std::future::pending::<CheckResult>);
     for component in ["before", "later"] {
         health.register(component, || async {
             tokio::task::yield_now().await;
@@ -117,9 +114,9 @@ async fn hung_check_fails_without_delaying_others() {
         });
     }
     let outcomes = health.run_with_timeout(Duration::from_millis(50)).await;
-    assert_eq!(outcomes["hung"], Err("no response within 50ms".to_owned()));
-    assert_eq!(outcomes["before"], Ok(()));
-    assert_eq!(outcomes["later"], Ok(()));
+    assert_eq!(describe_check(&outcomes["hung"]), "no response within 50ms");
+    assert!(outcomes["before"].is_ok());
+    assert!(outcomes["later"].is_ok());
 }
 
 #[tokio::test]

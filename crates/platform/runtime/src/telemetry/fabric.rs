@@ -27,6 +27,9 @@ use super::filter::logger;
 const DEFAULT_FORMAT: &str = "%{color}%{time:2006-01-02 15:04:05.000 MST} [%{module}] \
      %{shortfunc} -> %{level:.4s} %{id:03x}%{color:reset} %{message}";
 
+/// The Go time layout of a `%{time}` verb that specifies none.
+const DEFAULT_TIME_LAYOUT: &str = "2006-01-02T15:04:05.999Z07:00";
+
 /// The maximum length of a log format pattern, in bytes.
 const MAX_FORMAT_BYTES: usize = 1024;
 
@@ -154,11 +157,8 @@ fn piece(verb: &str) -> Result<Piece, FormatError> {
         "message" => Piece::Message(column(directive)?),
         "module" => Piece::Module(column(directive)?),
         "shortfunc" => Piece::Function(column(directive)?),
-        "time" => Piece::Time(parse_time_layout(if directive.is_empty() {
-            "2006-01-02T15:04:05.999Z07:00"
-        } else {
-            directive
-        })),
+        "time" if directive.is_empty() => Piece::Time(parse_time_layout(DEFAULT_TIME_LAYOUT)),
+        "time" => Piece::Time(parse_time_layout(directive)),
         other => {
             return Err(FormatError(format!(
                 "`{}` is not one of color, id, level, message, module, shortfunc, time",
@@ -227,26 +227,11 @@ fn parse_time_layout(layout: &str) -> Vec<TimePiece> {
     let mut rest = layout;
     while let Some(first) = rest.chars().next() {
         let found = known.iter().find(|(example, _)| rest.starts_with(example));
-        let (piece, length) = match found {
-            Some((example, piece)) => (piece.clone(), example.len()),
-            None => {
-                let fraction = |digit: char| {
-                    let tail = rest.strip_prefix(['.', ','])?;
-                    let digits = tail.len() - tail.trim_start_matches(digit).len();
-                    (1..=9).contains(&digits).then_some(digits)
-                };
-                if let Some(digits) = fraction('0') {
-                    let trimmed = false;
-                    (TimePiece::Fraction { digits, trimmed }, digits + 1)
-                } else if let Some(digits) = fraction('9') {
-                    let trimmed = true;
-                    (TimePiece::Fraction { digits, trimmed }, digits + 1)
-                } else {
-                    literal.push(first);
-                    rest = &rest[first.len_utf8()..];
-                    continue;
-                }
-            }
+        let found = found.map(|(example, piece)| (piece.clone(), example.len()));
+        let Some((piece, length)) = found.or_else(|| parse_fraction(rest)) else {
+            literal.push(first);
+            rest = &rest[first.len_utf8()..];
+            continue;
         };
         if !literal.is_empty() {
             pieces.push(TimePiece::Literal(std::mem::take(&mut literal)));
@@ -258,6 +243,17 @@ fn parse_time_layout(layout: &str) -> Vec<TimePiece> {
         pieces.push(TimePiece::Literal(literal));
     }
     pieces
+}
+
+/// Parses fractional seconds (`.000` or `.999`) at the start of a Go time layout. Also returns
+/// their length in bytes.
+fn parse_fraction(layout: &str) -> Option<(TimePiece, usize)> {
+    let tail = layout.strip_prefix(['.', ','])?;
+    let trimmed = tail.starts_with('9');
+    let digit = if trimmed { '9' } else { '0' };
+    let digits = tail.len() - tail.trim_start_matches(digit).len();
+    let piece = TimePiece::Fraction { digits, trimmed };
+    (1..=9).contains(&digits).then_some((piece, digits + 1))
 }
 
 fn write_time(out: &mut String, pieces: &[TimePiece], now: OffsetDateTime) -> fmt::Result {
@@ -288,16 +284,10 @@ fn write_time(out: &mut String, pieces: &[TimePiece], now: OffsetDateTime) -> fm
 
 impl Column {
     fn write(self, out: &mut String, text: &str) -> fmt::Result {
-        let rendered = match self.precision {
-            Some(precision) => {
-                let end = text
-                    .char_indices()
-                    .nth(precision)
-                    .map_or(text.len(), |(index, _)| index);
-                &text[..end]
-            }
-            None => text,
-        };
+        let end = self
+            .precision
+            .and_then(|count| text.char_indices().nth(count));
+        let rendered = end.map_or(text, |(index, _)| &text[..index]);
         let width = self.width;
         if self.left_aligned {
             write!(out, "{rendered:<width$}")

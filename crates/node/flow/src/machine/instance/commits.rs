@@ -194,13 +194,10 @@ impl Commits {
     /// created. Returns `None` if no commit was in progress.
     pub(super) fn fail(&mut self) -> Option<(AfterCommit, Vec<SessionEndpoint>)> {
         let commit = self.pending.take()?;
-        let mut lost = Vec::new();
+        let mut lost: Vec<SessionEndpoint> = Vec::new();
         if let (Some(header), Some(durable)) = (&commit.header, self.header()) {
-            lost.extend(
-                header
-                    .endpoints()
-                    .filter(|(id, _)| !durable.sessions.contains_key(id)),
-            );
+            lost.extend(header.endpoints());
+            lost.retain(|(id, _)| !durable.sessions.contains_key(id));
         }
         Some((commit.after, lost))
     }

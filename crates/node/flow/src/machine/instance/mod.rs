@@ -199,9 +199,9 @@ impl FlowInstance {
     /// Discards the messages of a flow that has ended. They arrived during its final commit.
     pub(super) fn discard_messages(mut self, env: &mut Environment) {
         self.unload();
-        self.consume_all_messages()
-            .into_iter()
-            .for_each(|inbox| env.discard(inbox));
+        for inbox in self.consume_all_messages() {
+            env.discard(inbox);
+        }
     }
 
     fn awaits_load(&self) -> bool {
@@ -218,10 +218,8 @@ impl FlowInstance {
         let Some(header) = self.commits.header().cloned() else {
             return;
         };
-        match self
-            .body
-            .load(self.id, &self.start, header, self.seed, replay, env)
-        {
+        let (id, seed) = (self.id, self.seed);
+        match self.body.load(id, &self.start, header, seed, replay, env) {
             Ok(()) => self.resume(env),
             Err(error) => self.hospitalise(&error.to_string(), env),
         }
@@ -275,9 +273,7 @@ impl FlowInstance {
         let (status, after) = match suspension {
             Suspension::Misuse(reason) => return self.hospitalise(&reason, env),
             Suspension::StepFull => (FlowStatus::Runnable, AfterCommit::Continue),
-            Suspension::Host { commit_first } if commit_first => {
-                (FlowStatus::Runnable, AfterCommit::Execute)
-            }
+            Suspension::Host { commit_first: true } => (FlowStatus::Runnable, AfterCommit::Execute),
             Suspension::Host { .. } => return self.dispatch_host_request(env),
             Suspension::Waiting { needs_commit } => {
                 if !needs_commit && self.commits.is_stored_as_suspended() {
@@ -570,9 +566,8 @@ impl FlowInstance {
     }
 
     fn admissions(&self) -> u32 {
-        self.hospital_record
-            .as_ref()
-            .map_or(0, |record| record.visits)
+        let record = self.hospital_record.as_ref();
+        record.map_or(0, |record| record.visits)
     }
 
     /// Pauses or hospitalises the flow: drops its future from memory and commits `status`.

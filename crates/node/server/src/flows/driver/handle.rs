@@ -43,8 +43,7 @@ pub(super) enum DriverCommand {
     Deliver {
         inbox: InboxId,
         envelope: Envelope,
-        /// Counts this message's size against the byte limit of the flow driver's queue until
-        /// dropped.
+        /// Counts the message against the byte limit of the flow driver's queue until dropped.
         _budget_permit: OwnedSemaphorePermit,
     },
     Restore(Vec<Checkpoint>, oneshot::Sender<()>),

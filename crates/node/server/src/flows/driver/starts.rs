@@ -18,7 +18,6 @@ use tokio::sync::oneshot;
 /// The flow that a start request created or found by its client id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StartedFlow {
-    /// The id of the flow.
     pub(crate) flow: FlowId,
     /// Whether the flow had already been started with the same client id.
     pub(crate) reattached: bool,
@@ -27,7 +26,6 @@ pub(crate) struct StartedFlow {
 /// The reason why a flow was not started.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
-    /// The flow state machine rejected the request to start the flow.
     #[error(transparent)]
     Rejected(#[from] FlowStartError),
     /// The client id was already used for a request with a different class or different arguments.
@@ -39,28 +37,24 @@ pub(crate) enum StartError {
         }
     )]
     ClientIdTaken {
-        /// The flow that has the client id.
         flow: FlowId,
         /// The class of the existing flow, if it differs from the requested class.
         class: Option<String>,
     },
-    /// The flow's client id (idempotency key) is already used by another RPC user.
     #[error("the client id belongs to another user's flow; use another client id")]
     ClientIdOfOtherUser,
     /// The database could not look up the client id or record the start of the flow.
     #[error("cannot record the flow start: {0}")]
     Store(String),
-    /// The flow was not started because the node is stopping.
     #[error("this instance is stopping; retry on the instance that takes over")]
     Stopping,
 }
 
 pub(super) type StartReply = oneshot::Sender<Result<StartedFlow, StartError>>;
 
-/// A request to start a flow.
 pub(super) struct StartRequest {
     pub(super) start: FlowStart,
-    /// The trace span of the caller.
+    /// The trace span of the RPC call that starts the flow.
     pub(super) parent: Option<TraceContext>,
     pub(super) reply: StartReply,
 }
@@ -140,10 +134,8 @@ impl StartRegistry {
     /// Takes the callers waiting for the flow's start to become durable, with the original caller
     /// first. Each of them must be sent a reply.
     pub(super) fn take_waiting(&mut self, flow: FlowId) -> Vec<StartReply> {
-        match self.flows.get_mut(&flow) {
-            Some(tracked) => std::mem::take(&mut tracked.waiting),
-            None => Vec::new(),
-        }
+        let tracked = self.flows.get_mut(&flow);
+        tracked.map_or_else(Vec::new, |tracked| std::mem::take(&mut tracked.waiting))
     }
 
     /// Returns `request` if the flow driver can start a new flow for it immediately.

@@ -16,9 +16,7 @@ use quorate_ledger::network::{NodeInfo, SignedNodeInfo};
 use quorate_runtime::tasks::error_chain;
 
 use super::PEER_SOURCE;
-use super::files::{
-    FileFingerprint, NODE_INFO_PREFIX, NetworkFileError, node_info_file, read_node_info,
-};
+use super::files::{FileFingerprint, NODE_INFO_PREFIX, node_info_file, read_node_info};
 
 /// The maximum number of node info files that are read. Further files, in name order, are skipped
 /// with a warning.
@@ -35,8 +33,7 @@ pub(super) struct NodeInfoDirectory {
     path: PathBuf,
     trust_root: Certificate,
     files: BTreeMap<String, FileEntry>,
-    /// The current problem with the node info directory itself, kept so that it is logged only
-    /// once.
+    /// The current problem with the node info directory itself, kept so that it is logged once.
     problem: Option<String>,
 }
 
@@ -167,7 +164,8 @@ impl NodeInfoDirectory {
             Err(error) => {
                 let report = !reported && (is_second_poll || !defer_reports);
                 if report {
-                    report_invalid_file(&error);
+                    tracing::warn!(error = %error_chain(&error),
+                        "ignoring an invalid node info file");
                 }
                 let status = FileStatus::Invalid {
                     validated_at: now.monotonic,
@@ -185,19 +183,17 @@ impl NodeInfoDirectory {
     }
 
     fn report_directory_problem(&mut self, problem: Option<String>) {
-        if problem != self.problem {
-            match &problem {
-                Some(problem) => {
-                    tracing::warn!(dir = %self.path.display(),
-                        "cannot fully read the node info directory: {problem}");
-                }
-                None => {
-                    tracing::info!(dir = %self.path.display(),
-                        "the node info directory is readable again");
-                }
-            }
-            self.problem = problem;
+        if problem == self.problem {
+            return;
         }
+        let dir = self.path.display();
+        match &problem {
+            Some(problem) => {
+                tracing::warn!(%dir, "cannot fully read the node info directory: {problem}");
+            }
+            None => tracing::info!(%dir, "the node info directory is readable again"),
+        }
+        self.problem = problem;
     }
 
     /// Returns the verified node infos with their file names, sorted by file name.
@@ -219,12 +215,7 @@ impl NodeInfoDirectory {
     }
 }
 
-fn report_invalid_file(error: &NetworkFileError) {
-    tracing::warn!(error = %error_chain(error), "ignoring an invalid node info file");
-}
-
-/// Returns the names of up to [`MAX_NODE_INFOS`] node info files, and the number of skipped
-/// entries.
+/// Returns the names of up to [`MAX_NODE_INFOS`] node info files, and a count of skipped entries.
 fn list_node_info_files(dir: &Path) -> io::Result<(BTreeSet<String>, usize)> {
     let mut names = BTreeSet::new();
     let mut skipped = 0;
@@ -315,8 +306,7 @@ pub(super) fn select_node_infos<'a>(
                         info.serial
                     ));
                 }
-                // Break the tie by hash, not by file name, so that all nodes select the same node
-                // info.
+                // Break the tie by hash, not by file name, so that all nodes select the same one.
                 if hash > other_hash {
                     best.insert(name, (file, candidate));
                 }

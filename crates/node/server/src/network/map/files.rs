@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -41,7 +42,7 @@ pub fn node_info_file(legal_name: &X500Name) -> String {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NetworkFileError {
-    /// The file cannot be read.
+    /// A node info or network parameters file cannot be read.
     #[error("cannot read the file {}; check its owner and permissions", .path.display())]
     Read {
         /// The path of the unreadable file.
@@ -49,7 +50,7 @@ pub enum NetworkFileError {
         /// The underlying I/O error.
         source: io::Error,
     },
-    /// The path is not a regular file, but for example a directory or a pipe.
+    /// The path of a network map file is not a regular file, but for example a directory or a pipe.
     #[error("{} is not a regular file", .path.display())]
     NotAFile {
         /// The path that was expected to be a regular file.
@@ -66,7 +67,7 @@ pub enum NetworkFileError {
         /// The size of the file in bytes.
         size: u64,
     },
-    /// The file's content cannot be decoded.
+    /// The content of a node info or network parameters file cannot be decoded.
     #[error("the file {} contains no {expected}; copy it again from the node that created it",
         .path.display())]
     Malformed {
@@ -77,14 +78,14 @@ pub enum NetworkFileError {
         /// The underlying decoding error.
         source: DecodeError,
     },
-    /// The file was decoded but failed verification.
+    /// A node info or network parameters file was decoded but failed verification.
     #[error("the file {} was not accepted as {expected}", .path.display())]
     Rejected {
         /// The path of the rejected file.
         path: PathBuf,
         /// What the file should contain, such as `signed node info`.
         expected: &'static str,
-        /// The reason why verification failed.
+        /// The reason why the node info or network parameters failed verification.
         source: NetworkError,
     },
 }
@@ -261,19 +262,15 @@ impl WatchedFile {
 pub(crate) struct FileFingerprint {
     size: u64,
     modified: Option<SystemTime>,
-    #[cfg(unix)]
     identity: (u64, u64, i64, i64),
 }
 
 impl FileFingerprint {
     pub(crate) fn of(path: &Path) -> Option<Self> {
-        #[cfg(unix)]
-        use std::os::unix::fs::MetadataExt;
         let metadata = fs::metadata(path).ok()?;
         Some(Self {
             size: metadata.len(),
             modified: metadata.modified().ok(),
-            #[cfg(unix)]
             identity: (
                 metadata.dev(),
                 metadata.ino(),

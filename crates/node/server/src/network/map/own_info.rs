@@ -72,13 +72,10 @@ fn write(path: &Path, signed: &SignedNodeInfo) -> Result<(), LocalNodeInfoError>
 
 impl LocalNodeInfo<'_> {
     fn identities(&self) -> Vec<&Identity> {
-        let service = self
-            .keys
-            .notary_service()
-            .filter(|_| self.provides_notary_service);
-        std::iter::once(self.keys.legal_identity())
-            .chain(service)
-            .collect()
+        let service = self.keys.notary_service();
+        let service = service.filter(|_| self.provides_notary_service);
+        let own = std::iter::once(self.keys.legal_identity());
+        own.chain(service).collect()
     }
 
     fn build(&self, serial: u64) -> NodeInfo {
@@ -88,13 +85,10 @@ impl LocalNodeInfo<'_> {
                 addresses.push(address.clone());
             }
         }
+        let identities = self.identities().into_iter();
         NodeInfo {
             addresses,
-            identities: self
-                .identities()
-                .into_iter()
-                .map(PartyAndCertificate::from)
-                .collect(),
+            identities: identities.map(PartyAndCertificate::from).collect(),
             platform_version: PLATFORM_VERSION,
             serial,
         }

@@ -10,8 +10,7 @@ use quorate_identity::X500Name;
 use quorate_messaging::{Epoch, Outgoing};
 use quorate_storage::{OutboxPeer, Queued};
 
-/// The maximum number of outgoing messages cached per peer. Older messages are read from the
-/// database.
+/// The maximum number of outgoing messages cached per peer. Older ones are read from the database.
 const MAX_TAIL_MESSAGES: usize = 2_048;
 
 /// The maximum size, in bytes, of the outgoing messages cached per peer.
@@ -52,8 +51,7 @@ struct QueueDepth {
     /// acknowledged message.
     queued: u64,
     settled: u64,
-    /// The time since which the peer's outbound queue has been non-empty without any
-    /// acknowledgement.
+    /// Since when the peer's outbound queue has been non-empty without any acknowledgement.
     since: Option<Instant>,
 }
 
@@ -200,10 +198,8 @@ impl QueueTail {
         self.depth.settled(up_to);
         let remaining = self.messages.split_off(&(up_to + 1));
         let removed = std::mem::replace(&mut self.messages, remaining);
-        self.bytes -= removed
-            .values()
-            .map(|message| message.body.len())
-            .sum::<usize>();
+        let sizes = removed.values().map(|message| message.body.len());
+        self.bytes -= sizes.sum::<usize>();
         removed
     }
 }

@@ -5,10 +5,11 @@
 //! a trace context get spans, and only while tracing is enabled.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
-use quorate_flow::{Envelope, SessionMessage, TraceContext};
+use quorate_flow::{Envelope, SessionMessage};
 use quorate_identity::X500Name;
+use quorate_runtime::tasks::lock;
 use quorate_runtime::traces::{Span, SpanKind};
 use quorate_runtime::{Clock, Traces};
 use quorate_storage::Queued;
@@ -34,12 +35,6 @@ impl MessageSpans {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<(X500Name, u64), Span>> {
-        self.open_spans
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts a trace span for each outgoing message that has been durably queued.
     pub(crate) fn start_send_spans(&self, queued: &[Queued]) {
         if !self.traces.is_enabled() {
@@ -49,11 +44,10 @@ impl MessageSpans {
             let Ok(envelope) = Envelope::decode(&message.envelope) else {
                 continue;
             };
-            let Some(trace) = envelope.trace else {
+            let Some(span) = self.span(&envelope, SpanKind::Producer) else {
                 continue;
             };
-            let span = self.span(&envelope, trace, SpanKind::Producer);
-            let mut open_spans = self.lock();
+            let mut open_spans = lock(&self.open_spans);
             if open_spans.len() < MAX_OPEN_SPANS {
                 open_spans.insert((message.peer.clone(), message.sequence), span);
             }
@@ -67,8 +61,7 @@ impl MessageSpans {
             return;
         }
         let range = (peer.clone(), 0)..=(peer.clone(), up_to);
-        let finished = self
-            .lock()
+        let finished = lock(&self.open_spans)
             .extract_if(range, |_, _| true)
             .map(|(_, span)| span)
             .collect();
@@ -80,12 +73,8 @@ impl MessageSpans {
         if !self.traces.is_enabled() {
             return Vec::new();
         }
-        let traced = envelopes
-            .iter()
-            .filter_map(|envelope| Some((envelope, envelope.trace?)));
-        traced
-            .map(|(envelope, trace)| self.span(envelope, trace, SpanKind::Consumer))
-            .collect()
+        let span = |envelope| self.span(envelope, SpanKind::Consumer);
+        envelopes.iter().filter_map(span).collect()
     }
 
     /// Finishes the trace spans at the current time and exports them.
@@ -96,7 +85,8 @@ impl MessageSpans {
         }
     }
 
-    fn span(&self, envelope: &Envelope, trace: TraceContext, kind: SpanKind) -> Span {
+    fn span(&self, envelope: &Envelope, kind: SpanKind) -> Option<Span> {
+        let trace = envelope.trace?;
         let message_kind = match &envelope.body {
             SessionMessage::Initiate { flow, .. } => flow.as_str(),
             SessionMessage::Confirm => "confirm",
@@ -113,7 +103,8 @@ impl MessageSpans {
         // different part of it.
         let mut span = [0; 8];
         span.copy_from_slice(&envelope.dedup.as_bytes()[offset..offset + 8]);
-        Span {
+        let session = envelope.session.to_string();
+        Some(Span {
             trace_id: trace.trace,
             span_id: span,
             parent_id: Some(trace.span),
@@ -122,14 +113,11 @@ impl MessageSpans {
             times: (self.clock.now_micros(), 0),
             attributes: vec![
                 ("messaging.system", "amqp".to_owned()),
-                (
-                    "messaging.message.conversation_id",
-                    envelope.session.to_string(),
-                ),
+                ("messaging.message.conversation_id", session),
                 ("quorate.sender", envelope.sender.to_string()),
                 ("quorate.recipient", envelope.recipient.to_string()),
             ],
             error: None,
-        }
+        })
     }
 }

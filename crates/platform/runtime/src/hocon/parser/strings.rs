@@ -27,7 +27,7 @@ impl Parser<'_> {
     /// string that is not triple-quoted are expanded.
     pub(super) fn parse_quoted(&mut self, expand: bool) -> Result<String, Error> {
         let opened_at = self.current_origin();
-        if self.peek_at(1) == Some('"') && self.peek_at(2) == Some('"') {
+        if self.has_text_at(1, "\"\"") {
             return self.parse_triple_quoted(&opened_at);
         }
         self.bump();
@@ -99,9 +99,7 @@ impl Parser<'_> {
         let character = self.peek();
         self.bump();
         Ok(match character {
-            Some('"') => '"',
-            Some('\\') => '\\',
-            Some('/') => '/',
+            Some(literal @ ('"' | '\\' | '/')) => literal,
             Some('b') => '\u{8}',
             Some('f') => '\u{c}',
             Some('n') => '\n',
@@ -119,7 +117,7 @@ impl Parser<'_> {
                 let code = if (0xD800..0xDC00).contains(&first) {
                     // A character outside the Basic Multilingual Plane is written as a surrogate
                     // pair.
-                    if self.peek() != Some('\\') || self.peek_at(1) != Some('u') {
+                    if !self.has_text_at(0, "\\u") {
                         return Err(invalid_escape());
                     }
                     self.advance(2);
@@ -204,17 +202,10 @@ pub(super) fn classify_unquoted(text: String) -> Kind {
 fn is_number(text: &str) -> bool {
     let is_digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let unsigned = text.strip_prefix('-').unwrap_or(text);
-    let (mantissa, exponent) = match unsigned.split_once(['e', 'E']) {
-        Some((mantissa, exponent)) => (mantissa, Some(exponent)),
-        None => (unsigned, None),
-    };
-    let (integer, fraction) = match mantissa.split_once('.') {
-        Some((integer, fraction)) => (integer, Some(fraction)),
-        None => (mantissa, None),
-    };
+    let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
+    let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, "0"));
     is_digits(integer)
         && (integer == "0" || !integer.starts_with('0'))
-        && fraction.is_none_or(is_digits)
-        && exponent
-            .is_none_or(|exponent| is_digits(exponent.strip_prefix(['+', '-']).unwrap_or(exponent)))
+        && is_digits(fraction)
+        && is_digits(exponent.strip_prefix(['+', '-']).unwrap_or(exponent))
 }
