@@ -45,13 +45,13 @@ const BOUNDARY: &str = "quorate-participation-boundary-5f1c3a9e7b2d";
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AdminError {
-    /// The address is not of the form `host:port`.
+    /// The address of the orderer's endpoint is not of the form `host:port`.
     #[error("invalid address `{0}`: expected host:port")]
     InvalidAddress(String),
     /// The TCP connection or the TLS handshake failed.
     #[error("cannot connect to the orderer endpoint {address}")]
     Unreachable {
-        /// The address of the endpoint.
+        /// The `host:port` of the orderer's admin or operations endpoint.
         address: String,
         /// The underlying connection error.
         #[source]
@@ -60,9 +60,9 @@ pub enum AdminError {
     /// The orderer did not complete the HTTP request within the timeout.
     #[error("the orderer endpoint {address} did not respond within {timeout:?}")]
     Timeout {
-        /// The address of the endpoint.
+        /// The `host:port` of the orderer's admin or operations endpoint.
         address: String,
-        /// The timeout that expired.
+        /// How long the client waited for the orderer's HTTP response.
         timeout: Duration,
     },
     /// The orderer closed the connection or did not send a valid HTTP response.
@@ -71,7 +71,7 @@ pub enum AdminError {
          correct"
     )]
     Http {
-        /// The address of the endpoint.
+        /// The `host:port` of the orderer's admin or operations endpoint.
         address: String,
         /// The underlying HTTP error.
         #[source]
@@ -80,7 +80,7 @@ pub enum AdminError {
     /// The orderer's HTTP response does not have the format that the called API defines.
     #[error("unexpected response from the orderer endpoint {address} with status {status}: {body}")]
     UnexpectedResponse {
-        /// The address of the endpoint.
+        /// The `host:port` of the orderer's admin or operations endpoint.
         address: String,
         /// The HTTP status code.
         status: u16,
@@ -209,10 +209,8 @@ impl AdminClient {
     /// # Errors
     /// Returns an error if the request fails or the orderer rejects it.
     pub async fn remove(&self, channel: &str) -> Result<()> {
-        let response = self
-            .exchange(Method::DELETE, &channel_path(channel), None)
-            .await?;
-        self.check_status(&response)
+        let path = channel_path(channel);
+        self.exchange(Method::DELETE, &path, None).await.map(drop)
     }
 
     /// Fetches the detailed status of a Quorate orderer. This client must have been created with
@@ -237,6 +235,7 @@ impl AdminClient {
         self.call(Method::POST, &path, None).await
     }
 
+    /// Sends a request on a new connection. Returns an error unless the status is 2xx.
     async fn exchange(
         &self,
         method: Method,
@@ -320,20 +319,15 @@ impl AdminClient {
             status: status.as_u16(),
             body: format!("the body exceeds {MAX_RESPONSE_BYTES} bytes or the connection was lost"),
         })?;
-        Ok(HttpResponse { status, body })
-    }
-
-    fn check_status(&self, response: &HttpResponse) -> Result<()> {
-        if response.status.is_success() {
-            return Ok(());
+        let response = HttpResponse { status, body };
+        if status.is_success() {
+            return Ok(response);
         }
-        match serde_json::from_slice::<ErrorBody>(&response.body) {
-            Ok(error_body) => Err(AdminError::Rejected {
-                status: response.status.as_u16(),
-                reason: error_body.error,
-            }),
-            Err(_) => Err(self.unexpected_response(response)),
-        }
+        let rejection: ErrorBody = self.decode(&response)?;
+        Err(AdminError::Rejected {
+            status: status.as_u16(),
+            reason: rejection.error,
+        })
     }
 
     /// Sends a request and decodes the JSON body of its response.
@@ -343,9 +337,11 @@ impl AdminClient {
         path: &str,
         form: Option<Bytes>,
     ) -> Result<T> {
-        let response = self.exchange(method, path, form).await?;
-        self.check_status(&response)?;
-        serde_json::from_slice(&response.body).map_err(|_| self.unexpected_response(&response))
+        self.decode(&self.exchange(method, path, form).await?)
+    }
+
+    fn decode<T: DeserializeOwned>(&self, response: &HttpResponse) -> Result<T> {
+        serde_json::from_slice(&response.body).map_err(|_| self.unexpected_response(response))
     }
 
     fn unexpected_response(&self, response: &HttpResponse) -> AdminError {

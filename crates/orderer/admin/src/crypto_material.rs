@@ -97,9 +97,9 @@ pub struct CryptoMaterial {
     files: BTreeMap<PathBuf, FileContent>,
 }
 
-enum FileContent {
-    Public(String),
-    Secret(Zeroizing<String>),
+struct FileContent {
+    text: Zeroizing<String>,
+    is_secret: bool,
 }
 
 /// Generates keys and certificates for all organisations in the text of a `crypto-config.yaml`.
@@ -152,10 +152,8 @@ enum OrgKind {
 impl CryptoMaterial {
     /// Returns the path, relative to the output directory, and the content of each generated file.
     pub fn files(&self) -> impl Iterator<Item = (&Path, &[u8])> {
-        self.files.iter().map(|(path, file)| match file {
-            FileContent::Public(text) => (path.as_path(), text.as_bytes()),
-            FileContent::Secret(text) => (path.as_path(), text.as_bytes()),
-        })
+        let files = self.files.iter();
+        files.map(|(path, file)| (path.as_path(), file.text.as_bytes()))
     }
 
     /// Returns the key directory of each organisation, relative to the output directory.
@@ -209,12 +207,10 @@ impl CryptoMaterial {
 
         let ca_name = yaml::ca_name(org)?;
         check_name(&org.name, &ca_name)?;
-        let ca = self.load_or_create_ca(&dir.join("ca"), org, &ca_name, now)?;
-        let tls_ca =
-            self.load_or_create_ca(&dir.join("tlsca"), org, &format!("tls{ca_name}"), now)?;
+        let tls_ca_name = format!("tls{ca_name}");
         let cas = OrgCas {
-            ca: &ca,
-            tls_ca: &tls_ca,
+            ca: self.load_or_create_ca(&dir.join("ca"), org, &ca_name, now)?,
+            tls_ca: self.load_or_create_ca(&dir.join("tlsca"), org, &tls_ca_name, now)?,
             node_ous: org.enable_node_ous,
         };
         let is_new = !self.exists_in_base(&dir);
@@ -295,15 +291,13 @@ impl CryptoMaterial {
 
     /// Adds the files that every MSP directory has: the CA certificates and the node OU
     /// configuration.
-    fn add_verifying_msp(&mut self, dir: &Path, cas: &OrgCas<'_>) -> Result<()> {
+    fn add_verifying_msp(&mut self, dir: &Path, cas: &OrgCas) -> Result<()> {
         let ca_file = certificate_file(&cas.ca.name);
         let tls_ca_file = certificate_file(&cas.tls_ca.name);
+        let tls_ca_path = dir.join("tlscacerts").join(tls_ca_file);
         self.dirs.insert(dir.join("admincerts"));
         self.add_public(dir.join("cacerts").join(&ca_file), &cas.ca.certificate)?;
-        self.add_public(
-            dir.join("tlscacerts").join(tls_ca_file),
-            &cas.tls_ca.certificate,
-        )?;
+        self.add_public(tls_ca_path, &cas.tls_ca.certificate)?;
         if cas.node_ous {
             self.add_public(dir.join("config.yaml"), &node_ous(&ca_file))?;
         }
@@ -317,8 +311,8 @@ impl CryptoMaterial {
         dir: &Path,
         name: &str,
         sans: &[String],
-        node: MemberRole,
-        cas: &OrgCas<'_>,
+        role: MemberRole,
+        cas: &OrgCas,
     ) -> Result<String> {
         let msp = dir.join("msp");
         if self.exists_in_base(dir) {
@@ -327,7 +321,7 @@ impl CryptoMaterial {
         }
         self.members.push(dir.to_owned());
         self.add_verifying_msp(&msp, cas)?;
-        let unit = cas.node_ous.then(|| node.unit());
+        let unit = cas.node_ous.then(|| role.unit());
         let IssuedCertificate { key, certificate } = cas.ca.issue_identity(name, unit)?;
         self.add_secret(msp.join("keystore").join("priv_sk"), key)?;
         let file = certificate_file(name);
@@ -337,7 +331,7 @@ impl CryptoMaterial {
         }
 
         let tls = dir.join("tls");
-        let prefix = match node {
+        let prefix = match role {
             MemberRole::Peer | MemberRole::Orderer => "server",
             MemberRole::Client | MemberRole::Admin => "client",
         };
@@ -349,19 +343,19 @@ impl CryptoMaterial {
     }
 
     fn add_public(&mut self, path: PathBuf, text: &str) -> Result<()> {
-        self.add(path, FileContent::Public(text.to_owned()))
+        self.add(path, Zeroizing::new(text.to_owned()), false)
     }
 
     fn add_secret(&mut self, path: PathBuf, text: Zeroizing<String>) -> Result<()> {
-        self.add(path, FileContent::Secret(text))
+        self.add(path, text, true)
     }
 
-    fn add(&mut self, path: PathBuf, file: FileContent) -> Result<()> {
+    fn add(&mut self, path: PathBuf, text: Zeroizing<String>, is_secret: bool) -> Result<()> {
         if self.files.contains_key(&path) {
             let problem = "would be generated twice; give every node a unique name";
             return Err(setting_error(path.display().to_string(), problem));
         }
-        self.files.insert(path, file);
+        self.files.insert(path, FileContent { text, is_secret });
         Ok(())
     }
 }
@@ -373,9 +367,9 @@ impl fmt::Debug for CryptoMaterial {
     }
 }
 
-struct OrgCas<'a> {
-    ca: &'a Ca,
-    tls_ca: &'a Ca,
+struct OrgCas {
+    ca: Ca,
+    tls_ca: Ca,
     node_ous: bool,
 }
 
@@ -394,16 +388,12 @@ fn check_count(org: &Org, setting: &str, count: u32) -> Result<()> {
 /// Checks that a name from `crypto-config.yaml` is safe to use as a directory name and cannot
 /// escape the output directory.
 fn check_name(org: &str, name: &str) -> Result<()> {
-    let is_safe = !name.is_empty()
-        && name != "."
-        && name != ".."
-        && !name.contains(['/', '\\'])
-        && !name.contains(char::is_control);
-    if is_safe {
-        return Ok(());
+    let is_forbidden = |c: char| c == '/' || c == '\\' || c.is_control();
+    if matches!(name, "" | "." | "..") || name.contains(is_forbidden) {
+        let problem = format!("{name:?} is not a valid domain or host name");
+        return Err(setting_error(org, problem));
     }
-    let problem = format!("{name:?} is not a valid domain or host name");
-    Err(setting_error(org, problem))
+    Ok(())
 }
 
 fn node_ous(ca_file: &str) -> String {
@@ -426,13 +416,9 @@ fn node_ous(ca_file: &str) -> String {
 fn write(path: &Path, file: &FileContent) -> std::io::Result<()> {
     let mut options = OpenOptions::new();
     options.write(true).create_new(true);
-    let text = match file {
-        FileContent::Public(text) => text.as_bytes(),
-        FileContent::Secret(text) => {
-            #[cfg(unix)]
-            std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-            text.as_bytes()
-        }
-    };
-    options.open(path)?.write_all(text)
+    if file.is_secret {
+        #[cfg(unix)]
+        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    }
+    options.open(path)?.write_all(file.text.as_bytes())
 }

@@ -4,11 +4,10 @@
 //! The client trusts the orderer and checks only that a returned block has the requested number.
 //! Start reading at [`DeliverClient::connect`].
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_blockstore::{BlockFormatError, StoredBlock};
+use quorate_blockstore::StoredBlock;
 use quorate_fabric::BlockNumber;
 use quorate_fabric::config::duration::GoDuration;
 use quorate_fabric::envelope::RawEnvelope;
@@ -33,7 +32,9 @@ pub const MAX_BLOCK_BYTES: usize = 100 * 1024 * 1024;
 /// The maximum size of a Broadcast response, in bytes.
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 
-/// Selects the block to fetch.
+const NO_RESPONSE: &str = "the stream was closed without a response";
+
+/// Selects the block of a channel to fetch from an orderer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BlockSelector {
     /// Selects the lowest-numbered block of the channel that the orderer still stores.
@@ -44,6 +45,37 @@ pub enum BlockSelector {
     Config,
     /// Selects the block with the given block number.
     Number(BlockNumber),
+}
+
+/// The block to fetch, and what the orderer does if it lacks that block or knows no leader.
+#[derive(Clone, Copy)]
+pub struct BlockRequest {
+    /// The block of the channel that the orderer is asked to send.
+    pub which: BlockSelector,
+    /// Whether the orderer waits for a requested block that does not exist yet.
+    pub wait: bool,
+    /// Whether to accept a block from an orderer that knows no leader.
+    pub best_effort: bool,
+}
+
+impl BlockRequest {
+    /// Creates a block request that fails instead of waiting if the block does not exist yet.
+    pub(crate) fn immediate(which: BlockSelector) -> Self {
+        Self {
+            which,
+            wait: false,
+            best_effort: false,
+        }
+    }
+
+    /// Creates a block request that fails if the block does not exist yet, and that an orderer
+    /// serves even if it knows no Raft leader.
+    pub(crate) fn best_effort(which: BlockSelector) -> Self {
+        Self {
+            best_effort: true,
+            ..Self::immediate(which)
+        }
+    }
 }
 
 /// The status that an orderer returned instead of a block. Displays as Fabric's name for the
@@ -85,7 +117,7 @@ impl From<Status> for RejectionStatus {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DeliverError {
-    /// The address is not of the form `host:port`.
+    /// The orderer's address is not of the form `host:port`.
     #[error("invalid address `{0}`: expected host:port")]
     InvalidAddress(String),
     /// The connection to the orderer could not be established.
@@ -101,7 +133,7 @@ pub enum DeliverError {
     Timeout {
         /// The orderer's address.
         address: String,
-        /// The timeout that expired, formatted as a Go duration.
+        /// How long the client waited for the orderer, formatted as a Go duration.
         timeout: String,
     },
     /// The connection to the orderer was lost, or the orderer terminated the gRPC call.
@@ -161,9 +193,9 @@ pub struct DeliverContext {
     /// The TLS roots that verify the orderer and the client certificate to present, or `None` for
     /// plain TCP.
     pub tls: Option<ClientTls>,
-    /// The identity that signs requests.
+    /// The identity that signs Deliver requests to the orderer.
     pub signer: Arc<dyn Signer>,
-    /// The timeout for connecting and for each response.
+    /// The timeout for connecting to the orderer and for each of its responses.
     pub timeout: Duration,
     /// The clock that provides request timestamps.
     pub clock: Clock,
@@ -227,36 +259,29 @@ impl DeliverClient {
         AtomicBroadcastClient::new(self.link.clone(), max_response_bytes)
     }
 
-    /// Fetches one block of `channel`.
-    ///
-    /// With `wait`, the orderer waits for the block to be written, up to the client's timeout. An
-    /// orderer waits only for the block directly after its newest one. With `best_effort`, the
-    /// orderer responds even if the channel has no leader.
+    /// Fetches one block of `channel`. An orderer waits only for the block directly after its
+    /// newest one, and at most for the client's timeout.
     ///
     /// # Errors
     /// Returns an error if the request fails, times out or is rejected. Reconnect after an error.
     pub async fn fetch_block(
         &self,
         channel: &str,
-        selector: BlockSelector,
-        wait: bool,
-        best_effort: bool,
+        request: BlockRequest,
     ) -> Result<StoredBlock, DeliverError> {
-        let position = match selector {
+        let position = match request.which {
             BlockSelector::Oldest => SeekTarget::Oldest,
             BlockSelector::Newest => SeekTarget::Newest,
             BlockSelector::Number(number) => SeekTarget::Number(number),
             BlockSelector::Config => {
-                let newest = self
-                    .fetch_at(channel, SeekTarget::Newest, wait, best_effort)
-                    .await?;
+                let newest = self.fetch_at(channel, SeekTarget::Newest, request).await?;
                 let number = newest.last_config().ok_or_else(|| {
                     self.invalid_block("the newest block's metadata has no last config index")
                 })?;
                 SeekTarget::Number(number)
             }
         };
-        self.fetch_at(channel, position, wait, best_effort).await
+        self.fetch_at(channel, position, request).await
     }
 
     /// Submits one envelope for ordering. The meaning of `SUCCESS` depends on the orderer: a Fabric
@@ -268,37 +293,34 @@ impl DeliverClient {
     /// [`DeliverError::BroadcastRejected`] with `BAD_REQUEST` or `FORBIDDEN`, this submission is
     /// certain not to be ordered. After any other error, the envelope may still be ordered.
     pub async fn submit(&self, envelope: RawEnvelope) -> Result<(), DeliverError> {
-        let timeout = self.context.timeout;
-        let mut client = AtomicBroadcastClient::new(self.link.clone(), MAX_RESPONSE_BYTES);
+        let mut client = self.grpc_client(MAX_RESPONSE_BYTES);
         let (requests, _stream_guard) = single_request_stream(envelope);
-        let mut responses = with_timeout(&self.address, timeout, client.broadcast(requests))
-            .await?
-            .map_err(|status| self.call_failed(&status))?;
-        let response = with_timeout(&self.address, timeout, responses.message())
-            .await?
-            .map_err(|status| self.call_failed(&status))?;
-        match response {
+        let mut responses = self.await_call(client.broadcast(requests)).await?;
+        match self.await_call(responses.message()).await? {
             Some(response) if response.status() == Status::Success => Ok(()),
             Some(response) => Err(DeliverError::BroadcastRejected {
                 address: self.address.clone(),
                 status: response.status().as_str_name(),
                 info: response.info,
             }),
-            None => Err(self.no_response()),
+            None => Err(self.call_failed(NO_RESPONSE)),
         }
     }
 
-    fn call_failed(&self, status: &tonic::Status) -> DeliverError {
-        DeliverError::CallFailed {
-            address: self.address.clone(),
-            reason: format!("{:?}: {}", status.code(), status.message()),
-        }
+    /// Waits for one step of a gRPC call, up to the client's timeout.
+    async fn await_call<T>(
+        &self,
+        step: impl Future<Output = Result<T, tonic::Status>>,
+    ) -> Result<T, DeliverError> {
+        let result = with_timeout(&self.address, self.context.timeout, step).await?;
+        result
+            .map_err(|error| self.call_failed(&format!("{:?}: {}", error.code(), error.message())))
     }
 
-    fn no_response(&self) -> DeliverError {
+    fn call_failed(&self, reason: &str) -> DeliverError {
         DeliverError::CallFailed {
             address: self.address.clone(),
-            reason: "the stream was closed without a response".to_owned(),
+            reason: reason.to_owned(),
         }
     }
 
@@ -306,17 +328,13 @@ impl DeliverClient {
         &self,
         channel: &str,
         position: SeekTarget,
-        wait: bool,
-        best_effort: bool,
+        request: BlockRequest,
     ) -> Result<StoredBlock, DeliverError> {
-        let credentials = self
-            .context
-            .tls
-            .as_ref()
-            .and_then(|tls| tls.credentials.as_ref());
+        let tls = self.context.tls.as_ref();
+        let credentials = tls.and_then(|tls| tls.credentials.as_ref());
         let request = SeekRequest {
-            fail_if_not_ready: !wait,
-            best_effort,
+            fail_if_not_ready: !request.wait,
+            best_effort: request.best_effort,
             tls_certificate_hash: credentials.map(|client_credentials| {
                 *SecureHash::sha256(client_credentials.certificate()).as_bytes()
             }),
@@ -326,25 +344,18 @@ impl DeliverClient {
         let now = self.context.clock.now_micros();
         let request = request.sign(&*self.context.signer, &nonce, now)?;
 
-        let call_failed = |status: tonic::Status| self.call_failed(&status);
-        let timeout = self.context.timeout;
-        let mut client = AtomicBroadcastClient::new(self.link.clone(), MAX_BLOCK_BYTES);
+        let mut client = self.grpc_client(MAX_BLOCK_BYTES);
         let (requests, _stream_guard) = single_request_stream(request);
-        let mut responses = with_timeout(&self.address, timeout, client.deliver(requests))
-            .await?
-            .map_err(call_failed)?;
-        let response = with_timeout(&self.address, timeout, responses.message()).await?;
-        match response.map_err(call_failed)? {
+        let mut responses = self.await_call(client.deliver(requests)).await?;
+        match self.await_call(responses.message()).await? {
             Some(DeliverResponse::Block(bytes)) => {
                 let block = StoredBlock::decode(bytes)
-                    .map_err(|error: BlockFormatError| self.invalid_block(&error.to_string()))?;
-                match position {
-                    SeekTarget::Number(number) if block.number() != number => {
-                        Err(self
-                            .invalid_block(&format!("received block {} instead", block.number())))
-                    }
-                    _ => Ok(block),
+                    .map_err(|error| self.invalid_block(&error.to_string()))?;
+                let number = block.number();
+                if matches!(position, SeekTarget::Number(requested) if requested != number) {
+                    return Err(self.invalid_block(&format!("received block {number} instead")));
                 }
+                Ok(block)
             }
             Some(DeliverResponse::Status(Status::Success)) => {
                 Err(self.invalid_block("received status SUCCESS without a block"))
@@ -353,7 +364,7 @@ impl DeliverClient {
                 address: self.address.clone(),
                 status: status.into(),
             }),
-            None => Err(self.no_response()),
+            None => Err(self.call_failed(NO_RESPONSE)),
         }
     }
 

@@ -116,7 +116,7 @@ pub enum DesiredState {
 pub struct DesiredBatchSize {
     /// The maximum number of messages in a block.
     pub max_message_count: Option<Scalar>,
-    /// The maximum size of a single message.
+    /// The maximum size of a single message that the channel accepts for ordering.
     pub absolute_max_bytes: Option<Scalar>,
     /// The maximum size of a block that contains several messages.
     pub preferred_max_bytes: Option<Scalar>,
@@ -129,7 +129,7 @@ pub struct DesiredRaft {
     /// The consenters to add or change, by `host:port`. An existing consenter gets the given
     /// certificates. A null value removes the consenter.
     pub consenters: BTreeMap<String, Option<DesiredConsenter>>,
-    /// The Raft options to change.
+    /// The Raft options of the channel to change, such as the tick interval.
     pub options: DesiredRaftOptions,
 }
 
@@ -476,15 +476,10 @@ fn change_capabilities(group: &mut ConfigGroup, desired: &BTreeMap<String, bool>
     let existing = group.values.get(CAPABILITIES);
     let before: common::Capabilities = read_value(group, CAPABILITIES)?;
     let names = before.capabilities.into_keys();
-    let mut required: BTreeMap<String, bool> = names.map(|name| (name, true)).collect();
-    let original = required.clone();
-    for (name, desired) in desired {
-        if *desired {
-            required.insert(name.clone(), true);
-        } else {
-            required.remove(name);
-        }
-    }
+    let original: BTreeMap<String, bool> = names.map(|name| (name, true)).collect();
+    let mut required = original.clone();
+    required.extend(desired.clone());
+    required.retain(|_, is_enabled| *is_enabled);
     if required != original {
         let mod_policy = existing.map(|value| value.mod_policy.clone());
         put_capabilities(group, Some(&required));
@@ -529,15 +524,14 @@ fn change_anchor_peers(group: &mut ConfigGroup, list: &ListChange) -> Result<()>
     update_value(group, "AnchorPeers", ADMINS, &value)
 }
 
-/// Splits `host:port` into host and port.
 fn split_address(section: &str, address: &str) -> Result<(String, u16)> {
-    let problem = || setting_error(section, format!("{address:?} is not of the form host:port"));
-    let (host, port) = address.rsplit_once(':').ok_or_else(problem)?;
-    let port = port.parse::<u16>().ok().filter(|port| *port > 0);
-    match port {
-        Some(port) if !host.is_empty() => Ok((host.to_owned(), port)),
-        _ => Err(problem().into()),
+    if let Some((host, port)) = address.rsplit_once(':')
+        && let Ok(port @ 1..) = port.parse::<u16>()
+        && !host.is_empty()
+    {
+        return Ok((host.to_owned(), port));
     }
+    Err(setting_error(section, format!("{address:?} is not of the form host:port")).into())
 }
 
 fn change_consenter(

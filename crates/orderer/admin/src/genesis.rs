@@ -167,13 +167,11 @@ impl Profile {
     pub fn from_yaml(configtx: &str, name: &str) -> Result<Self> {
         let mut file: yaml::ConfigtxFile =
             quorate_fabric::yaml::parse(configtx).map_err(GenesisError::Yaml)?;
-        match file.profiles.remove(name) {
-            Some(profile) => Ok(Self(profile)),
-            None => Err(GenesisError::NoProfile {
-                name: name.to_owned(),
-                known: file.profiles.into_keys().collect(),
-            }),
-        }
+        let profile = file.profiles.remove(name);
+        profile.map(Self).ok_or_else(|| GenesisError::NoProfile {
+            name: name.to_owned(),
+            known: file.profiles.into_keys().collect(),
+        })
     }
 
     /// Creates the genesis block of a channel with this profile's configuration.
@@ -222,19 +220,16 @@ impl Profile {
         };
         let envelope = RawEnvelope::new(&payload.encode_to_vec(), &[]);
         let mut block = block::new_block(BlockNumber::ZERO, &[], vec![envelope.encoded().clone()]);
+        let orderer_metadata = common::OrdererBlockMetadata {
+            last_config: Some(common::LastConfig { index: 0 }),
+            consenter_metadata: Vec::new(),
+        };
         let metadata = common::Metadata {
-            value: common::OrdererBlockMetadata {
-                last_config: Some(common::LastConfig { index: 0 }),
-                consenter_metadata: Vec::new(),
-            }
-            .encode_to_vec(),
+            value: orderer_metadata.encode_to_vec(),
             signatures: Vec::new(),
         };
-        block::set_metadata(
-            &mut block,
-            common::BlockMetadataIndex::Signatures,
-            Bytes::from(metadata.encode_to_vec()),
-        );
+        let index = common::BlockMetadataIndex::Signatures;
+        block::set_metadata(&mut block, index, Bytes::from(metadata.encode_to_vec()));
         Ok(block)
     }
 
@@ -285,10 +280,9 @@ fn orderer_group(orderer: &Orderer, files: &dyn ProfileFiles) -> Result<ConfigGr
         let problem = format!("unknown orderer type: {kind}; only etcdraft is supported");
         return Err(setting_error("Orderer.OrdererType", problem));
     }
-    let raft = orderer
-        .etcd_raft
-        .as_ref()
-        .ok_or_else(|| setting_error("Orderer", "etcdraft configuration missing"))?;
+    let Some(raft) = &orderer.etcd_raft else {
+        return Err(setting_error("Orderer", "etcdraft configuration missing"));
+    };
 
     let size = orderer.batch_size.clone().unwrap_or_default();
     let or_default = |text, name, default| number_or("Orderer.BatchSize", name, text, default);
@@ -388,14 +382,12 @@ pub(crate) fn raft_consenter(
     let port = consenter.port.filter(|port| *port > 0);
     let port = port.ok_or_else(|| missing("port"))?;
     let certificate = |path: String| {
-        let path = PathBuf::from(path);
-        files
-            .certificate(&path)
-            .map_err(|source| GenesisError::Certificate {
-                consenter: format!("{host}:{port}"),
-                path,
-                source,
-            })
+        let pem = files.certificate(Path::new(&path));
+        pem.map_err(|source| GenesisError::Certificate {
+            consenter: format!("{host}:{port}"),
+            path: path.into(),
+            source,
+        })
     };
     Ok(etcdraft::Consenter {
         client_tls_cert: certificate(required(&consenter.client_tls_cert, "client TLS cert")?)?,
@@ -461,16 +453,11 @@ fn consortiums_group(
             sub_policy: ADMINS.to_owned(),
             rule: common::implicit_meta_policy::Rule::Any as i32,
         };
-        let creation = common::Policy {
+        let policy = common::Policy {
             r#type: PolicyType::ImplicitMeta as i32,
             value: any_admin.encode_to_vec(),
         };
-        put_value(
-            &mut inner,
-            "ChannelCreationPolicy",
-            ORDERER_ADMINS,
-            &creation,
-        );
+        put_value(&mut inner, "ChannelCreationPolicy", ORDERER_ADMINS, &policy);
         group.groups.insert(name.clone(), inner);
     }
     Ok(group)
@@ -487,12 +474,10 @@ pub(crate) fn organization_group(
                        a genesis block";
         return Err(setting_error(section, problem));
     }
-    match organization.msp_type.as_deref() {
-        None | Some("" | "bccsp") => {}
-        Some(other) => {
-            let problem = format!("MSPType {other} is not supported; only bccsp is");
-            return Err(setting_error(section, problem));
-        }
+    let msp_type = organization.msp_type.as_deref().unwrap_or_default();
+    if !matches!(msp_type, "" | "bccsp") {
+        let problem = format!("MSPType {msp_type} is not supported; only bccsp is");
+        return Err(setting_error(section, problem));
     }
     let mut group = new_group(&section, organization.policies.as_ref(), &[])?;
     let dir = organization.msp_dir.as_deref().unwrap_or_default();

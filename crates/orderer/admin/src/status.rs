@@ -141,18 +141,10 @@ pub struct Progress {
 
 impl std::fmt::Display for Progress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self {
-            height,
-            target,
-            blocks_per_second,
-            seconds_left,
-        } = self;
-        write!(
-            f,
-            "{height} of {target} blocks, {blocks_per_second} blocks/s"
-        )?;
-        match seconds_left {
-            Some(seconds) => write!(f, ", about {} left", format_duration(*seconds)),
+        let (height, target, rate) = (self.height, self.target, self.blocks_per_second);
+        write!(f, "{height} of {target} blocks, {rate} blocks/s")?;
+        match self.seconds_left {
+            Some(seconds) => write!(f, ", about {} left", format_duration(seconds)),
             None => f.write_str(", no blocks received recently"),
         }
     }

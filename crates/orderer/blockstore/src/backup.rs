@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use quorate_fabric::block;
 use quorate_fabric::config::ChannelConfig;
 
+use crate::error::IoContext;
 use crate::{
     ChainReader, CopyError, CopyExtent, CopySummary, ScanItem, StoreError, copy, header_hashes,
 };
@@ -35,13 +36,13 @@ pub enum BackupError {
          compared with the channel's orderers"
     )]
     NoConfiguration {
-        /// The channel name.
+        /// The name of the channel whose backup has no valid config block.
         channel: String,
     },
     /// The directory is neither a ledger nor a backup, because it has no `chains` subdirectory.
     #[error("no ledgers found in {}: the `chains` subdirectory is missing", .path.display())]
     NoChains {
-        /// The directory that was searched.
+        /// The directory that was expected to contain ledgers or a backup of them.
         path: PathBuf,
     },
 }
@@ -55,7 +56,7 @@ pub enum BackupError {
     .from.display()
 )]
 pub struct ForkError {
-    /// The channel name.
+    /// The name of the channel that has forked.
     pub channel: String,
     /// The number of the block whose hashes differ.
     pub number: u64,
@@ -83,24 +84,17 @@ pub fn chain_dir(location: &Path, channel: &str) -> PathBuf {
 /// Returns an error if an I/O operation fails or `location` has no `chains` subdirectory.
 pub fn list_channels(location: &Path) -> Result<Vec<String>, BackupError> {
     let chains = location.join("chains");
-    let io = |source| StoreError::Io {
-        operation: "read",
-        path: chains.clone(),
-        source,
-    };
     let entries = match fs::read_dir(&chains) {
-        Ok(entries) => entries,
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            return Err(BackupError::NoChains {
-                path: location.to_owned(),
-            });
+            let path = location.to_owned();
+            return Err(BackupError::NoChains { path });
         }
-        Err(error) => return Err(io(error).into()),
+        entries => entries.context("read", &chains)?,
     };
     let mut names = Vec::new();
     for entry in entries {
-        let entry = entry.map_err(io)?;
-        if entry.file_type().map_err(io)?.is_dir()
+        let entry = entry.context("read", &chains)?;
+        if entry.file_type().context("read", &chains)?.is_dir()
             && let Ok(name) = entry.file_name().into_string()
         {
             names.push(name);
@@ -116,18 +110,14 @@ pub fn list_channels(location: &Path) -> Result<Vec<String>, BackupError> {
 /// Returns an error if an I/O operation fails, the ledger is corrupt, or the existing backup does
 /// not match the ledger.
 pub fn backup(location: &Path, to: &Path, channel: &str) -> Result<CopySummary, CopyError> {
-    copy(
-        &chain_dir(location, channel),
-        &chain_dir(to, channel),
-        channel,
-        CopyExtent::All,
-    )
+    let (from, to) = (chain_dir(location, channel), chain_dir(to, channel));
+    copy(&from, &to, channel, CopyExtent::All)
 }
 
 /// The location and block range of a channel's chain on disk, for comparing it with another copy.
 #[derive(Debug, Clone)]
 pub struct ChainOnDisk {
-    /// The channel name.
+    /// The name of the channel to which the chain belongs.
     pub channel: String,
     /// The directory that contains the chain's block files.
     pub dir: PathBuf,
@@ -143,12 +133,12 @@ impl ChainOnDisk {
     /// # Errors
     /// Returns an error if an I/O operation fails or the chain contains no valid configuration.
     pub fn latest_config(&self) -> Result<ChannelConfig, BackupError> {
-        let mut walk = ChainReader::open(&self.dir, &self.channel)?;
+        let mut reader = ChainReader::open(&self.dir, &self.channel)?;
         let mut newest = None;
-        for retained in walk.retained_blocks() {
+        for retained in reader.retained_blocks() {
             newest = ChannelConfig::from_block(&retained.block()).ok().or(newest);
         }
-        while let Some(ScanItem::Record(record)) = walk.next_item()? {
+        while let Some(ScanItem::Record(record)) = reader.next_item()? {
             if let Ok(decoded) = record.block
                 && block::is_config(&decoded)
                 && let Ok(config) = ChannelConfig::from_block(&decoded)

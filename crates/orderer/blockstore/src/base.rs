@@ -19,6 +19,7 @@ use std::path::Path;
 use bytes::Bytes;
 use quorate_fabric::BlockNumber;
 
+use super::error::IoContext;
 use super::{StoreError, StoredBlock};
 
 /// The name of the file in a channel's directory that records where its pruned chain starts. Fabric
@@ -56,20 +57,14 @@ impl ChainBase {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Self::default()),
             Err(error) => return Err(StoreError::io("read", &path, error)),
         };
-        Self::decode(&bytes).ok_or_else(|| StoreError::Corrupt {
-            channel: channel.to_owned(),
-            path,
-            offset: 0,
-            reason: "the base file, which records where the pruned chain starts, is invalid"
-                .to_owned(),
-        })
+        let reason = "the base file, which records where the pruned chain starts, is invalid";
+        Self::decode(&bytes).ok_or_else(|| StoreError::corrupt(channel, &path, 0, reason))
     }
 
     /// Atomically and durably records where the pruned chain starts, in `base.quorate` in `dir`.
     pub(super) fn write(&self, dir: &Path) -> Result<(), StoreError> {
         let path = dir.join(FILE_NAME);
-        quorate_atomic_file::replace(&path, &self.encode(), 0o666)
-            .map_err(|error| StoreError::io("write", &path, error))
+        quorate_atomic_file::replace(&path, &self.encode(), 0o666).context("write", &path)
     }
 
     pub(super) fn retained(&self, number: BlockNumber) -> Option<&StoredBlock> {
@@ -169,11 +164,8 @@ mod tests {
             }
             if let Some(base) = ChainBase::decode(&mutated.into()) {
                 assert!(base.retained.len() <= MAX_RETAINED_BLOCKS as usize);
-                assert!(
-                    base.retained
-                        .iter()
-                        .all(|block| block.number() < base.first)
-                );
+                let is_pruned = |block: &StoredBlock| block.number() < base.first;
+                assert!(base.retained.iter().all(is_pruned));
                 decoded += 1;
             }
         });

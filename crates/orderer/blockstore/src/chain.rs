@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -19,7 +19,7 @@ use super::base::ChainBase;
 use super::files::{self, BlockFileReader, RecordRead};
 use super::index::{BlockIndex, RecordLocation};
 use super::recovery::{self, RecoveredChain};
-use super::{StoreError, StoredBlock, format};
+use super::{StoreError, StoredBlock, format, lock};
 
 /// The maximum size of a chain's in-memory cache of recent blocks, in bytes. The newest block is
 /// cached even if it alone exceeds the limit.
@@ -179,7 +179,7 @@ impl BlockStore {
         Ok(store)
     }
 
-    /// Returns the channel name.
+    /// Returns the name of the channel whose blocks this store holds.
     pub fn channel(&self) -> &str {
         &self.inner.channel
     }
@@ -222,23 +222,21 @@ impl BlockStore {
         inner.check_is_next(&writer, height, block)?;
         let record = format::encode_record(&block.block());
         let file = writer.current_file(inner)?;
-        match inner.write(&mut writer, file, height.0, &record) {
-            Ok(()) => {
-                writer.newest_hash = Some(*block.header_hash());
-                writer.newest_last_config = block.last_config();
-                lock(&inner.recent).push(Arc::new(block.clone()));
-                if writer.append_times.len() < MAX_TIMED_APPENDS {
-                    writer.append_times.push(started);
-                }
-                inner.height.store(height.0 + 1, Ordering::Release);
-                inner.set_height_metric(height + 1);
-                if let Some(sender) = &*lock(&inner.height_sender) {
-                    sender.send_replace(height + 1);
-                }
-                Ok(())
-            }
-            Err(error) => Err(inner.stop_writes(&mut writer, error)),
+        if let Err(error) = inner.write(&mut writer, file, height.0, &record) {
+            return Err(inner.stop_writes(&mut writer, error));
         }
+        writer.newest_hash = Some(*block.header_hash());
+        writer.newest_last_config = block.last_config();
+        lock(&inner.recent).push(Arc::new(block.clone()));
+        if writer.append_times.len() < MAX_TIMED_APPENDS {
+            writer.append_times.push(started);
+        }
+        inner.height.store(height.0 + 1, Ordering::Release);
+        inner.set_height_metric(height + 1);
+        if let Some(sender) = &*lock(&inner.height_sender) {
+            sender.send_replace(height + 1);
+        }
+        Ok(())
     }
 
     /// Makes all blocks appended so far durable, and returns the durable height. Blocks may be
@@ -260,19 +258,12 @@ impl BlockStore {
             let file = writer.current_file(inner)?;
             (file, writer.file, height, append_times)
         };
-        let synced = inner
-            .sync_gate
-            .sync(|| file.sync_data())
-            .map_err(|error| StoreError::io("sync", files::path(&inner.dir, number), error))
-            .and_then(|()| inner.index.mark_blocks_synced(height.0));
-        match synced {
-            Ok(()) => {
-                inner.synced.fetch_max(height.0, Ordering::AcqRel);
-                inner.record_commit_times(&append_times);
-                Ok(height)
-            }
-            Err(error) => Err(inner.stop_writes(&mut lock(&inner.writer), error)),
+        if let Err(error) = inner.sync_blocks(&file, number, height.0) {
+            return Err(inner.stop_writes(&mut lock(&inner.writer), error));
         }
+        inner.synced.fetch_max(height.0, Ordering::AcqRel);
+        inner.record_commit_times(&append_times);
+        Ok(height)
     }
 
     /// Returns the height below which all blocks are known to be durable.
@@ -323,29 +314,21 @@ impl BlockStore {
         let inner = &*self.inner;
         let _guard = lock(&inner.prune_lock);
         let base = inner.base.load_full();
-        let unchanged = PruneSummary {
-            first: base.first.0,
-            files: 0,
-            bytes: 0,
-        };
-        let Some(first_block) =
-            inner.first_block_after_prune(&base, below, self.synced_height())?
-        else {
-            return Ok(unchanged);
+        let synced = self.synced_height();
+        let Some(first_block) = inner.first_block_after_prune(&base, below, synced)? else {
+            return Ok(PruneSummary {
+                first: base.first.0,
+                files: 0,
+                bytes: 0,
+            });
         };
         let file = inner.location(first_block)?.file;
         let last_pruned = self.read_existing(BlockNumber(first_block.0 - 1))?;
-        let config = last_pruned
-            .last_config()
-            .ok_or_else(|| StoreError::Corrupt {
-                channel: inner.channel.clone(),
-                path: inner.dir.clone(),
-                offset: 0,
-                reason: format!(
-                    "block {} has no last config index in its metadata",
-                    first_block.0 - 1
-                ),
-            })?;
+        let config = last_pruned.last_config().ok_or_else(|| {
+            let number = first_block.0 - 1;
+            let reason = format!("block {number} has no last config index in its metadata");
+            StoreError::corrupt(&inner.channel, &inner.dir, 0, &reason)
+        })?;
         let mut retained = vec![StoredBlock::clone(&*self.read_existing(BlockNumber::ZERO)?)];
         if config != BlockNumber::ZERO {
             retained.push(StoredBlock::clone(&*self.read_existing(config)?));
@@ -391,10 +374,8 @@ impl BlockStore {
     }
 
     fn read_existing(&self, number: BlockNumber) -> Result<Arc<StoredBlock>, StoreError> {
-        self.read(number)?.ok_or_else(|| StoreError::CorruptIndex {
-            path: self.inner.index.path().to_owned(),
-            number: number.0,
-        })
+        self.read(number)?
+            .ok_or_else(|| self.inner.index.corrupt_entry(number.0))
     }
 
     /// Rejects all further writes to the chain and wakes the tasks that wait for new blocks, before
@@ -496,6 +477,13 @@ impl Inner {
         Ok(())
     }
 
+    /// Syncs block file `number`, and records in the index that blocks below `height` are durable.
+    fn sync_blocks(&self, file: &File, number: u32, height: u64) -> Result<(), StoreError> {
+        let synced = self.sync_gate.sync(|| file.sync_data());
+        synced.map_err(|error| StoreError::io("sync", files::path(&self.dir, number), error))?;
+        self.index.mark_blocks_synced(height)
+    }
+
     /// Starts the next block file. All existing blocks and index entries are synced first, so that
     /// only the last file can have a torn write.
     fn rotate_file(
@@ -504,10 +492,7 @@ impl Inner {
         file: &File,
         height: u64,
     ) -> Result<Arc<File>, StoreError> {
-        self.sync_gate
-            .sync(|| file.sync_data())
-            .map_err(|error| StoreError::io("sync", files::path(&self.dir, writer.file), error))?;
-        self.index.mark_blocks_synced(height)?;
+        self.sync_blocks(file, writer.file, height)?;
         self.index.sync_entries(height)?;
         self.synced.fetch_max(height, Ordering::AcqRel);
         let next = writer.file + 1;
@@ -542,10 +527,6 @@ impl Inner {
         if lock(&self.height_sender).is_none() {
             return Err(removed());
         }
-        let damaged_index = || StoreError::CorruptIndex {
-            path: self.index.path().to_owned(),
-            number: number.0,
-        };
         let pruned = || {
             let base = self.base.load();
             (number < base.first).then(|| match base.retained(number) {
@@ -571,11 +552,10 @@ impl Inner {
             // The block may have been pruned since the check above.
             Err(error) => return pruned().unwrap_or(Err(error)),
         };
-        let damaged = |reason: &str| StoreError::Corrupt {
-            channel: self.channel.clone(),
-            path: files::path(&self.dir, location.file),
-            offset: location.offset,
-            reason: format!("block {number}: {reason}"),
+        let damaged = |reason: &str| {
+            let path = files::path(&self.dir, location.file);
+            let reason = format!("block {number}: {reason}");
+            StoreError::corrupt(&self.channel, &path, location.offset, &reason)
         };
         if crc32c::crc32c(&body) != location.checksum {
             return Err(damaged("checksum mismatch"));
@@ -583,7 +563,7 @@ impl Inner {
         let block = format::decode_body(&body).map_err(|error| damaged(error.0))?;
         let stored = StoredBlock::new(&block).map_err(|error| damaged(&error.to_string()))?;
         if stored.number() != number {
-            return Err(damaged_index());
+            return Err(self.index.corrupt_entry(number.0));
         }
         Ok(stored)
     }
@@ -601,10 +581,7 @@ impl Inner {
     /// earlier valid entry.
     fn repair_index_entry(&self, number: u64) -> Result<RecordLocation, StoreError> {
         let base = self.base.load_full();
-        let damaged = || StoreError::CorruptIndex {
-            path: self.index.path().to_owned(),
-            number,
-        };
+        let damaged = || self.index.corrupt_entry(number);
         let mut valid_entry = None;
         for earlier in (base.first.0..number).rev() {
             valid_entry = self.index.get(earlier)?;
@@ -731,11 +708,7 @@ impl RecentBlocks {
     }
 
     fn evict_before(&mut self, first: BlockNumber) {
-        while let Some(oldest) = self.blocks.pop_front() {
-            if oldest.number() >= first {
-                self.blocks.push_front(oldest);
-                return;
-            }
+        while let Some(oldest) = self.blocks.pop_front_if(|block| block.number() < first) {
             self.bytes -= oldest.encoded().len();
         }
     }
@@ -745,17 +718,11 @@ impl RecentBlocks {
         self.blocks.push_back(block);
         while self.blocks.len() > 1
             && (self.bytes > MAX_RECENT_BYTES || self.blocks.len() > MAX_RECENT_BLOCKS)
+            && let Some(oldest) = self.blocks.pop_front()
         {
-            if let Some(oldest) = self.blocks.pop_front() {
-                self.bytes -= oldest.encoded().len();
-            }
+            self.bytes -= oldest.encoded().len();
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No code that can panic leaves the protected data inconsistent, so ignore poisoning.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -766,11 +733,8 @@ mod tests {
     fn sync_failure_is_permanent() {
         let sync_gate = SyncGate::default();
         assert!(sync_gate.sync(|| Ok(())).is_ok());
-        assert!(
-            sync_gate
-                .sync(|| Err(io::Error::other("injected failure")))
-                .is_err()
-        );
+        let fail = || Err(io::Error::other("injected failure"));
+        assert!(sync_gate.sync(fail).is_err());
         assert!(sync_gate.sync(|| Ok(())).is_err());
     }
 }

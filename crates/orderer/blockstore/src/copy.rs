@@ -10,21 +10,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
+use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use quorate_fabric::block;
 
 use super::base::ChainBase;
-use super::{ChainReader, ScanItem, StoreError, files};
-
-/// The number of bytes read or written at a time.
-const CHUNK_BYTES: u64 = 1 << 20;
+use super::error::IoContext;
+use super::{BlockRecord, ChainReader, ScanItem, StoreError, files};
 
 /// The part of a chain to copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CopyExtent {
-    /// Copy all blocks.
+    /// Copy all blocks of the chain.
     All,
     /// Copy only the block files that no longer grow and whose block numbers are all lower than
     /// this value.
@@ -65,7 +64,7 @@ pub enum CopyError {
         path: PathBuf,
         /// The byte offset of the corrupt record in the file.
         offset: u64,
-        /// A description of the corruption.
+        /// A description of what is wrong with the corrupt block.
         reason: String,
     },
     /// The source chain and the existing copy at the destination contain different blocks.
@@ -78,11 +77,11 @@ pub enum CopyError {
     ContentMismatch {
         /// The number of the source block that contains the first differing byte.
         block: u64,
-        /// The block file in the source.
+        /// The block file of the chain that is being copied.
         from: PathBuf,
-        /// The corresponding block file in the destination.
+        /// The block file of the existing copy that differs from the source chain.
         to: PathBuf,
-        /// The offset of the first differing byte.
+        /// The offset of the first byte at which the block file and its copy differ.
         offset: u64,
     },
     /// The source chain and its existing copy contain the same blocks, but with different block
@@ -95,9 +94,9 @@ pub enum CopyError {
         .from.display(), .to.display()
     )]
     SignatureMismatch {
-        /// The block file in the source.
+        /// The block file of the chain that is being copied.
         from: PathBuf,
-        /// The corresponding block file in the destination.
+        /// The block file of the existing copy that has the same blocks with other signatures.
         to: PathBuf,
     },
     /// The existing copy at the destination matches the source chain, but contains more blocks.
@@ -107,9 +106,9 @@ pub enum CopyError {
         .to.display(), .from.display()
     )]
     DestinationAhead {
-        /// The block file in the source, which may not exist.
+        /// The block file of the chain that is being copied. It is shorter than its copy or absent.
         from: PathBuf,
-        /// The corresponding block file in the destination.
+        /// The block file of the existing copy that has more blocks than the source chain.
         to: PathBuf,
     },
     /// The source chain's old blocks were pruned, so copying it would leave a gap in the
@@ -121,23 +120,25 @@ pub enum CopyError {
         .from.display(), .to.display()
     )]
     Gap {
-        /// The source directory.
+        /// The directory of the pruned chain that is being copied.
         from: PathBuf,
-        /// The destination directory.
+        /// The directory of the existing copy, whose blocks do not connect to the source chain.
         to: PathBuf,
-        /// The number of the first block in the source.
+        /// The number of the first unpruned block of the chain that is being copied.
         first: u64,
     },
     /// The chain cannot be copied, because the destination is the same directory as the source.
-    #[error("the destination {} is the source ledger itself; choose another directory", .path.display())]
+    #[error("the destination {} is the source ledger itself; choose another directory",
+        .path.display())]
     SameDirectory {
-        /// The destination directory.
+        /// The directory that was given as the destination of the copy but is also its source.
         path: PathBuf,
     },
     /// The bytes read back from a copied block file differ from the bytes that were written to it.
-    #[error("the data read back from {} differs from the data written; the disk may be faulty", .path.display())]
+    #[error("the data read back from {} differs from the data written; the disk may be faulty",
+        .path.display())]
     ReadBackMismatch {
-        /// The block file in the destination.
+        /// The copied block file whose content differed when it was read back.
         path: PathBuf,
     },
 }
@@ -154,17 +155,13 @@ pub fn copy(
     channel: &str,
     extent: CopyExtent,
 ) -> Result<CopySummary, CopyError> {
-    let io = |operation, path: &Path| {
-        let path = path.to_owned();
-        move |error| StoreError::io(operation, path, error)
-    };
     let base = ChainBase::read(from, channel)?;
     // This may create up to three directory levels, which are synced below.
-    fs::create_dir_all(to).map_err(io("create", to))?;
+    fs::create_dir_all(to).context("create", to)?;
     // Compare inodes to detect the source under another name. It would trivially match itself, and
     // a prune would then mistake it for an archive.
     let file_id = |path: &Path| -> Result<(u64, u64), StoreError> {
-        let dir = fs::metadata(path).map_err(io("read", path))?;
+        let dir = fs::metadata(path).context("read", path)?;
         Ok((dir.dev(), dir.ino()))
     };
     if file_id(from)? == file_id(to)? {
@@ -199,10 +196,9 @@ pub fn copy(
         head: base.previous_hash,
         ..CopySummary::default()
     };
-    while let Some(verified) = source.file()? {
-        let complete = verified.is_complete;
+    while let Some(verified) = source.next_file()? {
         if let CopyExtent::WholeFilesBelow(below) = extent
-            && (!complete || verified.height > below)
+            && (!verified.is_complete || verified.height > below)
         {
             break;
         }
@@ -213,9 +209,8 @@ pub fn copy(
         copied.head = verified.head;
     }
     if extent == CopyExtent::All
-        && let Some(last) = existing_files
-            .last()
-            .filter(|last| **last >= base.file + copied.files)
+        && let Some(last) = existing_files.last()
+        && *last >= base.file + copied.files
     {
         return Err(CopyError::DestinationAhead {
             from: files::path(from, *last),
@@ -261,10 +256,10 @@ pub fn header_hashes(
     channel: &str,
     numbers: &BTreeSet<u64>,
 ) -> Result<BTreeMap<u64, [u8; 32]>, StoreError> {
-    let mut walk = ChainReader::open(dir, channel)?;
+    let mut reader = ChainReader::open(dir, channel)?;
     let mut found = BTreeMap::new();
     while found.len() < numbers.len()
-        && let Some(ScanItem::Record(record)) = walk.next_item()?
+        && let Some(ScanItem::Record(record)) = reader.next_item()?
     {
         if let Ok(decoded) = record.block
             && let Some(header) = &decoded.header
@@ -293,27 +288,27 @@ struct VerifiedFile {
 
 /// Reads and verifies the chain that is being copied, one block file at a time.
 struct SourceReader {
-    walk: ChainReader,
+    reader: ChainReader,
     height: u64,
     previous_hash: Option<[u8; 32]>,
     /// The first record of the next block file, if it has already been read.
-    lookahead: Option<super::BlockRecord>,
+    lookahead: Option<BlockRecord>,
     finished: bool,
 }
 
 impl SourceReader {
     fn open(dir: &Path, channel: &str) -> Result<Self, StoreError> {
-        let walk = ChainReader::open(dir, channel)?;
+        let reader = ChainReader::open(dir, channel)?;
         Ok(Self {
-            height: walk.first_block(),
-            previous_hash: walk.previous_hash(),
-            walk,
+            height: reader.first_block(),
+            previous_hash: reader.previous_hash(),
+            reader,
             lookahead: None,
             finished: false,
         })
     }
 
-    fn file(&mut self) -> Result<Option<VerifiedFile>, CopyError> {
+    fn next_file(&mut self) -> Result<Option<VerifiedFile>, CopyError> {
         if self.finished {
             return Ok(None);
         }
@@ -321,7 +316,7 @@ impl SourceReader {
         loop {
             let record = match self.lookahead.take() {
                 Some(record) => record,
-                None => match self.walk.next_item()? {
+                None => match self.reader.next_item()? {
                     Some(ScanItem::Record(record)) => record,
                     None => break,
                     // The newest block may still be being written.
@@ -360,24 +355,21 @@ impl SourceReader {
         Ok(verified)
     }
 
-    fn verify_record(&mut self, record: &super::BlockRecord) -> Result<(), CopyError> {
+    fn verify_record(&mut self, record: &BlockRecord) -> Result<(), CopyError> {
         let damaged = |reason: &str| self.damaged(record.file, record.offset, reason);
         let block = record.block.as_ref().map_err(|reason| damaged(reason.0))?;
         let header = block::header(block).map_err(|reason| damaged(&reason.to_string()))?;
         if header.number != self.height {
-            return Err(damaged(&format!(
-                "unexpected block number {} in the block header",
-                header.number
-            )));
+            let found = header.number;
+            let reason = format!("unexpected block number {found} in the block header");
+            return Err(damaged(&reason));
         }
         block::check_data_hash(block).map_err(|reason| damaged(&reason.to_string()))?;
-        if self
-            .previous_hash
-            .is_some_and(|previous_hash| header.previous_hash != previous_hash[..])
+        if let Some(previous_hash) = self.previous_hash
+            && header.previous_hash != previous_hash[..]
         {
-            return Err(damaged(
-                "its previous hash does not match the preceding block",
-            ));
+            let reason = "its previous hash does not match the preceding block";
+            return Err(damaged(reason));
         }
         self.previous_hash = Some(block::header_hash(header));
         self.height += 1;
@@ -387,7 +379,7 @@ impl SourceReader {
     fn damaged(&self, file: u32, offset: u64, reason: &str) -> CopyError {
         CopyError::Damaged {
             block: self.height,
-            path: self.walk.path(file),
+            path: self.reader.path(file),
             offset,
             reason: reason.to_owned(),
         }
@@ -397,25 +389,21 @@ impl SourceReader {
 /// Extends one destination block file to match the source file, and returns the number of bytes
 /// added.
 fn extend_file(from: &Path, to: &Path, verified: &VerifiedFile) -> Result<u64, CopyError> {
-    let (from, to) = (
-        files::path(from, verified.file),
-        files::path(to, verified.file),
-    );
-    let io = |operation, path: &Path| {
-        let path = path.to_owned();
-        move |error| StoreError::io(operation, path, error)
-    };
-    let source = File::open(&from).map_err(io("open", &from))?;
-    let target = OpenOptions::new()
+    let from = files::path(from, verified.file);
+    let to = files::path(to, verified.file);
+    let source_file = File::open(&from).context("open", &from)?;
+    let target_file = OpenOptions::new()
         .read(true)
         .write(true)
         .create(true)
         .truncate(false)
         .open(&to)
-        .map_err(io("open", &to))?;
-    let existing_len = target.metadata().map_err(io("read", &to))?.len();
+        .context("open", &to)?;
+    let existing_len = target_file.metadata().context("read", &to)?.len();
+    let source = (&source_file, from.as_path());
+    let target = (&target_file, to.as_path());
     let common = existing_len.min(verified.length);
-    if let Some(offset) = first_difference(&source, &from, &target, &to, 0, common)? {
+    if let Some(offset) = first_difference(source, target, 0..common)? {
         let index = verified
             .record_offsets
             .partition_point(|start| *start <= offset);
@@ -429,59 +417,32 @@ fn extend_file(from: &Path, to: &Path, verified: &VerifiedFile) -> Result<u64, C
     if existing_len > verified.length {
         return Err(CopyError::DestinationAhead { from, to });
     }
-    let mut buffer = Vec::new();
-    for (offset, length) in chunks(existing_len, verified.length) {
-        buffer.resize(length, 0);
-        source
-            .read_exact_at(&mut buffer, offset)
-            .map_err(io("read", &from))?;
-        target
-            .write_all_at(&buffer, offset)
-            .map_err(io("write", &to))?;
-    }
-    target.sync_all().map_err(io("sync", &to))?;
-    if first_difference(&source, &from, &target, &to, existing_len, verified.length)?.is_some() {
+    files::copy_and_sync(source, target, existing_len..verified.length)?;
+    if first_difference(source, target, existing_len..verified.length)?.is_some() {
         return Err(CopyError::ReadBackMismatch { path: to });
     }
     Ok(verified.length - existing_len)
 }
 
-/// Returns the offset of the first byte in `start..end` at which the two files differ.
+/// Returns the offset of the first byte in `range` at which the two files differ.
 fn first_difference(
-    left: &File,
-    left_path: &Path,
-    right: &File,
-    right_path: &Path,
-    start: u64,
-    end: u64,
+    (left, left_path): (&File, &Path),
+    (right, right_path): (&File, &Path),
+    range: Range<u64>,
 ) -> Result<Option<u64>, StoreError> {
     let (mut left_bytes, mut right_bytes) = (Vec::new(), Vec::new());
-    for (offset, length) in chunks(start, end) {
+    for (offset, length) in files::chunks(range) {
         left_bytes.resize(length, 0);
         right_bytes.resize(length, 0);
         left.read_exact_at(&mut left_bytes, offset)
-            .map_err(|error| StoreError::io("read", left_path, error))?;
+            .context("read", left_path)?;
         right
             .read_exact_at(&mut right_bytes, offset)
-            .map_err(|error| StoreError::io("read", right_path, error))?;
-        if let Some(index) = left_bytes
-            .iter()
-            .zip(&right_bytes)
-            .position(|(left_bytes, right_bytes)| left_bytes != right_bytes)
-        {
+            .context("read", right_path)?;
+        let mut pairs = left_bytes.iter().zip(&right_bytes);
+        if let Some(index) = pairs.position(|(left, right)| left != right) {
             return Ok(Some(offset + index as u64));
         }
     }
     Ok(None)
-}
-
-/// Splits `start..end` into chunks of at most [`CHUNK_BYTES`], as pairs of offset and length.
-fn chunks(start: u64, end: u64) -> impl Iterator<Item = (u64, usize)> {
-    let mut next = start;
-    std::iter::from_fn(move || {
-        let length = (end.saturating_sub(next)).min(CHUNK_BYTES);
-        let chunk = (length > 0).then_some((next, length as usize));
-        next += length;
-        chunk
-    })
 }

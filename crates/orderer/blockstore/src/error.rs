@@ -1,5 +1,6 @@
 //! The error type of the block store.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
 use quorate_fabric::BlockNumber;
@@ -10,13 +11,12 @@ pub enum StoreError {
     /// A file operation failed, for example because the disk is full.
     #[error("cannot {operation} {}", path.display())]
     Io {
-        /// The failed operation as a verb, for example `write`, `read` or `sync`.
+        /// The failed file operation as a verb, for example `write`, `read` or `sync`.
         operation: &'static str,
-        /// The path of the file or directory.
+        /// The ledger file or directory on which the I/O operation failed.
         path: PathBuf,
         /// The underlying I/O error.
-        #[source]
-        source: std::io::Error,
+        source: io::Error,
     },
     /// A block file is missing or contains bytes that are not a valid block of this chain.
     #[error(
@@ -26,13 +26,13 @@ pub enum StoreError {
         path.display()
     )]
     Corrupt {
-        /// The name of the affected channel.
+        /// The name of the channel whose ledger is corrupt.
         channel: String,
-        /// The path of the block file.
+        /// The path of the corrupt or missing ledger file.
         path: PathBuf,
         /// The byte offset of the corrupt record in the file.
         offset: u64,
-        /// A description of the corruption.
+        /// A description of what is corrupt in the ledger file.
         reason: String,
     },
     /// The block index has no valid entry for a block. If the index file is deleted, it is rebuilt
@@ -43,7 +43,7 @@ pub enum StoreError {
         path.display()
     )]
     CorruptIndex {
-        /// The path of the index file.
+        /// The path of the corrupt block index file.
         path: PathBuf,
         /// The number of the block that could not be located.
         number: u64,
@@ -54,9 +54,9 @@ pub enum StoreError {
          {first}, and older blocks are in the archive"
     )]
     Pruned {
-        /// The channel name.
+        /// The name of the channel whose old blocks were pruned.
         channel: String,
-        /// The number of the requested block.
+        /// The number of the block that was requested but had been pruned.
         number: BlockNumber,
         /// The number of the first block that is still available.
         first: BlockNumber,
@@ -68,7 +68,7 @@ pub enum StoreError {
         location.display()
     )]
     InUse {
-        /// The ledger directory.
+        /// The ledger directory that another process has locked.
         location: PathBuf,
         /// A description of the process that holds the lock, with its PID if known.
         holder: String,
@@ -76,7 +76,7 @@ pub enum StoreError {
     /// The block to append is not the next block of the chain.
     #[error("cannot append block {number} to channel {channel:?}: {reason}")]
     NotNextBlock {
-        /// The channel name.
+        /// The name of the channel to which the block could not be appended.
         channel: String,
         /// The number of the rejected block.
         number: BlockNumber,
@@ -90,7 +90,7 @@ pub enum StoreError {
          problem and restart the orderer"
     )]
     Stopped {
-        /// The channel name.
+        /// The name of the channel whose ledger no longer accepts writes.
         channel: String,
         /// The error that stopped the ledger.
         reason: String,
@@ -98,29 +98,45 @@ pub enum StoreError {
     /// The channel was removed while the caller still held its block store.
     #[error("channel {channel:?} was removed")]
     Removed {
-        /// The channel name.
+        /// The name of the removed channel.
         channel: String,
     },
     /// The channel name is not valid as the name of a ledger directory.
     #[error("invalid channel name {name:?}: {reason}")]
     InvalidName {
-        /// The rejected name.
+        /// The rejected channel name.
         name: String,
-        /// The rule that the name violates.
+        /// The naming rule that the channel name violates.
         reason: String,
     },
 }
 
 impl StoreError {
-    pub(super) fn io(
-        operation: &'static str,
-        path: impl AsRef<Path>,
-        source: std::io::Error,
-    ) -> Self {
+    pub(super) fn io(operation: &'static str, path: impl AsRef<Path>, source: io::Error) -> Self {
         Self::Io {
             operation,
             path: path.as_ref().to_owned(),
             source,
         }
+    }
+
+    pub(super) fn corrupt(channel: &str, path: &Path, offset: u64, reason: &str) -> Self {
+        Self::Corrupt {
+            channel: channel.to_owned(),
+            path: path.to_owned(),
+            offset,
+            reason: reason.to_owned(),
+        }
+    }
+}
+
+/// Converts an I/O error to a [`StoreError::Io`] that names the operation and the file.
+pub(super) trait IoContext<T> {
+    fn context(self, operation: &'static str, path: &Path) -> Result<T, StoreError>;
+}
+
+impl<T> IoContext<T> for io::Result<T> {
+    fn context(self, operation: &'static str, path: &Path) -> Result<T, StoreError> {
+        self.map_err(|error| StoreError::io(operation, path, error))
     }
 }

@@ -2,15 +2,17 @@
 
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 
-use super::StoreError;
+use super::error::IoContext;
 use super::format::{self, MAX_VARINT_BYTES};
 use super::index::RecordLocation;
+use super::{StoreError, lock};
 
 /// The size limit of a block file, in bytes, as in Fabric. A block that does not fit starts a new
 /// file.
@@ -18,6 +20,9 @@ pub(super) const MAX_FILE_BYTES: u64 = 64 * 1024 * 1024;
 
 /// The maximum number of block files per chain that are kept open for reading.
 const MAX_OPEN_FILES: usize = 4;
+
+/// The number of bytes that are read or written at a time when block files are copied or compared.
+const CHUNK_BYTES: u64 = 1 << 20;
 
 const PREFIX: &str = "blockfile_";
 const FILE_MODE: u32 = 0o660;
@@ -30,34 +35,22 @@ pub(super) fn path(dir: &Path, number: u32) -> PathBuf {
 /// an error if a file from `first` onwards is missing.
 pub(super) fn count(dir: &Path, channel: &str, first: u32) -> Result<u32, StoreError> {
     let numbers = list_numbers(dir)?;
-    let Some(highest) = numbers.last().copied() else {
-        return match first {
-            0 => Ok(0),
-            _ => Err(missing_file_error(dir, channel, first)),
-        };
-    };
-    match (first..=highest).find(|number| numbers.binary_search(number).is_err()) {
-        Some(number) => Err(missing_file_error(dir, channel, number)),
-        None if highest < first => Err(missing_file_error(dir, channel, first)),
-        None => Ok(highest.saturating_add(1)),
+    if numbers.is_empty() && first == 0 {
+        return Ok(0);
     }
-}
-
-fn missing_file_error(dir: &Path, channel: &str, number: u32) -> StoreError {
-    StoreError::Corrupt {
-        channel: channel.to_owned(),
-        path: path(dir, number),
-        offset: 0,
-        reason: "the file is missing from the chain's sequence of block files".to_owned(),
+    let last = numbers.last().map_or(first, |highest| first.max(*highest));
+    if let Some(missing) = (first..=last).find(|number| numbers.binary_search(number).is_err()) {
+        let reason = "the file is missing from the chain's sequence of block files";
+        return Err(StoreError::corrupt(channel, &path(dir, missing), 0, reason));
     }
+    Ok(last.saturating_add(1))
 }
 
 /// Returns the numbers of the block files in `dir`, in ascending order.
 pub(super) fn list_numbers(dir: &Path) -> Result<Vec<u32>, StoreError> {
-    let read = |error| StoreError::io("read", dir, error);
     let mut numbers = Vec::new();
-    for entry in std::fs::read_dir(dir).map_err(read)? {
-        let name = entry.map_err(read)?.file_name();
+    for entry in std::fs::read_dir(dir).context("read", dir)? {
+        let name = entry.context("read", dir)?.file_name();
         let number = name.to_str().and_then(|name| name.strip_prefix(PREFIX));
         if let Some(Ok(number)) = number.map(str::parse) {
             numbers.push(number);
@@ -71,14 +64,11 @@ pub(super) fn list_numbers(dir: &Path) -> Result<Vec<u32>, StoreError> {
 /// bytes deleted.
 pub(super) fn remove_before(dir: &Path, first: u32) -> Result<(u32, u64), StoreError> {
     let (mut files, mut bytes) = (0, 0);
-    for number in list_numbers(dir)?
-        .into_iter()
-        .filter(|candidate| *candidate < first)
-    {
+    let numbers = list_numbers(dir)?;
+    for number in numbers.into_iter().filter(|number| *number < first) {
         let path = path(dir, number);
-        let io = |error| StoreError::io("remove", &path, error);
-        bytes += std::fs::metadata(&path).map_err(io)?.len();
-        std::fs::remove_file(&path).map_err(io)?;
+        bytes += std::fs::metadata(&path).context("remove", &path)?.len();
+        std::fs::remove_file(&path).context("remove", &path)?;
         files += 1;
     }
     if files > 0 {
@@ -97,14 +87,40 @@ pub(super) fn open_for_writing(dir: &Path, number: u32) -> Result<File, StoreErr
         .truncate(false)
         .mode(FILE_MODE)
         .open(&path)
-        .map_err(|error| StoreError::io("open", &path, error))
+        .context("open", &path)
 }
 
 /// Fsyncs a directory, which makes the creation, renaming and deletion of its files durable.
 pub(super) fn sync_dir(dir: &Path) -> Result<(), StoreError> {
     File::open(dir)
         .and_then(|dir| dir.sync_all())
-        .map_err(|error| StoreError::io("sync", dir, error))
+        .context("sync", dir)
+}
+
+/// Copies a byte range of a block file to the same offsets in `target`, and syncs `target`.
+pub(super) fn copy_and_sync(
+    (source, source_path): (&File, &Path),
+    (target, target_path): (&File, &Path),
+    range: Range<u64>,
+) -> Result<(), StoreError> {
+    let mut buffer = Vec::new();
+    for (offset, length) in chunks(range) {
+        buffer.resize(length, 0);
+        source
+            .read_exact_at(&mut buffer, offset)
+            .context("read", source_path)?;
+        target
+            .write_all_at(&buffer, offset)
+            .context("write", target_path)?;
+    }
+    target.sync_all().context("sync", target_path)
+}
+
+/// Splits a byte range into chunks of at most [`CHUNK_BYTES`], as pairs of offset and length.
+pub(super) fn chunks(range: Range<u64>) -> impl Iterator<Item = (u64, usize)> {
+    let end = range.end;
+    let offsets = range.step_by(CHUNK_BYTES as usize);
+    offsets.map(move |offset| (offset, (end - offset).min(CHUNK_BYTES) as usize))
 }
 
 /// The result of reading one record (a length prefix and an encoded block) from a block file.
@@ -156,18 +172,15 @@ impl BlockFileReader {
         if remaining == 0 {
             return Ok(RecordRead::End);
         }
-        let mut prefix =
-            vec![0; MAX_VARINT_BYTES.min(usize::try_from(remaining).unwrap_or(usize::MAX))];
+        let mut prefix = vec![0; remaining.min(MAX_VARINT_BYTES as u64) as usize];
         file.read_exact_at(&mut prefix, offset).map_err(io)?;
         let Some((length, start)) = format::decode_varint(&prefix) else {
             return Ok(RecordRead::Truncated);
         };
-        let (Ok(length), remaining) = (u32::try_from(length), remaining - start as u64) else {
-            return Ok(RecordRead::Truncated);
+        let length = match u32::try_from(length) {
+            Ok(length) if u64::from(length) <= remaining - start as u64 => length,
+            _ => return Ok(RecordRead::Truncated),
         };
-        if u64::from(length) > remaining {
-            return Ok(RecordRead::Truncated);
-        }
         let offset = offset + start as u64;
         let body = self.read(number, offset, length)?;
         let location = RecordLocation {
@@ -181,24 +194,16 @@ impl BlockFileReader {
 
     /// Closes the block files numbered lower than `first`, which are about to be deleted.
     pub(super) fn close_before(&self, first: u32) {
-        let mut open_files = self
-            .open_files
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        open_files.retain(|(number, _)| *number >= first);
+        lock(&self.open_files).retain(|(number, _)| *number >= first);
     }
 
     fn file(&self, number: u32) -> Result<Arc<File>, StoreError> {
-        let mut open_files = self
-            .open_files
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        if let Some(index) = open_files.iter().position(|(other, _)| *other == number) {
-            return Ok(open_files[index].1.clone());
+        let mut open_files = lock(&self.open_files);
+        if let Some((_, file)) = open_files.iter().find(|(other, _)| *other == number) {
+            return Ok(file.clone());
         }
         let path = path(&self.dir, number);
-        let file = File::open(&path).map_err(|error| StoreError::io("open", &path, error))?;
-        let file = Arc::new(file);
+        let file = Arc::new(File::open(&path).context("open", &path)?);
         if open_files.len() == MAX_OPEN_FILES {
             open_files.pop_front();
         }

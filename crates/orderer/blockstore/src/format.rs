@@ -34,12 +34,7 @@ pub(super) fn encode_record(block: &Block) -> Vec<u8> {
         put_bytes(&mut out, &header.data_hash);
         put_bytes(&mut out, &header.previous_hash);
     }
-    let envelopes = block.data.as_ref().map_or(&[][..], |data| &data.data);
-    let metadata = block
-        .metadata
-        .as_ref()
-        .map_or(&[][..], |block_metadata| &block_metadata.metadata);
-    for list in [envelopes, metadata] {
+    for list in envelopes_and_metadata(block) {
         encode_varint(list.len() as u64, &mut out);
         for item in list {
             put_bytes(&mut out, item);
@@ -55,6 +50,12 @@ pub(super) fn length_prefix(length: u32) -> Vec<u8> {
     prefix
 }
 
+fn envelopes_and_metadata(block: &Block) -> [&[Bytes]; 2] {
+    let envelopes = block.data.as_ref().map(|data| &data.data[..]);
+    let metadata = block.metadata.as_ref().map(|entries| &entries.metadata[..]);
+    [envelopes.unwrap_or_default(), metadata.unwrap_or_default()]
+}
+
 fn body_length(block: &Block) -> usize {
     let mut length = 0;
     if let Some(header) = &block.header {
@@ -62,12 +63,7 @@ fn body_length(block: &Block) -> usize {
             + bytes_length(&header.data_hash)
             + bytes_length(&header.previous_hash);
     }
-    let envelopes = block.data.as_ref().map_or(&[][..], |data| &data.data);
-    let metadata = block
-        .metadata
-        .as_ref()
-        .map_or(&[][..], |block_metadata| &block_metadata.metadata);
-    for list in [envelopes, metadata] {
+    for list in envelopes_and_metadata(block) {
         length += encoded_len_varint(list.len() as u64);
         length += list.iter().map(|item| bytes_length(item)).sum::<usize>();
     }
@@ -78,42 +74,30 @@ fn body_length(block: &Block) -> usize {
 /// returned block shares the input's bytes.
 pub(super) fn decode_body(body: &Bytes) -> Result<Block, RecordFormatError> {
     let (block, length) = decode_body_prefix(body)?;
-    if length == body.len() {
-        Ok(block)
-    } else {
-        Err(RecordFormatError(
-            "unexpected bytes after the end of the block",
-        ))
+    if length != body.len() {
+        let reason = "unexpected bytes after the end of the block";
+        return Err(RecordFormatError(reason));
     }
+    Ok(block)
 }
 
 /// Decodes a block from the block file record body at the start of `bytes`, ignoring trailing data.
 /// Returns the block and the length of the body.
 pub(super) fn decode_body_prefix(bytes: &Bytes) -> Result<(Block, usize), RecordFormatError> {
-    let mut reader = BodyReader { bytes, position: 0 };
+    let rest = &mut bytes.clone();
     let header = BlockHeader {
-        number: reader
-            .read_varint()
-            .ok_or(RecordFormatError("the block number is missing"))?,
-        data_hash: reader
-            .bytes()
-            .ok_or(RecordFormatError("the data hash is missing"))?,
-        previous_hash: reader
-            .bytes()
-            .ok_or(RecordFormatError("the previous hash is missing"))?,
+        number: read_varint(rest).ok_or(RecordFormatError("the block number is missing"))?,
+        data_hash: read_bytes(rest).ok_or(RecordFormatError("the data hash is missing"))?,
+        previous_hash: read_bytes(rest).ok_or(RecordFormatError("the previous hash is missing"))?,
     };
-    let data = reader
-        .read_list()
-        .ok_or(RecordFormatError("the envelope list is truncated"))?;
-    let metadata = reader
-        .read_list()
-        .ok_or(RecordFormatError("the metadata is truncated"))?;
+    let data = read_list(rest).ok_or(RecordFormatError("the envelope list is truncated"))?;
+    let metadata = read_list(rest).ok_or(RecordFormatError("the metadata is truncated"))?;
     let block = Block {
         header: Some(header),
         data: Some(BlockData { data }),
         metadata: Some(BlockMetadata { metadata }),
     };
-    Ok((block, reader.position))
+    Ok((block, bytes.len() - rest.len()))
 }
 
 /// Decodes the varint at the start of `bytes` and returns its value and length. Returns `None` if
@@ -124,37 +108,22 @@ pub(super) fn decode_varint(bytes: &[u8]) -> Option<(u64, usize)> {
     Some((value, bytes.len() - rest.len()))
 }
 
-struct BodyReader<'a> {
-    bytes: &'a Bytes,
-    position: usize,
+fn read_varint(rest: &mut Bytes) -> Option<u64> {
+    prost::encoding::decode_varint(rest).ok()
 }
 
-impl BodyReader<'_> {
-    fn read_varint(&mut self) -> Option<u64> {
-        let (value, length) = decode_varint(&self.bytes[self.position..])?;
-        self.position += length;
-        Some(value)
-    }
+fn read_bytes(rest: &mut Bytes) -> Option<Bytes> {
+    let length = usize::try_from(read_varint(rest)?).ok()?;
+    (length <= rest.len()).then(|| rest.split_to(length))
+}
 
-    fn bytes(&mut self) -> Option<Bytes> {
-        let length = usize::try_from(self.read_varint()?).ok()?;
-        let end = self.position.checked_add(length)?;
-        if end > self.bytes.len() {
-            return None;
-        }
-        let content = self.bytes.slice(self.position..end);
-        self.position = end;
-        Some(content)
+fn read_list(rest: &mut Bytes) -> Option<Vec<Bytes>> {
+    let count = read_varint(rest)?;
+    // Each item takes at least one byte. Reject larger counts before allocating.
+    if count > rest.len() as u64 {
+        return None;
     }
-
-    fn read_list(&mut self) -> Option<Vec<Bytes>> {
-        let count = self.read_varint()?;
-        // Each item takes at least one byte. Reject larger counts before allocating.
-        if count > (self.bytes.len() - self.position) as u64 {
-            return None;
-        }
-        (0..count).map(|_| self.bytes()).collect()
-    }
+    (0..count).map(|_| read_bytes(rest)).collect()
 }
 
 fn put_bytes(out: &mut Vec<u8>, content: &[u8]) {

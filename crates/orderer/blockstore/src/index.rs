@@ -12,11 +12,13 @@
 //! entries* below `indexed` are durable.
 
 use std::fs::{File, OpenOptions};
+use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
-use super::StoreError;
+use super::error::IoContext;
+use super::{StoreError, lock};
 
 /// The name of the index file in a channel's directory. Fabric ignores it because the name does not
 /// start with `blockfile_`.
@@ -73,19 +75,8 @@ impl BlockIndex {
             .create(true)
             .truncate(false)
             .open(&path)
-            .map_err(|error| StoreError::io("open", &path, error))?;
-        let mut header = [0; HEADER_BYTES as usize];
-        let watermarks = match file.read_exact_at(&mut header, 0) {
-            Ok(()) => decode_header(&header),
-            Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => None,
-            Err(error) => return Err(StoreError::io("read", &path, error)),
-        };
-        let index = Self {
-            path,
-            file,
-            watermarks: Mutex::new(watermarks.unwrap_or_default()),
-        };
-        Ok((index, watermarks))
+            .context("open", &path)?;
+        Self::from_file(path, file)
     }
 
     /// Opens the index in `dir` read-only. Returns `None` if the file is missing or its header is
@@ -93,39 +84,43 @@ impl BlockIndex {
     pub(super) fn open_read_only(dir: &Path) -> Result<Option<(Self, Watermarks)>, StoreError> {
         let path = dir.join(FILE_NAME);
         let file = match File::open(&path) {
-            Ok(file) => file,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(StoreError::io("open", &path, error)),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            opened => opened.context("open", &path)?,
         };
-        let mut header = [0; HEADER_BYTES as usize];
-        let watermarks = match file.read_exact_at(&mut header, 0) {
-            Ok(()) => decode_header(&header),
-            Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => None,
-            Err(error) => return Err(StoreError::io("read", &path, error)),
-        };
-        let index = |watermarks| Self {
+        let (index, watermarks) = Self::from_file(path, file)?;
+        Ok(watermarks.map(|watermarks| (index, watermarks)))
+    }
+
+    fn from_file(path: PathBuf, file: File) -> Result<(Self, Option<Watermarks>), StoreError> {
+        let index = Self {
             path,
             file,
-            watermarks: Mutex::new(watermarks),
+            watermarks: Mutex::default(),
         };
-        Ok(watermarks.map(|watermarks| (index(watermarks), watermarks)))
+        let mut header = [0; HEADER_BYTES as usize];
+        let is_complete = index.read_at(&mut header, 0)?;
+        let watermarks = decode_header(&header).filter(|_| is_complete);
+        *lock(&index.watermarks) = watermarks.unwrap_or_default();
+        Ok((index, watermarks))
+    }
+
+    /// Fills `buffer` from `offset` of the block index file. Returns `false` if it is too short.
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<bool, StoreError> {
+        match self.file.read_exact_at(buffer, offset) {
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(false),
+            read => read.map(|()| true).context("read", &self.path),
+        }
     }
 
     /// Empties the block index file. It has no valid header until the durable heights are written
     /// again, for example by [`BlockIndex::mark_blocks_synced`].
     pub(super) fn clear(&self) -> Result<(), StoreError> {
-        self.file
-            .set_len(0)
-            .map_err(|error| StoreError::io("truncate", &self.path, error))
+        self.file.set_len(0).context("truncate", &self.path)
     }
 
     /// Returns the number of entries in the block index file, including invalid ones.
     pub(super) fn entry_count(&self) -> Result<u64, StoreError> {
-        let length = self
-            .file
-            .metadata()
-            .map_err(|error| StoreError::io("read", &self.path, error))?
-            .len();
+        let length = self.file.metadata().context("read", &self.path)?.len();
         Ok(length.saturating_sub(HEADER_BYTES) / ENTRY_BYTES)
     }
 
@@ -133,11 +128,8 @@ impl BlockIndex {
     /// checksum.
     pub(super) fn get(&self, number: u64) -> Result<Option<RecordLocation>, StoreError> {
         let mut entry = [0; ENTRY_BYTES as usize];
-        match self.file.read_exact_at(&mut entry, entry_offset(number)) {
-            Ok(()) => Ok(decode_entry(number, &entry)),
-            Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Ok(None),
-            Err(error) => Err(StoreError::io("read", &self.path, error)),
-        }
+        let is_complete = self.read_at(&mut entry, entry_offset(number))?;
+        Ok(decode_entry(number, &entry).filter(|_| is_complete))
     }
 
     /// Returns `true` if the index entries of all blocks in `first..end` exist and have valid
@@ -149,19 +141,12 @@ impl BlockIndex {
         while next < end {
             let count = (end - next).min(ENTRIES_PER_READ);
             let bytes = &mut buffer[..(count * ENTRY_BYTES) as usize];
-            match self.file.read_exact_at(bytes, entry_offset(next)) {
-                Ok(()) => {}
-                Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
-                    return Ok(false);
-                }
-                Err(error) => return Err(StoreError::io("read", &self.path, error)),
+            if !self.read_at(bytes, entry_offset(next))? {
+                return Ok(false);
             }
             let (entries, _) = bytes.as_chunks::<{ ENTRY_BYTES as usize }>();
-            let numbers = next..end;
-            if numbers
-                .zip(entries)
-                .any(|(number, entry)| decode_entry(number, entry).is_none())
-            {
+            let mut numbered = (next..end).zip(entries);
+            if numbered.any(|(number, entry)| decode_entry(number, entry).is_none()) {
                 return Ok(false);
             }
             next += count;
@@ -172,46 +157,46 @@ impl BlockIndex {
     pub(super) fn put(&self, number: u64, location: &RecordLocation) -> Result<(), StoreError> {
         self.file
             .write_all_at(&encode_entry(number, location), entry_offset(number))
-            .map_err(|error| StoreError::io("write", &self.path, error))
+            .context("write", &self.path)
     }
 
     /// Removes the index entries of all blocks numbered `height` or higher.
     pub(super) fn truncate(&self, height: u64) -> Result<(), StoreError> {
-        self.file
-            .set_len(entry_offset(height))
-            .map_err(|error| StoreError::io("truncate", &self.path, error))
+        let length = entry_offset(height);
+        self.file.set_len(length).context("truncate", &self.path)
     }
 
     /// Records in the block index header that the blocks below `height` are durable. The header is
     /// not synced: losing the update only means that more blocks are scanned when the ledger is
     /// next opened.
     pub(super) fn mark_blocks_synced(&self, height: u64) -> Result<(), StoreError> {
-        self.watermarks(|watermarks| watermarks.synced = watermarks.synced.max(height))
+        self.update_header(|watermarks| watermarks.synced = watermarks.synced.max(height))
     }
 
     /// Syncs the block index file and records that the entries below `height` are durable.
     pub(super) fn sync_entries(&self, height: u64) -> Result<(), StoreError> {
-        self.file
-            .sync_data()
-            .map_err(|error| StoreError::io("sync", &self.path, error))?;
-        self.watermarks(|watermarks| watermarks.indexed = watermarks.indexed.max(height))
+        self.file.sync_data().context("sync", &self.path)?;
+        self.update_header(|watermarks| watermarks.indexed = watermarks.indexed.max(height))
     }
 
     /// Overwrites the durable heights in the block index header. Crash recovery may have to lower
     /// them.
     pub(super) fn reset_watermarks(&self, watermarks: Watermarks) -> Result<(), StoreError> {
-        self.watermarks(|old| *old = watermarks)
+        self.update_header(|old| *old = watermarks)
     }
 
-    fn watermarks(&self, change: impl FnOnce(&mut Watermarks)) -> Result<(), StoreError> {
-        let mut watermarks = self
-            .watermarks
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+    fn update_header(&self, change: impl FnOnce(&mut Watermarks)) -> Result<(), StoreError> {
+        let mut watermarks = lock(&self.watermarks);
         change(&mut watermarks);
         self.file
             .write_all_at(&encode_header(&watermarks), 0)
-            .map_err(|error| StoreError::io("write", &self.path, error))
+            .context("write", &self.path)
+    }
+
+    /// Returns the error for a block whose index entry is invalid and cannot be repaired.
+    pub(super) fn corrupt_entry(&self, number: u64) -> StoreError {
+        let path = self.path.clone();
+        StoreError::CorruptIndex { path, number }
     }
 
     pub(super) fn path(&self) -> &Path {

@@ -17,14 +17,15 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use quorate_consensus::disk;
 
+use super::error::IoContext;
 use super::files::{self, sync_dir};
 use super::markers::MarkerFiles;
-use super::{BlockStore, ChainMetrics, StoreError};
+use super::{BlockStore, ChainMetrics, StoreError, lock};
 
 /// The maximum length of a channel name in Fabric, in bytes.
 const MAX_NAME_BYTES: usize = 249;
@@ -86,9 +87,9 @@ impl Ledgers {
         let chains = location.join("chains");
         let pending = location.join("pendingops");
         for dir in [&chains, &pending] {
-            fs::create_dir_all(dir).map_err(|error| StoreError::io("create", dir, error))?;
+            fs::create_dir_all(dir).context("create", dir)?;
         }
-        let lock = lock_dir(location)?;
+        let dir_lock = lock_dir(location)?;
         sync_dir(location)?;
         remove_fabric_index(location)?;
         let ledgers = Self {
@@ -99,7 +100,7 @@ impl Ledgers {
                 stores: Mutex::default(),
                 max_file_bytes,
                 metrics,
-                _lock: lock,
+                _lock: dir_lock,
             }),
         };
         for channel in ledgers.inner.removals.channels()? {
@@ -119,18 +120,18 @@ impl Ledgers {
     /// Returns an error if the directory cannot be read.
     pub fn channels(&self) -> Result<Vec<String>, StoreError> {
         let chains = &self.inner.chains;
-        let read_error = |error| StoreError::io("read", chains, error);
         let mut channels = Vec::new();
-        for entry in fs::read_dir(chains).map_err(read_error)? {
-            let entry = entry.map_err(read_error)?;
-            if !entry.file_type().map_err(read_error)?.is_dir() {
+        for entry in fs::read_dir(chains).context("read", chains)? {
+            let entry = entry.context("read", chains)?;
+            if !entry.file_type().context("read", chains)?.is_dir() {
                 continue;
             }
             match entry.file_name().into_string() {
                 Ok(name) if check_name(&name).is_ok() => channels.push(name),
-                name => {
-                    tracing::warn!(dir = ?name, "Ignoring a directory whose name is not a valid channel name")
-                }
+                name => tracing::warn!(
+                    dir = ?name,
+                    "Ignoring a directory whose name is not a valid channel name"
+                ),
             }
         }
         channels.sort();
@@ -146,7 +147,7 @@ impl Ledgers {
         if check_name(channel).is_err() {
             return Ok(None);
         }
-        let mut stores = self.stores();
+        let mut stores = lock(&self.inner.stores);
         if let Some(store) = stores.get(channel) {
             return Ok(Some(store.clone()));
         }
@@ -163,7 +164,7 @@ impl Ledgers {
     /// corrupt.
     pub fn get_or_create(&self, channel: &str) -> Result<BlockStore, StoreError> {
         check_name(channel)?;
-        let mut stores = self.stores();
+        let mut stores = lock(&self.inner.stores);
         if let Some(store) = stores.get(channel) {
             return Ok(store.clone());
         }
@@ -194,7 +195,7 @@ impl Ledgers {
     /// Returns an error if the channel name is invalid or an I/O operation fails.
     pub fn remove(&self, channel: &str) -> Result<(), StoreError> {
         self.mark_for_removal(channel)?;
-        let mut stores = self.stores();
+        let mut stores = lock(&self.inner.stores);
         if let Some(store) = stores.remove(channel) {
             store.close();
         }
@@ -246,12 +247,8 @@ impl Ledgers {
         channel: &str,
     ) -> Result<BlockStore, StoreError> {
         let chain_dir = self.chain_dir(channel);
-        let store = BlockStore::open(
-            &chain_dir,
-            channel,
-            self.inner.max_file_bytes,
-            self.inner.metrics.as_ref().map(|create| create(channel)),
-        )?;
+        let metrics = self.inner.metrics.as_ref().map(|create| create(channel));
+        let store = BlockStore::open(&chain_dir, channel, self.inner.max_file_bytes, metrics)?;
         stores.insert(channel.to_owned(), store.clone());
         Ok(store)
     }
@@ -266,18 +263,9 @@ impl Ledgers {
     /// Returns the error of the first ledger that fails to sync. The other ledgers are still
     /// synced.
     pub fn sync(&self) -> Result<(), StoreError> {
-        let stores: Vec<BlockStore> = self.stores().values().cloned().collect();
+        let stores: Vec<BlockStore> = lock(&self.inner.stores).values().cloned().collect();
         let outcomes: Vec<_> = stores.iter().map(BlockStore::sync).collect();
-        outcomes
-            .into_iter()
-            .try_for_each(|outcome| outcome.map(|_| ()))
-    }
-
-    fn stores(&self) -> MutexGuard<'_, BTreeMap<String, BlockStore>> {
-        self.inner
-            .stores
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        outcomes.into_iter().try_for_each(|synced| synced.map(drop))
     }
 }
 
@@ -310,7 +298,7 @@ fn remove_fabric_index(location: &Path) -> Result<(), StoreError> {
             "Deleting the Fabric orderer's block index; Fabric rebuilds it from the block \
              files when needed"
         );
-        fs::remove_dir_all(&index).map_err(|error| StoreError::io("remove", &index, error))?;
+        fs::remove_dir_all(&index).context("remove", &index)?;
         sync_dir(location)?;
     }
     Ok(())
@@ -319,14 +307,12 @@ fn remove_fabric_index(location: &Path) -> Result<(), StoreError> {
 /// Checks that a channel name is safe to use as a directory name and cannot escape the ledger
 /// directory. Fabric's stricter naming rules, which have changed over time, are enforced elsewhere.
 fn check_name(name: &str) -> Result<(), StoreError> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
     let reason = if name.is_empty() || name.len() > MAX_NAME_BYTES {
         "the name must be 1 to 249 characters long"
     } else if name.starts_with('.') {
         "the name must not start with a dot"
-    } else if !name
-        .bytes()
-        .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
-    {
+    } else if !name.bytes().all(is_allowed) {
         "only letters, digits, dots, dashes and underscores are allowed"
     } else {
         return Ok(());

@@ -34,6 +34,8 @@ mod recovery;
 mod tests;
 pub mod verify;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 pub use block::{BlockFormatError, StoredBlock};
 pub use chain::{BlockStore, ChainMetrics, PruneSummary};
 pub use copy::{CopyError, CopyExtent, CopySummary, copy, header_hashes};
@@ -42,3 +44,8 @@ pub use format::RecordFormatError;
 pub use ledgers::Ledgers;
 pub use markers::MarkerFiles;
 pub use reader::{BlockRecord, ChainReader, IndexCheck, ScanItem};
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // No code that can panic leaves the protected data inconsistent, so ignore poisoning.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

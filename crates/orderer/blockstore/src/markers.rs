@@ -13,6 +13,7 @@ use bytes::Bytes;
 use quorate_atomic_file::{SECRET_MODE, TEMPORARY_SUFFIX};
 
 use super::StoreError;
+use super::error::IoContext;
 use super::files::sync_dir;
 
 /// A directory of marker files of one kind, with at most one file per channel.
@@ -25,12 +26,12 @@ impl MarkerFiles {
     /// Opens `<parent>/<kind>`, creating it if necessary, and deletes leftover temporary files.
     pub fn open(parent: &Path, kind: &'static str) -> Result<Self, StoreError> {
         let dir = parent.join(kind);
-        fs::create_dir_all(&dir).map_err(|error| StoreError::io("create", &dir, error))?;
+        fs::create_dir_all(&dir).context("create", &dir)?;
         sync_dir(parent)?;
         let markers = Self { dir, kind };
         for name in markers.names(TEMPORARY_SUFFIX)? {
             let path = markers.dir.join(format!("{name}{TEMPORARY_SUFFIX}"));
-            fs::remove_file(&path).map_err(|error| StoreError::io("remove", &path, error))?;
+            fs::remove_file(&path).context("remove", &path)?;
         }
         sync_dir(&markers.dir)?;
         Ok(markers)
@@ -39,8 +40,7 @@ impl MarkerFiles {
     /// Atomically and durably writes a channel's marker file, replacing any existing one.
     pub fn save(&self, channel: &str, content: &[u8]) -> Result<(), StoreError> {
         let path = self.path(channel);
-        quorate_atomic_file::replace(&path, content, SECRET_MODE)
-            .map_err(|error| StoreError::io("write", &path, error))
+        quorate_atomic_file::replace(&path, content, SECRET_MODE).context("write", &path)
     }
 
     /// Returns the content of a channel's marker file, or `None` if the file does not exist.
@@ -69,10 +69,9 @@ impl MarkerFiles {
     }
 
     fn names(&self, suffix: &str) -> Result<Vec<String>, StoreError> {
-        let read_error = |error| StoreError::io("read", &self.dir, error);
         let mut names = Vec::new();
-        for entry in fs::read_dir(&self.dir).map_err(read_error)? {
-            let name = entry.map_err(read_error)?.file_name();
+        for entry in fs::read_dir(&self.dir).context("read", &self.dir)? {
+            let name = entry.context("read", &self.dir)?.file_name();
             if let Some(channel) = name.to_str().and_then(|name| name.strip_suffix(suffix)) {
                 names.push(channel.to_owned());
             }

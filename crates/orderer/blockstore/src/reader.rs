@@ -4,6 +4,7 @@
 //! append to the chain during a scan, in which case the newest block may appear as a truncated
 //! record.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use quorate_fabric::proto::common::Block;
@@ -36,11 +37,11 @@ pub enum ScanItem {
     Record(BlockRecord),
     /// The remaining bytes of the block file do not form a complete block record.
     Truncated {
-        /// The number of the block file.
+        /// The number of the block file that ends with an incomplete record.
         file: u32,
         /// The byte offset at which the incomplete record starts.
         offset: u64,
-        /// Whether later block files exist.
+        /// Whether more block files follow the one that ends with an incomplete record.
         has_more_files: bool,
     },
 }
@@ -50,7 +51,8 @@ pub struct ChainReader {
     dir: PathBuf,
     base: ChainBase,
     reader: BlockFileReader,
-    files: std::vec::IntoIter<u32>,
+    /// The numbers of the block files that the scan has not reached yet.
+    files: Range<u32>,
     position: Option<(u32, u64)>,
     index: Option<(BlockIndex, Watermarks)>,
 }
@@ -66,7 +68,7 @@ impl ChainReader {
         Ok(Self {
             dir: dir.to_owned(),
             reader: BlockFileReader::new(dir),
-            files: (base.file..count).collect::<Vec<_>>().into_iter(),
+            files: base.file..count,
             position: None,
             index: BlockIndex::open_read_only(dir)?,
             base,
@@ -122,18 +124,14 @@ impl ChainReader {
         if number >= watermarks.synced {
             return Ok(IndexCheck::NotCovered);
         }
+        let position = (record.file, record.body_offset, record.end);
         Ok(match index.get(number)? {
             None => IndexCheck::MissingEntry,
-            Some(entry) => {
-                let indexed_position = (entry.file, entry.offset, entry.end());
-                if indexed_position != (record.file, record.body_offset, record.end) {
-                    IndexCheck::LocationMismatch
-                } else if entry.checksum != record.checksum {
-                    IndexCheck::ChecksumMismatch
-                } else {
-                    IndexCheck::Match
-                }
+            Some(entry) if (entry.file, entry.offset, entry.end()) != position => {
+                IndexCheck::LocationMismatch
             }
+            Some(entry) if entry.checksum != record.checksum => IndexCheck::ChecksumMismatch,
+            Some(_) => IndexCheck::Match,
         })
     }
 
@@ -144,18 +142,15 @@ impl ChainReader {
     /// Returns an error if a block file cannot be read.
     pub fn next_item(&mut self) -> Result<Option<ScanItem>, StoreError> {
         loop {
-            let (file, offset) = match self.position {
-                Some(position) => position,
-                None => match self.files.next() {
-                    Some(file) => (file, 0),
-                    None => return Ok(None),
-                },
+            let position = self.position.or_else(|| Some((self.files.next()?, 0)));
+            let Some((file, offset)) = position else {
+                return Ok(None);
             };
             match self.reader.read_record(file, offset)? {
                 RecordRead::End => self.position = None,
                 RecordRead::Truncated => {
                     self.position = None;
-                    let has_more_files = self.files.len() > 0;
+                    let has_more_files = !self.files.is_empty();
                     return Ok(Some(ScanItem::Truncated {
                         file,
                         offset,

@@ -17,7 +17,7 @@
 //! reaches the end of the last file can be a torn tail.
 
 use std::fs::File;
-use std::io::{BufReader, Read};
+use std::io::{BufReader, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -26,12 +26,10 @@ use bytes::Bytes;
 use quorate_fabric::block as rules;
 
 use super::base::ChainBase;
+use super::error::IoContext;
 use super::format::{self, MAX_VARINT_BYTES};
 use super::index::{BlockIndex, RecordLocation, Watermarks};
 use super::{StoreError, StoredBlock, files};
-
-/// The number of bytes read and rewritten at a time during recovery.
-const REWRITE_CHUNK_BYTES: u64 = 1 << 20;
 
 pub(super) struct RecoveredChain {
     pub(super) index: BlockIndex,
@@ -122,7 +120,7 @@ pub(super) fn open(dir: &Path, channel: &str) -> Result<RecoveredChain, StoreErr
         }
     };
     let trusted_height = start.height;
-    let scan_start = (start.file, start.offset);
+    let (start_file, start_offset) = (start.file, start.offset);
     let end = scanner.run(start)?;
     let height = end.height;
     if let Some(synced) = scanner.synced
@@ -138,8 +136,8 @@ pub(super) fn open(dir: &Path, channel: &str) -> Result<RecoveredChain, StoreErr
     }
     // Blocks found above the durable watermark may exist only in the page cache.
     if trusted_height != height || scanner.synced != Some(height) {
-        let from = if scan_start.0 == end.file {
-            scan_start.1
+        let from = if start_file == end.file {
+            start_offset
         } else {
             0
         };
@@ -169,19 +167,8 @@ pub(super) fn open(dir: &Path, channel: &str) -> Result<RecoveredChain, StoreErr
 fn rewrite_and_sync(dir: &Path, number: u32, range: Range<u64>) -> Result<(), StoreError> {
     let path = files::path(dir, number);
     let file = files::open_for_writing(dir, number)?;
-    let mut buffer = Vec::new();
-    let mut offset = range.start;
-    while offset < range.end {
-        let length = (range.end - offset).min(REWRITE_CHUNK_BYTES);
-        buffer.resize(length as usize, 0);
-        file.read_exact_at(&mut buffer, offset)
-            .map_err(|error| StoreError::io("read", &path, error))?;
-        file.write_all_at(&buffer, offset)
-            .map_err(|error| StoreError::io("write", &path, error))?;
-        offset += length;
-    }
-    file.sync_all()
-        .map_err(|error| StoreError::io("sync", &path, error))
+    let file = (&file, path.as_path());
+    files::copy_and_sync(file, file, range)
 }
 
 struct ChainScanner<'a> {
@@ -203,7 +190,7 @@ enum ScannedRecord {
     /// The recovery scan reached the end of the block file.
     End,
     /// The block record extends beyond the end of the block file.
-    Truncated { reason: String },
+    Truncated(String),
     /// The block file record is complete, but is not the block expected at this position of the
     /// chain.
     Invalid { reason: String, reaches_end: bool },
@@ -219,11 +206,8 @@ impl ChainScanner<'_> {
         if number < self.base.first.0 {
             return Ok(None);
         }
-        let first_unsynced_entry = watermarks.indexed.min(number).max(self.base.first.0);
-        if !self
-            .index
-            .are_valid(first_unsynced_entry, watermarks.synced)?
-        {
+        let first_unsynced = watermarks.indexed.min(number).max(self.base.first.0);
+        if !self.index.are_valid(first_unsynced, watermarks.synced)? {
             return Ok(None);
         }
         let Some(location) = self.index.get(number)? else {
@@ -233,10 +217,7 @@ impl ChainScanner<'_> {
         let Ok(file) = File::open(&path) else {
             return Ok(None);
         };
-        let length = file
-            .metadata()
-            .map_err(|error| StoreError::io("read", &path, error))?
-            .len();
+        let length = file.metadata().context("read", &path)?.len();
         if location.file > self.last_file || location.end() > length {
             return Ok(None);
         }
@@ -246,22 +227,18 @@ impl ChainScanner<'_> {
         };
         let mut record = vec![0; prefix.len() + location.length as usize];
         file.read_exact_at(&mut record, start)
-            .map_err(|error| StoreError::io("read", &path, error))?;
+            .context("read", &path)?;
         let mut head = Bytes::from(record);
         let body = head.split_off(prefix.len());
         if head != prefix || crc32c::crc32c(&body) != location.checksum {
             // The block and its checksum were both durable, so this is corruption. Scanning the
             // whole chain would reveal nothing more.
-            return Err(StoreError::Corrupt {
-                channel: self.channel.to_owned(),
-                path,
-                offset: start,
-                reason: format!(
-                    "block {number}: checksum mismatch (if the block files were replaced on \
-                     purpose, also delete {})",
-                    self.index.path().display()
-                ),
-            });
+            let reason = format!(
+                "block {number}: checksum mismatch (if the block files were replaced on \
+                 purpose, also delete {})",
+                self.index.path().display()
+            );
+            return Err(StoreError::corrupt(self.channel, &path, start, &reason));
         }
         let newest = format::decode_body(&body)
             .ok()
@@ -278,13 +255,8 @@ impl ChainScanner<'_> {
             let io = |error| StoreError::io("read", &path, error);
             let file = File::open(&path).map_err(io)?;
             let size = file.metadata().map_err(io)?.len();
-            let mut input = BufReader::with_capacity(
-                1 << 16,
-                OffsetReader {
-                    file: &file,
-                    offset: position.offset,
-                },
-            );
+            let mut input = BufReader::with_capacity(1 << 16, &file);
+            input.seek(SeekFrom::Start(position.offset)).map_err(io)?;
             loop {
                 let record = self.read_record(&mut input, &position, size).map_err(io)?;
                 match record {
@@ -298,7 +270,7 @@ impl ChainScanner<'_> {
                         position.offset = 0;
                         break;
                     }
-                    ScannedRecord::Truncated { reason } => {
+                    ScannedRecord::Truncated(reason) => {
                         let next_height = position.height.saturating_add(1);
                         let may_be_torn = self.synced.is_none_or(|synced| next_height >= synced);
                         self.truncate_torn_tail(&position, size, reason, may_be_torn)?;
@@ -342,9 +314,7 @@ impl ChainScanner<'_> {
         }
         let Some((length, prefix_length)) = format::decode_varint(&prefix) else {
             return Ok(if prefix.len() < MAX_VARINT_BYTES {
-                ScannedRecord::Truncated {
-                    reason: "the record's length prefix is truncated".to_owned(),
-                }
+                ScannedRecord::Truncated("the record's length prefix is truncated".to_owned())
             } else {
                 ScannedRecord::Invalid {
                     reason: "the record's length prefix is not a valid varint".to_owned(),
@@ -361,22 +331,18 @@ impl ChainScanner<'_> {
         if length > remaining {
             // A corrupt length prefix can look like a torn tail, and truncating would then lose all
             // later blocks. In that case the complete block is still present, so check for it.
-            return Ok(match format::decode_body_prefix(&body) {
-                Ok((block, _)) if verify_successor(&block, position).is_ok() => {
-                    ScannedRecord::Invalid {
-                        reason:
-                            "the record's length prefix does not match the block that follows it"
-                                .to_owned(),
-                        reaches_end: false,
-                    }
-                }
-                _ => ScannedRecord::Truncated {
-                    reason: format!(
-                        "the record needs {length} bytes, but only {remaining} remain in the \
-                         file"
-                    ),
-                },
-            });
+            if let Ok((block, _)) = format::decode_body_prefix(&body)
+                && verify_successor(&block, position).is_ok()
+            {
+                let reason = "the record's length prefix does not match the block that follows it";
+                return Ok(ScannedRecord::Invalid {
+                    reason: reason.to_owned(),
+                    reaches_end: false,
+                });
+            }
+            return Ok(ScannedRecord::Truncated(format!(
+                "the record needs {length} bytes, but only {remaining} remain in the file"
+            )));
         }
         let reaches_end = length == remaining;
         let invalid = |reason| ScannedRecord::Invalid {
@@ -402,19 +368,13 @@ impl ChainScanner<'_> {
         };
         // No block hash covers the metadata, but the index may still have the record's original
         // checksum.
-        match self.index.get(block.number().0) {
-            Ok(Some(written))
-                if written
-                    == (RecordLocation {
-                        checksum: written.checksum,
-                        ..location
-                    })
-                    && written.checksum != location.checksum =>
-            {
-                Ok(invalid("checksum mismatch".to_owned()))
-            }
-            _ => Ok(ScannedRecord::Block { block, location }),
+        if let Ok(Some(written)) = self.index.get(block.number().0)
+            && (written.file, written.offset, written.length) == (position.file, offset, length)
+            && written.checksum != location.checksum
+        {
+            return Ok(invalid("checksum mismatch".to_owned()));
         }
+        Ok(ScannedRecord::Block { block, location })
     }
 
     fn truncate_torn_tail(
@@ -426,12 +386,9 @@ impl ChainScanner<'_> {
     ) -> Result<(), StoreError> {
         let path = files::path(self.dir, position.file);
         if !may_be_torn || position.file != self.last_file {
-            return Err(StoreError::Corrupt {
-                channel: self.channel.to_owned(),
-                path,
-                offset: position.offset,
-                reason: format!("block {}: {reason}", position.height),
-            });
+            let offset = position.offset;
+            let reason = format!("block {}: {reason}", position.height);
+            return Err(StoreError::corrupt(self.channel, &path, offset, &reason));
         }
         tracing::warn!(
             channel = self.channel,
@@ -443,33 +400,18 @@ impl ChainScanner<'_> {
         );
         files::open_for_writing(self.dir, position.file)?
             .set_len(position.offset)
-            .map_err(|error| StoreError::io("truncate", &path, error))
-    }
-}
-
-/// Reads a file sequentially from a given offset, without moving the file's cursor.
-struct OffsetReader<'a> {
-    file: &'a File,
-    offset: u64,
-}
-
-impl Read for OffsetReader<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
-        let length = self.file.read_at(buffer, self.offset)?;
-        self.offset += length as u64;
-        Ok(length)
+            .context("truncate", &path)
     }
 }
 
 /// Returns `true` if the file contains only zeros from `offset` onwards. Some file systems leave
 /// zeros where a write was interrupted.
-fn is_zero_filled(file: &File, offset: u64) -> std::io::Result<bool> {
-    let mut input = OffsetReader { file, offset };
+fn is_zero_filled(file: &File, mut offset: u64) -> std::io::Result<bool> {
     let mut buffer = vec![0; 1 << 16];
     loop {
-        match input.read(&mut buffer)? {
+        match file.read_at(&mut buffer, offset)? {
             0 => return Ok(true),
-            length if buffer[..length].iter().all(|byte| *byte == 0) => {}
+            length if buffer[..length].iter().all(|byte| *byte == 0) => offset += length as u64,
             _ => return Ok(false),
         }
     }

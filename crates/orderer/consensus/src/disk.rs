@@ -98,12 +98,9 @@ pub fn lock(path: &Path) -> io::Result<fs::File> {
         Err(TryLockError::WouldBlock) => {
             let mut holder = String::new();
             let read_result = file.take(MAX_HOLDER_BYTES).read_to_string(&mut holder);
-            let holder = match read_result
-                .ok()
-                .and_then(|_| holder.trim().parse::<u32>().ok())
-            {
-                Some(pid) => format!("another process (pid {pid})"),
-                None => "another process".to_owned(),
+            let holder = match (read_result, holder.trim().parse::<u32>()) {
+                (Ok(_), Ok(pid)) => format!("another process (pid {pid})"),
+                _ => "another process".to_owned(),
             };
             Err(io::Error::new(io::ErrorKind::WouldBlock, holder))
         }
@@ -123,21 +120,13 @@ impl Disk for DirectoryDisk {
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        let file = OpenOptions::new()
-            .create_new(true)
-            .read(true)
-            .write(true)
-            .open(self.path.join(name))?;
-        Ok(Arc::new(file))
+        Ok(Arc::new(fs::File::create_new(self.path.join(name))?))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        Ok(Arc::new(
-            OpenOptions::new()
-                .read(true)
-                .write(true)
-                .open(self.path.join(name))?,
-        ))
+        let path = self.path.join(name);
+        let file = OpenOptions::new().read(true).write(true).open(path)?;
+        Ok(Arc::new(file))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {

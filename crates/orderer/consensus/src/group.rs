@@ -13,7 +13,7 @@ mod values;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raft::eraftpb::{Entry, EntryType, Message, MessageType};
+use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{RawNode, SnapshotStatus, StateRole};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
@@ -321,10 +321,7 @@ impl Group {
         {
             return Err(GroupError::LastMember(member));
         }
-        let mut entry = Entry::default();
-        entry.set_entry_type(EntryType::EntryConfChange);
-        entry.data = membership::encode(change, &context);
-        self.append(entry)
+        self.append(membership::to_entry(change, &context))
     }
 
     fn append(&mut self, entry: Entry) -> Result<(), GroupError> {
@@ -334,12 +331,12 @@ impl Group {
                 bytes: entry.data.len(),
             });
         }
-        let mut message = Message {
+        let message = Message {
+            msg_type: MessageType::MsgPropose,
             from: self.options.id.0,
+            entries: vec![entry].into(),
             ..Default::default()
         };
-        message.set_msg_type(MessageType::MsgPropose);
-        message.set_entries(vec![entry].into());
         self.node
             .step(message)
             .map_err(|_| GroupError::Transferring)
@@ -370,14 +367,12 @@ impl Group {
     /// Reports whether a snapshot message was successfully sent to member `to`. Call this for every
     /// snapshot message, or replication to that member stalls.
     pub fn report_snapshot(&mut self, to: RaftId, sent: bool) {
-        self.node.report_snapshot(
-            to.0,
-            if sent {
-                SnapshotStatus::Finish
-            } else {
-                SnapshotStatus::Failure
-            },
-        );
+        let status = if sent {
+            SnapshotStatus::Finish
+        } else {
+            SnapshotStatus::Failure
+        };
+        self.node.report_snapshot(to.0, status);
     }
 
     /// Returns the next batch of work for the caller, if any. After each input, call this until it
@@ -389,15 +384,11 @@ impl Group {
     pub fn ready(&mut self) -> Result<Option<Ready>, GroupError> {
         self.check_wal_failure()?;
         if let Some(bootstrap_write) = self.bootstrap_write.take() {
-            let last = bootstrap_write
-                .entries
-                .last()
-                .map_or(LogIndex::ZERO, |entry| LogIndex(entry.index));
-            let number = self.number();
+            let number = self.next_number();
             self.pending_writes.push_back(PendingWrite {
                 number,
                 raft_ready_number: None,
-                last_index: last,
+                last_index: last_index(&bootstrap_write.entries),
                 snapshot_index: None,
             });
             return Ok(Some(Ready {
@@ -420,7 +411,7 @@ impl Group {
         self.check_wal_failure()?;
 
         let mut ready = Ready {
-            number: self.number(),
+            number: self.next_number(),
             ..Default::default()
         };
         let installed = (!raft.snapshot().is_empty()).then(|| from_raft_snapshot(raft.snapshot()));
@@ -456,18 +447,18 @@ impl Group {
 
         if let Some(snapshot) = &installed {
             self.node.mut_store().install(snapshot.clone());
-            self.pending_writes
-                .iter_mut()
-                .for_each(|write| write.last_index = LogIndex::ZERO);
+            for write in &mut self.pending_writes {
+                write.last_index = LogIndex::ZERO;
+            }
             // The snapshot includes any membership changes that the application has not applied
             // yet.
             self.membership_history = VecDeque::from([(snapshot.index, snapshot.members.clone())]);
             self.last_delivered = snapshot.index;
         }
         if let Some(first) = entries.first() {
-            self.pending_writes.iter_mut().for_each(|write| {
-                write.last_index = write.last_index.min(LogIndex(first.index - 1))
-            });
+            for write in &mut self.pending_writes {
+                write.last_index = write.last_index.min(LogIndex(first.index - 1));
+            }
         }
         self.node.mut_store().append(&entries);
         self.node.mut_store().trim(self.last_delivered.0);
@@ -478,9 +469,7 @@ impl Group {
             self.pending_writes.push_back(PendingWrite {
                 number: ready.number,
                 raft_ready_number: Some(number),
-                last_index: entries
-                    .last()
-                    .map_or(LogIndex::ZERO, |entry| LogIndex(entry.index)),
+                last_index: last_index(&entries),
                 snapshot_index: installed.as_ref().map(|snapshot| snapshot.index),
             });
             ready.write = Some(WalWrite {
@@ -576,11 +565,8 @@ impl Group {
             change, expected,
             "membership changes must be applied in commit order"
         );
-        if self
-            .membership_history
-            .front()
-            .is_some_and(|&(snapshot_index, _)| index <= snapshot_index)
-        {
+        let oldest = self.membership_history.front();
+        if oldest.is_some_and(|&(snapshot_index, _)| index <= snapshot_index) {
             return self.node.store().members().to_vec();
         }
         match self.node.apply_conf_change(&membership::to_raft(change)) {
@@ -635,15 +621,11 @@ impl Group {
             return Err(rejection);
         }
         let term = store.term_of(index.0).map(Term).ok_or(rejection)?;
-        while self
-            .membership_history
-            .get(1)
-            .is_some_and(|&(since, _)| since <= index)
-        {
-            self.membership_history.pop_front();
+        let history = &mut self.membership_history;
+        while history.get(1).is_some_and(|&(since, _)| since <= index) {
+            history.pop_front();
         }
-        let (since, members) = self
-            .membership_history
+        let (since, members) = history
             .front_mut()
             .expect("the membership history is never empty");
         *since = index;
@@ -654,10 +636,8 @@ impl Group {
             data,
         };
         let store = self.node.mut_store();
-        store.compact(
-            snapshot.clone(),
-            (index.0 + 1).saturating_sub(CATCH_UP_ENTRIES),
-        );
+        let keep_from = (index.0 + 1).saturating_sub(CATCH_UP_ENTRIES);
+        store.compact(snapshot.clone(), keep_from);
         let compact = Compaction {
             snapshot,
             keep_from: store.first_index(),
@@ -678,19 +658,15 @@ impl Group {
     pub fn status(&self) -> Status {
         let (raft, store) = (&self.node.raft, self.node.store());
         let is_leader = raft.state == StateRole::Leader;
-        let member = |&id: &RaftId| match raft.prs().get(id.0).filter(|_| is_leader) {
-            Some(progress) => MemberProgress {
+        let member = |&id: &RaftId| {
+            let progress = raft.prs().get(id.0).filter(|_| is_leader);
+            let is_active = progress.is_some_and(|progress| progress.recent_active);
+            MemberProgress {
                 id,
-                matched: LogIndex(progress.matched),
-                next: LogIndex(progress.next_idx),
-                recent_active: progress.recent_active || id == self.options.id,
-            },
-            None => MemberProgress {
-                id,
-                matched: LogIndex::ZERO,
-                next: LogIndex::ZERO,
-                recent_active: id == self.options.id,
-            },
+                matched: LogIndex(progress.map_or(0, |progress| progress.matched)),
+                next: LogIndex(progress.map_or(0, |progress| progress.next_idx)),
+                recent_active: is_active || id == self.options.id,
+            }
         };
         Status {
             id: self.options.id,
@@ -735,7 +711,7 @@ impl Group {
         }
     }
 
-    fn number(&mut self) -> u64 {
+    fn next_number(&mut self) -> u64 {
         self.number += 1;
         self.number
     }
@@ -763,11 +739,8 @@ impl Group {
         let has_pending_data = self.bootstrap_write.is_some()
             || !self.pending_writes.is_empty()
             || self.has_unpersisted_entries();
-        (is_sole_voter && has_pending_data)
-            || self
-                .pending_writes
-                .iter()
-                .any(|write| write.snapshot_index.is_some())
+        let installs_snapshot = |write: &PendingWrite| write.snapshot_index.is_some();
+        (is_sole_voter && has_pending_data) || self.pending_writes.iter().any(installs_snapshot)
     }
 
     fn has_unpersisted_entries(&self) -> bool {
@@ -795,6 +768,10 @@ impl Group {
         let ticks = self.options.election_tick;
         raft.set_randomized_election_timeout(rng.random_range(ticks..2 * ticks));
     }
+}
+
+fn last_index(entries: &[Entry]) -> LogIndex {
+    LogIndex(entries.last().map_or(0, |entry| entry.index))
 }
 
 fn from_raft_snapshot(snapshot: &raft::eraftpb::Snapshot) -> Snapshot {
@@ -846,13 +823,8 @@ fn filter_outgoing(mut messages: Vec<Message>) -> Vec<Message> {
 /// Merges contiguous append messages to the same member, up to `max_bytes` of entry data. The
 /// follower then needs only one sync and one acknowledgement.
 fn coalesce_appends(messages: Vec<Message>, max_bytes: u64) -> Vec<Message> {
-    let bytes = |append: &Message| -> u64 {
-        append
-            .entries
-            .iter()
-            .map(|entry| entry.data.len() as u64)
-            .sum()
-    };
+    let entry_bytes = |entry: &Entry| entry.data.len() as u64;
+    let bytes = |append: &Message| append.entries.iter().map(entry_bytes).sum::<u64>();
     let is_contiguous = |first: &Message, next: &Message| {
         [first.msg_type, next.msg_type] == [MessageType::MsgAppend; 2]
             && first.term == next.term

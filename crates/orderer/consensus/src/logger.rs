@@ -14,14 +14,8 @@ use crate::RaftId;
 pub const LOG_TARGET: &str = "orderer.consensus.etcdraft";
 
 pub(crate) fn logger(name: &str, id: RaftId) -> Logger {
-    Logger::root(
-        TracingDrain {
-            name: name.to_owned(),
-            id,
-        }
-        .ignore_res(),
-        slog::o!(),
-    )
+    let name = name.to_owned();
+    Logger::root(TracingDrain { name, id }.ignore_res(), slog::o!())
 }
 
 struct TracingDrain {
@@ -89,11 +83,8 @@ struct PairWriter<'a> {
 impl Serializer for PairWriter<'_> {
     fn emit_arguments(&mut self, key: slog::Key, value: &fmt::Arguments<'_>) -> slog::Result {
         let value = value.to_string();
-        if self
-            .message
-            .split(|c: char| !c.is_alphanumeric())
-            .any(|word| word == value)
-        {
+        let mut words = self.message.split(|c: char| !c.is_alphanumeric());
+        if words.any(|word| word == value) {
             return Ok(());
         }
         let separator = if self.count == 0 { " [" } else { ", " };

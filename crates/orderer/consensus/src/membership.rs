@@ -8,14 +8,15 @@ use bytes::Bytes;
 use prost::encoding::{decode_varint, encode_varint};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
 
+use self::EntryError::Malformed;
 use crate::RaftId;
 
 /// The addition or removal of a single group member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MembershipChange {
-    /// Adds the member with this id. Has no effect if it is already a member.
+    /// Adds the Raft member with this id. Has no effect if it is already a member.
     Add(RaftId),
-    /// Removes the member with this id. Has no effect if it is not a member.
+    /// Removes the Raft member with this id. Has no effect if it is not a member.
     Remove(RaftId),
 }
 
@@ -51,7 +52,7 @@ const REMOVE_NODE: u64 = 1;
 
 /// Encodes a membership change as etcd does: numeric fields are always written, and the context
 /// only if it is not empty.
-pub(crate) fn encode(change: MembershipChange, context: &[u8]) -> Bytes {
+fn encode(change: MembershipChange, context: &[u8]) -> Bytes {
     let (kind, member) = match change {
         MembershipChange::Add(member) => (ADD_NODE, member),
         MembershipChange::Remove(member) => (REMOVE_NODE, member),
@@ -69,6 +70,15 @@ pub(crate) fn encode(change: MembershipChange, context: &[u8]) -> Bytes {
     out.into()
 }
 
+/// Returns a log entry that holds the membership change and has no index or term yet.
+pub(crate) fn to_entry(change: MembershipChange, context: &[u8]) -> Entry {
+    Entry {
+        entry_type: EntryType::EntryConfChange,
+        data: encode(change, context),
+        ..Default::default()
+    }
+}
+
 /// Decodes the membership change in a log entry, with its context. Returns `None` for a normal
 /// entry.
 pub(crate) fn in_entry(entry: &Entry) -> Result<Option<(MembershipChange, Bytes)>, EntryError> {
@@ -79,7 +89,7 @@ pub(crate) fn in_entry(entry: &Entry) -> Result<Option<(MembershipChange, Bytes)
     }
 }
 
-/// Like [`in_entry`], but without the context.
+/// Decodes the membership change in a Raft log entry. Returns `None` for a normal entry.
 pub(crate) fn change_in(entry: &Entry) -> Result<Option<MembershipChange>, EntryError> {
     Ok(in_entry(entry)?.map(|(change, _)| change))
 }
@@ -96,52 +106,42 @@ fn decode(bytes: &Bytes) -> Result<(MembershipChange, Bytes), EntryError> {
                 context = bytes.slice_ref(take_bytes(&mut rest)?)
             }
             (0, _) => {
-                return Err(EntryError::Malformed(
-                    "the membership change has a field with number 0",
-                ));
+                return Err(Malformed("the membership change has a field with number 0"));
             }
             (_, WIRE_VARINT) => drop(take_varint(&mut rest)?),
             (_, WIRE_LENGTH_DELIMITED) => drop(take_bytes(&mut rest)?),
             (_, WIRE_FIXED_64) => rest = rest.get(8..).ok_or(EntryError::Truncated)?,
             (_, WIRE_FIXED_32) => rest = rest.get(4..).ok_or(EntryError::Truncated)?,
             _ => {
-                return Err(EntryError::Malformed(
-                    "the membership change has an unknown wire type",
-                ));
+                return Err(Malformed("the membership change has an unknown wire type"));
             }
         }
     }
     if context.len() > MAX_MEMBERSHIP_CONTEXT_BYTES {
-        return Err(EntryError::Malformed(
-            "the membership change's context is too long",
-        ));
+        return Err(Malformed("the membership change's context is too long"));
     }
     if member == 0 {
-        return Err(EntryError::Malformed(
-            "the membership change has no member id",
-        ));
+        return Err(Malformed("the membership change has no member id"));
     }
     match kind {
         ADD_NODE => Ok((MembershipChange::Add(RaftId(member)), context)),
         REMOVE_NODE => Ok((MembershipChange::Remove(RaftId(member)), context)),
-        _ => Err(EntryError::Malformed(
+        _ => Err(Malformed(
             "the membership change neither adds nor removes a member",
         )),
     }
 }
 
 pub(crate) fn to_raft(change: MembershipChange) -> ConfChangeV2 {
-    let mut single = ConfChangeSingle::default();
-    match change {
-        MembershipChange::Add(member) => {
-            single.set_change_type(ConfChangeType::AddNode);
-            single.node_id = member.0;
-        }
-        MembershipChange::Remove(member) => {
-            single.set_change_type(ConfChangeType::RemoveNode);
-            single.node_id = member.0;
-        }
-    }
+    let (change_type, member) = match change {
+        MembershipChange::Add(member) => (ConfChangeType::AddNode, member),
+        MembershipChange::Remove(member) => (ConfChangeType::RemoveNode, member),
+    };
+    let single = ConfChangeSingle {
+        change_type,
+        node_id: member.0,
+        ..Default::default()
+    };
     let mut changes = ConfChangeV2::default();
     changes.set_changes(vec![single].into());
     changes
@@ -149,27 +149,22 @@ pub(crate) fn to_raft(change: MembershipChange) -> ConfChangeV2 {
 
 /// Applies a membership change to a sorted list of member ids.
 pub(crate) fn apply(members: &mut Vec<RaftId>, change: MembershipChange) {
-    match (
-        change,
-        members.binary_search(&match change {
-            MembershipChange::Add(member) | MembershipChange::Remove(member) => member,
-        }),
-    ) {
-        (MembershipChange::Add(member), Err(position)) => members.insert(position, member),
+    let (MembershipChange::Add(member) | MembershipChange::Remove(member)) = change;
+    match (change, members.binary_search(&member)) {
+        (MembershipChange::Add(_), Err(position)) => members.insert(position, member),
         (MembershipChange::Remove(_), Ok(position)) => drop(members.remove(position)),
         _ => {}
     }
 }
 
 fn take_varint(rest: &mut &[u8]) -> Result<u64, EntryError> {
-    decode_varint(rest).map_err(|_| {
-        EntryError::Malformed("the membership change has a truncated or overlong varint")
-    })
+    decode_varint(rest)
+        .map_err(|_| Malformed("the membership change has a truncated or overlong varint"))
 }
 
 fn take_bytes<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], EntryError> {
     let length = usize::try_from(take_varint(rest)?)
-        .map_err(|_| EntryError::Malformed("a field length is too large"))?;
+        .map_err(|_| Malformed("a field length is too large"))?;
     let (bytes, tail) = rest.split_at_checked(length).ok_or(EntryError::Truncated)?;
     *rest = tail;
     Ok(bytes)

@@ -46,7 +46,7 @@ enum UnsyncedChange {
 /// A fault that can be injected into a simulated disk operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The disk is full. A write may be partially applied.
+    /// The simulated disk is full. A write may be partially applied.
     Full,
     /// The operation fails with an I/O error. If it is a sync, the file's unsynced data never
     /// becomes durable.
@@ -158,11 +158,8 @@ impl SimDisk {
     /// Returns the total size of all files, in bytes.
     pub fn size(&self) -> u64 {
         let inner = self.lock();
-        inner
-            .names
-            .values()
-            .map(|&file| inner.files[file].live.len() as u64)
-            .sum()
+        let length = |&file: &usize| inner.files[file].live.len() as u64;
+        inner.names.values().map(length).sum()
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -234,11 +231,8 @@ impl Disk for SimDisk {
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut inner = self.lock();
         inner.count_operation()?;
-        inner
-            .names
-            .remove(name)
-            .map(drop)
-            .ok_or_else(|| io::ErrorKind::NotFound.into())
+        inner.names.remove(name).ok_or(io::ErrorKind::NotFound)?;
+        Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -329,16 +323,13 @@ impl File for SimFile {
                             UnsyncedChange::Truncate(length) => content.durable.truncate(length),
                         }
                     }
-                    Ok(())
                 }
-                Err(Fault::Stop) => Err(Fault::Stop.into()),
-                Err(fault) => {
-                    // After a failed sync, the kernel marks the dirty pages as clean although they
-                    // were never written.
-                    content.unsynced.clear();
-                    Err(fault.into())
-                }
+                Err(Fault::Stop) => {}
+                // After a failed sync, the kernel marks the dirty pages as clean although they were
+                // never written.
+                Err(_) => content.unsynced.clear(),
             }
+            Ok(result?)
         })
     }
 }

@@ -5,7 +5,7 @@
 //! that expect snapshot files, and as a history. No temporary files are used: a partially written
 //! file fails its checksum and is removed when the directory is next opened.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
@@ -30,7 +30,8 @@ impl SnapshotFiles {
         fs::create_dir_all(&files.dir)?;
         for (_, index, path) in files.list()? {
             if let Err(reason) = decode_snapshot_file(&fs::read(&path)?, index) {
-                tracing::warn!(file = %path.display(), "removing an incomplete snapshot file: {reason}");
+                let file = path.display();
+                tracing::warn!(%file, "removing an incomplete snapshot file: {reason}");
                 fs::remove_file(&path)?;
             }
         }
@@ -43,19 +44,12 @@ impl SnapshotFiles {
         // An operator may have deleted the directory, which must not stop the group.
         fs::create_dir_all(&self.dir)?;
         let name = format!("{:016x}-{:016x}.snap", snapshot.term.0, snapshot.index.0);
-        let path = self.dir.join(name);
-        let mut file = OpenOptions::new()
-            .create(true)
-            .truncate(true)
-            .write(true)
-            .open(path)?;
+        let mut file = File::create(self.dir.join(name))?;
         file.write_all(&encode_snapshot_file(snapshot))?;
         file.sync_data()?;
         let files = self.list()?;
-        for (_, _, path) in files
-            .iter()
-            .take(files.len().saturating_sub(MAX_SNAPSHOT_FILES))
-        {
+        let excess = files.len().saturating_sub(MAX_SNAPSHOT_FILES);
+        for (_, _, path) in &files[..excess] {
             fs::remove_file(path)?;
         }
         File::open(&self.dir)?.sync_all()
@@ -76,24 +70,20 @@ impl SnapshotFiles {
         let mut found = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
-            let stem = path
-                .file_name()
-                .and_then(|name| name.to_str()?.strip_suffix(".snap"));
-            let numbers = stem
-                .and_then(|stem| stem.split_once('-'))
-                .and_then(|(term, index)| {
-                    Some((
-                        u64::from_str_radix(term, 16).ok()?,
-                        u64::from_str_radix(index, 16).ok()?,
-                    ))
-                });
-            if let Some((term, index)) = numbers {
+            if let Some((term, index)) = term_and_index(&path) {
                 found.push((term, index, path));
             }
         }
         found.sort_unstable();
         Ok(found)
     }
+}
+
+fn term_and_index(path: &Path) -> Option<(u64, u64)> {
+    let stem = path.file_name()?.to_str()?.strip_suffix(".snap")?;
+    let (term, index) = stem.split_once('-')?;
+    let parse = |hex: &str| u64::from_str_radix(hex, 16).ok();
+    parse(term).zip(parse(index))
 }
 
 #[cfg(test)]

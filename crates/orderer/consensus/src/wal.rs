@@ -17,16 +17,15 @@ mod tests;
 use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, HardState};
 
-use self::index::WalIndex;
-use self::journal::WalWriter;
+use self::journal::{SharedState, WalWriter};
 pub(crate) use self::record::{decode_snapshot_file, encode_snapshot_file};
 use crate::disk::Disk;
 use crate::membership::{self, EntryError, MembershipChange};
@@ -57,9 +56,9 @@ pub struct Snapshot {
     pub index: LogIndex,
     /// The term of the last entry that the snapshot covers.
     pub term: Term,
-    /// The ids of the group's members, in ascending order.
+    /// The ids of the Raft group's members that the snapshot records, in ascending order.
     pub members: Vec<RaftId>,
-    /// The application's state, which is opaque to the group.
+    /// The application's state in the snapshot, which is opaque to the Raft group.
     pub data: Bytes,
 }
 
@@ -79,15 +78,9 @@ impl WalWrite {
     /// Returns the approximate size of this write on disk, in bytes.
     fn estimated_size(&self) -> u64 {
         let entries: usize = self.entries.iter().map(|entry| entry.data.len() + 64).sum();
-        let snapshots = [
-            self.install.as_ref(),
-            self.compact.as_ref().map(|compact| &compact.snapshot),
-        ];
-        let snapshots: usize = snapshots
-            .into_iter()
-            .flatten()
-            .map(|snapshot| snapshot.data.len() + 64)
-            .sum();
+        let compacted = self.compact.as_ref().map(|compact| &compact.snapshot);
+        let snapshots = self.install.iter().chain(compacted);
+        let snapshots: usize = snapshots.map(|snapshot| snapshot.data.len() + 64).sum();
         (entries + snapshots + 64) as u64
     }
 }
@@ -108,9 +101,7 @@ impl RecoveryState {
     pub(crate) fn catch_up_target(self) -> Option<CatchUpTarget> {
         match self {
             Self::Normal => None,
-            Self::Joining(catch_up_target) | Self::Recovering(catch_up_target) => {
-                Some(catch_up_target)
-            }
+            Self::Joining(target) | Self::Recovering(target) => Some(target),
         }
     }
 }
@@ -176,7 +167,7 @@ impl Default for WalOptions {
 /// The disk usage of the WAL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WalUsage {
-    /// The total size of all segments, in bytes.
+    /// The total size of all WAL segment files, in bytes.
     pub bytes: u64,
     /// The size, in bytes, of the records that groups still need because no snapshot covers them
     /// yet.
@@ -259,17 +250,17 @@ pub enum WalError {
     MissingEntry {
         /// The id of the group whose entry was requested.
         group: GroupId,
-        /// The first requested index that is missing.
+        /// The index of the first requested Raft entry that is not in the WAL.
         index: u64,
     },
     /// A file system operation failed.
     #[error("cannot {operation} {file}")]
     Io {
-        /// The operation that failed, such as `write` or `sync`.
+        /// The file operation on the WAL that failed, such as `write` or `sync`.
         operation: &'static str,
-        /// The path of the affected file or directory.
+        /// The path of the WAL file or directory on which the operation failed.
         file: String,
-        /// The error from the operating system.
+        /// The operating system's error for the failed operation on the WAL.
         #[source]
         source: Arc<io::Error>,
     },
@@ -280,11 +271,11 @@ pub enum WalError {
          member recovers from the others"
     )]
     Corrupt {
-        /// The path of the corrupt segment file.
+        /// The path of the corrupt WAL segment file.
         file: String,
-        /// The byte offset of the corruption in the file.
+        /// The byte offset of the corruption in the WAL segment file.
         offset: u64,
-        /// A description of the corruption.
+        /// The defect that was found in the corrupt WAL segment file.
         reason: WalDefect,
     },
     /// A segment has a format version that this binary cannot read.
@@ -293,7 +284,7 @@ pub enum WalError {
         record::VERSION
     )]
     UnsupportedVersion {
-        /// The path of the segment file.
+        /// The path of the WAL segment file whose format version is unsupported.
         file: String,
         /// The WAL format version that the segment file declares.
         version: u32,
@@ -305,9 +296,9 @@ pub enum WalError {
          from the others"
     )]
     Inconsistent {
-        /// The id of the incomplete group.
+        /// The id of the Raft group whose state in the WAL is incomplete.
         group: GroupId,
-        /// A description of the missing data.
+        /// The part of the Raft group's state that is missing from the WAL or cannot be read.
         reason: WalDefect,
         /// The number of segments in the WAL.
         segments: usize,
@@ -318,10 +309,10 @@ pub enum WalError {
 /// affected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WalDefect {
-    /// A record is incomplete or fails its checksum, as after a torn write.
+    /// A WAL record is incomplete or fails its checksum, as after a torn write.
     #[error("{0}")]
     Damaged(&'static str),
-    /// A record has invalid content, which a torn write cannot explain.
+    /// A WAL record has invalid content, which a torn write cannot explain.
     #[error("{0}")]
     Malformed(&'static str),
     /// A WAL segment file, or a part of a Raft group's stored state, is absent.
@@ -370,10 +361,7 @@ pub struct Wal {
 }
 
 struct Inner {
-    wal_index: Arc<Mutex<WalIndex>>,
-    syncs: Arc<AtomicU64>,
-    group_quota: Arc<AtomicU64>,
-    failure: Arc<OnceLock<WalError>>,
+    shared: Arc<SharedState>,
     writer: WriterHandle,
 }
 
@@ -403,20 +391,18 @@ impl Wal {
     ) -> Result<(Self, Vec<RecoveredGroup>), WalError> {
         let location = disk.display_path("");
         let (wal_writer, recovered) = WalWriter::open(disk, options)?;
-        let log = Self::with_writer(wal_writer, |wal_writer| {
-            let (sender, receiver) = sync_channel(MAX_QUEUED_WRITES);
-            let thread = thread::Builder::new()
-                .name("quorate-log".to_owned())
-                .spawn(move || run_writer(wal_writer, &receiver))
-                .map_err(|error| {
-                    WalError::io("start the WAL writer thread for", location, error)
-                })?;
-            Ok(WriterHandle::Thread {
-                sender: Some(sender),
-                thread: Some(thread),
-            })
-        })?;
-        Ok((log, recovered))
+        let shared = wal_writer.shared();
+        let (sender, receiver) = sync_channel(MAX_QUEUED_WRITES);
+        let thread = thread::Builder::new()
+            .name("quorate-log".to_owned())
+            .spawn(move || run_writer(wal_writer, &receiver))
+            .map_err(|error| WalError::io("start the WAL writer thread for", location, error))?;
+        let writer = WriterHandle::Thread {
+            sender: Some(sender),
+            thread: Some(thread),
+        };
+        let inner = Arc::new(Inner { shared, writer });
+        Ok((Self { inner }, recovered))
     }
 
     /// Opens the WAL on `disk` without a writer thread, for deterministic simulations.
@@ -426,24 +412,10 @@ impl Wal {
         options: WalOptions,
     ) -> Result<(Self, Vec<RecoveredGroup>), WalError> {
         let (wal_writer, recovered) = WalWriter::open(disk, options)?;
-        let inline = |wal_writer| Ok(WriterHandle::Inline(Mutex::new(wal_writer)));
-        Ok((Self::with_writer(wal_writer, inline)?, recovered))
-    }
-
-    fn with_writer(
-        wal_writer: WalWriter,
-        writer: impl FnOnce(WalWriter) -> Result<WriterHandle, WalError>,
-    ) -> Result<Self, WalError> {
-        let inner = Inner {
-            wal_index: wal_writer.wal_index(),
-            syncs: wal_writer.syncs(),
-            group_quota: wal_writer.group_quota(),
-            failure: wal_writer.failure(),
-            writer: writer(wal_writer)?,
-        };
-        Ok(Self {
-            inner: Arc::new(inner),
-        })
+        let shared = wal_writer.shared();
+        let writer = WriterHandle::Inline(Mutex::new(wal_writer));
+        let inner = Arc::new(Inner { shared, writer });
+        Ok((Self { inner }, recovered))
     }
 
     /// Creates a synchronous in-memory WAL for tests.
@@ -483,36 +455,21 @@ impl Wal {
     pub fn recover(&self, group: GroupId) -> Result<Option<RecoveredGroup>, WalError> {
         // Wait for the writes that the group's previous instance has queued.
         let (done, durable) = sync_channel(1);
-        self.append(
-            group,
-            WalWrite::default(),
-            Box::new(move |result| {
-                let _ = done.send(result);
-            }),
-        );
+        let on_durable: OnDurable = Box::new(move |result| {
+            let _ = done.send(result);
+        });
+        self.append(group, WalWrite::default(), on_durable);
         durable.recv().unwrap_or(Err(WalError::Closed))?;
-        let group_view = self.wal_index().group_view(group);
+        let group_view = self.inner.shared.lock_index().group_view(group);
         let Some(group_view) = group_view else {
             return Ok(None);
         };
         let snapshot = group_view.snapshot(group)?;
         let snapshot_index = snapshot.as_ref().map_or(0, |snapshot| snapshot.index.0);
         let mut found = RecoveredGroup {
-            group,
-            recovery_state: group_view.recovery_state,
-            hard_state: group_view.hard_state,
-            first_index: group_view.first_index,
-            prev_term: group_view.prev_term,
-            last_index: group_view.first_index + group_view.terms.len() as u64 - 1,
-            terms: VecDeque::new(),
-            membership_changes: Vec::new(),
             snapshot,
+            ..group_view.state
         };
-        for (index, term) in (found.first_index..).zip(group_view.terms) {
-            if found.terms.back().is_none_or(|&(_, last)| last != term) {
-                found.terms.push_back((index, term));
-            }
-        }
         let mut next = found.first_index.max(snapshot_index + 1);
         while next <= found.last_index {
             for entry in self.read_entries(group, next..found.last_index + 1, MAX_BATCH_BYTES)? {
@@ -534,38 +491,31 @@ impl Wal {
     /// Returns the number of write batches, one fsync each, that have been made durable since the
     /// WAL was opened.
     pub fn syncs(&self) -> u64 {
-        self.inner.syncs.load(Ordering::Relaxed)
+        self.inner.shared.syncs.load(Ordering::Relaxed)
     }
 
     /// Returns the WAL's current disk usage.
     pub fn usage(&self) -> WalUsage {
-        self.wal_index().usage()
+        self.inner.shared.lock_index().usage()
     }
 
     /// Returns how many bytes of entries each Raft group may keep while the records that are still
     /// needed exceed the WAL's size limit, or `None` while they do not. A group that exceeds the
     /// quota should take a snapshot.
     pub fn group_quota(&self) -> Option<u64> {
-        let group_quota = self.inner.group_quota.load(Ordering::Relaxed);
+        let group_quota = self.inner.shared.group_quota.load(Ordering::Relaxed);
         (group_quota != journal::NO_QUOTA).then_some(group_quota)
     }
 
     /// Returns the size on disk, in bytes, of a group's entries from index `first` onwards.
     pub fn entry_bytes(&self, group: GroupId, first: LogIndex) -> u64 {
-        self.wal_index().entry_bytes(group, first.0)
-    }
-
-    fn wal_index(&self) -> MutexGuard<'_, WalIndex> {
-        self.inner
-            .wal_index
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.inner.shared.lock_index().entry_bytes(group, first.0)
     }
 
     /// Returns the error that has disabled writing, if any. Writes keep failing until the WAL is
     /// reopened.
     pub fn failure(&self) -> Option<&WalError> {
-        self.inner.failure.get()
+        self.inner.shared.failure.get()
     }
 
     fn submit(&self, request: WriteRequest) {
@@ -596,7 +546,9 @@ impl EntryReader for Wal {
         range: Range<u64>,
         max_bytes: u64,
     ) -> Result<Vec<Entry>, WalError> {
-        let found = self.wal_index().locate_entries(group, range, max_bytes)?;
+        let wal_index = self.inner.shared.lock_index();
+        let found = wal_index.locate_entries(group, range, max_bytes)?;
+        drop(wal_index);
         let read =
             |(index, location, file): index::LocatedEntry| file.read_entry(location, group, index);
         found.into_iter().map(read).collect()
@@ -608,9 +560,8 @@ impl Drop for Inner {
         if let WriterHandle::Thread { sender, thread } = &mut self.writer {
             drop(sender.take());
             // A callback may drop the last handle on the writer thread, which must not join itself.
-            if let Some(thread) = thread
-                .take()
-                .filter(|thread| thread.thread().id() != thread::current().id())
+            if let Some(thread) = thread.take()
+                && thread.thread().id() != thread::current().id()
             {
                 let _ = thread.join();
             }
@@ -623,11 +574,10 @@ fn run_writer(mut wal_writer: WalWriter, requests: &Receiver<Box<WriteRequest>>)
     let mut callbacks = Vec::new();
     while let Ok(first) = requests.recv() {
         callbacks.push(enqueue(&mut wal_writer, *first));
-        while wal_writer.queued_bytes() < MAX_BATCH_BYTES {
-            match requests.try_recv() {
-                Ok(request) => callbacks.push(enqueue(&mut wal_writer, *request)),
-                Err(TryRecvError::Empty | TryRecvError::Disconnected) => break,
-            }
+        while wal_writer.queued_bytes() < MAX_BATCH_BYTES
+            && let Ok(request) = requests.try_recv()
+        {
+            callbacks.push(enqueue(&mut wal_writer, *request));
         }
         let result = wal_writer.flush();
         for on_durable in callbacks.drain(..) {

@@ -10,12 +10,12 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::BlockNumber;
-use crate::envelope::{EnvelopeParts, RawEnvelope, SignatureHeader, WireError};
+use crate::envelope::{EnvelopeParts, RawEnvelope, SignatureHeader, WireError, signature_header};
 use crate::msp::{SignError, Signer};
 use crate::policy::{Policy, PolicyError, SignedData, verified_identities};
 use crate::proto::common::{
-    self, Block, BlockData, BlockHeader, BlockMetadata, HeaderType, LastConfig, Metadata,
-    MetadataSignature, OrdererBlockMetadata,
+    Block, BlockData, BlockHeader, BlockMetadata, BlockMetadataIndex, HeaderType, LastConfig,
+    Metadata, MetadataSignature, OrdererBlockMetadata,
 };
 use crate::proto::etcdraft;
 
@@ -44,7 +44,7 @@ pub enum BlockError {
     /// A part of the block cannot be decoded as the expected protobuf message.
     #[error("error unmarshalling {part} of block [{number}]")]
     Undecodable {
-        /// The block number.
+        /// The number of the block that cannot be decoded.
         number: u64,
         /// The name of the block part that cannot be decoded.
         part: &'static str,
@@ -55,9 +55,9 @@ pub enum BlockError {
     /// The signature header of a block signature cannot be decoded, so the signer is unknown.
     #[error("failed unmarshaling signature header for block with id {number}: {reason}")]
     SignatureHeader {
-        /// The block number.
+        /// The number of the rejected block.
         number: u64,
-        /// The decoding error.
+        /// The error from decoding the signature header of a block signature.
         reason: WireError,
     },
     /// The hash of the block data differs from the data hash in the block header.
@@ -65,7 +65,7 @@ pub enum BlockError {
         "computed hash of block ({number}) ({computed}) doesn't match claimed hash ({claimed})"
     )]
     DataHash {
-        /// The block number.
+        /// The number of the rejected block.
         number: u64,
         /// The computed hash of the block data, hex-encoded.
         computed: String,
@@ -83,7 +83,8 @@ pub enum BlockError {
     /// The previous-block hash in the block header differs from the hash of the previous block's
     /// header.
     #[error(
-        "block [{previous}]'s hash ({computed}) mismatches block [{number}]'s prev block hash ({claimed})"
+        "block [{previous}]'s hash ({computed}) mismatches block [{number}]'s prev block hash \
+         ({claimed})"
     )]
     PreviousHash {
         /// The number of the previous block.
@@ -101,9 +102,9 @@ pub enum BlockError {
          policy"
     )]
     Signatures {
-        /// The block number.
+        /// The number of the rejected block.
         number: u64,
-        /// The policy evaluation error.
+        /// The reason why the block's signatures do not satisfy the block validation policy.
         #[source]
         source: PolicyError,
     },
@@ -164,11 +165,8 @@ fn sha256(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Hash {
     for part in parts {
         context.update(part.as_ref());
     }
-    context
-        .finish()
-        .as_ref()
-        .try_into()
-        .expect("a SHA-256 digest has 32 bytes")
+    let digest = context.finish();
+    Hash::try_from(digest.as_ref()).expect("a SHA-256 digest has 32 bytes")
 }
 
 /// Creates an unsigned block of `envelopes`, with a complete header and five empty metadata
@@ -258,23 +256,9 @@ pub fn single_message(block: &Block) -> Option<EnvelopeParts> {
 #[must_use]
 pub fn is_config(block: &Block) -> bool {
     single_message(block).is_some_and(|parts| {
-        parts.channel_header.has_type(HeaderType::Config)
-            || parts
-                .channel_header
-                .has_type(HeaderType::OrdererTransaction)
+        let header = parts.channel_header;
+        header.has_type(HeaderType::Config) || header.has_type(HeaderType::OrdererTransaction)
     })
-}
-
-/// Returns the encoded block metadata entry at `index`.
-///
-/// # Errors
-/// Returns an error if the block has no such entry.
-fn metadata_bytes(block: &Block, index: common::BlockMetadataIndex) -> Result<&Bytes, BlockError> {
-    let metadata = block.metadata.as_ref().ok_or(BlockError::NoMetadata)?;
-    metadata
-        .metadata
-        .get(index as usize)
-        .ok_or(BlockError::NoMetadataEntry(index.as_str_name()))
 }
 
 fn decode<M: Message + Default>(
@@ -293,13 +277,16 @@ fn decode<M: Message + Default>(
 ///
 /// # Errors
 /// Returns an error if the entry is missing or is not a valid `Metadata` message.
-pub fn metadata(block: &Block, index: common::BlockMetadataIndex) -> Result<Metadata, BlockError> {
-    decode(block, index.as_str_name(), metadata_bytes(block, index)?)
+pub fn metadata(block: &Block, index: BlockMetadataIndex) -> Result<Metadata, BlockError> {
+    let name = index.as_str_name();
+    let entries = block.metadata.as_ref().ok_or(BlockError::NoMetadata)?;
+    let entry = entries.metadata.get(index as usize);
+    decode(block, name, entry.ok_or(BlockError::NoMetadataEntry(name))?)
 }
 
 /// Replaces the block metadata entry at `index`, first padding the metadata to [`METADATA_ENTRIES`]
 /// entries.
-pub fn set_metadata(block: &mut Block, index: common::BlockMetadataIndex, value: Bytes) {
+pub fn set_metadata(block: &mut Block, index: BlockMetadataIndex, value: Bytes) {
     let entries = &mut block.metadata.get_or_insert_default().metadata;
     if entries.len() < METADATA_ENTRIES {
         entries.resize(METADATA_ENTRIES, Bytes::new());
@@ -310,7 +297,7 @@ pub fn set_metadata(block: &mut Block, index: common::BlockMetadataIndex, value:
 /// Decodes the metadata that orderers sign along with the block header: the last configuration
 /// block number and the consenter metadata. Returns `None` if that metadata is empty.
 fn orderer_metadata(block: &Block) -> Result<Option<OrdererBlockMetadata>, BlockError> {
-    let entry = metadata(block, common::BlockMetadataIndex::Signatures)?;
+    let entry = metadata(block, BlockMetadataIndex::Signatures)?;
     if entry.value.is_empty() {
         return Ok(None);
     }
@@ -327,7 +314,7 @@ pub fn last_config(block: &Block) -> Result<BlockNumber, BlockError> {
         Some(orderer_metadata) => orderer_metadata.last_config.unwrap_or_default(),
         // Orderers before Fabric 1.4.1 wrote the number to a separate metadata entry.
         None => {
-            let entry = metadata(block, common::BlockMetadataIndex::LastConfig)?;
+            let entry = metadata(block, BlockMetadataIndex::LastConfig)?;
             decode::<LastConfig>(block, "LastConfig", &entry.value)?
         }
     };
@@ -340,12 +327,8 @@ pub fn last_config(block: &Block) -> Result<BlockNumber, BlockError> {
 /// Returns an error if the block metadata is missing or cannot be decoded.
 pub fn consenter_metadata(block: &Block) -> Result<Option<etcdraft::BlockMetadata>, BlockError> {
     let entry = match orderer_metadata(block)? {
-        Some(orderer_metadata) => decode(
-            block,
-            "consenter metadata",
-            &orderer_metadata.consenter_metadata,
-        )?,
-        None => metadata(block, common::BlockMetadataIndex::Orderer)?,
+        Some(signed) => decode(block, "consenter metadata", &signed.consenter_metadata)?,
+        None => metadata(block, BlockMetadataIndex::Orderer)?,
     };
     if entry.value.is_empty() {
         return Ok(None);
@@ -373,18 +356,10 @@ pub fn sign(
     };
     let value = OrdererBlockMetadata {
         last_config: Some(last_config),
-        consenter_metadata: Metadata {
-            value: consenter.encode_to_vec(),
-            signatures: Vec::new(),
-        }
-        .encode_to_vec(),
+        consenter_metadata: unsigned_metadata(consenter),
     }
     .encode_to_vec();
-    let signature_header = common::SignatureHeader {
-        creator: signer.creator().to_vec(),
-        nonce: nonce.to_vec(),
-    }
-    .encode_to_vec();
+    let signature_header = signature_header(signer, nonce);
     let header = block.header.get_or_insert_default();
     let signature = signer.sign(&signature_input(&value, &signature_header, header))?;
 
@@ -396,14 +371,15 @@ pub fn sign(
             identifier_header: Vec::new(),
         }],
     };
-    let unsigned = Metadata {
-        value: last_config.encode_to_vec(),
-        signatures: Vec::new(),
-    };
-    use common::BlockMetadataIndex as Index;
-    set_metadata(block, Index::Signatures, signed.encode_to_vec().into());
-    set_metadata(block, Index::LastConfig, unsigned.encode_to_vec().into());
+    let (signed, unsigned) = (signed.encode_to_vec(), unsigned_metadata(&last_config));
+    set_metadata(block, BlockMetadataIndex::Signatures, signed.into());
+    set_metadata(block, BlockMetadataIndex::LastConfig, unsigned.into());
     Ok(())
+}
+
+fn unsigned_metadata(value: &impl Message) -> Vec<u8> {
+    let (value, signatures) = (value.encode_to_vec(), Vec::new());
+    Metadata { value, signatures }.encode_to_vec()
 }
 
 /// Returns the bytes that an orderer signs for a block: the metadata value, the signature header
@@ -420,16 +396,13 @@ pub fn signature_input(value: &[u8], signature_header: &[u8], header: &BlockHead
 /// Returns an error if the block header or metadata is missing or cannot be decoded.
 pub fn signatures(block: &Block) -> Result<impl Iterator<Item = SignedData>, BlockError> {
     let header = header(block)?;
-    let metadata = metadata(block, common::BlockMetadataIndex::Signatures)?;
+    let metadata = metadata(block, BlockMetadataIndex::Signatures)?;
+    let number = header.number;
     let mut signatures = Vec::with_capacity(metadata.signatures.len());
     for signature in metadata.signatures {
         let signature_header = Bytes::from(signature.signature_header);
-        let signer = SignatureHeader::decode(&signature_header).map_err(|reason| {
-            BlockError::SignatureHeader {
-                number: header.number,
-                reason,
-            }
-        })?;
+        let signer = SignatureHeader::decode(&signature_header)
+            .map_err(|reason| BlockError::SignatureHeader { number, reason })?;
         signatures.push((signature_header, signer.creator, signature.signature));
     }
     let value = metadata.value;
@@ -448,10 +421,8 @@ pub fn signatures(block: &Block) -> Result<impl Iterator<Item = SignedData>, Blo
 /// Returns an error if the signatures cannot be decoded or do not satisfy the policy.
 pub fn verify_signatures(block: &Block, policy: &Policy) -> Result<(), BlockError> {
     let number = header(block)?.number;
+    let signers = verified_identities(policy.membership(), signatures(block)?);
     policy
-        .evaluate_identities(&verified_identities(
-            policy.membership(),
-            signatures(block)?,
-        ))
+        .evaluate_identities(&signers)
         .map_err(|source| BlockError::Signatures { number, source })
 }

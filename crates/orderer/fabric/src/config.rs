@@ -49,6 +49,7 @@ use crate::proto::common::{
     HashingAlgorithm, HeaderType, OrdererAddresses,
 };
 use crate::proto::etcdraft::ConfigMetadata;
+use error::{Context, reject};
 use groups::{MspCollection, ValueReader};
 use quorate_identity::x509::Certificate;
 
@@ -97,9 +98,9 @@ impl ChannelConfig {
     /// rejects the configuration.
     pub fn from_envelope(envelope: &RawEnvelope) -> Result<Self, ConfigError> {
         let (channel_id, config) = parse_config_envelope(envelope)?;
-        let config = config
-            .config
-            .ok_or_else(|| ConfigError::new("channelconfig Config cannot be nil"))?;
+        let Some(config) = config.config else {
+            return reject("channelconfig Config cannot be nil");
+        };
         Self::new(&channel_id, config)
     }
 
@@ -114,7 +115,7 @@ impl ChannelConfig {
         Self::from_envelope(&single_envelope(block)?)
     }
 
-    /// Returns the channel name.
+    /// Returns the name of the channel that this configuration belongs to.
     pub fn channel_id(&self) -> &str {
         &self.channel_id
     }
@@ -248,7 +249,6 @@ impl ChannelConfig {
     /// group, changes an organisation's MSP ID, or changes the consensus type without the required
     /// capability.
     pub fn check_successor(&self, next: &Self) -> Result<(), ConfigError> {
-        let reject = |text: String| Err(ConfigError::new(text));
         let (old_type, new_type) = (self.consensus_type(), next.consensus_type());
         if !self.capabilities.consensus_type_migration() && old_type != new_type {
             return reject(format!(
@@ -260,9 +260,7 @@ impl ChannelConfig {
 
         if let Some(application) = &self.application {
             let Some(next_application) = &next.application else {
-                return reject(
-                    "current config has application section, but new config does not".to_owned(),
-                );
+                return reject("current config has application section, but new config does not");
             };
             let (old, new) = (&application.organisations, &next_application.organisations);
             check_msp_ids("application", old, new, |org| &org.organisation.msp_id)?;
@@ -271,14 +269,10 @@ impl ChannelConfig {
         match (&self.consortiums, &next.consortiums) {
             (None, None) => {}
             (None, Some(_)) => {
-                return reject(
-                    "current config has no consortiums section, but new config does".to_owned(),
-                );
+                return reject("current config has no consortiums section, but new config does");
             }
             (Some(_), None) => {
-                return reject(
-                    "current config has consortiums section, but new config does not".to_owned(),
-                );
+                return reject("current config has consortiums section, but new config does not");
             }
             (Some(consortiums), Some(next_consortiums)) => {
                 for (name, consortium) in consortiums {
@@ -326,9 +320,9 @@ fn check_msp_ids<Org>(
         if let Some(new_id) = new.get(name).map(msp_id_of)
             && new_id != msp_id
         {
-            return Err(ConfigError::new(format!(
+            return reject(format!(
                 "{section} org {name} attempted to change MSP ID from {msp_id} to {new_id}"
-            )));
+            ));
         }
     }
     Ok(())
@@ -345,24 +339,21 @@ struct ParsedConfig {
 impl ParsedConfig {
     fn new(channel_id: &str, config: Config) -> Result<Self, ConfigError> {
         let Some(group) = &config.channel_group else {
-            return Err(ConfigError::new("config must contain a channel group"));
+            return reject("config must contain a channel group");
         };
         check_capabilities_order(group)?;
-        let channel = ChannelGroup::parse(group)
-            .map_err(|error| error.with_context("initializing channelconfig failed"))?;
+        let channel = ChannelGroup::parse(group).context("initializing channelconfig failed")?;
         let policies =
             Policies::new(ROOT_GROUP, group, Arc::clone(&channel.membership)).map_err(|error| {
                 ConfigError::new(format!("initializing policymanager failed: {error}"))
             })?;
-        let check_updatable = || {
-            ChannelId::new(channel_id)
-                .map_err(|error| ConfigError::new(format!("bad channel ID: {error}")))?;
-            elements::elements(Some(group))
-                .map_err(|error| error.with_context("error converting config to map"))
-        };
-        check_updatable().map_err(|error: ConfigError| {
-            error.with_context("initializing configtx manager failed")
-        })?;
+        let context = "initializing configtx manager failed";
+        if let Err(error) = ChannelId::new(channel_id) {
+            return reject(format!("{context}: bad channel ID: {error}"));
+        }
+        elements::elements(Some(group))
+            .context("error converting config to map")
+            .context(context)?;
         Ok(Self {
             channel_id: channel_id.to_owned(),
             channel,
@@ -415,9 +406,9 @@ fn check_capabilities_order(group: &ConfigGroup) -> Result<(), ConfigError> {
     let sections = [("channel", Some(group)), ("application", application)];
     for (section, group) in sections {
         if group.is_some_and(|group| group.values.contains_key(CAPABILITIES)) {
-            return Err(ConfigError::new(format!(
+            return reject(format!(
                 "cannot enable {section} capabilities without orderer support first"
-            )));
+            ));
         }
     }
     Ok(())
@@ -445,18 +436,15 @@ impl ChannelGroup {
         let capabilities = ChannelCapabilities::new(capabilities);
         // Blocks are always hashed with SHA-256, regardless of this setting.
         if !["SHA256", "SHA3_256"].contains(&hashing.name.as_str()) {
-            return Err(ConfigError::new(format!(
-                "Unknown hashing algorithm type: {}",
-                hashing.name
-            )));
+            return reject(format!("Unknown hashing algorithm type: {}", hashing.name));
         }
         if structure.width != u32::MAX {
-            return Err(ConfigError::new(
+            return reject(
                 "BlockDataHashStructure width only supported at MaxUint32 in this version",
-            ));
+            );
         }
         if !capabilities.org_specific_orderer_endpoints() && addresses.addresses.is_empty() {
-            return Err(ConfigError::new("Must set some OrdererAddresses"));
+            return reject("Must set some OrdererAddresses");
         }
         let mut msps = MspCollection::default();
         let mut parsed = Self {
@@ -468,31 +456,25 @@ impl ChannelGroup {
             membership: Arc::new(Membership::new([])),
         };
         for (name, group) in &group.groups {
-            let add_context = |error: ConfigError| {
-                error.with_context(format_args!(
-                    "could not create channel {name} sub-group config"
-                ))
-            };
+            let context = format!("could not create channel {name} sub-group config");
             match name.as_str() {
                 APPLICATION_GROUP => {
-                    let group = ApplicationGroup::parse(group, &mut msps).map_err(add_context)?;
-                    parsed.application = Some(group);
+                    let application = ApplicationGroup::parse(group, &mut msps);
+                    parsed.application = Some(application.context(context)?);
                 }
                 ORDERER_GROUP => {
-                    let group = OrdererGroup::parse(group, &parsed.capabilities, &mut msps)
-                        .map_err(add_context)?;
-                    parsed.orderer = Some(group);
+                    let orderer = OrdererGroup::parse(group, &parsed.capabilities, &mut msps);
+                    parsed.orderer = Some(orderer.context(context)?);
                 }
                 CONSORTIUMS_GROUP => {
-                    let consortiums =
-                        groups::parse_consortiums(group, &mut msps).map_err(add_context)?;
-                    parsed.consortiums = Some(consortiums);
+                    let consortiums = groups::parse_consortiums(group, &mut msps);
+                    parsed.consortiums = Some(consortiums.context(context)?);
                 }
                 _ => {
-                    return Err(ConfigError::new(format!(
+                    return reject(format!(
                         "Disallowed channel group: {}",
                         groups::summarise(group)
-                    )));
+                    ));
                 }
             }
         }
@@ -516,9 +498,7 @@ pub fn has_orderer_group(block: &Block) -> bool {
 }
 
 fn channel_group(block: &Block) -> Option<ConfigGroup> {
-    let (_, config) = single_envelope(block)
-        .and_then(|envelope| parse_config_envelope(&envelope))
-        .ok()?;
+    let (_, config) = parse_config_envelope(&single_envelope(block).ok()?).ok()?;
     config.config?.channel_group
 }
 
@@ -526,11 +506,11 @@ fn channel_group(block: &Block) -> Option<ConfigGroup> {
 fn single_envelope(block: &Block) -> Result<RawEnvelope, ConfigError> {
     let envelopes = block.data.as_ref().map_or(&[][..], |data| &data.data);
     let [envelope] = envelopes else {
-        return Err(ConfigError::new(format!(
+        return reject(format!(
             "a configuration block must contain exactly one envelope, but this block \
              contains {}",
             envelopes.len()
-        )));
+        ));
     };
     RawEnvelope::decode(envelope.clone())
         .map_err(|error| ConfigError::new(format!("error unmarshalling Envelope: {error}")))
@@ -541,12 +521,11 @@ fn parse_config_envelope(envelope: &RawEnvelope) -> Result<(String, ConfigEnvelo
     let parts =
         EnvelopeParts::parse(envelope).map_err(|error| ConfigError::new(error.to_string()))?;
     if !parts.channel_header.has_type(HeaderType::Config) {
-        return Err(ConfigError::new(format!(
+        return reject(format!(
             "unexpected header type: {}",
             parts.channel_header.header_type
-        )));
+        ));
     }
-    let config = decode(&parts.data)
-        .map_err(|error| error.with_context("failed to unmarshal config envelope from payload"))?;
+    let config = decode(&parts.data).context("failed to unmarshal config envelope from payload")?;
     Ok((parts.channel_header.channel_id, config))
 }

@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use prost::Message;
 use prost_types::Timestamp;
@@ -83,11 +84,8 @@ impl RawEnvelope {
             });
         }
         let unknown: Vec<&[u8]> = unknown.into_iter().map(|span| &received[span]).collect();
-        Ok(Self::assemble(
-            &received[payload],
-            &received[signature],
-            &unknown,
-        ))
+        let (payload, signature) = (&received[payload], &received[signature]);
+        Ok(Self::assemble(payload, signature, &unknown))
     }
 
     /// Creates an envelope from an encoded `Payload` and the signature over it.
@@ -124,12 +122,12 @@ impl RawEnvelope {
         &self.encoded
     }
 
-    /// Returns the encoded `Payload`.
+    /// Returns the envelope's encoded `Payload` message.
     pub fn payload(&self) -> &Bytes {
         &self.payload
     }
 
-    /// Returns the signature over the payload.
+    /// Returns the sender's signature over the envelope's payload.
     pub fn signature(&self) -> &Bytes {
         &self.signature
     }
@@ -207,7 +205,7 @@ pub struct ChannelHeader {
     pub timestamp: Option<Timestamp>,
     /// The channel name as the sender wrote it, not yet checked against Fabric's naming rules.
     pub channel_id: String,
-    /// The transaction ID.
+    /// The ID that the client gave to the transaction in this envelope.
     pub tx_id: String,
     /// Fabric's `epoch` header field, which is always 0 in practice.
     pub epoch: u64,
@@ -284,7 +282,7 @@ impl SignatureHeader {
 /// The payload of an envelope, parsed as far as an orderer needs it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct EnvelopeParts {
-    /// The decoded channel header.
+    /// The decoded channel header of the envelope's payload.
     pub channel_header: ChannelHeader,
     /// The encoded signature header. It is only decoded when the signature is verified.
     pub signature_header: Bytes,
@@ -387,19 +385,20 @@ fn merge_timestamp(timestamp: &mut Timestamp, encoded: &[u8]) -> Result<(), Wire
 }
 
 fn text(bytes: &[u8]) -> Result<String, WireError> {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => Ok(text.to_owned()),
-        Err(_) => Err(WireError::Utf8),
-    }
+    String::from_utf8(bytes.to_vec()).map_err(|_| WireError::Utf8)
 }
 
 /// Computes the transaction ID from the nonce and the creator, as Fabric clients do.
 #[must_use]
 pub fn tx_id(nonce: &[u8], creator: &[u8]) -> String {
-    let mut digest = aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256);
-    digest.update(nonce);
-    digest.update(creator);
-    hex::encode(digest.finish())
+    hex::encode(digest(&SHA256, &[nonce, creator].concat()))
+}
+
+/// Encodes the `SignatureHeader` that identifies `signer` in an envelope, a block signature or a
+/// configuration update.
+pub(crate) fn signature_header(signer: &dyn Signer, nonce: &[u8]) -> Vec<u8> {
+    let (creator, nonce) = (signer.creator().to_vec(), nonce.to_vec());
+    common::SignatureHeader { creator, nonce }.encode_to_vec()
 }
 
 /// Builds and signs an envelope. The signer must not have used `nonce` before.
@@ -415,11 +414,7 @@ pub fn sign(
     let payload = common::Payload {
         header: Some(common::Header {
             channel_header: channel_header.encode_to_vec(),
-            signature_header: common::SignatureHeader {
-                creator: signer.creator().to_vec(),
-                nonce: nonce.to_vec(),
-            }
-            .encode_to_vec(),
+            signature_header: signature_header(signer, nonce),
         }),
         data,
     }

@@ -26,11 +26,11 @@ use signature::SignaturePolicy;
 /// A signature, the signed bytes and the claimed signer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedData {
-    /// The signed bytes.
+    /// The bytes over which the signature was made.
     pub data: Bytes,
     /// The signer's encoded `SerializedIdentity`.
     pub identity: Bytes,
-    /// The signature over `data`.
+    /// The claimed signer's signature over the bytes in `data`.
     pub signature: Bytes,
 }
 
@@ -199,35 +199,26 @@ impl PolicyManager {
         }
         let mut policies = BTreeMap::new();
         for (name, config) in &group.policies {
-            let invalid = |text: String| Err(PolicyError::Invalid(text));
+            let invalid =
+                |text: String| PolicyError::Invalid(format!("policy {name} at path {path} {text}"));
             let Some(policy) = &config.policy else {
-                return invalid(format!("policy {name} at path {path} was nil"));
+                return Err(invalid("was nil".to_owned()));
             };
             let node = match PolicyType::try_from(policy.r#type) {
-                Ok(PolicyType::ImplicitMeta) => {
-                    match ImplicitPolicy::read(&policy.value, &managers) {
-                        Ok(implicit) => PolicyNode::ImplicitMeta(implicit),
-                        Err(_) => {
-                            return invalid(format!(
-                                "implicit policy {name} at path {path} did not compile: \
-                                 Error unmarshalling to ImplicitMetaPolicy: {GO_PROTO_MALFORMED}"
-                            ));
-                        }
-                    }
-                }
-                Ok(PolicyType::Signature) => match SignaturePolicy::read(&policy.value) {
-                    Ok(signature) => PolicyNode::Signature(signature),
-                    Err(reason) => {
-                        return invalid(format!(
-                            "policy {name} at path {path} did not compile: {reason}"
-                        ));
-                    }
-                },
+                Ok(PolicyType::ImplicitMeta) => ImplicitPolicy::read(&policy.value, &managers)
+                    .map(PolicyNode::ImplicitMeta)
+                    .map_err(|_| {
+                        PolicyError::Invalid(format!(
+                            "implicit policy {name} at path {path} did not compile: \
+                             Error unmarshalling to ImplicitMetaPolicy: {GO_PROTO_MALFORMED}"
+                        ))
+                    })?,
+                Ok(PolicyType::Signature) => SignaturePolicy::read(&policy.value)
+                    .map(PolicyNode::Signature)
+                    .map_err(|reason| invalid(format!("did not compile: {reason}")))?,
                 Ok(PolicyType::Unknown | PolicyType::Msp) | Err(_) => {
-                    return invalid(format!(
-                        "policy {name} at path {path} has unknown policy type: {}",
-                        policy.r#type
-                    ));
+                    let number = policy.r#type;
+                    return Err(invalid(format!("has unknown policy type: {number}")));
                 }
             };
             policies.insert(name.clone(), Arc::new(node));
@@ -290,14 +281,9 @@ impl ImplicitPolicy {
     /// Counts the satisfied sub-policies of an implicit meta policy, stopping once the required
     /// number is reached.
     fn count_satisfied(&self, signers: &[Arc<Identity>]) -> usize {
-        let mut count_satisfied = 0;
-        for part in self.parts.iter().filter_map(|(_, part)| part.as_ref()) {
-            if count_satisfied == self.required {
-                break;
-            }
-            count_satisfied += usize::from(part.is_satisfied(signers));
-        }
-        count_satisfied
+        let defined = self.parts.iter().filter_map(|(_, part)| part.as_ref());
+        let satisfied = defined.filter(|part| part.is_satisfied(signers));
+        satisfied.take(self.required).count()
     }
 }
 
@@ -323,10 +309,8 @@ impl Policy {
     /// # Errors
     /// Returns an error if the policy is not satisfied.
     pub fn evaluate(&self, signatures: &[SignedData]) -> Result<(), PolicyError> {
-        self.evaluate_identities(&verified_identities(
-            &self.membership,
-            signatures.iter().cloned(),
-        ))
+        let signers = verified_identities(&self.membership, signatures.iter().cloned());
+        self.evaluate_identities(&signers)
     }
 
     /// Describes which signatures the policy requires and which of them `signers` provide. `name`

@@ -55,7 +55,7 @@ pub fn decode_message(encoded: &Bytes) -> Result<Message, RaftpbError> {
 /// Returns [`RaftpbError::Malformed`] if the bytes cannot be decoded.
 pub fn check_well_formed(encoded: &Bytes) -> Result<(), RaftpbError> {
     match read_message(encoded) {
-        Err(malformed @ RaftpbError::Malformed { .. }) => Err(malformed),
+        Err(error @ RaftpbError::Malformed { .. }) => Err(error),
         Ok(_) | Err(RaftpbError::Unacceptable { .. }) => Ok(()),
     }
 }
@@ -214,10 +214,8 @@ fn check_message(message: &Message) -> Result<(), RaftpbError> {
         message.commit,
         message.reject_hint,
     ];
-    if let Some(number) = numbers
-        .into_iter()
-        .find(|number| *number > MAX_TERM_OR_INDEX)
-    {
+    let too_large = |number: &u64| *number > MAX_TERM_OR_INDEX;
+    if let Some(number) = numbers.into_iter().find(too_large) {
         return reject(format!(
             "{kind:?} with the out-of-range term or index number {number}"
         ));
@@ -258,14 +256,9 @@ fn check_entries(message: &Message) -> Result<(), RaftpbError> {
             EntryType::EntryNormal => {}
             // Validated on arrival, because every orderer must apply the change once it is in the
             // log.
-            EntryType::EntryConfChange => {
-                decode_conf_change(&entry.data)?;
-            }
+            EntryType::EntryConfChange => _ = decode_conf_change(&entry.data)?,
             EntryType::EntryConfChangeV2 => {
-                return reject(
-                    "Entry",
-                    "joint membership changes are not supported".to_owned(),
-                );
+                return reject("Entry", "joint membership changes are not supported");
             }
         }
     }
@@ -274,7 +267,7 @@ fn check_entries(message: &Message) -> Result<(), RaftpbError> {
 
 fn check_snapshot(snapshot: &Snapshot, message_term: u64) -> Result<(), RaftpbError> {
     let metadata = snapshot.get_metadata();
-    let reject = |reason: &str| reject("Snapshot", reason.to_owned());
+    let reject = |reason: &str| reject("Snapshot", reason);
     if metadata.index == 0 || metadata.index > MAX_TERM_OR_INDEX {
         return reject("the snapshot index is out of range");
     }
@@ -381,10 +374,11 @@ fn decode_conf_state(encoded: &Bytes) -> Result<ConfState, RaftpbError> {
     let mut state = ConfState::default();
     read_fields("ConfState", encoded, |number, value| {
         match number {
-            1 => value.numbers(&mut state.voters)?,
-            2 => value.numbers(&mut state.learners)?,
-            3 => value.numbers(&mut state.voters_outgoing)?,
-            4 => value.numbers(&mut state.learners_next)?,
+            // etcd never uses protobuf's packed encoding for these repeated fields.
+            1 => state.voters.push(value.number()?),
+            2 => state.learners.push(value.number()?),
+            3 => state.voters_outgoing.push(value.number()?),
+            4 => state.learners_next.push(value.number()?),
             5 => state.auto_leave = value.number()? != 0,
             _ => {}
         }
@@ -431,7 +425,7 @@ fn decode_conf_change(encoded: &Bytes) -> Result<ConfChange, RaftpbError> {
         Ok(())
     })?;
     if change.node_id == 0 {
-        return reject("ConfChange", "missing node ID".to_owned());
+        return reject("ConfChange", "missing node ID");
     }
     Ok(change)
 }
@@ -444,7 +438,8 @@ fn put_optional(out: &mut Vec<u8>, number: u32, value: &[u8]) {
     }
 }
 
-fn reject<T>(message: &'static str, reason: String) -> Result<T, RaftpbError> {
+fn reject<T>(message: &'static str, reason: impl Into<String>) -> Result<T, RaftpbError> {
+    let reason = reason.into();
     Err(RaftpbError::Unacceptable { message, reason })
 }
 
@@ -460,26 +455,15 @@ impl FieldValue<'_> {
     fn number(&self) -> Result<u64, RaftpbError> {
         match self.value {
             Value::Varint(value) => Ok(value),
-            _ => Err(RaftpbError::Malformed {
-                message: self.message_name,
-            }),
+            _ => Err(malformed(self.message_name)),
         }
     }
 
     fn bytes(&self) -> Result<Bytes, RaftpbError> {
         match &self.value {
             Value::Bytes(range) => Ok(self.message.slice(range.clone())),
-            _ => Err(RaftpbError::Malformed {
-                message: self.message_name,
-            }),
+            _ => Err(malformed(self.message_name)),
         }
-    }
-
-    /// Decodes this value as one element of a repeated integer field and appends it to `into`. etcd
-    /// never uses protobuf's packed encoding.
-    fn numbers(&self, into: &mut Vec<u64>) -> Result<(), RaftpbError> {
-        into.push(self.number()?);
-        Ok(())
     }
 }
 
@@ -489,24 +473,19 @@ fn read_fields(
     mut field: impl FnMut(u32, FieldValue<'_>) -> Result<(), RaftpbError>,
 ) -> Result<(), RaftpbError> {
     let mut fields = FieldReader::new(message);
-    loop {
-        match fields.next() {
-            Ok(Some(next)) => field(
-                next.number,
-                FieldValue {
-                    message_name,
-                    message,
-                    value: next.value,
-                },
-            )?,
-            Ok(None) => return Ok(()),
-            Err(Malformed) => {
-                return Err(RaftpbError::Malformed {
-                    message: message_name,
-                });
-            }
-        }
+    while let Some(next) = fields.next().map_err(|Malformed| malformed(message_name))? {
+        let value = FieldValue {
+            message_name,
+            message,
+            value: next.value,
+        };
+        field(next.number, value)?;
     }
+    Ok(())
+}
+
+fn malformed(message: &'static str) -> RaftpbError {
+    RaftpbError::Malformed { message }
 }
 
 #[cfg(test)]

@@ -22,9 +22,9 @@ pub struct Malformed;
 /// One field of an encoded protobuf message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Field {
-    /// The field number.
+    /// The number that identifies the field in the message's protobuf schema.
     pub number: u32,
-    /// The field value.
+    /// The value of the protobuf field, as far as its wire type reveals it.
     pub value: Value,
     /// The byte range of the whole field, including its tag, within the message.
     pub span: Range<usize>,
@@ -67,10 +67,7 @@ impl<'a> FieldReader<'a> {
         let (number, wire_type) = self.tag()?;
         let value = match wire_type {
             0 => Value::Varint(self.varint()?),
-            2 => {
-                let length = usize::try_from(self.varint()?).map_err(|_| Malformed)?;
-                Value::Bytes(self.skip(length)?)
-            }
+            2 => Value::Bytes(self.skip_length_delimited()?),
             other => {
                 self.skip_other(number, other)?;
                 Value::Other
@@ -109,29 +106,22 @@ impl<'a> FieldReader<'a> {
         Ok(start..self.offset)
     }
 
+    fn skip_length_delimited(&mut self) -> Result<Range<usize>, Malformed> {
+        let length = usize::try_from(self.varint()?).map_err(|_| Malformed)?;
+        self.skip(length)
+    }
+
     /// Skips the rest of a fixed-width field or of a group, including nested groups.
-    fn skip_other(&mut self, number: u32, wire_type: u8) -> Result<(), Malformed> {
+    fn skip_other(&mut self, mut number: u32, mut wire_type: u8) -> Result<(), Malformed> {
         let mut open_groups: Vec<u32> = Vec::new();
-        let (mut number, mut wire_type) = (number, wire_type);
         loop {
             match wire_type {
-                0 => {
-                    self.varint()?;
-                }
-                1 => {
-                    self.skip(8)?;
-                }
-                2 => {
-                    let length = usize::try_from(self.varint()?).map_err(|_| Malformed)?;
-                    self.skip(length)?;
-                }
+                0 => _ = self.varint()?,
+                1 => _ = self.skip(8)?,
+                2 => _ = self.skip_length_delimited()?,
                 3 if open_groups.len() < MAX_GROUP_DEPTH => open_groups.push(number),
-                4 if open_groups.last() == Some(&number) => {
-                    open_groups.pop();
-                }
-                5 => {
-                    self.skip(4)?;
-                }
+                4 if open_groups.last() == Some(&number) => _ = open_groups.pop(),
+                5 => _ = self.skip(4)?,
                 _ => return Err(Malformed),
             }
             if open_groups.is_empty() {
@@ -238,7 +228,11 @@ mod tests {
         }
 
         #[test]
-        fn what_is_written_is_read_and_measured(number in 1u32..16, value: u64, bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn what_is_written_is_read_and_measured(
+            number in 1u32..16,
+            value: u64,
+            bytes in proptest::collection::vec(any::<u8>(), 0..300),
+        ) {
             let mut out = Vec::new();
             put_varint(&mut out, number, value);
             prop_assert_eq!(out.len(), varint_field_len(value));
@@ -246,7 +240,9 @@ mod tests {
             prop_assert_eq!(out.len(), varint_field_len(value) + bytes_field_len(bytes.len()));
             let fields = read_all(&out).unwrap();
             prop_assert_eq!(&fields[0].value, &Value::Varint(value));
-            let Value::Bytes(range) = fields[1].value.clone() else { return Err(TestCaseError::fail("bytes")) };
+            let Value::Bytes(range) = fields[1].value.clone() else {
+                return Err(TestCaseError::fail("bytes"));
+            };
             prop_assert_eq!(&out[range], &bytes[..]);
         }
     }

@@ -27,25 +27,25 @@ pub(crate) mod tests;
 mod wire;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockWriteGuard, Weak};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use quorate_consensus::{RaftId, Term};
+use quorate_fabric::config::duration::GoDuration;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::proto::common::Status;
 use quorate_fabric::raftpb::is_heartbeat;
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::{ClientTls, public_key};
 use quorate_orderer_admin::grpc::Destination;
+use quorate_runtime::tasks::lock;
 use quorate_runtime::{Clock, Entropy, Tasks};
 use tokio::time::Instant;
 
 pub(crate) use expiry::track_expiry;
 use service::StepService;
-
-use quorate_fabric::config::duration::GoDuration;
 
 use crate::channel::checks::Rejection;
 use crate::channel::{ForwardError, Member, SubmitError, Transaction};
@@ -111,9 +111,9 @@ pub(crate) trait Dispatch: Send + Sync + 'static {
 /// A transaction received from another consenter of the channel.
 #[derive(Debug)]
 pub(crate) struct Forwarded {
-    /// The channel's name.
+    /// The name of the channel to which the forwarded transaction was submitted.
     pub channel: String,
-    /// The sender's Raft ID.
+    /// The Raft ID of the consenter that forwarded the transaction.
     #[cfg_attr(
         not(test),
         expect(dead_code, reason = "only the protocol tests check it")
@@ -127,7 +127,7 @@ pub(crate) struct Forwarded {
     pub last_validation_seq: u64,
     /// The only Raft term in which the transaction may be ordered, see [`Transaction::term`].
     pub term: Option<Term>,
-    /// The transaction's envelope.
+    /// The forwarded transaction, as its client signed it.
     pub envelope: RawEnvelope,
 }
 
@@ -150,7 +150,7 @@ pub(crate) struct TransportOptions {
     /// `CertExpirationWarningThreshold`: how long before a peer's certificate expires the warnings
     /// start.
     pub certificate_warning: Duration,
-    /// The maximum size of a sent or received message, in bytes.
+    /// The maximum size of a message to or from another orderer, in bytes.
     pub max_message_size: usize,
 }
 
@@ -190,7 +190,7 @@ enum LookupError {
     Member(RaftId, String),
 }
 
-/// The outcome of sending a consensus message.
+/// The outcome of sending a Raft message to another consenter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SendOutcome {
     /// The message is in the send queue, behind earlier messages. It may still be lost.
@@ -235,7 +235,7 @@ struct TransportContext {
 struct ChannelMembers {
     by_id: BTreeMap<RaftId, Arc<RemoteConsenter>>,
     by_client_key: HashMap<Vec<u8>, RaftId>,
-    /// The public keys from the channel configuration, by Raft ID.
+    /// The consenters' TLS public keys from the channel configuration, by Raft ID.
     keys: BTreeMap<RaftId, ConsenterKeys>,
     /// The consenters whose certificates were rotated and that have not presented the new ones yet.
     overlaps: BTreeMap<RaftId, RotationOverlap>,
@@ -301,6 +301,12 @@ impl ChannelMembers {
     }
 }
 
+/// Returns whether a consenter other than `id` has a server certificate with the public key `key`.
+fn is_server_key_of_other(members: &[Member], id: RaftId, key: &[u8]) -> bool {
+    let mut others = members.iter().filter(|other| other.id != id);
+    others.any(|other| public_key(&other.server_cert).is_ok_and(|other_key| other_key == key))
+}
+
 /// The send queues to one consenter of one channel.
 struct RemoteConsenter {
     destination: Destination,
@@ -330,19 +336,19 @@ impl Transport {
             tasks: tasks.clone(),
             up: metrics.egress_tls_connection_count.clone(),
         };
-        Self {
-            core: Arc::new(TransportState {
-                context: Arc::new(TransportContext {
-                    options,
-                    metrics,
-                    steps,
-                    clock,
-                    dialler: Arc::new(dialler),
-                }),
-                channels: RwLock::default(),
-                routes: Mutex::default(),
-            }),
-        }
+        let context = Arc::new(TransportContext {
+            options,
+            metrics,
+            steps,
+            clock,
+            dialler: Arc::new(dialler),
+        });
+        let core = Arc::new(TransportState {
+            context,
+            channels: RwLock::default(),
+            routes: Mutex::default(),
+        });
+        Self { core }
     }
 
     /// Returns the gRPC service that passes other orderers' messages to `dispatch`.
@@ -351,7 +357,6 @@ impl Transport {
         StepService {
             core: self.core.clone(),
             dispatch,
-            metrics: self.core.context.steps.clone(),
         }
     }
 
@@ -370,25 +375,21 @@ impl Transport {
         let previous_members = core.consenters(channel).unwrap_or_default();
         let mut updated = ChannelMembers::default();
         for member in members {
-            let endpoint = member.address();
-            let client = public_key(&member.client_cert);
-            match &client {
-                Ok(key) => {
-                    updated.by_client_key.insert(key.clone(), member.id);
-                }
-                Err(error) => {
-                    tracing::error!(target: LOG, %channel, "Cannot parse the client certificate of consenter {}({endpoint}), so \
-                         its requests will be rejected: {error}", member.id);
-                }
+            let (id, endpoint) = (member.id, member.address());
+            let client = public_key(&member.client_cert).inspect_err(|error| {
+                tracing::error!(target: LOG, %channel,
+                    "Cannot parse the client certificate of consenter {id}({endpoint}), so its \
+                     requests will be rejected: {error}");
+            });
+            if let Ok(key) = &client {
+                updated.by_client_key.insert(key.clone(), id);
             }
-            let server = match public_key(&member.server_cert) {
-                Ok(key) => key,
-                Err(error) => {
-                    tracing::error!(target: LOG, %channel, "Cannot parse the server certificate of consenter {}({endpoint}), so \
-                         no messages can be sent to it: {error}", member.id);
-                    continue;
-                }
-            };
+            let server = public_key(&member.server_cert).inspect_err(|error| {
+                tracing::error!(target: LOG, %channel,
+                    "Cannot parse the server certificate of consenter {id}({endpoint}), so no \
+                     messages can be sent to it: {error}");
+            });
+            let Ok(server) = server else { continue };
             let mut destination = Destination {
                 host: member.host.clone(),
                 port: member.port,
@@ -398,41 +399,33 @@ impl Transport {
                 let keys = ConsenterKeys { client, server };
                 // If another consenter now uses the previous key, it would receive messages that
                 // are not meant for it.
-                let used_by_other = |key: &[u8]| {
-                    members.iter().any(|other| {
-                        other.id != member.id
-                            && public_key(&other.server_cert)
-                                .is_ok_and(|other_key| other_key == key)
-                    })
-                };
-                let overlap = previous_members.overlap(member, &keys, time);
-                if let Some(overlap) =
-                    overlap.filter(|overlap| !used_by_other(&overlap.previous.server))
+                if let Some(overlap) = previous_members.overlap(member, &keys, time)
+                    && !is_server_key_of_other(members, id, &overlap.previous.server)
                 {
-                    if overlap.previous.server != keys.server {
-                        destination
-                            .public_keys
-                            .push(overlap.previous.server.clone());
+                    let previous_key = &overlap.previous.server;
+                    if *previous_key != keys.server {
+                        destination.public_keys.push(previous_key.clone());
                     }
-                    updated.overlaps.insert(member.id, overlap);
+                    updated.overlaps.insert(id, overlap);
                 }
-                updated.keys.insert(member.id, keys);
+                updated.keys.insert(id, keys);
             }
-            let remote = match previous_members.by_id.get(&member.id) {
+            let remote = match previous_members.by_id.get(&id) {
                 Some(same) if same.destination == destination => same.clone(),
-                existing => {
-                    match existing {
-                        None => {
-                            tracing::info!(target: LOG, "Allocating a new stub for node {} with endpoint of {endpoint} for channel {channel}", member.id);
-                        }
-                        Some(_) => {
-                            tracing::info!(target: LOG, "Deactivating node {} in channel {channel} with endpoint of {endpoint} due to a change of address or TLS certificate", member.id);
-                        }
-                    }
-                    Arc::new(core.remote(channel, member.id, destination))
+                Some(_) => {
+                    tracing::info!(target: LOG,
+                        "Deactivating node {id} in channel {channel} with endpoint of {endpoint} \
+                         due to a change of address or TLS certificate");
+                    core.remote(channel, id, destination)
+                }
+                None => {
+                    tracing::info!(target: LOG,
+                        "Allocating a new stub for node {id} with endpoint of {endpoint} for \
+                         channel {channel}");
+                    core.remote(channel, id, destination)
                 }
             };
-            updated.by_id.insert(member.id, remote);
+            updated.by_id.insert(id, remote);
         }
         for (id, overlap) in &updated.overlaps {
             // A configured key takes precedence over another consenter's previous key.
@@ -441,7 +434,9 @@ impl Transport {
         }
         for (id, removed) in &previous_members.by_id {
             if !updated.by_id.contains_key(id) {
-                tracing::info!(target: LOG, "Deactivated node {id} who's endpoint is {} as it's removed from membership of channel {channel}", removed.destination);
+                tracing::info!(target: LOG,
+                    "Deactivated node {id} who's endpoint is {} as it's removed from membership \
+                     of channel {channel}", removed.destination);
                 core.drain_removed(removed.clone());
             }
         }
@@ -503,16 +498,14 @@ impl Transport {
             }
             Err(error) => Err(error.to_string()),
         };
-        match result {
-            Ok(()) => SendOutcome::Queued,
-            Err(error) => {
-                tracing::debug!(target: LOG, %channel, "Failed to send message to {to}: {error}");
-                if error.contains(NOT_AUTHORIZED) {
-                    SendOutcome::RejectedAsNonMember
-                } else {
-                    SendOutcome::Lost
-                }
-            }
+        let Err(error) = result else {
+            return SendOutcome::Queued;
+        };
+        tracing::debug!(target: LOG, %channel, "Failed to send message to {to}: {error}");
+        if error.contains(NOT_AUTHORIZED) {
+            SendOutcome::RejectedAsNonMember
+        } else {
+            SendOutcome::Lost
         }
     }
 
@@ -533,9 +526,8 @@ impl Transport {
     /// Quorate does and Fabric does not. Returns `false` unless a transaction stream is open.
     #[must_use]
     pub(crate) fn validates_forwarded(&self, channel: &str, id: RaftId) -> bool {
-        self.core
-            .lookup(channel, id)
-            .is_ok_and(|remote| remote.transactions.supports_responses())
+        let found = self.core.lookup(channel, id);
+        found.is_ok_and(|remote| remote.transactions.supports_responses())
     }
 
     /// Forwards a transaction to consenter `to`. Resolves when that orderer has accepted it or, if
@@ -586,19 +578,17 @@ impl TransportState {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn consenters(&self, channel: &str) -> Option<Arc<ChannelMembers>> {
-        self.channels
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(channel)
-            .cloned()
+    fn channels(&self) -> RwLockReadGuard<'_, HashMap<String, Arc<ChannelMembers>>> {
+        self.channels.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns whether the key belongs to a consenter of any channel.
+    fn consenters(&self, channel: &str) -> Option<Arc<ChannelMembers>> {
+        self.channels().get(channel).cloned()
+    }
+
+    /// Returns whether a TLS client's public key belongs to a consenter of any channel.
     fn is_known_client(&self, client_key: &[u8]) -> bool {
-        self.channels
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.channels()
             .values()
             .any(|consenters| consenters.by_client_key.contains_key(client_key))
     }
@@ -661,10 +651,10 @@ impl TransportState {
         {
             let mut destination = remote.destination.clone();
             destination.public_keys.truncate(1);
-            let remote = self.remote(channel, id, destination);
-            next.by_id.insert(id, Arc::new(remote));
+            next.by_id.insert(id, self.remote(channel, id, destination));
         }
-        tracing::info!(target: LOG, %channel, "Only the new TLS certificate of node {id} is accepted from now on");
+        tracing::info!(target: LOG, %channel,
+            "Only the new TLS certificate of node {id} is accepted from now on");
         channels.insert(channel.to_owned(), Arc::new(next));
     }
 
@@ -676,18 +666,18 @@ impl TransportState {
         remote.ok_or_else(|| LookupError::Member(id, channel.to_owned()))
     }
 
-    fn remote(&self, channel: &str, id: RaftId, destination: Destination) -> RemoteConsenter {
+    fn remote(&self, channel: &str, id: RaftId, destination: Destination) -> Arc<RemoteConsenter> {
         let route = self.route(&destination);
         let send_queue = |kind| {
             let connection = route.connection.clone();
             SendQueue::new(self.context.clone(), channel, id, kind, connection)
         };
-        RemoteConsenter {
+        Arc::new(RemoteConsenter {
             consensus: send_queue(StreamKind::Consensus),
             transactions: send_queue(StreamKind::Transaction),
             route,
             destination,
-        }
+        })
     }
 
     /// Keeps the streams to a removed consenter open for [`REMOVAL_DRAIN_PERIOD`], so that queued
@@ -706,7 +696,7 @@ impl TransportState {
     }
 
     fn route(&self, destination: &Destination) -> Arc<Route> {
-        let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut routes = lock(&self.routes);
         if let Some(open) = routes.get(destination).and_then(Weak::upgrade) {
             return open;
         }

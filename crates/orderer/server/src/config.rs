@@ -59,7 +59,7 @@ pub struct Options {
     pub general: General,
     /// The location of the block files.
     pub file_ledger: FileLedger,
-    /// Request tracing for debugging.
+    /// The directories to which Broadcast and Deliver requests are written for debugging.
     pub debug: Debug,
     /// The locations of the WAL and snapshots, and this orderer's Raft timing settings.
     pub consensus: Consensus,
@@ -78,9 +78,9 @@ pub struct Options {
 /// The settings of a separate listener for the cluster service, which other orderers connect to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterListener {
-    /// The address to listen on.
+    /// The address of the listener for other orderers.
     pub address: String,
-    /// The port to listen on.
+    /// The port of the listener for other orderers.
     pub port: u16,
     /// The PEM file with the listener's TLS certificate.
     pub certificate: PathBuf,
@@ -126,8 +126,7 @@ pub enum OptionsError {
     Unreadable {
         /// The path of the configuration file.
         path: PathBuf,
-        /// The underlying I/O error.
-        #[source]
+        /// The I/O error from reading the configuration file.
         source: io::Error,
     },
     /// The configuration file is too large or is not valid YAML.
@@ -140,7 +139,10 @@ pub enum OptionsError {
     },
     /// The configuration contains unknown keys or invalid values. The message lists one problem per
     /// line.
-    #[error("Error unmarshaling config into struct: {} error(s) decoding:\n\n* {}", problems.len(), problems.join("\n* "))]
+    #[error(
+        "Error unmarshaling config into struct: {} error(s) decoding:\n\n* {}",
+        problems.len(), problems.join("\n* ")
+    )]
     Invalid {
         /// All problems found. Unknown keys are reported with Fabric's message.
         problems: Vec<String>,
@@ -254,10 +256,8 @@ impl Options {
 
     /// Returns the address of the general gRPC listener as `ListenAddress:ListenPort`.
     pub fn general_address(&self) -> String {
-        format!(
-            "{}:{}",
-            self.general.listen_address, self.general.listen_port
-        )
+        let general = &self.general;
+        format!("{}:{}", general.listen_address, general.listen_port)
     }
 }
 
@@ -304,13 +304,9 @@ pub fn load(environment: &BTreeMap<String, String>) -> Result<LoadedConfig, Opti
         let dir = std::path::absolute(dir).map_err(unreadable)?;
         return parse(&text, &dir, environment);
     }
-    let searched: Vec<String> = directories
-        .iter()
-        .map(|dir| dir.display().to_string())
-        .collect();
-    Err(OptionsError::NotFound {
-        searched: searched.join(", "),
-    })
+    let searched = directories.iter().map(|dir| dir.display().to_string());
+    let searched = Vec::from_iter(searched).join(", ");
+    Err(OptionsError::NotFound { searched })
 }
 
 /// Parses the text of a configuration file located in `dir`, and applies the `ORDERER_…` overrides

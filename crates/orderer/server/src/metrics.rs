@@ -3,8 +3,7 @@
 //! [`OrdererMetrics`] is created once, and each component keeps the handles that it needs. A metric
 //! family takes its label values in a fixed order, which is documented on the family and matches
 //! Fabric's StatsD names. The same metrics are exported either to Prometheus, through
-//! [`OrdererMetrics::render`] at `/metrics`, or to StatsD, through the `statsd`
-//! module.
+//! [`OrdererMetrics::render`] at `/metrics`, or to StatsD, through the `statsd` module.
 //!
 //! Fabric dashboards also use metrics of the Go runtime and of etcd's WAL. Those with an equivalent
 //! in Quorate report its value. The others are exported as zero.
@@ -219,12 +218,6 @@ pub struct Grpc {
     pub stream_requests_completed: Counters<3>,
     /// The number of streaming calls started. Labels: service, method.
     pub stream_requests_received: Counters<2>,
-    /// The duration of unary calls. Labels: service, method, code.
-    pub unary_request_duration: Timings<3>,
-    /// The number of unary calls completed. Labels: service, method, code.
-    pub unary_requests_completed: Counters<3>,
-    /// The number of unary calls started. Labels: service, method.
-    pub unary_requests_received: Counters<2>,
 }
 
 /// Block store metrics, each labelled by channel.
@@ -311,27 +304,22 @@ pub struct MaintenanceMetrics {
 impl Replication {
     /// Updates a channel's replication gauges, or removes them if `progress` is `None`.
     pub(crate) fn set_progress(&self, channel: &str, progress: Option<&Progress>) {
-        let label = [channel];
+        let families = [
+            &self.target_height,
+            &self.blocks_per_second,
+            &self.seconds_left,
+        ];
         let Some(progress) = progress else {
-            for family in [
-                &self.target_height,
-                &self.blocks_per_second,
-                &self.seconds_left,
-            ] {
-                family.remove(label);
+            for family in families {
+                family.remove([channel]);
             }
             return;
         };
         let to_gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-        self.target_height
-            .with(label)
-            .set(to_gauge(progress.target));
-        self.blocks_per_second
-            .with(label)
-            .set(to_gauge(progress.blocks_per_second));
-        self.seconds_left
-            .with(label)
-            .set(progress.seconds_left.map_or(-1, to_gauge));
+        let [target, rate, seconds_left] = families.map(|family| family.with([channel]));
+        target.set(to_gauge(progress.target));
+        rate.set(to_gauge(progress.blocks_per_second));
+        seconds_left.set(progress.seconds_left.map_or(-1, to_gauge));
     }
 }
 
@@ -400,12 +388,12 @@ impl MetricsBuilder {
         labels: [&'static str; N],
     ) -> Timings<N> {
         let prometheus = self.name(name, labels);
-        Timings::new(
-            self.registry
-                .histogram_family(&prometheus, help, buckets, &labels),
+        let registry = &self.registry;
+        Timings {
+            family: registry.histogram_family(&prometheus, help, buckets, &labels),
             name,
-            self.samples.clone(),
-        )
+            samples: self.samples.clone(),
+        }
     }
 }
 
@@ -442,12 +430,14 @@ impl OrdererMetrics {
         let participation = Participation {
             consensus_relation: builder.gauges(
                 "participation.consensus_relation",
-                "The channel participation consensus relation of the node: 0 if other, 1 if consenter, 2 if follower, 3 if config-tracker.",
+                "The channel participation consensus relation of the node: 0 if other, 1 if \
+                 consenter, 2 if follower, 3 if config-tracker.",
                 ["channel"],
             ),
             status: builder.gauges(
                 "participation.status",
-                "The channel participation status of the node: 0 if inactive, 1 if active, 2 if onboarding, 3 if failed.",
+                "The channel participation status of the node: 0 if inactive, 1 if active, 2 if \
+                 onboarding, 3 if failed.",
                 ["channel"],
             ),
         };
@@ -543,10 +533,8 @@ impl OrdererMetrics {
     }
 
     pub(crate) fn take_samples(&self) -> Vec<SampleBatch> {
-        self.samples
-            .as_ref()
-            .map(|samples| samples.take())
-            .unwrap_or_default()
+        let samples = self.samples.as_deref();
+        samples.map(SampleRegistry::take).unwrap_or_default()
     }
 }
 
@@ -751,57 +739,21 @@ fn grpc(builder: &mut MetricsBuilder) -> Grpc {
             "The number of stream requests received.",
             call_labels,
         ),
-        unary_request_duration: builder.timings(
-            "grpc.server.unary_request_duration",
-            "The time to complete a unary request.",
-            DEFAULT_BUCKETS,
-            completion_labels,
-        ),
-        unary_requests_completed: builder.counters(
-            "grpc.server.unary_requests_completed",
-            "The number of unary requests completed.",
-            completion_labels,
-        ),
-        unary_requests_received: builder.counters(
-            "grpc.server.unary_requests_received",
-            "The number of unary requests received.",
-            call_labels,
-        ),
     }
 }
 
 fn etcd(registry: &Metrics) -> Etcd {
     // These etcd metrics have no equivalent in Quorate: database snapshots, and the individual
     // steps of saving a Raft snapshot.
-    let (no_database_help, see_total_help) = (
-        "Always zero: this orderer has no database snapshots.",
-        "Always zero: see etcd_debugging_snap_save_total_duration_seconds for the total \
-         duration.",
-    );
-    for (name, help, buckets) in [
-        (
-            "etcd_snap_db_fsync_duration_seconds",
-            no_database_help,
-            ETCD_BUCKETS,
-        ),
-        (
-            "etcd_snap_db_save_total_duration_seconds",
-            no_database_help,
-            ETCD_DATABASE_BUCKETS,
-        ),
-        (
-            "etcd_snap_fsync_duration_seconds",
-            see_total_help,
-            ETCD_BUCKETS,
-        ),
-        (
-            "etcd_debugging_snap_save_marshalling_duration_seconds",
-            see_total_help,
-            ETCD_BUCKETS,
-        ),
-    ] {
-        registry.histogram(name, help, buckets);
-    }
+    let help = "Always zero: this orderer has no database snapshots.";
+    registry.histogram("etcd_snap_db_fsync_duration_seconds", help, ETCD_BUCKETS);
+    let name = "etcd_snap_db_save_total_duration_seconds";
+    registry.histogram(name, help, ETCD_DATABASE_BUCKETS);
+    let help = "Always zero: see etcd_debugging_snap_save_total_duration_seconds for the total \
+                duration.";
+    registry.histogram("etcd_snap_fsync_duration_seconds", help, ETCD_BUCKETS);
+    let name = "etcd_debugging_snap_save_marshalling_duration_seconds";
+    registry.histogram(name, help, ETCD_BUCKETS);
     Etcd {
         wal_fsync: registry.histogram(
             "etcd_disk_wal_fsync_duration_seconds",

@@ -30,16 +30,18 @@ mod trust;
 mod wiring;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures::future::join_all;
+use quorate_blockstore::{BlockStore, Ledgers, StoreError};
 use quorate_consensus::{GroupId, RecoveredGroup, Wal, WalError};
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::msp::Signer;
 use quorate_identity::mutual_tls::{CertificateSummary, public_key};
+use quorate_runtime::tasks::lock;
 use quorate_runtime::{Clock, Entropy, Tasks};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -51,7 +53,6 @@ pub(crate) use self::overview::readiness_report;
 pub(crate) use self::system::{BootstrapBlock, BootstrapError};
 use self::task::{RegistrarRequest, RegistrarTask};
 pub(crate) use self::trust::TrustStore;
-use quorate_blockstore::{BlockStore, Ledgers, StoreError};
 
 use crate::api::broadcast::MessageValidator;
 use crate::api::deliver::Channel as _;
@@ -92,7 +93,7 @@ pub(crate) struct RegistrarContext {
     pub transport: Transport,
     /// The settings for pulling blocks from other orderers.
     pub puller: PullerContext,
-    /// The trusted TLS CAs.
+    /// The TLS CAs that the orderer trusts, from its configuration and from its channels.
     pub trust: Arc<TrustStore>,
     /// The identity that signs blocks.
     pub signer: Arc<dyn Signer>,
@@ -101,7 +102,7 @@ pub(crate) struct RegistrarContext {
     /// The cluster listener's certificate, if it uses TLS. Its public key identifies this orderer
     /// among a channel's consenters.
     pub own_certificate: Option<CertificateSummary>,
-    /// The rules for message validation.
+    /// The orderer's settings for validating Broadcast messages, such as identity expiry checks.
     pub rules: ValidationRules,
     /// The value of `General.Cluster.ReplicationBackgroundRefreshInterval`: the maximum interval
     /// between polls of inactive channels.
@@ -142,16 +143,10 @@ impl RegistrarContext {
     /// Returns the WAL state of a Raft group, either as recovered at startup or as left by an
     /// earlier role in the channel.
     fn claim_group(&self, id: GroupId) -> Result<Option<RecoveredGroup>, WalError> {
-        match self.unclaimed().remove(&id) {
+        match lock(&self.recovered).remove(&id) {
             Some(found) => Ok(Some(found)),
             None => self.log.recover(id),
         }
-    }
-
-    fn unclaimed(&self) -> std::sync::MutexGuard<'_, BTreeMap<GroupId, RecoveredGroup>> {
-        self.recovered
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -184,6 +179,16 @@ impl ChannelRole {
             Self::Follower(follower) => Some(follower.store()),
             Self::Inactive(inactive) => Some(inactive.store()),
             Self::Removing(_) | Self::Failed { .. } => None,
+        }
+    }
+
+    /// Returns the address of the consenter entry that belongs to this orderer but lists a
+    /// different TLS certificate, if that is why this orderer does not order the channel.
+    fn rotated_address(&self) -> Option<&str> {
+        match self {
+            Self::Follower(follower) => follower.rotated_address.as_deref(),
+            Self::Inactive(inactive) => inactive.rotated_address.as_deref(),
+            Self::Consenter(_) | Self::Removing(_) | Self::Failed { .. } => None,
         }
     }
 }
@@ -231,7 +236,7 @@ pub enum RegistrarError {
     SystemChannel {
         /// The system channel's name.
         channel: String,
-        /// A description of the failure.
+        /// The reason why the system channel cannot be opened.
         reason: String,
     },
     /// The system channel or the channels it created could not be replicated from other orderers.
@@ -256,23 +261,18 @@ impl Registrar {
         context: RegistrarContext,
         tasks: &Tasks,
     ) -> Result<Self, RegistrarError> {
-        let context = Arc::new(context);
-        let table = Arc::new(ArcSwap::default());
         let (requests, incoming) = mpsc::channel(MAX_REQUESTS);
         let registrar = Self {
-            context: context.clone(),
-            table: table.clone(),
-            requests: requests.clone(),
+            context: Arc::new(context),
+            table: Arc::default(),
+            requests,
         };
-        let mut task = RegistrarTask::new(context, table, requests, tasks);
+        let mut task = RegistrarTask::new(registrar.clone(), tasks);
         task.open().await?;
-        if let Some(tracker) = task.tracker() {
-            let shutdown = tasks.shutdown().clone();
+        if task.system.is_some() {
+            let (tracker, shutdown) = (registrar.clone(), tasks.shutdown().clone());
             tasks.spawn("track inactive channels", async move {
-                tokio::select! {
-                    () = shutdown.requested() => {}
-                    () = tracker.run() => {}
-                }
+                shutdown.run(tracker.track_inactive_channels()).await;
             });
         }
         tasks.spawn_essential("registrar", task.run(incoming));
@@ -322,10 +322,8 @@ impl Registrar {
     pub(crate) async fn join(&self, block: Bytes) -> Result<ChannelInfo, JoinError> {
         let (reply, response) = oneshot::channel();
         let stopping = || JoinError::Failed("the orderer is stopping".to_owned());
-        self.requests
-            .send(RegistrarRequest::Join(block, reply))
-            .await
-            .map_err(|_| stopping())?;
+        let request = RegistrarRequest::Join(block, reply);
+        self.requests.send(request).await.map_err(|_| stopping())?;
         response.await.unwrap_or_else(|_| Err(stopping()))
     }
 
@@ -337,13 +335,11 @@ impl Registrar {
     pub(crate) async fn remove(&self, channel: &str) -> Result<(), RemoveError> {
         let (reply, response) = oneshot::channel();
         let stopping = || RemoveError::Failed("the orderer is stopping".to_owned());
-        self.requests
-            .send(RegistrarRequest::Remove(channel.to_owned(), reply))
-            .await
-            .map_err(|_| stopping())?;
-        let leaving = response.await.unwrap_or_else(|_| Err(stopping()))?;
+        let request = RegistrarRequest::Remove(channel.to_owned(), reply);
+        self.requests.send(request).await.map_err(|_| stopping())?;
+        let removal = response.await.unwrap_or_else(|_| Err(stopping()))?;
         tokio::select! {
-            _ = leaving => {}
+            _ = removal => {}
             () = self.context.clock.sleep(REMOVAL_TIMEOUT) => {}
         }
         Ok(())

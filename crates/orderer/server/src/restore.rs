@@ -141,10 +141,7 @@ pub async fn compare_with_orderers(
     for source in sources {
         let endpoint = source.address.clone();
         let puller = Puller::new(context.clone(), &ours.channel, vec![source], None);
-        let height = puller
-            .heights()
-            .await
-            .map(|heights| heights.into_values().max().unwrap_or_default());
+        let height = puller.max_height().await;
         heights.push((endpoint, puller, height));
     }
     let common = |height: BlockNumber| height.0.min(ours.height);
@@ -159,18 +156,15 @@ pub async fn compare_with_orderers(
             Err(failure) => Err(failure),
             Ok(height) => match common(height).checked_sub(1) {
                 None => Ok((height.0, 0)),
-                Some(last) => match fetch_header_hash(&mut puller, BlockNumber(last), height).await
-                {
-                    Err(failure) => Err(failure),
-                    Ok(theirs) => {
-                        if let Some(mine) = hashes.get(&last)
-                            && mine[..] != theirs[..]
-                        {
-                            return Err(ours.fork_error(last, mine, endpoint, &theirs));
-                        }
-                        Ok((height.0, last + 1))
+                Some(last) => {
+                    let theirs = fetch_header_hash(&mut puller, BlockNumber(last), height).await;
+                    if let (Ok(theirs), Some(mine)) = (&theirs, hashes.get(&last))
+                        && mine[..] != theirs[..]
+                    {
+                        return Err(ours.fork_error(last, mine, endpoint, theirs));
                     }
-                },
+                    theirs.map(|_| (height.0, last + 1))
+                }
             },
         };
         comparisons.push(OrdererComparison { endpoint, result });

@@ -26,7 +26,7 @@ use quorate_fabric::msp::{LocalMsp, MspDirError, Signer};
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::{MutualTlsError, ServerTls};
 use quorate_orderer_admin::status::{CertificateExpiry, OrdererOverview, STARTING};
-use quorate_runtime::operations::{Health, Operations, Readiness, Version};
+use quorate_runtime::operations::{Health, Operations, Readiness, Version, describe_check};
 use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_runtime::telemetry::LogControl;
 use quorate_runtime::{Clock, Entropy, Tasks, in_use, listener};
@@ -44,7 +44,7 @@ use crate::channel::checks::ValidationRules;
 use crate::cluster::{Transport, TransportOptions, track_expiry};
 use crate::config::{self, MetricsProvider, Options, OptionsError};
 use crate::metrics::OrdererMetrics;
-use crate::ops::endpoint::OperationsApi;
+use crate::ops::endpoint::{OperationsApi, OverviewProvider};
 use crate::ops::{maintenance, statsd};
 use crate::registrar::replication::{PullerContext, PullerOptions};
 use crate::registrar::{
@@ -93,10 +93,9 @@ pub enum OrdererError {
     ReadFile {
         /// The configuration key that refers to the file.
         key: &'static str,
-        /// The path of the file.
+        /// The path of the file that cannot be read.
         path: PathBuf,
-        /// The underlying I/O error.
-        #[source]
+        /// The I/O error from reading the file.
         source: io::Error,
     },
     /// TLS is enabled, but the certificate or the private key is not configured.
@@ -111,7 +110,6 @@ pub enum OrdererError {
         /// The configuration section that refers to the file.
         section: &'static str,
         /// The reason why the file is invalid.
-        #[source]
         source: MutualTlsError,
     },
     /// The local MSP directory cannot be loaded.
@@ -119,8 +117,8 @@ pub enum OrdererError {
     Msp(#[from] MspDirError),
     /// The orderer's signing certificate has expired.
     #[error(
-        "the signing identity expired {days} day(s) ago; renew the certificate in General.LocalMSPDir, or set \
-         General.Authentication.NoExpirationChecks"
+        "the signing identity expired {days} day(s) ago; renew the certificate in \
+         General.LocalMSPDir, or set General.Authentication.NoExpirationChecks"
     )]
     IdentityExpired {
         /// The number of whole days since the certificate expired.
@@ -147,7 +145,6 @@ pub enum OrdererError {
         /// The WAL directory.
         dir: PathBuf,
         /// The reason why the WAL cannot be opened.
-        #[source]
         source: WalError,
     },
     /// A data directory cannot be created or opened.
@@ -155,10 +152,9 @@ pub enum OrdererError {
     CreateDir {
         /// The configuration key that refers to the directory.
         key: &'static str,
-        /// The path of the directory.
+        /// The path of the data directory that cannot be created or opened.
         path: PathBuf,
-        /// The underlying I/O error.
-        #[source]
+        /// The I/O error from creating or opening the directory.
         source: io::Error,
     },
     /// The registrar cannot open the channels on disk.
@@ -170,7 +166,6 @@ pub enum OrdererError {
         /// The path of the bootstrap block file.
         path: PathBuf,
         /// The reason why the block is invalid.
-        #[source]
         source: BootstrapError,
     },
     /// The system channel's bootstrap block file cannot be read.
@@ -183,8 +178,7 @@ pub enum OrdererError {
     BootstrapFile {
         /// The path of the bootstrap block file.
         path: PathBuf,
-        /// The underlying I/O error.
-        #[source]
+        /// The I/O error from reading the bootstrap block file.
         source: io::Error,
     },
     /// A startup task panicked.
@@ -260,7 +254,7 @@ impl Orderer {
         maintenance::spawn_wal_metrics(&log, &metrics.maintenance, clock, tasks);
         health.register("WAL", move || {
             let failure = log.failure().map(|failure| error_chain(failure));
-            std::future::ready(failure.map_or(Ok(()), Err))
+            std::future::ready(failure.map_or(Ok(()), |reason| Err(reason.into())))
         });
 
         let resources = context.registrar_context(storage, Arc::new(local), &tls);
@@ -278,23 +272,16 @@ impl Orderer {
         maintenance::set_certificate_metrics(&certificates, &metrics.maintenance);
 
         let channels = Arc::new(registrar.clone());
-        let routes = Routes::new(context.client_service(&channels, checker));
+        let mut routes = Routes::new(context.client_service(&channels, checker));
         let step_service = transport.service(channels.clone());
         match ports.cluster {
-            Some(cluster) => {
-                cluster.serve(Routes::new(step_service), &metrics.grpc, tasks);
-                ports.general.serve(routes, &metrics.grpc, tasks);
-            }
-            None => ports
-                .general
-                .serve(routes.add_service(step_service), &metrics.grpc, tasks),
+            Some(cluster) => cluster.serve(Routes::new(step_service), &metrics.grpc, tasks),
+            None => routes = routes.add_service(step_service),
         }
+        ports.general.serve(routes, &metrics.grpc, tasks);
         if let Some(port) = ports.admin {
-            let router = participation::router(
-                &options.channel_participation,
-                channels.clone(),
-                context.entropy.clone(),
-            );
+            let (api, entropy) = (&options.channel_participation, context.entropy.clone());
+            let router = participation::router(api, channels.clone(), entropy);
             https::serve(port, tasks, tls.admin, router);
         }
         if options.metrics.provider == MetricsProvider::Statsd {
@@ -326,9 +313,9 @@ impl Orderer {
         tokio::select! {
             () = self.registrar.prepare_shutdown() => {}
             () = self.clock.sleep(LEADERSHIP_TRANSFER_TIMEOUT) => {
-                warn!(target: LOG_TARGET, "Could not transfer the leadership of every channel within {} s; no \
-                     committed data is lost",
-                    LEADERSHIP_TRANSFER_TIMEOUT.as_secs());
+                warn!(target: LOG_TARGET,
+                    "Could not transfer the leadership of every channel within {} s; no committed \
+                     data is lost", LEADERSHIP_TRANSFER_TIMEOUT.as_secs());
             }
         }
     }
@@ -346,8 +333,9 @@ impl Orderer {
             Ok(Err(error)) => error_chain(&error),
             Err(failure) => failure.to_string(),
         };
-        warn!(target: LOG_TARGET, "Could not sync every ledger; the next startup will recheck the newest \
-             blocks: {reason}");
+        warn!(target: LOG_TARGET,
+            "Could not sync every ledger; the next startup will recheck the newest blocks: \
+             {reason}");
     }
 }
 
@@ -365,22 +353,17 @@ impl OrdererContext {
         let readiness = Readiness::new();
         metrics.set_version(&version.version);
         let serve_prometheus = self.options.metrics.provider == MetricsProvider::Prometheus;
+        let shared = Operations {
+            health: health.clone(),
+            readiness: readiness.clone(),
+            metrics: metrics.registry().clone(),
+            logs: self.logs.clone(),
+            version: version.clone(),
+            clock: clock.clone(),
+        };
         let operations = OperationsApi {
-            overview: overview_provider(
-                state,
-                health.clone(),
-                readiness.clone(),
-                version.version.clone(),
-                clock.clone(),
-            ),
-            shared: Operations {
-                health: health.clone(),
-                readiness: readiness.clone(),
-                metrics: metrics.registry().clone(),
-                logs: self.logs.clone(),
-                version: version.clone(),
-                clock: clock.clone(),
-            },
+            overview: overview_provider(state, shared.clone()),
+            shared,
             metrics: serve_prometheus.then(|| metrics.clone()),
             entropy: self.entropy.clone(),
         };
@@ -458,16 +441,13 @@ impl OrdererContext {
         };
         let broadcast = Broadcast::new(channels.clone(), checker, ack, &metrics.broadcast);
         let broadcast = throttle::broadcast(Arc::new(broadcast), &general.throttling, clock);
-        let deliver = DeliverService::new(
-            channels.clone(),
-            DeliverOptions {
-                time_window: general.authentication.time_window,
-                no_expiration_checks: general.authentication.no_expiration_checks,
-                tls_binding: general.tls.enabled && general.tls.client_auth_required,
-            },
-            clock.clone(),
-            &metrics.deliver,
-        );
+        let settings = DeliverOptions {
+            time_window: general.authentication.time_window,
+            no_expiration_checks: general.authentication.no_expiration_checks,
+            tls_binding: general.tls.enabled && general.tls.client_auth_required,
+        };
+        let deliver =
+            DeliverService::new(channels.clone(), settings, clock.clone(), &metrics.deliver);
         let trace_dir = options.debug.broadcast_trace_dir.as_deref();
         let broadcast = trace::broadcast(broadcast, trace_dir, clock, tasks);
         let trace_dir = options.debug.deliver_trace_dir.as_deref();
@@ -601,18 +581,12 @@ struct OverviewState {
 }
 
 /// Returns the function that builds the response of `/healthz/detailed`.
-fn overview_provider(
-    state: Arc<ArcSwap<OverviewState>>,
-    health: Health,
-    readiness: Readiness,
-    version: String,
-    clock: Clock,
-) -> crate::ops::endpoint::OverviewProvider {
+fn overview_provider(state: Arc<ArcSwap<OverviewState>>, shared: Operations) -> OverviewProvider {
     Arc::new(move || {
         // Read the readiness first, so that a ready orderer is never reported without its channels.
-        let ready = readiness.report().ready;
-        let (state, health, version) = (state.load_full(), health.clone(), version.clone());
-        let now = clock.now_seconds();
+        let ready = shared.readiness.report().ready;
+        let (state, health) = (state.load_full(), shared.health.clone());
+        let (version, now) = (shared.version.version.clone(), shared.clock.now_seconds());
         let certificates = state
             .certificates
             .iter()
@@ -644,7 +618,7 @@ fn overview_provider(
                 version,
                 checks: checks
                     .into_iter()
-                    .map(|(name, outcome)| (name, outcome.err().unwrap_or_else(|| "OK".to_owned())))
+                    .map(|(name, outcome)| (name, describe_check(&outcome)))
                     .collect(),
                 certificates,
                 channels,

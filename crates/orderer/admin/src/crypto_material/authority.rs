@@ -1,7 +1,6 @@
 //! Self-signed CAs for generated organisations, and the certificates that they issue.
 
 use std::net::IpAddr;
-use std::str::FromStr;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
@@ -17,7 +16,6 @@ use zeroize::Zeroizing;
 use super::yaml::Spec;
 use super::{CryptoError, Result};
 
-/// The validity period of generated certificates.
 const VALIDITY: Duration = Duration::days(3650);
 /// How far in the past the validity of a certificate starts, to tolerate clock skew.
 const BACKDATING: Duration = Duration::minutes(5);
@@ -158,18 +156,12 @@ impl Ca {
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
         // Go writes DNS names before IP addresses.
-        let (addresses, names): (Vec<&String>, Vec<&String>) = sans
-            .iter()
-            .partition(|san| IpAddr::from_str(san.as_str()).is_ok());
-        for san in names.into_iter().chain(addresses) {
-            let san = match IpAddr::from_str(san) {
-                Ok(address) => SanType::IpAddress(address),
-                Err(_) => {
-                    let dns = san.as_str().try_into();
-                    SanType::DnsName(dns.map_err(certificate_error(name))?)
-                }
-            };
-            params.subject_alt_names.push(san);
+        for san in sans.iter().filter(|san| san.parse::<IpAddr>().is_err()) {
+            let dns = san.as_str().try_into().map_err(certificate_error(name))?;
+            params.subject_alt_names.push(SanType::DnsName(dns));
+        }
+        for address in sans.iter().filter_map(|san| san.parse::<IpAddr>().ok()) {
+            params.subject_alt_names.push(SanType::IpAddress(address));
         }
         self.issue(name, params)
     }

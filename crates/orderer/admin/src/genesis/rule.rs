@@ -49,8 +49,7 @@ pub(super) enum RuleError {
 pub(super) fn implicit_meta(text: &str) -> Result<ImplicitMetaPolicy, RuleError> {
     let words: Vec<&str> = text.split(' ').collect();
     let [rule, sub_policy] = words[..] else {
-        let got = words.len();
-        return Err(RuleError::WordCount(got));
+        return Err(RuleError::WordCount(words.len()));
     };
     let rule = Rule::from_str_name(rule).ok_or_else(|| RuleError::UnknownType(rule.to_owned()))?;
     Ok(ImplicitMetaPolicy {
@@ -67,13 +66,11 @@ pub(super) fn signature(text: &str) -> Result<SignaturePolicyEnvelope, RuleError
     if let Some(token) = parser.token()? {
         return Err(RuleError::Trailing(token.to_string()));
     }
-    let mut identities = Vec::new();
-    let rule = match term {
-        Term::Gate(gate) => assemble(gate, &mut identities),
-        Term::Principal(_) => {
-            return Err(RuleError::NoGate);
-        }
+    let Term::Gate(gate) = term else {
+        return Err(RuleError::NoGate);
     };
+    let mut identities = Vec::new();
+    let rule = assemble(gate, &mut identities);
     Ok(SignaturePolicyEnvelope {
         version: 0,
         rule: Some(rule),
@@ -101,30 +98,21 @@ struct Gate {
 /// `configtxgen` does. The principals of nested gates come before the gate's own, and duplicate
 /// principals are kept.
 fn assemble(gate: Gate, identities: &mut Vec<MspPrincipal>) -> SignaturePolicy {
-    enum PartialRule {
-        Done(SignaturePolicy),
-        Principal(MspPrincipal),
-    }
-    let partials: Vec<PartialRule> = gate
-        .terms
-        .into_iter()
-        .map(|term| match term {
-            Term::Gate(inner) => PartialRule::Done(assemble(inner, identities)),
-            Term::Principal(principal) => PartialRule::Principal(principal),
-        })
-        .collect();
-    let rules = partials.into_iter().map(|partial| match partial {
-        PartialRule::Done(rule) => rule,
-        PartialRule::Principal(principal) => {
-            identities.push(principal);
-            // There are fewer principals than characters in the rule, so the index fits.
-            let index = i32::try_from(identities.len() - 1).unwrap_or(i32::MAX);
-            SignaturePolicy {
-                r#type: Some(Type::SignedBy(index)),
-            }
+    let mut rules = vec![SignaturePolicy::default(); gate.terms.len()];
+    let mut principals = Vec::new();
+    for (position, term) in gate.terms.into_iter().enumerate() {
+        match term {
+            Term::Gate(inner) => rules[position] = assemble(inner, identities),
+            Term::Principal(principal) => principals.push((position, principal)),
         }
-    });
-    n_out_of(gate.n, rules.collect())
+    }
+    for (position, principal) in principals {
+        // There are fewer principals than characters in the rule, so the index fits.
+        let index = i32::try_from(identities.len()).unwrap_or(i32::MAX);
+        rules[position].r#type = Some(Type::SignedBy(index));
+        identities.push(principal);
+    }
+    n_out_of(gate.n, rules)
 }
 
 struct Parser<'a> {
@@ -295,11 +283,8 @@ mod tests {
     #[test]
     fn gates_are_parsed() {
         let assert_parses = |text: &str, rule: &str, identities: &str| {
-            assert_eq!(
-                read(text).unwrap(),
-                (rule.to_owned(), identities.to_owned()),
-                "{text}"
-            );
+            let expected = (rule.to_owned(), identities.to_owned());
+            assert_eq!(read(text).unwrap(), expected, "{text}");
         };
         assert_parses("OR('A.member')", "1(0)", "A.member");
         assert_parses(
@@ -346,18 +331,9 @@ mod tests {
         assert_rejected("OutOf('A.member', 'A.member')", "must be a number");
         assert_rejected("OR('A.member'; 'B.member')", "unrecognized token ';'");
         assert_rejected(&"OR(".repeat(100), "deep");
-        assert!(
-            implicit_meta("ANY")
-                .unwrap_err()
-                .to_string()
-                .contains("but got 1")
-        );
-        assert!(
-            implicit_meta("any Admins")
-                .unwrap_err()
-                .to_string()
-                .contains("unknown rule type 'any'")
-        );
+        let meta_error = |text: &str| implicit_meta(text).unwrap_err().to_string();
+        assert!(meta_error("ANY").contains("but got 1"));
+        assert!(meta_error("any Admins").contains("unknown rule type 'any'"));
     }
 
     proptest! {

@@ -96,13 +96,8 @@ where
         self.grpc.ready().await.map_err(|error| {
             Status::unavailable(format!("the connection is not ready: {}", error.into()))
         })?;
-        self.grpc
-            .streaming(
-                Request::new(requests),
-                PathAndQuery::from_static(path),
-                ClientCodec::default(),
-            )
-            .await
-            .map(tonic::Response::into_inner)
+        let (request, path) = (Request::new(requests), PathAndQuery::from_static(path));
+        let call = self.grpc.streaming(request, path, ClientCodec::default());
+        Ok(call.await?.into_inner())
     }
 }

@@ -40,9 +40,9 @@ pub const MAX_FRAME_BYTES: u32 = 63 * 1024;
 /// The address of an orderer and the public keys that it may present.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Destination {
-    /// The host name or IP address.
+    /// The orderer's host name or IP address.
     pub host: String,
-    /// The TCP port.
+    /// The TCP port on which the orderer listens.
     pub port: u16,
     /// The TLS public keys (SubjectPublicKeyInfo) that the orderer may present: the current key
     /// and, during a rotation, the previous key. If empty, any certificate issued by a trusted root
@@ -146,10 +146,8 @@ pub async fn dial(
     tasks: &Tasks,
 ) -> Result<(Link, Driver), ConnectError> {
     let to_error = |text: String| ConnectError(text.into());
-    let host = destination
-        .host
-        .trim_start_matches('[')
-        .trim_end_matches(']');
+    let host = &destination.host;
+    let host = host.trim_start_matches('[').trim_end_matches(']');
     let tcp = TcpStream::connect((host, destination.port))
         .await
         .map_err(|error| to_error(format!("dial tcp {destination}: {error}")))?;
@@ -167,14 +165,10 @@ pub async fn dial(
                     let reason = failure_text(&error, &rejection);
                     to_error(format!("authentication handshake failed: {reason}"))
                 })?;
-            let certificate = stream
-                .get_ref()
-                .1
-                .peer_certificates()
-                .and_then(<[_]>::first)
-                .and_then(|der| CertificateSummary::parse(der).ok())
-                .map(Arc::new);
-            (Box::new(stream), certificate)
+            let (_, session) = stream.get_ref();
+            let leaf = session.peer_certificates().and_then(<[_]>::first);
+            let summary = leaf.and_then(|der| CertificateSummary::parse(der).ok());
+            (Box::new(stream), summary.map(Arc::new))
         }
     };
     let (requests, connection) = http2::Builder::new(Spawner(tasks.clone()))

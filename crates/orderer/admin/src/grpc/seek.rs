@@ -42,7 +42,7 @@ impl From<SeekTarget> for SeekPosition {
 /// The parameters of a Deliver request.
 #[derive(Debug, Clone)]
 pub struct SeekRequest {
-    /// The channel name.
+    /// The name of the channel whose blocks the Deliver request asks for.
     pub channel: String,
     /// The first block that the Deliver request asks the orderer to send.
     pub start: SeekTarget,
@@ -88,10 +88,7 @@ impl SeekRequest {
         let mut header = ChannelHeader {
             r#type: HeaderType::DeliverSeekInfo.into(),
             channel_id: self.channel.clone(),
-            tls_cert_hash: self
-                .tls_certificate_hash
-                .map(|hash| hash.to_vec())
-                .unwrap_or_default(),
+            tls_cert_hash: self.tls_certificate_hash.map_or_else(Vec::new, Vec::from),
             ..ChannelHeader::default()
         };
         let timestamp = header.timestamp.get_or_insert_default();

@@ -105,22 +105,17 @@ impl DiffWriter {
     /// Writes the difference between two lists: the removed elements, then the added ones, or a
     /// note if only the order differs.
     fn list(&mut self, depth: usize, before: &[Value], after: &[Value]) {
-        let only = |first: &[Value], second: &[Value]| -> Vec<Value> {
-            let mut remaining = second.to_vec();
-            let mut only = Vec::new();
-            for element in first {
-                match remaining.iter().position(|found| found == element) {
-                    Some(index) => drop(remaining.remove(index)),
-                    None => only.push(element.clone()),
-                }
+        let (mut removed, mut added) = (Vec::new(), after.to_vec());
+        for element in before {
+            match added.iter().position(|found| found == element) {
+                Some(index) => drop(added.remove(index)),
+                None => removed.push(element),
             }
-            only
-        };
-        let (removed, added) = (only(before, after), only(after, before));
+        }
         if removed.is_empty() && added.is_empty() {
             return self.line(depth, "order changed");
         }
-        for element in &removed {
+        for element in removed {
             self.line(depth, &format!("- {}", one_line(element)));
         }
         for element in &added {
@@ -179,14 +174,10 @@ fn pairs<'a>(
     before: &'a Value,
     after: &'a Value,
 ) -> Vec<(&'a String, Option<&'a Value>, Option<&'a Value>)> {
-    let names: BTreeSet<&String> = members(before)
-        .chain(members(after))
-        .map(|(name, _)| name)
-        .collect();
-    names
-        .into_iter()
-        .map(|name| (name, before.get(name), after.get(name)))
-        .collect()
+    let all = members(before).chain(members(after));
+    let names: BTreeSet<&String> = all.map(|(name, _)| name).collect();
+    let pair = |name: &'a String| (name, before.get(name), after.get(name));
+    names.into_iter().map(pair).collect()
 }
 
 /// Renders a JSON value on one line, omitting absent and empty parts.

@@ -10,7 +10,7 @@ use quorate_fabric::proto::common::{
 use quorate_fabric::wire::{FieldReader, Value as Field};
 use serde_json::Value;
 
-use super::text;
+use super::text::{self, LastUpdate, TreeWriter};
 
 /// A file that contains one of the protobuf messages of the ordering service.
 ///
@@ -19,13 +19,13 @@ use super::text;
 /// must have the fields that every real message of its type has.
 #[derive(Debug, Clone)]
 pub enum Document {
-    /// A `common.Block`.
+    /// A file that contains a Fabric block (`common.Block`).
     Block(Box<Block>),
     /// A `common.Envelope`, with its original encoding.
     Envelope(RawEnvelope),
     /// A `common.ConfigEnvelope`, the payload data of a configuration block.
     ConfigEnvelope(Box<ConfigEnvelope>),
-    /// A `common.Config`.
+    /// A file that contains a channel configuration (`common.Config`).
     Config(Box<Config>),
     /// A `common.ConfigUpdateEnvelope`, a configuration update with its signatures.
     ConfigUpdateEnvelope(Box<ConfigUpdateEnvelope>),
@@ -81,14 +81,26 @@ impl Document {
     /// as an indented tree.
     #[must_use]
     pub fn text(&self) -> String {
+        let mut out = TreeWriter::default();
         match self {
-            Self::Block(block) => text::block_text(block),
-            Self::Envelope(envelope) => text::envelope_text(envelope),
-            Self::ConfigEnvelope(envelope) => text::config_envelope_text(envelope, &self.json()),
-            Self::ConfigUpdateEnvelope(envelope) => text::update_text(envelope, &self.json()),
-            Self::Config(config) => text::config_text(config),
-            Self::ConfigUpdate(_) => text::tree(self.kind(), &self.json()),
+            Self::Block(block) => return text::block_text(block),
+            Self::Config(config) => return text::config_text(config),
+            Self::Envelope(envelope) => {
+                out.line(0, &format!("envelope: {} bytes", envelope.encoded().len()));
+                text::summarise_envelope(&mut out, 1, envelope, LastUpdate::Show);
+            }
+            Self::ConfigEnvelope(envelope) => {
+                out.line(0, self.kind());
+                text::summarise_config(&mut out, 1, envelope, LastUpdate::Show);
+            }
+            Self::ConfigUpdateEnvelope(envelope) => {
+                out.line(0, self.kind());
+                text::summarise_update(&mut out, 1, envelope);
+            }
+            Self::ConfigUpdate(_) => out.line(0, self.kind()),
         }
+        out.value(1, &self.json());
+        out.text
     }
 }
 

@@ -49,51 +49,16 @@ pub fn block_text(block: &common::Block) -> String {
     out.text
 }
 
-/// Renders an envelope as an indented tree.
-pub(super) fn envelope_text(envelope: &RawEnvelope) -> String {
-    let mut out = TreeWriter::default();
-    out.line(0, &format!("envelope: {} bytes", envelope.encoded().len()));
-    summarise_envelope(&mut out, 1, envelope, LastUpdate::Show);
-    out.value(1, &super::envelope(envelope.encoded()));
-    out.text
-}
-
-/// Renders a configuration envelope as an indented tree.
-pub(super) fn config_envelope_text(envelope: &common::ConfigEnvelope, json: &Value) -> String {
-    let mut out = TreeWriter::default();
-    out.line(0, "config envelope");
-    summarise_config(&mut out, 1, envelope, LastUpdate::Show);
-    out.value(1, json);
-    out.text
-}
-
-/// Renders a configuration update and its signatures as an indented tree.
-pub(super) fn update_text(envelope: &common::ConfigUpdateEnvelope, json: &Value) -> String {
-    let mut out = TreeWriter::default();
-    out.line(0, "config update envelope");
-    summarise_update(&mut out, 1, envelope);
-    out.value(1, json);
-    out.text
-}
-
-/// Renders any JSON value as an indented tree under the heading `kind`.
-pub(super) fn tree(kind: &str, json: &Value) -> String {
-    let mut out = TreeWriter::default();
-    out.line(0, kind);
-    out.value(1, json);
-    out.text
-}
-
 /// Whether the text rendering of a channel configuration includes the update that produced it. An
 /// update nested in that update is never shown, because a valid one contains none.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum LastUpdate {
+pub(super) enum LastUpdate {
     Show,
     Hide,
 }
 
 /// Writes a summary of an envelope: its type, its channel and its signer.
-fn summarise_envelope(
+pub(super) fn summarise_envelope(
     out: &mut TreeWriter,
     depth: usize,
     envelope: &RawEnvelope,
@@ -130,7 +95,11 @@ fn summarise_envelope(
     }
 }
 
-fn summarise_update(out: &mut TreeWriter, depth: usize, envelope: &common::ConfigUpdateEnvelope) {
+pub(super) fn summarise_update(
+    out: &mut TreeWriter,
+    depth: usize,
+    envelope: &common::ConfigUpdateEnvelope,
+) {
     if envelope.signatures.is_empty() {
         out.line(depth, "the update has no config signatures");
     }
@@ -141,7 +110,7 @@ fn summarise_update(out: &mut TreeWriter, depth: usize, envelope: &common::Confi
     }
 }
 
-fn summarise_config(
+pub(super) fn summarise_config(
     out: &mut TreeWriter,
     depth: usize,
     envelope: &common::ConfigEnvelope,
@@ -193,13 +162,11 @@ fn metadata(out: &mut TreeWriter, block: &common::Block) {
         Err(error) => out.line(2, &format!("last config: {error}")),
     }
     match block::consenter_metadata(block) {
-        Ok(Some(raft)) => out.line(
-            2,
-            &format!(
-                "raft: index {}, consenters {:?}, next {}",
-                raft.raft_index, raft.consenter_ids, raft.next_consenter_id
-            ),
-        ),
+        Ok(Some(raft)) => {
+            let (index, ids, next) = (raft.raft_index, raft.consenter_ids, raft.next_consenter_id);
+            let summary = format!("raft: index {index}, consenters {ids:?}, next {next}");
+            out.line(2, &summary);
+        }
         Ok(None) => {}
         Err(error) => out.line(2, &format!("raft: {error}")),
     }
@@ -246,19 +213,19 @@ pub(super) fn serial(value: &Value) -> Option<String> {
 }
 
 #[derive(Default)]
-struct TreeWriter {
-    text: String,
+pub(super) struct TreeWriter {
+    pub(super) text: String,
 }
 
 impl TreeWriter {
-    fn line(&mut self, depth: usize, text: &str) {
+    pub(super) fn line(&mut self, depth: usize, text: &str) {
         let indent = 2 * depth;
         writeln!(self.text, "{:indent$}{text}", "").expect("writing to a String cannot fail");
     }
 
     /// Writes the members of an object or the elements of a list, one per line, with nested values
     /// indented.
-    fn value(&mut self, depth: usize, value: &Value) {
+    pub(super) fn value(&mut self, depth: usize, value: &Value) {
         match value {
             Value::Object(members) => {
                 for (name, member) in members {

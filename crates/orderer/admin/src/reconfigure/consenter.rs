@@ -315,9 +315,10 @@ impl Reconfiguration<'_> {
         Ok(found.map_err(ReconfigureError::BlockUnavailable)?.1)
     }
 
-    /// Joins the orderer to the channel with the latest configuration block. Returns `false` if the
-    /// network has a system channel, in which case the orderer receives the channel only after it
-    /// has become a consenter.
+    /// Joins a new orderer to the channel through its admin endpoint, using the latest config
+    /// block. Returns `true` if it has joined, now or earlier. Returns `false`, without joining it,
+    /// if a system channel prevents the join: the orderer then gets the channel only after a config
+    /// update has made it a consenter.
     async fn join(&self, address: &str, admin: &AdminClient, role: Role) -> Result<bool> {
         let block = self.fetch_block(BlockSelector::Config).await?;
         let is_system = is_system_channel(&block.block());

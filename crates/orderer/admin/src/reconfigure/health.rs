@@ -19,8 +19,8 @@ use quorate_fabric::config::raft_config::{MembershipChange, loses_quorum};
 use quorate_fabric::proto::etcdraft::Consenter;
 use quorate_identity::mutual_tls::public_key;
 
-use super::session::{BlockRequest, ChannelSession};
-use crate::deliver_client::BlockSelector;
+use super::session::ChannelSession;
+use crate::deliver_client::{BlockRequest, BlockSelector};
 
 /// Timeout after which a probed consenter is considered unreachable.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -124,7 +124,7 @@ pub(super) async fn client_endpoints(
         });
     let presented = join_all(probes).await;
     let presents = |endpoint: &str, member: &Consenter| {
-        let found = presented.iter().find(|(probes, _)| *probes == endpoint);
+        let found = presented.iter().find(|(probed, _)| *probed == endpoint);
         let key = found.and_then(|(_, key)| key.as_ref());
         // The client endpoint may present the consenter's client certificate instead of its server
         // certificate.

@@ -12,14 +12,14 @@ use quorate_identity::mutual_tls::ClientTls;
 use quorate_identity::x509::Pool;
 use quorate_runtime::{Clock, Entropy, Tasks};
 
-use crate::deliver_client::{BlockSelector, DeliverClient, DeliverContext, DeliverError};
+use crate::deliver_client::{BlockRequest, DeliverClient, DeliverContext, DeliverError};
 
 /// Timeout for closing the session's connections.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A client session with the orderers of one channel, using one signing identity.
 pub struct ChannelSession {
-    /// The channel name.
+    /// The name of the channel whose orderers the session connects to.
     pub channel: String,
     /// The client endpoints (`host:port`) of the orderers, in the order in which they are tried.
     pub orderers: Vec<String>,
@@ -65,14 +65,7 @@ impl ChannelSession {
         timeout: Duration,
     ) -> Result<StoredBlock, DeliverError> {
         let client = self.connect(address, timeout).await?;
-        client
-            .fetch_block(
-                &self.channel,
-                request.which,
-                request.wait,
-                request.best_effort,
-            )
-            .await
+        client.fetch_block(&self.channel, request).await
     }
 
     /// Tries the orderers in order and returns the first block obtained, with the address of its
@@ -133,36 +126,5 @@ impl ChannelSession {
     /// Closes all of the session's connections to orderers.
     pub async fn close(self) {
         self.tasks.stop(CLOSE_TIMEOUT).await;
-    }
-}
-
-/// The block to fetch, and what the orderer does if it lacks that block or knows no leader.
-#[derive(Clone, Copy)]
-pub struct BlockRequest {
-    /// The block to fetch.
-    pub which: BlockSelector,
-    /// Whether to wait for a block that does not exist yet.
-    pub wait: bool,
-    /// Whether to accept a block from an orderer that knows no leader.
-    pub best_effort: bool,
-}
-
-impl BlockRequest {
-    /// Creates a block request that fails instead of waiting if the block does not exist yet.
-    pub(super) fn immediate(which: BlockSelector) -> Self {
-        Self {
-            which,
-            wait: false,
-            best_effort: false,
-        }
-    }
-
-    /// Creates a block request that fails if the block does not exist yet, and that an orderer
-    /// serves even if it knows no Raft leader.
-    pub(super) fn best_effort(which: BlockSelector) -> Self {
-        Self {
-            best_effort: true,
-            ..Self::immediate(which)
-        }
     }
 }

@@ -229,12 +229,6 @@ async fn poll_config(session: &ChannelSession, address: &str) -> Result<StoredBl
     session.fetch_block(address, request, POLL_TIMEOUT).await
 }
 
-fn config_sequence(block: &StoredBlock) -> Option<u64> {
-    ChannelConfig::from_block(&block.block())
-        .ok()
-        .map(|config| config.sequence())
-}
-
 /// Waits until every consenter that stays in the channel has applied the update, that is, until its
 /// configuration sequence number has reached `target_sequence`.
 async fn wait_for_consenters(
@@ -246,12 +240,10 @@ async fn wait_for_consenters(
     for member in retained {
         loop {
             let reason = match poll_config(session, &member.endpoint).await {
-                Ok(block)
-                    if config_sequence(&block).is_some_and(|found| found >= target_sequence) =>
-                {
-                    break;
-                }
-                Ok(block) => format!("its newest configuration block is {}", block.number()),
+                Ok(block) => match ChannelConfig::from_block(&block.block()) {
+                    Ok(config) if config.sequence() >= target_sequence => break,
+                    _ => format!("its newest configuration block is {}", block.number()),
+                },
                 Err(error) => error_chain(&error),
             };
             if Instant::now() > deadline {

@@ -10,11 +10,12 @@ use quorate_fabric::proto::common::ChannelHeader;
 use quorate_identity::x509::{Certificate, SigningKey};
 use quorate_orderer_admin::crypto_material::{CryptoError, CryptoMaterial, extend, generate};
 use quorate_orderer_admin::genesis::{DiskFiles, Profile};
+use quorate_testkit::assert_contains;
 use time::OffsetDateTime;
 use time::macros::datetime;
 use x509_parser::pem::parse_x509_pem;
 
-use crate::{assert_contains, fixture};
+use crate::fixture;
 
 const NOW: OffsetDateTime = datetime!(2026-11-20 13:12:40 UTC);
 
@@ -297,9 +298,9 @@ PeerOrgs:
     let names = certificate.subject_alternative_name().unwrap().unwrap();
     let names = &names.value.general_names;
     assert_eq!(names.len(), 5, "{names:?}");
-    assert_contains(&names[0].to_string(), "first-a.org.test");
-    assert_contains(&names[1].to_string(), "first");
-    assert_contains(&names[2].to_string(), "alt.first-a.org.test");
+    assert_contains(&names[0], "first-a.org.test");
+    assert_contains(&names[1], "first");
+    assert_contains(&names[2], "alt.first-a.org.test");
 }
 
 #[test]

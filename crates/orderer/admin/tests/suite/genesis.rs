@@ -6,8 +6,9 @@ use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
 use quorate_fabric::proto::common::{Block, ConfigEnvelope, ConfigGroup};
 use quorate_orderer_admin::genesis::{DiskFiles, GenesisError, Profile};
 use quorate_orderer_admin::inspect;
+use quorate_testkit::assert_contains;
 
-use crate::{assert_contains, fixture};
+use crate::fixture;
 
 fn configtx() -> String {
     std::fs::read_to_string(fixture("configtx.yaml")).unwrap()

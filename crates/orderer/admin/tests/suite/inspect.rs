@@ -7,10 +7,10 @@ use quorate_fabric::proto::common::{
     Block, ChannelHeader, ConfigEnvelope, Envelope, Header, HeaderType, Payload,
 };
 use quorate_orderer_admin::inspect;
-use quorate_testkit::tier;
+use quorate_testkit::{assert_contains, tier};
 use serde_json::Value as Json;
 
-use crate::{assert_contains, fixture};
+use crate::fixture;
 
 fn file(name: &str) -> Vec<u8> {
     std::fs::read(fixture(name)).unwrap()

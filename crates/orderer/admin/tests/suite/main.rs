@@ -15,8 +15,3 @@ fn fixture(name: &str) -> std::path::PathBuf {
     let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../fixtures/fabric");
     std::path::Path::new(dir).join(name)
 }
-
-#[track_caller]
-fn assert_contains(text: &str, expected: &str) {
-    assert!(text.contains(expected), "{expected:?} is not in\n{text}");
-}

@@ -26,9 +26,9 @@ pub enum VerifyError {
     /// A configuration block contains an invalid configuration.
     #[error("the config block [{number}] contains an invalid configuration: {source}")]
     Config {
-        /// The block number.
+        /// The number of the config block whose configuration is invalid.
         number: u64,
-        /// The configuration error.
+        /// The reason why the channel configuration in the block is invalid.
         source: ConfigError,
     },
     /// The current configuration has no `BlockValidation` policy.
@@ -37,7 +37,7 @@ pub enum VerifyError {
     /// No earlier configuration is known against which the block could be verified.
     #[error("cannot verify block [{number}]: no earlier configuration of the channel is known")]
     NoConfig {
-        /// The block number.
+        /// The number of the block that cannot be verified without a channel configuration.
         number: u64,
     },
     /// The block's hash differs from the one known in advance, for example from a join block, so
@@ -47,17 +47,27 @@ pub enum VerifyError {
          {expected}"
     )]
     Unexpected {
-        /// The block number.
+        /// The number of the block that belongs to a different chain.
         number: u64,
-        /// The block's header hash, in hexadecimal.
+        /// The block's header hash in hexadecimal.
         found: String,
-        /// The expected header hash, in hexadecimal.
+        /// The header hash in hexadecimal that the block should have had.
+        expected: String,
+    },
+    /// A configuration block belongs to another channel than the one being verified.
+    #[error("the config block [{number}] belongs to channel {found}, not to {expected}")]
+    WrongChannel {
+        /// The number of the config block that belongs to another channel.
+        number: u64,
+        /// The channel that the config block names.
+        found: String,
+        /// The channel being verified.
         expected: String,
     },
     /// A configuration block was expected, but the block is of another type.
     #[error("block [{number}] is not a config block")]
     NotConfig {
-        /// The block number.
+        /// The number of the block that was expected to be a config block.
         number: u64,
     },
 }
@@ -188,7 +198,7 @@ impl ChainVerifier {
         let config = ChannelConfig::from_block(block)
             .map_err(|source| VerifyError::Config { number, source })?;
         if config.channel_id() != self.channel {
-            return Err(VerifyError::Unexpected {
+            return Err(VerifyError::WrongChannel {
                 number,
                 found: config.channel_id().to_owned(),
                 expected: self.channel.clone(),

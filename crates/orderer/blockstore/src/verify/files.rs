@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::proto::common::{Block, HeaderType};
 use quorate_fabric::{BlockNumber, block};
-use quorate_runtime::tasks::error_chain as causes;
+use quorate_runtime::tasks::error_chain;
 use serde::Serialize;
 
 use super::verify_block_signatures;
@@ -41,7 +41,7 @@ pub struct Finding {
     /// The number of the block that belongs at the position in the block files where the problem
     /// is.
     pub block: u64,
-    /// The path of the affected block file.
+    /// The path of the block file in which verification found the damage or made the note.
     pub path: PathBuf,
     /// The byte offset of the block's record in the file.
     pub offset: u64,
@@ -52,7 +52,7 @@ pub struct Finding {
 /// The result of verifying one channel's chain.
 #[derive(Debug, Clone, Serialize)]
 pub struct Report {
-    /// The channel name.
+    /// The name of the channel whose chain was verified.
     pub channel: String,
     /// The number of the first block in the block files. Older blocks were pruned.
     pub first: u64,
@@ -74,11 +74,8 @@ impl Report {
     /// Returns `true` if verification found no damage.
     #[must_use]
     pub fn is_intact(&self) -> bool {
-        self.unreported == 0
-            && self
-                .findings
-                .iter()
-                .all(|finding| finding.severity == Severity::Note)
+        let is_note = |finding: &Finding| finding.severity == Severity::Note;
+        self.unreported == 0 && self.findings.iter().all(is_note)
     }
 }
 
@@ -158,16 +155,11 @@ impl FileVerifier {
         if let (Some(durable), Some((file, offset))) = (self.reader.durable_height(), end)
             && durable > height
         {
-            self.add_finding(
-                Severity::Damage,
-                file,
-                offset,
-                format!(
-                    "the chain ends here, but the index records that blocks up to {} were \
-                     durable",
-                    durable - 1
-                ),
+            let last = durable - 1;
+            let message = format!(
+                "the chain ends here, but the index records that blocks up to {last} were durable"
             );
+            self.add_finding(Severity::Damage, file, offset, message);
         }
         Ok(())
     }
@@ -175,12 +167,8 @@ impl FileVerifier {
     /// Loads the channel configuration from the config block that pruning kept, if the chain was
     /// pruned.
     fn load_retained_config(&mut self) {
-        let newest = self
-            .reader
-            .retained_blocks()
-            .iter()
-            .max_by_key(|block| block.number());
-        if let Some(retained) = newest
+        let blocks = self.reader.retained_blocks();
+        if let Some(retained) = blocks.iter().max_by_key(|block| block.number())
             && let Ok(config) = ChannelConfig::from_block(&retained.block())
         {
             self.last_config = Some(retained.number());
@@ -190,33 +178,26 @@ impl FileVerifier {
 
     fn verify_record(&mut self, record: &BlockRecord) -> Result<(), StoreError> {
         let number = self.report.height;
-        let damage = |verifier: &mut Self, message: String| {
-            verifier.add_finding(Severity::Damage, record.file, record.offset, message);
-        };
         match self.reader.check_index(number, record)? {
             IndexCheck::Match | IndexCheck::NotCovered => {}
-            IndexCheck::ChecksumMismatch => damage(
-                self,
-                "the block's bytes changed after they were written: the checksum does not \
-                 match the index"
-                    .to_owned(),
-            ),
+            IndexCheck::ChecksumMismatch => {
+                let message = "the block's bytes changed after they were written: the checksum \
+                               does not match the index";
+                self.add_damage(record, message);
+            }
             IndexCheck::MissingEntry | IndexCheck::LocationMismatch => {
-                let index = self.reader.index_path();
-                damage(
-                    self,
-                    format!(
-                        "the index {} has no entry for the block at this position; delete \
-                         the index file, and the orderer will rebuild it at startup",
-                        index.display()
-                    ),
+                let message = format!(
+                    "the index {} has no entry for the block at this position; delete the index \
+                     file, and the orderer will rebuild it at startup",
+                    self.reader.index_path().display()
                 );
+                self.add_damage(record, message);
             }
         }
         let block = match &record.block {
             Ok(block) => block,
             Err(reason) => {
-                damage(self, format!("the record is not a valid block: {reason}"));
+                self.add_damage(record, format!("the record is not a valid block: {reason}"));
                 self.previous_hash = None;
                 return Ok(());
             }
@@ -226,32 +207,25 @@ impl FileVerifier {
             return Ok(());
         };
         if header.number != number {
-            damage(
-                self,
-                format!(
-                    "unexpected block number {} in the block header",
-                    header.number
-                ),
-            );
+            let found = header.number;
+            let message = format!("unexpected block number {found} in the block header");
+            self.add_damage(record, message);
         }
         let mut hashes_valid = true;
         if let Err(reason) = block::check_data_hash(block) {
             hashes_valid = false;
-            damage(self, reason.to_string());
+            self.add_damage(record, reason.to_string());
         }
         if let Some(previous_hash) = self.previous_hash
             && header.previous_hash != previous_hash[..]
         {
             hashes_valid = false;
-            damage(
-                self,
-                format!(
-                    "the block's previous hash is {}, but the hash of the preceding block is \
-                     {}",
-                    hex::encode(&header.previous_hash),
-                    hex::encode(previous_hash)
-                ),
+            let message = format!(
+                "the block's previous hash is {}, but the hash of the preceding block is {}",
+                hex::encode(&header.previous_hash),
+                hex::encode(previous_hash)
             );
+            self.add_damage(record, message);
         }
         let hash = block::header_hash(header);
         self.previous_hash = Some(hash);
@@ -265,30 +239,23 @@ impl FileVerifier {
     /// Verifies the signatures and metadata of a block whose hashes have already been verified.
     fn verify_signatures_and_metadata(&mut self, block: &Block, record: &BlockRecord) {
         let number = self.report.height;
-        let damage = |verifier: &mut Self, message: String| {
-            verifier.add_finding(Severity::Damage, record.file, record.offset, message);
-        };
         match &self.config {
             // Genesis blocks are unsigned.
             _ if number == 0 => {}
             Some(config) => {
                 if let Err(reason) = verify_block_signatures(block, config) {
-                    damage(self, causes(&reason));
+                    self.add_damage(record, error_chain(&reason));
                 }
             }
             None if self.missing_config_reported => {}
             None => {
                 self.missing_config_reported = true;
-                damage(
-                    self,
-                    "cannot verify the signatures of this block and the following blocks: no \
-                     channel configuration is known at this height"
-                        .to_owned(),
-                );
+                let message = "cannot verify the signatures of this block and the following \
+                               blocks: no channel configuration is known at this height";
+                self.add_damage(record, message);
             }
         }
-        let is_config = is_config_block(block);
-        if is_config {
+        if is_config_block(block) {
             self.report.configurations += 1;
             self.last_config = Some(BlockNumber(number));
             match ChannelConfig::from_block(block) {
@@ -296,48 +263,42 @@ impl FileVerifier {
                     self.config = Some(config);
                     self.missing_config_reported = false;
                 }
-                Ok(config) => damage(
-                    self,
-                    format!(
-                        "the config block belongs to a different channel, {}",
-                        config.channel_id()
-                    ),
-                ),
+                Ok(config) => {
+                    let other = config.channel_id();
+                    let message =
+                        format!("the config block belongs to a different channel, {other}");
+                    self.add_damage(record, message);
+                }
                 Err(reason) => {
                     self.config = None;
-                    damage(
-                        self,
-                        format!(
-                            "the block's channel configuration is invalid: {}",
-                            causes(&reason)
-                        ),
-                    );
+                    let reason = error_chain(&reason);
+                    let message = format!("the block's channel configuration is invalid: {reason}");
+                    self.add_damage(record, message);
                 }
             }
         }
         match (block::last_config(block), self.last_config) {
-            (Ok(claimed), Some(expected)) if claimed != expected => damage(
-                self,
-                format!(
+            (Ok(claimed), Some(expected)) if claimed != expected => {
+                let message = format!(
                     "the block's last config index is {claimed}, but config block {expected} \
                      was in effect"
-                ),
-            ),
-            (Err(reason), _) if number > 0 => damage(self, reason.to_string()),
+                );
+                self.add_damage(record, message);
+            }
+            (Err(reason), _) if number > 0 => self.add_damage(record, reason.to_string()),
             _ => {}
         }
         match block::consenter_metadata(block) {
-            Ok(Some(metadata)) if metadata.raft_index < self.raft_index => damage(
-                self,
-                format!(
-                    "the block's Raft index {} is lower than the preceding block's Raft \
-                     index {}",
+            Ok(Some(metadata)) if metadata.raft_index < self.raft_index => {
+                let message = format!(
+                    "the block's Raft index {} is lower than the preceding block's Raft index {}",
                     metadata.raft_index, self.raft_index
-                ),
-            ),
+                );
+                self.add_damage(record, message);
+            }
             Ok(Some(metadata)) => self.raft_index = metadata.raft_index,
             Ok(None) => {}
-            Err(reason) => damage(self, reason.to_string()),
+            Err(reason) => self.add_damage(record, reason.to_string()),
         }
     }
 
@@ -346,24 +307,18 @@ impl FileVerifier {
         let is_torn_tail =
             !has_more_files && durable.is_none_or(|durable| self.report.height >= durable);
         if is_torn_tail {
-            self.add_finding(
-                Severity::Note,
-                file,
-                offset,
-                "the last record was only partially written; the orderer will truncate it at \
-                 startup and recover the block"
-                    .to_owned(),
-            );
+            let message = "the last record was only partially written; the orderer will truncate \
+                           it at startup and recover the block";
+            self.add_finding(Severity::Note, file, offset, message.to_owned());
         } else {
-            self.add_finding(
-                Severity::Damage,
-                file,
-                offset,
-                "the record has an invalid length, so the rest of the chain cannot be \
-                 verified"
-                    .to_owned(),
-            );
+            let message =
+                "the record has an invalid length, so the rest of the chain cannot be verified";
+            self.add_finding(Severity::Damage, file, offset, message.to_owned());
         }
+    }
+
+    fn add_damage(&mut self, record: &BlockRecord, message: impl Into<String>) {
+        self.add_finding(Severity::Damage, record.file, record.offset, message.into());
     }
 
     fn add_finding(&mut self, severity: Severity, file: u32, offset: u64, message: String) {
@@ -457,11 +412,8 @@ mod tests {
             fs::write(stored.file(), &flipped).unwrap();
             let report = stored.report();
             assert!(!report.is_intact(), "byte {position}");
-            let first = report
-                .findings
-                .iter()
-                .find(|finding| finding.severity == Severity::Damage)
-                .unwrap();
+            let is_damage = |finding: &&Finding| finding.severity == Severity::Damage;
+            let first = report.findings.iter().find(is_damage).unwrap();
             assert!(
                 first.offset <= position as u64,
                 "byte {position}: {first:?}"
@@ -480,13 +432,9 @@ mod tests {
         let report = StoredChain::new(&blocks).report();
         assert_eq!(report.findings.len(), 1, "{:?}", report.findings);
         assert_eq!(report.findings[0].block, 9);
-        assert!(
-            report.findings[0]
-                .message
-                .contains("do not satisfy the channel's block validation policy"),
-            "{:?}",
-            report.findings
-        );
+        let message = &report.findings[0].message;
+        let expected = "do not satisfy the channel's block validation policy";
+        assert!(message.contains(expected), "{message}");
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use raft::eraftpb::{Entry, EntryType, HardState};
+use raft::eraftpb::{Entry, HardState};
 use raft::{Config, RawNode};
 
 use super::recovery::TermProbe;
@@ -44,14 +44,12 @@ impl Group {
         }
         let mut initial_entries = Vec::with_capacity(members.len());
         for (&member, index) in members.iter().zip(1..) {
-            let mut entry = Entry {
+            let entry = membership::to_entry(MembershipChange::Add(member), &[]);
+            initial_entries.push(Entry {
                 term: 1,
                 index,
-                ..Default::default()
-            };
-            entry.set_entry_type(EntryType::EntryConfChange);
-            entry.data = membership::encode(MembershipChange::Add(member), &[]);
-            initial_entries.push(entry);
+                ..entry
+            });
         }
         let hard_state = HardState {
             term: 1,
@@ -68,14 +66,9 @@ impl Group {
             hard_state: Some(hard_state),
             ..Default::default()
         };
-        Self::start(
-            id,
-            options,
-            store,
-            RecoveryState::Normal,
-            LogIndex::ZERO,
-            Some(bootstrap_write),
-        )
+        let mut group = Self::start(id, options, store, RecoveryState::Normal, LogIndex::ZERO)?;
+        group.bootstrap_write = Some(bootstrap_write);
+        Ok(group)
     }
 
     /// Bootstraps a member from a snapshot after every member of the group has lost its WAL. All
@@ -113,14 +106,9 @@ impl Group {
             ..Default::default()
         };
         let store = RaftStorage::from_recovered(initial_state, members, entry_reader);
-        Self::start(
-            id,
-            options,
-            store,
-            RecoveryState::Normal,
-            LogIndex(index),
-            Some(bootstrap_write),
-        )
+        let mut group = Self::start(id, options, store, RecoveryState::Normal, LogIndex(index))?;
+        group.bootstrap_write = Some(bootstrap_write);
+        Ok(group)
     }
 
     /// Creates a member that joins an existing group with an empty log. The leader sends it the
@@ -130,12 +118,8 @@ impl Group {
         options: Options,
         entry_reader: Arc<dyn EntryReader>,
     ) -> Result<Self, GroupError> {
-        Self::with_empty_log(
-            id,
-            options,
-            entry_reader,
-            RecoveryState::Joining(CatchUpTarget::default()),
-        )
+        let recovery_state = RecoveryState::Joining(CatchUpTarget::default());
+        Self::with_empty_log(id, options, entry_reader, recovery_state)
     }
 
     /// Creates a member that took part in the group before but has lost its WAL.
@@ -147,12 +131,8 @@ impl Group {
         options: Options,
         entry_reader: Arc<dyn EntryReader>,
     ) -> Result<Self, GroupError> {
-        Self::with_empty_log(
-            id,
-            options,
-            entry_reader,
-            RecoveryState::Recovering(CatchUpTarget::default()),
-        )
+        let recovery_state = RecoveryState::Recovering(CatchUpTarget::default());
+        Self::with_empty_log(id, options, entry_reader, recovery_state)
     }
 
     fn with_empty_log(
@@ -166,14 +146,9 @@ impl Group {
             ..Default::default()
         };
         let store = RaftStorage::empty(id, entry_reader);
-        Self::start(
-            id,
-            options,
-            store,
-            recovery_state,
-            LogIndex::ZERO,
-            Some(bootstrap_write),
-        )
+        let mut group = Self::start(id, options, store, recovery_state, LogIndex::ZERO)?;
+        group.bootstrap_write = Some(bootstrap_write);
+        Ok(group)
     }
 
     /// Restarts a member from its state in the WAL. `applied` is the last index that the
@@ -197,13 +172,10 @@ impl Group {
         // applied, which it may have obtained elsewhere. Only a leader can confirm them.
         let snapshot = recovered.snapshot.as_ref();
         let snapshot_index = snapshot.map_or(LogIndex::ZERO, |snapshot| snapshot.index);
-        recovered.hard_state.commit = recovered
-            .hard_state
-            .commit
-            .clamp(snapshot_index.0, recovered.last_index);
-        let start = applied
-            .min(LogIndex(recovered.hard_state.commit))
-            .max(snapshot_index);
+        let stored_commit = recovered.hard_state.commit;
+        let commit = stored_commit.clamp(snapshot_index.0, recovered.last_index);
+        recovered.hard_state.commit = commit;
+        let start = applied.min(LogIndex(commit)).max(snapshot_index);
         let mut members = snapshot.map_or_else(Vec::new, |snapshot| snapshot.members.clone());
         let mut membership_history = VecDeque::from([(snapshot_index, members.clone())]);
         for &(index, change) in &recovered.membership_changes {
@@ -214,7 +186,7 @@ impl Group {
         }
         let (id, recovery_state) = (recovered.group, recovered.recovery_state);
         let store = RaftStorage::from_recovered(recovered, members, entry_reader);
-        let mut group = Self::start(id, options, store, recovery_state, start, None)?;
+        let mut group = Self::start(id, options, store, recovery_state, start)?;
         group.membership_history = membership_history;
         group.applied = applied;
         Ok(group)
@@ -226,7 +198,6 @@ impl Group {
         store: RaftStorage,
         recovery_state: RecoveryState,
         applied: LogIndex,
-        bootstrap_write: Option<WalWrite>,
     ) -> Result<Self, GroupError> {
         let config = Config {
             id: options.id.0,
@@ -253,7 +224,7 @@ impl Group {
             recovery_state_changed: false,
             term_probe: matches!(recovery_state, RecoveryState::Recovering(_))
                 .then(TermProbe::default),
-            bootstrap_write,
+            bootstrap_write: None,
             number: 0,
             pending_writes: VecDeque::new(),
             campaign_deferred: false,

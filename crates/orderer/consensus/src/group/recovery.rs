@@ -77,22 +77,19 @@ impl Group {
         if probe.is_complete() {
             self.term_probe = None;
         }
-        let pending = self
-            .term_probe
-            .as_ref()
-            .map_or(&[][..], |probe| &probe.pending);
+        let Some(TermProbe { pending, .. }) = &self.term_probe else {
+            return &[];
+        };
         // A pre-vote request for term 1 has no side effects, and its rejection carries the
         // recipient's current term.
-        self.node
-            .raft
-            .msgs
-            .extend(pending.iter().map(|&to| Message {
-                msg_type: MessageType::MsgRequestPreVote,
-                from: own_id.0,
-                to: to.0,
-                term: 1,
-                ..Default::default()
-            }));
+        let requests = pending.iter().map(|&to| Message {
+            msg_type: MessageType::MsgRequestPreVote,
+            from: own_id.0,
+            to: to.0,
+            term: 1,
+            ..Default::default()
+        });
+        self.node.raft.msgs.extend(requests);
         pending
     }
 
@@ -241,6 +238,8 @@ impl Group {
     /// other implementations ignore the rejection as stale.
     fn report_wal_loss(&mut self, mut heartbeat: Message, last: u64) {
         let mut rejection = Message {
+            msg_type: MessageType::MsgAppendResponse,
+            from: self.options.id.0,
             to: heartbeat.from,
             index: heartbeat.commit,
             reject: true,
@@ -248,13 +247,11 @@ impl Group {
             context: WAL_LOSS_CONTEXT,
             ..Default::default()
         };
-        rejection.set_msg_type(MessageType::MsgAppendResponse);
         // Keep the local commit index, because later local entries have not been compared with the
         // leader's.
         heartbeat.commit = self.node.raft.raft_log.committed;
         let _ = self.node.step(heartbeat);
         self.apply_seeded_timeout();
-        rejection.from = self.options.id.0;
         rejection.term = self.node.raft.term;
         self.node.raft.msgs.push(rejection);
     }

@@ -126,23 +126,15 @@ impl RaftStorage {
             self.first_index <= start && start <= self.last_index + 1,
             "appended entries must be contiguous with the log"
         );
-        while self
-            .terms
-            .back()
-            .is_some_and(|&(term_start, _)| term_start >= start)
-        {
-            self.terms.pop_back();
-        }
+        let kept_terms = self.terms.partition_point(|&(since, _)| since < start);
+        self.terms.truncate(kept_terms);
         while let Some(entry) = self.tail.pop_back_if(|entry| entry.index >= start) {
             self.tail_bytes -= cached_size(&entry);
         }
         self.durable_index = self.durable_index.min(start - 1);
         for entry in entries {
-            if self
-                .terms
-                .back()
-                .is_none_or(|&(_, term)| term != entry.term)
-            {
+            let last_term = self.terms.back().map(|&(_, term)| term);
+            if last_term != Some(entry.term) {
                 self.terms.push_back((entry.index, entry.term));
             }
             self.tail_bytes += cached_size(entry);
@@ -219,10 +211,8 @@ impl RaftStorage {
         }
         let next = low + result.len() as u64;
         if next >= tail_first {
-            for entry in self
-                .tail
-                .range((next - tail_first) as usize..(high.max(next) - tail_first) as usize)
-            {
+            let cached = (next - tail_first) as usize..(high.max(next) - tail_first) as usize;
+            for entry in self.tail.range(cached) {
                 bytes += cached_size(entry);
                 if bytes > max_bytes && !result.is_empty() {
                     break;
@@ -238,7 +228,7 @@ fn cached_size(entry: &Entry) -> u64 {
     entry.data.len() as u64 + ENTRY_OVERHEAD
 }
 
-pub(super) fn conf_state(members: &[RaftId]) -> ConfState {
+fn conf_state(members: &[RaftId]) -> ConfState {
     ConfState {
         voters: members.iter().map(|id| id.0).collect(),
         ..Default::default()
@@ -247,10 +237,8 @@ pub(super) fn conf_state(members: &[RaftId]) -> ConfState {
 
 impl raft::Storage for RaftStorage {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(RaftState::new(
-            self.hard_state.clone(),
-            conf_state(&self.members),
-        ))
+        let members = conf_state(&self.members);
+        Ok(RaftState::new(self.hard_state.clone(), members))
     }
 
     fn entries(
@@ -279,12 +267,11 @@ impl raft::Storage for RaftStorage {
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        self.term_of(index)
-            .ok_or(raft::Error::Store(if index < self.first_index {
-                StorageError::Compacted
-            } else {
-                StorageError::Unavailable
-            }))
+        match self.term_of(index) {
+            Some(term) => Ok(term),
+            None if index < self.first_index => Err(raft::Error::Store(StorageError::Compacted)),
+            None => Err(raft::Error::Store(StorageError::Unavailable)),
+        }
     }
 
     fn first_index(&self) -> raft::Result<u64> {

@@ -5,6 +5,7 @@
 
 use raft::eraftpb::{ConfState, Entry, Message, MessageType};
 
+use self::MessageError::{Invalid, Unsupported};
 use crate::RaftId;
 use crate::membership::{self, EntryError};
 
@@ -21,13 +22,13 @@ const MAX_INDEX_OR_TERM: u64 = 1 << 62;
 /// The reason why a Raft message was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
-    /// The message breaks a rule of the Raft protocol. The string describes the violation.
+    /// A received message breaks a rule of the Raft protocol. The string describes the violation.
     #[error("{0}")]
     Invalid(&'static str),
     /// The message uses a Raft feature, named by the string, that this crate does not implement.
     #[error("{0}")]
     Unsupported(&'static str),
-    /// An entry in the message cannot be interpreted.
+    /// A log entry in a received Raft message cannot be interpreted.
     #[error(transparent)]
     Entry(#[from] EntryError),
 }
@@ -35,17 +36,13 @@ pub enum MessageError {
 /// Checks that a message addressed to member `own_id` is well formed.
 pub(super) fn validate_message(own_id: RaftId, message: &Message) -> Result<(), MessageError> {
     if message.to != own_id.0 {
-        return Err(MessageError::Invalid(
-            "the message is addressed to another member",
-        ));
+        return Err(Invalid("the message is addressed to another member"));
     }
     if message.from == 0 || message.from == own_id.0 {
-        return Err(MessageError::Invalid(
-            "the sender id is 0 or this member's own id",
-        ));
+        return Err(Invalid("the sender id is 0 or this member's own id"));
     }
     if message.term == 0 {
-        return Err(MessageError::Invalid("the message has no term"));
+        return Err(Invalid("the message has no term"));
     }
     let numbers = [
         message.term,
@@ -55,12 +52,12 @@ pub(super) fn validate_message(own_id: RaftId, message: &Message) -> Result<(), 
         message.reject_hint,
     ];
     if numbers.iter().any(|&number| number >= MAX_INDEX_OR_TERM) {
-        return Err(MessageError::Invalid("an index or term is out of range"));
+        return Err(Invalid("an index or term is out of range"));
     }
     let kind = message.get_msg_type();
     match kind {
         MessageType::MsgAppend => validate_append(message)?,
-        MessageType::MsgSnapshot => snapshot(message)?,
+        MessageType::MsgSnapshot => validate_snapshot(message)?,
         MessageType::MsgAppendResponse
         | MessageType::MsgRequestVote
         | MessageType::MsgRequestVoteResponse
@@ -71,29 +68,21 @@ pub(super) fn validate_message(own_id: RaftId, message: &Message) -> Result<(), 
         | MessageType::MsgRequestPreVote
         | MessageType::MsgRequestPreVoteResponse => {}
         MessageType::MsgPropose => {
-            return Err(MessageError::Unsupported(
-                "forwarded proposals are not supported",
-            ));
+            return Err(Unsupported("forwarded proposals are not supported"));
         }
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
-            return Err(MessageError::Unsupported(
-                "ReadIndex messages are not supported",
-            ));
+            return Err(Unsupported("ReadIndex messages are not supported"));
         }
         MessageType::MsgHup
         | MessageType::MsgBeat
         | MessageType::MsgUnreachable
         | MessageType::MsgSnapStatus
         | MessageType::MsgCheckQuorum => {
-            return Err(MessageError::Invalid(
-                "this message type is for local use only",
-            ));
+            return Err(Invalid("this message type is for local use only"));
         }
     }
     if kind != MessageType::MsgAppend && !message.entries.is_empty() {
-        return Err(MessageError::Invalid(
-            "only append messages may contain entries",
-        ));
+        return Err(Invalid("only append messages may contain entries"));
     }
     Ok(())
 }
@@ -102,24 +91,22 @@ fn validate_append(message: &Message) -> Result<(), MessageError> {
     // The `raft` crate treats the term of a missing entry as 0, so a log term of 0 would wrongly
     // match any index past the end of the log.
     if (message.index == 0) != (message.log_term == 0) {
-        return Err(MessageError::Invalid(
+        return Err(Invalid(
             "only one of the previous index and the previous term is 0",
         ));
     }
     if message.log_term > message.term {
-        return Err(MessageError::Invalid(
+        return Err(Invalid(
             "the previous entry's term is higher than the message's term",
         ));
     }
     let (mut index, mut term) = (message.index, message.log_term);
     for entry in message.get_entries() {
         if entry.index != index + 1 {
-            return Err(MessageError::Invalid(
-                "the entry indexes are not consecutive",
-            ));
+            return Err(Invalid("the entry indexes are not consecutive"));
         }
         if entry.term == 0 || entry.term < term || entry.term > message.term {
-            return Err(MessageError::Invalid("the entry terms are out of order"));
+            return Err(Invalid("the entry terms are out of order"));
         }
         validate_entry(entry)?;
         (index, term) = (entry.index, entry.term);
@@ -129,23 +116,23 @@ fn validate_append(message: &Message) -> Result<(), MessageError> {
 
 fn validate_entry(entry: &Entry) -> Result<(), MessageError> {
     if entry.data.len() > MAX_ENTRY_BYTES {
-        return Err(MessageError::Invalid("an entry is too large"));
+        return Err(Invalid("an entry is too large"));
     }
     membership::in_entry(entry)?;
     Ok(())
 }
 
-fn snapshot(message: &Message) -> Result<(), MessageError> {
+fn validate_snapshot(message: &Message) -> Result<(), MessageError> {
     let snapshot = message.get_snapshot();
     let metadata = snapshot.get_metadata();
     if metadata.index == 0 || metadata.index >= MAX_INDEX_OR_TERM {
-        return Err(MessageError::Invalid("the snapshot has an invalid index"));
+        return Err(Invalid("the snapshot has an invalid index"));
     }
     if metadata.term == 0 || metadata.term > message.term {
-        return Err(MessageError::Invalid("the snapshot has an invalid term"));
+        return Err(Invalid("the snapshot has an invalid term"));
     }
     if snapshot.data.len() > MAX_ENTRY_BYTES {
-        return Err(MessageError::Invalid("the snapshot is too large"));
+        return Err(Invalid("the snapshot is too large"));
     }
     validate_members(metadata.get_conf_state())
 }
@@ -156,21 +143,17 @@ fn validate_members(state: &ConfState) -> Result<(), MessageError> {
         || !state.learners_next.is_empty()
         || state.auto_leave
     {
-        return Err(MessageError::Unsupported(
+        return Err(Unsupported(
             "the snapshot has learners or a joint configuration",
         ));
     }
     if state.voters.is_empty() || state.voters.len() > MAX_MEMBERS {
-        return Err(MessageError::Invalid(
-            "the snapshot's member list is empty or too long",
-        ));
+        return Err(Invalid("the snapshot's member list is empty or too long"));
     }
     let mut voters = state.voters.clone();
     voters.sort_unstable();
     if voters[0] == 0 || voters.windows(2).any(|pair| pair[0] == pair[1]) {
-        return Err(MessageError::Invalid(
-            "the snapshot has a duplicate or zero member id",
-        ));
+        return Err(Invalid("the snapshot has a duplicate or zero member id"));
     }
     Ok(())
 }

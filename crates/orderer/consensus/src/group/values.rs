@@ -15,7 +15,7 @@ use crate::{GroupId, LogIndex, RaftId, Term};
 pub struct Options {
     /// This member's Raft id. Must not be [`RaftId::NONE`].
     pub id: RaftId,
-    /// The group's name, which is logged in the `channel` field.
+    /// The Raft group's name, which is logged in the `channel` field.
     pub name: String,
     /// The election timeout in ticks. It is also the interval at which a leader checks that it has
     /// a quorum.
@@ -34,9 +34,9 @@ pub struct Options {
 pub struct CommittedEntry {
     /// The entry's index in the Raft log.
     pub index: LogIndex,
-    /// The term in which the entry was proposed.
+    /// The Raft term in which the committed entry was proposed.
     pub term: Term,
-    /// The entry's type and payload.
+    /// What the committed Raft entry holds: application data, a membership change, or nothing.
     pub kind: CommittedKind,
 }
 
@@ -47,9 +47,9 @@ pub enum CommittedKind {
     Data(Bytes),
     /// A membership change, which the application must always pass to [`Group::apply_membership`].
     MembershipChange {
-        /// The member to add or remove.
+        /// The Raft member that the committed entry adds or removes.
         change: MembershipChange,
-        /// The opaque application data that was proposed with the change.
+        /// The opaque application data that was proposed with the Raft membership change.
         context: Bytes,
     },
     /// The empty entry that a new leader appends. The application only has to report it as applied.
@@ -59,13 +59,13 @@ pub enum CommittedKind {
 /// The Raft state of a group member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupState {
-    /// The member follows a leader or waits for one to be elected.
+    /// The Raft member follows a leader or waits for one to be elected.
     Follower,
     /// The member is running a pre-vote to check whether it could win an election.
     PreCandidate,
-    /// The member is requesting votes in an election.
+    /// The Raft member is requesting votes to become the leader.
     Candidate,
-    /// The member is the leader of the group.
+    /// The member is the leader of its Raft group.
     Leader,
 }
 
@@ -74,7 +74,7 @@ pub enum GroupState {
 pub struct Role {
     /// The leader's id, or [`RaftId::NONE`] if no leader is known.
     pub leader: RaftId,
-    /// This member's Raft state.
+    /// Whether this Raft member is a follower, a pre-candidate, a candidate or the leader.
     pub state: GroupState,
 }
 
@@ -115,13 +115,13 @@ pub struct Status {
     pub role: Role,
     /// The current Raft term.
     pub term: Term,
-    /// The highest index that this member knows to be committed.
+    /// The highest Raft log index that this member knows to be committed.
     pub commit: LogIndex,
-    /// The last index that the application has applied.
+    /// The index of the last Raft entry that the application has applied.
     pub applied: LogIndex,
-    /// The index of the first entry that has not been compacted.
+    /// The index of the oldest entry in this member's Raft log that has not been compacted.
     pub first: LogIndex,
-    /// The index of the last entry in the log.
+    /// The index of the last entry in this member's Raft log, whether or not it is committed.
     pub last: LogIndex,
     /// The group's members, sorted by id. Replication progress is filled in only on the leader.
     pub members: Vec<MemberProgress>,
@@ -130,11 +130,11 @@ pub struct Status {
 /// The replication progress of a member, as tracked by the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberProgress {
-    /// The member's Raft id.
+    /// The Raft id of the member whose replication progress is reported.
     pub id: RaftId,
-    /// The index of the last entry known to be replicated to the member.
+    /// The index of the last entry that the Raft leader knows to be replicated to the member.
     pub matched: LogIndex,
-    /// The index of the next entry to send to the member.
+    /// The index of the next entry that the Raft leader will send to the member.
     pub next: LogIndex,
     /// Whether the leader has received a message from the member since the last quorum check, which
     /// runs every `election_tick` ticks. Always true for the local member.
@@ -150,9 +150,9 @@ pub enum GroupError {
     /// The member list of a new group is invalid.
     #[error("cannot start a Raft group with members {members:?}: {reason}")]
     InvalidMembers {
-        /// The rejected member ids.
+        /// The member ids with which the new Raft group could not be created.
         members: Vec<RaftId>,
-        /// The reason why the member list is invalid.
+        /// The reason why the new Raft group's member list is invalid.
         reason: &'static str,
     },
     /// The group's state in the WAL violates Raft's invariants.
@@ -161,9 +161,9 @@ pub enum GroupError {
          remove this member from the group and add it again with an empty WAL"
     )]
     InconsistentState {
-        /// The id of the affected group.
+        /// The id of the Raft group whose state in the WAL is inconsistent.
         group: GroupId,
-        /// The invariant that is violated.
+        /// The Raft invariant that the group's state in the WAL violates.
         reason: &'static str,
     },
     /// A proposal was made on a member that is not the leader.
@@ -172,7 +172,7 @@ pub enum GroupError {
          member knows of no leader)"
     )]
     NotLeader {
-        /// This member's Raft id.
+        /// The Raft id of this member, which rejected a proposal because it is not the leader.
         id: RaftId,
         /// The leader's id, or [`RaftId::NONE`] if no leader is known.
         leader: RaftId,
@@ -190,29 +190,29 @@ pub enum GroupError {
     /// The membership change would remove the Raft group's only member.
     #[error("cannot remove member {0}: it is the only member of the group")]
     LastMember(RaftId),
-    /// The proposal or snapshot exceeds the maximum entry size.
+    /// The data of a Raft proposal or snapshot is larger than [`MAX_ENTRY_BYTES`].
     #[error(
         "the proposal of {bytes} bytes exceeds the entry size limit of {MAX_ENTRY_BYTES} \
          bytes"
     )]
     TooLarge {
-        /// The size of the rejected data, in bytes.
+        /// The size, in bytes, of the Raft proposal or snapshot data that exceeded the size limit.
         bytes: usize,
     },
     /// A message from another member is invalid and was ignored.
     #[error("rejected a {kind} message from member {from}: {reason}")]
     InvalidMessage {
-        /// The sender's Raft id.
+        /// The Raft id of the member that sent the invalid message.
         from: RaftId,
-        /// The Raft message type.
+        /// The type of the invalid Raft message, such as `MsgAppend`.
         kind: String,
-        /// The reason why the message is invalid.
+        /// The reason why the received Raft message is invalid.
         reason: MessageError,
     },
     /// A response came from a sender that is not a member of the group, and was ignored.
     #[error("the sender {from} is not a member of the Raft group")]
     NotMember {
-        /// The sender's Raft id.
+        /// The Raft id of the non-member that sent the ignored response.
         from: RaftId,
     },
     /// The leader relies on entries that this member acknowledged but no longer has.
@@ -224,13 +224,13 @@ pub enum GroupError {
          or restart the leader"
     )]
     WalLost {
-        /// This member's Raft id.
+        /// The Raft id of this member, which has lost its WAL.
         id: RaftId,
-        /// The id of the leader whose heartbeat revealed the loss.
+        /// The id of the Raft leader whose heartbeat revealed that this member lost its WAL.
         leader: RaftId,
         /// A log index that this member had acknowledged before it lost its WAL.
         acknowledged: LogIndex,
-        /// The last index in this member's log now.
+        /// The index at which this member's Raft log ends, after the loss of its WAL.
         last: LogIndex,
     },
     /// The requested snapshot index has not been applied yet, or is not after the previous
@@ -240,11 +240,11 @@ pub enum GroupError {
          snapshot ({previous}) and at most the applied index ({applied})"
     )]
     InvalidSnapshotIndex {
-        /// The requested snapshot index.
+        /// The log index at which the application tried to take a Raft snapshot.
         index: LogIndex,
-        /// The last index that has been applied.
+        /// The last applied Raft log index, which is the highest index that a snapshot may cover.
         applied: LogIndex,
-        /// The index of the previous snapshot, or 0 if there is none.
+        /// The log index of the previous Raft snapshot, or 0 if there is none.
         previous: LogIndex,
     },
     /// Entries could not be read back from the WAL. The group cannot continue.

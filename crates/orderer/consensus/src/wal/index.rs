@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use raft::eraftpb::{Entry, HardState};
 
+use super::WalDefect::{Damaged, Malformed};
 use super::record::{self, HEADER_LENGTH, Record, Salt};
-use super::{RecoveryState, Snapshot, WalDefect, WalError, WalUsage};
+use super::{RecoveredGroup, RecoveryState, Snapshot, WalDefect, WalError, WalUsage};
 use crate::GroupId;
 use crate::disk::File;
 
@@ -31,6 +32,16 @@ pub(super) struct Segment {
     pub(super) live_bytes: u64,
 }
 
+impl Segment {
+    pub(super) fn new(handle: Arc<dyn File>, path: String, salt: Salt, length: u64) -> Self {
+        Self {
+            file: Arc::new(SegmentFile { handle, path, salt }),
+            length,
+            live_bytes: 0,
+        }
+    }
+}
+
 /// The state of one Raft group in the WAL, and the locations of the records that it still needs.
 pub(super) struct GroupIndex {
     pub(super) recovery_state: RecoveryState,
@@ -44,8 +55,8 @@ pub(super) struct GroupIndex {
     pub(super) entries: VecDeque<EntrySlot>,
 }
 
-impl GroupIndex {
-    pub(super) fn new() -> Self {
+impl Default for GroupIndex {
+    fn default() -> Self {
         Self {
             recovery_state: RecoveryState::Normal,
             recovery_state_location: None,
@@ -57,6 +68,30 @@ impl GroupIndex {
             entries: VecDeque::new(),
         }
     }
+}
+
+impl GroupIndex {
+    /// Returns the Raft group's state without its snapshot and membership changes, which the WAL
+    /// index does not hold.
+    pub(super) fn to_recovered(&self, group: GroupId) -> RecoveredGroup {
+        let mut terms: VecDeque<(u64, u64)> = VecDeque::new();
+        for (index, slot) in (self.first_index..).zip(&self.entries) {
+            if terms.back().is_none_or(|&(_, term)| term != slot.term) {
+                terms.push_back((index, slot.term));
+            }
+        }
+        RecoveredGroup {
+            group,
+            recovery_state: self.recovery_state,
+            hard_state: self.hard_state.clone(),
+            snapshot: None,
+            first_index: self.first_index,
+            prev_term: self.prev_term,
+            last_index: self.first_index + self.entries.len() as u64 - 1,
+            terms,
+            membership_changes: Vec::new(),
+        }
+    }
 
     pub(super) fn locations(&self) -> impl Iterator<Item = RecordLocation> + '_ {
         let metadata = [
@@ -64,16 +99,13 @@ impl GroupIndex {
             self.hard_state_location,
             self.snapshot_location,
         ];
-        metadata
-            .into_iter()
-            .flatten()
-            .chain(self.entries.iter().map(|slot| slot.location))
+        let entries = self.entries.iter().map(|slot| slot.location);
+        metadata.into_iter().flatten().chain(entries)
     }
 
     pub(super) fn slot(&self, index: u64) -> Option<EntrySlot> {
-        self.entries
-            .get(usize::try_from(index.checked_sub(self.first_index)?).ok()?)
-            .copied()
+        let position = usize::try_from(index.checked_sub(self.first_index)?).ok()?;
+        self.entries.get(position).copied()
     }
 }
 
@@ -131,7 +163,7 @@ impl WalIndex {
 
     /// Adds a durable record to the index, and marks the records that it replaces as not needed.
     pub(super) fn apply(&mut self, group: GroupId, location: RecordLocation, change: IndexChange) {
-        let mut index = self.groups.remove(&group).unwrap_or_else(GroupIndex::new);
+        let mut index = self.groups.remove(&group).unwrap_or_default();
         let mut released = Vec::new();
         match change {
             IndexChange::RecoveryState(recovery_state) => {
@@ -191,14 +223,8 @@ impl WalIndex {
             let segment = self.segments.get(&location.segment)?;
             Some((location, Arc::clone(&segment.file)))
         });
-        Some(GroupView {
-            recovery_state: index.recovery_state,
-            hard_state: index.hard_state.clone(),
-            first_index: index.first_index,
-            prev_term: index.prev_term,
-            terms: index.entries.iter().map(|slot| slot.term).collect(),
-            snapshot,
-        })
+        let state = index.to_recovered(group);
+        Some(GroupView { state, snapshot })
     }
 
     /// Locates the entries in `range`, up to `max_bytes` in total. The first entry is included even
@@ -233,12 +259,7 @@ impl WalIndex {
 
 /// A point-in-time copy of a group's state in the WAL index.
 pub(super) struct GroupView {
-    pub(super) recovery_state: RecoveryState,
-    pub(super) hard_state: HardState,
-    pub(super) first_index: u64,
-    pub(super) prev_term: u64,
-    /// The term of each entry, starting at `first_index`.
-    pub(super) terms: Vec<u64>,
+    pub(super) state: RecoveredGroup,
     snapshot: Option<(RecordLocation, Arc<SegmentFile>)>,
 }
 
@@ -264,7 +285,6 @@ pub(super) enum IndexChange {
 
 pub(super) struct SegmentFile {
     pub(super) handle: Arc<dyn File>,
-    /// The full path of the file, for use in messages.
     pub(super) path: String,
     pub(super) salt: Salt,
 }
@@ -279,10 +299,7 @@ impl SegmentFile {
     ) -> Result<Entry, WalError> {
         match self.read_record(location, group)? {
             Record::Entry(entry) | Record::Copy(entry) if entry.index == index => Ok(entry),
-            _ => Err(self.corruption(
-                location,
-                WalDefect::Malformed("the record is not the expected entry"),
-            )),
+            _ => Err(self.corruption(location, Malformed("the record is not the expected entry"))),
         }
     }
 
@@ -294,10 +311,7 @@ impl SegmentFile {
         match self.read_record(location, group)? {
             Record::Install(snapshot) => Ok(snapshot),
             Record::Compact(compaction) => Ok(compaction.snapshot),
-            _ => Err(self.corruption(
-                location,
-                WalDefect::Malformed("the record is not a snapshot"),
-            )),
+            _ => Err(self.corruption(location, Malformed("the record is not a snapshot"))),
         }
     }
 
@@ -319,17 +333,13 @@ impl SegmentFile {
         let corruption = |reason| self.corruption(location, reason);
         let (header, body) = bytes
             .split_first_chunk::<HEADER_LENGTH>()
-            .ok_or_else(|| corruption(WalDefect::Damaged("a record is truncated")))?;
+            .ok_or_else(|| corruption(Damaged("a record is truncated")))?;
         if !record::is_checksum_valid(location.segment, offset, *header, body) {
-            return Err(corruption(WalDefect::Damaged(
-                "a record does not match its checksum",
-            )));
+            return Err(corruption(Damaged("a record does not match its checksum")));
         }
         let framed = record::decode(body).map_err(corruption)?;
         if framed.group != group {
-            return Err(corruption(WalDefect::Malformed(
-                "a record belongs to another group",
-            )));
+            return Err(corruption(Malformed("a record belongs to another group")));
         }
         Ok(framed.record)
     }

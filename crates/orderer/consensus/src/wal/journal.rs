@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use super::index::{IndexChange, RecordLocation, Segment, SegmentFile, WalIndex};
+use super::index::{GroupIndex, IndexChange, RecordLocation, Segment, WalIndex};
 use super::record::{self, Record};
 use super::recovery::{recover, segment_name};
 use super::{
@@ -33,10 +33,29 @@ const BATCH_OVERHEAD_BYTES: usize = 1024;
 /// quota applies.
 pub(super) const NO_QUOTA: u64 = u64::MAX;
 
+/// The state that the WAL's writer updates and that its handles read.
+pub(super) struct SharedState {
+    wal_index: Mutex<WalIndex>,
+    /// The error that disabled writing to the WAL, if any.
+    pub(super) failure: OnceLock<WalError>,
+    /// The number of WAL write batches that have been synced.
+    pub(super) syncs: AtomicU64,
+    /// The number of WAL bytes that each Raft group may keep, or [`NO_QUOTA`] for no limit.
+    pub(super) group_quota: AtomicU64,
+}
+
+impl SharedState {
+    pub(super) fn lock_index(&self) -> MutexGuard<'_, WalIndex> {
+        self.wal_index
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 pub(super) struct WalWriter {
     disk: Arc<dyn Disk>,
     options: WalOptions,
-    wal_index: Arc<Mutex<WalIndex>>,
+    shared: Arc<SharedState>,
     /// The number of the segment that is being written.
     head_segment: u64,
     head_length: u64,
@@ -44,22 +63,30 @@ pub(super) struct WalWriter {
     queued_bytes: u64,
     /// The still-needed records to copy out of the oldest WAL segment before it can be deleted.
     pending_relocations: Vec<(GroupId, LiveRecord)>,
-    failure: Arc<OnceLock<WalError>>,
-    /// The number of batches that have been synced.
-    syncs: Arc<AtomicU64>,
-    /// The number of WAL bytes that each Raft group may keep, or [`NO_QUOTA`] for no limit.
-    group_quota: Arc<AtomicU64>,
 }
 
 /// A Raft group and its queued WAL write. `None` deletes the group from the WAL.
 type QueuedWrite = (GroupId, Option<WalWrite>);
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum LiveRecord {
     RecoveryState,
     HardState,
     Snapshot,
     Entry(u64),
+}
+
+impl LiveRecord {
+    /// Returns the location of the Raft group's record if it is in the WAL segment `segment`.
+    fn location_in(self, segment: u64, index: &GroupIndex) -> Option<RecordLocation> {
+        let location = match self {
+            Self::RecoveryState => index.recovery_state_location,
+            Self::HardState => index.hard_state_location,
+            Self::Snapshot => index.snapshot_location,
+            Self::Entry(entry_index) => index.slot(entry_index).map(|slot| slot.location),
+        };
+        location.filter(|location| location.segment == segment)
+    }
 }
 
 /// Encoded records that are written and synced together.
@@ -71,7 +98,7 @@ struct Batch {
 }
 
 impl Batch {
-    fn put(&mut self, group: GroupId, last: bool, record: &Record, change: Option<IndexChange>) {
+    fn put(&mut self, group: GroupId, last: bool, record: &Record) {
         let offset = self.offset + self.bytes.len() as u64;
         let length = record::put(
             &mut self.bytes,
@@ -86,49 +113,44 @@ impl Batch {
             offset: offset as u32,
             length: length as u32,
         };
-        self.changes.push((group, location, change));
+        self.changes.push((group, location, index_change(record)));
     }
 
     fn write(&mut self, group: GroupId, write: WalWrite) {
         let mut records = Vec::with_capacity(write.entries.len() + 3);
-        if let Some(recovery_state) = write.recovery_state {
-            records.push((
-                Record::RecoveryState(recovery_state),
-                IndexChange::RecoveryState(recovery_state),
-            ));
-        }
-        if let Some(snapshot) = write.install {
-            let change = IndexChange::Install {
-                index: snapshot.index.0,
-                term: snapshot.term.0,
-            };
-            records.push((Record::Install(snapshot), change));
-        }
-        for entry in write.entries {
-            let change = IndexChange::Entry {
-                index: entry.index,
-                term: entry.term,
-            };
-            records.push((Record::Entry(entry), change));
-        }
-        if let Some(state) = write.hard_state {
-            records.push((
-                Record::HardState(state.clone()),
-                IndexChange::HardState(state),
-            ));
-        }
-        if let Some(compaction) = write.compact {
-            let change = IndexChange::Compact {
-                keep_from: compaction.keep_from,
-                prev_term: compaction.prev_term,
-            };
-            records.push((Record::Compact(compaction), change));
-        }
+        records.extend(write.recovery_state.map(Record::RecoveryState));
+        records.extend(write.install.map(Record::Install));
+        records.extend(write.entries.into_iter().map(Record::Entry));
+        records.extend(write.hard_state.map(Record::HardState));
+        records.extend(write.compact.map(Record::Compact));
         let count = records.len();
-        for (position, (record, change)) in records.into_iter().enumerate() {
-            self.put(group, position + 1 == count, &record, Some(change));
+        for (position, record) in records.into_iter().enumerate() {
+            self.put(group, position + 1 == count, &record);
         }
     }
+}
+
+/// Returns the effect of a Raft group's record on the WAL index. `None` removes the group.
+fn index_change(record: &Record) -> Option<IndexChange> {
+    Some(match record {
+        Record::RecoveryState(state) => IndexChange::RecoveryState(*state),
+        Record::HardState(state) => IndexChange::HardState(state.clone()),
+        Record::Install(snapshot) => IndexChange::Install {
+            index: snapshot.index.0,
+            term: snapshot.term.0,
+        },
+        Record::Compact(compaction) => IndexChange::Compact {
+            keep_from: compaction.keep_from,
+            prev_term: compaction.prev_term,
+        },
+        Record::Entry(entry) => IndexChange::Entry {
+            index: entry.index,
+            term: entry.term,
+        },
+        Record::Copy(entry) => IndexChange::Copy { index: entry.index },
+        Record::Remove => return None,
+        Record::Start { .. } | Record::Batch => unreachable!("these records belong to no group"),
+    })
 }
 
 impl WalWriter {
@@ -148,20 +170,20 @@ impl WalWriter {
         let mut writer = Self {
             disk,
             options,
-            wal_index: Arc::new(Mutex::new(wal_index)),
+            shared: Arc::new(SharedState {
+                wal_index: Mutex::new(wal_index),
+                failure: OnceLock::new(),
+                syncs: AtomicU64::new(0),
+                group_quota: AtomicU64::new(NO_QUOTA),
+            }),
             head_segment: 0,
             head_length: 0,
             queue: Vec::new(),
             queued_bytes: 0,
             pending_relocations: Vec::new(),
-            failure: Arc::default(),
-            syncs: Arc::default(),
-            group_quota: Arc::new(AtomicU64::new(NO_QUOTA)),
         };
         match newest {
-            Some((number, head_length)) => {
-                (writer.head_segment, writer.head_length) = (number, head_length)
-            }
+            Some(head) => (writer.head_segment, writer.head_length) = head,
             None => writer.start_segment(1, 0)?,
         }
         let usage = writer.lock_index().usage();
@@ -169,21 +191,8 @@ impl WalWriter {
         Ok((writer, recovered))
     }
 
-    pub(super) fn wal_index(&self) -> Arc<Mutex<WalIndex>> {
-        Arc::clone(&self.wal_index)
-    }
-
-    pub(super) fn syncs(&self) -> Arc<AtomicU64> {
-        Arc::clone(&self.syncs)
-    }
-
-    pub(super) fn group_quota(&self) -> Arc<AtomicU64> {
-        Arc::clone(&self.group_quota)
-    }
-
-    /// Returns the shared cell that holds the error that disabled writing, if any.
-    pub(super) fn failure(&self) -> Arc<OnceLock<WalError>> {
-        Arc::clone(&self.failure)
+    pub(super) fn shared(&self) -> Arc<SharedState> {
+        Arc::clone(&self.shared)
     }
 
     pub(super) fn append(&mut self, group: GroupId, write: WalWrite) {
@@ -204,14 +213,11 @@ impl WalWriter {
     pub(super) fn flush(&mut self) -> Result<(), WalError> {
         let queue = std::mem::take(&mut self.queue);
         let queued = std::mem::take(&mut self.queued_bytes);
-        if let Some(failure) = self.failure.get() {
+        if let Some(failure) = self.shared.failure.get() {
             return Err(failure.clone());
         }
-        if queue.iter().all(|(_, write)| {
-            write
-                .as_ref()
-                .is_some_and(|write| *write == WalWrite::default())
-        }) {
+        let empty = Some(WalWrite::default());
+        if queue.iter().all(|(_, write)| *write == empty) {
             return Ok(());
         }
         let result = self
@@ -224,7 +230,7 @@ impl WalWriter {
                  replace the disk and restart"
             );
             // Only the first failure reaches this point, so the cell is empty.
-            let _ = self.failure.set(failure.clone());
+            let _ = self.shared.failure.set(failure.clone());
         }
         result
     }
@@ -242,12 +248,7 @@ impl WalWriter {
             bytes: Vec::with_capacity(usize::try_from(queued).unwrap_or(0) + BATCH_OVERHEAD_BYTES),
             changes: Vec::new(),
         };
-        record::put_batch(
-            &mut batch.bytes,
-            self.head_segment,
-            self.head_length,
-            file.salt,
-        );
+        record::put_batch(&mut batch.bytes, batch.segment, batch.offset, file.salt);
         // Relocated records come first. They reflect the current durable state, which the new
         // writes may supersede.
         self.relocate_records(&mut batch, MIN_RELOCATION_BYTES.max(2 * queued))?;
@@ -267,7 +268,7 @@ impl WalWriter {
                 }
                 None => {
                     known.insert(group, false);
-                    batch.put(group, true, &Record::Remove, None);
+                    batch.put(group, true, &Record::Remove);
                 }
             }
         }
@@ -281,7 +282,7 @@ impl WalWriter {
             .map_err(file.io_error("write"))?;
         // Never retry a failed sync, because the kernel may have discarded dirty pages.
         file.handle.sync().map_err(file.io_error("sync"))?;
-        self.syncs.fetch_add(1, Ordering::Relaxed);
+        self.shared.syncs.fetch_add(1, Ordering::Relaxed);
         self.head_length = end;
         let mut wal_index = self.lock_index();
         if let Some(head_segment) = wal_index.segments.get_mut(&self.head_segment) {
@@ -311,15 +312,8 @@ impl WalWriter {
         // Recovery relies on the start record being durable before anything is written after it.
         handle.sync().map_err(io("sync"))?;
         self.disk.sync().map_err(io("sync"))?;
-        let segment = Segment {
-            file: Arc::new(SegmentFile {
-                handle,
-                path: self.disk.display_path(&name),
-                salt,
-            }),
-            length: start.len() as u64,
-            live_bytes: 0,
-        };
+        let path = self.disk.display_path(&name);
+        let segment = Segment::new(handle, path, salt, start.len() as u64);
         (self.head_segment, self.head_length) = (number, segment.length);
         self.lock_index().segments.insert(number, segment);
         Ok(())
@@ -355,12 +349,12 @@ impl WalWriter {
     /// Divides the WAL's size limit equally among the Raft groups if the records that they still
     /// need exceed it, and lifts their quota otherwise.
     fn update_group_quota(&self, usage: WalUsage) {
-        let group_quota = if usage.live_bytes > self.options.max_live_bytes {
+        let quota = if usage.live_bytes > self.options.max_live_bytes {
             self.options.max_live_bytes / self.lock_index().groups.len().max(1) as u64
         } else {
             NO_QUOTA
         };
-        self.group_quota.store(group_quota, Ordering::Relaxed);
+        self.shared.group_quota.store(quota, Ordering::Relaxed);
     }
 
     /// Returns the still-needed records to copy out of the oldest segment if the WAL has grown too
@@ -376,39 +370,21 @@ impl WalWriter {
         }
         let mut items = Vec::new();
         for (&group, index) in &wal_index.groups {
-            let is_in_oldest = |location: Option<RecordLocation>| {
-                location.is_some_and(|location| location.segment == oldest)
-            };
-            items.extend(
-                is_in_oldest(index.recovery_state_location)
-                    .then_some((group, LiveRecord::RecoveryState)),
-            );
-            items.extend(
-                is_in_oldest(index.hard_state_location).then_some((group, LiveRecord::HardState)),
-            );
-            items.extend(
-                is_in_oldest(index.snapshot_location).then_some((group, LiveRecord::Snapshot)),
-            );
-            for (slot, entry_index) in index.entries.iter().zip(index.first_index..) {
-                items.extend(
-                    is_in_oldest(Some(slot.location))
-                        .then_some((group, LiveRecord::Entry(entry_index))),
-                );
+            let metadata = [
+                LiveRecord::RecoveryState,
+                LiveRecord::HardState,
+                LiveRecord::Snapshot,
+            ];
+            let entries = (index.first_index..).take(index.entries.len());
+            for item in metadata.into_iter().chain(entries.map(LiveRecord::Entry)) {
+                if item.location_in(oldest, index).is_some() {
+                    items.push((group, item));
+                }
             }
         }
         // Sort in reverse, because records are popped from the end. The order must not depend on
         // hash map iteration.
-        items.sort_by_key(|&(group, item)| {
-            std::cmp::Reverse((
-                group,
-                match item {
-                    LiveRecord::RecoveryState => 0,
-                    LiveRecord::HardState => 1,
-                    LiveRecord::Snapshot => 2,
-                    LiveRecord::Entry(entry_index) => entry_index + 2,
-                },
-            ))
-        });
+        items.sort_by_key(|&item| std::cmp::Reverse(item));
         items
     }
 
@@ -424,53 +400,30 @@ impl WalWriter {
             let Some(index) = wal_index.groups.get(&group) else {
                 continue;
             };
-            let location = match item {
-                LiveRecord::RecoveryState => index.recovery_state_location,
-                LiveRecord::HardState => index.hard_state_location,
-                LiveRecord::Snapshot => index.snapshot_location,
-                LiveRecord::Entry(entry_index) => index.slot(entry_index).map(|slot| slot.location),
-            };
             // The record may have been superseded since it was scheduled for relocation.
-            let Some(location) = location.filter(|location| location.segment == oldest) else {
+            let Some(location) = item.location_in(oldest, index) else {
                 continue;
             };
             let (recovery_state, state) = (index.recovery_state, index.hard_state.clone());
             let (keep_from, prev_term) = (index.first_index, index.prev_term);
             let file = Arc::clone(&segment.file);
             drop(wal_index);
-            let (record, change) = match item {
-                LiveRecord::RecoveryState => (
-                    Record::RecoveryState(recovery_state),
-                    IndexChange::RecoveryState(recovery_state),
-                ),
-                LiveRecord::HardState => (
-                    Record::HardState(state.clone()),
-                    IndexChange::HardState(state),
-                ),
-                LiveRecord::Snapshot => (
-                    Record::Compact(Compaction {
-                        snapshot: file.read_snapshot(location, group)?,
-                        keep_from,
-                        prev_term,
-                    }),
-                    IndexChange::Compact {
-                        keep_from,
-                        prev_term,
-                    },
-                ),
-                LiveRecord::Entry(index) => (
-                    Record::Copy(file.read_entry(location, group, index)?),
-                    IndexChange::Copy { index },
-                ),
+            let record = match item {
+                LiveRecord::RecoveryState => Record::RecoveryState(recovery_state),
+                LiveRecord::HardState => Record::HardState(state),
+                LiveRecord::Snapshot => Record::Compact(Compaction {
+                    snapshot: file.read_snapshot(location, group)?,
+                    keep_from,
+                    prev_term,
+                }),
+                LiveRecord::Entry(index) => Record::Copy(file.read_entry(location, group, index)?),
             };
-            batch.put(group, true, &record, Some(change));
+            batch.put(group, true, &record);
         }
         Ok(())
     }
 
     fn lock_index(&self) -> MutexGuard<'_, WalIndex> {
-        self.wal_index
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.shared.lock_index()
     }
 }

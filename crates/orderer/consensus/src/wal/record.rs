@@ -9,13 +9,16 @@
 //! record, recovery searches for a batch record at every offset, including inside entries. The salt
 //! keeps clients from forging one.
 //!
-//! | kind | meaning |
-//! |---|---|
-//! | start | the first record of every segment: magic number, version, and length of the previous segment |
-//! | batch | all earlier data was durable when this record was written |
-//! | recovery state, install, entry, hard state, compact | the parts of a [`WalWrite`](super::WalWrite) |
-//! | copy | an entry relocated so that an old segment can be deleted, which replaces only the older copy of that entry |
-//! | remove | the group has been removed |
+//! The kinds of record are:
+//!
+//! * Start: the first record of every segment, with the magic number, the version and the length of
+//!   the previous segment.
+//! * Batch: all earlier data was durable when this record was written.
+//! * Recovery state, install, entry, hard state and compact: the parts of a
+//!   [`WalWrite`](super::WalWrite).
+//! * Copy: an entry relocated so that an old segment can be deleted. It replaces only the older
+//!   copy of that entry.
+//! * Remove: the group has been removed.
 //!
 //! The last record of a write carries a flag, and a write without that record is discarded. Any
 //! change to this format requires a new version number. Only the current version can be read.
@@ -23,6 +26,7 @@
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, HardState};
 
+use super::WalDefect::{Damaged, Malformed};
 use super::{CatchUpTarget, Compaction, RecoveryState, Snapshot, WalDefect};
 use crate::{GroupId, LogIndex, RaftId, Term};
 
@@ -148,12 +152,8 @@ pub(super) fn put(
         }
     }
     let length = (out.len() - start - HEADER_LENGTH) as u32;
-    let crc = checksum(
-        segment,
-        offset + start as u64,
-        length,
-        &out[start + HEADER_LENGTH..],
-    );
+    let body = &out[start + HEADER_LENGTH..];
+    let crc = checksum(segment, offset + start as u64, length, body);
     out[start..start + 4].copy_from_slice(&crc.to_le_bytes());
     out[start + 4..start + HEADER_LENGTH].copy_from_slice(&length.to_le_bytes());
     (out.len() - start) as u64
@@ -164,28 +164,16 @@ pub(super) fn put_batch(out: &mut Vec<u8>, segment: u64, offset: u64, salt: Salt
 }
 
 pub(super) fn put_start(out: &mut Vec<u8>, segment: u64, previous_length: u64, salt: Salt) {
-    put(
-        out,
-        segment,
-        0,
-        GroupId(salt),
-        true,
-        &Record::Start { previous_length },
-    );
+    let record = Record::Start { previous_length };
+    put(out, segment, 0, GroupId(salt), true, &record);
 }
 
 /// Encodes a snapshot file: [`MAGIC`] followed by one WAL record that holds the snapshot. The
 /// checksum uses the snapshot's index in place of a segment number.
 pub(crate) fn encode_snapshot_file(snapshot: &Snapshot) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
-    put(
-        &mut out,
-        snapshot.index.0,
-        0,
-        GroupId([0; 16]),
-        true,
-        &Record::Install(snapshot.clone()),
-    );
+    let (index, record) = (snapshot.index.0, Record::Install(snapshot.clone()));
+    put(&mut out, index, 0, GroupId([0; 16]), true, &record);
     out
 }
 
@@ -193,21 +181,19 @@ pub(crate) fn encode_snapshot_file(snapshot: &Snapshot) -> Vec<u8> {
 pub(crate) fn decode_snapshot_file(bytes: &[u8], index: u64) -> Result<Snapshot, WalDefect> {
     let rest = bytes
         .strip_prefix(MAGIC)
-        .ok_or(WalDefect::Malformed("the magic number is missing"))?;
+        .ok_or(Malformed("the magic number is missing"))?;
     let (header, body) = rest
         .split_first_chunk::<HEADER_LENGTH>()
-        .ok_or(WalDefect::Damaged("the file is truncated"))?;
+        .ok_or(Damaged("the file is truncated"))?;
     if body_length(*header) != body.len() as u64 {
-        return Err(WalDefect::Damaged("the file is truncated"));
+        return Err(Damaged("the file is truncated"));
     }
     if !is_checksum_valid(index, MAGIC.len() as u64, *header, body) {
-        return Err(WalDefect::Damaged("the checksum does not match"));
+        return Err(Damaged("the checksum does not match"));
     }
     match decode(body)?.record {
         Record::Install(snapshot) if snapshot.index == LogIndex(index) => Ok(snapshot),
-        _ => Err(WalDefect::Malformed(
-            "the file does not contain the expected snapshot",
-        )),
+        _ => Err(Malformed("the file does not contain the expected snapshot")),
     }
 }
 
@@ -233,10 +219,9 @@ fn put_snapshot(out: &mut Vec<u8>, snapshot: &Snapshot) {
     put_u64(out, snapshot.index.0);
     put_u64(out, snapshot.term.0);
     put_u64(out, snapshot.members.len() as u64);
-    snapshot
-        .members
-        .iter()
-        .for_each(|&member| put_u64(out, member.0));
+    for member in &snapshot.members {
+        put_u64(out, member.0);
+    }
     out.extend_from_slice(&snapshot.data);
 }
 
@@ -250,9 +235,7 @@ fn checksum(segment: u64, offset: u64, length: u32, body: &[u8]) -> u32 {
 }
 
 pub(super) fn body_length(header: [u8; HEADER_LENGTH]) -> u64 {
-    u64::from(u32::from_le_bytes([
-        header[4], header[5], header[6], header[7],
-    ]))
+    u32::from_le_bytes([header[4], header[5], header[6], header[7]]).into()
 }
 
 /// Returns whether the checksum in `header` matches `body` at the given segment and offset.
@@ -274,8 +257,7 @@ pub(super) fn is_batch(
     salt: Salt,
     bytes: &[u8; BATCH_RECORD_LENGTH],
 ) -> bool {
-    let (header, body) = bytes.split_at(HEADER_LENGTH);
-    let Ok(header) = <[u8; HEADER_LENGTH]>::try_from(header) else {
+    let Some((&header, body)) = bytes.split_first_chunk::<HEADER_LENGTH>() else {
         return false;
     };
     body[0] == KIND_BATCH
@@ -291,15 +273,15 @@ pub(super) fn decode(body: &[u8]) -> Result<FramedRecord, WalDefect> {
     let flags = take_u8(&mut rest)?;
     let group = GroupId(take(&mut rest)?);
     if flags & !FLAG_LAST != 0 {
-        return Err(WalDefect::Malformed("unknown record flags"));
+        return Err(Malformed("unknown record flags"));
     }
     let record = match kind {
         KIND_START => {
             if take::<8>(&mut rest)? != *MAGIC {
-                return Err(WalDefect::Malformed("wrong magic number"));
+                return Err(Malformed("wrong magic number"));
             }
             if u32::from_le_bytes(take(&mut rest)?) != VERSION {
-                return Err(WalDefect::Malformed("unsupported format version"));
+                return Err(Malformed("unsupported format version"));
             }
             Record::Start {
                 previous_length: take_u64(&mut rest)?,
@@ -310,7 +292,7 @@ pub(super) fn decode(body: &[u8]) -> Result<FramedRecord, WalDefect> {
             0 => RecoveryState::Normal,
             1 => RecoveryState::Joining(take_catch_up_target(&mut rest)?),
             2 => RecoveryState::Recovering(take_catch_up_target(&mut rest)?),
-            _ => return Err(WalDefect::Malformed("unknown recovery state")),
+            _ => return Err(Malformed("unknown recovery state")),
         }),
         KIND_INSTALL => Record::Install(take_snapshot(&mut rest)?),
         KIND_ENTRY => Record::Entry(take_entry(&mut rest)?),
@@ -327,10 +309,10 @@ pub(super) fn decode(body: &[u8]) -> Result<FramedRecord, WalDefect> {
             snapshot: take_snapshot(&mut rest)?,
         }),
         KIND_REMOVE => Record::Remove,
-        _ => return Err(WalDefect::Malformed("unknown record kind")),
+        _ => return Err(Malformed("unknown record kind")),
     };
     if !rest.is_empty() {
-        return Err(WalDefect::Malformed("the record has trailing bytes"));
+        return Err(Malformed("the record has trailing bytes"));
     }
     Ok(FramedRecord {
         group,
@@ -342,7 +324,7 @@ pub(super) fn decode(body: &[u8]) -> Result<FramedRecord, WalDefect> {
 fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], WalDefect> {
     let (bytes, tail) = rest
         .split_first_chunk::<N>()
-        .ok_or(WalDefect::Malformed("the record is too short for its kind"))?;
+        .ok_or(Malformed("the record is too short for its kind"))?;
     *rest = tail;
     Ok(*bytes)
 }
@@ -359,7 +341,7 @@ fn take_u64(rest: &mut &[u8]) -> Result<u64, WalDefect> {
 fn take_number(rest: &mut &[u8]) -> Result<u64, WalDefect> {
     match take_u64(rest)? {
         number @ ..=MAX_NUMBER => Ok(number),
-        _ => Err(WalDefect::Malformed("an index or term is out of range")),
+        _ => Err(Malformed("an index or term is out of range")),
     }
 }
 
@@ -375,13 +357,13 @@ fn take_entry(rest: &mut &[u8]) -> Result<Entry, WalDefect> {
         ..Default::default()
     };
     if entry.index == 0 {
-        return Err(WalDefect::Malformed("an entry has index 0"));
+        return Err(Malformed("an entry has index 0"));
     }
     entry.set_entry_type(match take_u8(rest)? {
         0 => EntryType::EntryNormal,
         1 => EntryType::EntryConfChange,
         2 => EntryType::EntryConfChangeV2,
-        _ => return Err(WalDefect::Malformed("unknown entry type")),
+        _ => return Err(Malformed("unknown entry type")),
     });
     entry.data = Bytes::copy_from_slice(std::mem::take(rest));
     Ok(entry)
@@ -390,7 +372,7 @@ fn take_entry(rest: &mut &[u8]) -> Result<Entry, WalDefect> {
 fn take_snapshot(rest: &mut &[u8]) -> Result<Snapshot, WalDefect> {
     let (index, term, count) = (take_number(rest)?, take_number(rest)?, take_u64(rest)?);
     if count > (rest.len() / 8) as u64 {
-        return Err(WalDefect::Malformed(
+        return Err(Malformed(
             "the snapshot's member count exceeds the record length",
         ));
     }

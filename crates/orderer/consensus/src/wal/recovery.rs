@@ -6,14 +6,16 @@
 //! than the next segment records.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
 
-use super::index::{EntrySlot, GroupIndex, RecordLocation, Segment, SegmentFile, WalIndex};
+use raft::eraftpb::Entry;
+
+use super::WalDefect::{Damaged, Malformed, Missing};
+use super::index::{EntrySlot, GroupIndex, RecordLocation, Segment, WalIndex};
 use super::record::{
     self, BATCH_RECORD_LENGTH, FramedRecord, HEADER_LENGTH, MAX_BODY_LENGTH, Record, START_LENGTH,
     Salt,
 };
-use super::{RecoveredGroup, RecoveryState, Snapshot, WalDefect, WalError};
+use super::{RecoveredGroup, Snapshot, WalDefect, WalError};
 use crate::disk::{Disk, File};
 use crate::membership::{self, MembershipChange};
 use crate::{GroupId, LogIndex};
@@ -45,23 +47,23 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(WalIndex, Vec<RecoveredGroup>)
     for (position, &number) in numbers.iter().enumerate() {
         let is_newest = position + 1 == numbers.len();
         let name = segment_name(number);
+        let path = disk.display_path(&name);
         let io = |operation| {
-            let file = disk.display_path(&name);
+            let file = path.clone();
             move |error| WalError::io(operation, file, error)
         };
         if let Some((previous_number, _)) = previous
             && number != previous_number + 1
         {
-            return Err(WalError::corrupt(
-                disk.display_path(&segment_name(previous_number + 1)),
-                0,
-                WalDefect::Missing("the segment is missing"),
-            ));
+            let file = disk.display_path(&segment_name(previous_number + 1));
+            let reason = Missing("the segment is missing");
+            return Err(WalError::corrupt(file, 0, reason));
         }
         let file = disk.open(&name).map_err(io("open"))?;
         let length = file.length().map_err(io("get the size of"))?;
         let mut reader = SegmentReader {
             file: &*file,
+            path: &path,
             length,
             buffer: Vec::new(),
             buffer_offset: 0,
@@ -81,14 +83,9 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(WalIndex, Vec<RecoveredGroup>)
             // used.
             _ => Salt::default(),
         };
-        let scanned = scan(
-            &mut reader,
-            number,
-            previous.map(|(_, length)| length),
-            &mut builders,
-        )
-        .map_err(|scan_error| scan_error.into_error(disk.display_path(&name)))?;
-        if let Some(damage) = scanned.damage {
+        let previous_length = previous.map(|(_, length)| length);
+        let scanned = scan(&mut reader, number, previous_length, &mut builders)?;
+        if let Some((damage_offset, damage)) = scanned.damage {
             let was_durable = if !is_newest {
                 true
             } else if scanned.valid_length == 0 {
@@ -100,11 +97,7 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(WalIndex, Vec<RecoveredGroup>)
                     .map_err(io("read"))?
             };
             if was_durable {
-                return Err(WalError::corrupt(
-                    disk.display_path(&name),
-                    scanned.damage_offset,
-                    damage,
-                ));
+                return Err(WalError::corrupt(path, damage_offset, damage));
             }
             if scanned.valid_length > 0 && length > scanned.valid_length {
                 tracing::warn!(
@@ -117,11 +110,7 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(WalIndex, Vec<RecoveredGroup>)
             }
         }
         if scanned.valid_length == 0 && !is_newest {
-            return Err(WalError::corrupt(
-                disk.display_path(&name),
-                0,
-                WalDefect::Missing("the segment is empty"),
-            ));
+            return Err(WalError::corrupt(path, 0, Missing("the segment is empty")));
         }
         if scanned.valid_length == 0 {
             // The crash happened while the segment was being created, so it holds no durable data.
@@ -134,18 +123,8 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(WalIndex, Vec<RecoveredGroup>)
             repair_tail(&*file, &scanned).map_err(io("repair"))?;
         }
         previous = Some((number, scanned.valid_length));
-        wal_index.segments.insert(
-            number,
-            Segment {
-                file: Arc::new(SegmentFile {
-                    handle: file,
-                    path: disk.display_path(&name),
-                    salt,
-                }),
-                length: scanned.valid_length,
-                live_bytes: 0,
-            },
-        );
+        let segment = Segment::new(file, path, salt, scanned.valid_length);
+        wal_index.segments.insert(number, segment);
     }
     // The newest segment's directory entry may be visible but not yet durable.
     disk.sync()
@@ -176,33 +155,13 @@ fn repair_tail(file: &dyn File, scanned: &ScanResult) -> std::io::Result<()> {
     file.sync()
 }
 
+#[derive(Default)]
 struct ScanResult {
     /// The length of the part of the WAL segment, from its start, that consists of complete writes.
     valid_length: u64,
     last_batch_offset: u64,
-    /// The offset in the WAL segment of the damaged record or incomplete write, if `damage` is set.
-    damage_offset: u64,
-    damage: Option<WalDefect>,
-}
-
-enum ScanError {
-    Io(std::io::Error),
-    Corrupt(u64, WalDefect),
-}
-
-impl From<std::io::Error> for ScanError {
-    fn from(error: std::io::Error) -> Self {
-        Self::Io(error)
-    }
-}
-
-impl ScanError {
-    fn into_error(self, file: String) -> WalError {
-        match self {
-            Self::Io(error) => WalError::io("read", file, error),
-            Self::Corrupt(offset, reason) => WalError::corrupt(file, offset, reason),
-        }
-    }
+    /// The offset and defect of the damaged WAL record or incomplete write that ended the scan.
+    damage: Option<(u64, WalDefect)>,
 }
 
 fn scan(
@@ -210,73 +169,53 @@ fn scan(
     segment: u64,
     previous: Option<u64>,
     builders: &mut HashMap<GroupId, GroupBuilder>,
-) -> Result<ScanResult, ScanError> {
-    let mut scanned = ScanResult {
-        valid_length: 0,
-        last_batch_offset: 0,
-        damage_offset: 0,
-        damage: None,
-    };
+) -> Result<ScanResult, WalError> {
+    let path = reader.path;
+    let corrupt = |offset, reason| WalError::corrupt(path.to_owned(), offset, reason);
+    let mut scanned = ScanResult::default();
     let mut offset = 0;
     let mut pending = Vec::new();
     while offset < reader.length {
-        let framed = match reader.read_record(segment, offset)? {
-            Ok(framed) => framed,
+        let read = reader.read_record(segment, offset);
+        let (body, length) = match read.map_err(|error| WalError::io("read", path.into(), error))? {
+            Ok(found) => found,
             Err(damage) => {
-                scanned.damage_offset = offset;
-                scanned.damage = Some(damage);
+                scanned.damage = Some((offset, damage));
                 return Ok(scanned);
             }
         };
-        let (body, length) = framed;
         // The checksum is valid, so a decoding error cannot be a torn write.
-        let framed = record::decode(body).map_err(|reason| ScanError::Corrupt(offset, reason))?;
+        let framed = record::decode(body).map_err(|reason| corrupt(offset, reason))?;
         match (&framed.record, offset) {
-            (
-                Record::Start {
-                    previous_length: expected,
-                },
-                0,
-            ) => {
-                if previous.is_some_and(|length| length != *expected) {
-                    return Err(ScanError::Corrupt(
-                        0,
-                        WalDefect::Malformed(
-                            "the previous segment does not have its recorded length",
-                        ),
-                    ));
+            (Record::Start { previous_length }, 0) => {
+                if previous.is_some_and(|length| length != *previous_length) {
+                    let reason = "the previous segment does not have its recorded length";
+                    return Err(corrupt(0, Malformed(reason)));
                 }
             }
             (Record::Start { .. }, _) | (_, 0) => {
-                return Err(ScanError::Corrupt(
-                    offset,
-                    WalDefect::Malformed("the start record is missing or misplaced"),
-                ));
+                let reason = "the start record is missing or misplaced";
+                return Err(corrupt(offset, Malformed(reason)));
             }
             (Record::Batch, _) if pending.is_empty() => scanned.last_batch_offset = offset,
             (Record::Batch, _) => {
-                return Err(ScanError::Corrupt(
-                    offset,
-                    WalDefect::Malformed("the write before this batch is incomplete"),
-                ));
+                let reason = "the write before this batch is incomplete";
+                return Err(corrupt(offset, Malformed(reason)));
             }
             _ => {
                 let last = framed.last;
-                pending.push((
-                    RecordLocation {
-                        segment,
-                        offset: offset as u32,
-                        length: length as u32,
-                    },
-                    framed,
-                ));
+                let location = RecordLocation {
+                    segment,
+                    offset: offset as u32,
+                    length: length as u32,
+                };
+                pending.push((location, framed));
                 if !last {
                     offset += length;
                     continue;
                 }
                 for (location, framed) in pending.drain(..) {
-                    apply(builders, location, framed)
-                        .map_err(|reason| ScanError::Corrupt(offset, reason))?;
+                    apply(builders, location, framed).map_err(|reason| corrupt(offset, reason))?;
                 }
             }
         }
@@ -284,8 +223,8 @@ fn scan(
         scanned.valid_length = offset;
     }
     if scanned.valid_length < offset {
-        scanned.damage_offset = scanned.valid_length;
-        scanned.damage = Some(WalDefect::Damaged("the last record of a write is missing"));
+        let damage = Damaged("the last record of a write is missing");
+        scanned.damage = Some((scanned.valid_length, damage));
     }
     Ok(scanned)
 }
@@ -300,22 +239,27 @@ fn apply(
         return Ok(());
     }
     let builder = builders.entry(framed.group).or_default();
+    let index = &mut builder.index;
     match framed.record {
-        Record::RecoveryState(recovery_state) => {
-            builder.recovery_state = Some((recovery_state, location))
+        Record::RecoveryState(state) => {
+            index.recovery_state = state;
+            index.recovery_state_location = Some(location);
         }
-        Record::HardState(state) => builder.state = Some((state, location)),
+        Record::HardState(state) => {
+            index.hard_state = state;
+            index.hard_state_location = Some(location);
+        }
         Record::Install(snapshot) => {
+            (index.first_index, index.prev_term) = (snapshot.index.0 + 1, snapshot.term.0);
+            index.snapshot_location = Some(location);
             builder.entries.clear();
-            builder.first_index = snapshot.index.0 + 1;
-            builder.prev_term = snapshot.term.0;
-            builder.snapshot = Some((snapshot, location));
+            builder.snapshot = Some(snapshot);
         }
         Record::Compact(compaction) => {
+            (index.first_index, index.prev_term) = (compaction.keep_from, compaction.prev_term);
+            index.snapshot_location = Some(location);
             builder.entries = builder.entries.split_off(&compaction.keep_from);
-            builder.first_index = compaction.keep_from;
-            builder.prev_term = compaction.prev_term;
-            builder.snapshot = Some((compaction.snapshot, location));
+            builder.snapshot = Some(compaction.snapshot);
         }
         Record::Entry(entry) => {
             builder.entries.split_off(&entry.index);
@@ -336,34 +280,16 @@ fn apply(
 ///
 /// Old segments are deleted once later records supersede their contents. Gaps are therefore normal
 /// during replay, and are an error only at the end.
+#[derive(Default)]
 struct GroupBuilder {
-    recovery_state: Option<(RecoveryState, RecordLocation)>,
-    state: Option<(raft::eraftpb::HardState, RecordLocation)>,
-    snapshot: Option<(Snapshot, RecordLocation)>,
-    first_index: u64,
-    prev_term: u64,
+    /// The Raft group's part of the WAL index. It has no entries until the replay has finished.
+    index: GroupIndex,
+    snapshot: Option<Snapshot>,
     entries: BTreeMap<u64, (EntrySlot, Option<MembershipChange>)>,
 }
 
-impl Default for GroupBuilder {
-    fn default() -> Self {
-        Self {
-            recovery_state: None,
-            state: None,
-            snapshot: None,
-            first_index: 1,
-            prev_term: 0,
-            entries: BTreeMap::new(),
-        }
-    }
-}
-
 impl GroupBuilder {
-    fn put(
-        &mut self,
-        location: RecordLocation,
-        entry: &raft::eraftpb::Entry,
-    ) -> Result<(), WalDefect> {
+    fn put(&mut self, location: RecordLocation, entry: &Entry) -> Result<(), WalDefect> {
         let term = entry.term;
         let found = (EntrySlot { location, term }, membership::change_in(entry)?);
         self.entries.insert(entry.index, found);
@@ -377,60 +303,34 @@ impl GroupBuilder {
     ) -> Result<(GroupIndex, RecoveredGroup), WalError> {
         let inconsistent = |reason| WalError::Inconsistent {
             group,
-            reason: WalDefect::Missing(reason),
+            reason: Missing(reason),
             segments: wal_index.segments.len(),
         };
-        let (recovery_state, recovery_state_location) = self
-            .recovery_state
-            .ok_or_else(|| inconsistent("the group's initial record is missing"))?;
-        let mut index = GroupIndex {
-            recovery_state,
-            recovery_state_location: Some(recovery_state_location),
-            ..GroupIndex::new()
-        };
-        if let Some((state, location)) = &self.state {
-            index.hard_state = state.clone();
-            index.hard_state_location = Some(*location);
+        let (mut index, snapshot) = (self.index, self.snapshot);
+        if index.recovery_state_location.is_none() {
+            return Err(inconsistent("the group's initial record is missing"));
         }
-        (index.first_index, index.prev_term) = (self.first_index, self.prev_term);
-        index.snapshot_location = self.snapshot.as_ref().map(|(_, location)| *location);
-        let snapshot = self.snapshot.map(|(snapshot, _)| snapshot);
         let snapshot_index = snapshot.as_ref().map_or(0, |snapshot| snapshot.index.0);
-        if self.first_index == 0 || self.first_index > snapshot_index + 1 {
+        if index.first_index == 0 || index.first_index > snapshot_index + 1 {
             return Err(inconsistent("entries after the snapshot are missing"));
         }
-        let mut found = RecoveredGroup {
-            group,
-            recovery_state,
-            hard_state: index.hard_state.clone(),
-            first_index: self.first_index,
-            prev_term: self.prev_term,
-            last_index: self.first_index - 1,
-            terms: Default::default(),
-            membership_changes: Vec::new(),
-            snapshot,
-        };
-        for (&entry_index, (slot, change)) in self.entries.range(self.first_index..) {
-            if entry_index != found.last_index + 1 {
+        let mut membership_changes = Vec::new();
+        for (&entry_index, &(slot, change)) in self.entries.range(index.first_index..) {
+            if entry_index != index.first_index + index.entries.len() as u64 {
                 return Err(inconsistent("the entries have a gap"));
             }
-            found.last_index = entry_index;
-            if found
-                .terms
-                .back()
-                .is_none_or(|&(_, term)| term != slot.term)
-            {
-                found.terms.push_back((entry_index, slot.term));
-            }
-            index.entries.push_back(*slot);
+            index.entries.push_back(slot);
             if let Some(change) = change
                 && entry_index > snapshot_index
             {
-                found
-                    .membership_changes
-                    .push((LogIndex(entry_index), *change));
+                membership_changes.push((LogIndex(entry_index), change));
             }
         }
+        let found = RecoveredGroup {
+            snapshot,
+            membership_changes,
+            ..index.to_recovered(group)
+        };
         if found.last_index < snapshot_index {
             return Err(inconsistent("the log ends before the snapshot's index"));
         }
@@ -440,6 +340,7 @@ impl GroupBuilder {
 
 struct SegmentReader<'a> {
     file: &'a dyn File,
+    path: &'a str,
     length: u64,
     buffer: Vec<u8>,
     buffer_offset: u64,
@@ -470,26 +371,23 @@ impl SegmentReader<'_> {
     ) -> std::io::Result<Result<(&[u8], u64), WalDefect>> {
         let remaining = self.length - offset;
         if remaining < HEADER_LENGTH as u64 {
-            return Ok(Err(WalDefect::Damaged("a record is truncated")));
+            return Ok(Err(Damaged("a record is truncated")));
         }
         let mut header = [0; HEADER_LENGTH];
         header.copy_from_slice(self.bytes(offset, HEADER_LENGTH as u64)?);
         let length = record::body_length(header);
         if length == 0 || length > MAX_BODY_LENGTH {
-            return Ok(Err(WalDefect::Damaged("a record has an invalid length")));
+            return Ok(Err(Damaged("a record has an invalid length")));
         }
         if remaining - (HEADER_LENGTH as u64) < length {
-            return Ok(Err(WalDefect::Damaged("a record is truncated")));
+            return Ok(Err(Damaged("a record is truncated")));
         }
         let record_bytes = self.bytes(offset, HEADER_LENGTH as u64 + length)?;
         let body = &record_bytes[HEADER_LENGTH..];
-        Ok(
-            if record::is_checksum_valid(segment, offset, header, body) {
-                Ok((body, HEADER_LENGTH as u64 + length))
-            } else {
-                Err(WalDefect::Damaged("a record does not match its checksum"))
-            },
-        )
+        if !record::is_checksum_valid(segment, offset, header, body) {
+            return Ok(Err(Damaged("a record does not match its checksum")));
+        }
+        Ok(Ok((body, HEADER_LENGTH as u64 + length)))
     }
 
     /// Returns whether a valid batch marker follows `offset` in the WAL segment, which proves that
@@ -499,18 +397,13 @@ impl SegmentReader<'_> {
         while position + BATCH_RECORD_LENGTH as u64 <= self.length {
             let read_length = (self.length - position).min(READ_BUFFER_BYTES);
             let bytes = self.bytes(position, read_length)?;
-            let found =
-                bytes
-                    .windows(BATCH_RECORD_LENGTH)
-                    .zip(position..)
-                    .any(|(candidate, position)| {
-                        position > offset
-                            && candidate.first_chunk().is_some_and(|batch| {
-                                record::is_batch(segment, position, salt, batch)
-                            })
-                    });
-            if found {
-                return Ok(true);
+            for (candidate, start) in bytes.windows(BATCH_RECORD_LENGTH).zip(position..) {
+                if start > offset
+                    && let Some(batch) = candidate.first_chunk()
+                    && record::is_batch(segment, start, salt, batch)
+                {
+                    return Ok(true);
+                }
             }
             position += read_length - BATCH_RECORD_LENGTH as u64 + 1;
         }

@@ -160,9 +160,9 @@ fn send_result(sender: &Sender<Result<(), WalError>>) -> OnDurable {
 type Models = BTreeMap<GroupId, Model>;
 
 fn recovered_models(writer: &WalWriter, recovered: Vec<RecoveredGroup>) -> Models {
-    let wal_index = writer.wal_index();
+    let shared = writer.shared();
     let read = |group: GroupId, range: Range<u64>| {
-        let wal_index = wal_index.lock().unwrap();
+        let wal_index = shared.lock_index();
         let found = wal_index.locate_entries(group, range, u64::MAX).unwrap();
         found
             .into_iter()
@@ -301,9 +301,9 @@ fn fill_wal(disk: &SimDisk, writes: u64) -> (String, u64) {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
     let (mut writer, _) = open(disk).unwrap();
     let mut models = Models::new();
-    let wal_index = writer.wal_index();
+    let shared = writer.shared();
     let newest = || {
-        let wal_index = wal_index.lock().unwrap();
+        let wal_index = shared.lock_index();
         let (&number, segment) = wal_index.segments.last_key_value().unwrap();
         (segment_name(number), segment.length)
     };
@@ -423,8 +423,8 @@ fn no_old_bytes_remain_after_the_end_of_the_log() {
     // the new one.
     for data in [&[][..], &SEGMENT_FILLER].repeat(4) {
         install(&mut writer, data);
-        let wal_index = writer.wal_index();
-        let wal_index = wal_index.lock().unwrap();
+        let shared = writer.shared();
+        let wal_index = shared.lock_index();
         let (&number, head) = wal_index.segments.last_key_value().unwrap();
         assert_eq!(segments(&disk), [segment_name(number)]);
         let bytes = contents(&disk, &segment_name(number));
@@ -440,7 +440,7 @@ fn forged_batch_record_does_not_turn_a_torn_write_into_corruption() {
     let reopen = |guess: fn(record::Salt) -> record::Salt| {
         let disk = SimDisk::new(0);
         let (mut writer, _) = open(&disk).unwrap();
-        let salt = writer.wal_index().lock().unwrap().segments[&1].file.salt;
+        let salt = writer.shared().lock_index().segments[&1].file.salt;
         let end = || contents(&disk, &segment_name(1)).len();
         let empty = end();
         install(&mut writer, &[]);
@@ -483,8 +483,8 @@ fn damaged_start_record_is_corruption_if_data_follows_it() {
 fn deleted_segment_stays_readable_for_an_open_reader() {
     let (mut writer, _) = open(&SimDisk::new(0)).unwrap();
     install(&mut writer, &SEGMENT_FILLER);
-    let wal_index = writer.wal_index();
-    let reader = wal_index.lock().unwrap().group_view(group_id(1)).unwrap();
+    let shared = writer.shared();
+    let reader = shared.lock_index().group_view(group_id(1)).unwrap();
     for _ in 0..3 {
         install(&mut writer, &SEGMENT_FILLER);
     }

@@ -13,115 +13,89 @@ const SUPPORTED_ORDERER_CAPABILITIES: [&str; 3] = ["V1_1", "V1_4_2", "V2_0"];
 
 /// The Fabric feature levels, such as `V2_0`, that both orderers and peers must support.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ChannelCapabilities {
-    required: BTreeSet<String>,
-}
+pub struct ChannelCapabilities(BTreeSet<String>);
 
 /// The Fabric feature levels, such as `V2_0`, that orderers must support to serve the channel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct OrdererCapabilities {
-    required: BTreeSet<String>,
-}
+pub struct OrdererCapabilities(BTreeSet<String>);
 
 /// The capabilities of the application group. Peers must support them, but orderers need not.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ApplicationCapabilities {
-    required: BTreeSet<String>,
-}
+pub struct ApplicationCapabilities(BTreeSet<String>);
 
 impl ChannelCapabilities {
     pub(super) fn new(capabilities: Capabilities) -> Self {
-        Self {
-            required: names(capabilities),
-        }
+        Self(capabilities.capabilities.into_keys().collect())
     }
 
     /// Returns the names of the required channel capabilities, sorted.
     pub fn required(&self) -> &BTreeSet<String> {
-        &self.required
+        &self.0
     }
 
     /// Returns whether orderer organisations may define their own endpoints. If not, channel-wide
     /// orderer addresses are mandatory.
     pub fn org_specific_orderer_endpoints(&self) -> bool {
-        contains_any(&self.required, &["V1_4_2", "V1_4_3", "V2_0"])
+        contains_any(&self.0, &["V1_4_2", "V1_4_3", "V2_0"])
     }
 
     /// Returns whether the channel capabilities allow the consensus type to change (in maintenance
     /// mode).
     pub fn consensus_type_migration(&self) -> bool {
-        contains_any(&self.required, &["V1_4_2", "V1_4_3", "V2_0"])
+        contains_any(&self.0, &["V1_4_2", "V1_4_3", "V2_0"])
     }
 
     pub(super) fn check_supported(&self) -> Result<(), ConfigError> {
-        check_supported(
-            "Channel",
-            "channel",
-            &self.required,
-            &SUPPORTED_CHANNEL_CAPABILITIES,
-        )
+        check_supported("Channel", &self.0, &SUPPORTED_CHANNEL_CAPABILITIES)
     }
 }
 
 impl OrdererCapabilities {
     pub(super) fn new(capabilities: Capabilities) -> Self {
-        Self {
-            required: names(capabilities),
-        }
+        Self(capabilities.capabilities.into_keys().collect())
     }
 
     /// Returns the names of the required orderer capabilities, sorted.
     pub fn required(&self) -> &BTreeSet<String> {
-        &self.required
+        &self.0
     }
 
     /// Returns whether the template configuration from which a system channel creates a new channel
     /// has all versions set to zero and inherits the system channel's mod policy.
     pub fn predictable_channel_template(&self) -> bool {
-        contains_any(&self.required, &SUPPORTED_ORDERER_CAPABILITIES)
+        contains_any(&self.0, &SUPPORTED_ORDERER_CAPABILITIES)
     }
 
     /// Returns whether maintenance mode, and with it consensus type migration, is enabled.
     pub fn consensus_type_migration(&self) -> bool {
-        contains_any(&self.required, &["V1_4_2", "V2_0"])
+        contains_any(&self.0, &["V1_4_2", "V2_0"])
     }
 
     /// Returns whether the template configuration from which a system channel creates a new channel
     /// stores the channel creation policy under the name `Admins`.
     pub fn use_channel_creation_policy_as_admins(&self) -> bool {
-        contains_any(&self.required, &["V2_0"])
+        contains_any(&self.0, &["V2_0"])
     }
 
     pub(super) fn check_supported(&self) -> Result<(), ConfigError> {
-        check_supported(
-            "Orderer",
-            "orderer",
-            &self.required,
-            &SUPPORTED_ORDERER_CAPABILITIES,
-        )
+        check_supported("Orderer", &self.0, &SUPPORTED_ORDERER_CAPABILITIES)
     }
 }
 
 impl ApplicationCapabilities {
     pub(super) fn new(capabilities: Capabilities) -> Self {
-        Self {
-            required: names(capabilities),
-        }
+        Self(capabilities.capabilities.into_keys().collect())
     }
 
     /// Returns the names of the required application capabilities, sorted.
     pub fn required(&self) -> &BTreeSet<String> {
-        &self.required
+        &self.0
     }
 
     /// Returns whether the application group may define access control lists.
     pub fn allows_acls(&self) -> bool {
-        contains_any(&self.required, &["V1_2", "V1_3", "V1_4_2", "V2_0", "V2_5"])
+        contains_any(&self.0, &["V1_2", "V1_3", "V1_4_2", "V2_0", "V2_5"])
     }
-}
-
-fn names(capabilities: Capabilities) -> BTreeSet<String> {
-    capabilities.capabilities.into_keys().collect()
 }
 
 fn contains_any(required: &BTreeSet<String>, names: &[&str]) -> bool {
@@ -132,13 +106,13 @@ fn contains_any(required: &BTreeSet<String>, names: &[&str]) -> bool {
 /// twice, as Fabric's does.
 fn check_supported(
     title: &str,
-    group: &str,
     required: &BTreeSet<String>,
     known: &[&str],
 ) -> Result<(), ConfigError> {
     let Some(unknown) = required.iter().find(|name| !known.contains(&name.as_str())) else {
         return Ok(());
     };
+    let group = title.to_lowercase();
     let missing = format!("{title} capability {unknown} is required but not supported");
     Err(ConfigError::incompatible(format!(
         "config requires unsupported {group} capabilities: {missing}: {missing}"

@@ -10,6 +10,7 @@ use quorate_identity::x509::{
     Certificate, ChainOptions, ExtendedUsage, Pool, X509Error, build_chains,
 };
 
+use super::error::{Context, reject};
 use super::{ChannelConfig, ConfigError};
 use crate::proto::etcdraft::Consenter;
 
@@ -34,9 +35,7 @@ pub(super) fn check_certificates(
 ) -> Result<(), ConfigError> {
     let address = ConsenterAddress(consenter);
     let read = |role: &str, bytes: &[u8]| {
-        read_certificate(bytes).map_err(|error| {
-            error.with_context(format_args!("parsing tls {role} cert of {address}"))
-        })
+        read_certificate(bytes).context(format_args!("parsing tls {role} cert of {address}"))
     };
     let certificates = [
         ("client", read("client", &consenter.client_tls_cert)?),
@@ -47,10 +46,10 @@ pub(super) fn check_certificates(
             Ok(()) => {}
             Err(X509Error::Expired { .. }) if expiry_policy == ExpiryPolicy::Accept => {}
             Err(error) => {
-                return Err(ConfigError::new(format!(
+                return reject(format!(
                     "verifying tls {role} cert with serial number {}: {error}",
                     certificate.serial_decimal()
-                )));
+                ));
             }
         }
     }
@@ -59,15 +58,9 @@ pub(super) fn check_certificates(
 
 fn read_certificate(bytes: &[u8]) -> Result<Certificate, ConfigError> {
     let Some((block, _)) = pem::first(bytes) else {
-        let quoted: Vec<String> = bytes
-            .iter()
-            .take(MAX_QUOTED_BYTES)
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
-        return Err(ConfigError::new(format!(
-            "no PEM data found in cert[{}]",
-            quoted.join(" ")
-        )));
+        let quoted = bytes.iter().take(MAX_QUOTED_BYTES);
+        let quoted: Vec<String> = quoted.map(|byte| format!("{byte:02x}")).collect();
+        return reject(format!("no PEM data found in cert[{}]", quoted.join(" ")));
     };
     Certificate::from_der(&block.bytes).map_err(|error| {
         ConfigError::new(format!(
@@ -84,20 +77,16 @@ pub(super) struct TlsCaPools {
 
 impl TlsCaPools {
     pub(super) fn from_config(config: &ChannelConfig) -> Self {
-        let msps = || {
-            config
-                .orderer()
-                .organisations
-                .values()
-                .filter_map(|org| config.membership().msp(&org.organisation.msp_id))
-        };
+        let (mut roots, mut intermediates) = (Vec::new(), Vec::new());
+        for org in config.orderer().organisations.values() {
+            if let Some(msp) = config.membership().msp(&org.organisation.msp_id) {
+                roots.extend_from_slice(msp.tls_roots());
+                intermediates.extend_from_slice(msp.tls_intermediates());
+            }
+        }
         Self {
-            roots: msps()
-                .flat_map(|msp| msp.tls_roots().iter().cloned())
-                .collect(),
-            intermediates: msps()
-                .flat_map(|msp| msp.tls_intermediates().iter().cloned())
-                .collect(),
+            roots: Pool::from_iter(roots),
+            intermediates: Pool::from_iter(intermediates),
         }
     }
 

@@ -7,7 +7,7 @@
 
 use prost::Message as _;
 
-use super::error::decode;
+use super::error::{Context, decode, reject};
 use super::update::{ProposedUpdate, parse_signed_update};
 use super::{
     APPLICATION_GROUP, CONSORTIUMS_GROUP, ChannelConfig, ConfigError, ConsensusState,
@@ -44,11 +44,8 @@ impl CreatedChannel {
     /// # Errors
     /// Returns an error if the block contains a malformed ORDERER_TRANSACTION.
     pub fn from_block(block: &Block) -> Result<Option<Self>, ConfigError> {
-        match single_envelope(block) {
-            Ok(envelope) => Self::from_envelope(&envelope),
-            // A block with several messages, or with an undecodable one, does not create a channel.
-            Err(_) => Ok(None),
-        }
+        // A block with several messages, or with an undecodable one, does not create a channel.
+        single_envelope(block).map_or(Ok(None), |envelope| Self::from_envelope(&envelope))
     }
 
     /// Returns the channel that a message will create when it is committed, or `None` if the
@@ -96,20 +93,18 @@ impl ChannelConfig {
     /// configuration.
     pub fn propose_channel(&self, envelope: &RawEnvelope) -> Result<ProposedUpdate, ConfigError> {
         let template = self.template(envelope)?;
-        let applied = template.apply_update(envelope).map_err(|error| {
-            error.with_context(format_args!(
-                "error validating channel creation transaction for new channel '{}', could not \
-                 successfully apply update to template configuration",
-                template.channel_id()
-            ))
-        })?;
+        let applied = template.apply_update(envelope).context(format_args!(
+            "error validating channel creation transaction for new channel '{}', could not \
+             successfully apply update to template configuration",
+            template.channel_id()
+        ))?;
         let next = ParsedConfig::new(template.channel_id(), applied.config.clone())
-            .map_err(|error| error.with_context("config does not validly parse"))?
+            .context("config does not validly parse")?
             .into_supported()
-            .map_err(|error| error.with_context("config update is not compatible"))?;
+            .context("config update is not compatible")?;
         template
             .check_successor(&next)
-            .map_err(|error| error.with_context("new bundle invalid"))?;
+            .context("new bundle invalid")?;
         Ok(applied.into_proposed(envelope, next))
     }
 
@@ -128,14 +123,12 @@ impl ChannelConfig {
         let max_channels = self.orderer().max_channels;
         // `channels` includes the system channel, which does not count towards the limit.
         if max_channels > 0 && channels > max_channels {
-            return Err(ConfigError::new(format!(
+            return reject(format!(
                 "channel creation would exceed maximimum number of channels: {max_channels}"
-            )));
+            ));
         }
         if self.state() == ConsensusState::Maintenance {
-            return Err(ConfigError::new(
-                "channel creation is not permitted: maintenance mode",
-            ));
+            return reject("channel creation is not permitted: maintenance mode");
         }
         raft_config::check_creation(self, &proposed.next, now)
     }
@@ -146,17 +139,17 @@ impl ChannelConfig {
             format!("Failing initial channel config creation because of {part} unmarshaling error")
         };
         let signed = parse_signed_update(envelope)?;
-        let update: ConfigUpdate = decode(&signed.config_update)
-            .map_err(|error| error.with_context(failure_context("config update")))?;
+        let update: ConfigUpdate =
+            decode(&signed.config_update).context(failure_context("config update"))?;
         let name = EnvelopeParts::parse(envelope)
             .map_err(|error| ConfigError::new(format!("{}: {error}", failure_context("payload"))))?
             .channel_header
             .channel_id;
         if update.channel_id != name {
-            return Err(ConfigError::new(format!(
+            return reject(format!(
                 "Failing initial channel config creation: mismatched channel IDs: '{}' != '{name}'",
                 update.channel_id
-            )));
+            ));
         }
         let config = Config {
             sequence: 0,
@@ -167,42 +160,35 @@ impl ChannelConfig {
 
     fn template_group(&self, update: &ConfigUpdate) -> Result<ConfigGroup, ConfigError> {
         let Some(write_set) = &update.write_set else {
-            return Err(ConfigError::new("Config update has an empty writeset"));
+            return reject("Config update has an empty writeset");
         };
         let Some(application) = write_set.groups.get(APPLICATION_GROUP) else {
-            return Err(ConfigError::new(
-                "Config update has missing application group",
-            ));
+            return reject("Config update has missing application group");
         };
         if application.version != 1 {
-            return Err(ConfigError::new(format!(
+            return reject(format!(
                 "Config update for channel creation does not set application group version to 1, \
                  was {}",
                 application.version
-            )));
+            ));
         }
         let Some(value) = write_set.values.get(CONSORTIUM) else {
-            return Err(ConfigError::new("Consortium config value missing"));
+            return reject("Consortium config value missing");
         };
-        let consortium: Consortium = decode(&value.value)
-            .map_err(|error| error.with_context("Error reading unmarshaling consortium name"))?;
+        let consortium: Consortium =
+            decode(&value.value).context("Error reading unmarshaling consortium name")?;
         let Some(consortiums) = self.consortiums() else {
-            return Err(ConfigError::new(
+            return reject(
                 "The ordering system channel does not appear to resources creating channels",
-            ));
+            );
         };
         let Some(consortium_config) = consortiums.get(&consortium.name) else {
-            return Err(ConfigError::new(format!(
-                "Unknown consortium name: {}",
-                consortium.name
-            )));
+            return reject(format!("Unknown consortium name: {}", consortium.name));
         };
 
         let capabilities = &self.orderer().capabilities;
-        let policy_name = creation_policy_name(
-            application,
-            capabilities.use_channel_creation_policy_as_admins(),
-        );
+        let as_admins = capabilities.use_channel_creation_policy_as_admins();
+        let policy_name = creation_policy_name(application, as_admins);
         let mut template = ConfigGroup {
             mod_policy: policy_name.to_owned(),
             ..ConfigGroup::default()
@@ -223,16 +209,16 @@ impl ChannelConfig {
         // A consortium without members skips the membership check.
         if let Some(members) = members {
             if application.groups.is_empty() {
-                return Err(ConfigError::new(
+                return reject(
                     "Proposed configuration has no application group members, but consortium \
                      contains members",
-                ));
+                );
             }
             for name in application.groups.keys() {
                 let Some(member) = members.get(name) else {
-                    return Err(ConfigError::new(format!(
+                    return reject(format!(
                         "Attempted to include member {name} which is not in the consortium"
-                    )));
+                    ));
                 };
                 template.groups.insert(name.clone(), member.clone());
             }
@@ -269,10 +255,8 @@ impl ChannelConfig {
 /// Older tools write an `Admins` policy at version 0, which must not already exist in the group.
 /// The name `Admins` is therefore only used if the request does not create that policy.
 fn creation_policy_name(application: &ConfigGroup, as_admins: bool) -> &'static str {
-    let admins_is_new = application
-        .policies
-        .get(ADMINS)
-        .is_some_and(|policy| policy.version == 0);
+    let admins = application.policies.get(ADMINS);
+    let admins_is_new = admins.is_some_and(|policy| policy.version == 0);
     if as_admins && !application.policies.is_empty() && !admins_is_new {
         ADMINS
     } else {

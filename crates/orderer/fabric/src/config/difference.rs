@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::ConfigError;
+use super::error::reject;
 use crate::proto::common::{Config, ConfigGroup, ConfigPolicy, ConfigUpdate, ConfigValue};
 
 /// Computes the smallest update that turns `original` into `updated`, as
@@ -28,9 +29,7 @@ pub fn compute_update(
     };
     let difference = compare(original, updated);
     if !difference.differs {
-        return Err(ConfigError::new(
-            "no differences detected between original and updated config",
-        ));
+        return reject("no differences detected between original and updated config");
     }
     Ok(ConfigUpdate {
         channel_id: channel_id.to_owned(),
@@ -91,10 +90,8 @@ fn compare(original: &ConfigGroup, updated: &ConfigGroup) -> GroupDifference {
         policies.include_unchanged();
         values.include_unchanged();
         groups.include_unchanged();
-        (
-            original.version.saturating_add(1),
-            updated.mod_policy.clone(),
-        )
+        let version = original.version.saturating_add(1);
+        (version, updated.mod_policy.clone())
     } else {
         (original.version, String::new())
     };
@@ -144,12 +141,9 @@ fn compare_groups(
 }
 
 /// A value or policy in a channel configuration. Unlike a group, it contains no other elements.
-trait Leaf: Clone + Default {
-    /// Returns a copy of the element with the given version.
+trait Leaf: Clone + Default + PartialEq {
     fn with_version(&self, version: u64) -> Self;
     fn version(&self) -> u64;
-    /// Returns whether both elements have the same content and mod policy. Versions are ignored.
-    fn has_same_content(&self, other: &Self) -> bool;
 }
 
 impl Leaf for ConfigValue {
@@ -162,10 +156,6 @@ impl Leaf for ConfigValue {
 
     fn version(&self) -> u64 {
         self.version
-    }
-
-    fn has_same_content(&self, other: &Self) -> bool {
-        self.value == other.value && self.mod_policy == other.mod_policy
     }
 }
 
@@ -180,10 +170,6 @@ impl Leaf for ConfigPolicy {
     fn version(&self) -> u64 {
         self.version
     }
-
-    fn has_same_content(&self, other: &Self) -> bool {
-        self.policy == other.policy && self.mod_policy == other.mod_policy
-    }
 }
 
 fn compare_leaves<T: Leaf>(
@@ -193,7 +179,7 @@ fn compare_leaves<T: Leaf>(
     let mut members = MemberChanges::new(original, updated);
     for (name, after) in updated {
         match original.get(name) {
-            Some(before) if before.has_same_content(after) => {
+            Some(before) if *before == after.with_version(before.version()) => {
                 // An update refers to an unchanged element by its version only.
                 let reference = T::default().with_version(before.version());
                 members.unchanged.insert(name.clone(), reference);
@@ -319,8 +305,8 @@ mod tests {
                 Ok(update) => {
                     let applied = apply(&before, &update);
                     prop_assert_eq!(without_versions(&applied), without_versions(&after));
-                    let second_update = compute_update("channel", &config(&applied), &config(&after));
-                    prop_assert!(second_update.is_err());
+                    let second = compute_update("channel", &config(&applied), &config(&after));
+                    prop_assert!(second.is_err());
                 }
                 Err(_) => prop_assert_eq!(without_versions(&before), without_versions(&after)),
             }

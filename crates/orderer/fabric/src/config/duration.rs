@@ -23,7 +23,7 @@ pub enum DurationError {
     /// The duration has a unit other than `ns`, `us`, `ms`, `s`, `m` or `h`.
     #[error("time: unknown unit {} in duration {}", quoted(unit), quoted(text))]
     UnknownUnit {
-        /// The unknown unit.
+        /// The text in the duration that is not a known unit of time.
         unit: String,
         /// The complete duration string.
         text: String,
@@ -96,10 +96,9 @@ impl FromStr for GoDuration {
                     });
                 }
             };
-            let whole = if whole.is_empty() {
-                0
-            } else {
-                whole.parse::<u64>().map_err(|_| invalid())?
+            let whole: u64 = match whole {
+                "" => 0,
+                digits => digits.parse().map_err(|_| invalid())?,
             };
             total = whole
                 .checked_mul(scale)
@@ -132,18 +131,12 @@ fn fraction_of(digits: &str, scale: u64) -> u64 {
 }
 
 fn split_digits(text: &str) -> (&str, &str) {
-    let end = text
-        .find(|c: char| !c.is_ascii_digit())
-        .unwrap_or(text.len());
-    text.split_at(end)
+    let end = text.find(|c: char| !c.is_ascii_digit());
+    text.split_at(end.unwrap_or(text.len()))
 }
 
 fn quoted(text: &str) -> String {
-    let mut out = String::with_capacity(text.len() + 2);
-    out.push('"');
-    out.extend(text.chars().flat_map(char::escape_default));
-    out.push('"');
-    out
+    format!("\"{}\"", text.escape_default())
 }
 
 impl fmt::Display for GoDuration {

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use super::error::{Context, reject};
 use super::{ConfigError, ROOT_GROUP};
 use crate::proto::common::{ConfigGroup, ConfigPolicy, ConfigValue};
 
@@ -88,16 +89,14 @@ const MAX_KEY_BYTES: usize = 16 * 1024 * 1024;
 /// Flattens the configuration tree under `group` into a map from path to element. Returns an empty
 /// map if `group` is `None`.
 pub(super) fn elements(group: Option<&ConfigGroup>) -> Result<Elements<'_>, ConfigError> {
-    let mut collector = Collector {
-        elements: Elements::new(),
-        key_bytes: 0,
-    };
+    let mut collector = Collector::default();
     if let Some(group) = group {
         collector.collect(&[], ROOT_GROUP, group)?;
     }
     Ok(collector.elements)
 }
 
+#[derive(Default)]
 struct Collector<'a> {
     elements: Elements<'a>,
     key_bytes: usize,
@@ -130,23 +129,19 @@ impl<'a> Collector<'a> {
         name: &'a str,
         element: Element<'a>,
     ) -> Result<(), ConfigError> {
-        check_name(name).map_err(|error| {
-            error.with_context(format_args!(
-                "illegal characters in key: {}",
-                element.prefix()
-            ))
-        })?;
-        let mut key = element.prefix().to_owned();
+        let prefix = element.prefix();
+        check_name(name).context(format_args!("illegal characters in key: {prefix}"))?;
+        let mut key = prefix.to_owned();
         for part in path.iter().chain([&name]) {
             key.push('/');
             key.push_str(part);
         }
         self.key_bytes += key.len();
         if self.key_bytes > MAX_KEY_BYTES {
-            return Err(ConfigError::new(format!(
+            return reject(format!(
                 "the paths of all groups, values and policies exceed {MAX_KEY_BYTES} bytes \
                  in total: use fewer or shorter names"
-            )));
+            ));
         }
         let entry = Entry {
             element,
@@ -160,21 +155,16 @@ impl<'a> Collector<'a> {
 
 /// Checks that the name of a configuration group, value or policy follows Fabric's rules.
 pub(super) fn check_name(name: &str) -> Result<(), ConfigError> {
-    let message = match name {
-        "" => "config ID illegal, cannot be empty".to_owned(),
-        _ if name.len() > MAX_NAME_LENGTH => {
-            format!("config ID illegal, cannot be longer than {MAX_NAME_LENGTH}")
-        }
-        "." | ".." => format!("name '{name}' for config ID is not allowed"),
-        _ if name
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'.' || byte == b'-') =>
-        {
-            return Ok(());
-        }
-        _ => format!("config ID '{name}' contains illegal characters"),
-    };
-    Err(ConfigError::new(message))
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'.' || byte == b'-';
+    match name {
+        "" => reject("config ID illegal, cannot be empty"),
+        _ if name.len() > MAX_NAME_LENGTH => reject(format!(
+            "config ID illegal, cannot be longer than {MAX_NAME_LENGTH}"
+        )),
+        "." | ".." => reject(format!("name '{name}' for config ID is not allowed")),
+        _ if name.bytes().all(is_allowed) => Ok(()),
+        _ => reject(format!("config ID '{name}' contains illegal characters")),
+    }
 }
 
 /// The mod policy given to configuration elements that have none, so that configurations created by

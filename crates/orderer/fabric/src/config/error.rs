@@ -50,6 +50,22 @@ impl ConfigError {
     }
 }
 
+/// Returns a [`ConfigError`] with the given message as an `Err`.
+pub(super) fn reject<T>(text: impl Into<String>) -> Result<T, ConfigError> {
+    Err(ConfigError::new(text))
+}
+
+/// Applies [`ConfigError::with_context`] to the error of a `Result`.
+pub(super) trait Context {
+    fn context(self, context: impl fmt::Display) -> Self;
+}
+
+impl<T> Context for Result<T, ConfigError> {
+    fn context(self, context: impl fmt::Display) -> Self {
+        self.map_err(|error| error.with_context(context))
+    }
+}
+
 /// Decodes a protobuf message that is part of a channel configuration.
 pub fn decode<M: prost::Message + Default>(bytes: &[u8]) -> Result<M, ConfigError> {
     M::decode(bytes).map_err(|_| ConfigError::new(WireError::Malformed.to_string()))

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::duration::GoDuration;
-use super::error::decode;
+use super::error::{Context, decode, reject};
 use super::{ApplicationCapabilities, ChannelCapabilities, ConfigError, OrdererCapabilities};
 use crate::msp::{Membership, Msp};
 use crate::proto::common::{Capabilities, ConfigGroup, OrdererAddresses, Policy};
@@ -130,19 +130,19 @@ const MSP_TYPE_IDEMIX: i32 = 1;
 impl MspCollection {
     fn add(&mut self, config: MspConfig) -> Result<String, ConfigError> {
         if ![MSP_TYPE_FABRIC, MSP_TYPE_IDEMIX].contains(&config.r#type) {
-            return Err(ConfigError::new(format!(
+            return reject(format!(
                 "Setup error: unsupported msp type {}",
                 config.r#type
-            )));
+            ));
         }
         let msp = Msp::shared(&config).map_err(|error| {
             ConfigError::new(format!("setting up the MSP manager failed: {error}"))
         })?;
         let id = msp.id().to_owned();
         match self.by_id.get(&id) {
-            Some((known, _)) if *known != config => Err(ConfigError::new(format!(
+            Some((known, _)) if *known != config => reject(format!(
                 "Attempted to define two different versions of MSP: {id}"
-            ))),
+            )),
             Some(_) => Ok(id),
             None => {
                 self.by_id.insert(id.clone(), (config, msp));
@@ -164,12 +164,10 @@ pub(super) struct ValueReader<'a> {
 
 impl<'a> ValueReader<'a> {
     pub(super) fn new(group: &'a ConfigGroup) -> Self {
+        let values = group.values.iter();
+        let values = values.map(|(key, value)| (key.as_str(), value.value.as_slice()));
         Self {
-            values: group
-                .values
-                .iter()
-                .map(|(key, value)| (key.as_str(), value.value.as_slice()))
-                .collect(),
+            values: values.collect(),
         }
     }
 
@@ -181,15 +179,15 @@ impl<'a> ValueReader<'a> {
         self.values
             .remove(key)
             .map_or_else(|| Ok(M::default()), decode)
-            .map_err(|error| error.with_context("failed to deserialize values"))
+            .context("failed to deserialize values")
     }
 
     pub(super) fn finish(self) -> Result<(), ConfigError> {
         match self.values.keys().next() {
             None => Ok(()),
-            Some(key) => Err(ConfigError::new(format!(
+            Some(key) => reject(format!(
                 "failed to deserialize values: Unexpected key {key}"
-            ))),
+            )),
         }
     }
 }
@@ -201,9 +199,7 @@ fn organisation(
 ) -> Result<OrganisationConfig, ConfigError> {
     let msp_id = msps.add(msp)?;
     if msp_id.is_empty() {
-        return Err(ConfigError::new(format!(
-            "MSP for org {name} has empty MSP ID"
-        )));
+        return reject(format!("MSP for org {name} has empty MSP ID"));
     }
     Ok(OrganisationConfig {
         name: name.to_owned(),
@@ -218,17 +214,17 @@ fn batch_size(value: &values::BatchSize) -> Result<BatchSize, ConfigError> {
         ("preferred max bytes", value.preferred_max_bytes),
     ] {
         if number == 0 {
-            return Err(ConfigError::new(format!(
+            return reject(format!(
                 "Attempted to set the batch size {name} to an invalid value: 0"
-            )));
+            ));
         }
     }
     if value.preferred_max_bytes > value.absolute_max_bytes {
-        return Err(ConfigError::new(format!(
+        return reject(format!(
             "Attempted to set the batch size preferred max bytes ({}) greater than the absolute \
              max bytes ({}).",
             value.preferred_max_bytes, value.absolute_max_bytes
-        )));
+        ));
     }
     Ok(BatchSize {
         max_message_count: value.max_message_count,
@@ -243,14 +239,12 @@ fn batch_timeout(value: &values::BatchTimeout) -> Result<Duration, ConfigError> 
             "Attempted to set the batch timeout to a invalid value: {error}"
         ))
     })?;
-    timeout
-        .to_std()
-        .filter(|timeout| !timeout.is_zero())
-        .ok_or_else(|| {
-            ConfigError::new(format!(
-                "Attempted to set the batch timeout to a non-positive value: {timeout}"
-            ))
-        })
+    match timeout.to_std() {
+        Some(duration) if !duration.is_zero() => Ok(duration),
+        _ => reject(format!(
+            "Attempted to set the batch timeout to a non-positive value: {timeout}"
+        )),
+    }
 }
 
 /// Checks the syntax of a Kafka broker address. Kafka is not supported, but a channel that was
@@ -266,11 +260,10 @@ fn check_broker(broker: &str) -> Result<(), ConfigError> {
                     && is_alphanumeric(host.chars().next())
                     && is_alphanumeric(host.chars().last())))
     });
-    if is_valid {
-        Ok(())
-    } else {
-        Err(ConfigError::new(format!("Invalid broker entry: {broker}")))
+    if !is_valid {
+        return reject(format!("Invalid broker entry: {broker}"));
     }
+    Ok(())
 }
 
 impl OrdererGroup {
@@ -289,10 +282,9 @@ impl OrdererGroup {
         values.finish()?;
         let batch_size = batch_size(&size)?;
         let batch_timeout = batch_timeout(&timeout)?;
-        kafka
-            .brokers
-            .iter()
-            .try_for_each(|broker| check_broker(broker))?;
+        for broker in &kafka.brokers {
+            check_broker(broker)?;
+        }
         let mut organisations = BTreeMap::new();
         for (name, group) in &group.groups {
             organisations.insert(name.clone(), OrdererOrg::parse(name, group, channel, msps)?);
@@ -322,15 +314,13 @@ impl OrdererOrg {
         msps: &mut MspCollection,
     ) -> Result<Self, ConfigError> {
         if !group.groups.is_empty() {
-            return Err(ConfigError::new(
-                "OrdererOrg config does not allow sub-groups",
-            ));
+            return reject("OrdererOrg config does not allow sub-groups");
         }
         if !channel.org_specific_orderer_endpoints() && group.values.contains_key("Endpoints") {
-            return Err(ConfigError::new(format!(
+            return reject(format!(
                 "Orderer Org {name} cannot contain endpoints value until V1_4_2+ capabilities \
                  have been enabled"
-            )));
+            ));
         }
         let mut values = ValueReader::new(group);
         let endpoints: OrdererAddresses = values.take("Endpoints")?;
@@ -354,9 +344,7 @@ impl ApplicationGroup {
         values.finish()?;
         let capabilities = ApplicationCapabilities::new(capabilities);
         if !capabilities.allows_acls() && group.values.contains_key("ACLs") {
-            return Err(ConfigError::new(
-                "ACLs may not be specified without the required capability",
-            ));
+            return reject("ACLs may not be specified without the required capability");
         }
         let mut organisations = BTreeMap::new();
         for (name, group) in &group.groups {
@@ -376,9 +364,7 @@ impl ApplicationOrg {
         msps: &mut MspCollection,
     ) -> Result<Self, ConfigError> {
         if !group.groups.is_empty() {
-            return Err(ConfigError::new(
-                "ApplicationOrg config does not allow sub-groups",
-            ));
+            return reject("ApplicationOrg config does not allow sub-groups");
         }
         let mut values = ValueReader::new(group);
         let _: AnchorPeers = values.take("AnchorPeers")?;
@@ -410,7 +396,7 @@ impl Consortium {
         let mut organisations = BTreeMap::new();
         for (name, group) in &group.groups {
             if !group.groups.is_empty() {
-                return Err(ConfigError::new("organizations do not support sub-groups"));
+                return reject("organizations do not support sub-groups");
             }
             let mut values = ValueReader::new(group);
             let msp: MspConfig = values.take("MSP")?;

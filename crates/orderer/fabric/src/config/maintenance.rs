@@ -1,6 +1,7 @@
 //! The rules for entering and leaving maintenance mode, and for changing the consensus type, which
 //! is only allowed in that mode.
 
+use super::error::{Context, reject};
 use super::update::ProposedUpdate;
 use super::{ChannelConfig, ConfigError, ConsensusState, ETCDRAFT, ORDERER_GROUP, ROOT_GROUP};
 use crate::proto::common::ConfigUpdate;
@@ -21,8 +22,7 @@ impl ChannelConfig {
     /// Returns an error if the update breaks these rules. The message omits Fabric's prefix `config
     /// update for existing channel did not pass maintenance checks`.
     pub fn check_maintenance(&self, proposed: &ProposedUpdate) -> Result<(), ConfigError> {
-        check_transition(self, proposed)
-            .map_err(|error| error.with_context("config transaction inspection failed"))
+        check_transition(self, proposed).context("config transaction inspection failed")
     }
 }
 
@@ -30,7 +30,6 @@ fn check_transition(current: &ChannelConfig, proposed: &ProposedUpdate) -> Resul
     let (old, new) = (current.orderer(), proposed.next.orderer());
     let (old_type, new_type) = (&old.consensus_type, &new.consensus_type);
     let (old_state, new_state) = (old.state.as_str(), new.state.as_str());
-    let reject = |text: String| Err(ConfigError::new(text));
 
     if !old.capabilities.consensus_type_migration() {
         if new.state != ConsensusState::Normal {
@@ -82,13 +81,9 @@ fn check_transition(current: &ChannelConfig, proposed: &ProposedUpdate) -> Resul
 
 /// Checks that the update writes only the orderer group's `ConsensusType` value.
 fn check_consensus_type_only(update: &ConfigUpdate) -> Result<(), ConfigError> {
-    let reject = |text: String| Err(ConfigError::new(text));
-    let Some(written) = update
-        .write_set
-        .as_ref()
-        .filter(|set| !set.groups.is_empty())
-    else {
-        return reject("config update contains no changes".to_owned());
+    let written = update.write_set.as_ref();
+    let Some(written) = written.filter(|set| !set.groups.is_empty()) else {
+        return reject("config update contains no changes");
     };
     if !written.values.is_empty() {
         return reject(format!(
@@ -96,7 +91,7 @@ fn check_consensus_type_only(update: &ConfigUpdate) -> Result<(), ConfigError> {
         ));
     }
     if written.groups.len() > 1 {
-        return reject("config update contains changes to more than one group".to_owned());
+        return reject("config update contains changes to more than one group");
     }
     let Some(orderer) = written.groups.get(ORDERER_GROUP) else {
         return reject(format!("update does not contain the {ORDERER_GROUP} group"));

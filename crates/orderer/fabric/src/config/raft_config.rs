@@ -15,7 +15,7 @@ use super::certificates::{
     ConsenterAddress, ExpiryPolicy, MAX_QUOTED_BYTES, TlsCaPools, check_certificates,
 };
 use super::duration::GoDuration;
-use super::error::decode;
+use super::error::{Context, decode, reject};
 use super::{ChannelConfig, ConfigError, ETCDRAFT};
 use crate::proto::etcdraft::{BlockMetadata, ConfigMetadata, Consenter};
 
@@ -122,12 +122,12 @@ pub struct MembershipChange {
 pub fn metadata(config: &ChannelConfig) -> Result<ConfigMetadata, ConfigError> {
     let orderer = config.orderer();
     if orderer.consensus_type != ETCDRAFT {
-        return Err(ConfigError::new(format!(
+        return reject(format!(
             "the consensus type of channel {} is {:?}, but this orderer only supports \
              {ETCDRAFT}",
             config.channel_id(),
             orderer.consensus_type
-        )));
+        ));
     }
     decode(&orderer.consensus_metadata)
 }
@@ -137,15 +137,11 @@ pub fn metadata(config: &ChannelConfig) -> Result<ConfigMetadata, ConfigError> {
 /// # Errors
 /// Returns an error if the options are missing or out of range.
 pub fn options(metadata: &ConfigMetadata) -> Result<RaftOptions, ConfigError> {
-    let reject = |text: String| Err(ConfigError::new(text));
     let Some(options) = &metadata.options else {
-        return reject("nil Raft config metadata options".to_owned());
+        return reject("nil Raft config metadata options");
     };
-    let (heartbeat, election, inflight) = (
-        options.heartbeat_tick,
-        options.election_tick,
-        options.max_inflight_blocks,
-    );
+    let (heartbeat, election) = (options.heartbeat_tick, options.election_tick);
+    let inflight = options.max_inflight_blocks;
     if [heartbeat, election, inflight].contains(&0) {
         return reject(format!(
             "none of HeartbeatTick ({heartbeat}), ElectionTick ({election}) and MaxInflightBlocks \
@@ -164,7 +160,7 @@ pub fn options(metadata: &ConfigMetadata) -> Result<RaftOptions, ConfigError> {
         ))
     })?;
     if tick_interval == GoDuration(0) {
-        return reject("TickInterval cannot be zero".to_owned());
+        return reject("TickInterval cannot be zero");
     }
     let Some(tick_interval) = tick_interval.to_std() else {
         return reject(format!("TickInterval cannot be negative ({text})"));
@@ -208,13 +204,12 @@ pub fn check_change(
     active_nodes: &[u64],
     now: UnixTime,
 ) -> Result<(), ConfigError> {
-    let validate = || {
+    let validate = || -> Result<(), ConfigError> {
         let Some(metadata) = changed_metadata(new)? else {
             return Ok(());
         };
         let tls_cas = TlsCaPools::from_config(new);
-        check_metadata(&metadata, &tls_cas, now)
-            .map_err(|error| error.with_context("invalid new config metadata"))?;
+        check_metadata(&metadata, &tls_cas, now).context("invalid new config metadata")?;
         let before = old.raft_metadata();
         // The next consenter ID does not affect this validation.
         let block_metadata = BlockMetadata {
@@ -226,24 +221,19 @@ pub fn check_change(
         if let Some(new_consenter_index) = change.new_consenter_index {
             let consenter = &metadata.consenters[new_consenter_index];
             let address = ConsenterAddress(consenter);
-            check_certificates(consenter, &tls_cas, now, ExpiryPolicy::Reject).map_err(
-                |error| {
-                    error.with_context(format_args!("consenter {address} has invalid certificates"))
-                },
-            )?;
+            check_certificates(consenter, &tls_cas, now, ExpiryPolicy::Reject)
+                .context(format_args!("consenter {address} has invalid certificates"))?;
         }
         if loses_quorum(change.change, metadata.consenters.len(), active_nodes) {
-            return Err(ConfigError::new(format!(
+            return reject(format!(
                 "{} out of {} nodes are alive, configuration will result in quorum loss",
                 active_nodes.len(),
                 before.consenters.len()
-            )));
+            ));
         }
         Ok(())
     };
-    validate().map_err(|error: ConfigError| {
-        error.with_context("consensus metadata update for channel config update is invalid")
-    })
+    validate().context("consensus metadata update for channel config update is invalid")
 }
 
 /// Validates the consensus metadata of a channel that the `system` channel is about to create.
@@ -256,33 +246,21 @@ pub fn check_creation(
     new: &ChannelConfig,
     now: UnixTime,
 ) -> Result<(), ConfigError> {
-    let validate = || {
+    let validate = || -> Result<(), ConfigError> {
         let Some(metadata) = changed_metadata(new)? else {
             return Ok(());
         };
         check_metadata(&metadata, &TlsCaPools::from_config(new), now)
-            .map_err(|error| error.with_context("invalid new config metadata"))?;
-        let known: BTreeSet<&[u8]> = system
-            .raft_metadata()
-            .consenters
-            .iter()
-            .map(|consenter| &consenter.client_tls_cert[..])
-            .collect();
-        if metadata
-            .consenters
-            .iter()
-            .all(|consenter| known.contains(&consenter.client_tls_cert[..]))
-        {
-            Ok(())
-        } else {
-            Err(ConfigError::new(
-                "new channel has consenter that is not part of system consenter set",
-            ))
+            .context("invalid new config metadata")?;
+        let known = system.raft_metadata().consenters.iter();
+        let known: BTreeSet<_> = known.map(|known| &known.client_tls_cert).collect();
+        let is_known = |consenter: &Consenter| known.contains(&consenter.client_tls_cert);
+        if !metadata.consenters.iter().all(is_known) {
+            return reject("new channel has consenter that is not part of system consenter set");
         }
+        Ok(())
     };
-    validate().map_err(|error: ConfigError| {
-        error.with_context("consensus metadata update for channel creation is invalid")
-    })
+    validate().context("consensus metadata update for channel creation is invalid")
 }
 
 /// Decodes the consensus metadata of a proposed configuration. Returns `None` if the metadata was
@@ -294,9 +272,7 @@ fn changed_metadata(new: &ChannelConfig) -> Result<Option<ConfigMetadata>, Confi
     }
     decode(&orderer.consensus_metadata)
         .map(Some)
-        .map_err(|error| {
-            error.with_context("failed to unmarshal new etcdraft metadata configuration")
-        })
+        .context("failed to unmarshal new etcdraft metadata configuration")
 }
 
 /// Computes the consenters' Raft IDs after the consenter set `new` replaces `old`. `metadata` holds
@@ -311,12 +287,12 @@ pub fn membership_change(
     new: &[Consenter],
 ) -> Result<MembershipChange, ConfigError> {
     if metadata.consenter_ids.len() != old.len() {
-        return Err(ConfigError::new(format!(
+        return reject(format!(
             "the block metadata does not match the configuration: it has {} Raft IDs for {} \
              consenters",
             metadata.consenter_ids.len(),
             old.len()
-        )));
+        ));
     }
     let mut unmatched: BTreeMap<&[u8], u64> = old
         .iter()
@@ -341,12 +317,12 @@ pub fn membership_change(
         ([], [id]) => ConsenterChange::Removed(*id),
         ([_], [id]) => ConsenterChange::Rotated(*id),
         _ => {
-            return Err(ConfigError::new(format!(
+            return reject(format!(
                 "update of more than one consenter at a time is not supported, requested changes: \
                  add {} node(s), remove {} node(s)",
                 added.len(),
                 removed.len()
-            )));
+            ));
         }
     };
     let new_consenter_id = match change {
@@ -389,13 +365,12 @@ fn check_metadata(
 ) -> Result<(), ConfigError> {
     options(metadata)?;
     if metadata.consenters.is_empty() {
-        return Err(ConfigError::new("empty consenter set"));
+        return reject("empty consenter set");
     }
     for consenter in &metadata.consenters {
-        check_certificates(consenter, tls_cas, now, ExpiryPolicy::Accept).map_err(|error| {
-            let address = ConsenterAddress(consenter);
-            error.with_context(format_args!("consenter {address} has invalid certificate"))
-        })?;
+        let address = ConsenterAddress(consenter);
+        check_certificates(consenter, tls_cas, now, ExpiryPolicy::Accept)
+            .context(format_args!("consenter {address} has invalid certificate"))?;
     }
     check_duplicates(&metadata.consenters)
 }
@@ -415,9 +390,9 @@ fn check_duplicates(consenters: &[Consenter]) -> Result<(), ConfigError> {
             let [server, client] = certificates.map(|certificate| {
                 String::from_utf8_lossy(&certificate[..certificate.len().min(MAX_QUOTED_BYTES)])
             });
-            return Err(ConfigError::new(format!(
+            return reject(format!(
                 "duplicate consenter: server cert: {server}, client cert: {client}"
-            )));
+            ));
         }
         seen.extend(certificates);
     }

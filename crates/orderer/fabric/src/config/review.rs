@@ -8,7 +8,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use prost_types::Timestamp;
 
-use super::error::decode;
+use super::error::{Context, decode, reject};
 use super::update::{parse_signed_update, signed_data};
 use super::{ChannelConfig, ConfigError, ParsedConfig};
 use crate::envelope::{self, EnvelopeParts, RawEnvelope};
@@ -83,7 +83,7 @@ impl ChannelConfig {
         })?;
         let next = ParsedConfig::new(self.channel_id(), self.next_config(&elements)?)?
             .into_supported()
-            .map_err(|error| error.with_context("config update is not compatible"))?;
+            .context("config update is not compatible")?;
         self.check_successor(&next)?;
         let signers = signed_data(signed)?
             .map(|signature| self.describe_signer(&signature.identity, &verified))
@@ -100,9 +100,7 @@ impl ChannelConfig {
             Err(error) => {
                 let serialized = SerializedIdentity::decode(creator.clone());
                 UpdateSigner {
-                    msp_id: serialized
-                        .map(|serialized| serialized.mspid)
-                        .unwrap_or_default(),
+                    msp_id: serialized.unwrap_or_default().mspid,
                     subject: "?".to_owned(),
                     rejection_reason: Some(error.to_string()),
                 }
@@ -134,17 +132,16 @@ impl ChannelConfig {
 pub fn merge_signatures(
     copies: impl IntoIterator<Item = ConfigUpdateEnvelope>,
 ) -> Result<ConfigUpdateEnvelope, ConfigError> {
-    let mut merged: Option<ConfigUpdateEnvelope> = None;
+    let mut copies = copies.into_iter();
+    let Some(mut merged) = copies.next() else {
+        return reject("cannot merge signatures: no update was given");
+    };
     for copy in copies {
-        let Some(merged) = &mut merged else {
-            merged = Some(copy);
-            continue;
-        };
         if merged.config_update != copy.config_update {
-            return Err(ConfigError::new(
+            return reject(
                 "cannot merge signatures over different updates: all signers must sign \
                  copies of the same update",
-            ));
+            );
         }
         for signature in copy.signatures {
             if !merged.signatures.contains(&signature) {
@@ -152,7 +149,7 @@ pub fn merge_signatures(
             }
         }
     }
-    merged.ok_or_else(|| ConfigError::new("cannot merge signatures: no update was given"))
+    Ok(merged)
 }
 
 /// Parses a CONFIG_UPDATE message and returns its channel name and the signed update.

@@ -9,12 +9,10 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use prost::Message as _;
-
 use super::elements::{Element, Elements, Entry, assemble, check_name, elements};
-use super::error::decode;
+use super::error::{Context, decode, reject};
 use super::{ChannelConfig, ConfigError, ParsedConfig};
-use crate::envelope::{EnvelopeError, EnvelopeParts, RawEnvelope};
+use crate::envelope::{EnvelopeError, EnvelopeParts, RawEnvelope, signature_header};
 use crate::msp::{SignError, Signer};
 use crate::policy::{Policy, SignedData, verified_identities};
 use crate::proto::common::{
@@ -58,7 +56,7 @@ impl ChannelConfig {
         let applied = self.apply_update(envelope)?;
         let next = ParsedConfig::new(self.channel_id(), applied.config.clone())?
             .into_supported()
-            .map_err(|error| error.with_context("config update is not compatible"))?;
+            .context("config update is not compatible")?;
         self.check_successor(&next)?;
         Ok(applied.into_proposed(envelope, next))
     }
@@ -70,32 +68,26 @@ impl ChannelConfig {
     /// Returns an error if the update is rejected or results in a different configuration.
     pub fn validate(&self, envelope: &ConfigEnvelope) -> Result<(), ConfigError> {
         let Some(config) = &envelope.config else {
-            return Err(ConfigError::new("config envelope has nil config"));
+            return reject("config envelope has nil config");
         };
         let next_sequence = self.sequence().checked_add(1);
         if next_sequence != Some(config.sequence) {
-            return Err(ConfigError::new(format!(
+            return reject(format!(
                 "config currently at sequence {}, cannot validate config at sequence {}",
                 self.sequence(),
                 config.sequence
-            )));
+            ));
         }
         let Some(last_update) = &envelope.last_update else {
-            return Err(ConfigError::new(
-                "config envelope has no last update to validate against",
-            ));
+            return reject("config envelope has no last update to validate against");
         };
-        let last_update = RawEnvelope::new(&last_update.payload, &last_update.signature);
-        let signed = parse_signed_update(&last_update)?;
+        let signed = parse_signed_update(&RawEnvelope::from(last_update))?;
         let update: ConfigUpdate = decode(&signed.config_update)?;
         let next = assemble(&self.authorise(&signed, &update)?)?;
-        if config.channel_group.as_ref() == Some(&next) {
-            Ok(())
-        } else {
-            Err(ConfigError::new(
-                "ConfigEnvelope LastUpdate did not produce the supplied config result",
-            ))
+        if config.channel_group.as_ref() != Some(&next) {
+            return reject("ConfigEnvelope LastUpdate did not produce the supplied config result");
         }
+        Ok(())
     }
 
     /// Returns whether an update is in effect, that is, whether this configuration contains every
@@ -109,11 +101,9 @@ impl ChannelConfig {
         let current = elements(self.proto().channel_group.as_ref())?;
         let read_set = elements(update.read_set.as_ref())?;
         let write_set = elements(update.write_set.as_ref())?;
-        let is_applied = written_elements(&read_set, &write_set).all(|(key, written_entry)| {
-            let current_entry = current.get(key);
-            current_entry.is_some_and(|current_entry| {
-                current_entry.element.is_same_as(written_entry.element)
-            })
+        let is_applied = written_elements(&read_set, &write_set).all(|(key, written)| {
+            let existing = current.get(key);
+            existing.is_some_and(|existing| existing.element.is_same_as(written.element))
         });
         Ok(is_applied)
     }
@@ -124,11 +114,11 @@ impl ChannelConfig {
         &self,
         envelope: &RawEnvelope,
     ) -> Result<AppliedUpdate, ConfigError> {
-        let signed = parse_signed_update(envelope)
-            .map_err(|error| error.with_context("error converting envelope to config update"))?;
-        let add_context = |error: ConfigError| error.with_context("error authorizing update");
-        let update: ConfigUpdate = decode(&signed.config_update).map_err(add_context)?;
-        let proposed = self.authorise(&signed, &update).map_err(add_context)?;
+        let signed =
+            parse_signed_update(envelope).context("error converting envelope to config update")?;
+        let context = "error authorizing update";
+        let update: ConfigUpdate = decode(&signed.config_update).context(context)?;
+        let proposed = self.authorise(&signed, &update).context(context)?;
         Ok(AppliedUpdate {
             config: self.next_config(&proposed)?,
             update,
@@ -137,8 +127,8 @@ impl ChannelConfig {
 
     /// Assembles `elements` into a configuration with the next sequence number.
     pub(super) fn next_config(&self, elements: &Elements<'_>) -> Result<Config, ConfigError> {
-        let channel_group = assemble(elements)
-            .map_err(|error| error.with_context("could not turn configMap back to channelGroup"))?;
+        let channel_group =
+            assemble(elements).context("could not turn configMap back to channelGroup")?;
         let sequence = self.sequence().checked_add(1).ok_or_else(|| {
             ConfigError::new("the config sequence number has reached its maximum")
         })?;
@@ -176,39 +166,36 @@ impl ChannelConfig {
     /// `new_policy_checker` is called once the update has been decoded and its read set validated.
     /// The checker that it returns is called once for each policy that governs an existing element
     /// changed by the update, with the element's key, the policy's path and the policy.
-    pub(super) fn update_elements<'a, J>(
+    pub(super) fn update_elements<'a, Checker>(
         &'a self,
         update: &'a ConfigUpdate,
-        new_policy_checker: impl FnOnce() -> Result<J, ConfigError>,
+        new_policy_checker: impl FnOnce() -> Result<Checker, ConfigError>,
     ) -> Result<Elements<'a>, ConfigError>
     where
-        J: FnMut(&str, &str, &Policy) -> Result<(), ConfigError>,
+        Checker: FnMut(&str, &str, &Policy) -> Result<(), ConfigError>,
     {
         if update.channel_id != self.channel_id() {
-            return Err(ConfigError::new(format!(
+            return reject(format!(
                 "ConfigUpdate for channel '{}' but envelope for channel '{}'",
                 update.channel_id,
                 self.channel_id()
-            )));
+            ));
         }
         let mut current = elements(self.proto().channel_group.as_ref())?;
-        let read_set = elements(update.read_set.as_ref())
-            .map_err(|error| error.with_context("error mapping ReadSet"))?;
-        check_read_set(&current, &read_set)
-            .map_err(|error| error.with_context("error validating ReadSet"))?;
-        let write_set = elements(update.write_set.as_ref())
-            .map_err(|error| error.with_context("error mapping WriteSet"))?;
+        let read_set = elements(update.read_set.as_ref()).context("error mapping ReadSet")?;
+        check_read_set(&current, &read_set).context("error validating ReadSet")?;
+        let write_set = elements(update.write_set.as_ref()).context("error mapping WriteSet")?;
         let delta: Vec<(&String, &Entry<'a>)> = written_elements(&read_set, &write_set).collect();
         self.check_delta(&current, &delta, new_policy_checker()?)
-            .map_err(|error| error.with_context("error validating DeltaSet"))?;
+            .context("error validating DeltaSet")?;
         for (key, entry) in delta {
             current.insert(key.clone(), entry.clone());
         }
         if let Some(key) = write_set.keys().find(|key| !current.contains_key(*key)) {
-            return Err(ConfigError::new(format!(
+            return reject(format!(
                 "full config did not verify: writeset contained key {key} which did not appear in \
                  proposed config"
-            )));
+            ));
         }
         Ok(current)
     }
@@ -220,31 +207,28 @@ impl ChannelConfig {
         mut check_policy: impl FnMut(&str, &str, &Policy) -> Result<(), ConfigError>,
     ) -> Result<(), ConfigError> {
         if delta.is_empty() {
-            return Err(ConfigError::new(
-                "delta set was empty -- update would have no effect",
-            ));
+            return reject("delta set was empty -- update would have no effect");
         }
         // Many elements share a policy, so each policy is checked only once.
         let mut checked_policies: BTreeSet<String> = BTreeSet::new();
         for (key, proposed) in delta {
             let version = proposed.element.version();
-            check_mod_policy(proposed.element.mod_policy()).map_err(|error| {
-                error.with_context(format_args!("invalid mod_policy for element {key}"))
-            })?;
+            check_mod_policy(proposed.element.mod_policy())
+                .context(format_args!("invalid mod_policy for element {key}"))?;
             let Some(existing) = current.get(*key) else {
                 if version != 0 {
-                    return Err(ConfigError::new(format!(
+                    return reject(format!(
                         "attempted to set key {key} to version {version}, but key does not exist"
-                    )));
+                    ));
                 }
                 continue;
             };
             let current_version = existing.element.version();
             if current_version.checked_add(1) != Some(version) {
-                return Err(ConfigError::new(format!(
+                return reject(format!(
                     "attempt to set key {key} to version {version}, but key is at version \
                      {current_version}"
-                )));
+                ));
             }
             let path = governing_policy(existing);
             if checked_policies.contains(&path) {
@@ -297,11 +281,7 @@ pub fn sign_update(
     nonce: &[u8],
     signer: &dyn Signer,
 ) -> Result<ConfigSignature, SignError> {
-    let header = SignatureHeader {
-        creator: signer.creator().to_vec(),
-        nonce: nonce.to_vec(),
-    };
-    let signature_header = header.encode_to_vec();
+    let signature_header = signature_header(signer, nonce);
     let signature = signer.sign(&[&signature_header, config_update].concat())?;
     Ok(ConfigSignature {
         signature_header,
@@ -323,12 +303,9 @@ pub(super) fn parse_signed_update(
             |_| found.to_string(),
             |found| found.as_str_name().to_owned(),
         );
-        return Err(ConfigError::new(format!(
-            "invalid type {found}, expected CONFIG_UPDATE"
-        )));
+        return reject(format!("invalid type {found}, expected CONFIG_UPDATE"));
     }
-    decode(&parts.data)
-        .map_err(|error| error.with_context("error unmarshalling message for type CONFIG_UPDATE"))
+    decode(&parts.data).context("error unmarshalling message for type CONFIG_UPDATE")
 }
 
 /// Returns the groups, values and policies that a configuration update changes. An element with the
@@ -347,16 +324,16 @@ fn written_elements<'s, 'a>(
 fn check_read_set(current: &Elements<'_>, read_set: &Elements<'_>) -> Result<(), ConfigError> {
     for (key, read) in read_set {
         let Some(existing) = current.get(key) else {
-            return Err(ConfigError::new(format!(
+            return reject(format!(
                 "existing config does not contain element for {key} but was in the read set"
-            )));
+            ));
         };
         let (expected, actual) = (read.element.version(), existing.element.version());
         if expected != actual {
-            return Err(ConfigError::new(format!(
+            return reject(format!(
                 "proposed update requires that key {key} be at version {expected}, but it is \
                  currently at version {actual}"
-            )));
+            ));
         }
     }
     Ok(())
@@ -379,12 +356,11 @@ fn governing_policy(entry: &Entry<'_>) -> String {
 
 fn check_mod_policy(mod_policy: &str) -> Result<(), ConfigError> {
     if mod_policy.is_empty() {
-        return Err(ConfigError::new("mod_policy not set"));
+        return reject("mod_policy not set");
     }
     let path = mod_policy.strip_prefix('/').unwrap_or(mod_policy);
     path.split('/').enumerate().try_for_each(|(index, name)| {
-        check_name(name)
-            .map_err(|error| error.with_context(format_args!("path element at {index} is invalid")))
+        check_name(name).context(format_args!("path element at {index} is invalid"))
     })
 }
 

@@ -165,7 +165,7 @@ impl Msp {
         }
     }
 
-    /// Returns the MSP ID.
+    /// Returns the MSP ID, the name by which identities and policies refer to the organisation.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
@@ -242,7 +242,7 @@ impl Msp {
         self.set_cas(definition)?;
         let admins_early = self.version < MspVersion::V1_4_3;
         if admins_early {
-            self.set_admins(definition)?;
+            self.admins = self.read_sanitised(&definition.admins)?;
         }
         self.set_revocation_lists(definition)?;
         self.check_cas()?;
@@ -255,7 +255,7 @@ impl Msp {
             MspVersion::V1_4_3 => self.set_node_units(definition)?,
         }
         if !admins_early {
-            self.set_admins(definition)?;
+            self.admins = self.read_sanitised(&definition.admins)?;
             let by_unit = self.node_units.enforced && self.node_units.admin.is_some();
             if self.admins.is_empty() && !by_unit {
                 return Err(invalid(
@@ -267,17 +267,13 @@ impl Msp {
     }
 
     fn set_crypto(&mut self, config: Option<&FabricCryptoConfig>) {
-        let or_default = |text: Option<&String>, default: &str| {
-            text.filter(|text| !text.is_empty())
-                .map_or(default, String::as_str)
-                .to_owned()
+        let or_default = |text: String, default: &str| match text.as_str() {
+            "" => default.to_owned(),
+            _ => text,
         };
-        self.signature_hash =
-            or_default(config.map(|crypto| &crypto.signature_hash_family), "SHA2");
-        self.identifier_hash = or_default(
-            config.map(|crypto| &crypto.identity_identifier_hash_function),
-            "SHA256",
-        );
+        let config = config.cloned().unwrap_or_default();
+        self.signature_hash = or_default(config.signature_hash_family, "SHA2");
+        self.identifier_hash = or_default(config.identity_identifier_hash_function, "SHA256");
     }
 
     fn set_cas(&mut self, definition: &FabricMspConfig) -> Result<(), MspError> {
@@ -286,14 +282,12 @@ impl Msp {
         }
         // Converting a certificate to its low-S form requires its issuer, so the pools are filled
         // first.
-        self.roots = read_all(&definition.root_certs)?.into_iter().collect();
-        self.intermediates = read_all(&definition.intermediate_certs)?
-            .into_iter()
-            .collect();
+        self.roots = Pool::from_iter(read_all(&definition.root_certs)?);
+        self.intermediates = Pool::from_iter(read_all(&definition.intermediate_certs)?);
         let roots = self.read_sanitised(&definition.root_certs)?;
         let intermediates = self.read_sanitised(&definition.intermediate_certs)?;
-        self.roots = roots.into_iter().collect();
-        self.intermediates = intermediates.into_iter().collect();
+        self.roots = Pool::from_iter(roots);
+        self.intermediates = Pool::from_iter(intermediates);
         Ok(())
     }
 
@@ -305,11 +299,6 @@ impl Msp {
                 self.sanitise(&certificate).map_err(invalid)
             })
             .collect()
-    }
-
-    fn set_admins(&mut self, definition: &FabricMspConfig) -> Result<(), MspError> {
-        self.admins = self.read_sanitised(&definition.admins)?;
-        Ok(())
     }
 
     fn set_revocation_lists(&mut self, definition: &FabricMspConfig) -> Result<(), MspError> {
@@ -324,9 +313,7 @@ impl Msp {
 
     fn check_cas(&mut self) -> Result<(), MspError> {
         for ca in self.roots().iter().chain(self.intermediates()) {
-            check_ca(ca)?;
-            self.check_ca_chain(ca, &self.roots, &self.intermediates)
-                .map_err(|error| invalid_ca(ca, &error))?;
+            self.check_ca(ca, &self.roots, &self.intermediates)?;
         }
         let mut internal = HashSet::new();
         for ca in self.intermediates.certificates() {
@@ -342,15 +329,41 @@ impl Msp {
         Ok(())
     }
 
+    fn check_ca(
+        &self,
+        ca: &Certificate,
+        roots: &Pool,
+        intermediates: &Pool,
+    ) -> Result<(), MspError> {
+        if !ca.is_ca() {
+            return Err(invalid(format_args!(
+                "CA Certificate did not have the CA attribute, (SN: {})",
+                ca.serial_hex()
+            )));
+        }
+        if ca.subject_key_id().is_none() {
+            return Err(invalid(format_args!(
+                "CA Certificate problem with Subject Key Identifier extension, (SN: {}): \
+                 subjectKeyIdentifier not found in certificate",
+                ca.serial_hex()
+            )));
+        }
+        self.check_ca_chain(ca, roots, intermediates)
+            .map_err(|error| {
+                let serial = ca.serial_decimal();
+                invalid(format_args!(
+                    "CA Certificate is not valid, (SN: {serial}): {error}"
+                ))
+            })
+    }
+
     fn set_tls_cas(&mut self, definition: &FabricMspConfig) -> Result<(), MspError> {
         self.tls_roots = read_all(&definition.tls_root_certs)?;
         self.tls_intermediates = read_all(&definition.tls_intermediate_certs)?;
         let roots: Pool = self.tls_roots.iter().cloned().collect();
         let intermediates: Pool = self.tls_intermediates.iter().cloned().collect();
         for ca in self.tls_roots.iter().chain(&self.tls_intermediates) {
-            check_ca(ca)?;
-            self.check_ca_chain(ca, &roots, &intermediates)
-                .map_err(|error| invalid_ca(ca, &error))?;
+            self.check_ca(ca, &roots, &intermediates)?;
         }
         Ok(())
     }
@@ -377,15 +390,12 @@ impl Msp {
         let Some(config) = &definition.fabric_node_ous else {
             return Ok(());
         };
-        let is_named = |unit: &Option<FabricOuIdentifier>| {
-            unit.as_ref()
-                .is_some_and(|unit| !unit.organizational_unit_identifier.is_empty())
-        };
         for (unit, name) in [
             (&config.client_ou_identifier, "ClientOU"),
             (&config.peer_ou_identifier, "PeerOU"),
         ] {
-            if !is_named(unit) {
+            let unit = unit.as_ref();
+            if unit.is_none_or(|unit| unit.organizational_unit_identifier.is_empty()) {
                 return Err(invalid(format_args!(
                     "Failed setting up NodeOUs. {name} must be different from nil."
                 )));
@@ -540,38 +550,11 @@ fn check_key_type(certificate: &Certificate) -> Result<(), MspError> {
     }
 }
 
-fn check_ca(ca: &Certificate) -> Result<(), MspError> {
-    if !ca.is_ca() {
-        return Err(invalid(format_args!(
-            "CA Certificate did not have the CA attribute, (SN: {})",
-            ca.serial_hex()
-        )));
-    }
-    if ca.subject_key_id().is_none() {
-        return Err(invalid(format_args!(
-            "CA Certificate problem with Subject Key Identifier extension, (SN: {}): \
-             subjectKeyIdentifier not found in certificate",
-            ca.serial_hex()
-        )));
-    }
-    Ok(())
-}
-
-fn invalid_ca(ca: &Certificate, error: &ChainError) -> MspError {
-    invalid(format_args!(
-        "CA Certificate is not valid, (SN: {}): {error}",
-        ca.serial_decimal()
-    ))
-}
-
 /// Rejects an MSP definition whose signing identity has no key material, as Fabric does. An MSP
 /// definition in a channel normally has no signing identity.
 fn check_signing_identity(identity: Option<&SigningIdentityInfo>) -> Result<(), MspError> {
-    match identity {
-        Some(SigningIdentityInfo {
-            private_signer: None,
-            ..
-        }) => Err(invalid("KeyMaterial not found in SigningIdentityInfo")),
-        _ => Ok(()),
+    if identity.is_some_and(|identity| identity.private_signer.is_none()) {
+        return Err(invalid("KeyMaterial not found in SigningIdentityInfo"));
     }
+    Ok(())
 }

@@ -1,9 +1,10 @@
 //! Loads MSP directories from disk.
 //!
 //! ```text
-//! cacerts/ intermediatecerts/ admincerts/ crls/ tlscacerts/ tlsintermediatecerts/   PEM files
-//! config.yaml                                                                       OUs and node OUs
-//! signcerts/ keystore/                                                              the signing identity
+//! cacerts/ intermediatecerts/ admincerts/ crls/   PEM files for member identities
+//! tlscacerts/ tlsintermediatecerts/               PEM files for TLS
+//! config.yaml                                     OUs and node OUs
+//! signcerts/ keystore/                            the signing identity
 //! ```
 
 use std::fs;
@@ -39,11 +40,14 @@ pub enum MspDirError {
         description: &'static str,
         /// The path that cannot be read.
         path: PathBuf,
-        /// The underlying I/O error.
+        /// The I/O error from reading the file or directory of the MSP.
         source: io::Error,
     },
     /// A subdirectory of the MSP directory that must contain a PEM file contains none.
-    #[error("could not load a valid {description} from directory {}: it contains no PEM file", path.display())]
+    #[error(
+        "could not load a valid {description} from directory {}: it contains no PEM file",
+        path.display()
+    )]
     Empty {
         /// A description of the expected content, such as `ca certificate`.
         description: &'static str,
@@ -55,13 +59,13 @@ pub enum MspDirError {
     Configuration {
         /// The path of `config.yaml`.
         path: PathBuf,
-        /// The parse error, with line and column.
+        /// The error from parsing the MSP's `config.yaml`, with line and column.
         reason: yaml::YamlError,
     },
     /// The MSP definition loaded from the directory breaks one of Fabric's rules.
     #[error("the MSP definition in {} is invalid", path.display())]
     Definition {
-        /// The MSP directory.
+        /// The directory that contains the invalid MSP definition.
         path: PathBuf,
         /// The rule that the MSP definition breaks.
         source: MspError,
@@ -69,7 +73,7 @@ pub enum MspDirError {
     /// The signing certificate does not belong to the MSP.
     #[error("the signing certificate of {msp_id} is invalid")]
     Identity {
-        /// The MSP ID.
+        /// The ID of the MSP whose signing identity cannot be loaded.
         msp_id: String,
         /// The reason why the signing certificate was rejected.
         source: Box<IdentityError>,
@@ -79,17 +83,17 @@ pub enum MspDirError {
     InvalidMaterial {
         /// The item that cannot be parsed: `certificate` or `private key`.
         description: &'static str,
-        /// The MSP ID.
+        /// The ID of the MSP whose signing identity cannot be loaded.
         msp_id: String,
-        /// The parse error.
+        /// The error from parsing the signing certificate or its private key.
         source: Box<X509Error>,
     },
     /// The private key does not match the public key in the certificate.
     #[error("the private key does not match the certificate of {msp_id} ({subject})")]
     KeyMismatch {
-        /// The MSP ID.
+        /// The ID of the MSP whose signing identity cannot be loaded.
         msp_id: String,
-        /// The subject of the certificate.
+        /// The subject of the signing certificate that has no matching private key.
         subject: String,
     },
     /// No private key in the key store directory matches the signing certificate.
@@ -99,9 +103,9 @@ pub enum MspDirError {
         path.display()
     )]
     NoKey {
-        /// The key store directory.
+        /// The directory that was searched for the signing certificate's private key.
         path: PathBuf,
-        /// The subject of the certificate.
+        /// The subject of the signing certificate that has no matching private key.
         subject: String,
     },
 }
@@ -438,11 +442,7 @@ fn required_pem_files(dir: &Path, description: &'static str) -> Result<Vec<Vec<u
 /// Returns the paths of the files in a directory, sorted by name, or `None` if the directory does
 /// not exist.
 fn files(dir: &Path, description: &'static str) -> Result<Option<Vec<PathBuf>>, MspDirError> {
-    let read_error = |source| MspDirError::Read {
-        description,
-        path: dir.to_owned(),
-        source,
-    };
+    let read_error = |source| read_error(dir, description, source);
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -461,30 +461,28 @@ fn files(dir: &Path, description: &'static str) -> Result<Option<Vec<PathBuf>>, 
 }
 
 fn read_file(path: &Path, description: &'static str) -> Result<Vec<u8>, MspDirError> {
-    let read_error = |source| MspDirError::Read {
-        description,
-        path: path.to_owned(),
-        source,
-    };
+    let read_error = |source| read_error(path, description, source);
     let length = fs::metadata(path).map_err(read_error)?.len();
     if length > MAX_FILE_BYTES {
-        return Err(read_error(io::Error::new(
-            io::ErrorKind::FileTooLarge,
-            format!(
-                "the file has {length} bytes, which exceeds the limit of {MAX_FILE_BYTES} \
-                 bytes"
-            ),
-        )));
+        let text = format!(
+            "the file has {length} bytes, which exceeds the limit of {MAX_FILE_BYTES} bytes"
+        );
+        let error = io::Error::new(io::ErrorKind::FileTooLarge, text);
+        return Err(read_error(error));
     }
     fs::read(path).map_err(read_error)
 }
 
-fn not_found_error(path: &Path, description: &'static str) -> MspDirError {
+fn read_error(path: &Path, description: &'static str, source: io::Error) -> MspDirError {
     MspDirError::Read {
         description,
         path: path.to_owned(),
-        source: io::ErrorKind::NotFound.into(),
+        source,
     }
+}
+
+fn not_found_error(path: &Path, description: &'static str) -> MspDirError {
+    read_error(path, description, io::ErrorKind::NotFound.into())
 }
 
 /// Searches the key store directory for the private key that matches a certificate, regardless of

@@ -103,15 +103,12 @@ impl Identity {
     /// Returns [`IdentityError::Signature`] if the signature was not made by this identity.
     pub fn verify(&self, message: &[u8], signature: &[u8]) -> Result<(), IdentityError> {
         let key = self.certificate.public_key();
-        let verified = match self.msp.signature_hash() {
+        let verified = match self.msp.signature_hash.as_str() {
             "SHA2" => key.verify(message, signature),
             "SHA3" => {
                 let hash = digest::digest(&digest::SHA3_256, message);
-                let hash = hash
-                    .as_ref()
-                    .try_into()
-                    .expect("a SHA3-256 digest has 32 bytes");
-                key.verify_hash(hash, signature)
+                let hash = hash.as_ref().try_into();
+                key.verify_hash(hash.expect("a SHA3-256 digest has 32 bytes"), signature)
             }
             other => {
                 return Err(IdentityError::Signature(format!(
@@ -165,44 +162,37 @@ impl Identity {
                     .ok_or(PrincipalMismatch::OtherIdentity)
             }
             Principal::Identity(serialized) => self.check_identity(serialized),
-            Principal::Anonymity(expected) => {
-                if self.msp.version() < MspVersion::V1_3 {
-                    return Err(PrincipalMismatch::Classification(
-                        Classification::Anonymity as i32,
-                    ));
-                }
-                match MspIdentityAnonymityType::try_from(*expected) {
-                    Ok(MspIdentityAnonymityType::Nominal) => Ok(()),
-                    Ok(MspIdentityAnonymityType::Anonymous) => Err(PrincipalMismatch::NotAnonymous),
-                    Err(_) => Err(PrincipalMismatch::Anonymity(*expected)),
-                }
+            Principal::Anonymity(_) if self.msp.version() < MspVersion::V1_3 => {
+                Err(PrincipalMismatch::Classification(Classification::Anonymity))
             }
-            Principal::Combined(principals) => {
-                if self.msp.version() < MspVersion::V1_3 {
-                    return Err(PrincipalMismatch::Classification(
-                        Classification::Combined as i32,
-                    ));
-                }
-                principals
-                    .iter()
-                    .try_for_each(|principal| self.check_principal(principal))
+            Principal::Combined(_) if self.msp.version() < MspVersion::V1_3 => {
+                Err(PrincipalMismatch::Classification(Classification::Combined))
             }
+            Principal::Anonymity(expected) => match MspIdentityAnonymityType::try_from(*expected) {
+                Ok(MspIdentityAnonymityType::Nominal) => Ok(()),
+                Ok(MspIdentityAnonymityType::Anonymous) => Err(PrincipalMismatch::NotAnonymous),
+                Err(_) => Err(PrincipalMismatch::Anonymity(*expected)),
+            },
+            Principal::Combined(principals) => principals
+                .iter()
+                .try_for_each(|principal| self.check_principal(principal)),
             Principal::Unreadable(reason) => Err(PrincipalMismatch::Unreadable(reason)),
         }
     }
 
     fn check_role(&self, number: i32) -> Result<(), PrincipalMismatch<'_>> {
-        let has_latest_rules = self.msp.version() >= MspVersion::V1_4_3;
+        let has_admin_and_orderer_units =
+            self.msp.version() >= MspVersion::V1_4_3 && self.msp.node_units.enforced;
         let role = MspRoleType::try_from(number).map_err(|_| PrincipalMismatch::Role(number))?;
         match role {
             MspRoleType::Member => self.require_valid().map(|_| ()),
             // Explicitly listed admins are not validated again, because they were validated with
             // the MSP definition.
-            MspRoleType::Admin if self.msp.is_listed_admin(&self.certificate) => Ok(()),
-            MspRoleType::Admin if !(has_latest_rules && self.msp.enforces_node_units()) => {
+            MspRoleType::Admin if self.msp.admins.contains(&self.certificate) => Ok(()),
+            MspRoleType::Admin if !has_admin_and_orderer_units => {
                 Err(PrincipalMismatch::NotListedAdmin)
             }
-            MspRoleType::Orderer if !(has_latest_rules && self.msp.enforces_node_units()) => {
+            MspRoleType::Orderer if !has_admin_and_orderer_units => {
                 Err(PrincipalMismatch::Role(number))
             }
             MspRoleType::Client | MspRoleType::Peer | MspRoleType::Admin | MspRoleType::Orderer => {
@@ -233,10 +223,8 @@ impl Identity {
                 expected.mspid
             )));
         }
-        let expected = self
-            .msp
-            .identity(&expected.id_bytes)
-            .map_err(|error| unreadable(error.to_string()))?;
+        let expected = self.msp.identity(&expected.id_bytes);
+        let expected = expected.map_err(|error| unreadable(error.to_string()))?;
         if expected.certificate != self.certificate {
             return Err(PrincipalMismatch::OtherIdentity);
         }
@@ -244,14 +232,11 @@ impl Identity {
     }
 
     fn check_msp<'a>(&'a self, expected: &'a str) -> Result<(), PrincipalMismatch<'a>> {
-        if expected == self.msp_id() {
-            Ok(())
-        } else {
-            Err(PrincipalMismatch::OtherMsp {
-                expected,
-                actual: self.msp_id(),
-            })
+        let actual = self.msp_id();
+        if expected != actual {
+            return Err(PrincipalMismatch::OtherMsp { expected, actual });
         }
+        Ok(())
     }
 
     fn require_valid(&self) -> Result<&CertValidation, PrincipalMismatch<'_>> {
@@ -290,8 +275,8 @@ enum PrincipalMismatch<'a> {
     NotAnonymous,
     #[error("invalid MSP role type {0}")]
     Role(i32),
-    #[error("invalid principal type {0}")]
-    Classification(i32),
+    #[error("invalid principal type {}", i32::from(*.0))]
+    Classification(Classification),
     #[error("Unknown principal anonymity type: {0}")]
     Anonymity(i32),
     #[error("{0}")]

@@ -34,11 +34,9 @@ impl Membership {
     /// Creates a channel's set of MSPs from `msps`. If two have the same ID, the later one wins.
     #[must_use]
     pub fn new(msps: impl IntoIterator<Item = Arc<Msp>>) -> Self {
+        let by_id = msps.into_iter().map(|msp| (msp.id().to_owned(), msp));
         Self {
-            msps: msps
-                .into_iter()
-                .map(|msp| (msp.id().to_owned(), msp))
-                .collect(),
+            msps: by_id.collect(),
             cache: RwLock::default(),
         }
     }
@@ -61,20 +59,14 @@ impl Membership {
     /// Returns an error if the bytes are malformed or name an unknown MSP.
     pub fn identity(&self, serialized: &[u8]) -> Result<Arc<Identity>, IdentityError> {
         // Lock poisoning is ignored, because a panic cannot leave the cache in a harmful state.
-        let cached = self
-            .cache
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(serialized);
-        if let Some(identity) = cached {
+        let read = || self.cache.read().unwrap_or_else(PoisonError::into_inner);
+        if let Some(identity) = read().get(serialized) {
             return Ok(identity);
         }
         let identity = Arc::new(self.parse_identity(serialized)?);
         if serialized.len() <= MAX_CACHED_BYTES && identity.has_chain() {
-            self.cache
-                .write()
-                .unwrap_or_else(PoisonError::into_inner)
-                .insert(serialized, identity.clone());
+            let mut cache = self.cache.write().unwrap_or_else(PoisonError::into_inner);
+            cache.insert(serialized, identity.clone());
         }
         Ok(identity)
     }
@@ -157,12 +149,10 @@ impl IdentityCache {
         }
         let key: Arc<[u8]> = serialized.into();
         self.queue.push_back(key.clone());
-        self.entries.insert(
-            key,
-            CacheEntry {
-                identity,
-                referenced: AtomicBool::new(false),
-            },
-        );
+        let entry = CacheEntry {
+            identity,
+            referenced: AtomicBool::new(false),
+        };
+        self.entries.insert(key, entry);
     }
 }

@@ -130,18 +130,15 @@ impl Msp {
             }
         };
         let certifiers = self.hash_chain(&chain[1..]).ok();
-        let result = self
-            .check_revocation(certificate, &chain)
-            .map_err(|error| {
-                rejected(
-                    "could not validate identity against certification chain",
-                    &error,
-                )
-            })
-            .and_then(|()| {
-                self.check_units(certificate, certifiers.as_deref())
-                    .map_err(|error| rejected("could not validate identity's OUs", &error))
-            });
+        let result = match self.check_revocation(certificate, &chain) {
+            Err(error) => Err(rejected(
+                "could not validate identity against certification chain",
+                &error,
+            )),
+            Ok(()) => self
+                .check_units(certificate, certifiers.as_deref())
+                .map_err(|error| rejected("could not validate identity's OUs", &error)),
+        };
         CertValidation { result, certifiers }
     }
 
@@ -218,13 +215,10 @@ impl Msp {
         let Some(issuer) = chain.get(1) else {
             return Ok(());
         };
-        let Some(key_id) = issuer.subject_key_id() else {
-            return Err(ChainError::IssuerWithoutKeyId);
-        };
+        let key_id = issuer.subject_key_id();
+        let key_id = key_id.ok_or(ChainError::IssuerWithoutKeyId)?;
         for list in &self.revocation_lists {
-            let Some(list_key_id) = list.authority_key_id() else {
-                return Err(ChainError::CrlWithoutKeyId);
-            };
+            let list_key_id = list.authority_key_id().ok_or(ChainError::CrlWithoutKeyId)?;
             // A CRL only applies if the certificate's issuer signed it.
             if list_key_id == key_id
                 && list.contains(certificate)
@@ -335,30 +329,13 @@ impl Msp {
                 .is_some_and(|unit| certificate.units().contains(&unit.name))
     }
 
-    /// Returns whether the MSP uses node OUs to distinguish roles.
-    pub(super) fn enforces_node_units(&self) -> bool {
-        self.node_units.enforced
-    }
-
-    /// Returns whether the certificate is explicitly listed as an admin of the MSP.
-    pub(super) fn is_listed_admin(&self, certificate: &Certificate) -> bool {
-        self.admins.contains(certificate)
-    }
-
-    /// Returns the name of the hash family that the MSP's signatures use.
-    pub(super) fn signature_hash(&self) -> &str {
-        &self.signature_hash
-    }
-
     pub(super) fn hash_chain(&self, chain: &[Certificate]) -> Result<Vec<u8>, ChainError> {
         let algorithm = match self.identifier_hash.as_str() {
             "SHA256" => &digest::SHA256,
             "SHA384" => &digest::SHA384,
             "SHA3_256" => &digest::SHA3_256,
             "SHA3_384" => &digest::SHA3_384,
-            other => {
-                return Err(ChainError::UnknownHash(other.to_owned()));
-            }
+            other => return Err(ChainError::UnknownHash(other.to_owned())),
         };
         let mut context = digest::Context::new(algorithm);
         for certificate in chain {
@@ -413,25 +390,18 @@ fn unique_chain(
 }
 
 fn to_low_s(certificate: &Certificate, parent: &Certificate) -> Result<Certificate, ChainError> {
-    match parent
-        .public_key()
-        .to_low_s(certificate.signature())
-        .map_err(ChainError::LowS)?
-    {
-        None => Ok(certificate.clone()),
-        Some(signature) => certificate
-            .with_signature(&signature)
-            .map_err(ChainError::LowS),
-    }
+    let low_s = parent.public_key().to_low_s(certificate.signature());
+    let Some(signature) = low_s.map_err(ChainError::LowS)? else {
+        return Ok(certificate.clone());
+    };
+    let normalised = certificate.with_signature(&signature);
+    normalised.map_err(ChainError::LowS)
 }
 
 /// Formats organisational units as Fabric does, each followed by the start of the issuing CA
 /// chain's hash.
 fn units_text(names: &[String], certifiers: &[u8]) -> String {
     let short = hex::encode_upper(certifiers.get(..8).unwrap_or(certifiers));
-    let units: Vec<String> = names
-        .iter()
-        .map(|name| format!("{name}({short})"))
-        .collect();
-    format!("[{}]", units.join(" "))
+    let units = names.iter().map(|name| format!("{name}({short})"));
+    format!("[{}]", units.collect::<Vec<_>>().join(" "))
 }

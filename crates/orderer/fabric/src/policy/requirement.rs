@@ -45,18 +45,17 @@ impl Requirement {
         let mark = if self.satisfied { '+' } else { '-' };
         let indent = 2 * depth;
         write!(f, "{:indent$}{mark} {}", "", self.name)?;
-        // A gate with a single required signature is shown as that signature.
+        let separator = if self.name.is_empty() { "" } else { ": " };
+        // A rule with a single required signature is shown as that signature.
         if let [only] = &self.parts[..]
             && only.parts.is_empty()
             && self.required == 1
         {
-            let separator = if self.name.is_empty() { "" } else { ": " };
             return writeln!(f, "{separator}a signature of {}", only.name);
         }
         if self.parts.is_empty() {
             return f.write_str("\n");
         }
-        let separator = if self.name.is_empty() { "" } else { ": " };
         let satisfied = self.parts.iter().filter(|part| part.satisfied).count();
         let (required, parts) = (self.required, self.parts.len());
         writeln!(
@@ -82,18 +81,13 @@ impl PolicyNode {
         match self {
             Self::Signature(policy) => policy.requirement(name, signers),
             Self::ImplicitMeta(policy) => {
-                let parts = policy
-                    .parts
-                    .iter()
-                    .map(|(path, part)| match part {
-                        Some(part) => part.requirement(path.clone(), signers),
-                        None => Requirement::signature_of(
-                            format!("{path}, which does not exist"),
-                            false,
-                        ),
-                    })
-                    .collect();
-                Requirement::out_of(name, policy.required, parts)
+                let parts = policy.parts.iter().map(|(path, part)| match part {
+                    Some(part) => part.requirement(path.clone(), signers),
+                    None => {
+                        Requirement::signature_of(format!("{path}, which does not exist"), false)
+                    }
+                });
+                Requirement::out_of(name, policy.required, parts.collect())
             }
         }
     }

@@ -75,25 +75,19 @@ impl SignaturePolicy {
         match rule {
             Rule::SignedBy(index) => {
                 let principal = &self.principals[*index];
-                let found = (0..signers.len())
-                    .find(|position| !used[*position] && signers[*position].matches(principal));
-                if let Some(position) = found {
-                    used[position] = true;
-                }
-                Requirement::signature_of(principal.to_string(), found.is_some())
+                let satisfied = claim_signer(principal, signers, used);
+                Requirement::signature_of(principal.to_string(), satisfied)
             }
             Rule::OutOf(required, rules) => {
-                let parts = rules
-                    .iter()
-                    .map(|rule| {
-                        let mut tentative = used.clone();
-                        let part = self.rule_requirement(rule, signers, &mut tentative);
-                        if part.satisfied {
-                            *used = tentative;
-                        }
-                        part
-                    })
-                    .collect();
+                let mut parts = Vec::new();
+                for rule in rules {
+                    let mut tentative = used.clone();
+                    let part = self.rule_requirement(rule, signers, &mut tentative);
+                    if part.satisfied {
+                        *used = tentative;
+                    }
+                    parts.push(part);
+                }
                 let required = usize::try_from(*required).unwrap_or_default();
                 Requirement::out_of(String::new(), required, parts)
             }
@@ -110,20 +104,7 @@ impl SignaturePolicy {
         used: &mut Vec<bool>,
     ) -> bool {
         match rule {
-            Rule::SignedBy(principal) => {
-                let principal = &self.principals[*principal];
-                let found = signers
-                    .iter()
-                    .zip(used.iter_mut())
-                    .find(|(signer, used)| !**used && signer.matches(principal));
-                match found {
-                    Some((_, used)) => {
-                        *used = true;
-                        true
-                    }
-                    None => false,
-                }
-            }
+            Rule::SignedBy(index) => claim_signer(&self.principals[*index], signers, used),
             Rule::OutOf(required, rules) => {
                 let mut satisfied = 0;
                 for rule in rules {
@@ -139,6 +120,15 @@ impl SignaturePolicy {
     }
 }
 
+/// Marks the first unused signer that matches `principal` as used. Returns whether there was one.
+fn claim_signer(principal: &Principal, signers: &[Arc<Identity>], used: &mut [bool]) -> bool {
+    let found = (0..signers.len()).find(|&index| !used[index] && signers[index].matches(principal));
+    if let Some(index) = found {
+        used[index] = true;
+    }
+    found.is_some()
+}
+
 impl Rule {
     fn read(definition: &Definition, principals: usize) -> Result<Self, SignaturePolicyError> {
         match &definition.r#type {
@@ -150,14 +140,10 @@ impl Rule {
                     index: *index,
                     count: principals,
                 }),
-            Some(Type::NOutOf(out_of)) => Ok(Self::OutOf(
-                out_of.n,
-                out_of
-                    .rules
-                    .iter()
-                    .map(|rule| Self::read(rule, principals))
-                    .collect::<Result<_, _>>()?,
-            )),
+            Some(Type::NOutOf(out_of)) => {
+                let rules = out_of.rules.iter().map(|rule| Self::read(rule, principals));
+                Ok(Self::OutOf(out_of.n, rules.collect::<Result<_, _>>()?))
+            }
             None => Err(SignaturePolicyError::RuleWithoutType),
         }
     }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use proptest::prelude::*;
 use prost::Message as _;
+use quorate_testkit::assert_contains;
 use serde_json::Value as Json;
 
 use super::*;
@@ -55,7 +56,7 @@ fn describe(message: &Message) -> Json {
             serde_json::json!({
                 "type": format!("{:?}", entry.entry_type),
                 "term": entry.term, "index": entry.index, "data_len": entry.data.len(),
-                "data_sha256": if entry.data.is_empty() { Json::Null } else { sha256(&entry.data).into() },
+                "data_sha256": (!entry.data.is_empty()).then(|| sha256(&entry.data)),
             })
         })
         .collect();
@@ -218,81 +219,56 @@ fn local_messages_are_rejected() {
     }
 }
 
-/// Applies `change` to a valid message and returns the error that `decode_message` reports for the
-/// result.
-fn error_after(name: &str, change: impl FnOnce(&mut Message)) -> String {
+/// Asserts that the valid message `name` is rejected after `change`, with an error that contains
+/// `expected`.
+#[track_caller]
+fn assert_rejected(name: &str, expected: &str, change: impl FnOnce(&mut Message)) {
     let mut message = decode_message(&synthetic_named(name)).unwrap();
     change(&mut message);
-    decode_message(&encode_message(&message).into())
-        .unwrap_err()
-        .to_string()
+    let error = decode_message(&encode_message(&message).into()).unwrap_err();
+    assert_contains(&error, expected);
 }
 
 #[test]
 fn invalid_messages_are_rejected() {
-    let assert_contains = |error: String, text: &str| assert!(error.contains(text), "{error}");
-    assert_contains(
-        error_after("app-several", |m| m.index += 1),
-        "expected entry 22",
-    );
-    assert_contains(
-        error_after("app-several", |m| {
-            m.entries.remove(1);
-        }),
-        "expected entry 22",
-    );
-    assert_contains(
-        error_after("app-several", |m| m.entries[1].term = 3),
-        "after term 4",
-    );
-    assert_contains(error_after("app-several", |m| m.term = 4), "invalid term 5");
-    assert_contains(error_after("heartbeat", |m| m.term = 0), "without a term");
-    assert_contains(error_after("heartbeat", |m| m.from = 0), "without a sender");
-    assert_contains(error_after("heartbeat", |m| m.commit = u64::MAX), "number");
-    assert_contains(
-        error_after("heartbeat", |m| m.entries.push(Entry::default())),
-        "with entries",
-    );
-    assert_contains(
-        error_after("heartbeat", |m| m.mut_snapshot().data = Bytes::from("x")),
-        "with a snapshot",
-    );
-    assert_contains(
-        error_after("snap", |m| {
-            m.take_snapshot();
-        }),
-        "without a snapshot",
-    );
-    let members = |change: fn(&mut ConfState)| {
-        error_after("snap", |m| {
-            change(m.mut_snapshot().mut_metadata().mut_conf_state())
-        })
+    assert_rejected("app-several", "expected entry 22", |m| m.index += 1);
+    assert_rejected("app-several", "expected entry 22", |m| {
+        m.entries.remove(1);
+    });
+    assert_rejected("app-several", "after term 4", |m| m.entries[1].term = 3);
+    assert_rejected("app-several", "invalid term 5", |m| m.term = 4);
+    assert_rejected("heartbeat", "without a term", |m| m.term = 0);
+    assert_rejected("heartbeat", "without a sender", |m| m.from = 0);
+    assert_rejected("heartbeat", "number", |m| m.commit = u64::MAX);
+    assert_rejected("heartbeat", "with entries", |m| {
+        m.entries.push(Entry::default());
+    });
+    assert_rejected("heartbeat", "with a snapshot", |m| {
+        m.mut_snapshot().data = Bytes::from("x");
+    });
+    assert_rejected("snap", "without a snapshot", |m| drop(m.take_snapshot()));
+    let assert_members_rejected = |expected: &str, change: fn(&mut ConfState)| {
+        assert_rejected("snap", expected, |m| {
+            change(m.mut_snapshot().mut_metadata().mut_conf_state());
+        });
     };
-    assert_contains(members(|m| m.voters.clear()), "invalid voter set");
-    assert_contains(members(|m| m.voters.push(1)), "invalid voter set");
-    assert_contains(members(|m| m.voters.push(0)), "invalid voter set");
-    assert_contains(members(|m| m.learners.push(9)), "learners");
-    assert_contains(members(|m| m.auto_leave = true), "joint");
-    assert_contains(
-        error_after("snap", |m| m.mut_snapshot().mut_metadata().term = 9),
-        "ahead",
-    );
-    assert_contains(
-        error_after("app-add-node", |m| {
-            m.entries[0].data = Bytes::from_static(&[0x08, 0, 0x10, 2, 0x18, 4])
-        }),
-        "ConfChange: type 2",
-    );
-    assert_contains(
-        error_after("app-add-node", |m| m.entries[0].data = Bytes::new()),
-        "missing node ID",
-    );
-    assert_contains(
-        error_after("app-add-node", |m| {
-            m.entries[0].entry_type = EntryType::EntryConfChangeV2
-        }),
-        "joint",
-    );
+    assert_members_rejected("invalid voter set", |m| m.voters.clear());
+    assert_members_rejected("invalid voter set", |m| m.voters.push(1));
+    assert_members_rejected("invalid voter set", |m| m.voters.push(0));
+    assert_members_rejected("learners", |m| m.learners.push(9));
+    assert_members_rejected("joint", |m| m.auto_leave = true);
+    assert_rejected("snap", "ahead", |m| {
+        m.mut_snapshot().mut_metadata().term = 9;
+    });
+    assert_rejected("app-add-node", "ConfChange: type 2", |m| {
+        m.entries[0].data = Bytes::from_static(&[0x08, 0, 0x10, 2, 0x18, 4]);
+    });
+    assert_rejected("app-add-node", "missing node ID", |m| {
+        m.entries[0].data = Bytes::new();
+    });
+    assert_rejected("app-add-node", "joint", |m| {
+        m.entries[0].entry_type = EntryType::EntryConfChangeV2;
+    });
 }
 
 #[test]

@@ -10,6 +10,7 @@ use quorate_fabric::proto::msp::{
     FabricCryptoConfig, FabricMspConfig, FabricNodeOUs, FabricOuIdentifier, MspConfig,
 };
 use quorate_identity::x509::Certificate;
+use quorate_testkit::assert_contains;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer,
     DistinguishedName, DnType, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyIdMethod,
@@ -17,7 +18,7 @@ use rcgen::{
     date_time_ymd,
 };
 
-use crate::support::{assert_contains, assert_ends_with, assert_starts_with, role};
+use crate::support::{assert_ends_with, assert_starts_with, role};
 
 const ID: &str = "OrgMSP";
 
@@ -126,7 +127,7 @@ fn only_leaf_cas_issue_identities() {
     for inner in [&top, &middle] {
         let error = validate(&msp, &member(inner, &client)).unwrap_err();
         assert_contains(
-            error,
+            &error,
             "Parent certificate should be a leaf of the certification tree",
         );
     }
@@ -135,7 +136,7 @@ fn only_leaf_cas_issue_identities() {
     let msp = read(&definition(&[&top], &[])).unwrap();
     validate(&msp, &member(&top, &client)).unwrap();
     let error = validate(&msp, &member(&middle, &client)).unwrap_err();
-    assert_contains(error, "certificate signed by unknown authority");
+    assert_contains(&error, "certificate signed by unknown authority");
 }
 
 #[test]
@@ -166,7 +167,7 @@ fn chain_is_validated_at_certificate_not_before() {
     early.not_before = date_time_ymd(2026, 1, 1);
     let error = validate(&msp, &member(&short, &early)).unwrap_err();
     assert_contains(
-        error,
+        &error,
         "certificate has expired or is not yet valid: current time 2026-01-01T00:00:01Z is after \
          2025-01-01T00:00:00Z",
     );
@@ -183,13 +184,13 @@ fn ca_constraints_are_enforced() {
     let deeper = intermediate(&no_length, "deeper");
     let msp = read(&definition(&[&top], &[&no_length, &deeper])).unwrap();
     let error = validate(&msp, &member(&deeper, &client)).unwrap_err();
-    assert_contains(error, "too many intermediates for path length constraint");
+    assert_contains(&error, "too many intermediates for path length constraint");
 
     let mut not_for_servers = ca_params("for clients");
     not_for_servers.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     let not_for_servers = CertifiedIssuer::self_signed(not_for_servers, key()).unwrap();
     let error = read(&definition(&[&not_for_servers], &[])).unwrap_err();
-    assert_contains(error, "incompatible key usage");
+    assert_contains(&error, "incompatible key usage");
 
     let mut no_signer = ca_params("no signer");
     no_signer.key_usages = vec![KeyUsagePurpose::CrlSign];
@@ -197,7 +198,7 @@ fn ca_constraints_are_enforced() {
     let msp = read(&definition(&[&top], &[&no_signer])).unwrap();
     let error = validate(&msp, &member(&no_signer, &client)).unwrap_err();
     assert_contains(
-        error,
+        &error,
         "signed by unknown authority (possibly because of \"x509: invalid signature: parent \
          certificate cannot sign this kind of certificate\" while trying to verify candidate \
          authority certificate \"no signer\")",
@@ -217,10 +218,10 @@ fn ca_constraints_are_enforced() {
     };
     validate(&msp, &with_name("peer0.org.test")).unwrap();
     let error = validate(&msp, &with_name("peer0.other.test")).unwrap_err();
-    assert_contains(error, "not authorized to sign for this name");
+    assert_contains(&error, "not authorized to sign for this name");
     let error = validate(&msp, &member(&named, &client)).unwrap_err();
     assert_contains(
-        error,
+        &error,
         "issuer has name constraints but leaf doesn't have a SAN extension",
     );
     validate(
@@ -236,7 +237,7 @@ fn ca_constraints_are_enforced() {
     critical.custom_extensions = vec![extension];
     let msp = read(&definition(&[&top], &[])).unwrap();
     let error = validate(&msp, &member(&top, &critical)).unwrap_err();
-    assert_contains(error, "unhandled critical extension");
+    assert_contains(&error, "unhandled critical extension");
 }
 
 #[test]
@@ -302,7 +303,7 @@ fn node_ou_can_be_bound_to_a_ca() {
     let client = params("c", &["client"]);
     validate(&msp, &member(&left, &client)).unwrap();
     let error = validate(&msp, &member(&right, &client)).unwrap_err();
-    assert_contains(error, "certifiersIdentifier does not match: [client(");
+    assert_contains(&error, "certifiersIdentifier does not match: [client(");
     validate(&msp, &member(&right, &params("p", &["peer"]))).unwrap();
 
     let units = bound.fabric_node_ous.as_mut().unwrap();
@@ -329,9 +330,12 @@ fn listed_ous_are_required_without_node_ous() {
     assert!(has_role(&identity, MspRoleType::Admin) && has_role(&identity, MspRoleType::Member));
     validate(&msp, &member(&top, &params("x", &["other", "sales"]))).unwrap();
     let error = validate(&msp, &member(&top, &params("x", &["other"]))).unwrap_err();
-    assert_contains(error, "none of the identity's organizational units [other(");
+    assert_contains(
+        &error,
+        "none of the identity's organizational units [other(",
+    );
     let error = validate(&msp, &member(&top, &params("x", &[]))).unwrap_err();
-    assert_contains(error, "does not contain an Organizational Unit (OU)");
+    assert_contains(&error, "does not contain an Organizational Unit (OU)");
 
     listed.admins = vec![member(&top, &params("a", &["other"])).into_bytes()];
     let error = read(&listed).unwrap_err();

@@ -3,6 +3,7 @@
 
 use std::sync::Mutex;
 
+use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -17,7 +18,7 @@ use quorate_fabric::proto::common::{Block, BlockHeader, BlockMetadataIndex};
 use quorate_fabric::proto::etcdraft;
 use serde_json::Value as Json;
 
-use crate::support::{json, read, read_block};
+use crate::support::{assert_error, json, read, read_block};
 
 /// Returns each recorded block with its entry in `chain.json`.
 fn chain() -> Vec<(Json, Block)> {
@@ -31,30 +32,23 @@ fn chain() -> Vec<(Json, Block)> {
 
 /// Returns each orderer's copy of the block. The copies differ only in their metadata.
 fn copies<'a>(recorded: &'a Json, block: &'a Block) -> impl Iterator<Item = (&'a Json, Block)> {
-    recorded["copies"]
-        .as_object()
-        .unwrap()
-        .values()
-        .map(|copy| {
-            let mut block = block.clone();
-            let entries = copy["metadata"].as_array().unwrap();
-            block.metadata.as_mut().unwrap().metadata = entries
-                .iter()
-                .map(|entry| STANDARD.decode(entry.as_str().unwrap()).unwrap().into())
-                .collect();
-            (copy, block)
-        })
+    let copies = recorded["copies"].as_object().unwrap();
+    copies.values().map(|copy| {
+        let mut block = block.clone();
+        let entries = copy["metadata"].as_array().unwrap();
+        block.metadata.as_mut().unwrap().metadata = entries
+            .iter()
+            .map(|entry| STANDARD.decode(entry.as_str().unwrap()).unwrap().into())
+            .collect();
+        (copy, block)
+    })
 }
 
 fn raft_metadata(copy: &Json) -> Option<etcdraft::BlockMetadata> {
     let recorded = copy["consenter_metadata"].as_object()?;
+    let ids = recorded["consenter_ids"].as_array().unwrap();
     Some(etcdraft::BlockMetadata {
-        consenter_ids: recorded["consenter_ids"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .map(|id| id.as_u64().unwrap())
-            .collect(),
+        consenter_ids: ids.iter().map(|id| id.as_u64().unwrap()).collect(),
         next_consenter_id: recorded["next_consenter_id"].as_u64().unwrap(),
         raft_index: recorded["raft_index"].as_u64().unwrap(),
     })
@@ -68,18 +62,12 @@ fn headers_hash_as_recorded() {
         let header = block.header.as_ref().unwrap();
         let number = header.number;
         assert_eq!(recorded["number"], number);
-        assert_eq!(
-            recorded["header_asn1"],
-            hex::encode(block::header_bytes(header))
-        );
-        assert_eq!(
-            recorded["header_hash"],
-            hex::encode(block::header_hash(header))
-        );
-        assert_eq!(
-            recorded["data_hash"],
-            hex::encode(block::data_hash(block.data.as_ref().unwrap()))
-        );
+        let der = block::header_bytes(header);
+        assert_eq!(recorded["header_asn1"], hex::encode(der));
+        let header_hash = block::header_hash(header);
+        assert_eq!(recorded["header_hash"], hex::encode(header_hash));
+        let data_hash = block::data_hash(block.data.as_ref().unwrap());
+        assert_eq!(recorded["data_hash"], hex::encode(data_hash));
         assert_eq!(recorded["is_config"], block::is_config(block), "{number}");
         block::check_data_hash(block).unwrap();
     }
@@ -165,12 +153,8 @@ fn verify(serialized: &[u8], message: &[u8], signature: &[u8]) {
     let (_, pem) = x509_parser::pem::parse_x509_pem(&identity.id_bytes).unwrap();
     let certificate = pem.parse_x509().unwrap();
     let key = certificate.public_key().subject_public_key.data.as_ref();
-    aws_lc_rs::signature::UnparsedPublicKey::new(
-        &aws_lc_rs::signature::ECDSA_P256_SHA256_ASN1,
-        key,
-    )
-    .verify(message, signature)
-    .unwrap();
+    let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, key);
+    key.verify(message, signature).unwrap();
 }
 
 #[test]
@@ -184,10 +168,8 @@ fn every_copy_satisfies_block_validation_policy() {
                 // Changing the header or the signed metadata invalidates the signature.
                 let stored = copy.clone();
                 copy.header.as_mut().unwrap().number += 1;
-                assert!(matches!(
-                    block::verify_signatures(&copy, rule),
-                    Err(BlockError::Signatures { .. })
-                ));
+                let result = block::verify_signatures(&copy, rule);
+                assert!(matches!(result, Err(BlockError::Signatures { .. })));
                 let mut copy = stored;
                 let mut signed = block::metadata(&copy, BlockMetadataIndex::Signatures).unwrap();
                 signed.value.push(0);
@@ -261,59 +243,48 @@ fn invalid_blocks_are_rejected() {
     let (genesis, first, second) = (&chain[0].1, &chain[1].1, &chain[2].1);
     let header = |block: &Block| block.header.clone().unwrap();
 
-    let error = block::check_link(&header(genesis), second).unwrap_err();
-    assert_eq!(
-        error.to_string(),
-        "sequences 0 and 2 were received consecutively"
-    );
+    let skipped = block::check_link(&header(genesis), second);
+    assert_error(skipped, "sequences 0 and 2 were received consecutively");
 
     let mut forged = first.clone();
     forged.header.as_mut().unwrap().previous_hash = Bytes::from(vec![0; 32]);
-    let error = block::check_link(&header(genesis), &forged).unwrap_err();
     let expected = format!(
         "block [0]'s hash ({}) mismatches block [1]'s prev block hash ({})",
         chain[0].0["header_hash"].as_str().unwrap(),
         "00".repeat(32)
     );
-    assert_eq!(error.to_string(), expected);
+    assert_error(block::check_link(&header(genesis), &forged), &expected);
 
     let mut forged = first.clone();
     forged.data.as_mut().unwrap().data.push(Bytes::from("more"));
+    let result = block::check_link(&header(genesis), &forged);
     assert!(matches!(
-        block::check_link(&header(genesis), &forged),
+        result,
         Err(BlockError::DataHash { number: 1, .. })
     ));
 
     let empty = Block::default();
-    assert!(matches!(
-        block::check_data_hash(&empty),
-        Err(BlockError::NoHeader)
-    ));
-    assert!(matches!(
-        block::signatures(&empty),
-        Err(BlockError::NoHeader)
-    ));
-    assert!(matches!(
-        block::last_config(&empty),
-        Err(BlockError::NoMetadata)
-    ));
+    let result = block::check_data_hash(&empty);
+    assert!(matches!(result, Err(BlockError::NoHeader)));
+    let result = block::signatures(&empty);
+    assert!(matches!(result, Err(BlockError::NoHeader)));
+    let result = block::last_config(&empty);
+    assert!(matches!(result, Err(BlockError::NoMetadata)));
     assert!(!block::is_config(&empty));
 
     let mut cut = first.clone();
     cut.metadata.as_mut().unwrap().metadata.clear();
     let error = block::signatures(&cut).err().unwrap();
     assert_eq!(error.to_string(), "no metadata at index [SIGNATURES]");
-    block::set_metadata(
-        &mut cut,
-        BlockMetadataIndex::Signatures,
-        Bytes::from("garbage"),
-    );
+    let garbage = Bytes::from("garbage");
+    block::set_metadata(&mut cut, BlockMetadataIndex::Signatures, garbage);
     assert_eq!(
         cut.metadata.as_ref().unwrap().metadata.len(),
         block::METADATA_ENTRIES
     );
+    let result = block::last_config(&cut);
     assert!(matches!(
-        block::last_config(&cut),
+        result,
         Err(BlockError::Undecodable { number: 1, .. })
     ));
 }

@@ -18,6 +18,7 @@ use quorate_fabric::proto::etcdraft::{BlockMetadata, ConfigMetadata};
 use quorate_fabric::proto::msp::{FabricMspConfig, MspConfig};
 use quorate_fabric::proto::orderer::{ConsensusType, KafkaBrokers};
 use quorate_identity::UnixTime;
+use quorate_testkit::assert_contains;
 
 use crate::support::*;
 
@@ -367,7 +368,7 @@ fn expired_consenter_certificate_may_remain_but_not_be_added() {
     // Adding the certificate also fails before its validity period starts.
     let before = UnixTime(NOW.0 - 7 * 24 * 3600);
     let error = check_change(&base(), &with_expired, &[1, 2, 3], &[1, 2, 3], before).unwrap_err();
-    assert_contains(error, "has expired or is not yet valid");
+    assert_contains(&error, "has expired or is not yet valid");
 }
 
 #[test]

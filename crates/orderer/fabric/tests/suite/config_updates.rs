@@ -17,6 +17,7 @@ use quorate_fabric::proto::etcdraft::BlockMetadata;
 use quorate_orderer_admin::desired::DesiredConfig;
 use quorate_orderer_admin::genesis::DiskFiles;
 use quorate_orderer_admin::inspect::{config_difference, config_update};
+use quorate_testkit::assert_contains;
 
 use crate::support::*;
 
@@ -399,7 +400,7 @@ fn private_key_in_certificate_file_is_rejected() {
         organization.to_owned(),
     ] {
         let rejection = format!("{:?}", apply(&desired).unwrap_err());
-        assert_contains(rejection, "contains a private key");
+        assert_contains(&rejection, "contains a private key");
     }
 }
 

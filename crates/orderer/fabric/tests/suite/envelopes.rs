@@ -10,7 +10,7 @@ use quorate_fabric::msp::{SignError, Signer};
 use quorate_fabric::proto::common;
 use serde_json::Value as Json;
 
-use crate::support::{json, normalised, read};
+use crate::support::{assert_error, json, normalised, read};
 
 fn file(name: &str) -> Bytes {
     read(format!("statuses/{name}")).into()
@@ -70,12 +70,8 @@ fn decode_errors_match_fabric() {
         let envelope = RawEnvelope::decode(received).unwrap();
         let parts = EnvelopeParts::parse(&envelope);
         if let Some(reason) = info.strip_prefix("could not determine channel ID: ") {
-            assert_eq!(
-                parts.unwrap_err().to_string(),
-                normalised(reason),
-                "{}",
-                case["name"]
-            );
+            let error = parts.unwrap_err().to_string();
+            assert_eq!(error, normalised(reason), "{}", case["name"]);
             checked += 1;
             continue;
         }
@@ -92,11 +88,8 @@ fn decode_errors_match_fabric() {
         }
     }
     assert_eq!(checked, 11);
-    let error = RawEnvelope::decode(file("requests/b-malformed-envelope.pb")).unwrap_err();
-    assert_eq!(
-        error.to_string(),
-        "proto: cannot parse invalid wire-format data"
-    );
+    let malformed = RawEnvelope::decode(file("requests/b-malformed-envelope.pb"));
+    assert_error(malformed, "proto: cannot parse invalid wire-format data");
 }
 
 #[test]
@@ -225,11 +218,8 @@ fn signed_envelope_round_trips() {
     let received = RawEnvelope::decode(built.encoded().clone()).unwrap();
     assert_eq!(received, built);
     let parts = EnvelopeParts::parse(&received).unwrap();
-    assert!(
-        parts
-            .channel_header
-            .has_type(common::HeaderType::EndorserTransaction)
-    );
+    let expected_type = common::HeaderType::EndorserTransaction;
+    assert!(parts.channel_header.has_type(expected_type));
     assert_eq!(parts.channel_header.tx_id, header.tx_id);
     assert_eq!(parts.data, "data");
     let signed = parts.signed_data(&received).unwrap();

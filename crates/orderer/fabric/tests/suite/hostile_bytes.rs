@@ -64,10 +64,8 @@ fn envelopes() {
         // The encoding stored in a block decodes to the same envelope.
         let again = RawEnvelope::decode(envelope.encoded().clone()).unwrap();
         assert_eq!(again.encoded(), envelope.encoded());
-        assert_eq!(
-            (again.payload(), again.signature()),
-            (envelope.payload(), envelope.signature())
-        );
+        assert_eq!(again.payload(), envelope.payload());
+        assert_eq!(again.signature(), envelope.signature());
         let _ = inspect::envelope(envelope.encoded());
         if let Ok(parts) = EnvelopeParts::parse(&envelope) {
             let _ = ChannelId::new(&parts.channel_header.channel_id);
@@ -103,10 +101,8 @@ fn raft_messages() {
 
 #[test]
 fn chain_blocks() {
-    let rule = CHANNEL
-        .policies()
-        .get("/Channel/Orderer/BlockValidation")
-        .unwrap();
+    let policies = CHANNEL.policies();
+    let rule = policies.get("/Channel/Orderer/BlockValidation").unwrap();
     fuzz("block", Protobuf, &blocks(), 400, |bytes| {
         let Ok(read) = Block::decode(bytes) else {
             return;
@@ -194,10 +190,8 @@ fn channel_policies() {
         parent.policies.insert("P".to_owned(), policy);
         parent.groups.insert("inner".to_owned(), group);
         if let Ok(policies) = Policies::new("Channel", &parent, membership.clone()) {
-            let _ = policies
-                .get("P")
-                .unwrap()
-                .evaluate(std::slice::from_ref(&signed));
+            let policy = policies.get("P").unwrap();
+            let _ = policy.evaluate(std::slice::from_ref(&signed));
         }
     });
     let principals: Vec<Vec<u8>> = (0..5)
@@ -248,10 +242,8 @@ fn certificates() {
         if let Ok(certificate) = Certificate::from_der(bytes) {
             let _ = certificate.verify_signed_by(&parent);
             let _ = certificate.serial_decimal();
-            let _ = (
-                certificate.dns_names().count(),
-                certificate.ip_addresses().count(),
-            );
+            let _ = certificate.dns_names().count();
+            let _ = certificate.ip_addresses().count();
         }
         let pem = pem::encode("CERTIFICATE", bytes);
         let creator = serialized("Org1MSP", pem.as_bytes());
@@ -425,11 +417,8 @@ fn nesting_depth_is_limited() {
     let _ = inspect::envelope(&data);
 
     // Nested policy rules.
-    let deep = format!(
-        "{}'OrdererOrgMSP.member'{}",
-        "OR(".repeat(50_000),
-        ")".repeat(50_000)
-    );
+    let (open, close) = ("OR(".repeat(50_000), ")".repeat(50_000));
+    let deep = format!("{open}'OrdererOrgMSP.member'{close}");
     let configtx = String::from_utf8(read("configtx.yaml")).unwrap();
     let configtx = configtx.replacen("OR('OrdererOrgMSP.member')", &deep, 1);
     let channel = ChannelId::new("fixture").unwrap();

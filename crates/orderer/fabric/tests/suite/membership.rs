@@ -22,7 +22,7 @@ use quorate_fabric::proto::common::{
 use quorate_fabric::proto::msp::{FabricMspConfig, MspConfig};
 use quorate_identity::UnixTime;
 use quorate_identity::x509::{Certificate, SigningKey};
-use quorate_testkit::directory;
+use quorate_testkit::{assert_contains, directory};
 
 #[test]
 fn msp_definitions_match_configtxgen() {
@@ -348,7 +348,7 @@ fn principals_of_all_kinds() {
         "No principals in CombinedPrincipal"
     );
     let deep = (0..100).fold(client, |inner, _| combined(vec![inner]));
-    assert_contains(rejection(deep), "nested");
+    assert_contains(&rejection(deep), "nested");
 
     let unknown = MspPrincipal {
         principal_classification: 9,
@@ -559,14 +559,14 @@ fn incomplete_msp_directory_names_missing_part() {
     std::fs::create_dir(dir.join("cacerts")).unwrap();
     std::fs::write(dir.join("cacerts/readme.txt"), "not a certificate").unwrap();
     let error = load().unwrap_err();
-    assert_contains(error, "it contains no PEM file");
+    assert_contains(&error, "it contains no PEM file");
     copy("cacerts");
     let error = load().unwrap_err();
     assert_starts_with(error, "could not read key store at ");
     std::fs::create_dir(dir.join("keystore")).unwrap();
     let error = load().unwrap_err();
     assert_contains(
-        error,
+        &error,
         "contains the private key of the certificate CN=orderer0.orderer.test",
     );
     copy("keystore");
@@ -707,7 +707,7 @@ fn idemix_msp_loads_but_rejects_identities() {
     let error = membership
         .identity(&serialized("IdemixMSP", b"x"))
         .unwrap_err();
-    assert_contains(error, "idemix");
+    assert_contains(&error, "idemix");
     let config = MspConfig {
         r#type: 7,
         ..config

@@ -194,11 +194,6 @@ pub(crate) fn assert_error(result: Result<impl Debug, impl Display>, expected: &
 }
 
 #[track_caller]
-pub(crate) fn assert_contains(text: impl Display, part: &str) {
-    assert!(text.to_string().contains(part), "{text}");
-}
-
-#[track_caller]
 pub(crate) fn assert_starts_with(text: impl Display, prefix: &str) {
     assert!(text.to_string().starts_with(prefix), "{text}");
 }

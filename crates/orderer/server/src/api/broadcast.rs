@@ -14,7 +14,6 @@
 //! forwarded messages, a follower forwards them unverified and returns the leader's response.
 //! Messages from other orderers ([`MessageValidator::forwarded`]) pass through the same pipeline.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -260,17 +259,12 @@ impl MessageValidator {
         batch: Vec<Result<R, tonic::Status>>,
         validate: impl Fn(R) -> J + Send + 'static,
     ) -> Vec<Result<J, tonic::Status>> {
-        let validated = self
-            .run(move || {
-                let validated = batch.into_iter().map(|received| received.map(&validate));
-                validated.collect()
-            })
-            .await;
-        validated.unwrap_or_else(|| {
-            vec![Err(tonic::Status::internal(
-                "message validation was interrupted",
-            ))]
-        })
+        let validated = self.run(move || {
+            let validated = batch.into_iter().map(|received| received.map(&validate));
+            validated.collect()
+        });
+        let interrupted = || tonic::Status::internal("message validation was interrupted");
+        validated.await.unwrap_or_else(|| vec![Err(interrupted())])
     }
 
     /// Validates and submits the transactions that another orderer forwards on one stream, and
@@ -362,14 +356,12 @@ impl MessageValidator {
     ) -> Result<(RawEnvelope, MessageKind), Rejection> {
         let header = checks::channel_header(&envelope)?;
         if header.channel_id != view.config.channel_id() {
-            return Err(Rejection::new(
-                Status::BadRequest,
-                format!(
-                    "the message is for channel '{}' but was forwarded for channel '{}'",
-                    header.channel_id,
-                    view.config.channel_id()
-                ),
-            ));
+            let reason = format!(
+                "the message is for channel '{}' but was forwarded for channel '{}'",
+                header.channel_id,
+                view.config.channel_id()
+            );
+            return Err(Rejection::new(Status::BadRequest, reason));
         }
         if !header.has_type(HeaderType::Config) && !header.has_type(HeaderType::OrdererTransaction)
         {
@@ -460,8 +452,6 @@ impl crate::transport::grpc::Broadcast for Broadcast {
     }
 }
 
-type ResponseStream = Pin<Box<dyn Stream<Item = Result<BroadcastResponse, tonic::Status>> + Send>>;
-
 impl Broadcast {
     /// Creates the Broadcast service. `ack` selects whether it returns `SUCCESS` when the leader
     /// has accepted a message or only when the message is committed.
@@ -484,7 +474,7 @@ impl Broadcast {
     ///
     /// Dropping the response stream discards the envelopes that are not yet queued. Queued
     /// envelopes may still be ordered.
-    pub fn serve<S>(&self, peer: String, requests: S) -> ResponseStream
+    pub fn serve<S>(&self, peer: String, requests: S) -> Responses<BroadcastResponse>
     where
         S: Stream<Item = Result<RawEnvelope, tonic::Status>> + Send + 'static,
     {
@@ -561,7 +551,9 @@ impl Broadcast {
             } else {
                 ""
             };
-            warn!(target: LOG, "[channel: {}] Could not get message processor for serving {peer}: {missing}{rejection}",
+            warn!(target: LOG,
+                "[channel: {}] Could not get message processor for serving {peer}: \
+                 {missing}{rejection}",
                 labels.channel);
         }
         found
@@ -570,10 +562,8 @@ impl Broadcast {
     /// Returns whether the envelope names a channel that this orderer does not serve. That name
     /// must not become a metric label, because a client can invent it.
     fn is_unserved(&self, header: &ChannelHeader) -> bool {
-        !matches!(
-            self.channels.find(&header.channel_id),
-            ChannelLookup::Served(_)
-        )
+        let found = self.channels.find(&header.channel_id);
+        !matches!(found, ChannelLookup::Served(_))
     }
 
     fn resolve_route(&self, header: &ChannelHeader) -> Result<Route, Rejection> {
@@ -617,10 +607,8 @@ impl Broadcast {
             .as_ref()
             .map_or_else(|rejection| rejection.status, |_| Status::Success);
         let elapsed = self.validator.clock.monotonic().saturating_sub(started);
-        self.metrics
-            .validate_duration
-            .with(labels.with(status))
-            .observe(elapsed);
+        let duration = self.metrics.validate_duration.with(labels.with(status));
+        duration.observe(elapsed);
         Validated {
             labels,
             outcome,
@@ -675,15 +663,13 @@ impl Broadcast {
 
     async fn queue(&self, validated: Validated) -> Queued {
         let since = self.validator.clock.monotonic();
-        let (enqueued, outcome) = match validated.outcome {
-            Err(rejection) => (false, Err(rejection)),
-            Ok((channel, submission)) => {
-                // Envelopes that follow a configuration update are validated against the new
-                // configuration only if the client waits for the update's response. The pipeline
-                // cannot wait for it here.
-                let queued = channel.enqueue(submission).await.map_err(to_rejection);
-                (true, queued)
-            }
+        let enqueued = validated.outcome.is_ok();
+        let outcome = match validated.outcome {
+            // Envelopes that follow a configuration update are validated against the new
+            // configuration only if the client waits for the update's response. The pipeline cannot
+            // wait for it here.
+            Ok((channel, submission)) => channel.enqueue(submission).await.map_err(to_rejection),
+            Err(rejection) => Err(rejection),
         };
         Queued {
             labels: validated.labels,
@@ -711,11 +697,14 @@ impl Broadcast {
         };
         match status {
             Status::Success => debug!(target: LOG,
-                "[channel: {channel}] Broadcast has successfully enqueued message of type {kind} from {peer}"),
+                "[channel: {channel}] Broadcast has successfully enqueued message of type {kind} \
+                 from {peer}"),
             Status::ServiceUnavailable if queued.enqueued => warn!(target: LOG,
-                "[channel: {channel}] Rejecting broadcast of message from {peer} with SERVICE_UNAVAILABLE: rejected by Consenter: {info}"),
+                "[channel: {channel}] Rejecting broadcast of message from {peer} with \
+                 SERVICE_UNAVAILABLE: rejected by Consenter: {info}"),
             _ => warn!(target: LOG,
-                "[channel: {channel}] Rejecting broadcast of {message_class} message from {peer} because of error: {info}"),
+                "[channel: {channel}] Rejecting broadcast of {message_class} message from {peer} \
+                 because of error: {info}"),
         }
         let labels = queued.labels.with(status);
         if queued.enqueued {

@@ -36,7 +36,6 @@ use tokio::sync::watch;
 use crate::metrics::Deliver as DeliverMetrics;
 use crate::transport::grpc::{Caller, Deliver, Requests, Responses};
 use request::DeliverRequest;
-use seek::{SeekCursor, StopBlock};
 use session::AccessSession;
 
 /// The log target, named after the corresponding Fabric logger.
@@ -111,14 +110,14 @@ impl DeliverService {
         clock: Clock,
         metrics: &DeliverMetrics,
     ) -> Self {
-        Self {
-            inner: Arc::new(Inner {
-                channels,
-                options,
-                clock,
-                metrics: metrics.clone(),
-            }),
-        }
+        let metrics = metrics.clone();
+        let inner = Arc::new(Inner {
+            channels,
+            options,
+            clock,
+            metrics,
+        });
+        Self { inner }
     }
 }
 
@@ -167,7 +166,7 @@ impl DeliverStream {
                         return Some((Ok(response), self));
                     }
                     Err(status) => {
-                        active.request_metrics.completed(status == Status::Success);
+                        active.request_metrics.is_success = status == Status::Success;
                         break status;
                     }
                 }
@@ -175,7 +174,8 @@ impl DeliverStream {
             let envelope = match self.requests.next().await? {
                 Ok(envelope) => envelope,
                 Err(status) => {
-                    tracing::warn!(target: LOG_TARGET, "Error reading from {}: {status}", self.caller.address);
+                    tracing::warn!(target: LOG_TARGET,
+                        "Error reading from {}: {status}", self.caller.address);
                     self.finished = true;
                     return Some((Err(status), self));
                 }
@@ -209,7 +209,8 @@ impl Inner {
             Ok(request)
         });
         let request = request.map_err(|error| {
-            tracing::warn!(target: LOG_TARGET, "Rejecting deliver for {from} due to envelope validation error: {error}");
+            tracing::warn!(target: LOG_TARGET,
+                "Rejecting deliver for {from} due to envelope validation error: {error}");
             Status::BadRequest
         })?;
         let id = request.channel_id().to_owned();
@@ -221,7 +222,9 @@ impl Inner {
         let channel = found.inspect_err(|status| {
             // Log at debug level, because clients retry repeatedly while they wait for a channel to
             // be created.
-            tracing::debug!(target: LOG_TARGET, "Rejecting deliver for {from} because channel {id} not found: {}", status.as_str_name());
+            tracing::debug!(target: LOG_TARGET,
+                "Rejecting deliver for {from} because channel {id} not found: {}",
+                status.as_str_name());
         })?;
         self.admit(caller, id, channel, &request, now)
     }
@@ -249,7 +252,7 @@ impl Inner {
         config: &ChannelConfig,
     ) -> AccessSession {
         AccessSession::new(
-            request.signed_data().clone(),
+            request.signed.clone(),
             config,
             !self.options.no_expiration_checks,
             channel.is_orderers_only(),
@@ -268,41 +271,45 @@ impl Inner {
         let request_metrics = RequestMetrics::new(&self.metrics, &id);
         let from = caller.address;
         let seek = request.seek_info().map_err(|error| {
-            tracing::warn!(target: LOG_TARGET, "[channel: {id}] Received a signed deliver request from {from} with malformed seekInfo payload: {error}");
+            tracing::warn!(target: LOG_TARGET,
+                "[channel: {id}] Received a signed deliver request from {from} with malformed \
+                 seekInfo payload: {error}");
             Status::BadRequest
         })?;
         let (outage, best_effort) = (channel.outage(), seek::is_best_effort(&seek));
         if !best_effort && is_unavailable(&outage) {
-            tracing::warn!(target: LOG_TARGET, "[channel: {id}] Rejecting deliver request for {from} because of consenter error");
+            tracing::warn!(target: LOG_TARGET,
+                "[channel: {id}] Rejecting deliver request for {from} because of consenter error");
             return Err(Status::ServiceUnavailable);
         }
         let config = channel.config();
         let mut session = self.session(&*channel, request, &config);
         session.evaluate(&config, now).map_err(|error| {
-            tracing::warn!(target: LOG_TARGET, "[channel: {id}] Client {from} is not authorized: {error}");
+            tracing::warn!(target: LOG_TARGET,
+                "[channel: {id}] Client {from} is not authorized: {error}");
             Status::Forbidden
         })?;
         let (Some(start), Some(stop)) = (&seek.start, &seek.stop) else {
-            tracing::warn!(target: LOG_TARGET, "[channel: {id}] Received seekInfo message from {from} with missing start or stop");
+            tracing::warn!(target: LOG_TARGET,
+                "[channel: {id}] Received seekInfo message from {from} with missing start or stop");
             return Err(Status::BadRequest);
         };
         let (oldest, height) = (channel.store().first_block(), channel.store().height());
-        let (cursor, stop) = seek::resolve(start, stop, oldest, height).map_err(|error| {
+        let (first, last) = seek::resolve(start, stop, oldest, height).map_err(|error| {
             if error.status != Status::NotFound {
-                tracing::warn!(target: LOG_TARGET, "[channel: {id}] Received invalid seekInfo message from {from}: {}", error.reason);
+                tracing::warn!(target: LOG_TARGET,
+                    "[channel: {id}] Received invalid seekInfo message from {from}: {}",
+                    error.reason);
             }
             error.status
         })?;
-        let cursor = SeekCursor {
-            fail_if_not_ready: seek::fails_if_not_ready(&seek),
-            ..cursor
-        };
         Ok(ActiveRequest {
             height: channel.store().watch_height(),
             channel,
             id,
-            cursor,
-            stop,
+            next: Some(first),
+            last,
+            fail_if_not_ready: seek::fails_if_not_ready(&seek),
             session,
             outage,
             best_effort,
@@ -316,8 +323,12 @@ struct ActiveRequest {
     channel: Arc<dyn Channel>,
     id: String,
     height: watch::Receiver<BlockNumber>,
-    cursor: SeekCursor,
-    stop: StopBlock,
+    /// The number of the next block to send, or `None` after the last block was sent.
+    next: Option<BlockNumber>,
+    /// The number of the last block to send. If it is never reached, the request never completes.
+    last: BlockNumber,
+    /// Whether to fail the request instead of waiting when the next block does not exist yet.
+    fail_if_not_ready: bool,
     session: AccessSession,
     outage: watch::Receiver<bool>,
     /// Whether the client accepts blocks even while the channel has no leader.
@@ -333,7 +344,7 @@ impl ActiveRequest {
         service: &Inner,
         caller: &Caller,
     ) -> Result<Arc<StoredBlock>, Status> {
-        let Some(number) = self.cursor.next else {
+        let Some(number) = self.next else {
             return Err(Status::Success);
         };
         self.wait_for_block(number, caller).await?;
@@ -347,16 +358,15 @@ impl ActiveRequest {
         self.session
             .evaluate(&self.channel.config(), service.clock.now_micros())
             .map_err(|error| {
-                tracing::warn!(target: LOG_TARGET, "[channel: {id}] Client authorization revoked for deliver request from {from}: {error}");
+                tracing::warn!(target: LOG_TARGET,
+                    "[channel: {id}] Client authorization revoked for deliver request from {from}: \
+                     {error}");
                 Status::Forbidden
             })?;
-        self.cursor.next = if self.stop.is_at(number) {
-            None
-        } else {
-            number.checked_next()
-        };
+        self.next = number.checked_next().filter(|_| number != self.last);
         self.request_metrics.sent.inc();
-        tracing::debug!(target: LOG_TARGET, "[channel: {id}] Delivering block [{number}] for {from}");
+        tracing::debug!(target: LOG_TARGET,
+            "[channel: {id}] Delivering block [{number}] for {from}");
         Ok(block)
     }
 
@@ -364,7 +374,7 @@ impl ActiveRequest {
     async fn wait_for_block(&mut self, number: BlockNumber, caller: &Caller) -> Result<(), Status> {
         let from = caller.address;
         let id = &self.id;
-        if self.cursor.fail_if_not_ready && number >= self.channel.store().height() {
+        if self.fail_if_not_ready && number >= self.channel.store().height() {
             return Err(Status::NotFound);
         }
         let best_effort = self.best_effort;
@@ -378,7 +388,9 @@ impl ActiveRequest {
             height = self.height.wait_for(|height| *height > number) => match height {
                 Ok(_) => Ok(()),
                 Err(_) => {
-                    tracing::debug!(target: LOG_TARGET, "[channel: {id}] Aborting deliver for request from {from}: the channel was removed");
+                    tracing::debug!(target: LOG_TARGET,
+                        "[channel: {id}] Aborting deliver for request from {from}: the channel was \
+                         removed");
                     Err(Status::ServiceUnavailable)
                 }
             },
@@ -402,19 +414,22 @@ impl ActiveRequest {
             Ok(Ok(None)) => "the block is missing".to_owned(),
             // An operator pruned the requested block, so this is not a ledger failure.
             Ok(Err(error @ StoreError::Pruned { .. })) => {
-                tracing::warn!(target: LOG_TARGET, "[channel: {}] Rejecting deliver for {}: {error}", self.id, caller.address);
+                tracing::warn!(target: LOG_TARGET,
+                    "[channel: {}] Rejecting deliver for {}: {error}", self.id, caller.address);
                 return Err(Status::NotFound);
             }
             Ok(Err(error)) => tasks::error_chain(&error),
             Err(failure) => tasks::error_chain(&failure),
         };
-        tracing::error!(target: LOG_TARGET, "[channel: {}] Error reading block {number} from the ledger: {reason}", self.id);
+        tracing::error!(target: LOG_TARGET,
+            "[channel: {}] Error reading block {number} from the ledger: {reason}", self.id);
         Err(Status::ServiceUnavailable)
     }
 }
 
 fn log_abort(id: &str, from: SocketAddr) -> Status {
-    tracing::warn!(target: LOG_TARGET, "[channel: {id}] Aborting deliver for request from {from} because of background error");
+    tracing::warn!(target: LOG_TARGET,
+        "[channel: {id}] Aborting deliver for request from {from} because of background error");
     Status::ServiceUnavailable
 }
 
@@ -422,10 +437,11 @@ fn is_unavailable(outage: &watch::Receiver<bool>) -> bool {
     *outage.borrow() || outage.has_changed().is_err()
 }
 
-/// The metrics of one Deliver request. Completion is recorded exactly once, as a failure if the
-/// value is dropped first.
+/// The metrics of one Deliver request. Dropping the value counts the request as completed.
 struct RequestMetrics {
-    completed: Option<[IntCounter; 2]>,
+    is_success: bool,
+    succeeded: IntCounter,
+    failed: IntCounter,
     sent: IntCounter,
 }
 
@@ -440,28 +456,20 @@ impl RequestMetrics {
             metrics.requests_completed.with(labels)
         };
         Self {
-            completed: Some([completed("false"), completed("true")]),
+            is_success: false,
+            succeeded: completed("true"),
+            failed: completed("false"),
             sent: metrics.blocks_sent.with(labels),
-        }
-    }
-
-    fn completed(mut self, success: bool) {
-        self.record_completion(success);
-    }
-
-    fn record_completion(&mut self, success: bool) {
-        if let Some([failed, succeeded]) = self.completed.take() {
-            if success {
-                succeeded.inc();
-            } else {
-                failed.inc();
-            }
         }
     }
 }
 
 impl Drop for RequestMetrics {
     fn drop(&mut self) {
-        self.record_completion(false);
+        if self.is_success {
+            self.succeeded.inc();
+        } else {
+            self.failed.inc();
+        }
     }
 }

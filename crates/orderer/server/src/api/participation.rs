@@ -27,7 +27,7 @@ use quorate_runtime::Entropy;
 use quorate_runtime::go_json::{error_response, line_response};
 
 use crate::config::ChannelParticipation;
-use crate::transport::https::{REQUEST_ID_HEADER, new_request_id, not_found};
+use crate::transport::https::{REQUEST_ID_HEADER, not_found, set_request_id};
 
 /// The channel operations behind the channel participation API.
 pub trait Participation: Send + Sync + 'static {
@@ -100,20 +100,20 @@ impl ConsensusRelation {
     /// Returns the name that Fabric's API uses for this role.
     pub fn as_str(self) -> &'static str {
         match self {
-            ConsensusRelation::Consenter => "consenter",
-            ConsensusRelation::Follower => "follower",
-            ConsensusRelation::ConfigTracker => "config-tracker",
-            ConsensusRelation::Other => "other",
+            Self::Consenter => "consenter",
+            Self::Follower => "follower",
+            Self::ConfigTracker => "config-tracker",
+            Self::Other => "other",
         }
     }
 
     /// Returns the value of the `participation_consensus_relation` metric for this role.
     pub fn metric_value(self) -> i64 {
         match self {
-            ConsensusRelation::Other => 0,
-            ConsensusRelation::Consenter => 1,
-            ConsensusRelation::Follower => 2,
-            ConsensusRelation::ConfigTracker => 3,
+            Self::Other => 0,
+            Self::Consenter => 1,
+            Self::Follower => 2,
+            Self::ConfigTracker => 3,
         }
     }
 }
@@ -141,20 +141,20 @@ impl ChannelStatus {
     /// Returns the name that Fabric's API uses for this status.
     pub fn as_str(self) -> &'static str {
         match self {
-            ChannelStatus::Active => "active",
-            ChannelStatus::Onboarding => "onboarding",
-            ChannelStatus::Inactive => "inactive",
-            ChannelStatus::Failed => "failed",
+            Self::Active => "active",
+            Self::Onboarding => "onboarding",
+            Self::Inactive => "inactive",
+            Self::Failed => "failed",
         }
     }
 
     /// Returns the value of the `participation_status` metric for this status.
     pub fn metric_value(self) -> i64 {
         match self {
-            ChannelStatus::Inactive => 0,
-            ChannelStatus::Active => 1,
-            ChannelStatus::Onboarding => 2,
-            ChannelStatus::Failed => 3,
+            Self::Inactive => 0,
+            Self::Active => 1,
+            Self::Onboarding => 2,
+            Self::Failed => 3,
         }
     }
 }
@@ -208,9 +208,6 @@ pub enum RemoveError {
     /// The channel is already being removed.
     #[error("cannot remove: channel pending removal")]
     PendingRemoval,
-    /// An earlier removal of the channel failed partway through.
-    #[error("cannot remove: channel removal failure")]
-    RemovalFailed,
     /// Removing the channel failed for a reason that no other variant covers.
     #[error("cannot remove: {0}")]
     Failed(String),
@@ -311,10 +308,7 @@ impl ParticipationApi {
                 _ => not_found(),
             }
         };
-        let id = id.or_else(|| new_request_id(&self.entropy).parse().ok());
-        if let Some(id) = id {
-            response.headers_mut().insert(REQUEST_ID_HEADER, id);
-        }
+        set_request_id(&mut response, id, &self.entropy);
         response
     }
 
@@ -332,13 +326,9 @@ impl ParticipationApi {
         if let Err(error) = ChannelId::new(name) {
             return invalid_channel_id(error);
         }
-        let below = query.and_then(|query| {
-            let value = query
-                .split('&')
-                .find_map(|part| part.strip_prefix("below="));
-            value?.parse().ok()
-        });
-        let Some(below) = below else {
+        let mut parameters = query.unwrap_or_default().split('&');
+        let below = parameters.find_map(|parameter| parameter.strip_prefix("below="));
+        let Some(below) = below.and_then(|number| number.parse().ok()) else {
             return error_response(
                 StatusCode::BAD_REQUEST,
                 "missing or invalid query parameter below=NUMBER: specify the first block to \
@@ -468,7 +458,6 @@ fn remove_error_response(error: &RemoveError) -> Response {
         RemoveError::ChannelNotExist => error_response(StatusCode::NOT_FOUND, error),
         RemoveError::SystemChannelExists => method_not_allowed(error, "GET"),
         RemoveError::PendingRemoval => error_response(StatusCode::CONFLICT, error),
-        RemoveError::RemovalFailed => error_response(StatusCode::INTERNAL_SERVER_ERROR, error),
         RemoveError::Failed(_) => error_response(StatusCode::BAD_REQUEST, error),
     }
 }

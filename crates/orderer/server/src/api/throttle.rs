@@ -10,13 +10,14 @@
 //! `General.TLS.ClientAuthRequired` to throttle all clients.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use quorate_fabric::proto::orderer::BroadcastResponse;
 use quorate_identity::x509::Certificate;
 use quorate_runtime::Clock;
+use quorate_runtime::tasks::lock;
 
 use crate::config::Throttling;
 use crate::transport::grpc::{Broadcast, Caller, Requests, Responses};
@@ -96,7 +97,6 @@ struct ClientTable {
     next_pruning: Duration,
 }
 
-#[derive(Clone, Copy)]
 struct ThrottledClient {
     /// The earliest time at which the client's next message may pass.
     next_allowed: Duration,
@@ -115,7 +115,7 @@ impl SharedRateLimiter {
     /// Reserves rate limit capacity for a message that the client sent at `now`, and returns the
     /// time at which the message may pass.
     fn reserve(&self, client_key: &Arc<[u8]>, now: Duration) -> Duration {
-        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = lock(&self.clients);
         if now >= clients.next_pruning {
             // A client that is waiting for its slot counts as active.
             let is_active = |client: &ThrottledClient| {
@@ -131,21 +131,16 @@ impl SharedRateLimiter {
         } else {
             Arc::default()
         };
-        let earliest = now.saturating_sub(BURST_ALLOWANCE);
-        let client = clients
-            .active
-            .entry(client_key.clone())
-            .or_insert(ThrottledClient {
-                next_allowed: now,
-                last_seen: now,
-            });
-        let allowed_at = client.next_allowed.max(earliest);
-        client.last_seen = now;
-        let client_count = u32::try_from(clients.active.len()).unwrap_or(u32::MAX);
-        let interval = Duration::from_secs(1) * client_count / self.rate;
-        if let Some(client) = clients.active.get_mut(&client_key) {
-            client.next_allowed = allowed_at + interval;
-        }
+        let known = clients.active.get(&client_key);
+        let next_allowed = known.map_or(now, |client| client.next_allowed);
+        let allowed_at = next_allowed.max(now.saturating_sub(BURST_ALLOWANCE));
+        let client_count = clients.active.len() + usize::from(known.is_none());
+        let client_count = u32::try_from(client_count).unwrap_or(u32::MAX);
+        let client = ThrottledClient {
+            next_allowed: allowed_at + Duration::from_secs(1) * client_count / self.rate,
+            last_seen: now,
+        };
+        clients.active.insert(client_key, client);
         allowed_at
     }
 }

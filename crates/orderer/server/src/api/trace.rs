@@ -104,10 +104,7 @@ impl Tracer {
         let (queue, receiver) = mpsc::channel(MAX_QUEUED);
         let shutdown = tasks.shutdown().clone();
         tasks.spawn(format!("{service} trace writer"), async move {
-            tokio::select! {
-                () = shutdown.requested() => {}
-                () = write_traces(receiver) => {}
-            }
+            shutdown.run(write_traces(receiver)).await;
         });
         Arc::new(Self {
             dir: dir.to_owned(),
@@ -137,23 +134,22 @@ impl Tracer {
         let nanoseconds = i128::from(self.clock.now_micros()) * 1000;
         let name = format!("{nanoseconds}_{sequence:#x}.{}", self.service);
         let bytes = u32::try_from(envelope.len()).unwrap_or(u32::MAX);
-        let byte_budget = self
-            .byte_budget
-            .clone()
-            .try_acquire_many_owned(bytes.min(MAX_QUEUED_BYTES));
-        let queued = byte_budget.is_ok_and(|byte_budget| {
+        let budget = self.byte_budget.clone();
+        let permit = budget.try_acquire_many_owned(bytes.min(MAX_QUEUED_BYTES));
+        let queued = permit.is_ok_and(|permit| {
             let entry = QueuedTrace {
                 path: self.dir.join(name),
                 envelope: envelope.clone(),
-                _permit: byte_budget,
+                _permit: permit,
             };
             self.queue.try_send(entry).is_ok()
         });
         if !queued {
             let dropped = self.dropped.fetch_add(1, Ordering::Relaxed);
             if dropped.is_multiple_of(DROP_WARNING_INTERVAL) {
-                warn!(target: LOG_TARGET, "{} {} request(s) were not traced because they arrived faster than they \
-                     could be written to {}",
+                warn!(target: LOG_TARGET,
+                    "{} {} request(s) were not traced because they arrived faster than they could \
+                     be written to {}",
                     dropped + 1, self.service, self.dir.display());
             }
         }
@@ -175,9 +171,9 @@ async fn write_traces(mut receiver: mpsc::Receiver<QueuedTrace>) {
             }
             Ok(Err(error)) if !failing => {
                 failing = true;
-                warn!(target: LOG_TARGET, "Error writing trace msg for {}: {error}; check that the directory \
-                     exists and is writable",
-                    path.display());
+                warn!(target: LOG_TARGET,
+                    "Error writing trace msg for {}: {error}; check that the directory exists and \
+                     is writable", path.display());
             }
             Ok(Err(_)) | Err(_) => {}
         }
@@ -225,12 +221,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let tasks = Tasks::new("test");
         let (clock, _) = Clock::manual(7);
-        let service = broadcast(
-            Arc::new(DiscardingBroadcast),
-            Some(dir.path()),
-            &clock,
-            &tasks,
-        );
+        let handler = Arc::new(DiscardingBroadcast);
+        let service = broadcast(handler, Some(dir.path()), &clock, &tasks);
         let envelopes = [b"one", b"two"].map(|payload| RawEnvelope::new(payload, b"signature"));
         let requests = stream::iter(envelopes.clone().map(Ok)).boxed();
         assert_eq!(service.broadcast(caller(), requests).count().await, 0);
@@ -266,12 +258,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let tasks = Tasks::new("test");
         let missing = dir.path().join("missing");
-        let service = broadcast(
-            Arc::new(DiscardingBroadcast),
-            Some(&missing),
-            &Clock::system(),
-            &tasks,
-        );
+        let handler = Arc::new(DiscardingBroadcast);
+        let service = broadcast(handler, Some(&missing), &Clock::system(), &tasks);
         let request = RawEnvelope::new(b"payload", b"signature");
         let requests = stream::repeat_with(move || Ok(request.clone()))
             .take(10 * MAX_QUEUED)

@@ -46,18 +46,13 @@ impl ActivityTracker {
     /// Picks the best other member for a leadership transfer, excluding `tried`. Prefers active
     /// members, then the longest replicated log.
     pub(super) fn pick_transferee(&self, status: &Status, tried: &[RaftId]) -> Option<RaftId> {
-        status
-            .members
-            .iter()
-            .filter(|member| member.id != status.id && !tried.contains(&member.id))
-            .max_by_key(|member| {
-                (
-                    member.recent_active || self.active.contains(&member.id),
-                    member.matched,
-                    std::cmp::Reverse(member.id),
-                )
-            })
-            .map(|member| member.id)
+        let members = status.members.iter();
+        let untried = members.filter(|other| other.id != status.id && !tried.contains(&other.id));
+        let best = untried.max_by_key(|member| {
+            let is_active = member.recent_active || self.active.contains(&member.id);
+            (is_active, member.matched, std::cmp::Reverse(member.id))
+        });
+        best.map(|member| member.id)
     }
 
     /// Replaces the set of consenters that do not count as active.
@@ -71,13 +66,11 @@ impl ActivityTracker {
     /// Updates the set of active consenters from the Raft status after a tick. Returns the active
     /// IDs when they have been stable for long enough to be sent to the followers.
     pub(super) fn observe(&mut self, status: &Status) -> Option<&[RaftId]> {
-        if status.role.leader == RaftId::NONE {
+        let is_leaderless = status.role.leader == RaftId::NONE;
+        if is_leaderless {
             self.active.clear();
-            self.pending_metadata.clear();
-            self.missed.clear();
-            return None;
         }
-        if status.role.state != GroupState::Leader {
+        if is_leaderless || status.role.state != GroupState::Leader {
             self.pending_metadata.clear();
             self.missed.clear();
             return None;
@@ -85,14 +78,11 @@ impl ActivityTracker {
         let mut current = vec![status.id];
         let mut missed = BTreeMap::new();
         for member in status.members.iter().filter(|other| other.id != status.id) {
-            let previously_missed = self.missed.get(&member.id).copied();
-            let misses = if member.recent_active {
-                0
-            } else {
+            let misses = match self.missed.get(&member.id) {
+                _ if member.recent_active => 0,
+                Some(misses) => misses.saturating_add(1),
                 // The tolerance does not apply to a node that was never active.
-                previously_missed.map_or(MAX_MISSED_OBSERVATIONS + 1, |misses| {
-                    misses.saturating_add(1)
-                })
+                None => MAX_MISSED_OBSERVATIONS + 1,
             };
             if misses <= MAX_MISSED_OBSERVATIONS && !self.excluded.contains(&member.id) {
                 current.push(member.id);
@@ -111,18 +101,10 @@ impl ActivityTracker {
             return None;
         }
         self.stable_ticks = 0;
-        let message = Bytes::from(
-            ClusterMetadata {
-                active_nodes: self.active.iter().map(|id| id.0).collect(),
-            }
-            .encode_to_vec(),
-        );
-        self.pending_metadata = status
-            .members
-            .iter()
-            .filter(|member| member.id != status.id)
-            .map(|member| (member.id, message.clone()))
-            .collect();
+        let active_nodes = self.active.iter().map(|id| id.0).collect();
+        let message = Bytes::from(ClusterMetadata { active_nodes }.encode_to_vec());
+        let followers = self.missed.keys();
+        self.pending_metadata = followers.map(|id| (*id, message.clone())).collect();
         Some(&self.active)
     }
 
@@ -149,8 +131,6 @@ impl ActivityTracker {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::panic)]
-
     use quorate_consensus::{LogIndex, MemberProgress, Role, Term};
 
     use super::*;
@@ -182,30 +162,23 @@ mod tests {
     fn stable_active_set_is_sent_once_per_follower() {
         let mut activity = ActivityTracker::default();
         let leading = |active_ids: &[u64]| status(GroupState::Leader, 2, active_ids);
+        let all = [2, 1, 3].map(RaftId);
         // The first observation changes the set, the next three make it stable, and the fifth sends
         // it.
         for _ in 0..4 {
             assert_eq!(activity.observe(&leading(&[1, 3])), None);
         }
         assert_eq!(activity.take_metadata(RaftId(1)), Bytes::new());
-        assert_eq!(
-            activity.observe(&leading(&[1, 3])),
-            Some(&[2, 1, 3].map(RaftId)[..])
-        );
+        assert_eq!(activity.observe(&leading(&[1, 3])), Some(&all[..]));
         let metadata = activity.take_metadata(RaftId(1));
         assert_eq!(activity.take_metadata(RaftId(1)), Bytes::new());
         assert!(!activity.take_metadata(RaftId(3)).is_empty());
 
         let mut follower = ActivityTracker::default();
-        assert_eq!(
-            follower.update_from_leader(&metadata).unwrap(),
-            [2, 1, 3].map(RaftId)
-        );
-        assert_eq!(
-            follower.observe(&status(GroupState::Follower, 2, &[])),
-            None
-        );
-        assert_eq!(follower.active(), [2, 1, 3].map(RaftId));
+        assert_eq!(follower.update_from_leader(&metadata).unwrap(), all);
+        let following = status(GroupState::Follower, 2, &[]);
+        assert_eq!(follower.observe(&following), None);
+        assert_eq!(follower.active(), all);
         follower.observe(&status(GroupState::PreCandidate, 0, &[]));
         assert!(follower.active().is_empty());
         assert!(follower.update_from_leader(b"\xff").is_err());
@@ -214,7 +187,7 @@ mod tests {
         // active set.
         for _ in 0..2 {
             assert_eq!(activity.observe(&leading(&[3])), None);
-            assert_eq!(activity.active(), [2, 1, 3].map(RaftId));
+            assert_eq!(activity.active(), all);
         }
         activity.observe(&leading(&[3]));
         assert_eq!(activity.active(), [2, 3].map(RaftId));
@@ -234,10 +207,8 @@ mod tests {
         ] {
             activity.set_excluded(rotated.into_iter().map(RaftId).collect());
             activity.observe(&leading);
-            assert_eq!(
-                activity.active(),
-                Vec::from_iter(active.iter().copied().map(RaftId))
-            );
+            let expected: Vec<_> = active.iter().copied().map(RaftId).collect();
+            assert_eq!(activity.active(), expected);
         }
     }
 

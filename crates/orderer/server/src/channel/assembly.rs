@@ -18,9 +18,9 @@ pub const NONCE_BYTES: usize = 24;
 /// The number and hash of a chain's newest block, to which the next block links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tip {
-    /// The number of the newest block.
+    /// The number of a chain's newest block.
     pub number: BlockNumber,
-    /// The header hash of the newest block.
+    /// The header hash of a chain's newest block.
     pub hash: [u8; 32],
 }
 
@@ -53,9 +53,9 @@ pub enum AssemblyError {
     /// This orderer could not sign the block.
     #[error("cannot sign block {number}")]
     Signature {
-        /// The block number.
+        /// The number of the block that could not be signed.
         number: BlockNumber,
-        /// The signer's error.
+        /// The error that this orderer's signing key returned.
         #[source]
         source: SignError,
     },

@@ -33,7 +33,7 @@ use super::peer::Member;
 use super::setup::{ChannelSetup, SetupError};
 use super::timing::Timing;
 
-/// The reason why a block cannot be appended. The channel must halt.
+/// The reason why a block cannot be appended to the ledger. The channel must halt.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ApplyError {
     #[error("the committed Raft entry {0} is not a valid block")]
@@ -43,21 +43,11 @@ pub(super) enum ApplyError {
     #[error("the snapshot at Raft index {0} does not contain a valid block")]
     InvalidSnapshot(LogIndex),
     #[error(
-        "the committed block {number} does not follow block {tip}, the last block in the local \
-         ledger"
+        "the committed block {0} does not follow block {1}, the last block in the local ledger"
     )]
-    CommittedGap {
-        number: BlockNumber,
-        tip: BlockNumber,
-    },
-    #[error(
-        "the fetched block {number} does not follow block {tip}, the last block in the local \
-         ledger"
-    )]
-    FetchedGap {
-        number: BlockNumber,
-        tip: BlockNumber,
-    },
+    CommittedGap(BlockNumber, BlockNumber),
+    #[error("the fetched block {0} does not follow block {1}, the last block in the local ledger")]
+    FetchedGap(BlockNumber, BlockNumber),
     #[error(
         "block {number} has hash {} in the local ledger, but the channel's orderers \
          committed hash {}: these are two forks. Back up this ledger and find out which \
@@ -122,8 +112,8 @@ struct ConfigTransition {
     options: RaftOptions,
     /// The encoded configuration update, by which its waiting submitters are found.
     update: Vec<u8>,
-    writes_consensus_type: bool,
-    change: Change,
+    /// The change to the consenters, or `None` if the update does not write `ConsensusType`.
+    change: Option<Change>,
 }
 
 /// A channel's configuration and consenters as of the newest block issued for writing to its
@@ -230,7 +220,7 @@ impl Chain {
 
     /// Rejects a request to create a channel that exists.
     pub(super) fn check_not_duplicate(&self, envelope: &RawEnvelope) -> Result<(), Rejection> {
-        checks::duplicate_creation_rejection(envelope, &self.channels).map_or(Ok(()), Err)
+        checks::check_not_duplicate(envelope, &self.channels)
     }
 
     /// Signs and appends the block in the committed Raft entry at `index`. Returns `None` if the
@@ -256,7 +246,7 @@ impl Chain {
             return Ok(None);
         }
         if number > tip + 1 {
-            return Err(ApplyError::CommittedGap { number, tip });
+            return Err(ApplyError::CommittedGap(number, tip));
         }
         if header.previous_hash.as_ref() != self.tip.hash {
             return Err(ApplyError::Fork {
@@ -269,31 +259,25 @@ impl Chain {
         let content = self
             .classify(&block)
             .map_err(|error| ApplyError::CommittedConfig(number, error))?;
-        let (last_config, consenters, repeats_index) = match &content {
-            BlockContent::Config(next) => {
-                (number, &next.change.consenters, next.writes_consensus_type)
-            }
-            _ => (self.last_config, &self.consenters, false),
+        let (last_config, change) = match &content {
+            BlockContent::Config(next) => (number, next.change.as_ref()),
+            _ => (self.last_config, None),
         };
-        if !repeats_index {
+        if change.is_none() {
             self.raft_index = index;
         }
-        let stored = assembly::finalise_block(
-            block,
-            last_config,
-            &consenters.metadata(self.raft_index),
-            self.signer.as_ref(),
-            self.entropy.bytes(),
-        )?;
+        let consenters = change.map_or(&self.consenters, |change| &change.consenters);
+        let metadata = consenters.metadata(self.raft_index);
+        let (signer, nonce) = (self.signer.as_ref(), self.entropy.bytes());
+        let stored = assembly::finalise_block(block, last_config, &metadata, signer, nonce)?;
         log!(
             info,
             self.label,
             "Writing block [{number}] (Raft index: {index}) to ledger"
         );
         self.last_committed_block = number;
-        Ok(Some(
-            self.append(stored, envelopes, content, active, outbox),
-        ))
+        let appended = self.append(stored, envelopes, content, active, outbox);
+        Ok(Some(appended))
     }
 
     /// Appends a block that was fetched from another orderer, keeping that orderer's signature.
@@ -305,7 +289,7 @@ impl Chain {
     ) -> Result<AppendedBlock, ApplyError> {
         let (number, tip) = (stored.number(), self.tip.number);
         if number != tip + 1 || stored.header().previous_hash.as_ref() != self.tip.hash {
-            return Err(ApplyError::FetchedGap { number, tip });
+            return Err(ApplyError::FetchedGap(number, tip));
         }
         let block = stored.block();
         let metadata = block::consenter_metadata(&block)
@@ -313,13 +297,12 @@ impl Chain {
         let mut content = self
             .classify(&block)
             .map_err(|error| ApplyError::FetchedConfig(number, error))?;
-        if let BlockContent::Config(next) = &mut content {
-            if next.writes_consensus_type {
-                next.change.consenters =
-                    Consenters::new(metadata.as_ref(), next.config.raft_metadata())?;
-            }
+        if let BlockContent::Config(next) = &mut content
+            && let Some(change) = &mut next.change
+        {
+            change.consenters = Consenters::new(metadata.as_ref(), next.config.raft_metadata())?;
             // Raft has already committed the membership change of this block.
-            next.change.membership = None;
+            change.membership = None;
         }
         if let Some(metadata) = metadata {
             self.raft_index = LogIndex(metadata.raft_index);
@@ -338,14 +321,12 @@ impl Chain {
         let block = Block::decode(snapshot.data.clone()).ok();
         let header = block.and_then(|block| block.header);
         let header = header.ok_or(ApplyError::InvalidSnapshot(snapshot.index))?;
-        let number = BlockNumber(header.number);
-        if number <= self.tip.number {
+        let (number, tip) = (BlockNumber(header.number), self.tip.number);
+        if number <= tip {
             log!(
                 debug,
                 self.label,
-                "Snapshot is at block [{}], local block number is {}, no sync needed",
-                number,
-                self.tip.number
+                "Snapshot is at block [{number}], local block number is {tip}, no sync needed"
             );
             self.verify_existing_block(&header, outbox);
         }
@@ -386,27 +367,17 @@ impl Chain {
         Ok(BlockContent::Messages)
     }
 
-    /// Computes the transition from the current configuration to the one in `envelope`.
     fn transition(&self, envelope: &ConfigEnvelope) -> Result<ConfigTransition, ConfigBlockError> {
         let config = envelope.config.clone().ok_or(ConfigBlockError::Missing)?;
         let config = ChannelConfig::new(self.label.channel(), config)?;
         let options = raft_config::options(config.raft_metadata())?;
         let (update, writes_consensus_type) = last_update(envelope);
-        let change = if writes_consensus_type {
-            self.consenters.change(config.raft_metadata())?
-        } else {
-            Change {
-                consenters: self.consenters.clone(),
-                membership: None,
-                rotated: None,
-            }
-        };
+        let change = writes_consensus_type.then(|| self.consenters.change(config.raft_metadata()));
         Ok(ConfigTransition {
             config: Arc::new(config),
             options,
             update,
-            writes_consensus_type,
-            change,
+            change: change.transpose()?,
         })
     }
 
@@ -439,9 +410,9 @@ impl Chain {
                 self.config = next.config;
                 self.adopt_options(&next.options);
                 appended.update = Some(next.update);
-                appended.membership = next.change.membership;
-                if next.writes_consensus_type {
-                    appended.members = Some(self.adopt_consenters(next.change));
+                if let Some(change) = next.change {
+                    appended.membership = change.membership;
+                    appended.members = Some(self.adopt_consenters(change));
                 }
                 // Publish the configuration first, so that a client that loses read access through
                 // this block does not receive the block.

@@ -9,13 +9,12 @@
 //! channel's `ORDERER_TRANSACTION`.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_consensus::RaftId;
-use quorate_fabric::config::{
-    ChannelConfig, ConfigError, ConsensusState, CreatedChannel, raft_config,
-};
+use quorate_fabric::config::{ChannelConfig, ConsensusState, CreatedChannel, raft_config};
 use quorate_fabric::envelope::{self, ChannelHeader, EnvelopeParts, RawEnvelope};
 use quorate_fabric::msp::Signer;
 use quorate_fabric::policy::SignedData;
@@ -27,7 +26,8 @@ use quorate_fabric::proto::orderer::ConsensusType;
 use quorate_identity::UnixTime;
 use quorate_runtime::entropy::Entropy;
 
-use crate::channel::assembly::NONCE_BYTES;
+use super::assembly::NONCE_BYTES;
+use super::consenters::consensus_type;
 
 const WRITERS: &str = "/Channel/Writers";
 const ORDERER_WRITERS: &str = "/Channel/Orderer/Writers";
@@ -36,14 +36,14 @@ const ORDERER_WRITERS: &str = "/Channel/Orderer/Writers";
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{info}")]
 pub struct Rejection {
-    /// The status code of the response.
+    /// The status code of the Broadcast response that rejects the message.
     pub status: Status,
-    /// The explanation in the response's `info` field.
+    /// The reason for the rejection, sent in the `info` field of the Broadcast response.
     pub info: String,
 }
 
 impl Rejection {
-    /// Creates a rejection with the given status and explanation.
+    /// Creates the rejection of a Broadcast message, with a status code and an explanation.
     pub fn new(status: Status, info: impl Into<String>) -> Self {
         Self {
             status,
@@ -51,8 +51,13 @@ impl Rejection {
         }
     }
 
-    fn bad_request(info: impl Into<String>) -> Self {
-        Self::new(Status::BadRequest, info)
+    fn bad_request(info: impl Display) -> Self {
+        Self::new(Status::BadRequest, info.to_string())
+    }
+
+    fn invalid_update(channel: &str, reason: impl Display) -> Self {
+        let context = format!("error applying config update to existing channel '{channel}'");
+        Self::bad_request(reason).with_context(&context)
     }
 
     fn with_context(mut self, context: &str) -> Self {
@@ -74,14 +79,14 @@ pub enum MessageKind {
 /// The kind of request that a Broadcast client makes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RequestClass {
-    /// A request to order a normal message.
+    /// A Broadcast request to order a normal (non-configuration) message.
     Normal,
     /// A configuration update. If the channel does not exist, this asks the system channel to
     /// create it.
     ConfigUpdate,
 }
 
-/// The settings that control message validation.
+/// The orderer settings that control the validation of Broadcast messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ValidationRules {
     /// `General.Authentication.NoExpirationChecks`: whether senders with expired certificates are
@@ -94,12 +99,9 @@ pub struct ValidationRules {
 /// # Errors
 /// Returns `BAD_REQUEST` if the header cannot be decoded.
 pub fn channel_header(envelope: &RawEnvelope) -> Result<ChannelHeader, Rejection> {
-    match EnvelopeParts::parse(envelope) {
-        Ok(parts) => Ok(parts.channel_header),
-        Err(error) => Err(Rejection::bad_request(format!(
-            "could not determine channel ID: {error}"
-        ))),
-    }
+    EnvelopeParts::parse(envelope)
+        .map(|parts| parts.channel_header)
+        .map_err(|error| Rejection::bad_request(format!("could not determine channel ID: {error}")))
 }
 
 /// Classifies a client's message by its header type. Unknown types are normal messages.
@@ -179,11 +181,8 @@ fn validate_envelope(
     } else {
         WRITERS
     };
-    let Some(policy) = config.policies().get(path) else {
-        return Err(Rejection::bad_request(format!(
-            "could not find policy {path}"
-        )));
-    };
+    let missing = || Rejection::bad_request(format!("could not find policy {path}"));
+    let policy = config.policies().get(path).ok_or_else(missing)?;
     let signed = SignedData {
         data: envelope.payload().clone(),
         identity: creator,
@@ -218,29 +217,28 @@ fn validate_size_and_expiry(
         .map_err(|error| {
             Rejection::bad_request(format!("could not convert message to signedData: {error}"))
         })?;
-    if !rules.no_expiration_checks {
-        // This also applies to identities that the channel does not know. If the certificate cannot
-        // be parsed, the policy check decides.
-        if let Some(expires_at) = config.membership().expires_at(&creator)
-            && expires_at < now
-        {
-            return Err(Rejection::bad_request("broadcast client identity expired"));
-        }
+    // The expiry check also applies to identities that the channel does not know. If the
+    // certificate cannot be parsed, the policy check decides.
+    if !rules.no_expiration_checks
+        && let Some(expires_at) = config.membership().expires_at(&creator)
+        && expires_at < now
+    {
+        return Err(Rejection::bad_request("broadcast client identity expired"));
     }
     Ok(creator)
 }
 
 /// The channel state and the signer that are needed to validate a configuration update.
 pub struct UpdateContext<'a> {
-    /// The current configuration, to which the update applies.
+    /// The current channel configuration, to which the configuration update applies.
     pub config: &'a ChannelConfig,
     /// The consenters' Raft IDs, in the order in which the channel configuration lists them.
     pub consenters: &'a [RaftId],
     /// The Raft IDs of the consenters that have recently responded to the leader.
     pub active: &'a [RaftId],
-    /// Signs the resulting `CONFIG` message.
+    /// Signs the `CONFIG` message that the orderer builds from a configuration update.
     pub signer: &'a dyn Signer,
-    /// The source of the `CONFIG` message's nonce.
+    /// The source of the nonce in the `CONFIG` message that is built from a configuration update.
     pub entropy: &'a Entropy,
 }
 
@@ -255,42 +253,26 @@ pub fn validate_update(
     rules: &ValidationRules,
     now: UnixTime,
 ) -> Result<RawEnvelope, Rejection> {
-    let UpdateContext { config, .. } = *context;
-    validate_envelope(config, envelope, rules, now).map_err(|rejection| {
-        rejection.with_context("config update for existing channel did not pass initial checks")
-    })?;
-    let channel = config.channel_id();
-    let apply_error = |error: quorate_fabric::config::ConfigError| {
-        Rejection::bad_request(format!(
-            "error applying config update to existing channel '{channel}': {error}"
-        ))
+    let (config, channel) = (context.config, context.config.channel_id());
+    let failed = |stage: &str, rejection: Rejection| {
+        let context = format!("config update for existing channel did not pass {stage} checks");
+        rejection.with_context(&context)
     };
-    let proposed = config.propose_update(envelope).map_err(apply_error)?;
+    validate_envelope(config, envelope, rules, now).map_err(|error| failed("initial", error))?;
+    let proposed = config
+        .propose_update(envelope)
+        .map_err(|error| Rejection::invalid_update(channel, error))?;
     let numbers = |ids: &[RaftId]| ids.iter().map(|id| id.0).collect::<Vec<_>>();
-    raft_config::check_change(
-        config,
-        &proposed.next,
-        &numbers(context.consenters),
-        &numbers(context.active),
-        now,
-    )
-    .map_err(apply_error)?;
-    let config_message = signed_envelope(
-        context,
-        now,
-        HeaderType::Config,
-        channel,
-        proposed.envelope.encode_to_vec(),
-    )?;
-    validate_envelope(config, &config_message, rules, now).map_err(|rejection| {
-        rejection.with_context("config update for existing channel did not pass final checks")
-    })?;
-    config.check_maintenance(&proposed).map_err(|error| {
-        Rejection::bad_request(format!(
-            "config update for existing channel did not pass maintenance checks: {error}"
-        ))
-    })?;
-    Ok(config_message)
+    let (consenters, active) = (numbers(context.consenters), numbers(context.active));
+    raft_config::check_change(config, &proposed.next, &consenters, &active, now)
+        .map_err(|error| Rejection::invalid_update(channel, error))?;
+    let data = proposed.envelope.encode_to_vec();
+    let message = signed_envelope(context, now, HeaderType::Config, channel, data)?;
+    validate_envelope(config, &message, rules, now).map_err(|error| failed("final", error))?;
+    config
+        .check_maintenance(&proposed)
+        .map_err(|error| failed("maintenance", Rejection::bad_request(error)))?;
+    Ok(message)
 }
 
 /// Validates a channel creation request against the system channel's configuration, and returns the
@@ -311,22 +293,13 @@ pub fn validate_creation(
     let system = context.config;
     let proposed = system
         .propose_channel(envelope)
-        .map_err(|error| Rejection::bad_request(error.to_string()))?;
-    let config = signed_envelope(
-        context,
-        now,
-        HeaderType::Config,
-        proposed.next.channel_id(),
-        proposed.envelope.encode_to_vec(),
-    )?;
-    let config_message = signed_envelope(
-        context,
-        now,
-        HeaderType::OrdererTransaction,
-        system.channel_id(),
-        config.encoded().to_vec(),
-    )?;
-    validate_envelope(system, &config_message, rules, now)?;
+        .map_err(Rejection::bad_request)?;
+    let channel = proposed.next.channel_id();
+    let data = proposed.envelope.encode_to_vec();
+    let config = signed_envelope(context, now, HeaderType::Config, channel, data)?;
+    let (channel, data) = (system.channel_id(), config.encoded().to_vec());
+    let message = signed_envelope(context, now, HeaderType::OrdererTransaction, channel, data)?;
+    validate_envelope(system, &message, rules, now)?;
     system
         .check_creation(&proposed, channels, now)
         .map_err(|error| {
@@ -338,7 +311,7 @@ pub fn validate_creation(
             };
             Rejection::new(status, error.to_string())
         })?;
-    Ok(config_message)
+    Ok(message)
 }
 
 /// Validates a message for a channel of which this orderer is not a consenter. The sender of an
@@ -388,34 +361,30 @@ pub fn revalidate_config(
     }
 }
 
-/// Returns a rejection if the envelope requests a channel that is among the existing `channels`.
-/// This happens if another request created the channel after this one was validated.
-pub fn duplicate_creation_rejection(
+/// Rejects a request to create a channel that is among the existing `channels`. This happens if
+/// another request created the channel after this one was validated.
+pub(super) fn check_not_duplicate(
     envelope: &RawEnvelope,
     channels: &BTreeSet<String>,
-) -> Option<Rejection> {
-    let created = CreatedChannel::from_envelope(envelope).ok()??;
-    let channel = created.channel_id;
-    // Use the error prefix that a later request would get, which is treated as an update of the
-    // existing channel.
-    channels.contains(&channel).then(|| {
-        Rejection::bad_request(format!(
-            "error applying config update to existing channel '{channel}': another request has created it"
-        ))
-    })
+) -> Result<(), Rejection> {
+    if let Ok(Some(created)) = created_channel(envelope)
+        && channels.contains(&created.channel_id)
+    {
+        // Use the error prefix that a later request would get, which is treated as an update of the
+        // existing channel.
+        let reason = "another request has created it";
+        return Err(Rejection::invalid_update(&created.channel_id, reason));
+    }
+    Ok(())
 }
 
 fn created_channel(envelope: &RawEnvelope) -> Result<Option<CreatedChannel>, Rejection> {
-    CreatedChannel::from_envelope(envelope)
-        .map_err(|error: ConfigError| Rejection::bad_request(error.to_string()))
+    CreatedChannel::from_envelope(envelope).map_err(Rejection::bad_request)
 }
 
 /// Returns the configuration in a [`MessageKind::Config`] message: the channel's next
-/// configuration, or that of a new channel.
-///
-/// # Errors
-/// Returns `BAD_REQUEST` if the message contains no configuration.
-pub fn extract_config(envelope: &RawEnvelope) -> Result<ConfigEnvelope, Rejection> {
+/// configuration, or that of a new channel. Returns `BAD_REQUEST` if there is none.
+pub(super) fn extract_config(envelope: &RawEnvelope) -> Result<ConfigEnvelope, Rejection> {
     match created_channel(envelope)? {
         Some(created) => Ok(created.config),
         None => config_envelope(envelope),
@@ -427,8 +396,7 @@ pub fn extract_config(envelope: &RawEnvelope) -> Result<ConfigEnvelope, Rejectio
 /// # Errors
 /// Returns `BAD_REQUEST` if the envelope is not a well-formed `CONFIG` message.
 pub fn config_envelope(envelope: &RawEnvelope) -> Result<ConfigEnvelope, Rejection> {
-    let parts = EnvelopeParts::parse(envelope)
-        .map_err(|error| Rejection::bad_request(error.to_string()))?;
+    let parts = EnvelopeParts::parse(envelope).map_err(Rejection::bad_request)?;
     if !parts.channel_header.has_type(HeaderType::Config) {
         return Err(Rejection::bad_request("message is not of type CONFIG"));
     }
@@ -439,16 +407,8 @@ pub fn config_envelope(envelope: &RawEnvelope) -> Result<ConfigEnvelope, Rejecti
 
 /// Returns the Raft consenters and options in a configuration, or `None` if they are missing or
 /// malformed.
-pub fn consensus_metadata(config: &ConfigEnvelope) -> Option<ConfigMetadata> {
-    let value = config
-        .config
-        .as_ref()?
-        .channel_group
-        .as_ref()?
-        .groups
-        .get("Orderer")?
-        .values
-        .get("ConsensusType")?;
+pub(super) fn consensus_metadata(config: &ConfigEnvelope) -> Option<ConfigMetadata> {
+    let value = consensus_type(config.config.as_ref()?.channel_group.as_ref())?;
     let consensus = ConsensusType::decode(value.value.as_slice()).ok()?;
     ConfigMetadata::decode(consensus.metadata.as_slice()).ok()
 }

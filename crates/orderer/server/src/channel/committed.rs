@@ -41,7 +41,7 @@ impl CommittedEntries {
         self.applied
     }
 
-    /// Records that the entry at `index` is applied.
+    /// Records that the Raft entry at `index` is applied to the ledger.
     pub(super) fn mark_applied(&mut self, index: LogIndex, group: &mut Group) {
         // During a catch-up, membership changes are applied ahead of earlier entries that are still
         // buffered.

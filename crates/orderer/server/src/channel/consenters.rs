@@ -12,7 +12,7 @@ use quorate_consensus::{LogIndex, MembershipChange, RaftId};
 use quorate_fabric::config::ConfigError;
 use quorate_fabric::config::raft_config::{self, ConsenterChange};
 use quorate_fabric::proto::common::{
-    ConfigEnvelope, ConfigGroup, ConfigUpdate, ConfigUpdateEnvelope, Payload,
+    ConfigEnvelope, ConfigGroup, ConfigUpdate, ConfigUpdateEnvelope, ConfigValue, Payload,
 };
 use quorate_fabric::proto::etcdraft::{BlockMetadata, ConfigMetadata, Consenter};
 use quorate_identity::SecureHash;
@@ -22,7 +22,7 @@ use crate::channel::Member;
 /// The consenters of a channel, indexed by Raft ID.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Consenters {
-    /// The Raft IDs, in the order in which block metadata lists them.
+    /// The consenters' Raft IDs, in the order in which block metadata lists them.
     ids: Vec<RaftId>,
     next_id: RaftId,
     by_id: BTreeMap<RaftId, Consenter>,
@@ -31,7 +31,7 @@ pub struct Consenters {
 /// The effect of a configuration block on the consenter set.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Change {
-    /// The consenter set after the change.
+    /// The channel's consenter set after the configuration block.
     pub consenters: Consenters,
     /// The membership change that the Raft group must commit, if any.
     pub membership: Option<MembershipChange>,
@@ -87,19 +87,19 @@ impl Consenters {
                 consenters: count,
             });
         }
-        let by_id = ids
-            .iter()
-            .copied()
-            .zip(config.consenters.iter().cloned())
-            .collect();
-        Ok(Self {
-            ids,
-            next_id,
-            by_id,
-        })
+        Ok(Self::with_ids(ids, next_id, config))
     }
 
-    /// Returns the Raft IDs in configuration order.
+    fn with_ids(ids: Vec<RaftId>, next_id: RaftId, config: &ConfigMetadata) -> Self {
+        let consenters = config.consenters.iter().cloned();
+        Self {
+            by_id: ids.iter().copied().zip(consenters).collect(),
+            ids,
+            next_id,
+        }
+    }
+
+    /// Returns the consenters' Raft IDs, in the order of the channel configuration.
     pub fn ids(&self) -> &[RaftId] {
         &self.ids
     }
@@ -116,10 +116,8 @@ impl Consenters {
 
     /// Returns the Raft ID of the first consenter that matches `predicate`.
     pub fn find(&self, predicate: impl Fn(&Consenter) -> bool) -> Option<RaftId> {
-        self.ids
-            .iter()
-            .copied()
-            .find(|id| self.by_id.get(id).is_some_and(&predicate))
+        let mut ids = self.ids.iter().copied();
+        ids.find(|id| self.by_id.get(id).is_some_and(&predicate))
     }
 
     /// Builds the consenter metadata for a block committed at `raft_index`.
@@ -180,11 +178,8 @@ impl Consenters {
     /// # Errors
     /// Returns [`ConsentersError::Change`] if the change is more than Raft can make in one step.
     pub fn change(&self, new: &ConfigMetadata) -> Result<Change, ConsentersError> {
-        let old: Vec<Consenter> = self
-            .ids
-            .iter()
-            .filter_map(|id| self.by_id.get(id).cloned())
-            .collect();
+        let old = self.ids.iter().filter_map(|id| self.by_id.get(id));
+        let old: Vec<Consenter> = old.cloned().collect();
         let change =
             raft_config::membership_change(&self.metadata(LogIndex::ZERO), &old, &new.consenters)?;
         let (membership, rotated) = match change.change {
@@ -193,18 +188,9 @@ impl Consenters {
             ConsenterChange::Removed(id) => (Some(MembershipChange::Remove(RaftId(id))), None),
             ConsenterChange::Rotated(id) => (None, Some(RaftId(id))),
         };
-        let ids: Vec<_> = change.consenter_ids.into_iter().map(RaftId).collect();
-        let by_id = ids
-            .iter()
-            .copied()
-            .zip(new.consenters.iter().cloned())
-            .collect();
+        let ids = change.consenter_ids.into_iter().map(RaftId).collect();
         Ok(Change {
-            consenters: Consenters {
-                ids,
-                next_id: RaftId(change.next_consenter_id),
-                by_id,
-            },
+            consenters: Self::with_ids(ids, RaftId(change.next_consenter_id), new),
             membership,
             rotated,
         })
@@ -235,20 +221,19 @@ pub fn last_update(config: &ConfigEnvelope) -> (Vec<u8>, bool) {
         .and_then(|payload| ConfigUpdateEnvelope::decode(payload.data.as_slice()))
         .and_then(|update| ConfigUpdate::decode(update.config_update.as_slice()));
     let writes_consensus_type = update.is_ok_and(|update| {
-        let version = |group: &Option<ConfigGroup>| {
-            let orderer = group.as_ref()?.groups.get("Orderer")?;
-            Some(orderer.values.get("ConsensusType")?.version)
-        };
-        let read = version(&update.read_set).unwrap_or(0);
-        version(&update.write_set).is_some_and(|written| written != read)
+        let read = consensus_type(update.read_set.as_ref()).map_or(0, |value| value.version);
+        consensus_type(update.write_set.as_ref()).is_some_and(|written| written.version != read)
     });
     (envelope.encode_to_vec(), writes_consensus_type)
 }
 
+/// Returns the `Orderer/ConsensusType` value in the root group of a channel configuration.
+pub(super) fn consensus_type(channel: Option<&ConfigGroup>) -> Option<&ConfigValue> {
+    channel?.groups.get("Orderer")?.values.get("ConsensusType")
+}
+
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::panic)]
-
     use super::*;
 
     #[test]
@@ -262,87 +247,62 @@ mod tests {
         assert_eq!(first_candidate("anything", 1), RaftId(1));
     }
 
-    fn consenter(name: &str) -> Consenter {
-        Consenter {
-            host: name.to_owned(),
-            port: 7050,
-            client_tls_cert: name.as_bytes().to_vec(),
-            server_tls_cert: name.as_bytes().to_vec(),
-        }
-    }
-
-    fn config(names: &[&str]) -> ConfigMetadata {
+    /// Parses consenters that are written as `address=certificate`, or as one name for both.
+    fn config(consenters: &str) -> ConfigMetadata {
+        let consenters = consenters.split(' ').map(|text| {
+            let (host, certificate) = text.split_once('=').unwrap_or((text, text));
+            Consenter {
+                host: host.to_owned(),
+                port: 7050,
+                client_tls_cert: certificate.as_bytes().to_vec(),
+                server_tls_cert: certificate.as_bytes().to_vec(),
+            }
+        });
         ConfigMetadata {
-            consenters: names.iter().map(|name| consenter(name)).collect(),
+            consenters: consenters.collect(),
             options: None,
         }
     }
 
     #[test]
     fn ids_are_never_reused_and_rotation_keeps_the_id() {
-        let initial = Consenters::new(None, &config(&["a", "b", "c"])).unwrap();
+        let initial = Consenters::new(None, &config("a b c")).unwrap();
         assert_eq!(initial.ids(), [1, 2, 3].map(RaftId));
 
-        let grown = initial.change(&config(&["a", "b", "c", "d"])).unwrap();
+        let grown = initial.change(&config("a b c d")).unwrap();
         assert_eq!(grown.membership, Some(MembershipChange::Add(RaftId(4))));
         assert_eq!(grown.consenters.ids(), [1, 2, 3, 4].map(RaftId));
 
-        let shrunk = grown.consenters.change(&config(&["a", "c", "d"])).unwrap();
+        let shrunk = grown.consenters.change(&config("a c d")).unwrap();
         assert_eq!(shrunk.membership, Some(MembershipChange::Remove(RaftId(2))));
         assert_eq!(shrunk.consenters.ids(), [1, 3, 4].map(RaftId));
 
-        let readded = shrunk
-            .consenters
-            .change(&config(&["a", "c", "d", "b"]))
-            .unwrap();
+        let readded = shrunk.consenters.change(&config("a c d b")).unwrap();
         assert_eq!(readded.membership, Some(MembershipChange::Add(RaftId(5))));
         let metadata = readded.consenters.metadata(LogIndex(7));
         assert_eq!(metadata.consenter_ids, [1, 3, 4, 5]);
         assert_eq!((metadata.next_consenter_id, metadata.raft_index), (6, 7));
 
-        let rotated = readded
-            .consenters
-            .change(&config(&["a", "e", "d", "b"]))
-            .unwrap();
-        assert_eq!(
-            (rotated.membership, rotated.rotated),
-            (None, Some(RaftId(3)))
-        );
+        let rotated = readded.consenters.change(&config("a e d b")).unwrap();
+        assert_eq!(rotated.membership, None);
+        assert_eq!(rotated.rotated, Some(RaftId(3)));
         assert_eq!(rotated.consenters.find(|c| c.host == "e"), Some(RaftId(3)));
 
-        assert!(matches!(
-            rotated.consenters.change(&config(&["a", "x", "y", "b"])),
-            Err(ConsentersError::Change(_))
-        ));
+        let replaced_two = rotated.consenters.change(&config("a x y b"));
+        assert!(matches!(replaced_two, Err(ConsentersError::Change(_))));
         // The set round-trips through block metadata.
-        assert_eq!(
-            Consenters::new(
-                Some(&rotated.consenters.metadata(LogIndex(9))),
-                &config(&["a", "e", "d", "b"])
-            )
-            .unwrap(),
-            rotated.consenters
-        );
-        assert!(Consenters::new(Some(&metadata), &config(&["a"])).is_err());
+        let stored = rotated.consenters.metadata(LogIndex(9));
+        let restored = Consenters::new(Some(&stored), &config("a e d b"));
+        assert_eq!(restored.unwrap(), rotated.consenters);
+        assert!(Consenters::new(Some(&metadata), &config("a")).is_err());
     }
 
     /// Applies `configurations` in order and returns the certificates from before the latest
-    /// rotation as `id=certificate`. Each configuration lists its consenters as
-    /// `address=certificate`.
+    /// rotation as `id=certificate`.
     fn before_rotation(configurations: &[&str]) -> Option<String> {
         let mut newest_first: Vec<Consenters> = Vec::new();
         for configuration in configurations {
-            let consenters = configuration.split(' ').map(|candidate| {
-                let (address, certificate) = candidate.split_once('=').unwrap();
-                Consenter {
-                    host: address.to_owned(),
-                    ..consenter(certificate)
-                }
-            });
-            let config = ConfigMetadata {
-                consenters: consenters.collect(),
-                options: None,
-            };
+            let config = config(configuration);
             let next = match newest_first.first() {
                 None => Consenters::new(None, &config).unwrap(),
                 Some(last) => last.change(&config).unwrap().consenters,
@@ -353,11 +313,8 @@ mod tests {
         let members = current.before_rotation(history)?;
         let rendered = members.iter().map(|member| {
             assert_eq!(member.client_cert, member.server_cert);
-            format!(
-                "{}={}",
-                member.id,
-                String::from_utf8_lossy(&member.server_cert)
-            )
+            let certificate = String::from_utf8_lossy(&member.server_cert);
+            format!("{}={certificate}", member.id)
         });
         Some(rendered.collect::<Vec<_>>().join(" "))
     }

@@ -15,7 +15,7 @@ use super::Channel;
 use super::peer::{ForwardError, Member, Transaction};
 use super::{Submission, SubmitError};
 
-/// The current time, as passed to the state machine.
+/// The current time, as passed to a channel's state machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Now {
     /// Monotonic time since an arbitrary point in the past.
@@ -40,9 +40,9 @@ pub enum Event {
     Submit(Vec<(Ticket, Submission)>),
     /// Another consenter sent a consensus message.
     Message {
-        /// The sender's Raft ID, as authenticated by the transport.
+        /// The Raft ID of the consenter that sent the message, as authenticated by the transport.
         from: RaftId,
-        /// The encoded Raft message.
+        /// The encoded Raft message that another consenter sent.
         payload: Bytes,
         /// The encoded `ClusterMetadata` attached to the message. May be empty.
         metadata: Bytes,
@@ -75,11 +75,11 @@ pub enum Event {
     StaleCertificates(Vec<RaftId>),
     /// The result of [`Action::Compare`] if the ledger's block differs from the committed block.
     Forked {
-        /// The block number.
+        /// The number of the block at which the local ledger differs from the committed chain.
         number: BlockNumber,
-        /// The header hash of the block in the ledger.
+        /// The header hash of the differing block in the local ledger.
         stored: [u8; 32],
-        /// The header hash of the committed block.
+        /// The header hash of the block that Raft committed.
         committed: [u8; 32],
     },
     /// The process is shutting down. The channel accepts no new submissions, and the process may
@@ -102,9 +102,9 @@ pub enum Action {
     /// Compare a committed block with the ledger's existing block of the same number. Send
     /// [`Event::Forked`] if they differ.
     Compare {
-        /// The block number.
+        /// The number of the block to compare between the local ledger and the Raft log.
         number: BlockNumber,
-        /// The header hash of the committed block.
+        /// The header hash of the block that Raft committed.
         hash: [u8; 32],
     },
     /// Make all appended blocks durable before performing the following actions.
@@ -114,27 +114,27 @@ pub enum Action {
         /// The write's sequence number, returned in [`Event::Written`], or `None` for no such
         /// event.
         number: Option<u64>,
-        /// The Raft state to write.
+        /// The Raft state to append to the WAL.
         write: WalWrite,
     },
-    /// Save the snapshot as a file that operators can inspect.
+    /// Save a Raft snapshot as a file that operators can inspect.
     SaveSnapshot(Snapshot),
     /// Send a consensus message. Delivery is best effort.
     Send {
-        /// The recipient's Raft ID.
+        /// The Raft ID of the consenter to which the Raft message is sent.
         to: RaftId,
         /// The encoded Raft message, split into chunks.
         payload: Vec<Bytes>,
-        /// The encoded `ClusterMetadata` to attach. May be empty.
+        /// The encoded `ClusterMetadata` to attach to the Raft message. May be empty.
         metadata: Bytes,
     },
     /// Forward a transaction to the leader, and report the result with [`Event::Forwarded`].
     Forward {
-        /// The ID to return in [`Event::Forwarded`].
+        /// Identifies the forwarded transaction in the resulting [`Event::Forwarded`].
         id: ForwardId,
-        /// The leader's Raft ID.
+        /// The Raft ID of the leader to which the transaction is forwarded.
         to: RaftId,
-        /// The transaction to forward.
+        /// The transaction that this follower forwards to the leader.
         transaction: Transaction,
     },
     /// Send the success or failure of a submitted message to its waiting submitter.
@@ -159,7 +159,7 @@ pub enum Action {
     FetchBlocks {
         /// The number of the first block that the ledger lacks.
         first: BlockNumber,
-        /// The number of the last block to fetch.
+        /// The number of the last block to fetch from other orderers.
         last: BlockNumber,
     },
     /// The channel has had no leader for this duration. Ask the other orderers whether this orderer
@@ -173,7 +173,7 @@ pub enum Action {
 /// The reason why a channel stopped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Halt {
-    /// This orderer is no longer a consenter.
+    /// The channel stopped because this orderer is no longer one of its consenters.
     Removed,
     /// This orderer was removed by a block that its ledger lacks, at or below this block number.
     /// Other orderers reported the removal, or the Raft group committed it during a catch-up.
@@ -181,11 +181,11 @@ pub enum Halt {
     /// Another consenter addressed this orderer by this different Raft ID. This happens if the
     /// orderer missed being removed and added again.
     WrongId(RaftId),
-    /// A failure that needs an operator's attention.
+    /// The channel stopped because of a failure that needs an operator's attention.
     Failed(String),
 }
 
-/// The channel state against which messages are validated.
+/// The channel state against which Broadcast and Deliver requests are validated.
 #[derive(Debug, Clone)]
 pub struct View {
     /// The current channel configuration.

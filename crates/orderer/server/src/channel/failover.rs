@@ -159,9 +159,8 @@ impl FastFailover {
                 heartbeat_interval.saturating_mul(ELECTION_HEARTBEATS)
             };
             leaderless.next_campaign = now + delay;
-            leaderless.end = leaderless
-                .end
-                .max(now + heartbeat_interval.saturating_mul(ELECTION_HEARTBEATS + 1));
+            let election_end = now + heartbeat_interval.saturating_mul(ELECTION_HEARTBEATS + 1);
+            leaderless.end = leaderless.end.max(election_end);
         }
     }
 

@@ -1,23 +1,20 @@
-//! Exchanges Raft messages with the other consenters: decodes and checks incoming messages, encodes
-//! outgoing messages, and holds back those that depend on a WAL write.
+//! Decodes and checks the Raft messages from other consenters, and holds back the outgoing messages
+//! that depend on a WAL write.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::eraftpb::{Message, MessageType};
+use quorate_consensus::eraftpb::Message;
 use quorate_consensus::{Group, GroupError, RaftId};
 use quorate_fabric::raftpb;
 
-use super::activity::ActivityTracker;
-use super::events::Action;
 use super::label::{Label, log};
-use super::outbox::Outbox;
 
 /// Interval between error logs about a lost WAL, until a leader has restored the entries.
 const WAL_LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Decodes, sends and holds back the Raft messages of one channel.
+/// Decodes and holds back the Raft messages of one channel.
 #[derive(Debug)]
 pub(super) struct RaftMessages {
     label: Label,
@@ -59,7 +56,6 @@ impl RaftMessages {
         None
     }
 
-    /// Passes a decoded message to the Raft group.
     pub(super) fn step(&mut self, now: Duration, message: Message, group: &mut Group) {
         let from = message.from;
         match group.step(message) {
@@ -84,7 +80,7 @@ impl RaftMessages {
         }
     }
 
-    /// Holds `messages` back until WAL write `number` is durable.
+    /// Holds outgoing Raft `messages` back until WAL write `number` is durable.
     pub(super) fn hold(&mut self, number: u64, messages: Vec<Message>) {
         self.held.push_back((number, messages));
     }
@@ -94,26 +90,5 @@ impl RaftMessages {
     pub(super) fn release(&mut self, durable: u64) -> Option<Vec<Message>> {
         let (_, messages) = self.held.pop_front_if(|(number, _)| *number <= durable)?;
         Some(messages)
-    }
-}
-
-/// Encodes and sends Raft `messages`, attaching the list of active consenters where it is due.
-pub(super) fn send(
-    messages: Vec<Message>,
-    group: &mut Group,
-    activity: &mut ActivityTracker,
-    outbox: &mut Outbox,
-) {
-    for message in messages {
-        outbox.push(Action::Send {
-            to: RaftId(message.to),
-            payload: raftpb::encode_message_chunks(&message),
-            metadata: activity.take_metadata(RaftId(message.to)),
-        });
-        if message.msg_type == MessageType::MsgSnapshot {
-            // The transport does not confirm delivery, so report success. If the snapshot was
-            // lost, the follower rejects the next append and Raft sends a snapshot again.
-            group.report_snapshot(RaftId(message.to), true);
-        }
     }
 }

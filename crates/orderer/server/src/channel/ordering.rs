@@ -62,10 +62,10 @@ pub(super) struct Context<'a> {
     pub now: Now,
     /// The leader's Raft ID, or [`RaftId::NONE`] if there is no leader.
     pub leader: RaftId,
-    /// Whether a failover or leadership transfer is in progress.
+    /// Whether a new Raft leader is likely soon, because a failover or leadership transfer runs.
     pub expects_leader_soon: bool,
     pub is_catching_up: bool,
-    /// The index up to which all Raft entries are applied.
+    /// The Raft log index up to which all entries are applied to the ledger.
     pub applied: LogIndex,
     pub limit: ProposalLimit,
     pub chain: &'a Chain,

@@ -22,7 +22,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// Returns the address as `host:port`.
+    /// Returns the address of the consenter's cluster service as `host:port`.
     #[must_use]
     pub fn address(&self) -> String {
         format!("{}:{}", self.host, self.port)
@@ -39,11 +39,11 @@ pub struct Transaction {
     /// term. The sender retains the transaction and forwards it to the next leader if it does not
     /// commit. If `None`, the receiver is responsible for getting it ordered.
     pub term: Option<Term>,
-    /// The encoded envelope.
+    /// The encoded envelope of the forwarded transaction.
     pub envelope: Bytes,
 }
 
-/// The reason why a transaction could not be forwarded.
+/// The reason why a transaction could not be forwarded to the leader.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ForwardError {
     /// The other orderer rejected the transaction as invalid. A retry would not help.

@@ -18,17 +18,17 @@ use crate::config::ChannelOptions;
 
 /// The initial state and the dependencies of a [`Channel`].
 pub struct ChannelSetup {
-    /// This orderer's Raft ID.
+    /// This orderer's Raft ID in the channel.
     pub raft_id: RaftId,
     /// The channel configuration in effect at the newest block.
     pub config: Arc<ChannelConfig>,
     /// The newest block in the ledger.
     pub newest: Arc<StoredBlock>,
-    /// The number of the current configuration block.
+    /// The number of the channel's newest configuration block.
     pub last_config: BlockNumber,
     /// The total size in bytes of the Raft entries after the newest snapshot.
     pub bytes_since_snapshot: u64,
-    /// The block number of the newest snapshot, or 0 if there is none.
+    /// The number of the block in the channel's newest Raft snapshot, or 0 if there is none.
     pub snapshot_block: BlockNumber,
     /// The Raft group, which is newly created, recovered from the WAL, or about to join.
     pub group: Group,
@@ -36,9 +36,9 @@ pub struct ChannelSetup {
     pub is_new_group: bool,
     /// Signs blocks and configuration envelopes.
     pub signer: Arc<dyn Signer>,
-    /// The source of nonces and jitter.
+    /// The source of the nonces in the blocks and configuration envelopes that this orderer signs.
     pub entropy: Entropy,
-    /// The rules with which messages are revalidated.
+    /// The settings with which the channel revalidates messages after a configuration change.
     pub rules: ValidationRules,
     /// This orderer's settings for all channels.
     pub options: ChannelOptions,

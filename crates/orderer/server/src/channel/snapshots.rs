@@ -44,20 +44,13 @@ impl Snapshotter {
         }
     }
 
-    /// Counts the entry at `index`, whose `data` is the newest block of `chain`, and takes a
-    /// snapshot if `SnapshotIntervalSize` is reached. The entry must be marked as applied.
-    pub(super) fn on_block_applied(
-        &mut self,
-        index: LogIndex,
-        data: Bytes,
-        chain: &Chain,
-        group: &mut Group,
-        outbox: &mut Outbox,
-    ) {
-        self.bytes_since_snapshot += u64::try_from(data.len()).unwrap_or(u64::MAX);
+    /// Counts the `bytes` of the Raft entry at `index`, which holds the newest block of `chain`.
+    /// Returns whether `SnapshotIntervalSize` is reached, so that a snapshot is due.
+    pub(super) fn count_entry(&mut self, index: LogIndex, bytes: usize, chain: &Chain) -> bool {
+        self.bytes_since_snapshot += u64::try_from(bytes).unwrap_or(u64::MAX);
         let limit = u64::from(chain.options().snapshot_interval_size);
         if self.bytes_since_snapshot < limit {
-            return;
+            return false;
         }
         let number = chain.tip().number;
         log!(
@@ -70,30 +63,11 @@ impl Snapshotter {
             self.newest_block,
             format_ids(chain.consenters().ids())
         );
-        self.take(index, number, data, group, outbox);
+        true
     }
 
-    /// Takes a snapshot of block `number` before `SnapshotIntervalSize` is reached, so that the
-    /// shared WAL can shrink.
-    pub(super) fn force(
-        &mut self,
-        index: LogIndex,
-        number: BlockNumber,
-        data: Bytes,
-        group: &mut Group,
-        outbox: &mut Outbox,
-    ) {
-        log!(
-            info,
-            self.label,
-            "The WAL is too large, taking snapshot at block [{number}] (index: {index}) after {} \
-             bytes",
-            self.bytes_since_snapshot
-        );
-        self.take(index, number, data, group, outbox);
-    }
-
-    fn take(
+    /// Takes a Raft snapshot at `index`, which must be marked as applied. `data` is block `number`.
+    pub(super) fn take(
         &mut self,
         index: LogIndex,
         number: BlockNumber,

@@ -26,7 +26,7 @@ use quorate_consensus::{
     CommittedEntry, CommittedKind, Group, GroupState, LogIndex, MembershipChange, RaftId, Ready,
     Role, Snapshot, Status, eraftpb,
 };
-use quorate_fabric::BlockNumber;
+use quorate_fabric::{BlockNumber, raftpb};
 use quorate_runtime::tasks::error_chain;
 
 use super::activity::ActivityTracker;
@@ -39,7 +39,7 @@ use super::events::{Action, Event, Halt, Now};
 use super::eviction::EvictionSuspicion;
 use super::failover::FastFailover;
 use super::label::{Label, format_ids, log};
-use super::messages::{self, RaftMessages};
+use super::messages::RaftMessages;
 use super::ordering::{Context, Pipeline, ProposalLimit};
 use super::outbox::Outbox;
 use super::setup::{ChannelSetup, SetupError};
@@ -193,10 +193,8 @@ impl Channel {
 
     /// Returns whether a snapshot would free more than `bytes` bytes of the WAL.
     pub(super) fn wal_usage_exceeds(&self, bytes: u64) -> bool {
-        let covered = self
-            .group
-            .snapshot()
-            .map_or(LogIndex::ZERO, |snapshot| snapshot.index);
+        let snapshot = self.group.snapshot();
+        let covered = snapshot.map_or(LogIndex::ZERO, |snapshot| snapshot.index);
         self.snapshotter.bytes_since_snapshot() > bytes
             && !self.committed.is_catching_up()
             && self.committed.applied() > covered
@@ -223,10 +221,8 @@ impl Channel {
             self.departure.deadline(),
             self.failover.deadline(),
         ];
-        others
-            .into_iter()
-            .flatten()
-            .fold(self.ticker.deadline(), Ord::min)
+        let running = others.into_iter().flatten();
+        running.fold(self.ticker.deadline(), Ord::min)
     }
 
     /// Passes an input to the channel's state machine. [`Channel::actions`] returns the resulting
@@ -422,16 +418,18 @@ impl Channel {
         }
     }
 
+    /// Takes a snapshot before `SnapshotIntervalSize` is reached, to shrink the shared WAL.
     fn force_snapshot(&mut self, newest: &StoredBlock) {
-        if newest.number() == self.tip().number && self.wal_usage_exceeds(0) {
-            let (index, data) = (self.committed.applied(), newest.encoded().clone());
-            self.snapshotter.force(
-                index,
-                newest.number(),
-                data,
-                &mut self.group,
-                &mut self.outbox,
+        let (number, index) = (newest.number(), self.committed.applied());
+        if number == self.tip().number && self.wal_usage_exceeds(0) {
+            log!(
+                info,
+                self.label,
+                "The WAL is too large, taking snapshot at block [{number}] (index: {index}) after \
+                 {} bytes",
+                self.snapshotter.bytes_since_snapshot()
             );
+            self.take_snapshot(index, newest.encoded().clone());
         }
     }
 
@@ -580,16 +578,14 @@ impl Channel {
 
     fn apply_block(&mut self, index: LogIndex, data: Bytes) {
         let (active, outbox) = (self.activity.active(), &mut self.outbox);
-        match self
-            .chain
-            .append_committed(index, data.clone(), active, outbox)
-        {
+        let block = data.clone();
+        match self.chain.append_committed(index, block, active, outbox) {
             Ok(Some(block)) => {
                 self.on_block_appended(block);
-                let (group, outbox) = (&mut self.group, &mut self.outbox);
-                self.committed.mark_applied(index, group);
-                self.snapshotter
-                    .on_block_applied(index, data, &self.chain, group, outbox);
+                self.committed.mark_applied(index, &mut self.group);
+                if self.snapshotter.count_entry(index, data.len(), &self.chain) {
+                    self.take_snapshot(index, data);
+                }
             }
             Ok(None) => {}
             Err(error) => self.fail(error_chain(&error)),
@@ -675,10 +671,8 @@ impl Channel {
                 // The block answers an earlier fetch that has been superseded.
                 continue;
             }
-            match self
-                .chain
-                .append_fetched(block, self.activity.active(), &mut self.outbox)
-            {
+            let active = self.activity.active();
+            match self.chain.append_fetched(block, active, &mut self.outbox) {
                 Ok(block) => self.on_block_appended(block),
                 Err(error) => return self.fail(error_chain(&error)),
             }
@@ -737,13 +731,27 @@ impl Channel {
         self.chain.consenters().contains(self.label.raft_id())
     }
 
+    /// Encodes and sends Raft `messages`, attaching the list of active consenters where it is due.
     fn send(&mut self, messages: Vec<eraftpb::Message>) {
-        messages::send(
-            messages,
-            &mut self.group,
-            &mut self.activity,
-            &mut self.outbox,
-        );
+        for message in messages {
+            let to = RaftId(message.to);
+            self.outbox.push(Action::Send {
+                to,
+                payload: raftpb::encode_message_chunks(&message),
+                metadata: self.activity.take_metadata(to),
+            });
+            if message.msg_type == eraftpb::MessageType::MsgSnapshot {
+                // The transport does not confirm delivery, so report success. If the snapshot was
+                // lost, the follower rejects the next append and Raft sends a snapshot again.
+                self.group.report_snapshot(to, true);
+            }
+        }
+    }
+
+    /// Takes a Raft snapshot at log index `index`, whose `data` is the newest block.
+    fn take_snapshot(&mut self, index: LogIndex, data: Bytes) {
+        let (number, group, outbox) = (self.tip().number, &mut self.group, &mut self.outbox);
+        self.snapshotter.take(index, number, data, group, outbox);
     }
 
     fn publish_view(&mut self) {

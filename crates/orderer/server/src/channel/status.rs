@@ -9,15 +9,15 @@ use super::peer::Member;
 /// The current values of a channel's metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Gauges {
-    /// The number of consenters.
+    /// The number of consenters in the channel.
     pub cluster_size: u64,
     /// Whether this orderer is the channel's Raft leader.
     pub is_leader: bool,
     /// The number of consenters that have recently responded to the leader.
     pub active_nodes: u64,
-    /// The number of the newest block.
+    /// The number of the newest block in the channel's ledger.
     pub committed_block_number: u64,
-    /// The block number of the newest snapshot.
+    /// The number of the block in the channel's newest Raft snapshot.
     pub snapshot_block_number: u64,
     /// The number of leader changes since the channel started.
     pub leader_changes: u64,
@@ -42,7 +42,7 @@ pub struct RaftStatus {
     pub active: Vec<RaftId>,
     /// All consenters of the channel.
     pub consenters: Vec<Member>,
-    /// The block number of the newest snapshot, or 0 if there is none.
+    /// The number of the block in the channel's newest Raft snapshot, or 0 if there is none.
     pub snapshot_block: BlockNumber,
     /// The progress of a running catch-up, which fetches blocks that are no longer in the Raft log.
     pub progress: Option<Progress>,

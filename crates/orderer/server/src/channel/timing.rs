@@ -150,10 +150,8 @@ impl Ticker {
         }
         let status = group.status();
         let is_leader = status.role.state == GroupState::Leader;
-        let lagging = status
-            .members
-            .iter()
-            .any(|member| member.id != status.id && member.matched < status.last);
+        let mut members = status.members.iter();
+        let lagging = members.any(|member| member.id != status.id && member.matched < status.last);
         self.quiescent = status.applied == status.last && !(is_leader && lagging);
         Some(status)
     }

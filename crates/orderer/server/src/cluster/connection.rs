@@ -6,19 +6,19 @@
 //! a low limit, so that an orderer that restarts, or whose certificate becomes valid, is reached
 //! quickly.
 
-use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_identity::mutual_tls::{CertificateSummary, ClientTls};
 use quorate_orderer_admin::grpc::{ConnectError, Destination, Link, dial};
 use quorate_runtime::metrics::IntGauge;
+use quorate_runtime::tasks::lock;
 use quorate_runtime::{Backoff, Entropy, Tasks};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// The backoff between connection attempts.
+/// The backoff between attempts to connect to another orderer.
 const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 /// A connection to another orderer that closes sooner than this counts as a failed attempt. In TLS
 /// 1.3, a server rejects the client certificate only after the client has finished its side of the
@@ -43,21 +43,21 @@ pub(crate) struct Dialler {
     pub(crate) dial_timeout: Duration,
     pub(crate) entropy: Entropy,
     pub(crate) tasks: Tasks,
-    /// The gauge of established connections.
+    /// The gauge of established connections to other orderers.
     pub(crate) up: IntGauge,
 }
 
 /// A reconnecting connection to another orderer. It closes when dropped.
 pub(crate) struct Connection {
-    pub(crate) destination: Destination,
-    dialler: Arc<Dialler>,
     shared: Arc<Shared>,
     _close_guard: DropGuard,
 }
 
 struct Shared {
+    destination: Destination,
+    dialler: Arc<Dialler>,
     state: Mutex<State>,
-    /// Signals every change of `state`.
+    /// Signals that a connection to another orderer was established, failed or closed.
     changed: watch::Sender<()>,
     failures: Mutex<u32>,
     closed: CancellationToken,
@@ -67,9 +67,9 @@ impl Connection {
     pub(crate) fn new(destination: Destination, dialler: Arc<Dialler>) -> Self {
         let closed = CancellationToken::new();
         Self {
-            destination,
-            dialler,
             shared: Arc::new(Shared {
+                destination,
+                dialler,
                 state: Mutex::new(State::Down {
                     retry_at: None,
                     reason: "not connected yet".into(),
@@ -82,9 +82,13 @@ impl Connection {
         }
     }
 
-    /// Returns the details of the server's certificate while the connection is up.
+    pub(crate) fn destination(&self) -> &Destination {
+        &self.shared.destination
+    }
+
+    /// Returns the details of the other orderer's server certificate while the connection is up.
     pub(crate) fn server_certificate(&self) -> Option<Arc<CertificateSummary>> {
-        match &*self.shared.state() {
+        match &*lock(&self.shared.state) {
             State::Up(link) => link.server.clone(),
             State::Dialling | State::Down { .. } => None,
         }
@@ -92,7 +96,7 @@ impl Connection {
 
     /// Returns the last error while the connection is backing off, and `None` otherwise.
     pub(crate) fn backoff_error(&self) -> Option<ConnectError> {
-        match &*self.shared.state() {
+        match &*lock(&self.shared.state) {
             State::Down {
                 retry_at: Some(at),
                 reason,
@@ -111,7 +115,7 @@ impl Connection {
         let mut dialled = false;
         loop {
             {
-                let mut state = self.shared.state();
+                let mut state = lock(&self.shared.state);
                 match &*state {
                     State::Up(link) if !link.is_closed() => return Ok(link.clone()),
                     // A closed link is about to be marked as down by its driver, so wait for that.
@@ -156,7 +160,7 @@ impl Connection {
                 return;
             }
             // Wait out the backoff so that every iteration makes a real attempt.
-            let next = match &*self.shared.state() {
+            let next = match &*lock(&self.shared.state) {
                 State::Down { retry_at, .. } => *retry_at,
                 State::Dialling | State::Up(_) => None,
             };
@@ -165,104 +169,79 @@ impl Connection {
     }
 
     fn start(&self) {
-        let destination = self.destination.clone();
-        let dialler = self.dialler.clone();
-        let shared = self.shared.clone();
-        self.dialler.tasks.spawn(
-            format!("connection to {destination}"),
-            async move {
-                let shutdown = dialler.tasks.shutdown().clone();
-                let outcome = tokio::select! {
-                    biased;
-                    () = shutdown.requested() => Err(ConnectError("communication has been shut down".into())),
-                    () = shared.closed.cancelled() => return,
-                    outcome = run(&destination, &dialler, &shared) => outcome,
-                };
-                if let Err(reason) = outcome {
-                    shared.record_failure(&dialler, &destination, reason);
-                }
-            },
-        );
+        let (shared, tasks) = (self.shared.clone(), &self.shared.dialler.tasks);
+        let name = format!("connection to {}", shared.destination);
+        let shutdown = tasks.shutdown().clone();
+        tasks.spawn(name, async move {
+            let reason: Arc<str> = tokio::select! {
+                biased;
+                () = shutdown.requested() => "communication has been shut down".into(),
+                () = shared.closed.cancelled() => return,
+                reason = shared.run() => reason,
+            };
+            shared.record_failure(reason);
+        });
     }
-}
-
-/// Dials and drives the connection until it closes. The error gives the reason.
-async fn run(
-    destination: &Destination,
-    dialler: &Dialler,
-    shared: &Shared,
-) -> Result<(), ConnectError> {
-    let dialled = timeout(
-        dialler.dial_timeout,
-        dial(destination, dialler.tls.as_ref(), &dialler.tasks),
-    );
-    let (link, mut driver) = match dialled.await {
-        Ok(outcome) => outcome?,
-        Err(_) => {
-            return Err(ConnectError(
-                format!("no connection within {:?}", dialler.dial_timeout).into(),
-            ));
-        }
-    };
-    tracing::debug!(target: LOG, "Connected to {destination}");
-    let _up = Up::new(dialler.up.clone());
-    shared.set(State::Up(link));
-    let stable = tokio::time::sleep(STABLE_AFTER);
-    let result = tokio::select! {
-        result = &mut driver => result,
-        () = stable => {
-            *shared.failures.lock().unwrap_or_else(PoisonError::into_inner) = 0;
-            poll_fn(|cx| driver.as_mut().poll(cx)).await
-        }
-    };
-    Err(match result {
-        Ok(()) => ConnectError("the connection was closed by the peer".into()),
-        Err(reason) => reason,
-    })
 }
 
 impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Dials another orderer, drives the connection until it closes, and returns the reason.
+    async fn run(&self) -> Arc<str> {
+        let (destination, dialler) = (&self.destination, &self.dialler);
+        let dialling = dial(destination, dialler.tls.as_ref(), &dialler.tasks);
+        let (link, mut driver) = match timeout(dialler.dial_timeout, dialling).await {
+            Ok(Ok(connected)) => connected,
+            Ok(Err(ConnectError(reason))) => return reason,
+            Err(_) => return format!("no connection within {:?}", dialler.dial_timeout).into(),
+        };
+        tracing::debug!(target: LOG, "Connected to {destination}");
+        let _up = GaugeGuard::new(dialler.up.clone());
+        self.set(State::Up(link));
+        let result = tokio::select! {
+            result = &mut driver => result,
+            () = tokio::time::sleep(STABLE_AFTER) => {
+                *lock(&self.failures) = 0;
+                (&mut driver).await
+            }
+        };
+        match result {
+            Ok(()) => "the connection was closed by the peer".into(),
+            Err(ConnectError(reason)) => reason,
+        }
     }
 
     fn set(&self, state: State) {
-        *self.state() = state;
+        *lock(&self.state) = state;
         self.changed.send_replace(());
     }
 
-    fn record_failure(&self, dialler: &Dialler, destination: &Destination, reason: ConnectError) {
-        let failures = {
-            let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
-            let previous = *failures;
-            *failures = previous.saturating_add(1);
-            previous
-        };
+    fn record_failure(&self, reason: Arc<str>) {
+        let destination = &self.destination;
+        let failures = *lock(&self.failures);
+        *lock(&self.failures) = failures.saturating_add(1);
         // Fabric logs every failed attempt. Here only the first and every sixteenth are warnings.
-        if failures % 16 == 0 {
+        if failures.is_multiple_of(16) {
             tracing::warn!(target: LOG, "Unable to obtain connection to {destination}: {reason}");
         } else {
             tracing::debug!(target: LOG, "Unable to obtain connection to {destination}: {reason}");
         }
         let backoff = RECONNECT_BACKOFF.delay(failures);
-        self.set(State::Down {
-            retry_at: Some(Instant::now() + dialler.entropy.jitter(backoff)),
-            reason: reason.0,
-        });
+        let retry_at = Some(Instant::now() + self.dialler.entropy.jitter(backoff));
+        self.set(State::Down { retry_at, reason });
     }
 }
 
-/// A guard that counts a connection in a gauge while the connection is up.
-struct Up(IntGauge);
+/// Counts an open connection or stream in a gauge until it is dropped.
+pub(super) struct GaugeGuard(IntGauge);
 
-impl Up {
-    fn new(gauge: IntGauge) -> Self {
+impl GaugeGuard {
+    pub(super) fn new(gauge: IntGauge) -> Self {
         gauge.inc();
         Self(gauge)
     }
 }
 
-impl Drop for Up {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         self.0.dec();
     }

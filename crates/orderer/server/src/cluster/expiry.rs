@@ -52,24 +52,15 @@ fn expiry_messages(role: &str, not_after: i64, remaining: i64) -> (Option<String
     if remaining < 0 {
         return (None, Some(format!("The {role} certificate has expired")));
     }
-    let info = OffsetDateTime::from_unix_timestamp(not_after)
-        .ok()
-        .map(|end| {
-            let (date, time) = (end.date(), end.time());
-            format!(
-                "The {role} certificate will expire on {date} {:02}:{:02}:{:02} +0000 UTC",
-                time.hour(),
-                time.minute(),
-                time.second()
-            )
-        });
-    let warning = (remaining < WEEK).then(|| {
-        format!(
-            "The {role} certificate expires within {} days and {} hours",
-            remaining / DAY,
-            remaining % DAY / HOUR
-        )
+    let end = OffsetDateTime::from_unix_timestamp(not_after).ok();
+    let info = end.map(|end| {
+        let (date, (hour, minute, second)) = (end.date(), end.to_hms());
+        let time = format!("{hour:02}:{minute:02}:{second:02}");
+        format!("The {role} certificate will expire on {date} {time} +0000 UTC")
     });
+    let (days, hours) = (remaining / DAY, remaining % DAY / HOUR);
+    let warning = (remaining < WEEK)
+        .then(|| format!("The {role} certificate expires within {days} days and {hours} hours"));
     (info, warning)
 }
 
@@ -101,9 +92,16 @@ impl ExpiryWatch {
         }
     }
 
+    /// Logs a warning if the certificate of a stream's peer expires soon, with a rate limit.
+    pub(super) fn warn_if_due(&mut self, clock: &Clock, channel: &str) {
+        if let Some(warning) = self.check(clock.now_seconds(), channel) {
+            tracing::warn!(target: super::LOG, "{warning}");
+        }
+    }
+
     /// Returns the certificate expiry warning that is due at `now` (Unix time in seconds), if any.
     /// An empty `channel` stands for all channels.
-    pub(super) fn check(&mut self, now: i64, channel: &str) -> Option<String> {
+    fn check(&mut self, now: i64, channel: &str) -> Option<String> {
         let remaining = self.not_after.saturating_sub(now);
         let recently_warned = self
             .last_warning
@@ -134,22 +132,15 @@ mod tests {
     fn own_certificate_messages_match_fabric() {
         let end = 1_910_610_480;
         let info = "The server TLS certificate will expire on 2030-07-18 13:08:00 +0000 UTC";
-        let messages = |remaining| expiry_messages("server TLS", end, remaining);
-        assert_eq!(messages(WEEK), (Some(info.to_owned()), None));
-        assert_eq!(
-            messages(2 * DAY + 12 * HOUR + 59),
-            (
-                Some(info.to_owned()),
-                Some("The server TLS certificate expires within 2 days and 12 hours".to_owned())
-            )
-        );
-        assert_eq!(
-            messages(-1),
-            (
-                None,
-                Some("The server TLS certificate has expired".to_owned())
-            )
-        );
+        let soon = "The server TLS certificate expires within 2 days and 12 hours";
+        for (remaining, expected) in [
+            (WEEK, (Some(info), None)),
+            (2 * DAY + 12 * HOUR + 59, (Some(info), Some(soon))),
+            (-1, (None, Some("The server TLS certificate has expired"))),
+        ] {
+            let (info, warning) = expiry_messages("server TLS", end, remaining);
+            assert_eq!((info.as_deref(), warning.as_deref()), expected);
+        }
     }
 
     #[tokio::test]
@@ -172,25 +163,15 @@ mod tests {
             common_name: "orderer1".to_owned(),
             not_after: UnixTime(10 * WEEK),
         };
-        let mut watch = ExpiryWatch::new(
-            &certificate,
-            "127.0.0.1:7050".to_owned(),
-            Duration::from_secs(WEEK.unsigned_abs()),
-        );
+        let threshold = Duration::from_secs(WEEK.unsigned_abs());
+        let mut watch = ExpiryWatch::new(&certificate, "127.0.0.1:7050".to_owned(), threshold);
+        let prefix = "Certificate of orderer1 from 127.0.0.1:7050 for channel";
         assert_eq!(watch.check(9 * WEEK - 1, "c"), None);
-        assert_eq!(
-            watch.check(9 * WEEK, "c").as_deref(),
-            Some(
-                "Certificate of orderer1 from 127.0.0.1:7050 for channel c expires in less than 168h0m0s"
-            )
-        );
+        let expected = format!("{prefix} c expires in less than 168h0m0s");
+        assert_eq!(watch.check(9 * WEEK, "c"), Some(expected));
         assert_eq!(watch.check(9 * WEEK + 299, "c"), None);
         assert!(watch.check(9 * WEEK + 300, "c").is_some());
-        assert_eq!(
-            watch.check(10 * WEEK + 5, "d").as_deref(),
-            Some(
-                "Certificate of orderer1 from 127.0.0.1:7050 for channel d expires in less than -5s"
-            )
-        );
+        let expected = format!("{prefix} d expires in less than -5s");
+        assert_eq!(watch.check(10 * WEEK + 5, "d"), Some(expected));
     }
 }

@@ -14,7 +14,6 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
-use quorate_consensus::RaftId;
 use quorate_fabric::config::duration::GoDuration;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_runtime::metrics::IntCounter;
@@ -23,17 +22,17 @@ use tonic::metadata::MetadataValue;
 use tonic::server::{NamedService, StreamingService};
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::connection::LOG;
+use super::connection::{GaugeGuard, LOG};
 use super::expiry::ExpiryWatch;
-use super::wire::{self, Step};
-use super::{Dispatch, Forwarded, StepError, TransportState};
-use crate::transport::grpc::StreamMetrics;
-use crate::transport::listener::Peer;
+use super::wire::{self, ConsensusRequest, Step, SubmitRequest};
+use super::{Dispatch, EXTENSION_HEADER, Forwarded, StepError, TransportState};
+use crate::transport::grpc::CallTracker;
+use crate::transport::listener::{Peer, PeerCertificate};
 use crate::transport::raw_codec::RawCodec;
 
 /// Maximum message size in bytes for a caller that is not a consenter of any channel. It is large
 /// enough for the caller to get a proper rejection.
-pub(crate) const MAX_NON_MEMBER_MESSAGE_BYTES: usize = 64 * 1024;
+const MAX_NON_MEMBER_MESSAGE_BYTES: usize = 64 * 1024;
 
 /// Maximum number of channels for which rejected Raft heartbeats on one incoming stream are logged.
 /// Each channel is logged once.
@@ -44,7 +43,6 @@ const MAX_LOGGED_REJECTIONS: usize = 1_000;
 pub(crate) struct StepService {
     pub(super) core: Arc<TransportState>,
     pub(super) dispatch: Arc<dyn Dispatch>,
-    pub(super) metrics: StreamMetrics,
 }
 
 impl NamedService for StepService {
@@ -64,17 +62,12 @@ impl tower::Service<http::Request<tonic::body::Body>> for StepService {
         let service = self.clone();
         Box::pin(async move {
             if request.uri().path() != "/orderer.Cluster/Step" {
-                return Ok(
-                    Status::unimplemented("unknown method of service orderer.Cluster").into_http(),
-                );
+                let unknown = Status::unimplemented("unknown method of service orderer.Cluster");
+                return Ok(unknown.into_http());
             }
-            let peer = request.extensions().get::<Peer>();
-            let is_member = peer
-                .and_then(|peer| peer.certificate.as_deref())
-                .is_some_and(|certificate| {
-                    service.core.is_known_client(&certificate.info.public_key)
-                });
-            let limit = if is_member {
+            let caller = Caller::new(request.extensions().get());
+            let key = caller.public_key();
+            let limit = if key.is_some_and(|key| service.core.is_known_client(key)) {
                 service.core.context.options.max_message_size
             } else {
                 MAX_NON_MEMBER_MESSAGE_BYTES
@@ -91,70 +84,86 @@ impl StreamingService<Bytes> for StepService {
     type Future = BoxFuture<'static, Result<Response<Self::ResponseStream>, Status>>;
 
     fn call(&mut self, request: Request<Streaming<Bytes>>) -> Self::Future {
-        let requested = request.metadata().get(super::EXTENSION_HEADER);
+        let requested = request.metadata().get(EXTENSION_HEADER);
         let negotiated = [super::TRANSACTIONS, super::HEARTBEATS]
             .into_iter()
             .find(|known| requested.is_some_and(|requested| requested == known));
+        let (core, dispatch) = (self.core.clone(), self.dispatch.clone());
+        let caller = Caller::new(request.extensions().get());
         let call = StepCall {
-            core: self.core.clone(),
-            peer: request.extensions().get::<Peer>().cloned(),
+            caller: caller.clone(),
             sends_responses: negotiated == Some(super::TRANSACTIONS),
-            is_heartbeat_stream: negotiated == Some(super::HEARTBEATS),
-            _ingress: IngressGuard::new(self.core.clone()),
-            metrics: self.metrics.start_call(),
+            _ingress: GaugeGuard::new(core.context.metrics.ingress_stream_count.clone()),
+            metrics: core.context.steps.start_call(),
             started: Instant::now(),
         };
-        let dispatch = self.dispatch.clone();
+        let expiry = caller.certificate.as_ref().map(|certificate| {
+            let threshold = core.context.options.certificate_warning;
+            ExpiryWatch::new(&certificate.info, caller.address.clone(), threshold)
+        });
+        let reader = StepReader {
+            core,
+            dispatch,
+            requests: request.into_inner(),
+            caller,
+            expiry,
+            received: call.metrics.received().clone(),
+            is_heartbeat_stream: negotiated == Some(super::HEARTBEATS),
+            rejected_channels: BTreeSet::new(),
+        };
         Box::pin(async move {
-            let mut response = Response::new(call.serve(dispatch, request.into_inner()));
+            let mut response = Response::new(call.serve(reader));
             if let Some(negotiated) = negotiated {
                 let value = MetadataValue::from_static(negotiated);
-                response
-                    .metadata_mut()
-                    .insert(super::EXTENSION_HEADER, value);
+                response.metadata_mut().insert(EXTENSION_HEADER, value);
             }
             Ok(response)
         })
     }
 }
 
-/// A guard that counts an incoming stream in the metrics while the stream is open.
-struct IngressGuard(Arc<TransportState>);
-
-impl IngressGuard {
-    fn new(core: Arc<TransportState>) -> Self {
-        core.context.metrics.ingress_stream_count.inc();
-        Self(core)
-    }
+/// The client of an incoming `Cluster.Step` stream.
+#[derive(Clone)]
+struct Caller {
+    address: String,
+    certificate: Option<Arc<PeerCertificate>>,
 }
 
-impl Drop for IngressGuard {
-    fn drop(&mut self) {
-        self.0.context.metrics.ingress_stream_count.dec();
+impl Caller {
+    fn new(peer: Option<&Peer>) -> Self {
+        Self {
+            address: peer.map_or_else(String::new, |peer| peer.address.to_string()),
+            certificate: peer.and_then(|peer| peer.certificate.clone()),
+        }
+    }
+
+    fn name(&self) -> &str {
+        let certificate = self.certificate.as_deref();
+        certificate.map_or("", |certificate| &certificate.info.common_name)
+    }
+
+    fn public_key(&self) -> Option<&[u8]> {
+        Some(self.certificate.as_deref()?.info.public_key.as_slice())
+    }
+
+    fn log_failed_submit(&self, reason: &dyn std::fmt::Display) {
+        tracing::warn!(target: LOG, "Handling of Submit() from {} failed: {reason}", self.address);
     }
 }
 
 struct StepCall {
-    core: Arc<TransportState>,
-    peer: Option<Peer>,
+    caller: Caller,
     /// Whether the calling orderer asked for a response to every transaction that it forwards.
     sends_responses: bool,
-    /// Whether the stream carries the heartbeats of many channels, so that a rejected message must
-    /// not end it.
-    is_heartbeat_stream: bool,
-    _ingress: IngressGuard,
-    metrics: crate::transport::grpc::CallTracker,
+    _ingress: GaugeGuard,
+    metrics: CallTracker,
     started: Instant,
 }
 
 impl StepCall {
-    fn serve(
-        self,
-        dispatch: Arc<dyn Dispatch>,
-        requests: Streaming<Bytes>,
-    ) -> BoxStream<'static, Result<Bytes, Status>> {
-        tracing::debug!(target: LOG, "Connection from {}({})", self.name(), self.address());
-        let reader = StepReader::new(&self, dispatch.clone(), requests);
+    fn serve(self, reader: StepReader) -> BoxStream<'static, Result<Bytes, Status>> {
+        let (caller, dispatch) = (&self.caller, reader.dispatch.clone());
+        tracing::debug!(target: LOG, "Connection from {}({})", caller.name(), caller.address);
         let forwarded = stream::unfold(Some(reader), |reader| async move {
             let mut reader = reader?;
             let next = reader.next().await.transpose()?;
@@ -171,7 +180,7 @@ impl StepCall {
                     Some(Ok(outcome)) => outcome,
                 };
                 if let Err(rejection) = &outcome {
-                    tracing::warn!(target: LOG, "Handling of Submit() from {} failed: {rejection}", call.address());
+                    call.caller.log_failed_submit(rejection);
                 }
                 if call.sends_responses {
                     call.metrics.record_sent();
@@ -187,23 +196,12 @@ impl StepCall {
         responses.boxed()
     }
 
-    fn address(&self) -> String {
-        let peer = self.peer.as_ref();
-        peer.map_or_else(String::new, |peer| peer.address.to_string())
-    }
-
-    fn name(&self) -> &str {
-        let peer = self.peer.as_ref();
-        let certificate = peer.and_then(|peer| peer.certificate.as_deref());
-        certificate.map_or("", |certificate| &certificate.info.common_name)
-    }
-
-    /// Records the outcome of the stream in the metrics and the log.
+    /// Records the outcome of an incoming `Cluster.Step` stream in the metrics and the log.
     fn finish(&mut self, outcome: Result<(), Status>) -> Result<(), Status> {
         let elapsed = GoDuration::from(self.started.elapsed());
         let code = outcome.as_ref().map_or_else(Status::code, |()| Code::Ok);
         self.metrics.finish(code);
-        let (name, address) = (self.name(), self.address());
+        let (name, address) = (self.caller.name(), &self.caller.address);
         match &outcome {
             Ok(()) => tracing::debug!(target: LOG, "{name}({address}) disconnected"),
             Err(status) => tracing::info!(
@@ -228,91 +226,31 @@ struct StepReader {
     core: Arc<TransportState>,
     dispatch: Arc<dyn Dispatch>,
     requests: Streaming<Bytes>,
-    peer: Option<Peer>,
-    address: String,
+    caller: Caller,
     expiry: Option<ExpiryWatch>,
     received: IntCounter,
+    /// Whether the stream carries the heartbeats of many channels, so that a rejected message must
+    /// not end it.
     is_heartbeat_stream: bool,
     /// The channels for which a heartbeat rejection has been logged.
     rejected_channels: BTreeSet<String>,
 }
 
 impl StepReader {
-    fn new(call: &StepCall, dispatch: Arc<dyn Dispatch>, requests: Streaming<Bytes>) -> Self {
-        let (core, address) = (call.core.clone(), call.address());
-        let peer = call.peer.as_ref();
-        let certificate = peer.and_then(|peer| peer.certificate.as_deref());
-        let expiry = certificate.map(|certificate| {
-            let threshold = core.context.options.certificate_warning;
-            ExpiryWatch::new(&certificate.info, address.clone(), threshold)
-        });
-        Self {
-            core,
-            dispatch,
-            requests,
-            peer: call.peer.clone(),
-            address,
-            expiry,
-            received: call.metrics.received().clone(),
-            is_heartbeat_stream: call.is_heartbeat_stream,
-            rejected_channels: BTreeSet::new(),
-        }
-    }
-
     /// Returns the next forwarded transaction, or `None` at the end of the stream.
     async fn next(&mut self) -> Result<Option<Forwarded>, Status> {
         loop {
-            let bytes = match self.requests.message().await {
-                Ok(Some(bytes)) => bytes,
-                Ok(None) => return Ok(None),
-                Err(status) => {
-                    tracing::warn!(target: LOG, "Stream read from {} failed: {}", self.address, status.message());
-                    return Err(status);
-                }
+            let message = self.requests.message().await.inspect_err(|status| {
+                let (address, reason) = (&self.caller.address, status.message());
+                tracing::warn!(target: LOG, "Stream read from {address} failed: {reason}");
+            });
+            let Some(bytes) = message? else {
+                return Ok(None);
             };
             self.received.inc();
-            match Step::decode(bytes).map_err(|error| decode_status(&error))? {
-                Step::Consensus {
-                    channel,
-                    payload,
-                    metadata,
-                } => {
-                    self.warn_if_expiring(&channel);
-                    let result = self.authenticate(&channel).and_then(|from| {
-                        self.dispatch.consensus(&channel, from, payload, metadata)
-                    });
-                    match result {
-                        Err(rejection) if self.is_heartbeat_stream => {
-                            if self.rejected_channels.len() < MAX_LOGGED_REJECTIONS
-                                && self.rejected_channels.insert(channel.clone())
-                            {
-                                tracing::warn!(target: LOG, %channel, "Rejecting heartbeats from {}: {rejection}", self.address);
-                            }
-                        }
-                        result => result.map_err(rejection_status)?,
-                    }
-                }
-                Step::Submit {
-                    channel,
-                    last_validation_seq,
-                    term,
-                    envelope,
-                } => {
-                    self.warn_if_expiring(&channel);
-                    let envelope =
-                        RawEnvelope::decode(envelope).map_err(|error| decode_status(&error))?;
-                    let from = self.authenticate(&channel).map_err(|rejection| {
-                        tracing::warn!(target: LOG, "Handling of Submit() from {} failed: {rejection}", self.address);
-                        rejection_status(rejection)
-                    })?;
-                    return Ok(Some(Forwarded {
-                        channel,
-                        from,
-                        last_validation_seq,
-                        term,
-                        envelope,
-                    }));
-                }
+            match Step::decode(bytes).map_err(decode_status)? {
+                Step::Consensus(request) => self.on_consensus(request).map_err(rejection_status)?,
+                Step::Submit(request) => return self.on_submit(request).map(Some),
                 Step::Neither => {
                     let text = "message is neither a Submit nor a Consensus request";
                     return Err(Status::unknown(text));
@@ -321,28 +259,52 @@ impl StepReader {
         }
     }
 
-    fn authenticate(&self, channel: &str) -> Result<RaftId, StepError> {
-        let peer = self.peer.as_ref();
-        let certificate = peer.and_then(|peer| peer.certificate.as_deref());
-        let key = certificate.map(|certificate| certificate.info.public_key.as_slice());
-        self.core.authenticate(channel, key)
+    fn on_consensus(&mut self, request: ConsensusRequest) -> Result<(), StepError> {
+        let (channel, payload, metadata) = (request.channel, request.payload, request.metadata);
+        self.warn_if_expiring(&channel);
+        let from = self.core.authenticate(&channel, self.caller.public_key());
+        match from.and_then(|from| self.dispatch.consensus(&channel, from, payload, metadata)) {
+            Err(rejection) if self.is_heartbeat_stream => {
+                if self.rejected_channels.len() < MAX_LOGGED_REJECTIONS
+                    && self.rejected_channels.insert(channel.clone())
+                {
+                    tracing::warn!(target: LOG, %channel,
+                        "Rejecting heartbeats from {}: {rejection}", self.caller.address);
+                }
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    fn on_submit(&mut self, request: SubmitRequest) -> Result<Forwarded, Status> {
+        let channel = request.channel;
+        self.warn_if_expiring(&channel);
+        let envelope = RawEnvelope::decode(request.envelope).map_err(decode_status)?;
+        let from = self.core.authenticate(&channel, self.caller.public_key());
+        let from = from.inspect_err(|rejection| self.caller.log_failed_submit(rejection));
+        Ok(Forwarded {
+            channel,
+            from: from.map_err(rejection_status)?,
+            last_validation_seq: request.last_validation_seq,
+            term: request.term,
+            envelope,
+        })
     }
 
     fn warn_if_expiring(&mut self, channel: &str) {
-        let now = self.core.context.clock.now_seconds();
-        let watch = self.expiry.as_mut();
-        if let Some(warning) = watch.and_then(|watch| watch.check(now, channel)) {
-            tracing::warn!(target: LOG, "{warning}");
+        if let Some(watch) = &mut self.expiry {
+            watch.warn_if_due(&self.core.context.clock, channel);
         }
     }
 }
 
-fn decode_status(reason: &dyn std::fmt::Display) -> Status {
+fn decode_status(reason: impl std::fmt::Display) -> Status {
     Status::internal(format!(
         "grpc: failed to unmarshal the received message: {reason}"
     ))
 }
 
 fn rejection_status(rejection: StepError) -> Status {
-    Status::new(Code::Unknown, rejection.0)
+    Status::unknown(rejection.0)
 }

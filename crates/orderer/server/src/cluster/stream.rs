@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -22,6 +22,8 @@ use quorate_fabric::config::duration::GoDuration;
 use quorate_orderer_admin::grpc::ConnectError;
 use quorate_runtime::Backoff;
 use quorate_runtime::metrics::IntGauge;
+use quorate_runtime::tasks::lock;
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, interval_at, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard, WaitForCancellationFutureOwned};
@@ -32,11 +34,11 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::MetadataValue;
 use tower::util::MapRequest;
 
-use super::connection::{Connection, LOG};
+use super::connection::{Connection, GaugeGuard, LOG};
 use super::expiry::ExpiryWatch;
-use super::{TransportContext, wire};
+use super::{EXTENSION_HEADER, TransportContext, wire};
 use crate::channel::checks::Rejection;
-use crate::metrics::{self, Timing};
+use crate::metrics::Timing;
 use crate::transport::raw_codec::{self, RawCodec};
 
 const STEP: &str = "/orderer.Cluster/Step";
@@ -76,7 +78,7 @@ impl StreamKind {
         }
     }
 
-    /// Returns the value to request in the [`super::EXTENSION_HEADER`] header, if any.
+    /// Returns the value to request in the [`EXTENSION_HEADER`] header, if any.
     fn requested_extension(self) -> Option<&'static str> {
         match self {
             Self::Consensus => None,
@@ -86,7 +88,7 @@ impl StreamKind {
     }
 }
 
-/// The reason why a message could not be sent.
+/// The reason why a message could not be sent to another orderer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum SendError {
     #[error("send queue overflown")]
@@ -95,7 +97,7 @@ pub(super) enum SendError {
     Closed(Arc<str>),
     #[error("rpc timeout expired")]
     Timeout,
-    /// The peer validated the message and rejected it.
+    /// The other orderer validated the forwarded transaction and rejected it.
     #[error(transparent)]
     Rejected(Rejection),
     /// The forwarded transaction needs a response, but the other orderer is not known to send any.
@@ -125,9 +127,7 @@ impl StreamLabel {
     fn destination(&self) -> String {
         match self.kind {
             StreamKind::Heartbeats => self.endpoint.clone(),
-            StreamKind::Consensus | StreamKind::Transaction => {
-                format!("{}({})", self.id, self.endpoint)
-            }
+            _ => format!("{}({})", self.id, self.endpoint),
         }
     }
 }
@@ -141,15 +141,47 @@ struct StreamSlot {
     reason: Option<Arc<str>>,
 }
 
-/// A handle to an open stream. The stream ends when the last handle is dropped.
+impl StreamSlot {
+    fn end_reason(&self) -> Arc<str> {
+        self.reason.clone().unwrap_or_else(|| "aborted".into())
+    }
+}
+
+/// A handle to an open stream to another orderer. The stream ends when the last handle is dropped.
 #[derive(Clone)]
 struct OpenStream {
-    queue: mpsc::Sender<QueuedRequest>,
-    metrics: SendQueueMetrics,
-    responses: Arc<ResponseTracker>,
-    opened_at: Instant,
+    state: Arc<StreamState>,
     _abort_guard: Arc<DropGuard>,
 }
+
+/// The state of one stream to another orderer, shared by its senders, task and request body.
+struct StreamState {
+    context: Arc<TransportContext>,
+    label: Arc<StreamLabel>,
+    queue: mpsc::Sender<QueuedRequest>,
+    /// The number of messages that the connection has taken from the stream's send queue.
+    dequeued: AtomicU64,
+    responses: ResponseTracker,
+    opened_at: Instant,
+    aborted: CancellationToken,
+    // These metrics are updated for every message, so they are resolved once per stream.
+    queue_length: IntGauge,
+    send_time: Timing,
+}
+
+impl StreamState {
+    fn queued_count(&self) -> usize {
+        self.queue.max_capacity() - self.queue.capacity()
+    }
+
+    fn record_queue_length(&self) {
+        let length = i64::try_from(self.queued_count()).unwrap_or(i64::MAX);
+        self.queue_length.set(length);
+    }
+}
+
+/// Passes another orderer's response to the caller that forwarded the transaction.
+type ResponseWaiter = oneshot::Sender<Result<(), Rejection>>;
 
 /// Matches the responses on a stream to the transactions that were sent, in order.
 #[derive(Default)]
@@ -167,7 +199,7 @@ struct ResponseState {
     /// No caller waits for the responses to these.
     responses_to_skip: u64,
     // Holds one waiter per transaction in flight, a number that the channel limits.
-    waiting: VecDeque<oneshot::Sender<Result<(), Rejection>>>,
+    waiting: VecDeque<ResponseWaiter>,
 }
 
 impl ResponseTracker {
@@ -175,13 +207,9 @@ impl ResponseTracker {
         lock(&self.state).supported
     }
 
-    fn mark_supported(&self) {
-        lock(&self.state).supported = true;
-    }
-
     /// Registers the caller that awaits the response to a sent transaction. If the other orderer is
     /// not known to respond, the caller gets a success at once.
-    fn on_sent(&self, waiter: oneshot::Sender<Result<(), Rejection>>) {
+    fn on_sent(&self, waiter: ResponseWaiter) {
         let mut state = lock(&self.state);
         if state.supported {
             state.waiting.push_back(waiter);
@@ -211,46 +239,26 @@ impl ResponseTracker {
 
     /// Fails all callers that still await a response, because the stream has ended.
     fn close(&self) {
-        let waiting = std::mem::take(&mut lock(&self.state).waiting);
-        drop(waiting);
+        lock(&self.state).waiting.clear();
         self.negotiated.cancel();
     }
 }
 
-/// The metrics that are updated for every message, resolved once per stream.
-#[derive(Clone)]
-struct SendQueueMetrics {
-    queue_length: IntGauge,
-    send_time: Timing,
-}
-
-impl SendQueueMetrics {
-    fn new(metrics: &metrics::Cluster, label: &StreamLabel, capacity: usize) -> Self {
-        let queue = [&*label.endpoint, label.kind.name(), &*label.channel];
-        metrics
-            .egress_queue_capacity
-            .with(queue)
-            .set(i64::try_from(capacity).unwrap_or(i64::MAX));
-        Self {
-            queue_length: metrics.egress_queue_length.with(queue),
-            send_time: metrics
-                .msg_send_time
-                .with([&*label.endpoint, &*label.channel]),
-        }
-    }
-
-    fn set_queue_length(&self, length: usize) {
-        self.queue_length
-            .set(i64::try_from(length).unwrap_or(i64::MAX));
-    }
-}
-
 struct QueuedRequest {
-    /// The encoded request, split into chunks.
+    /// The encoded `StepRequest`, split into chunks.
     request: Vec<Bytes>,
     queued: Instant,
-    /// Receives the response, if the sender waits for one.
-    waiter: Option<oneshot::Sender<Result<(), Rejection>>>,
+    waiter: Option<ResponseWaiter>,
+}
+
+impl QueuedRequest {
+    fn new(request: Vec<Bytes>, waiter: Option<ResponseWaiter>) -> Self {
+        Self {
+            request,
+            queued: Instant::now(),
+            waiter,
+        }
+    }
 }
 
 impl SendQueue {
@@ -264,7 +272,7 @@ impl SendQueue {
         let label = StreamLabel {
             channel: channel.to_owned(),
             id,
-            endpoint: connection.destination.to_string(),
+            endpoint: connection.destination().to_string(),
             kind,
         };
         Self {
@@ -282,30 +290,22 @@ impl SendQueue {
     /// stream ended since the last call.
     pub(super) fn try_send(&self, request: Vec<Bytes>) -> Result<(), SendError> {
         let mut slot = lock(&self.slot);
-        let (stream, previous_error) = self.get_or_open(&mut slot)?;
-        let item = QueuedRequest {
-            request,
-            queued: Instant::now(),
-            waiter: None,
-        };
-        match stream.queue.try_send(item) {
+        let (open, previous_error) = self.get_or_open(&mut slot)?;
+        match open.state.queue.try_send(QueuedRequest::new(request, None)) {
             Ok(()) => {
-                stream.metrics.set_queue_length(depth(&stream.queue));
+                open.state.record_queue_length();
                 previous_error.map_or(Ok(()), |reason| Err(SendError::Closed(reason)))
             }
-            Err(mpsc::error::TrySendError::Full(_)) => {
+            Err(TrySendError::Full(_)) => {
                 slot.current = None;
+                let (endpoint, channel) = (&*self.label.endpoint, &*self.label.channel);
                 let dropped = &self.context.metrics.msg_dropped_count;
-                dropped
-                    .with([&self.label.endpoint, &self.label.channel])
-                    .inc();
-                tracing::debug!(target: LOG, channel = %self.label.channel, "Dropping the stream to {}: send queue overflown", self.label.endpoint);
+                dropped.with([endpoint, channel]).inc();
+                tracing::debug!(target: LOG, %channel,
+                    "Dropping the stream to {endpoint}: send queue overflown");
                 Err(SendError::Overflow)
             }
-            Err(mpsc::error::TrySendError::Closed(_)) => {
-                let reason = slot.reason.clone().unwrap_or_else(|| "aborted".into());
-                Err(SendError::Closed(reason))
-            }
+            Err(TrySendError::Closed(_)) => Err(SendError::Closed(slot.end_reason())),
         }
     }
 
@@ -313,21 +313,17 @@ impl SendQueue {
     /// requested and the queue has capacity. Returns whether the message was queued.
     pub(super) fn try_send_if_supported(&self, request: &[Bytes]) -> bool {
         let mut slot = lock(&self.slot);
-        let Ok((stream, _)) = self.get_or_open(&mut slot) else {
+        let Ok((open, _)) = self.get_or_open(&mut slot) else {
             return false;
         };
-        let item = QueuedRequest {
-            request: request.to_vec(),
-            queued: Instant::now(),
-            waiter: None,
-        };
-        stream.responses.is_supported() && stream.queue.try_send(item).is_ok()
+        let item = QueuedRequest::new(request.to_vec(), None);
+        open.state.responses.is_supported() && open.state.queue.try_send(item).is_ok()
     }
 
     /// Returns whether the stream is open and the peer has confirmed that it sends responses.
     pub(super) fn supports_responses(&self) -> bool {
         let slot = lock(&self.slot);
-        let stream = slot.current.as_ref();
+        let stream = slot.current.as_ref().map(|open| &open.state);
         stream.is_some_and(|stream| !stream.queue.is_closed() && stream.responses.is_supported())
     }
 
@@ -345,11 +341,9 @@ impl SendQueue {
         requires_response: bool,
         deadline: Instant,
     ) -> Result<(), SendError> {
-        let stream = self.get_or_open(&mut lock(&self.slot))?.0;
-        let closed_error = || {
-            let reason = lock(&self.slot).reason.clone();
-            SendError::Closed(reason.unwrap_or_else(|| "aborted".into()))
-        };
+        let open = self.get_or_open(&mut lock(&self.slot))?.0;
+        let stream = &open.state;
+        let closed_error = || SendError::Closed(lock(&self.slot).end_reason());
         if requires_response && !stream.responses.is_supported() {
             let negotiation_deadline = deadline.min(stream.opened_at + NEGOTIATION_TIMEOUT);
             let negotiated = stream.responses.negotiated.cancelled();
@@ -362,20 +356,15 @@ impl SendQueue {
             }
         }
         let (waiter, response) = oneshot::channel();
-        let item = QueuedRequest {
-            request: vec![request],
-            queued: Instant::now(),
-            waiter: Some(waiter),
-        };
+        let item = QueuedRequest::new(vec![request], Some(waiter));
         let sending = async {
             stream.queue.send(item).await.map_err(|_| closed_error())?;
-            stream.metrics.set_queue_length(depth(&stream.queue));
+            stream.record_queue_length();
             let response = response.await.map_err(|_| closed_error())?;
             response.map_err(SendError::Rejected)
         };
-        timeout_at(deadline, sending)
-            .await
-            .unwrap_or(Err(SendError::Timeout))
+        let sent = timeout_at(deadline, sending).await;
+        sent.unwrap_or(Err(SendError::Timeout))
     }
 
     /// Returns the open stream or opens a new one. Also returns the reason why the previous stream
@@ -386,10 +375,10 @@ impl SendQueue {
     ) -> Result<(OpenStream, Option<Arc<str>>), SendError> {
         let mut previous_error = None;
         if let Some(stream) = &slot.current {
-            if !stream.queue.is_closed() {
+            if !stream.state.queue.is_closed() {
                 return Ok((stream.clone(), None));
             }
-            previous_error = Some(slot.reason.clone().unwrap_or_else(|| "aborted".into()));
+            previous_error = Some(slot.end_reason());
             slot.current = None;
         }
         if let Some(ConnectError(reason)) = self.connection.backoff_error() {
@@ -405,43 +394,40 @@ impl SendQueue {
     }
 
     fn start(&self) -> OpenStream {
-        let capacity = match self.label.kind {
+        let (label, kind, metrics) = (&self.label, self.label.kind.name(), &self.context.metrics);
+        let (endpoint, channel) = (&*label.endpoint, &*label.channel);
+        let capacity = match label.kind {
             StreamKind::Heartbeats => HEARTBEAT_QUEUE_CAPACITY,
-            StreamKind::Consensus | StreamKind::Transaction => {
-                self.context.options.send_buffer_size.max(1)
-            }
+            _ => self.context.options.send_buffer_size.max(1),
         };
         let (queue, receiver) = mpsc::channel(capacity);
-        let metrics =
-            SendQueueMetrics::new(&self.context.metrics, &self.label, queue.max_capacity());
-        let aborted = CancellationToken::new();
-        let responses = Arc::new(ResponseTracker::default());
-        let worker = Worker {
+        let capacity_gauge = metrics
+            .egress_queue_capacity
+            .with([endpoint, kind, channel]);
+        capacity_gauge.set(i64::try_from(capacity).unwrap_or(i64::MAX));
+        let state = Arc::new(StreamState {
             context: self.context.clone(),
-            label: self.label.clone(),
+            label: label.clone(),
+            queue,
+            dequeued: AtomicU64::new(0),
+            responses: ResponseTracker::default(),
+            opened_at: Instant::now(),
+            aborted: CancellationToken::new(),
+            queue_length: metrics.egress_queue_length.with([endpoint, kind, channel]),
+            send_time: metrics.msg_send_time.with([endpoint, channel]),
+        });
+        let worker = Worker {
+            stream: state.clone(),
             connection: self.connection.clone(),
             slot: self.slot.clone(),
-            queue: queue.clone(),
-            metrics: metrics.clone(),
-            responses: responses.clone(),
-            aborted: aborted.clone(),
         };
-        let (label, kind) = (&self.label, self.label.kind.name());
-        let name = format!("{kind} stream to {} for {}", label.endpoint, label.channel);
+        let name = format!("{kind} stream to {endpoint} for {channel}");
         self.context.dialler.tasks.spawn(name, worker.run(receiver));
         OpenStream {
-            queue,
-            metrics,
-            responses,
-            opened_at: Instant::now(),
-            _abort_guard: Arc::new(aborted.drop_guard()),
+            _abort_guard: Arc::new(state.aborted.clone().drop_guard()),
+            state,
         }
     }
-}
-
-/// Returns the number of queued messages.
-fn depth(queue: &mpsc::Sender<QueuedRequest>) -> usize {
-    queue.max_capacity() - queue.capacity()
 }
 
 impl Drop for SendQueue {
@@ -452,50 +438,32 @@ impl Drop for SendQueue {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Why a stream to another orderer ended, and whether its connection survived.
-struct StreamEnd {
-    reason: Arc<str>,
-    /// Whether the connection is still up, in which case only this stream failed.
-    connected: bool,
-}
-
 /// The task that sends and receives on one stream to another orderer until the stream ends.
 struct Worker {
-    context: Arc<TransportContext>,
-    label: Arc<StreamLabel>,
+    stream: Arc<StreamState>,
     connection: Arc<Connection>,
     slot: Arc<Mutex<StreamSlot>>,
-    queue: mpsc::Sender<QueuedRequest>,
-    metrics: SendQueueMetrics,
-    responses: Arc<ResponseTracker>,
-    aborted: CancellationToken,
 }
 
 impl Worker {
     async fn run(self, receiver: mpsc::Receiver<QueuedRequest>) {
-        let metrics = &self.context.metrics;
-        let gauges = [
-            metrics.egress_queue_workers.with([&self.label.channel]),
-            metrics.egress_stream_count.with([&self.label.channel]),
-        ];
-        gauges.iter().for_each(IntGauge::inc);
+        let StreamState { context, label, .. } = &*self.stream;
+        let (metrics, channel) = (&context.metrics, &*label.channel);
+        let gauges = [&metrics.egress_queue_workers, &metrics.egress_stream_count]
+            .map(|family| GaugeGuard::new(family.with([channel])));
         let started = Instant::now();
-        let shutdown = self.context.dialler.tasks.shutdown().clone();
+        let shutdown = context.dialler.tasks.shutdown().clone();
         let ended = tokio::select! {
             biased;
             () = shutdown.requested() => None,
-            () = self.aborted.cancelled() => None,
+            () = self.stream.aborted.cancelled() => None,
             ended = self.drive(receiver) => Some(ended),
         };
         // Make the request body release the queue's receiver.
-        self.aborted.cancel();
-        self.responses.close();
-        gauges.iter().for_each(IntGauge::dec);
-        let Some(StreamEnd { reason, connected }) = ended else {
+        self.stream.aborted.cancel();
+        self.stream.responses.close();
+        drop(gauges);
+        let Some((reason, connected)) = ended else {
             return;
         };
         let mut slot = lock(&self.slot);
@@ -505,50 +473,43 @@ impl Worker {
         if connected && started.elapsed() < ACCEPTED_AFTER {
             let backoff = REOPEN_BACKOFF.delay(slot.failures);
             slot.failures = slot.failures.saturating_add(1);
-            slot.not_before = Some(Instant::now() + self.context.dialler.entropy.jitter(backoff));
+            slot.not_before = Some(Instant::now() + context.dialler.entropy.jitter(backoff));
         } else {
             slot.failures = 0;
             slot.not_before = None;
         }
         slot.reason = Some(reason.clone());
         drop(slot);
-        let (channel, kind) = (&self.label.channel, self.label.kind.name());
-        let destination = self.label.destination();
+        let (kind, destination) = (label.kind.name(), label.destination());
+        let message = format!("The {kind} stream to {destination} ended: {reason}");
         if already_logged {
-            tracing::debug!(target: LOG, %channel, "The {kind} stream to {destination} ended: {reason}");
+            tracing::debug!(target: LOG, %channel, "{message}");
         } else {
-            tracing::warn!(target: LOG, %channel, "The {kind} stream to {destination} ended: {reason}");
+            tracing::warn!(target: LOG, %channel, "{message}");
         }
     }
 
-    async fn drive(&self, receiver: mpsc::Receiver<QueuedRequest>) -> StreamEnd {
+    /// Runs a stream to another orderer until it ends. Returns the reason, and whether the
+    /// connection is still up, in which case only this stream failed.
+    async fn drive(&self, receiver: mpsc::Receiver<QueuedRequest>) -> (Arc<str>, bool) {
         let link = match self.connection.link().await {
             Ok(link) => link,
-            Err(ConnectError(reason)) => {
-                return StreamEnd {
-                    reason,
-                    connected: false,
-                };
-            }
+            Err(ConnectError(reason)) => return (reason, false),
         };
-        let dequeued = Arc::new(AtomicU64::new(0));
+        let (options, label) = (&self.stream.context.options, &self.stream.label);
+        let tracker = &self.stream.responses;
         let outgoing = Outgoing {
-            context: self.context.clone(),
-            label: self.label.clone(),
-            queue: self.queue.clone(),
+            stream: self.stream.clone(),
             receiver,
-            metrics: self.metrics.clone(),
-            responses: self.responses.clone(),
-            dequeued: dequeued.clone(),
             expiry: link.server.as_deref().map(|certificate| {
-                let threshold = self.context.options.certificate_warning;
-                ExpiryWatch::new(certificate, self.label.endpoint.clone(), threshold)
+                let threshold = options.certificate_warning;
+                ExpiryWatch::new(certificate, label.endpoint.clone(), threshold)
             }),
-            aborted: Box::pin(self.aborted.clone().cancelled_owned()),
+            aborted: Box::pin(self.stream.aborted.clone().cancelled_owned()),
         };
         // tonic makes the call and reads the responses, but the request body is framed here to
         // avoid copies.
-        let mut body = raw_codec::body(outgoing, self.context.options.max_message_size);
+        let mut body = raw_codec::body(outgoing, options.max_message_size);
         let with_body = move |request: Request<Body>| request.map(|_| std::mem::take(&mut body));
         let mut client = Grpc::new(MapRequest::new(link.clone(), with_body));
         let responses = async {
@@ -557,12 +518,10 @@ impl Worker {
             }
             let path = PathAndQuery::from_static(STEP);
             let mut request = tonic::Request::new(futures::stream::empty());
-            let requested = self.label.kind.requested_extension();
+            let requested = label.kind.requested_extension();
             if let Some(requested) = requested {
                 let value = MetadataValue::from_static(requested);
-                request
-                    .metadata_mut()
-                    .insert(super::EXTENSION_HEADER, value);
+                request.metadata_mut().insert(EXTENSION_HEADER, value);
             }
             // A Fabric orderer sends its response headers only when the stream ends.
             let mut client = client.max_decoding_message_size(MAX_RESPONSE_BYTES);
@@ -570,13 +529,13 @@ impl Worker {
                 Ok(responses) => responses,
                 Err(status) => return status_text(&status),
             };
-            let confirmation = responses.metadata().get(super::EXTENSION_HEADER);
+            let confirmation = responses.metadata().get(EXTENSION_HEADER);
             if let (Some(requested), Some(confirmation)) = (requested, confirmation)
                 && confirmation == requested
             {
-                self.responses.mark_supported();
+                lock(&tracker.state).supported = true;
             }
-            self.responses.negotiated.cancel();
+            tracker.negotiated.cancel();
             let mut responses = responses.into_inner();
             loop {
                 let response = match responses.message().await {
@@ -584,36 +543,35 @@ impl Worker {
                     Ok(None) => return "closed by the peer".into(),
                     Err(status) => return status_text(&status),
                 };
-                if !response.is_some_and(|response| self.responses.on_response(response)) {
+                if !response.is_some_and(|response| tracker.on_response(response)) {
                     return "the peer sent an unexpected response".into();
                 }
             }
         };
         let reason: Arc<str> = tokio::select! {
             reason = responses => reason,
-            () = self.wait_stalled(&dequeued) => {
-                let timeout = GoDuration::from(self.context.options.rpc_timeout);
-                tracing::warn!(target: LOG, channel = %self.label.channel, "Stream to {} was forcibly terminated because timeout ({timeout}) expired", self.label.destination());
+            () = self.wait_stalled() => {
+                let timeout = GoDuration::from(options.rpc_timeout);
+                tracing::warn!(target: LOG, channel = %label.channel,
+                    "Stream to {} was forcibly terminated because timeout ({timeout}) expired",
+                    label.destination());
                 SendError::Timeout.to_string().into()
             }
         };
-        StreamEnd {
-            reason,
-            connected: !link.is_closed(),
-        }
+        (reason, !link.is_closed())
     }
 
-    /// Resolves when messages have been queued for a whole `rpc_timeout` without any being
-    /// dequeued.
-    async fn wait_stalled(&self, dequeued: &AtomicU64) {
-        let timeout = self.context.options.rpc_timeout;
+    /// Resolves when messages have waited in a stream's send queue for a whole `RPCTimeout` without
+    /// any being dequeued.
+    async fn wait_stalled(&self) {
+        let timeout = self.stream.context.options.rpc_timeout;
         let period = timeout.max(Duration::from_millis(1));
         let mut ticks = interval_at(Instant::now() + period, period);
         let mut previous = None;
         loop {
             ticks.tick().await;
-            let current = dequeued.load(Ordering::Relaxed);
-            let has_queued = depth(&self.queue) > 0;
+            let current = self.stream.dequeued.load(Ordering::Relaxed);
+            let has_queued = self.stream.queued_count() > 0;
             if has_queued && previous == Some(current) {
                 return;
             }
@@ -630,13 +588,8 @@ fn status_text(status: &tonic::Status) -> Arc<str> {
 
 /// The request body of a `Cluster.Step` call, which passes queued messages to the connection.
 struct Outgoing {
-    context: Arc<TransportContext>,
-    label: Arc<StreamLabel>,
-    queue: mpsc::Sender<QueuedRequest>,
+    stream: Arc<StreamState>,
     receiver: mpsc::Receiver<QueuedRequest>,
-    metrics: SendQueueMetrics,
-    responses: Arc<ResponseTracker>,
-    dequeued: Arc<AtomicU64>,
     expiry: Option<ExpiryWatch>,
     aborted: Pin<Box<WaitForCancellationFutureOwned>>,
 }
@@ -651,18 +604,15 @@ impl Stream for Outgoing {
         let Some(item) = ready!(self.receiver.poll_recv(cx)) else {
             return Poll::Ready(None);
         };
-        self.dequeued.fetch_add(1, Ordering::Relaxed);
-        let this = &mut *self;
-        this.metrics.send_time.observe(item.queued.elapsed());
-        this.metrics.set_queue_length(depth(&this.queue));
-        if let Some(watch) = &mut this.expiry {
-            let now = this.context.clock.now_seconds();
-            if let Some(warning) = watch.check(now, &this.label.channel) {
-                tracing::warn!(target: LOG, "{warning}");
-            }
+        let Self { stream, expiry, .. } = &mut *self;
+        stream.dequeued.fetch_add(1, Ordering::Relaxed);
+        stream.send_time.observe(item.queued.elapsed());
+        stream.record_queue_length();
+        if let Some(watch) = expiry {
+            watch.warn_if_due(&stream.context.clock, &stream.label.channel);
         }
         if let Some(waiter) = item.waiter {
-            this.responses.on_sent(waiter);
+            stream.responses.on_sent(waiter);
         }
         Poll::Ready(Some(item.request))
     }

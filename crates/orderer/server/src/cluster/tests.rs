@@ -5,6 +5,8 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,7 +17,7 @@ use quorate_identity::{Clock as TlsClock, UnixTime};
 use quorate_orderer_admin::grpc::dial;
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
 use quorate_testkit::paused::pace_clock;
-use quorate_testkit::poll::{until, within};
+use quorate_testkit::poll::until;
 use quorate_testkit::ports::free_port;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -37,6 +39,8 @@ const NOW: i64 = 1_795_183_200;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 /// The directory of orderer2's certificate with a new key.
 const NEW_KEY: &str = "special/orderer2-tls-new-key";
+const RENEWED: &str = "special/orderer1-tls-renewed-same-key";
+const ADMIN: &str = "ordererOrganizations/orderer.test/users/Admin@orderer.test/tls";
 
 pub(crate) fn read_fixture(name: &str) -> Vec<u8> {
     std::fs::read(format!("{FIXTURES}/{name}")).unwrap_or_else(|error| panic!("{name}: {error}"))
@@ -183,10 +187,7 @@ impl tower::Service<Request> for FabricLikeService {
     type Error = <StepService as tower::Service<Request>>::Error;
     type Future = <StepService as tower::Service<Request>>::Future;
 
-    fn poll_ready(
-        &mut self,
-        context: &mut std::task::Context<'_>,
-    ) -> std::task::Poll<Result<(), Self::Error>> {
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         self.0.poll_ready(context)
     }
 
@@ -276,16 +277,37 @@ impl Node {
         received.unwrap().unwrap()
     }
 
-    /// Asserts that the next message is the consensus message `text` from Raft ID 1.
-    async fn expect_consensus(&mut self, text: &str) {
-        let received = self.next().await;
-        assert!(is_consensus(&received, text), "{received:?}");
+    /// Sends the consensus message `text` from Raft ID 1 to 2, and asserts that it arrives next.
+    async fn deliver(&self, receiver: &mut Self, text: &str) {
+        self.send_until(2, text, SendOutcome::Queued).await;
+        assert_eq!(receiver.next().await, consensus("fixture", 1, text));
     }
 
     fn send(&self, channel: &str, to: u64, text: &str) -> SendOutcome {
         let payloads = [raft_payload(text)];
         self.transport
             .send(channel, RaftId(to), &payloads, &Bytes::new())
+    }
+
+    /// Makes this node orderer0 of the `fixture` channel, with orderer1 at address `other`.
+    fn configure_with(&self, other: SocketAddr) {
+        let members = members([self.address, other, unreachable_address()]);
+        self.transport.configure("fixture", &members);
+    }
+
+    /// Sends a consensus message repeatedly until the transport reports `expected`.
+    async fn send_until(&self, to: u64, text: &str, expected: SendOutcome) {
+        let is_expected = async || self.send("fixture", to, text) == expected;
+        until(&format!("a send is {expected:?}"), is_expected).await;
+    }
+
+    /// Sends `request` to this node as `caller`, and returns what arrives. The call must not end.
+    async fn receive_from(&mut self, caller: Option<Credentials>, request: Bytes) -> Received {
+        let call = step(self.address, caller, request);
+        tokio::select! {
+            ended = call => panic!("{ended:?}"),
+            received = self.next() => received,
+        }
     }
 
     /// Forwards a transaction in the `fixture` channel.
@@ -318,8 +340,9 @@ impl Node {
     }
 }
 
-fn is_consensus(received: &Received, text: &str) -> bool {
-    matches!(received, Received::Consensus(_, RaftId(1), payload, _) if &payload[..] == text.as_bytes())
+fn consensus(channel: &str, from: u64, text: &str) -> Received {
+    let payload = raft_payload(text);
+    Received::Consensus(channel.to_owned(), RaftId(from), payload, Bytes::new())
 }
 
 async fn start(index: u64) -> Node {
@@ -359,23 +382,8 @@ async fn pair(left: NodeSetup, right: NodeSetup) -> (Node, Node) {
     (left, right)
 }
 
-pub(crate) fn raft_payload(text: &str) -> Bytes {
+fn raft_payload(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
-}
-
-/// Sends a consensus message repeatedly until the transport reports it as queued.
-async fn send_until_queued(node: &Node, to: RaftId, payload: &Bytes) {
-    send_until(node, to, payload, SendOutcome::Queued).await;
-}
-
-/// Sends a consensus message repeatedly until the transport reports `expected`.
-async fn send_until(node: &Node, to: RaftId, payload: &Bytes, expected: SendOutcome) {
-    let (payloads, none) = (std::slice::from_ref(payload), Bytes::new());
-    let send = || node.transport.send("fixture", to, payloads, &none);
-    until(&format!("a send is {expected:?}"), async || {
-        send() == expected
-    })
-    .await;
 }
 
 #[tokio::test]
@@ -385,18 +393,15 @@ async fn captured_requests_arrive_unchanged_and_in_order() {
     let mut consensus = Vec::new();
     for request in captured_requests() {
         match wire::Step::decode(request.into()).unwrap() {
-            wire::Step::Consensus {
-                payload, metadata, ..
-            } => {
+            wire::Step::Consensus(request) => {
+                let (channel, payload, metadata) = ("fixture", request.payload, request.metadata);
                 let payloads = std::slice::from_ref(&payload);
-                let sent = left
-                    .transport
-                    .send("fixture", RaftId(2), payloads, &metadata);
+                let sent = left.transport.send(channel, RaftId(2), payloads, &metadata);
                 assert_eq!(sent, SendOutcome::Queued);
-                let channel = "fixture".to_owned();
+                let channel = channel.to_owned();
                 consensus.push(Received::Consensus(channel, RaftId(1), payload, metadata));
             }
-            wire::Step::Submit { envelope, .. } => {
+            wire::Step::Submit(wire::SubmitRequest { envelope, .. }) => {
                 let raw = RawEnvelope::decode(envelope.clone()).unwrap();
                 assert_eq!(left.submit(2, Some(7), raw.encoded()).await, Ok(()));
                 let expected = Received::Submit("fixture".to_owned(), RaftId(1), 7, envelope);
@@ -425,9 +430,10 @@ async fn captured_requests_arrive_unchanged_and_in_order() {
 async fn each_transaction_gets_its_response_after_negotiation() {
     let (left, mut right) = pair(NodeSetup::new(0), NodeSetup::new(1)).await;
     let good = Bytes::from_static(&[0x0a, 1, b'x']);
-    assert!(!left.transport.validates_forwarded("fixture", RaftId(2)));
+    let validates = || left.transport.validates_forwarded("fixture", RaftId(2));
+    assert!(!validates());
     let negotiated = async {
-        while !left.transport.validates_forwarded("fixture", RaftId(2)) {
+        while !validates() {
             assert_eq!(left.submit(2, Some(3), &good).await, Ok(()));
             right.next().await;
         }
@@ -449,13 +455,9 @@ async fn each_transaction_gets_its_response_after_negotiation() {
             (_, other) => panic!("{number}: {other:?}"),
         }
     }
-    assert!(left.transport.validates_forwarded("fixture", RaftId(2)));
+    assert!(validates());
     right.stop().await;
-    within(TIMEOUT, "the stream ends", async || {
-        !left.transport.validates_forwarded("fixture", RaftId(2))
-    })
-    .await
-    .unwrap();
+    until("the stream ends", async || !validates()).await;
     assert!(left.submit(2, None, &good).await.is_err());
     left.stop().await;
 }
@@ -494,17 +496,11 @@ async fn channels_share_a_connection_that_closes_when_unused() {
         left.transport.remove(&format!("channel{index}"));
     }
     left.transport.configure("fixture", &[]);
-    within(TIMEOUT, "the streams are closed", async || {
-        right.has_metric("cluster_comm_ingress_stream_count 0")
-    })
-    .await
-    .unwrap();
+    let closed = "cluster_comm_ingress_stream_count 0";
+    until(closed, async || right.has_metric(closed)).await;
     // The connection closes once no channel uses it.
-    within(TIMEOUT, "the connection is closed", async || {
-        left.has_metric("cluster_comm_egress_tls_connection_count 0")
-    })
-    .await
-    .unwrap();
+    let closed = "cluster_comm_egress_tls_connection_count 0";
+    until(closed, async || left.has_metric(closed)).await;
     assert_eq!(left.send("channel7", 2, "x"), SendOutcome::Lost);
 }
 
@@ -516,22 +512,14 @@ async fn shared_heartbeat_stream_survives_rejections() {
     for node in [&left, &right] {
         node.transport.configure("second", &members);
     }
-    let heartbeat = Bytes::from_static(&[0x08, 8, 0x10, 2]);
-    let none = Bytes::new();
+    let heartbeat = "\x08\x08\x10\x02";
     let shared = |channel: &str| {
         let remote = left.transport.core.lookup(channel, RaftId(2)).unwrap();
-        let request = consensus_request(channel, &heartbeat, &none);
+        let request = consensus_request(channel, heartbeat);
         remote.route.heartbeats.try_send_if_supported(&[request])
     };
     until("heartbeats are negotiated", async || shared("fixture")).await;
-    let expected = |channel: &str| {
-        Received::Consensus(
-            channel.to_owned(),
-            RaftId(1),
-            heartbeat.clone(),
-            none.clone(),
-        )
-    };
+    let expected = |channel| consensus(channel, 1, heartbeat);
     assert_eq!(right.next().await, expected("fixture"));
     // The peer rejects the heartbeat of an unknown channel, but later heartbeats still arrive.
     assert!(shared("only left") && shared("second"));
@@ -545,7 +533,7 @@ async fn shared_heartbeat_stream_survives_rejections() {
     // stream.
     let (left, mut right) = pair(NodeSetup::new(0), NodeSetup::fabric_like(1)).await;
     for _ in 0..3 {
-        send_until_queued(&left, RaftId(2), &heartbeat).await;
+        left.send_until(2, heartbeat, SendOutcome::Queued).await;
         assert_eq!(right.next().await, expected("fixture"));
     }
     let remote = left.transport.core.lookup("fixture", RaftId(2)).unwrap();
@@ -570,11 +558,8 @@ async fn idle_channels_spawn_no_tasks() {
     for index in 0..1000 {
         left.send(&format!("channel{index}"), 3, "x");
     }
-    within(TIMEOUT, "the tasks end", async || {
-        left.tasks.running().len() <= before.len()
-    })
-    .await
-    .unwrap();
+    let have_ended = async || left.tasks.running().len() <= before.len();
+    until("the tasks end", have_ended).await;
 }
 
 #[tokio::test]
@@ -593,9 +578,8 @@ async fn consenter_sending_garbage_is_disconnected() {
         }
     });
     let mut left = start(0).await;
-    let members = members([left.address, address, unreachable_address()]);
-    left.transport.configure("fixture", &members);
-    send_until(&left, RaftId(2), &raft_payload("x"), SendOutcome::Lost).await;
+    left.configure_with(address);
+    left.send_until(2, "x", SendOutcome::Lost).await;
     // A client that does the same.
     let tcp = TcpStream::connect(left.address).await.unwrap();
     let (config, _) = client_tls(Some(orderer(1))).handshake_config(&[]);
@@ -606,20 +590,17 @@ async fn consenter_sending_garbage_is_disconnected() {
     let ended = async { while let Ok(1..) = tls.read(&mut [0; 4096]).await {} };
     timeout(TIMEOUT, ended).await.unwrap();
     // Other connections are still served.
-    let request = consensus_request("fixture", &raft_payload("served"), &Bytes::new());
-    let call = step(left.address, Some(orderer(1)), vec![request]);
-    tokio::select! {
-        ended = call => panic!("{ended:?}"),
-        received = left.next() => assert!(matches!(received, Received::Consensus(_, RaftId(2), ..))),
-    }
+    let request = consensus_request("fixture", "served");
+    let received = left.receive_from(Some(orderer(1)), request).await;
+    assert_eq!(received, consensus("fixture", 2, "served"));
 }
 
-/// Opens a Step stream as `caller`, sends `requests`, and waits for the first response or the end
+/// Opens a Step stream as `caller`, sends `request`, and waits for the first response or the end
 /// of the stream.
 async fn step(
     address: SocketAddr,
     caller: Option<Credentials>,
-    requests: Vec<Bytes>,
+    request: Bytes,
 ) -> Result<Option<Bytes>, tonic::Status> {
     let tasks = Tasks::new("caller");
     let tls = client_tls(caller);
@@ -628,8 +609,7 @@ async fn step(
     tasks.spawn("driver", async move {
         let _ = driver.await;
     });
-    let requests = stream::iter(requests);
-    let open = futures::StreamExt::chain(requests, stream::pending());
+    let open = stream::iter([request]).chain(stream::pending());
     let mut grpc = tonic::client::Grpc::new(link.clone());
     grpc.ready().await.unwrap();
     let path = PathAndQuery::from_static("/orderer.Cluster/Step");
@@ -642,15 +622,14 @@ async fn step(
 #[tokio::test]
 async fn removed_consenter_gets_queued_messages_then_is_rejected() {
     let (left, mut right) = pair(NodeSetup::new(0), NodeSetup::new(1)).await;
-    send_until_queued(&left, RaftId(2), &raft_payload("before")).await;
-    right.expect_consensus("before").await;
+    left.deliver(&mut right, "before").await;
     let mut rest = members([left.address, right.address, unreachable_address()]);
     rest.retain(|member| member.id != RaftId(2));
-    send_until_queued(&left, RaftId(2), &raft_payload("the last")).await;
+    left.send_until(2, "the last", SendOutcome::Queued).await;
     left.transport.configure("fixture", &rest);
-    right.expect_consensus("the last").await;
+    assert_eq!(right.next().await, consensus("fixture", 1, "the last"));
     let rejected = SendOutcome::RejectedAsNonMember;
-    send_until(&right, RaftId(1), &raft_payload("x"), rejected).await;
+    right.send_until(1, "x", rejected).await;
 }
 
 #[tokio::test]
@@ -678,38 +657,22 @@ async fn invalid_callers_and_requests_get_fabric_errors() {
         let caller = match name {
             "no-client-cert" => None,
             "not-a-consenter" => Some(orderer(4)),
-            "admin-cert" => Some(load_credentials(
-                "ordererOrganizations/orderer.test/users/Admin@orderer.test/tls",
-                "client",
-            )),
-            "renewed-cert" => Some(load_credentials(
-                "special/orderer1-tls-renewed-same-key",
-                "server",
-            )),
+            "admin-cert" => Some(load_credentials(ADMIN, "client")),
+            "renewed-cert" => Some(load_credentials(RENEWED, "server")),
             _ => Some(orderer(1)),
         };
-        let call = step(node.address, caller, vec![Bytes::from(request)]);
         let result = case["result"].as_str().unwrap();
-        let closed = result.strip_prefix("closed with gRPC status ");
         seen += 1;
-        match closed {
-            Some(expected) => {
-                let status = timeout(TIMEOUT, call).await.unwrap().unwrap_err();
-                let number = status.code() as i32;
-                let label = format!("{:?}", status.code());
-                let received = format!("{number} {label}: {}", status.message());
-                assert_eq!(received, expected, "{name}");
-            }
-            None => {
-                tokio::select! {
-                    ended = call => panic!("{name}: {ended:?}"),
-                    received = node.next() => match received {
-                        Received::Consensus(channel, from, ..) | Received::Submit(channel, from, ..) => {
-                            assert_eq!((channel.as_str(), from), ("fixture", RaftId(2)), "{name}");
-                        }
-                    },
-                }
-            }
+        if let Some(expected) = result.strip_prefix("closed with gRPC status ") {
+            let call = step(node.address, caller, request.into());
+            let status = timeout(TIMEOUT, call).await.unwrap().unwrap_err();
+            let (code, message) = (status.code(), status.message());
+            let received = format!("{} {code:?}: {message}", code as i32);
+            assert_eq!(received, expected, "{name}");
+        } else {
+            let (Received::Consensus(channel, from, ..) | Received::Submit(channel, from, ..)) =
+                node.receive_from(caller, request.into()).await;
+            assert_eq!((channel.as_str(), from), ("fixture", RaftId(2)), "{name}");
         }
     }
     assert_eq!(seen, cases.as_array().unwrap().len() - 2);
@@ -721,8 +684,8 @@ async fn non_member_message_size_is_limited() {
     let node = start(0).await;
     node.transport
         .configure("fixture", &members([unreachable_address(); 3]));
-    let long = consensus_request("fixture", &Bytes::from(vec![7; 100_000]), &Bytes::new());
-    let call = step(node.address, Some(orderer(4)), vec![long]);
+    let long = consensus_request("fixture", &"\x07".repeat(100_000));
+    let call = step(node.address, Some(orderer(4)), long);
     let status = timeout(TIMEOUT, call).await.unwrap().unwrap_err();
     assert_eq!(status.code(), tonic::Code::OutOfRange, "{status}");
 }
@@ -730,21 +693,19 @@ async fn non_member_message_size_is_limited() {
 #[tokio::test]
 async fn transport_reconnects_to_restarted_orderer() {
     let (left, mut right) = pair(NodeSetup::new(0), NodeSetup::new(1)).await;
-    send_until_queued(&left, RaftId(2), &raft_payload("before")).await;
-    right.expect_consensus("before").await;
+    left.deliver(&mut right, "before").await;
     let members = members([left.address, right.address, unreachable_address()]);
     let address = right.address.to_string();
     right.stop().await;
     // The transport reports the loss to Raft.
-    send_until(&left, RaftId(2), &raft_payload("lost"), SendOutcome::Lost).await;
+    left.send_until(2, "lost", SendOutcome::Lost).await;
     let mut setup = NodeSetup::new(1);
     setup.address = address;
     let mut right = setup.start().await;
     right.transport.configure("fixture", &members);
     until("the transport reconnects", async || {
         left.send("fixture", 2, "after");
-        let received = right.received.try_recv();
-        received.is_ok_and(|received| is_consensus(&received, "after"))
+        right.received.try_recv() == Ok(consensus("fixture", 1, "after"))
     })
     .await;
 }
@@ -756,8 +717,7 @@ async fn consenter_is_unreachable_only_when_reconnecting_fails() {
     let (left, right) = (start(0).await, start(1).await);
     let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let relay_address = relay.local_addr().unwrap();
-    let members = members([left.address, relay_address, unreachable_address()]);
-    left.transport.configure("fixture", &members);
+    left.configure_with(relay_address);
     let target = right.address;
     let (cut, _) = tokio::sync::broadcast::channel::<()>(1);
     let cuts = cut.clone();
@@ -774,11 +734,8 @@ async fn consenter_is_unreachable_only_when_reconnecting_fails() {
             });
         }
     });
-    let mut lost = Box::pin(left.transport.wait_unreachable(
-        "fixture",
-        RaftId(2),
-        unreachable_after,
-    ));
+    let transport = &left.transport;
+    let mut lost = Box::pin(transport.wait_unreachable("fixture", RaftId(2), unreachable_after));
     for _ in 0..4 {
         assert!(timeout(unreachable_after / 2, &mut lost).await.is_err());
         let _ = cut.send(());
@@ -790,9 +747,7 @@ async fn consenter_is_unreachable_only_when_reconnecting_fails() {
     timeout(TIMEOUT, &mut lost).await.unwrap();
     assert!(stopped_at.elapsed() >= unreachable_after / 4);
     // A consenter that was never connected is unreachable too.
-    let never = left
-        .transport
-        .wait_unreachable("fixture", RaftId(3), unreachable_after);
+    let never = transport.wait_unreachable("fixture", RaftId(3), unreachable_after);
     timeout(TIMEOUT, never).await.unwrap();
     relaying.abort();
     drop(lost);
@@ -807,8 +762,7 @@ async fn queue_overflow_drops_the_stream() {
     setup.options.send_buffer_size = 5;
     let left = setup.start().await;
     let address = silent.local_addr().unwrap();
-    let members = members([left.address, address, unreachable_address()]);
-    left.transport.configure("fixture", &members);
+    left.configure_with(address);
     let send = || left.send("fixture", 2, "x");
     for _ in 0..5 {
         assert_eq!(send(), SendOutcome::Queued);
@@ -827,10 +781,7 @@ async fn forwarding_to_bad_destinations_fails_with_specific_errors() {
     pace_clock();
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let garbage_server = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let addresses = (
-        silent.local_addr().unwrap(),
-        garbage_server.local_addr().unwrap(),
-    );
+    let addresses = [&silent, &garbage_server].map(|server| server.local_addr().unwrap());
     let tasks = Tasks::new("garbage server");
     tasks.spawn("send garbage", async move {
         while let Ok((mut tcp, _)) = garbage_server.accept().await {
@@ -840,7 +791,7 @@ async fn forwarding_to_bad_destinations_fails_with_specific_errors() {
     let mut setup = NodeSetup::new(0);
     setup.options.dial_timeout = Duration::from_millis(100);
     let left = setup.start().await;
-    let members = members([left.address, addresses.0, addresses.1]);
+    let members = members([left.address, addresses[0], addresses[1]]);
     left.transport.configure("fixture", &members);
     let text = left.submit_error("fixture", 2).await;
     assert_eq!(text, "no connection within 100ms");
@@ -880,8 +831,8 @@ async fn stalled_transaction_stream_times_out_without_blocking_consensus() {
         "{rejected}"
     );
     // Consensus messages use a separate stream.
-    send_until_queued(&left, RaftId(2), &raft_payload("alive")).await;
-    let found = async { while !is_consensus(&right.next().await, "alive") {} };
+    left.send_until(2, "alive", SendOutcome::Queued).await;
+    let found = async { while right.next().await != consensus("fixture", 1, "alive") {} };
     timeout(TIMEOUT, found).await.unwrap();
 }
 
@@ -918,19 +869,17 @@ async fn expired_certificate_is_accepted_within_grace_period() {
 
 #[tokio::test]
 async fn connection_succeeds_once_certificate_becomes_valid() {
-    let time = Arc::new(std::sync::atomic::AtomicI64::new(NOW - 24 * 3600));
+    let time = Arc::new(AtomicI64::new(NOW - 24 * 3600));
     let (mut left, right) = (NodeSetup::new(0), NodeSetup::new(1));
     let source = time.clone();
-    left.client.clock =
-        Arc::new(move || UnixTime(source.load(std::sync::atomic::Ordering::Relaxed)));
+    left.client.clock = Arc::new(move || UnixTime(source.load(Ordering::Relaxed)));
     let (left, mut right) = pair(left, right).await;
     for _ in 0..20 {
         let text = left.submit_error("fixture", 2).await;
         assert!(text.contains("not yet valid"), "{text}");
     }
-    time.store(NOW, std::sync::atomic::Ordering::Relaxed);
-    send_until_queued(&left, RaftId(2), &raft_payload("at last")).await;
-    right.expect_consensus("at last").await;
+    time.store(NOW, Ordering::Relaxed);
+    left.deliver(&mut right, "at last").await;
 }
 
 #[tokio::test]
@@ -958,8 +907,7 @@ async fn new_root_ca_is_trusted_without_restart() {
 #[tokio::test]
 async fn server_with_wrong_key_is_rejected() {
     let (left, right) = (start(0).await, start(2).await);
-    let members = members([left.address, right.address, unreachable_address()]);
-    left.transport.configure("fixture", &members);
+    left.configure_with(right.address);
     let text = left.submit_error("fixture", 2).await;
     assert!(text.contains("doesn't match"), "{text}");
 }
@@ -986,20 +934,12 @@ async fn both_keys_are_accepted_until_the_new_key_is_presented() {
 
     // The rotated consenter has not restarted, so it presents its previous certificate as server
     // and as client.
-    send_until_queued(&left, RaftId(3), &raft_payload("to it")).await;
-    let consensus = |from: u64, text: &str| {
-        let channel = "fixture".to_owned();
-        Received::Consensus(channel, RaftId(from), raft_payload(text), Bytes::new())
-    };
-    assert_eq!(right.next().await, consensus(1, "to it"));
-    let payload = raft_payload("from it");
-    let request = || vec![consensus_request("fixture", &payload, &Bytes::new())];
+    left.send_until(3, "to it", SendOutcome::Queued).await;
+    assert_eq!(right.next().await, consensus("fixture", 1, "to it"));
+    let request = || consensus_request("fixture", "from it");
     for caller in [orderer(2), load_credentials(NEW_KEY, "server")] {
-        let call = step(left.address, Some(caller), request());
-        tokio::select! {
-            ended = call => panic!("{ended:?}"),
-            received = left.next() => assert_eq!(received, consensus(3, "from it")),
-        }
+        let received = left.receive_from(Some(caller), request()).await;
+        assert_eq!(received, consensus("fixture", 3, "from it"));
     }
 
     // Once the new certificate has been presented, the previous one is rejected.
@@ -1025,7 +965,7 @@ async fn server_only_rotation_is_pending_until_the_new_key_is_presented() {
     let mut members = rotation_members(left.address, right.address, true);
     members[1].client_cert = original[1].client_cert.clone();
     left.transport.configure("fixture", &members);
-    send_until_queued(&left, RaftId(3), &raft_payload("to it")).await;
+    left.send_until(3, "to it", SendOutcome::Queued).await;
     right.next().await;
     assert_eq!(left.transport.rotated("fixture"), [RaftId(3)]);
 
@@ -1141,11 +1081,10 @@ async fn garbage_and_idle_connections_do_not_affect_consenters() {
             }
         }
     }
-    send_until_queued(&left, RaftId(2), &raft_payload("served")).await;
-    right.expect_consensus("served").await;
+    left.deliver(&mut right, "served").await;
 }
 
-fn consensus_request(channel: &str, payload: &Bytes, metadata: &Bytes) -> Bytes {
-    let pieces = wire::encode_consensus(channel, std::slice::from_ref(payload), metadata);
-    pieces.concat().into()
+fn consensus_request(channel: &str, text: &str) -> Bytes {
+    let chunks = wire::encode_consensus(channel, &[raft_payload(text)], &Bytes::new());
+    chunks.concat().into()
 }

@@ -18,21 +18,27 @@ const TERM_FIELD: u32 = 1000;
 /// A decoded `StepRequest`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Step {
-    /// A Raft message.
-    Consensus {
-        channel: String,
-        payload: Bytes,
-        metadata: Bytes,
-    },
-    /// A forwarded transaction.
-    Submit {
-        channel: String,
-        last_validation_seq: u64,
-        term: Option<Term>,
-        envelope: Bytes,
-    },
+    Consensus(ConsensusRequest),
+    Submit(SubmitRequest),
     /// A request that has neither a consensus nor a submit payload.
     Neither,
+}
+
+/// A Raft message from another orderer.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct ConsensusRequest {
+    pub channel: String,
+    pub payload: Bytes,
+    pub metadata: Bytes,
+}
+
+/// A transaction that another orderer forwards.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct SubmitRequest {
+    pub channel: String,
+    pub last_validation_seq: u64,
+    pub term: Option<Term>,
+    pub envelope: Bytes,
 }
 
 /// The reason why bytes are not a valid `StepRequest`, worded as in Fabric's protobuf library.
@@ -66,61 +72,64 @@ impl Step {
     }
 
     fn with_consensus(self, encoded: Bytes) -> Result<Self, StepDecodeError> {
-        let (mut channel, mut payload, mut metadata) = match self {
-            Self::Consensus {
-                channel,
-                payload,
-                metadata,
-            } => (channel, payload, metadata),
-            _ => (String::new(), Bytes::new(), Bytes::new()),
+        let mut request = match self {
+            Self::Consensus(request) => request,
+            _ => ConsensusRequest::default(),
         };
         let mut fields = FieldReader::new(&encoded);
         while let Some(Field { number, value, .. }) = fields.next()? {
             match (number, value) {
-                (1, Value::Bytes(range)) => channel = decode_string(&encoded[range])?,
-                (2, Value::Bytes(range)) => payload = encoded.slice(range),
-                (3, Value::Bytes(range)) => metadata = encoded.slice(range),
+                (1, Value::Bytes(range)) => request.channel = decode_string(&encoded[range])?,
+                (2, Value::Bytes(range)) => request.payload = encoded.slice(range),
+                (3, Value::Bytes(range)) => request.metadata = encoded.slice(range),
                 _ => {}
             }
         }
-        Ok(Self::Consensus {
-            channel,
-            payload,
-            metadata,
-        })
+        Ok(Self::Consensus(request))
     }
 
     fn with_submit(self, encoded: Bytes) -> Result<Self, StepDecodeError> {
-        let (mut channel, mut last_validation_seq, mut term, mut envelope) = match self {
-            Self::Submit {
-                channel,
-                last_validation_seq,
-                term,
-                envelope,
-            } => (channel, last_validation_seq, term, envelope),
-            _ => (String::new(), 0, None, Bytes::new()),
+        let mut request = match self {
+            Self::Submit(request) => request,
+            _ => SubmitRequest::default(),
         };
         let mut fields = FieldReader::new(&encoded);
         while let Some(Field { number, value, .. }) = fields.next()? {
+            let envelope = &mut request.envelope;
             match (number, value) {
-                (1, Value::Bytes(range)) => channel = decode_string(&encoded[range])?,
-                (2, Value::Varint(value)) => last_validation_seq = value,
-                (TERM_FIELD, Value::Varint(value)) => term = Some(Term(value)),
+                (1, Value::Bytes(range)) => request.channel = decode_string(&encoded[range])?,
+                (2, Value::Varint(value)) => request.last_validation_seq = value,
+                (TERM_FIELD, Value::Varint(value)) => request.term = Some(Term(value)),
                 // Protobuf merges repeated occurrences of a message field, which is equivalent to
                 // concatenating their bytes.
-                (3, Value::Bytes(range)) if envelope.is_empty() => envelope = encoded.slice(range),
+                (3, Value::Bytes(range)) if envelope.is_empty() => *envelope = encoded.slice(range),
                 (3, Value::Bytes(range)) => {
-                    envelope = [envelope, encoded.slice(range)].concat().into()
+                    *envelope = [&envelope[..], &encoded[range]].concat().into();
                 }
                 _ => {}
             }
         }
-        Ok(Self::Submit {
-            channel,
-            last_validation_seq,
-            term,
-            envelope,
-        })
+        Ok(Self::Submit(request))
+    }
+
+    /// Encodes a decoded `StepRequest` again, or returns `None` if it has no payload.
+    #[cfg(any(test, fuzzing))]
+    pub(super) fn encode(self) -> Option<Bytes> {
+        match self {
+            Self::Consensus(step) => {
+                let chunks = encode_consensus(&step.channel, &[step.payload], &step.metadata);
+                Some(chunks.concat().into())
+            }
+            Self::Submit(step) => {
+                let transaction = Transaction {
+                    validated_at: Some(step.last_validation_seq),
+                    term: step.term,
+                    envelope: step.envelope,
+                };
+                Some(encode_submit(&step.channel, &transaction))
+            }
+            Self::Neither => None,
+        }
     }
 }
 
@@ -143,7 +152,7 @@ pub(super) fn encode_consensus(channel: &str, payload: &[Bytes], metadata: &Byte
     [&[Bytes::from(prefix)], payload, &[Bytes::from(suffix)]].concat()
 }
 
-/// Encodes a request that forwards a transaction.
+/// Encodes a `StepRequest` that forwards a transaction to another orderer.
 pub(super) fn encode_submit(channel: &str, transaction: &Transaction) -> Bytes {
     let envelope = &transaction.envelope;
     let (mut before, mut after) = (Vec::new(), Vec::new());
@@ -158,9 +167,7 @@ pub(super) fn encode_submit(channel: &str, transaction: &Transaction) -> Bytes {
     }
     let mut header = Vec::new();
     wire::put_header(&mut header, 2, before.len() + envelope.len() + after.len());
-    [&header[..], &before[..], &envelope[..], &after[..]]
-        .concat()
-        .into()
+    Bytes::from([&header[..], &before[..], &envelope[..], &after[..]].concat())
 }
 
 /// Encodes the response to a forwarded transaction.
@@ -208,22 +215,22 @@ fn put_bytes_field(target: &mut Vec<u8>, number: u32, bytes: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::panic)]
-
     use proptest::prelude::*;
     use prost::Message as _;
+    use quorate_fabric::proto::orderer::step_request::Payload;
     use quorate_fabric::proto::{common, orderer};
     use quorate_testkit::hostile::{InputFormat, fuzz};
 
     use super::*;
     use crate::cluster::tests::captured_requests;
 
-    fn transaction(sequence: u64, term: Option<Term>, envelope: Bytes) -> Transaction {
-        Transaction {
-            validated_at: Some(sequence),
+    fn submit(channel: &str, sequence: u64, term: Option<Term>, envelope: Bytes) -> Step {
+        Step::Submit(SubmitRequest {
+            channel: channel.to_owned(),
+            last_validation_seq: sequence,
             term,
             envelope,
-        }
+        })
     }
 
     #[test]
@@ -232,34 +239,18 @@ mod tests {
         assert!(requests.len() > 40);
         for (index, request) in requests.into_iter().enumerate() {
             let bytes = Bytes::from(request);
-            let reencoded = match Step::decode(bytes.clone()).unwrap() {
-                Step::Consensus {
-                    channel,
-                    payload,
-                    metadata,
-                } => encode_consensus(&channel, &[payload], &metadata)
-                    .concat()
-                    .into(),
-                Step::Submit {
-                    channel,
-                    last_validation_seq,
-                    term: None,
-                    envelope,
-                } => encode_submit(&channel, &transaction(last_validation_seq, None, envelope)),
-                other => panic!("request {index}: {other:?}"),
-            };
-            assert_eq!(reencoded, bytes, "request {index}");
+            let step = Step::decode(bytes.clone()).unwrap();
+            let has_term = matches!(&step, Step::Submit(submit) if submit.term.is_some());
+            assert!(!has_term, "request {index}");
+            assert_eq!(step.encode(), Some(bytes), "request {index}");
         }
     }
 
     #[test]
     fn unknown_fields_of_an_envelope_survive() {
         let envelope = Bytes::from_static(&[0x0a, 1, 7, 0x9a, 6, 1, 9]);
-        let sent = encode_submit("c", &transaction(3, None, envelope.clone()));
-        let Ok(Step::Submit { envelope: read, .. }) = Step::decode(sent) else {
-            panic!();
-        };
-        assert_eq!(read, envelope);
+        let sent = submit("c", 3, None, envelope);
+        assert_eq!(Step::decode(sent.clone().encode().unwrap()), Ok(sent));
     }
 
     #[test]
@@ -273,17 +264,10 @@ mod tests {
 
     #[test]
     fn mutated_responses_do_not_panic() {
-        let rejection = Rejection::new(Status::Forbidden, "no".to_owned());
-        let outcomes = [
-            (Ok(()), Ok(())),
-            (
-                Err(SubmitError::Rejected(rejection.clone())),
-                Err(rejection),
-            ),
-        ];
-        let samples = outcomes.map(|(outcome, expected)| {
-            let written = encode_response(&outcome);
-            assert_eq!(decode_response(written.clone()), Some(expected));
+        let rejection = Rejection::new(Status::Forbidden, "no");
+        let samples = [Ok(()), Err(rejection)].map(|outcome| {
+            let written = encode_response(&outcome.clone().map_err(SubmitError::Rejected));
+            assert_eq!(decode_response(written.clone()), Some(outcome));
             written.to_vec()
         });
         let name = "step answer";
@@ -301,28 +285,25 @@ mod tests {
             metadata in prop::collection::vec(any::<u8>(), 0..20),
         ) {
             let request = |payload| orderer::StepRequest { payload: Some(payload) }.encode_to_vec();
-            let protobuf = request(orderer::step_request::Payload::ConsensusRequest(
-                orderer::ConsensusRequest {
-                    channel: channel.clone(),
-                    payload: payload.clone().into(),
-                    metadata: metadata.clone().into(),
-                },
-            ));
-            prop_assert_eq!(&encode_consensus(&channel, &[payload.clone().into()], &metadata.clone().into()).concat()[..], &protobuf[..]);
-            let envelope = common::Envelope { payload: payload.into(), signature: metadata.into() };
+            let protobuf = request(Payload::ConsensusRequest(orderer::ConsensusRequest {
+                channel: channel.clone(),
+                payload: payload.clone().into(),
+                metadata: metadata.clone().into(),
+            }));
+            let (payload, metadata) = (Bytes::from(payload), Bytes::from(metadata));
+            let chunks = encode_consensus(&channel, std::slice::from_ref(&payload), &metadata);
+            prop_assert_eq!(chunks.concat(), protobuf);
+            let envelope = common::Envelope { payload, signature: metadata };
             let encoded = Bytes::from(envelope.encode_to_vec());
-            let protobuf = request(orderer::step_request::Payload::SubmitRequest(orderer::SubmitRequest {
+            let protobuf = request(Payload::SubmitRequest(orderer::SubmitRequest {
                 channel: channel.clone(),
                 last_validation_seq: sequence,
                 payload: Some(envelope),
             }));
-            let encoded_request = encode_submit(&channel, &transaction(sequence, None, encoded.clone()));
-            prop_assert_eq!(&encoded_request[..], &protobuf[..]);
+            let step = |term| submit(&channel, sequence, term, encoded.clone());
+            prop_assert_eq!(step(None).encode(), Some(Bytes::from(protobuf)));
             for term in [None, Some(Term(sequence / 2))] {
-                let encoded_request = encode_submit(&channel, &transaction(sequence, term, encoded.clone()));
-                let (channel, envelope) = (channel.clone(), encoded.clone());
-                let expected = Step::Submit { channel, last_validation_seq: sequence, term, envelope };
-                prop_assert_eq!(Step::decode(encoded_request), Ok(expected));
+                prop_assert_eq!(Step::decode(step(term).encode().unwrap()), Ok(step(term)));
             }
         }
 

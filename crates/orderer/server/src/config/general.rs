@@ -207,8 +207,8 @@ pub struct Cluster {
     /// `ReplicationRetryTimeout`: the maximum backoff between two replication attempts. Defaults to
     /// 5 s.
     pub replication_retry_timeout: Duration,
-    /// `ReplicationBackgroundRefreshInterval`: the interval at which channels that could not be
-    /// replicated are retried. Defaults to 5 min.
+    /// `ReplicationBackgroundRefreshInterval`: the maximum interval between checks whether this
+    /// orderer was added to a channel that it does not serve. Defaults to 5 min.
     pub replication_background_refresh_interval: Duration,
     /// `ReplicationMaxRetries`: the number of consecutive failed attempts, across all source
     /// orderers, after which pulling a block is abandoned until a later retry. Defaults to 12.
@@ -299,27 +299,23 @@ impl Bccsp {
         let section = section.tolerating_unknown_keys();
         let provider = section.text_or("Default", "SW");
         if !provider.eq_ignore_ascii_case("SW") {
-            section.reject(
-                "Default",
-                &format!(
-                    "is `{}`, but only SW is supported: private keys must be files in the MSP \
-                     directory",
-                    provider.escape_debug()
-                ),
+            let provider = provider.escape_debug();
+            let reason = format!(
+                "is `{provider}`, but only SW is supported: private keys must be files in the MSP \
+                 directory"
             );
+            section.reject("Default", &reason);
         }
         section.has("PKCS11");
         let software = section.section("SW");
         let hash = software.text_or("Hash", "SHA2");
         let security = software.number("Security", MAX_INT32);
         if !hash.eq_ignore_ascii_case("SHA2") || !matches!(security, 0 | 256) {
-            software.reject(
-                "Hash",
-                &format!(
-                    "and Security are `{}` and {security}, but only SHA2 and 256 are supported",
-                    hash.escape_debug()
-                ),
+            let reason = format!(
+                "and Security are `{}` and {security}, but only SHA2 and 256 are supported",
+                hash.escape_debug()
             );
+            software.reject("Hash", &reason);
         }
         Self {
             key_store: software.section("FileKeyStore").path("KeyStore"),

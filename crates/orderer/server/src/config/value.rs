@@ -69,11 +69,8 @@ pub(super) fn parse_size(text: &str, max: u64) -> Result<u64, ValueError> {
         "g" | "gb" => 30,
         _ => return parse_number(trimmed, max).map_err(|_| ValueError::Size { max }),
     };
-    let bytes = count
-        .parse::<u64>()
-        .ok()
-        .and_then(|count| count.checked_mul(1 << shift));
-    match bytes {
+    let count = count.parse::<u64>().ok();
+    match count.and_then(|count| count.checked_mul(1 << shift)) {
         Some(bytes) if bytes <= max => Ok(bytes),
         _ => Err(ValueError::Size { max }),
     }
@@ -93,10 +90,8 @@ pub(super) fn parse_bool(text: &str) -> Result<bool, ValueError> {
 /// empty list.
 pub(super) fn parse_list(text: &str) -> Vec<String> {
     let trimmed = text.trim();
-    match trimmed
-        .strip_prefix('[')
-        .and_then(|inner| inner.strip_suffix(']'))
-    {
+    let opened = trimmed.strip_prefix('[');
+    match opened.and_then(|inner| inner.strip_suffix(']')) {
         Some(inner) => inner
             .split(',')
             .map(|element| element.trim().to_owned())

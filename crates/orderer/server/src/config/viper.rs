@@ -65,17 +65,13 @@ fn to_value(node: Json, origin: &Origin) -> Value {
         }),
         Json::String(text) => Kind::String(text),
         Json::Array(items) => Kind::Array(items.into_iter().map(convert).collect()),
-        Json::Object(members) => Kind::Object(
-            members
-                .into_iter()
-                .map(|(key, node)| (key, convert(node)))
-                .collect(),
-        ),
+        Json::Object(members) => {
+            let members = members.into_iter().map(|(key, node)| (key, convert(node)));
+            Kind::Object(members.collect())
+        }
     };
-    Value {
-        origin: origin.clone(),
-        kind,
-    }
+    let origin = origin.clone();
+    Value { origin, kind }
 }
 
 fn describe(value: &Value) -> &'static str {
@@ -208,10 +204,8 @@ impl<'a> Section<'a> {
     /// Returns the value of the environment variable that overrides `key`. As in Fabric, an empty
     /// variable is ignored.
     fn env_override(&self, key: &str) -> Option<&'a str> {
-        let name = format!(
-            "{VARIABLE_PREFIX}_{}",
-            self.walker.full_key(key).replace('.', "_").to_uppercase()
-        );
+        let path = self.walker.full_key(key).replace('.', "_").to_uppercase();
+        let name = format!("{VARIABLE_PREFIX}_{path}");
         let found = self.context.environment.get(&name).map(String::as_str);
         self.context.known_variables.borrow_mut().insert(name);
         found.filter(|value| !value.is_empty())
@@ -269,10 +263,9 @@ impl<'a> Section<'a> {
                         Kind::String(_) | Kind::Null => {}
                         _ => {
                             let found = describe(item);
-                            self.reject(
-                                key,
-                                &format!("must be a list of file names, but contains {found}"),
-                            );
+                            let reason =
+                                format!("must be a list of file names, but contains {found}");
+                            self.reject(key, &reason);
                         }
                     }
                 }

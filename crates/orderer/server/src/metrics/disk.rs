@@ -2,7 +2,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use quorate_consensus::disk::{DirectoryDisk, Disk, File};
 use quorate_runtime::Clock;
@@ -24,20 +23,14 @@ struct IoTimer {
 impl InstrumentedDisk {
     /// Wraps `dir` so that its I/O is recorded in `metrics`.
     pub fn new(dir: DirectoryDisk, metrics: &Etcd, clock: Clock) -> Self {
-        Self {
-            dir,
-            timer: Arc::new(IoTimer {
-                metrics: metrics.clone(),
-                clock,
-            }),
-        }
+        let metrics = metrics.clone();
+        let timer = Arc::new(IoTimer { metrics, clock });
+        Self { dir, timer }
     }
 
     fn instrument(&self, file: Arc<dyn File>) -> Arc<dyn File> {
-        Arc::new(InstrumentedFile {
-            file,
-            timer: self.timer.clone(),
-        })
+        let timer = self.timer.clone();
+        Arc::new(InstrumentedFile { file, timer })
     }
 }
 
@@ -47,7 +40,7 @@ impl IoTimer {
         histogram: &Histogram,
         work: impl FnOnce() -> io::Result<T>,
     ) -> io::Result<T> {
-        let started: Duration = self.clock.monotonic();
+        let started = self.clock.monotonic();
         let result = work();
         let elapsed = self.clock.monotonic().saturating_sub(started);
         histogram.observe(elapsed.as_secs_f64());

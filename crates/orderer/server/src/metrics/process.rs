@@ -19,32 +19,25 @@ const MAX_PROC_BYTES: usize = 256 * 1024;
 /// A snapshot of this process's resource usage. Values that cannot be determined are zero.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(crate) struct ProcessStats {
-    /// The CPU time used, in seconds.
-    pub cpu_seconds: f64,
+    cpu_seconds: f64,
     /// The process start time, in seconds since the Unix epoch.
-    pub start_seconds: f64,
-    /// The number of open file descriptors.
-    pub open_fds: f64,
-    /// The limit on open file descriptors.
-    pub max_fds: f64,
-    /// The resident memory size, in bytes.
-    pub resident_bytes: f64,
+    start_seconds: f64,
+    open_fds: f64,
+    max_fds: f64,
+    resident_bytes: f64,
     /// The resident memory that is not backed by files, in bytes.
-    pub anonymous_bytes: f64,
-    /// The virtual memory size, in bytes.
-    pub virtual_bytes: f64,
-    /// The limit on virtual memory, in bytes.
-    pub max_virtual_bytes: f64,
-    /// The stack size, in bytes.
-    pub stack_bytes: f64,
+    anonymous_bytes: f64,
+    virtual_bytes: f64,
+    max_virtual_bytes: f64,
+    stack_bytes: f64,
     /// The number of operating system threads.
-    pub threads: f64,
+    threads: f64,
     /// The number of live Tokio tasks.
-    pub tasks: f64,
+    tasks: f64,
     /// The bytes received by all processes in this network namespace.
-    pub network_received: f64,
+    network_received: f64,
     /// The bytes sent by all processes in this network namespace.
-    pub network_sent: f64,
+    network_sent: f64,
 }
 
 impl ProcessStats {
@@ -177,25 +170,24 @@ fn read_proc_file(path: &str) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
+/// Returns the word that follows `name` at the start of a line.
+fn word_after<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    let rest = text.lines().find_map(|line| line.strip_prefix(name))?;
+    rest.split_whitespace().next()
+}
+
 /// Parses the number that follows `name` at the start of a line. Returns zero if there is none.
 fn number_after(text: &str, name: &str) -> f64 {
-    text.lines()
-        .find_map(|line| line.strip_prefix(name))
-        .and_then(|rest| rest.split_whitespace().next()?.parse().ok())
-        .unwrap_or_default()
+    let word = word_after(text, name).unwrap_or_default();
+    word.parse().unwrap_or_default()
 }
 
 /// Parses a soft limit from the text of `/proc/self/limits`. Like the Go client, reports
 /// `unlimited` as `u64::MAX`.
 fn soft_limit(text: &str, name: &str) -> f64 {
-    let soft = text
-        .lines()
-        .find_map(|line| line.strip_prefix(name))
-        .and_then(|rest| rest.split_whitespace().next())
-        .unwrap_or_default();
-    match soft {
-        "unlimited" => u64::MAX as f64,
-        number => number.parse().unwrap_or_default(),
+    match word_after(text, name) {
+        Some("unlimited") => u64::MAX as f64,
+        _ => number_after(text, name),
     }
 }
 
@@ -248,9 +240,7 @@ impl Collector for ProcessCollector {
 fn families(process: &ProcessStats) -> Vec<MetricFamily> {
     let mut families = Vec::new();
     for (name, value) in process.gauges() {
-        let mut gauge = Gauge::default();
-        gauge.set_value(value);
-        families.push(family(name, MetricType::GAUGE, Metric::from_gauge(gauge)));
+        families.push(family(name, MetricType::GAUGE, gauge(value)));
     }
     for (name, value) in process.counters() {
         let mut counter = Counter::default();
@@ -268,20 +258,21 @@ fn families(process: &ProcessStats) -> Vec<MetricFamily> {
     summary.set_quantile(quantiles.to_vec());
     let mut metric = Metric::default();
     metric.set_summary(summary);
-    families.push(family(
-        "go_gc_duration_seconds",
-        MetricType::SUMMARY,
-        metric,
-    ));
-    let mut info = Gauge::default();
-    info.set_value(1.0);
-    let mut metric = Metric::from_gauge(info);
+    let name = "go_gc_duration_seconds";
+    families.push(family(name, MetricType::SUMMARY, metric));
+    let mut metric = gauge(1.0);
     let mut label = prometheus::proto::LabelPair::default();
     label.set_name("version".to_owned());
     label.set_value("none".to_owned());
     metric.set_label(vec![label]);
     families.push(family("go_info", MetricType::GAUGE, metric));
     families
+}
+
+fn gauge(value: f64) -> Metric {
+    let mut gauge = Gauge::default();
+    gauge.set_value(value);
+    Metric::from_gauge(gauge)
 }
 
 fn family(name: &str, kind: MetricType, metric: Metric) -> MetricFamily {

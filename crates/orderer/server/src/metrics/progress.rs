@@ -59,12 +59,7 @@ impl RateEstimator {
         if newest.is_none_or(|(_, sampled_height)| *sampled_height != height) {
             self.samples.push_back((now, height));
         }
-        while self.samples.len() > 2
-            && self
-                .samples
-                .front()
-                .is_some_and(|(at, _)| now.saturating_sub(*at) > RATE_WINDOW)
-        {
+        while self.samples.len() > 2 && now.saturating_sub(self.samples[0].0) > RATE_WINDOW {
             self.samples.pop_front();
         }
         let (since, from) = self.samples.front().copied().unwrap_or((now, height));

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_runtime::metrics::Histogram;
 use quorate_runtime::metrics::families::HistogramVec;
+use quorate_runtime::tasks::lock;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -21,32 +22,18 @@ const MAX_SERIES: usize = 1024;
 /// A family of duration metrics with `N` labels.
 #[derive(Clone)]
 pub struct Timings<const N: usize> {
-    family: HistogramVec,
-    name: &'static str,
-    samples: Option<Arc<SampleRegistry>>,
+    pub(super) family: HistogramVec,
+    pub(super) name: &'static str,
+    pub(super) samples: Option<Arc<SampleRegistry>>,
 }
 
 impl<const N: usize> Timings<N> {
-    pub(super) fn new(
-        family: HistogramVec,
-        name: &'static str,
-        samples: Option<Arc<SampleRegistry>>,
-    ) -> Self {
-        Self {
-            family,
-            name,
-            samples,
-        }
-    }
-
     /// Returns the duration metric with these label values.
     pub fn with(&self, labels: [&str; N]) -> Timing {
+        let samples = self.samples.as_ref();
         Timing {
             histogram: self.family.with_label_values(&labels),
-            series: self
-                .samples
-                .as_ref()
-                .and_then(|samples| samples.series(self.name, &labels)),
+            series: samples.and_then(|samples| samples.series(self.name, &labels)),
         }
     }
 }
@@ -64,10 +51,7 @@ impl Timing {
         let seconds = duration.as_secs_f64();
         self.histogram.observe(seconds);
         if let Some(series) = &self.series {
-            series
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .add(seconds);
+            lock(series).add(seconds);
         }
     }
 }
@@ -98,11 +82,10 @@ impl Reservoir {
         }
         // Reservoir sampling: the n-th value is kept with probability MAX_SAMPLES / n.
         let slot = self.rng.random_range(0..self.seen);
-        if let Some(slot) = usize::try_from(slot)
-            .ok()
-            .and_then(|slot| self.samples.get_mut(slot))
+        if let Ok(slot) = usize::try_from(slot)
+            && slot < MAX_SAMPLES
         {
-            *slot = value;
+            self.samples[slot] = value;
         }
     }
 }
@@ -131,7 +114,7 @@ pub(crate) struct SampleRegistry {
 impl SampleRegistry {
     fn series(&self, name: &'static str, labels: &[&str]) -> Option<Arc<Mutex<Reservoir>>> {
         let labels = labels.iter().map(|label| (*label).to_owned()).collect();
-        let mut all = self.series.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.series);
         let has_capacity = all.len() < MAX_SERIES;
         match all.entry((name, labels)) {
             Entry::Occupied(entry) => Some(entry.get().clone()),
@@ -142,10 +125,10 @@ impl SampleRegistry {
 
     /// Removes and returns the samples recorded since the previous call.
     pub(crate) fn take(&self) -> Vec<SampleBatch> {
-        let all = self.series.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = lock(&self.series);
         all.iter()
             .filter_map(|((name, labels), series)| {
-                let mut series = series.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut series = lock(series);
                 let seen = std::mem::take(&mut series.seen);
                 (seen > 0).then(|| SampleBatch {
                     name,

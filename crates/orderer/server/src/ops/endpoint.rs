@@ -31,7 +31,7 @@ use serde_json::{Value, json};
 
 use crate::metrics::OrdererMetrics;
 use crate::transport::https::{
-    BodyError, ConnectionSecurity, REQUEST_ID_HEADER, new_request_id, not_found, read_body,
+    BodyError, ConnectionSecurity, REQUEST_ID_HEADER, not_found, read_body, set_request_id,
 };
 
 /// A function that produces the orderer's status report for `/healthz/detailed`.
@@ -52,8 +52,7 @@ pub(crate) struct OperationsApi {
 }
 
 impl OperationsApi {
-    /// Builds the operations endpoint's router. Serve it with
-    /// `https::serve`.
+    /// Builds the operations endpoint's router. Serve it with `https::serve`.
     pub(crate) fn router(self) -> Router {
         let operations = Arc::new(self);
         Router::new().fallback(
@@ -67,12 +66,10 @@ impl OperationsApi {
     async fn handle(&self, security: ConnectionSecurity, request: Request<Body>) -> Response {
         let path = request.uri().path();
         let requires_certificate = matches!(path, "/logspec" | "/metrics" | "/healthz/detailed");
-        if requires_certificate
-            && security
-                == (ConnectionSecurity::Tls {
-                    has_client_certificate: false,
-                })
-        {
+        let anonymous_tls = ConnectionSecurity::Tls {
+            has_client_certificate: false,
+        };
+        if requires_certificate && security == anonymous_tls {
             return StatusCode::UNAUTHORIZED.into_response();
         }
         let id = request.headers().get(REQUEST_ID_HEADER).cloned();
@@ -104,10 +101,7 @@ impl OperationsApi {
             },
             _ => return not_found(),
         };
-        let id = id.or_else(|| new_request_id(&self.entropy).parse().ok());
-        if let Some(id) = id {
-            response.headers_mut().insert(REQUEST_ID_HEADER, id);
-        }
+        set_request_id(&mut response, id, &self.entropy);
         response
     }
 
@@ -170,10 +164,8 @@ fn parse_log_spec(body: &[u8]) -> Result<String, LogSpecError> {
         Value::Null => return Ok(String::new()),
         other => return Err(LogSpecError::NotAnObject(go_type_name(&other))),
     };
-    match members
-        .into_iter()
-        .find(|(name, _)| name.eq_ignore_ascii_case("spec"))
-    {
+    let mut members = members.into_iter();
+    match members.find(|(name, _)| name.eq_ignore_ascii_case("spec")) {
         None | Some((_, Value::Null)) => Ok(String::new()),
         Some((_, Value::String(spec))) => Ok(spec),
         Some((_, other)) => Err(LogSpecError::NotAString(go_type_name(&other))),

@@ -120,26 +120,17 @@ impl LineEncoder {
             };
             for metric in family.get_metric() {
                 let labels = statsd.labels.iter().map(|label| {
-                    metric
-                        .get_label()
-                        .iter()
-                        .find(|pair| pair.name() == *label)
-                        .map_or("unknown", |pair| pair.value())
+                    let pair = metric.get_label().iter().find(|pair| pair.name() == *label);
+                    pair.map_or("unknown", |pair| pair.value())
                 });
                 let name = full_name(&self.prefix, statsd.name, labels);
                 match family.get_field_type() {
                     MetricType::COUNTER => {
                         let value = metric.get_counter().get_value();
-                        let has_capacity = self.previous_counters.len() < MAX_TRACKED_SERIES;
-                        let previous = match self.previous_counters.get_mut(&name) {
-                            Some(previous) => std::mem::replace(previous, value),
-                            None if has_capacity => {
-                                self.previous_counters.insert(name.clone(), value);
-                                0.0
-                            }
-                            None => continue,
-                        };
-                        if value > previous {
+                        let previous = replace_previous(&mut self.previous_counters, &name, value);
+                        if let Some(previous) = previous
+                            && value > previous
+                        {
                             lines.push(format!("{name}:{:.6}|c\n", value - previous));
                         }
                     }
@@ -164,6 +155,13 @@ impl LineEncoder {
     }
 }
 
+/// Stores the current value of a series and returns its previous value, which is zero for a new
+/// series. Returns `None` for a series beyond [`MAX_TRACKED_SERIES`].
+fn replace_previous<T: Default>(all: &mut BTreeMap<String, T>, name: &str, value: T) -> Option<T> {
+    let is_tracked = all.contains_key(name) || all.len() < MAX_TRACKED_SERIES;
+    is_tracked.then(|| all.insert(name.to_owned(), value).unwrap_or_default())
+}
+
 /// Appends the lines for a histogram's new observations: the individual samples if available, and
 /// otherwise one line per bucket.
 fn encode_durations(
@@ -180,15 +178,10 @@ fn encode_durations(
         .map(|bucket| bucket.cumulative_count())
         .chain([histogram.get_sample_count()])
         .collect();
-    let has_capacity = previous_histograms.len() < MAX_TRACKED_SERIES;
-    let (previous_sum, previous) = match previous_histograms.get_mut(name) {
-        Some(entry) => std::mem::replace(entry, (sum, counts.clone())),
-        None if has_capacity => {
-            let zero = (0.0, vec![0; counts.len()]);
-            previous_histograms.insert(name.to_owned(), (sum, counts.clone()));
-            zero
-        }
-        None => return,
+    let current = (sum, counts.clone());
+    let Some((previous_sum, previous)) = replace_previous(previous_histograms, name, current)
+    else {
+        return;
     };
     let mut write = |value: f64, sample_rate: f64| {
         let sample_rate = if sample_rate < 1.0 {
@@ -270,10 +263,8 @@ impl StatsdSender {
 
     async fn send_datagrams(&self, lines: &[String]) -> io::Result<()> {
         // Resolve the address every time, because its DNS record may change.
-        let server = tokio::net::lookup_host(&self.address)
-            .await?
-            .next()
-            .ok_or(io::ErrorKind::NotFound)?;
+        let mut resolved = tokio::net::lookup_host(&self.address).await?;
+        let server = resolved.next().ok_or(io::ErrorKind::NotFound)?;
         let local = if server.is_ipv4() {
             "0.0.0.0:0"
         } else {
@@ -316,11 +307,8 @@ mod tests {
     use crate::metrics::MAX_SAMPLES;
 
     fn lines_containing(lines: &mut LineEncoder, pattern: &str) -> Vec<String> {
-        lines
-            .next_lines()
-            .into_iter()
-            .filter(|line| line.contains(pattern))
-            .collect()
+        let all = lines.next_lines().into_iter();
+        all.filter(|line| line.contains(pattern)).collect()
     }
 
     #[test]

@@ -12,7 +12,7 @@ use quorate_consensus::{
 };
 use quorate_fabric::config::{ChannelConfig, ConfigError, raft_config};
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
-use quorate_fabric::proto::common::BlockHeader;
+use quorate_fabric::proto::etcdraft::BlockMetadata;
 use quorate_fabric::{BlockNumber, block};
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::CertificateSummary;
@@ -55,10 +55,9 @@ pub enum StartError {
     /// A block in the ledger cannot be decoded.
     #[error("cannot decode block {number} of the ledger")]
     Block {
-        /// The block number.
+        /// The number of the block that cannot be decoded.
         number: BlockNumber,
-        /// The decoding error.
-        #[source]
+        /// The reason why the block cannot be decoded.
         source: block::BlockError,
     },
     /// The channel configuration is invalid.
@@ -66,8 +65,7 @@ pub enum StartError {
     Config {
         /// The number of the configuration block.
         number: BlockNumber,
-        /// The validation error.
-        #[source]
+        /// The reason why the channel configuration is invalid.
         source: ConfigError,
     },
     /// The block metadata and the configuration disagree on the consenters.
@@ -90,6 +88,10 @@ pub enum StartError {
     Setup(#[from] SetupError),
 }
 
+fn config_error(number: BlockNumber) -> impl FnOnce(ConfigError) -> StartError {
+    move |source| StartError::Config { number, source }
+}
+
 /// Returns the timestamp of a block's first message, as Unix time in seconds.
 fn created_at(block: &StoredBlock) -> Option<i64> {
     let data = block.block().data?;
@@ -102,7 +104,7 @@ fn created_at(block: &StoredBlock) -> Option<i64> {
 pub(super) struct StoredChain {
     pub(super) store: BlockStore,
     pub(super) config: Arc<ChannelConfig>,
-    newest: Arc<StoredBlock>,
+    pub(super) newest: Arc<StoredBlock>,
     last_config: BlockNumber,
 }
 
@@ -118,10 +120,7 @@ impl StoredChain {
         let last_config = store.last_config_number().ok_or_else(missing)?;
         let block = store.read(last_config)?.ok_or_else(missing)?;
         let config =
-            ChannelConfig::from_block(&block.block()).map_err(|source| StartError::Config {
-                number: last_config,
-                source,
-            })?;
+            ChannelConfig::from_block(&block.block()).map_err(config_error(last_config))?;
         Ok(Some(Self {
             store,
             config: Arc::new(config),
@@ -130,9 +129,7 @@ impl StoredChain {
         }))
     }
 
-    fn metadata(
-        &self,
-    ) -> Result<Option<quorate_fabric::proto::etcdraft::BlockMetadata>, StartError> {
+    fn metadata(&self) -> Result<Option<BlockMetadata>, StartError> {
         block::consenter_metadata(&self.newest.block()).map_err(|source| StartError::Block {
             number: self.newest.number(),
             source,
@@ -248,11 +245,6 @@ impl StoredChain {
         Ok(members.before_rotation(&earlier))
     }
 
-    /// Returns the header of the newest block.
-    pub(super) fn newest_header(&self) -> BlockHeader {
-        self.newest.header().clone()
-    }
-
     /// Starts the channel with this orderer as consenter `raft_id`. `creator` is used only if this
     /// is a system channel.
     pub(super) fn serve(
@@ -268,12 +260,8 @@ impl StoredChain {
         let raft_index = metadata
             .as_ref()
             .map_or(LogIndex::ZERO, |metadata| LogIndex(metadata.raft_index));
-        let options = raft_config::options(self.config.raft_metadata()).map_err(|source| {
-            StartError::Config {
-                number: self.last_config,
-                source,
-            }
-        })?;
+        let options = raft_config::options(self.config.raft_metadata())
+            .map_err(config_error(self.last_config))?;
         let options = GroupOptions {
             id: raft_id,
             name: name.clone(),
@@ -298,9 +286,8 @@ impl StoredChain {
         let snapshots = SnapshotFiles::open(context.consensus.snap_dir.join(&name))
             .map_err(StartError::Snapshots)?;
         let snapshot_block = group.snapshot().and_then(|snapshot| {
-            StoredBlock::decode(snapshot.data.clone())
-                .ok()
-                .map(|block| block.number())
+            let block = StoredBlock::decode(snapshot.data.clone()).ok()?;
+            Some(block.number())
         });
         let channels = match &creator {
             Some(_) => context.ledgers.channels()?.into_iter().collect(),
@@ -336,30 +323,25 @@ impl StoredChain {
             if !incarnation.has_started() {
                 let (context, channel) = mark;
                 spawner.spawn("mark Raft group as started", async move {
-                    let mark = try_blocking("mark Raft group as started", move || {
-                        context.incarnations.mark_started(&channel, incarnation)
-                    });
-                    mark.await
+                    let mark = move || context.incarnations.mark_started(&channel, incarnation);
+                    try_blocking("mark Raft group as started", mark).await
                 });
             }
         };
-        let handle = start(
-            ChannelStart {
-                setup,
-                store: self.store,
-                log: context.log.clone(),
-                group: id,
-                snapshots,
-                peers,
-                replication,
-                creator,
-                clock: context.clock.clone(),
-                metrics: ChannelMetrics::new(&context.metrics),
-                on_first_write: Some(Box::new(on_first_write)),
-            },
-            tasks,
-        )?;
-        Ok(handle)
+        let channel = ChannelStart {
+            setup,
+            store: self.store,
+            log: context.log.clone(),
+            group: id,
+            snapshots,
+            peers,
+            replication,
+            creator,
+            clock: context.clock.clone(),
+            metrics: ChannelMetrics::new(&context.metrics),
+            on_first_write: Some(Box::new(on_first_write)),
+        };
+        Ok(start(channel, tasks)?)
     }
 
     /// Opens the channel's Raft group, and also returns whether the group is newly created.
@@ -432,11 +414,7 @@ mod tests {
     use quorate_blockstore::Ledgers;
 
     use super::*;
-    use crate::cluster::tests::read_fixture;
-
-    fn fixture(path: &str) -> StoredBlock {
-        StoredBlock::decode(read_fixture(&format!("{path}.block")).into()).unwrap()
-    }
+    use crate::registrar::tests::fixture_block;
 
     fn consenters(block: &StoredBlock) -> Consenters {
         let block = block.block();
@@ -462,7 +440,7 @@ mod tests {
             "config-updates/08-rotate-orderer2-new-key",
             "config-updates/09-snapshot-interval-size",
         ]
-        .map(fixture);
+        .map(fixture_block);
         for block in &blocks {
             store.append(block).unwrap();
         }
@@ -483,7 +461,7 @@ mod tests {
         let ledgers = Ledgers::open_with_file_size(dir.path(), 30_000).unwrap();
         let store = ledgers.get_or_create("fixture").unwrap();
         for number in 0..25 {
-            let block = fixture(&format!("chain/{number:02}"));
+            let block = fixture_block(&format!("chain/{number:02}"));
             store.append(&block).unwrap();
         }
         store.sync().unwrap();

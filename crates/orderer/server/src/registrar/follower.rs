@@ -53,9 +53,7 @@ pub(crate) enum FollowTarget {
 
 /// What [`start`] needs to replicate a channel from other orderers without taking part in Raft.
 pub(crate) struct FollowerStart {
-    /// The channel's name.
     pub name: String,
-    /// The channel's block store.
     pub store: BlockStore,
     /// The ledger directory, which keeps the join block until the ledger reaches it.
     pub ledgers: Ledgers,
@@ -67,9 +65,7 @@ pub(crate) struct FollowerStart {
     pub chain_config: Option<Arc<ChannelConfig>>,
     /// The block up to which the follower pulls before it checks whether it is a consenter.
     pub target: FollowTarget,
-    /// The settings for pulling blocks.
     pub puller: PullerContext,
-    /// The metrics that report replication progress.
     pub metrics: Replication,
     /// Returns whether a configuration lists this orderer as a consenter.
     pub is_member: Arc<dyn Fn(&ChannelConfig) -> bool + Send + Sync>,
@@ -107,34 +103,14 @@ pub(crate) struct Follower {
     /// Whether Deliver must treat the channel as having no leader. Always `true`, because a
     /// follower is not in the Raft group. The sender is dropped when the follower exits.
     outage: watch::Receiver<bool>,
-    rotated_address: Option<Arc<str>>,
+    /// The address of the consenter entry that belongs to this orderer but lists a different TLS
+    /// certificate, if any.
+    pub(super) rotated_address: Option<String>,
 }
 
 impl Follower {
-    /// Returns the channel's block store.
-    pub(crate) fn store(&self) -> &BlockStore {
-        &self.store
-    }
-
-    /// Returns the follower's current state.
     pub(crate) fn state(&self) -> FollowerState {
         *self.state.borrow()
-    }
-
-    /// Records that this orderer follows only because the channel lists a different TLS certificate
-    /// for its consenter entry at `address`.
-    #[must_use]
-    pub(crate) fn with_rotated_address(self, address: Option<String>) -> Self {
-        Self {
-            rotated_address: address.map(Into::into),
-            ..self
-        }
-    }
-
-    /// Returns the address of the consenter entry that belongs to this orderer but lists a
-    /// different TLS certificate, if any.
-    pub(crate) fn rotated_address(&self) -> Option<&str> {
-        self.rotated_address.as_deref()
     }
 
     /// Subscribes to changes of [`Follower::state`].
@@ -227,7 +203,8 @@ impl FollowerTask {
             FollowTarget::Eviction(number) => Some(*number),
             FollowTarget::Newest => self.max_height(&puller).await.prev(),
         };
-        info!(target: LOG, channel = %name, height = self.start.store.height().0, "Starting to follow the channel");
+        info!(target: LOG, channel = %name, height = self.start.store.height().0,
+            "Starting to follow the channel");
         let (mut unsynced, mut syncing) = (0, None);
         let mut estimator = RateEstimator::default();
         // The ledger height of the most recent source.
@@ -249,7 +226,8 @@ impl FollowerTask {
                 self.finish_onboarding().await?;
                 let is_member = (self.start.is_member)(&self.start.config);
                 if is_member {
-                    info!(target: LOG, channel = %name, height = height.0, "This orderer is now a consenter of the channel");
+                    info!(target: LOG, channel = %name, height = height.0,
+                        "This orderer is now a consenter of the channel");
                 }
                 if is_member || !self.start.keep_following {
                     (self.start.on_finished)();
@@ -313,7 +291,8 @@ impl FollowerTask {
             Err(reason) => Err(reason.to_string()),
         };
         if let Err(reason) = &created {
-            error!(target: LOG, channel = %self.start.name, "Cannot apply block [{}]: {reason}", block.number());
+            error!(target: LOG, channel = %self.start.name,
+                "Cannot apply block [{}]: {reason}", block.number());
             self.state.send_modify(|state| state.failed = true);
         }
         created.is_ok()
@@ -349,10 +328,11 @@ impl FollowerTask {
     /// Returns the greatest ledger height among the other orderers, retrying until one responds.
     async fn max_height(&self, puller: &Puller) -> BlockNumber {
         loop {
-            match puller.heights().await {
-                Ok(heights) => return heights.into_values().max().unwrap_or_default(),
+            match puller.max_height().await {
+                Ok(height) => return height,
                 Err(failure) => {
-                    warn!(target: LOG, channel = %self.start.name, "Cannot get the channel's height from any other orderer: {failure}");
+                    warn!(target: LOG, channel = %self.start.name,
+                        "Cannot get the channel's height from any other orderer: {failure}");
                     let retry = self.start.puller.options.retry_timeout;
                     self.start.puller.clock.sleep(retry).await;
                 }
@@ -387,7 +367,8 @@ impl FollowerTask {
                 (config.sequence() >= self.start.config.sequence()).then(|| Arc::new(config))
             }
             Err(reason) => {
-                error!(target: LOG, channel = %self.start.name, "The configuration in block [{}] is invalid: {reason}", block.number());
+                error!(target: LOG, channel = %self.start.name,
+                    "The configuration in block [{}] is invalid: {reason}", block.number());
                 None
             }
         }
@@ -413,7 +394,8 @@ impl FollowerTask {
         if let FollowTarget::Eviction(number) = self.start.target
             && self.start.store.height() > number
         {
-            info!(target: LOG, channel = %self.start.name, "Pulled all blocks up to eviction block.");
+            info!(target: LOG, channel = %self.start.name,
+                "Pulled all blocks up to eviction block.");
         }
         let (ledgers, name) = (self.start.ledgers.clone(), self.start.name.clone());
         try_blocking("remove join block", move || {
@@ -444,7 +426,7 @@ mod tests {
     use quorate_blockstore::ChainMetrics;
 
     use super::*;
-    use crate::cluster::tests::read_fixture;
+    use crate::registrar::tests::fixture_block;
 
     struct PanicsDuringSync;
 
@@ -463,11 +445,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let ledgers = Ledgers::open_with_metrics(dir.path(), |_| Box::new(PanicsDuringSync));
         let store = ledgers.unwrap().get_or_create("fixture").unwrap();
-        let genesis = StoredBlock::decode(read_fixture("chain/00.block").into()).unwrap();
-        store.append(&genesis).unwrap();
-        assert!(matches!(
-            start_sync(store).await,
-            Err(ChannelError::Task(_))
-        ));
+        store.append(&fixture_block("chain/00")).unwrap();
+        let outcome = start_sync(store).await;
+        assert!(matches!(outcome, Err(ChannelError::Task(_))));
     }
 }

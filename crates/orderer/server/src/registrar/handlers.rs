@@ -22,7 +22,7 @@ use crate::api::participation::{
     ChannelInfo, ChannelList, JoinError, Participation, PruneError, RemoveError,
 };
 use crate::channel::SubmitError;
-use crate::cluster::{Dispatch, Forwarded, ForwardedStream, OutcomeStream, StepError};
+use crate::cluster::{Dispatch, ForwardedStream, OutcomeStream, StepError};
 
 impl deliver::Channel for Consenter {
     fn config(&self) -> Arc<ChannelConfig> {
@@ -98,11 +98,8 @@ impl Registrar {
 fn is_degraded(role: &ChannelRole) -> bool {
     match role {
         ChannelRole::Failed { .. } => true,
-        ChannelRole::Follower(follower) => {
-            follower.state().is_member || follower.rotated_address().is_some()
-        }
-        ChannelRole::Inactive(inactive) => inactive.rotated_address().is_some(),
-        ChannelRole::Consenter(_) | ChannelRole::Removing(_) => false,
+        ChannelRole::Follower(follower) if follower.state().is_member => true,
+        _ => role.rotated_address().is_some(),
     }
 }
 
@@ -130,12 +127,8 @@ impl Dispatch for Registrar {
             .consenter(channel)
             .ok_or_else(|| unknown_channel(channel))?;
         // Check the encoding here, where the error can still be returned to the sender.
-        raftpb::check_well_formed(&payload).map_err(|_| {
-            StepError(
-                "failed to unmarshal StepRequest payload to Raft Message: unexpected EOF"
-                    .to_owned(),
-            )
-        })?;
+        let malformed = "failed to unmarshal StepRequest payload to Raft Message: unexpected EOF";
+        raftpb::check_well_formed(&payload).map_err(|_| StepError(malformed.to_owned()))?;
         handle.step(from, payload, metadata);
         Ok(())
     }
@@ -143,18 +136,12 @@ impl Dispatch for Registrar {
     fn submit(&self, forwarded: ForwardedStream, continue_on_rejection: bool) -> OutcomeStream {
         let registrar = self.clone();
         let envelopes = forwarded.map(move |forwarded| {
-            // Ignore the sender's validation sequence, because the transaction is always
-            // revalidated.
-            let Forwarded {
-                channel,
-                term,
-                envelope,
-                ..
-            } = forwarded?;
-            let handle = registrar.consenter(&channel);
-            let handle =
-                handle.ok_or_else(|| SubmitError::Unavailable(unknown_channel(&channel).0));
-            Ok((handle, term, envelope))
+            // The sender's validation sequence is ignored: every transaction is revalidated.
+            let forwarded = forwarded?;
+            let channel = &forwarded.channel;
+            let unknown = || SubmitError::Unavailable(unknown_channel(channel).0);
+            let handle = registrar.consenter(channel).ok_or_else(unknown);
+            Ok((handle, forwarded.term, forwarded.envelope))
         });
         let checker = &self.context.checker;
         checker.forwarded(envelopes, continue_on_rejection).boxed()

@@ -24,11 +24,12 @@ pub(super) struct Inactive {
     /// The configuration at the end of the ledger when it was last read.
     cached: ArcSwap<CachedConfig>,
     status: InactiveStatus,
-    reason: String,
     /// Whether Deliver must treat the channel as having no leader. Always `true`, because this
     /// value is discarded when the orderer starts to serve the channel.
     outage: watch::Sender<bool>,
-    rotated_address: Option<String>,
+    /// The address of the consenter entry that belongs to this orderer but lists a different TLS
+    /// certificate, if any.
+    pub(super) rotated_address: Option<String>,
 }
 
 struct CachedConfig {
@@ -38,7 +39,7 @@ struct CachedConfig {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum InactiveStatus {
+pub(super) enum InactiveStatus {
     /// Other orderers serve the channel, and this orderer polls them to learn whether it was added
     /// as a consenter.
     Tracked,
@@ -49,60 +50,20 @@ enum InactiveStatus {
 }
 
 impl Inactive {
-    /// Creates an inactive channel whose consenters are other orderers. `config` is the
-    /// configuration at the end of the ledger, and `fetching` says whether blocks will be pulled.
+    /// Creates an inactive channel. `config` is the newest known channel configuration.
     pub(super) fn new(
-        name: &str,
-        store: BlockStore,
-        config: Arc<ChannelConfig>,
-        fetching: bool,
-    ) -> Self {
-        let status = if fetching {
-            InactiveStatus::Fetching
-        } else {
-            InactiveStatus::Tracked
-        };
-        let reason = format!("channel {name} is not serviced by me");
-        Self::with_status(store, config, status, reason)
-    }
-
-    /// Creates the entry for a system channel that was joined at run time and is not served until
-    /// the orderer restarts.
-    pub(super) fn until_restart(store: BlockStore, config: Arc<ChannelConfig>) -> Self {
-        let reason = "system channel creation pending: server requires restart".to_owned();
-        Self::with_status(store, config, InactiveStatus::AwaitingRestart, reason)
-    }
-
-    fn with_status(
         store: BlockStore,
         config: Arc<ChannelConfig>,
         status: InactiveStatus,
-        reason: String,
     ) -> Self {
         let block = last_config(&store);
         Self {
             store,
             cached: ArcSwap::from_pointee(CachedConfig { block, config }),
             status,
-            reason,
             outage: watch::Sender::new(true),
             rotated_address: None,
         }
-    }
-
-    /// Records that the channel is inactive only because it lists a different TLS certificate for
-    /// this orderer's consenter entry at `address`.
-    pub(super) fn with_rotated_address(self, address: Option<String>) -> Self {
-        Self {
-            rotated_address: address,
-            ..self
-        }
-    }
-
-    /// Returns the address of the consenter entry that belongs to this orderer but lists a
-    /// different TLS certificate, if any.
-    pub(super) fn rotated_address(&self) -> Option<&str> {
-        self.rotated_address.as_deref()
     }
 
     /// Returns the consensus relation that the participation API reports.
@@ -121,10 +82,13 @@ impl Inactive {
     /// Returns the configuration and error text with which Broadcast rejects this channel's
     /// messages.
     pub(super) fn unserved(&self) -> Unserved {
-        Unserved {
-            config: Some(deliver::Channel::config(self)),
-            reason: self.reason.clone(),
-        }
+        let reason = if self.status == InactiveStatus::AwaitingRestart {
+            "system channel creation pending: server requires restart".to_owned()
+        } else {
+            format!("channel {} is not serviced by me", self.store.channel())
+        };
+        let config = Some(deliver::Channel::config(self));
+        Unserved { config, reason }
     }
 }
 
@@ -151,7 +115,8 @@ impl deliver::Channel for Inactive {
             _ => return cached.config.clone(),
         };
         let config = config.unwrap_or_else(|reason| {
-            error!(target: LOG, "The configuration of channel {} is invalid: {reason}", self.store.channel());
+            error!(target: LOG,
+                "The configuration of channel {} is invalid: {reason}", self.store.channel());
             cached.config.clone()
         });
         self.cached.store(Arc::new(CachedConfig {
@@ -173,26 +138,21 @@ impl deliver::Channel for Inactive {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use quorate_blockstore::{Ledgers, StoredBlock};
+    use quorate_blockstore::Ledgers;
 
     use super::*;
     use crate::api::deliver::Channel as _;
+    use crate::registrar::tests::fixture_block;
 
     #[test]
     fn config_follows_fetched_blocks() {
-        let block = |number: u64| {
-            let path = format!(
-                "{}/../../../fixtures/fabric/chain/{number:02}.block",
-                env!("CARGO_MANIFEST_DIR")
-            );
-            StoredBlock::decode(std::fs::read(path).unwrap().into()).unwrap()
-        };
+        let block = |number: u64| fixture_block(&format!("chain/{number:02}"));
         let dir = tempfile::tempdir().unwrap();
         let ledgers = Ledgers::open(dir.path()).unwrap();
         let store = ledgers.get_or_create("fixture").unwrap();
         store.append(&block(0)).unwrap();
         let config = ChannelConfig::from_block(&block(0).block()).unwrap();
-        let inactive = Inactive::new("fixture", store.clone(), Arc::new(config), true);
+        let inactive = Inactive::new(store.clone(), Arc::new(config), InactiveStatus::Fetching);
         // Blocks 6 and 13 are configuration blocks.
         for (number, sequence) in (1..=14).zip([0, 0, 0, 0, 0, 1, 1, 1, 1, 1, 1, 1, 2, 2]) {
             store.append(&block(number)).unwrap();

@@ -52,13 +52,9 @@ pub(crate) struct Incarnations {
 }
 
 /// The Raft group ID of one channel, and whether the group has started.
-pub(super) struct Incarnation {
-    state: IncarnationFile,
-}
-
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct IncarnationFile {
+pub(super) struct Incarnation {
     version: u32,
     group: String,
     begun: bool,
@@ -75,9 +71,8 @@ impl Incarnations {
     /// # Errors
     /// Returns an error if the directory cannot be created or opened.
     pub(crate) fn open(location: &Path) -> Result<Self, StoreError> {
-        Ok(Self {
-            files: MarkerFiles::open(location, KIND)?,
-        })
+        let files = MarkerFiles::open(location, KIND)?;
+        Ok(Self { files })
     }
 
     /// Reads a channel's recorded Raft group ID and start mark, or returns `None` if it has no
@@ -91,24 +86,20 @@ impl Incarnations {
             reason,
         };
         if text.len() > MAX_FILE_BYTES {
-            return Err(corrupt(format!(
-                "the file is too large ({} bytes)",
-                text.len()
-            )));
+            let reason = format!("the file is too large ({} bytes)", text.len());
+            return Err(corrupt(reason));
         }
-        let state: IncarnationFile =
+        let incarnation: Incarnation =
             serde_json::from_slice(&text).map_err(|error| corrupt(error.to_string()))?;
-        if state.version != VERSION {
+        if incarnation.version != VERSION {
             return Err(corrupt(format!(
                 "the file has version {}, but only version {VERSION} is supported",
-                state.version
+                incarnation.version
             )));
         }
-        let incarnation = Incarnation { state };
         if incarnation.parse().is_none() {
-            return Err(corrupt(
-                "the group ID is not 32 hexadecimal digits".to_owned(),
-            ));
+            let reason = "the group ID is not 32 hexadecimal digits";
+            return Err(corrupt(reason.to_owned()));
         }
         Ok(Some(incarnation))
     }
@@ -120,12 +111,10 @@ impl Incarnations {
         entropy: &Entropy,
     ) -> Result<Incarnation, IncarnationError> {
         let incarnation = Incarnation {
-            state: IncarnationFile {
-                version: VERSION,
-                group: hex::encode(entropy.bytes::<16>()),
-                begun: false,
-                continues_after: None,
-            },
+            version: VERSION,
+            group: hex::encode(entropy.bytes::<16>()),
+            begun: false,
+            continues_after: None,
         };
         self.save(channel, &incarnation)?;
         Ok(incarnation)
@@ -142,9 +131,7 @@ impl Incarnations {
         entropy: &Entropy,
     ) -> Result<bool, IncarnationError> {
         let existing = match self.read(channel)? {
-            Some(existing)
-                if existing.has_started() || existing.state.continues_after.is_some() =>
-            {
+            Some(existing) if existing.has_started() || existing.continues_after.is_some() => {
                 return Ok(false);
             }
             // An interrupted earlier call may have generated the ID without marking it.
@@ -167,7 +154,7 @@ impl Incarnations {
         entropy: &Entropy,
     ) -> Result<(), IncarnationError> {
         let mut generated = self.generate(channel, entropy)?;
-        generated.state.continues_after = Some(newest.0);
+        generated.continues_after = Some(newest.0);
         self.save(channel, &generated)
     }
 
@@ -177,7 +164,7 @@ impl Incarnations {
         channel: &str,
         mut incarnation: Incarnation,
     ) -> Result<(), IncarnationError> {
-        incarnation.state.begun = true;
+        incarnation.begun = true;
         self.save(channel, &incarnation)
     }
 
@@ -192,8 +179,8 @@ impl Incarnations {
     }
 
     fn save(&self, channel: &str, incarnation: &Incarnation) -> Result<(), IncarnationError> {
-        let text = serde_json::to_vec(&incarnation.state)
-            .expect("strings and numbers always serialise to JSON");
+        let text =
+            serde_json::to_vec(incarnation).expect("strings and numbers always serialise to JSON");
         Ok(self.files.save(channel, &text)?)
     }
 }
@@ -201,27 +188,25 @@ impl Incarnations {
 impl Incarnation {
     /// Returns the ID of the Raft group in the WAL.
     pub(super) fn group(&self) -> GroupId {
-        GroupId(
-            self.parse()
-                .expect("the group ID was validated when it was read or generated"),
-        )
+        let bytes = self.parse();
+        GroupId(bytes.expect("the group ID was validated when it was read or generated"))
     }
 
     fn parse(&self) -> Option<[u8; 16]> {
         let mut bytes = [0; 16];
-        hex::decode_to_slice(&self.state.group, &mut bytes).ok()?;
+        hex::decode_to_slice(&self.group, &mut bytes).ok()?;
         Some(bytes)
     }
 
     /// Returns whether an operator reset the channel to start a new Raft group after block
     /// `newest`, and that group has not started yet.
     pub(super) fn continues_after(&self, newest: BlockNumber) -> bool {
-        !self.state.begun && self.state.continues_after == Some(newest.0)
+        !self.begun && self.continues_after == Some(newest.0)
     }
 
     /// Returns whether the group has ever made a durable WAL write.
     pub(super) fn has_started(&self) -> bool {
-        self.state.begun
+        self.begun
     }
 }
 

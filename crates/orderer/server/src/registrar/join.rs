@@ -34,36 +34,37 @@ impl JoinBlock {
     pub(super) fn validate(bytes: Bytes, context: &RegistrarContext) -> Result<Self, JoinError> {
         let block = Block::decode(bytes.clone())
             .map_err(|_| JoinError::NotABlock(WireError::Malformed.to_string()))?;
-        let invalid = |reason: String| JoinError::InvalidBlock(reason);
+        let invalid = |reason: &str| JoinError::InvalidBlock(reason.to_owned());
         if !block::is_config(&block) {
-            return Err(invalid("block is not a config block".to_owned()));
+            return Err(invalid("block is not a config block"));
         }
         if block.header.is_none() {
-            return Err(invalid("block has no header".to_owned()));
+            return Err(invalid("block has no header"));
         }
         if block.metadata.is_none() {
-            return Err(invalid("block has no metadata".to_owned()));
+            return Err(invalid("block has no metadata"));
         }
         if config::is_system_channel(&block) && !config::has_orderer_group(&block) {
             // Fabric v3 returns this error for every system channel. Here it applies only to a
             // system channel without orderers.
             return Err(invalid(
-                "invalid config: contains consortiums: system channel not supported".to_owned(),
+                "invalid config: contains consortiums: system channel not supported",
             ));
         }
         let config = ChannelConfig::from_block(&block).map_err(|error| {
             if error.is_incompatible() {
                 JoinError::Failed(format!(
-                    "failed creating ledger resources: error checking bundle for channel: {}: {error}",
+                    "failed creating ledger resources: error checking bundle for channel: \
+                     {}: {error}",
                     channel_name(&block)
                 ))
             } else {
-                invalid(error.to_string())
+                invalid(&error.to_string())
             }
         })?;
         if config.application().is_none() && config.consortiums().is_none() {
             return Err(invalid(
-                "invalid config: must have at least one of application or consortiums".to_owned(),
+                "invalid config: must have at least one of application or consortiums",
             ));
         }
         if config.consensus_type() != ETCDRAFT {
@@ -75,11 +76,12 @@ impl JoinBlock {
         let now = UnixTime(context.clock.now_seconds());
         raft_config::check(&config, now).map_err(|error| {
             JoinError::Failed(format!(
-                "failed to determine cluster membership from join-block: failed to validate config metadata of ordering config: {error}"
+                "failed to determine cluster membership from join-block: failed to validate \
+                 config metadata of ordering config: {error}"
             ))
         })?;
         let channel = config.channel_id().to_owned();
-        let block = StoredBlock::new(&block).map_err(|error| invalid(error.to_string()))?;
+        let block = StoredBlock::new(&block).map_err(|error| invalid(&error.to_string()))?;
         let is_member = context.is_member(&config);
         Ok(Self {
             channel,

@@ -40,7 +40,6 @@ pub enum OnboardingError {
         /// The channel's name.
         channel: String,
         /// The block store's error.
-        #[source]
         source: StoreError,
     },
     /// The existing ledger of a channel is unusable.
@@ -49,7 +48,6 @@ pub enum OnboardingError {
         /// The channel's name.
         channel: String,
         /// The error from reading the ledger.
-        #[source]
         source: StartError,
     },
     /// A block of the system channel could not be pulled from the other orderers.
@@ -60,10 +58,9 @@ pub enum OnboardingError {
     Pull {
         /// The system channel's name.
         channel: String,
-        /// The block number.
+        /// The number of the block that could not be pulled.
         number: BlockNumber,
         /// The last error from pulling the block.
-        #[source]
         source: PullError,
     },
     /// A channel creation block of the system channel is invalid.
@@ -71,10 +68,9 @@ pub enum OnboardingError {
     Creation {
         /// The system channel's name.
         channel: String,
-        /// The block number.
+        /// The number of the invalid channel creation block.
         number: BlockNumber,
-        /// The decoding error.
-        #[source]
+        /// The reason why the channel creation block is invalid.
         source: ConfigError,
     },
     /// A background task panicked while channels were being replicated to this new orderer.
@@ -82,9 +78,9 @@ pub enum OnboardingError {
     Panicked(#[from] TaskFailure),
 }
 
-fn store_error(channel: &str, source: StoreError) -> OnboardingError {
+fn store_error(channel: &str) -> impl FnOnce(StoreError) -> OnboardingError {
     let channel = channel.to_owned();
-    OnboardingError::Store { channel, source }
+    move |source| OnboardingError::Store { channel, source }
 }
 
 /// Pulls the system channel up to its join block, then all blocks of the channels that list this
@@ -101,12 +97,8 @@ pub(super) async fn onboard(
         .await?
         .expect(number, *join.block.header_hash())
         .newer_config(join.config.clone());
-    let mut puller = Puller::new(
-        context.puller.clone(),
-        &name,
-        sources.clone(),
-        Some(verifier),
-    );
+    let settings = context.puller.clone();
+    let mut puller = Puller::new(settings, &name, sources.clone(), Some(verifier));
     copy_blocks(&name, &store, &mut puller, number + 1)
         .await?
         .map_err(|(number, source)| OnboardingError::Pull {
@@ -148,7 +140,9 @@ fn should_pull(
     is_member: impl Fn(&ChannelConfig) -> bool,
 ) -> bool {
     let log_not_member = |reason: &str| {
-        info!(target: LOG, "I do not belong to channel {channel} or am forbidden pulling it ({reason}), skipping chain retrieval");
+        info!(target: LOG,
+            "I do not belong to channel {channel} or am forbidden pulling it ({reason}), skipping \
+             chain retrieval");
         false
     };
     match config_block {
@@ -159,17 +153,22 @@ fn should_pull(
             }
             Ok(_) => log_not_member("not in the channel"),
             Err(reason) => {
-                warn!(target: LOG, "The newest configuration of channel {channel} is invalid: {reason}");
+                warn!(target: LOG,
+                    "The newest configuration of channel {channel} is invalid: {reason}");
                 false
             }
         },
         Err(forbidden @ PullError::Forbidden) => log_not_member(&forbidden.to_string()),
         Err(reason @ PullError::ServiceUnavailable) => {
-            info!(target: LOG, "All orderers in the system channel are either down, or do not service channel {channel} ({reason}), skipping chain retrieval");
+            info!(target: LOG,
+                "All orderers in the system channel are either down, or do not service channel \
+                 {channel} ({reason}), skipping chain retrieval");
             false
         }
         Err(reason) => {
-            warn!(target: LOG, "Could not obtain blocks needed for classifying whether I am in the channel, skipping the retrieval of the chan {channel}: {reason}");
+            warn!(target: LOG,
+                "Could not obtain blocks needed for classifying whether I am in the channel, \
+                 skipping the retrieval of the chan {channel}: {reason}");
             false
         }
     }
@@ -186,9 +185,8 @@ async fn replicate(
     let store = open_ledger(context, channel).await?;
     let verifier = verifier(channel, &store).await?;
     let mut puller = Puller::new(context.puller.clone(), channel, sources, Some(verifier));
-    let pulled = match puller.heights().await {
-        Ok(heights) => {
-            let height = heights.into_values().max().unwrap_or_default();
+    let pulled = match puller.max_height().await {
+        Ok(height) => {
             info!(target: LOG, "Latest block height for channel {channel} is {height}");
             copy_blocks(channel, &store, &mut puller, height).await?
         }
@@ -208,11 +206,10 @@ async fn copy_blocks(
     puller: &mut Puller,
     height: BlockNumber,
 ) -> Result<Result<(), (BlockNumber, PullError)>, OnboardingError> {
-    let failed = |source| store_error(channel, source);
     let mut outcome = Ok(());
     for number in store.height().until(height) {
         match puller.pull(number).await {
-            Ok(block) => store.append(&block).map_err(failed)?,
+            Ok(block) => store.append(&block).map_err(store_error(channel))?,
             Err(failure) => {
                 outcome = Err((number, failure));
                 break;
@@ -220,16 +217,17 @@ async fn copy_blocks(
         }
         info!(target: LOG, "Committed block [{number}] for channel {channel}");
         if number.0 % BLOCKS_PER_SYNC == BLOCKS_PER_SYNC - 1 {
-            sync(store).await?.map_err(failed)?;
+            sync(channel, store).await?;
         }
     }
-    sync(store).await?.map_err(failed)?;
+    sync(channel, store).await?;
     Ok(outcome)
 }
 
-async fn sync(store: &BlockStore) -> Result<Result<BlockNumber, StoreError>, TaskFailure> {
+async fn sync(channel: &str, store: &BlockStore) -> Result<BlockNumber, OnboardingError> {
     let store = store.clone();
-    blocking("sync blocks", move || store.sync()).await
+    let synced = blocking("sync blocks", move || store.sync()).await?;
+    synced.map_err(store_error(channel))
 }
 
 async fn open_ledger(
@@ -237,9 +235,8 @@ async fn open_ledger(
     channel: &str,
 ) -> Result<BlockStore, OnboardingError> {
     let (ledgers, name) = (context.ledgers.clone(), channel.to_owned());
-    blocking("open ledger", move || ledgers.get_or_create(&name))
-        .await?
-        .map_err(|source| store_error(channel, source))
+    let opened = blocking("open ledger", move || ledgers.get_or_create(&name)).await?;
+    opened.map_err(store_error(channel))
 }
 
 /// Creates a verifier for pulled blocks that continues from the end of the local ledger.
@@ -253,7 +250,7 @@ async fn verifier(channel: &str, store: &BlockStore) -> Result<ChainVerifier, On
     Ok(match found {
         None => ChainVerifier::new(channel, None, None),
         Some(chain) => {
-            let newest = chain.newest_header();
+            let newest = chain.newest.header().clone();
             ChainVerifier::new(channel, Some(chain.config), Some(newest))
         }
     })
@@ -271,8 +268,7 @@ async fn created(
     blocking("read system channel", move || {
         let mut channels = BTreeMap::new();
         for number in BlockNumber::ZERO.through(last) {
-            let read = store.read(number);
-            let block = read.map_err(|source| store_error(&system, source))?;
+            let block = store.read(number).map_err(store_error(&system))?;
             let Some(block) = block else { break };
             let created = CreatedChannel::from_block(&block.block());
             let created = created.map_err(|source| OnboardingError::Creation {
@@ -289,8 +285,7 @@ async fn created(
             }
         }
         for (channel, created) in &channels {
-            system::write_genesis_block(&ledgers, created)
-                .map_err(|source| store_error(channel, source))?;
+            system::write_genesis_block(&ledgers, created).map_err(store_error(channel))?;
         }
         Ok(channels.into_keys().collect())
     })
@@ -308,11 +303,11 @@ mod tests {
     use quorate_testkit::log_capture::LogCapture;
 
     use super::*;
-    use crate::cluster::tests::read_fixture;
+    use crate::registrar::tests::fixture_block;
 
     #[test]
     fn skipped_channel_logs_the_reason() {
-        let genesis = StoredBlock::decode(read_fixture("genesis/fixture.block").into()).unwrap();
+        let genesis = fixture_block("genesis/fixture");
         let log = LogCapture::start(|metadata| metadata.target() == LOG);
         // Scripts match both reasons.
         for (config_block, reason) in [
@@ -321,7 +316,8 @@ mod tests {
         ] {
             assert!(!should_pull("fixture", config_block, |_| false));
             let line = format!(
-                "INFO I do not belong to channel fixture or am forbidden pulling it ({reason}), skipping chain retrieval"
+                "INFO I do not belong to channel fixture or am forbidden pulling it ({reason}), \
+                 skipping chain retrieval"
             );
             assert_eq!(log.take(), [line]);
         }

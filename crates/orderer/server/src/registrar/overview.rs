@@ -21,7 +21,7 @@ impl Registrar {
             height: info.height.0,
             first_block: self.store(channel).map_or(0, |store| store.first_block().0),
             reason: None,
-            advice: None,
+            advice: role.rotated_address().map(rotated),
             replication: None,
             raft: None,
         };
@@ -44,15 +44,9 @@ impl Registrar {
                     overview.raft = Some(raft_overview(&raft_status, &rotated, certificate_expiry));
                 }
             }
-            ChannelRole::Follower(follower) => {
-                overview.replication = follower.state().progress;
-                overview.advice = follower.rotated_address().map(rotated);
-            }
-            ChannelRole::Inactive(inactive) => {
-                overview.advice = inactive.rotated_address().map(rotated)
-            }
+            ChannelRole::Follower(follower) => overview.replication = follower.state().progress,
             ChannelRole::Failed { reason, .. } => overview.reason = Some(reason),
-            ChannelRole::Removing(_) => {}
+            ChannelRole::Inactive(_) | ChannelRole::Removing(_) => {}
         }
         Some(overview)
     }

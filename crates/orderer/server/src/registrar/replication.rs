@@ -114,12 +114,12 @@ pub enum PullError {
     /// The orderer that was asked for a block did not respond within `ReplicationPullTimeout`.
     #[error("didn't receive a response within {0}")]
     Timeout(String),
-    /// The orderer does not have the block yet.
+    /// The orderer that was asked for a block does not have it yet.
     #[error("minimum requested sequence is {requested} but {endpoint} is at sequence {last}")]
     Behind {
         /// The number of the requested block.
         requested: BlockNumber,
-        /// The orderer's address.
+        /// The address of the orderer that was asked for the block.
         endpoint: String,
         /// The number of the orderer's newest block.
         last: BlockNumber,
@@ -133,7 +133,7 @@ pub enum PullError {
     Pruned {
         /// The number of the requested block.
         requested: BlockNumber,
-        /// The orderer's address.
+        /// The address of the orderer that was asked for the block.
         endpoint: String,
         /// The number of the orderer's newest block.
         last: BlockNumber,
@@ -158,14 +158,7 @@ pub enum PullError {
 /// Pulls and verifies the blocks of one channel.
 pub(crate) struct Puller {
     channel: String,
-    options: PullerOptions,
-    tls: Option<ClientTls>,
-    plaintext: bool,
-    extra_roots: Vec<Certificate>,
-    signer: Arc<dyn Signer>,
-    clock: Clock,
-    entropy: Entropy,
-    tasks: Tasks,
+    context: PullerContext,
     sources: Vec<OrdererEndpoint>,
     verifier: Option<ChainVerifier>,
     session: Option<PullSession>,
@@ -191,7 +184,7 @@ pub(crate) struct Puller {
 /// The process-wide resources needed to pull blocks.
 #[derive(Clone)]
 pub struct PullerContext {
-    /// The timeouts and size limits.
+    /// The timeouts and size limits for pulling blocks from other orderers.
     pub options: PullerOptions,
     /// The TLS client credentials and the clock for certificate validation, or `None` for plain
     /// TCP. The trusted root CAs are set per orderer that is pulled from.
@@ -209,7 +202,7 @@ pub struct PullerContext {
     pub clock: Clock,
     /// The source of nonces and of the random choice among orderers.
     pub entropy: Entropy,
-    /// The owner of the connection tasks.
+    /// The task group that runs the connections to the orderers that blocks are pulled from.
     pub tasks: Tasks,
 }
 
@@ -225,14 +218,7 @@ impl Puller {
     ) -> Self {
         Self {
             channel: channel.to_owned(),
-            options: context.options,
-            tls: context.tls,
-            plaintext: context.plaintext,
-            extra_roots: context.extra_roots,
-            signer: context.signer,
-            clock: context.clock,
-            entropy: context.entropy,
-            tasks: context.tasks,
+            context,
             sources,
             verifier,
             session: None,
@@ -247,16 +233,10 @@ impl Puller {
 
     /// Replaces the orderers to pull from, see [`ChannelConfig::orderer_endpoints`].
     pub(crate) fn update_sources(&mut self, sources: Vec<OrdererEndpoint>) {
-        let same = |old: &OrdererEndpoint, new: &OrdererEndpoint| {
-            old.address == new.address && old.tls_cas == new.tls_cas
-        };
-        let unchanged = self.sources.len() == sources.len()
-            && self
-                .sources
-                .iter()
-                .zip(&sources)
-                .all(|(old, new)| same(old, new));
-        if !unchanged {
+        let mut pairs = self.sources.iter().zip(&sources);
+        let changed =
+            pairs.any(|(old, new)| old.address != new.address || old.tls_cas != new.tls_cas);
+        if changed || self.sources.len() != sources.len() {
             self.sources = sources;
             self.session = None;
         }
@@ -276,6 +256,12 @@ impl Puller {
             .collect())
     }
 
+    /// Returns the greatest ledger height among the orderers. Fails as [`Puller::heights`] does.
+    pub(crate) async fn max_height(&self) -> Result<BlockNumber, PullError> {
+        let heights = self.heights().await?;
+        Ok(heights.into_values().max().unwrap_or_default())
+    }
+
     /// Returns the verified block with the given `number`.
     ///
     /// With a verifier, blocks must be pulled in order, although the last block may be requested
@@ -284,46 +270,47 @@ impl Puller {
     /// # Errors
     /// Returns the last error after `max_retries` consecutive failures. Each failure is logged.
     pub(crate) async fn pull(&mut self, number: BlockNumber) -> Result<StoredBlock, PullError> {
-        if let Some(same) = self
-            .last_returned
-            .as_ref()
-            .filter(|last| last.number() == number)
+        if let Some(last) = &self.last_returned
+            && last.number() == number
         {
-            return Ok(same.clone());
+            return Ok(last.clone());
         }
         let mut failures = 0u32;
         loop {
-            match self.try_pull(number).await {
+            let failure = match self.try_pull(number).await {
                 Ok(block) => {
                     self.fork_failures = 0;
                     self.last_returned = Some(block.clone());
                     return Ok(block);
                 }
-                Err(failure) => {
-                    failures += 1;
-                    if let PullError::Pruned { endpoint, .. } = &failure {
-                        self.rates.insert(endpoint.clone(), 0);
-                    }
-                    self.ready.clear();
-                    let channel = &self.channel;
-                    if matches!(failure, PullError::Fork(_)) {
-                        if self.fork_failures.is_multiple_of(FORK_FAILURES_PER_LOG) {
-                            tracing::error!(target: LOG, %channel, "{failure}");
-                        }
-                        self.fork_failures += 1;
-                    }
-                    if self.options.max_retries > 0 && failures >= self.options.max_retries {
-                        if !matches!(failure, PullError::Behind { .. }) {
-                            tracing::error!(target: LOG, %channel, "Failed pulling block [{number}]: retry count exhausted({failures})");
-                        }
-                        return Err(failure);
-                    }
-                    let backoff = Backoff::new(RETRY_MIN, self.options.retry_timeout);
-                    let backoff = self.entropy.jitter(backoff.delay(failures - 1));
-                    tracing::debug!(target: LOG, %channel, "Failed pulling block [{number}]: {failure}, going to try again in {}", GoDuration::from(backoff));
-                    self.clock.sleep(backoff).await;
-                }
+                Err(failure) => failure,
+            };
+            failures += 1;
+            if let PullError::Pruned { endpoint, .. } = &failure {
+                self.rates.insert(endpoint.clone(), 0);
             }
+            self.ready.clear();
+            let channel = &self.channel;
+            if matches!(failure, PullError::Fork(_)) {
+                if self.fork_failures.is_multiple_of(FORK_FAILURES_PER_LOG) {
+                    tracing::error!(target: LOG, %channel, "{failure}");
+                }
+                self.fork_failures += 1;
+            }
+            let options = &self.context.options;
+            if options.max_retries > 0 && failures >= options.max_retries {
+                if !matches!(failure, PullError::Behind { .. }) {
+                    tracing::error!(target: LOG, %channel,
+                        "Failed pulling block [{number}]: retry count exhausted({failures})");
+                }
+                return Err(failure);
+            }
+            let backoff = Backoff::new(RETRY_MIN, options.retry_timeout);
+            let backoff = self.context.entropy.jitter(backoff.delay(failures - 1));
+            tracing::debug!(target: LOG, %channel,
+                "Failed pulling block [{number}]: {failure}, going to try again in {}",
+                GoDuration::from(backoff));
+            self.context.clock.sleep(backoff).await;
         }
     }
 
@@ -336,9 +323,7 @@ impl Puller {
     /// Returns the ledger height that the orderer being pulled from reported when it was chosen, or
     /// `None` if no orderer is being pulled from.
     pub(crate) fn source_height(&self) -> Option<BlockNumber> {
-        self.session
-            .as_ref()
-            .map(|session| session.last.saturating_add(1))
+        Some(self.session.as_ref()?.last.saturating_add(1))
     }
 
     /// Returns the channel's newest configuration block, from the most up-to-date orderer that can
@@ -362,7 +347,8 @@ impl Puller {
             match self.config_block_of(probed, trusted).await {
                 Ok(block) => return Ok(block),
                 Err(failure) => {
-                    tracing::debug!(target: LOG, channel = %self.channel, "No config block from {endpoint}: {failure}");
+                    tracing::debug!(target: LOG, channel = %self.channel,
+                        "No config block from {endpoint}: {failure}");
                     last = failure;
                 }
             }
@@ -393,13 +379,9 @@ impl Puller {
             if earlier.number() == BlockNumber::ZERO || earlier.number() > previous_number {
                 return Err(failure);
             }
-            let config = ChannelConfig::from_block(&earlier.block()).map_err(|source| {
-                let number = earlier.number();
-                unverified(VerifyError::Config {
-                    number: number.0,
-                    source,
-                })
-            })?;
+            let number = earlier.number().0;
+            let config = ChannelConfig::from_block(&earlier.block())
+                .map_err(|source| unverified(VerifyError::Config { number, source }))?;
             // The same orderers have also signed older configurations and those of other channels.
             // The orderers listed there may not be entitled to sign this block.
             if config.channel_id() != trusted_config.channel_id()
@@ -434,9 +416,7 @@ impl Puller {
     }
 
     async fn try_pull(&mut self, number: BlockNumber) -> Result<StoredBlock, PullError> {
-        if self.ready.front().map(StoredBlock::number) == Some(number)
-            && let Some(block) = self.ready.pop_front()
-        {
+        if let Some(block) = self.ready.pop_front_if(|block| block.number() == number) {
             return Ok(block);
         }
         self.ready.clear();
@@ -457,16 +437,12 @@ impl Puller {
     /// from it.
     async fn connect(&mut self, number: BlockNumber) -> Result<PullSession, PullError> {
         let found = self.probe(number).await?;
-        if found
-            .iter()
-            .all(|candidate| self.tried.contains(&candidate.endpoint))
-        {
+        let is_tried = |candidate: &ProbedOrderer| self.tried.contains(&candidate.endpoint);
+        if found.iter().all(is_tried) {
             self.tried.clear();
         }
         for source in &self.sources {
-            let responded = found
-                .iter()
-                .any(|candidate| candidate.endpoint == source.address);
+            let responded = found.iter().any(|probed| probed.endpoint == source.address);
             let is_eligible = responded && !self.tried.contains(&source.address);
             let rate = self.rates.get(&source.address).copied();
             match rate {
@@ -478,18 +454,14 @@ impl Puller {
         // Prefer orderers that are not known to be slow. Orderers already tried in this round come
         // last.
         let rate = |candidate: &ProbedOrderer| {
-            let rate = self
-                .rates
-                .get(&candidate.endpoint)
-                .copied()
-                .unwrap_or(u64::MAX);
-            (!self.tried.contains(&candidate.endpoint)).then_some(rate)
+            let rate = self.rates.get(&candidate.endpoint).copied();
+            (!self.tried.contains(&candidate.endpoint)).then_some(rate.unwrap_or(u64::MAX))
         };
         let highest = found.iter().map(rate).max();
         let (mut best, mut others): (Vec<_>, Vec<_>) = found
             .into_iter()
             .partition(|candidate| Some(rate(candidate)) == highest);
-        let choice = self.entropy.below(best.len() as u64);
+        let choice = self.context.entropy.below(best.len() as u64);
         let chosen = best.swap_remove(usize::try_from(choice).unwrap_or(0));
         others.append(&mut best);
         self.tried.insert(chosen.endpoint.clone());
@@ -499,7 +471,8 @@ impl Puller {
             self.previous_source = Some(source.clone());
         }
         let channel = &self.channel;
-        tracing::info!(target: LOG, %channel, "Connected to {} with last block seq of {}", chosen.endpoint, chosen.last);
+        tracing::info!(target: LOG, %channel,
+            "Connected to {} with last block seq of {}", chosen.endpoint, chosen.last);
         self.open(chosen, number).await
     }
 
@@ -512,8 +485,9 @@ impl Puller {
         number: BlockNumber,
     ) -> Result<bool, PullError> {
         let channel = self.channel.clone();
-        let max_bytes = self.options.buffer_bytes.min(MAX_VERIFY_BATCH_BYTES);
-        let started = self.clock.monotonic();
+        let max_bytes = MAX_VERIFY_BATCH_BYTES.min(self.context.options.buffer_bytes);
+        let clock = self.context.clock.clone();
+        let started = clock.monotonic();
         let (mut received, mut bytes) = (Vec::new(), 0usize);
         let mut next = number;
         let keep_session = loop {
@@ -521,13 +495,16 @@ impl Puller {
                 Ok(block) => block,
                 // Keep the blocks that were already received.
                 Err(failure) if !received.is_empty() => {
-                    tracing::debug!(target: LOG, %channel, "Stopped pulling from {} after block [{}]: {failure}", session.endpoint, next.0 - 1);
+                    tracing::debug!(target: LOG, %channel,
+                        "Stopped pulling from {} after block [{}]: {failure}",
+                        session.endpoint, next.0 - 1);
                     break false;
                 }
                 Err(failure) => return Err(failure),
             };
             let size = block.block.encoded_len();
-            tracing::info!(target: LOG, %channel, "Got block [{next}] of size {} KB from {}", size / 1024, session.endpoint);
+            tracing::info!(target: LOG, %channel,
+                "Got block [{next}] of size {} KB from {}", size / 1024, session.endpoint);
             received.push(block);
             bytes = bytes.saturating_add(size);
             next = next.saturating_add(1);
@@ -535,7 +512,7 @@ impl Puller {
             if next > session.last {
                 break true;
             }
-            let elapsed = self.clock.monotonic().saturating_sub(started);
+            let elapsed = clock.monotonic().saturating_sub(started);
             if elapsed >= SLOW_BATCH_THRESHOLD {
                 break !self.may_be_faster_than(&session.endpoint, bytes, elapsed);
             }
@@ -544,30 +521,26 @@ impl Puller {
             }
         };
         self.verify(&received).inspect_err(|failure| {
-            tracing::error!(target: LOG, %channel, "{failure} (received from {})", session.endpoint);
+            tracing::error!(target: LOG, %channel,
+                "{failure} (received from {})", session.endpoint);
         })?;
         for block in received {
             self.ready.push_back(block.into_stored()?);
         }
-        let session_age = self.clock.monotonic().saturating_sub(session.started_at);
+        let session_age = clock.monotonic().saturating_sub(session.started_at);
         Ok(keep_session && session_age < SOURCE_ROTATION_INTERVAL)
     }
 
     /// Records the block download rate of a slow orderer. Returns whether another orderer has an
     /// unknown rate or is more than twice as fast.
     fn may_be_faster_than(&mut self, endpoint: &str, bytes: usize, elapsed: Duration) -> bool {
-        let rate = (bytes as u64).saturating_mul(1000)
-            / u64::try_from(elapsed.as_millis())
-                .unwrap_or(u64::MAX)
-                .max(1);
+        let millis = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+        let rate = (bytes as u64).saturating_mul(1000) / millis.max(1);
         self.rates.insert(endpoint.to_owned(), rate.max(1));
-        let others = self
-            .sources
-            .iter()
-            .map(|source| self.rates.get(&source.address));
-        let faster = others
-            .into_iter()
-            .any(|other| other.is_none_or(|other| other / 2 > rate));
+        let faster = self.sources.iter().any(|source| {
+            let other = self.rates.get(&source.address);
+            other.is_none_or(|other| other / 2 > rate)
+        });
         if faster {
             tracing::info!(target: LOG, channel = %self.channel,
                 "{endpoint} delivers only {} KB/s, trying another orderer", rate / 1024);

@@ -21,10 +21,9 @@ use tracing::{error, info};
 
 use super::error::{ChannelError, try_blocking};
 use super::follower::FollowTarget;
-use super::inactive::Inactive;
+use super::inactive::{Inactive, InactiveStatus};
 use super::join::JoinBlock;
 use super::task::{RegistrarRequest, RegistrarTask, STOP_TIMEOUT, erase_channel};
-use super::tracker::Tracker;
 use super::{ChannelRole, LOG, RegistrarError, onboarding};
 use crate::api::participation::RemoveError;
 use crate::channel::{ChannelCreator, CreateChannelError};
@@ -34,23 +33,24 @@ use crate::channel::{ChannelCreator, CreateChannelError};
 pub(crate) struct BootstrapBlock {
     /// The system channel's name.
     pub channel: String,
-    /// The block number. Block 0 starts a new network, and a later block joins an existing one.
+    /// The bootstrap block's number: 0 starts a new network, and any other joins an existing one.
     pub number: BlockNumber,
 }
 
 /// The reason why a file cannot be used as a bootstrap block.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BootstrapError {
-    /// The bytes cannot be decoded as a block.
+    /// The bootstrap file cannot be decoded as a block.
     #[error("it is not a block")]
     NotABlock,
-    /// The block is not a configuration block, or its configuration is invalid.
+    /// The bootstrap block is not a configuration block, or its configuration is invalid.
     #[error("{0}")]
     Unusable(String),
-    /// The block belongs to an application channel.
+    /// The bootstrap block belongs to an application channel instead of a system channel.
     #[error(
-        "the block isn't a system channel block because it lacks ConsortiumsConfig; to start without a system channel, \
-         set General.BootstrapMethod to none and join the channel with osnadmin or quorate channel join"
+        "the block isn't a system channel block because it lacks ConsortiumsConfig; to start \
+         without a system channel, set General.BootstrapMethod to none and join the channel with \
+         osnadmin or quorate channel join"
     )]
     NoConsortiums,
 }
@@ -122,10 +122,8 @@ impl ChannelCreator for RegistrarChannelCreator {
             });
             written.await??;
             let (reply, started) = oneshot::channel();
-            requests
-                .send(RegistrarRequest::Created(name, reply))
-                .await
-                .map_err(|_| CreateChannelError::Stopping)?;
+            let sent = requests.send(RegistrarRequest::Created(name, reply)).await;
+            sent.map_err(|_| CreateChannelError::Stopping)?;
             started.await.map_err(|_| CreateChannelError::Stopping)
         })
     }
@@ -155,10 +153,8 @@ impl RegistrarTask {
             let join = JoinBlock::validate(bytes, &self.context)
                 .map_err(|reason| unusable(reason.to_string()))?;
             if join.channel != name {
-                return Err(unusable(format!(
-                    "the block belongs to channel {}",
-                    join.channel
-                )));
+                let reason = format!("the block belongs to channel {}", join.channel);
+                return Err(unusable(reason));
             }
             self.initialise_system_ledger(join).await?;
         }
@@ -170,7 +166,9 @@ impl RegistrarTask {
         })
         .await?;
         if let Some(genesis) = genesis {
-            info!(target: LOG, "Starting system channel '{name}' with genesis block hash {} and orderer type {ETCDRAFT}",
+            info!(target: LOG,
+                "Starting system channel '{name}' with genesis block hash {} and orderer type \
+                 {ETCDRAFT}",
                 hex::encode(genesis.header_hash()));
         }
         self.system = Some(name);
@@ -180,7 +178,8 @@ impl RegistrarTask {
     /// Builds the system channel's ledger from its join block, then deletes the join block.
     async fn initialise_system_ledger(&mut self, join: JoinBlock) -> Result<(), RegistrarError> {
         let name = join.channel.clone();
-        info!(target: LOG, "Join-block was found for the system channel: {name}, number: {}", join.number());
+        info!(target: LOG,
+            "Join-block was found for the system channel: {name}, number: {}", join.number());
         let ledgers = self.context.ledgers.clone();
         if join.number() == BlockNumber::ZERO {
             let (ledgers, channel) = (ledgers.clone(), name.clone());
@@ -203,23 +202,14 @@ impl RegistrarTask {
         Ok(())
     }
 
-    /// Returns the poller that detects when this orderer becomes a consenter of a channel that it
-    /// does not serve, or `None` if there is no system channel.
-    pub(super) fn tracker(&self) -> Option<Tracker> {
-        self.system.as_ref().map(|_| Tracker {
-            context: self.context.clone(),
-            table: self.table.clone(),
-            requests: self.requests.clone(),
-        })
-    }
-
     /// Joins a system channel, which stays inactive until the next restart.
     pub(super) async fn join_system(
         &mut self,
         join: JoinBlock,
     ) -> Result<ChannelRole, ChannelError> {
         let name = join.channel.clone();
-        info!(target: LOG, "Joining system channel '{name}', with config block number: {}", join.number());
+        info!(target: LOG,
+            "Joining system channel '{name}', with config block number: {}", join.number());
         let (ledgers, channel) = (self.context.ledgers.clone(), name.clone());
         let (number, block, config) = (join.number(), join.block, join.config);
         let opened = try_blocking("write genesis block", move || {
@@ -233,9 +223,8 @@ impl RegistrarTask {
         let store = opened.await?;
         self.system = Some(name);
         info!(target: LOG, "System channel creation pending: server requires restart!");
-        Ok(ChannelRole::Inactive(Arc::new(Inactive::until_restart(
-            store, config,
-        ))))
+        let inactive = Inactive::new(store, config, InactiveStatus::AwaitingRestart);
+        Ok(ChannelRole::Inactive(Arc::new(inactive)))
     }
 
     /// Starts a channel that the system channel created. Its genesis block is already durable.
@@ -284,20 +273,19 @@ impl RegistrarTask {
                 try_blocking("erase channel", move || erase_channel(&context, &erased)).await;
             if let Err(error) = erased {
                 let reason = error_chain(&error);
-                error!(target: LOG, channel = %channel, "Failed to remove channel {channel}: {reason}");
+                error!(target: LOG, channel = %channel,
+                    "Failed to remove channel {channel}: {reason}");
                 failures.push(channel.clone());
                 self.removal_failed(&channel, entry, reason);
             }
         }
-        if failures.is_empty() {
-            info!(target: LOG, "removed system channel: {name}");
-            Ok(())
-        } else {
-            Err(RemoveError::Failed(format!(
-                "failed removing ledger for channel(s): {}",
-                failures.join(", ")
-            )))
+        if !failures.is_empty() {
+            let channels = failures.join(", ");
+            let reason = format!("failed removing ledger for channel(s): {channels}");
+            return Err(RemoveError::Failed(reason));
         }
+        info!(target: LOG, "removed system channel: {name}");
+        Ok(())
     }
 }
 

@@ -2,6 +2,7 @@
 //! changes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,18 +13,19 @@ use quorate_consensus::{GroupId, RaftId};
 use quorate_fabric::BlockNumber;
 use quorate_fabric::config::ChannelConfig;
 use quorate_runtime::Tasks;
-use quorate_runtime::tasks::{blocking, error_chain};
+use quorate_runtime::tasks::{blocking, error_chain, lock};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tracing::{error, info, warn};
 
 use super::consenter::{StartError, StoredChain};
 use super::error::{ChannelError, try_blocking};
+use super::inactive::InactiveStatus;
 use super::incarnation::IncarnationError;
 use super::join::JoinBlock;
 use super::system::RegistrarChannelCreator;
 use super::{
-    ChannelRole, ChannelTable, Consenter, Inactive, LOG, RegistrarContext, RegistrarError,
-    channel_info, overview,
+    ChannelRole, ChannelTable, Consenter, Inactive, LOG, Registrar, RegistrarContext,
+    RegistrarError, channel_info, overview,
 };
 use crate::api::participation::{
     ChannelInfo, ChannelStatus, ConsensusRelation, JoinError, RemoveError,
@@ -77,15 +79,12 @@ pub(super) enum RegistrarRequest {
         String,
         RoleEpoch,
         Result<(), ChannelError>,
-        oneshot::Sender<Never>,
+        oneshot::Sender<Infallible>,
     ),
 }
 
-/// An uninhabited type for a oneshot channel that signals only by closing.
-pub(super) enum Never {}
-
 /// Resolves when the removal of a channel has succeeded or failed.
-pub(super) type RemovalWaiter = oneshot::Receiver<Never>;
+pub(super) type RemovalWaiter = oneshot::Receiver<Infallible>;
 
 /// A counter that distinguishes this orderer's successive roles (such as follower, then consenter)
 /// in a channel, so that notifications from an earlier role are ignored.
@@ -103,8 +102,8 @@ pub(super) struct RegistrarTask {
     pub(super) entries: BTreeMap<String, ChannelEntry>,
     /// The name of the system channel, if there is one.
     pub(super) system: Option<String>,
-    pub(super) table: Arc<ArcSwap<ChannelTable>>,
-    pub(super) requests: mpsc::Sender<RegistrarRequest>,
+    table: Arc<ArcSwap<ChannelTable>>,
+    requests: mpsc::Sender<RegistrarRequest>,
     tasks: Tasks,
     /// Notified when a follower finishes onboarding, fails or changes membership, so that the
     /// status is republished.
@@ -142,18 +141,13 @@ impl WrongIdCounter {
 }
 
 impl RegistrarTask {
-    pub(super) fn new(
-        context: Arc<RegistrarContext>,
-        table: Arc<ArcSwap<ChannelTable>>,
-        requests: mpsc::Sender<RegistrarRequest>,
-        tasks: &Tasks,
-    ) -> Self {
+    pub(super) fn new(registrar: Registrar, tasks: &Tasks) -> Self {
         Self {
-            context,
+            context: registrar.context,
             entries: BTreeMap::new(),
             system: None,
-            table,
-            requests,
+            table: registrar.table,
+            requests: registrar.requests,
             tasks: tasks.clone(),
             follower_changed: Arc::default(),
             last_epoch: 0,
@@ -183,26 +177,25 @@ impl RegistrarTask {
         // Remove the Raft groups of channels whose removal was interrupted by a crash. Keep the
         // groups of channels that failed to open, because their votes and entries are needed once
         // the ledgers are repaired.
-        let is_orphan = |group: &GroupId| {
-            live_groups
-                .as_ref()
-                .is_some_and(|live_groups| !live_groups.contains(group))
-        };
-        let orphans: Vec<_> = std::mem::take(&mut *self.context.unclaimed())
-            .into_keys()
-            .filter(is_orphan)
-            .collect();
-        for group in orphans {
-            self.context.log.remove(group, Box::new(|_| ()));
+        let unclaimed = std::mem::take(&mut *lock(&self.context.recovered));
+        if let Some(live_groups) = live_groups {
+            for orphan in unclaimed.into_keys().filter(|id| !live_groups.contains(id)) {
+                self.context.log.remove(orphan, Box::new(|_| ()));
+            }
         }
         self.publish();
+        let count = self.entries.len();
         match &self.system {
             // Scripts match the start of this line, which is Fabric's text.
             None => {
-                info!(target: LOG, "Registrar initializing without a system channel, number of application channels: {}", self.entries.len())
+                info!(target: LOG,
+                    "Registrar initializing without a system channel, number of application \
+                     channels: {count}")
             }
             Some(system) => {
-                info!(target: LOG, "Registrar initialized with the system channel {system}, number of channels: {}", self.entries.len())
+                info!(target: LOG,
+                    "Registrar initialized with the system channel {system}, number of channels: \
+                     {count}")
             }
         }
         Ok(())
@@ -215,7 +208,8 @@ impl RegistrarTask {
         let role = match self.reopen(name, join, epoch, &tasks).await {
             Ok(Some(role)) => role,
             Ok(None) => {
-                warn!(target: LOG, channel = %name, "Channel {name} has neither blocks nor a join block, ignoring it");
+                warn!(target: LOG, channel = %name,
+                    "Channel {name} has neither blocks nor a join block, ignoring it");
                 return;
             }
             Err(error) => failed_to_start(name, &error),
@@ -240,9 +234,10 @@ impl RegistrarTask {
             let (mut live_groups, mut all_readable) = (BTreeSet::new(), true);
             for channel in context.incarnations.channels()? {
                 if !known.contains(&channel) {
-                    warn!(target: LOG, %channel, "The ledger of channel {channel} no longer exists, so this orderer \
-                         does not serve the channel. If you did not intend to remove it, join \
-                         the channel again");
+                    warn!(target: LOG, %channel,
+                        "The ledger of channel {channel} no longer exists, so this orderer does \
+                         not serve the channel. If you did not intend to remove it, join the \
+                         channel again");
                     context.incarnations.remove(&channel)?;
                     continue;
                 }
@@ -326,27 +321,27 @@ impl RegistrarTask {
                 }
             }))
         });
-        Ok(match started.await? {
-            None => None,
+        let (store, config, rotated) = match started.await? {
+            None => return Ok(None),
             Some(StartedRole::Consenter(handle)) => {
-                Some(self.watch_consenter(name, handle, epoch, tasks))
+                return Ok(Some(self.watch_consenter(name, handle, epoch, tasks)));
             }
-            Some(StartedRole::Follower(store, config, rotated)) => {
-                if let Some(address) = &rotated {
-                    warn!(target: LOG, channel = %name, "This orderer is not a consenter of channel {name}: {}", overview::rotated(address));
-                }
-                if self.system.is_some() {
-                    let inactive = self.start_inactive(name, store, config, target, epoch, tasks);
-                    let inactive = inactive.with_rotated_address(rotated);
-                    return Ok(Some(ChannelRole::Inactive(Arc::new(inactive))));
-                }
-                let configs = (config.clone(), Some(config));
-                let follower = self.start_follower(name, store, configs, target, epoch, tasks);
-                Some(ChannelRole::Follower(
-                    follower.with_rotated_address(rotated),
-                ))
-            }
-        })
+            Some(StartedRole::Follower(store, config, rotated)) => (store, config, rotated),
+        };
+        if let Some(address) = &rotated {
+            warn!(target: LOG, channel = %name,
+                "This orderer is not a consenter of channel {name}: {}",
+                overview::rotated(address));
+        }
+        if self.system.is_some() {
+            let mut inactive = self.start_inactive(name, store, config, target, epoch, tasks);
+            inactive.rotated_address = rotated;
+            return Ok(Some(ChannelRole::Inactive(Arc::new(inactive))));
+        }
+        let configs = (config.clone(), Some(config));
+        let mut follower = self.start_follower(name, store, configs, target, epoch, tasks);
+        follower.rotated_address = rotated;
+        Ok(Some(ChannelRole::Follower(follower)))
     }
 
     fn channel_creator(&self) -> Arc<dyn ChannelCreator> {
@@ -366,16 +361,15 @@ impl RegistrarTask {
         epoch: RoleEpoch,
         tasks: &Tasks,
     ) -> Inactive {
-        let fetching = !matches!(target, FollowTarget::CurrentHeight);
-        // Create this before the follower starts to extend the ledger.
-        let inactive = Inactive::new(name, store.clone(), config.clone(), fetching);
-        if fetching {
-            let configs = (config.clone(), Some(config));
-            self.start_follower(name, store, configs, target, epoch, tasks);
-        } else {
+        if matches!(target, FollowTarget::CurrentHeight) {
             self.context.trust.update_channel(name, &config);
             info!(target: LOG, channel = %name, "Adding {name} to the set of chains to track");
+            return Inactive::new(store, config, InactiveStatus::Tracked);
         }
+        // Create this before the follower starts to extend the ledger.
+        let inactive = Inactive::new(store.clone(), config.clone(), InactiveStatus::Fetching);
+        let configs = (config.clone(), Some(config));
+        self.start_follower(name, store, configs, target, epoch, tasks);
         inactive
     }
 
@@ -410,10 +404,9 @@ impl RegistrarTask {
                 });
                 let halt = halted.borrow_and_update().clone();
                 if let Some(halt) = halt {
+                    let request = RegistrarRequest::Halted(channel, epoch, halt);
                     // The receiver is gone if the process is shutting down.
-                    let _ = requests
-                        .send(RegistrarRequest::Halted(channel, epoch, halt))
-                        .await;
+                    let _ = requests.send(request).await;
                     return;
                 }
                 let closed = tokio::select! {
@@ -457,28 +450,26 @@ impl RegistrarTask {
         };
         let (notify_removal, removed) = (notify.clone(), name.to_owned());
         let is_system = config.consortiums().is_some();
-        let follower = follower::start(
-            FollowerStart {
-                name: name.to_owned(),
-                store,
-                ledgers: self.context.ledgers.clone(),
-                config,
-                chain_config,
-                target,
-                puller: self.context.puller.clone(),
-                metrics: self.context.metrics.replication.clone(),
-                is_member: Arc::new(move |config| context.is_member(config)),
-                keep_following: self.system.is_none(),
-                creator: is_system.then(|| self.channel_creator()),
-                on_removed: Box::new(move || {
-                    notify_removal(RegistrarRequest::Removed(removed.clone(), epoch))
-                }),
-                on_finished: Box::new(move || {
-                    notify(RegistrarRequest::FollowerFinished(channel, epoch))
-                }),
-            },
-            tasks,
-        );
+        let start = FollowerStart {
+            name: name.to_owned(),
+            store,
+            ledgers: self.context.ledgers.clone(),
+            config,
+            chain_config,
+            target,
+            puller: self.context.puller.clone(),
+            metrics: self.context.metrics.replication.clone(),
+            is_member: Arc::new(move |config| context.is_member(config)),
+            keep_following: self.system.is_none(),
+            creator: is_system.then(|| self.channel_creator()),
+            on_removed: Box::new(move || {
+                notify_removal(RegistrarRequest::Removed(removed.clone(), epoch))
+            }),
+            on_finished: Box::new(move || {
+                notify(RegistrarRequest::FollowerFinished(channel, epoch))
+            }),
+        };
+        let follower = follower::start(start, tasks);
         // Ignore the progress, which changes constantly and has its own metrics.
         let summary = |state: &FollowerState| (state.onboarding, state.is_member, state.failed);
         let (mut state, follower_changed) = (follower.watch(), self.follower_changed.clone());
@@ -500,20 +491,18 @@ impl RegistrarTask {
         loop {
             let request = tokio::select! {
                 () = shutdown.requested() => return,
-                request = incoming.recv() => request,
+                // The queue never closes, because `self` holds a sender.
+                Some(request) = incoming.recv() => request,
                 () = self.follower_changed.notified() => {
                     self.publish();
                     continue;
                 }
             };
             match request {
-                // Unreachable in practice, because `self` holds a sender.
-                None => return,
-                Some(RegistrarRequest::Join(block, reply)) => {
-                    let outcome = self.join(block).await;
-                    let _ = reply.send(outcome);
+                RegistrarRequest::Join(block, reply) => {
+                    let _ = reply.send(self.join(block).await);
                 }
-                Some(RegistrarRequest::Remove(name, reply)) => {
+                RegistrarRequest::Remove(name, reply) => {
                     let outcome = match &self.system {
                         Some(system) if *system == name => {
                             let removed = self.remove_system_channel(&name).await;
@@ -524,29 +513,29 @@ impl RegistrarTask {
                     self.publish();
                     let _ = reply.send(outcome);
                 }
-                Some(RegistrarRequest::RemovalFinished(name, epoch, outcome, completion)) => {
+                RegistrarRequest::RemovalFinished(name, epoch, outcome, completion) => {
                     self.finish_removal(&name, epoch, outcome);
                     self.publish();
                     drop(completion);
                 }
-                Some(RegistrarRequest::Halted(name, epoch, halt)) => {
+                RegistrarRequest::Halted(name, epoch, halt) => {
                     self.on_halted(&name, epoch, halt).await
                 }
-                Some(RegistrarRequest::Removed(name, epoch)) => {
+                RegistrarRequest::Removed(name, epoch) => {
                     if self.is_current(&name, epoch) {
                         self.retire_group(&name).await;
                     }
                 }
-                Some(RegistrarRequest::FollowerFinished(name, epoch)) => {
+                RegistrarRequest::FollowerFinished(name, epoch) => {
                     if self.is_current(&name, epoch) {
                         self.change_role(&name, FollowTarget::CurrentHeight).await;
                     }
                 }
-                Some(RegistrarRequest::Created(name, reply)) => {
+                RegistrarRequest::Created(name, reply) => {
                     self.on_channel_created(&name).await;
                     let _ = reply.send(());
                 }
-                Some(RegistrarRequest::MaybeMember(name)) => self.on_maybe_member(&name).await,
+                RegistrarRequest::MaybeMember(name) => self.on_maybe_member(&name).await,
             }
             self.publish();
         }
@@ -584,7 +573,8 @@ impl RegistrarTask {
         match joined {
             Ok(role) => {
                 let info = channel_info(&name, &role);
-                info!(target: LOG, channel = %name, "Joining channel {name}: {}, {}", info.consensus_relation, info.status);
+                info!(target: LOG, channel = %name,
+                    "Joining channel {name}: {}, {}", info.consensus_relation, info.status);
                 self.entries
                     .insert(name.clone(), ChannelEntry { role, epoch, tasks });
                 // Publish the channel before responding and before logging the follower, so that a
@@ -713,13 +703,7 @@ impl RegistrarTask {
 
     /// Marks a channel as failed because its removal did not succeed.
     pub(super) fn removal_failed(&mut self, name: &str, entry: ChannelEntry, reason: String) {
-        let mut info = channel_info(name, &entry.role);
-        info.status = ChannelStatus::Failed;
-        let role = ChannelRole::Failed {
-            info,
-            during_removal: true,
-            reason,
-        };
+        let role = mark_failed(name, &entry.role, true, reason);
         self.entries
             .insert(name.to_owned(), ChannelEntry { role, ..entry });
     }
@@ -735,15 +719,10 @@ impl RegistrarTask {
         };
         let target = match halt {
             Halt::Failed(reason) => {
-                error!(target: LOG, channel = %name, "Channel {name} is stopped until the orderer restarts: {reason}");
+                error!(target: LOG, channel = %name,
+                    "Channel {name} is stopped until the orderer restarts: {reason}");
                 if let Some(entry) = self.entries.get_mut(name) {
-                    let mut info = channel_info(name, &entry.role);
-                    info.status = ChannelStatus::Failed;
-                    entry.role = ChannelRole::Failed {
-                        info,
-                        during_removal: false,
-                        reason,
-                    };
+                    entry.role = mark_failed(name, &entry.role, false, reason);
                 }
                 None
             }
@@ -794,7 +773,8 @@ impl RegistrarTask {
         });
         if let Err(error) = discarded.await {
             let reason = error_chain(&error);
-            error!(target: LOG, channel = %name, "Failed to discard the Raft group of channel {name}: {reason}");
+            error!(target: LOG, channel = %name,
+                "Failed to discard the Raft group of channel {name}: {reason}");
         }
     }
 
@@ -819,7 +799,8 @@ impl RegistrarTask {
         let role = match self.start_role(name, store, target, epoch, &tasks).await {
             Ok(Some(role)) => role,
             Ok(None) => {
-                error!(target: LOG, channel = %name, "The ledger of channel {name} is unexpectedly empty");
+                error!(target: LOG, channel = %name,
+                    "The ledger of channel {name} is unexpectedly empty");
                 failed_role(name, "the ledger is unexpectedly empty".to_owned())
             }
             Err(error) => failed_to_start(name, &error),
@@ -834,7 +815,8 @@ impl RegistrarTask {
     fn log_if_follower(&self, name: &str) {
         let role = self.entries.get(name).map(|entry| &entry.role);
         if matches!(role, Some(ChannelRole::Follower(_))) {
-            info!(target: LOG, channel = %name, "Created and started a follower.Chain for channel {name}");
+            info!(target: LOG, channel = %name,
+                "Created and started a follower.Chain for channel {name}");
         }
     }
 
@@ -852,12 +834,11 @@ impl RegistrarTask {
     /// Publishes this orderer's current role in each channel to request handlers and to the
     /// metrics.
     pub(super) fn publish(&self) {
-        let roles = self.entries.iter();
+        let entries = self.entries.iter();
+        let roles = entries.map(|(name, entry)| (name.clone(), entry.role.clone()));
         let table = ChannelTable {
             system: self.system.clone(),
-            roles: roles
-                .map(|(name, entry)| (name.clone(), entry.role.clone()))
-                .collect(),
+            roles: roles.collect(),
         };
         let metrics = &self.context.metrics.participation;
         for removed in self.table.load().roles.keys() {
@@ -868,10 +849,8 @@ impl RegistrarTask {
         }
         for (name, role) in &table.roles {
             let info = channel_info(name, role);
-            metrics
-                .consensus_relation
-                .with([name])
-                .set(info.consensus_relation.metric_value());
+            let relation = info.consensus_relation.metric_value();
+            metrics.consensus_relation.with([name]).set(relation);
             metrics.status.with([name]).set(info.status.metric_value());
         }
         self.table.store(Arc::new(table));
@@ -890,6 +869,22 @@ fn failed_to_start(name: &str, error: &ChannelError) -> ChannelRole {
     let reason = error_chain(error);
     error!(target: LOG, channel = %name, "Channel {name} cannot be served: {reason}");
     failed_role(name, reason)
+}
+
+/// Returns the state that replaces `role` after it has failed. It keeps the last known height.
+fn mark_failed(
+    name: &str,
+    role: &ChannelRole,
+    during_removal: bool,
+    reason: String,
+) -> ChannelRole {
+    let mut info = channel_info(name, role);
+    info.status = ChannelStatus::Failed;
+    ChannelRole::Failed {
+        info,
+        during_removal,
+        reason,
+    }
 }
 
 fn failed_role(name: &str, reason: String) -> ChannelRole {

@@ -17,15 +17,17 @@ use crate::cluster::tests::{TIMEOUT, orderer, read_fixture};
 use crate::config::ChannelOptions;
 use crate::registrar::replication::tests::context;
 
+/// Reads the fixture `<name>.block`.
+pub(super) fn fixture_block(name: &str) -> StoredBlock {
+    StoredBlock::decode(read_fixture(&format!("{name}.block")).into()).unwrap()
+}
+
 /// Builds the registrar context of orderer0 at its first start.
 fn registrar_context(dir: &Path, tasks: &Tasks) -> RegistrarContext {
     let metrics = OrdererMetrics::new(&Metrics::new(), false);
     let puller = context(tasks);
-    let (signer, clock, entropy) = (
-        puller.signer.clone(),
-        puller.clock.clone(),
-        puller.entropy.clone(),
-    );
+    let signer = puller.signer.clone();
+    let (clock, entropy) = (puller.clock.clone(), puller.entropy.clone());
     let rules = ValidationRules::default();
     RegistrarContext {
         ledgers: Ledgers::open(dir).unwrap(),
@@ -89,10 +91,8 @@ async fn follower_is_published_before_stop_is_logged() {
     let consenter = registrar.consenter(CHANNEL).unwrap();
     consenter.step(RaftId(2), misaddressed, Bytes::new());
     for awaited in ["Raft node stopped", "Created and started"] {
-        let (line, is_followed) = timeout(TIMEOUT, observations.recv())
-            .await
-            .unwrap()
-            .unwrap();
+        let observed = timeout(TIMEOUT, observations.recv()).await.unwrap();
+        let (line, is_followed) = observed.unwrap();
         assert!(line.starts_with(awaited), "{line}");
         assert!(
             is_followed,
@@ -106,10 +106,7 @@ async fn follower_is_published_before_stop_is_logged() {
 fn write_chain(resources: &RegistrarContext, height: usize) {
     let store = resources.ledgers.get_or_create("fixture").unwrap();
     for block in &["genesis/fixture", "config-updates/01-batch-size"][..height] {
-        let block = read_fixture(&format!("{block}.block"));
-        store
-            .append(&StoredBlock::decode(block.into()).unwrap())
-            .unwrap();
+        store.append(&fixture_block(block)).unwrap();
     }
     store.sync().unwrap();
 }

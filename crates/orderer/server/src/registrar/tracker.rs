@@ -7,14 +7,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use quorate_fabric::config::ChannelConfig;
-use tokio::sync::mpsc;
 use tracing::{debug, info};
 
 use super::onboarding::{self, format_names};
 use super::task::RegistrarRequest;
-use super::{ChannelRole, ChannelTable, RegistrarContext};
+use super::{ChannelRole, Registrar};
 use crate::api::deliver::Channel as _;
 
 const LOG: &str = "orderer.common.onboarding";
@@ -28,24 +26,17 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// added channel is thus polled more often than one that has been inactive for hours.
 const POLL_INTERVAL_DIVISOR: u32 = 10;
 
-/// Polls other orderers to learn whether this one was added to a channel that it does not serve.
-/// Runs for as long as there is a system channel.
-pub(super) struct Tracker {
-    pub(super) context: Arc<RegistrarContext>,
-    pub(super) table: Arc<ArcSwap<ChannelTable>>,
-    pub(super) requests: mpsc::Sender<RegistrarRequest>,
-}
-
-impl Tracker {
-    pub(super) async fn run(self) {
+impl Registrar {
+    /// Polls other orderers to learn whether this one was added to a channel that it does not
+    /// serve. Runs for as long as there is a system channel.
+    pub(super) async fn track_inactive_channels(self) {
         let clock = self.context.clock.clone();
         let mut tracked = BTreeSet::new();
         let mut since = clock.monotonic();
         loop {
             let unchanged_for = clock.monotonic().saturating_sub(since);
-            clock
-                .sleep(poll_interval(unchanged_for, self.context.refresh_interval))
-                .await;
+            let interval = poll_interval(unchanged_for, self.context.refresh_interval);
+            clock.sleep(interval).await;
             let Some((system, channels)) = self.tracked_channels() else {
                 return;
             };
@@ -62,11 +53,9 @@ impl Tracker {
             for name in names {
                 let sources = system.orderer_endpoints();
                 if onboarding::probe(&self.context, &name, sources).await {
+                    let request = RegistrarRequest::MaybeMember(name);
                     // The receiver is gone if the process is shutting down.
-                    let _ = self
-                        .requests
-                        .send(RegistrarRequest::MaybeMember(name))
-                        .await;
+                    let _ = self.requests.send(request).await;
                 }
             }
         }
@@ -78,8 +67,7 @@ impl Tracker {
         let system = match table.roles.get(table.system.as_ref()?)? {
             ChannelRole::Consenter(consenter) => consenter.handle.config(),
             ChannelRole::Inactive(inactive) => inactive.config(),
-            // The system channel supplies the orderer addresses, so polling is impossible without
-            // it.
+            // Only the system channel supplies the addresses to poll.
             _ => return None,
         };
         let tracked = table.roles.iter().filter_map(|(name, role)| match role {

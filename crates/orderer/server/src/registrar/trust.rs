@@ -2,11 +2,12 @@
 //! organisations in every channel's current configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use bytes::Bytes;
 use quorate_fabric::config::ChannelConfig;
 use quorate_identity::mutual_tls::{MutualTlsError, Roots};
+use quorate_runtime::tasks::lock;
 
 use super::LOG;
 
@@ -73,17 +74,13 @@ impl TrustStore {
                 .collect()
         };
         let orderers = config.orderer().organisations.values();
+        let orderers = orderers.flat_map(|orderer| pems(&orderer.organisation.msp_id));
+        let all = config.membership().msps().flat_map(|msp| pems(msp.id()));
         let found = ChannelCas {
-            orderers: orderers
-                .flat_map(|orderer| pems(&orderer.organisation.msp_id))
-                .collect(),
-            all: config
-                .membership()
-                .msps()
-                .flat_map(|msp| pems(msp.id()))
-                .collect(),
+            orderers: orderers.collect(),
+            all: all.collect(),
         };
-        let mut channels = self.lock();
+        let mut channels = lock(&self.channels);
         if channels.get(channel) != Some(&found) {
             channels.insert(channel.to_owned(), found);
             self.refresh(&channels);
@@ -92,7 +89,7 @@ impl TrustStore {
 
     /// Stops trusting the CAs of a removed channel.
     pub(super) fn remove_channel(&self, channel: &str) {
-        let mut channels = self.lock();
+        let mut channels = lock(&self.channels);
         if channels.remove(channel).is_some() {
             self.refresh(&channels);
         }
@@ -103,10 +100,6 @@ impl TrustStore {
         self.clients.replace(all);
         let orderers = channels.values().flat_map(|channel| &channel.orderers);
         self.cluster.replace(orderers);
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, ChannelCas>> {
-        self.channels.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -121,23 +114,17 @@ impl CaPool {
 
     fn replace<'a>(&self, from_channels: impl Iterator<Item = &'a Bytes>) {
         let from_channels: BTreeSet<Bytes> = from_channels.cloned().collect();
-        let mut current = self
-            .from_channels
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut current = lock(&self.from_channels);
         if *current == from_channels {
             return;
         }
         *current = from_channels;
         let fixed = self.fixed.iter().map(Vec::as_slice);
-        let from_channels = current.iter();
-        if let Err(error) = self
-            .roots
-            .replace(fixed.chain(from_channels.map(|pem| &pem[..])))
-        {
-            // This is unexpected, because the certificates were parsed when the configuration was
-            // validated.
-            tracing::error!(target: LOG, "Cannot load the TLS CA certificates of a channel: {error}");
+        let pems = fixed.chain(current.iter().map(|pem| &pem[..]));
+        if let Err(error) = self.roots.replace(pems) {
+            // This is unexpected, because validating the configuration parsed the certificates.
+            tracing::error!(target: LOG,
+                "Cannot load the TLS CA certificates of a channel: {error}");
         }
     }
 }

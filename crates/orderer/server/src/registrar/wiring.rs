@@ -79,16 +79,11 @@ pub(super) struct ChannelReplication {
 }
 
 impl ChannelReplication {
-    /// Returns the current configuration and the newest block of the local ledger.
-    fn ledger_tip(&self) -> Option<(Arc<ChannelConfig>, Arc<StoredBlock>)> {
+    /// Returns a puller that continues the local ledger, and the ledger's current configuration.
+    fn puller(&self) -> Option<(Puller, Arc<ChannelConfig>)> {
         let newest = self.store.read(self.store.height().prev()?).ok()??;
         let config = self.store.read(self.store.last_config_number()?).ok()??;
-        let config = ChannelConfig::from_block(&config.block()).ok()?;
-        Some((Arc::new(config), newest))
-    }
-
-    fn puller(&self) -> Option<(Puller, Arc<ChannelConfig>)> {
-        let (config, newest) = self.ledger_tip()?;
+        let config = Arc::new(ChannelConfig::from_block(&config.block()).ok()?);
         let header = newest.header().clone();
         let verifier = ChainVerifier::new(&self.channel, Some(config.clone()), Some(header));
         let (context, sources) = (self.context.puller.clone(), config.orderer_endpoints());
@@ -100,31 +95,28 @@ impl ChannelReplication {
 impl BlockFetcher for ChannelReplication {
     fn fetch(&self, first: BlockNumber, last: BlockNumber) -> BoxFuture<'static, Vec<StoredBlock>> {
         let this = self.clone();
-        let clock = self.context.clock.clone();
-        let retry = self.context.puller.options.retry_timeout;
-        let channel = self.channel.clone();
         Box::pin(async move {
             // Create the puller only when the future is polled. By then the previously fetched
             // blocks are appended, and the new blocks must follow them.
             let Some((mut puller, _)) = this.puller() else {
                 // The local ledger is unreadable, and the next append reports the error.
-                tracing::error!(target: LOG, %channel, "Cannot read the end of the ledger, so no blocks are pulled");
+                tracing::error!(target: LOG, channel = %this.channel,
+                    "Cannot read the end of the ledger, so no blocks are pulled");
                 return std::future::pending().await;
             };
-            let mut blocks = Vec::new();
+            let mut blocks: Vec<StoredBlock> = Vec::new();
             let end = last.min(first.saturating_add(MAX_BLOCKS_PER_FETCH - 1));
+            let retry = this.context.puller.options.retry_timeout;
             for number in first.through(end) {
-                loop {
+                let block = loop {
                     match puller.pull(number).await {
-                        Ok(block) => {
-                            blocks.push(block);
-                            break;
-                        }
+                        Ok(block) => break block,
                         // Return the blocks that were already pulled.
                         Err(_) if !blocks.is_empty() => return blocks,
-                        Err(_) => clock.sleep(retry).await,
+                        Err(_) => this.context.clock.sleep(retry).await,
                     }
-                }
+                };
+                blocks.push(block);
             }
             blocks
         })
@@ -179,29 +171,22 @@ fn membership_status(
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::cluster::tests::read_fixture;
+    use crate::registrar::tests::fixture_block;
 
     #[test]
     fn only_newer_config_of_same_channel_evicts() {
-        let block = |number: u64| {
-            let bytes = read_fixture(&format!("chain/{number:02}.block"));
-            StoredBlock::decode(bytes.into()).unwrap()
-        };
-        let ours = ChannelConfig::from_block(&block(0).block()).unwrap();
+        let newest = fixture_block("chain/28");
+        let ours = ChannelConfig::from_block(&fixture_block("chain/00").block()).unwrap();
         let another = ChannelConfig::new("another", ours.proto().clone()).unwrap();
         let status = |own_config_block, own: &ChannelConfig| {
-            membership_status(&block(28), own_config_block, own, |config| {
+            membership_status(&newest, own_config_block, own, |config| {
                 config.sequence() == 0
             })
         };
-        assert_eq!(
-            status(BlockNumber::ZERO, &ours),
-            Some(MembershipStatus::Evicted(BlockNumber(28)))
-        );
-        assert_eq!(
-            status(BlockNumber(28), &ours),
-            Some(MembershipStatus::Member(BlockNumber(28)))
-        );
+        let evicted = MembershipStatus::Evicted(BlockNumber(28));
+        assert_eq!(status(BlockNumber::ZERO, &ours), Some(evicted));
+        let member = MembershipStatus::Member(BlockNumber(28));
+        assert_eq!(status(BlockNumber(28), &ours), Some(member));
         assert_eq!(status(BlockNumber(29), &ours), None);
         assert_eq!(status(BlockNumber::ZERO, &another), None);
     }

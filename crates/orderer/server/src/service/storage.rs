@@ -1,6 +1,7 @@
 //! Opens and locks the orderer's data on disk: the ledgers and the WAL.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
 
@@ -52,7 +53,8 @@ fn bootstrap(general: &config::General, ledgers: &Ledgers) -> Result<(), Orderer
         return Ok(());
     }
     if !ledgers.channels()?.is_empty() || !ledgers.join_blocks()?.is_empty() {
-        info!(target: LOG_TARGET, "Not bootstrapping the system channel because of existing channels");
+        info!(target: LOG_TARGET,
+            "Not bootstrapping the system channel because of existing channels");
         return Ok(());
     }
     let path = general.bootstrap_file.clone();
@@ -67,7 +69,9 @@ fn bootstrap(general: &config::General, ledgers: &Ledgers) -> Result<(), Orderer
     if block.number == BlockNumber::ZERO {
         info!(target: LOG_TARGET, "Bootstrapping the system channel");
     } else {
-        info!(target: LOG_TARGET, "Not bootstrapping the system channel because the bootstrap block number is {} (>0), replication is needed", block.number);
+        info!(target: LOG_TARGET,
+            "Not bootstrapping the system channel because the bootstrap block number is {} (>0), \
+             replication is needed", block.number);
     }
     ledgers.save_join_block(&block.channel, &bytes)?;
     Ok(())
@@ -86,40 +90,30 @@ fn open_storage(
         ("Consensus.SnapDir", &options.consensus.snap_dir),
     ];
     for (key, path) in dirs {
-        fs::create_dir_all(path).map_err(|source| OrdererError::CreateDir {
-            key,
-            path: path.clone(),
-            source,
-        })?;
+        fs::create_dir_all(path).map_err(dir_error(key, path))?;
     }
     let ledgers =
         Ledgers::open_with_metrics(&options.file_ledger.location, metrics.ledger.per_chain())?;
     bootstrap(&options.general, &ledgers)?;
     let incarnations = Incarnations::open(&options.file_ledger.location)?;
     let dir = wal.join(WAL_SUBDIR);
-    let disk = DirectoryDisk::open(&dir).map_err(|source| OrdererError::CreateDir {
-        key: "Consensus.WALDir",
-        path: dir,
-        source,
-    })?;
-    let (log, recovered) = Wal::open(
-        Arc::new(InstrumentedDisk::new(disk, &metrics.etcd, clock)),
-        WalOptions::with_size_limit(options.quorate.max_wal_bytes, salt),
-    )
-    .map_err(|source| OrdererError::Wal {
-        dir: wal.join(WAL_SUBDIR),
-        source,
-    })?;
-    let recovered = recovered
-        .into_iter()
-        .map(|group| (group.group(), group))
-        .collect();
+    let disk = DirectoryDisk::open(&dir).map_err(dir_error("Consensus.WALDir", &dir))?;
+    let disk = Arc::new(InstrumentedDisk::new(disk, &metrics.etcd, clock));
+    let wal_options = WalOptions::with_size_limit(options.quorate.max_wal_bytes, salt);
+    let opened = Wal::open(disk, wal_options);
+    let (log, groups) = opened.map_err(|source| OrdererError::Wal { dir, source })?;
+    let recovered = groups.into_iter().map(|group| (group.group(), group));
     Ok(Storage {
         ledgers,
         incarnations,
         log,
-        recovered,
+        recovered: recovered.collect(),
     })
+}
+
+fn dir_error(key: &'static str, path: &Path) -> impl FnOnce(io::Error) -> OrdererError {
+    let path = path.to_owned();
+    move |source| OrdererError::CreateDir { key, path, source }
 }
 
 /// Returns `true` if [`open_storage`] failed because another process holds the lock on the ledgers

@@ -70,13 +70,9 @@ impl TlsConfigs {
         let cluster = match cluster_listener {
             None => None,
             Some(listener) => {
-                let credentials = credentials(
-                    "General.Cluster",
-                    &listener.certificate,
-                    &listener.private_key,
-                )?;
+                let (certificate, key) = (&listener.certificate, &listener.private_key);
                 let tls = ServerTls {
-                    credentials,
+                    credentials: credentials("General.Cluster", certificate, key)?,
                     roots: trust.cluster(),
                     client_auth: ClientAuth::Required,
                     clock: wall_clock(clock),
@@ -121,17 +117,14 @@ impl TlsConfigs {
     /// Returns this orderer's TLS certificates, each with its role.
     fn own_certificates(&self) -> impl Iterator<Item = (&'static str, Certificate)> {
         let cluster = self.cluster.as_ref().map(|(_, tls)| &tls.credentials);
+        let general = self.general.as_ref().map(|tls| &tls.credentials);
+        let client = self.client.as_ref();
         let presented = [
-            (
-                "server TLS",
-                self.general.as_ref().map(|tls| &tls.credentials),
-            ),
+            ("server TLS", general),
             ("server TLS", cluster),
             (
                 "client TLS",
-                self.client
-                    .as_ref()
-                    .and_then(|tls| tls.credentials.as_ref()),
+                client.and_then(|tls| tls.credentials.as_ref()),
             ),
         ];
         presented.into_iter().filter_map(|(role, credentials)| {

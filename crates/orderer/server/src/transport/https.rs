@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
-use hyper::{StatusCode, header};
+use hyper::StatusCode;
+use hyper::header::{self, HeaderValue};
 use quorate_identity::mutual_tls::{ServerTls, failure_text};
 use quorate_runtime::listener::Listener;
 use quorate_runtime::{Entropy, Tasks, http};
@@ -96,33 +97,32 @@ async fn reject_plain_http(stream: &mut TcpStream) -> io::Result<()> {
 /// The request ID header that Fabric assigns to every HTTP request.
 pub(crate) const REQUEST_ID_HEADER: &str = "x-request-id";
 
-/// Generates a random UUID for use as the [`REQUEST_ID_HEADER`] value.
-pub(crate) fn new_request_id(entropy: &Entropy) -> String {
+/// Adds the client's request ID to `response`, or a random one if the client sent none.
+pub(crate) fn set_request_id(
+    response: &mut Response,
+    sent: Option<HeaderValue>,
+    entropy: &Entropy,
+) {
+    if let Some(id) = sent.or_else(|| random_uuid(entropy).parse().ok()) {
+        response.headers_mut().insert(REQUEST_ID_HEADER, id);
+    }
+}
+
+fn random_uuid(entropy: &Entropy) -> String {
     let mut bytes: [u8; 16] = entropy.bytes();
     bytes[6] = bytes[6] & 0x0f | 0x40;
     bytes[8] = bytes[8] & 0x3f | 0x80;
-    let digits = hex::encode(bytes);
-    format!(
-        "{}-{}-{}-{}-{}",
-        &digits[..8],
-        &digits[8..12],
-        &digits[12..16],
-        &digits[16..20],
-        &digits[20..]
-    )
+    let groups = [0..4, 4..6, 6..8, 8..10, 10..16];
+    groups.map(|group| hex::encode(&bytes[group])).join("-")
 }
 
 /// Builds the 404 response that Go's HTTP server sends for an unknown path.
 pub(crate) fn not_found() -> Response {
-    (
-        StatusCode::NOT_FOUND,
-        [
-            (header::CONTENT_TYPE, "text/plain; charset=utf-8"),
-            (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        ],
-        "404 page not found\n",
-    )
-        .into_response()
+    let headers = [
+        (header::CONTENT_TYPE, "text/plain; charset=utf-8"),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    ];
+    (StatusCode::NOT_FOUND, headers, "404 page not found\n").into_response()
 }
 
 /// Reads a request body of at most `max_bytes` within [`BODY_TIMEOUT`].

@@ -34,6 +34,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::either::Either;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::service::Routes;
 use tonic::transport::Server;
@@ -77,8 +78,6 @@ pub struct ListenerOptions {
     pub max_connections: usize,
     /// The maximum number of unfinished handshakes. Defaults to [`MAX_PENDING_HANDSHAKES`].
     pub max_pending_handshakes: usize,
-    /// The maximum number of HTTP/2 streams per connection. Defaults to [`MAX_STREAMS`].
-    pub max_streams: u32,
 }
 
 impl Default for ListenerOptions {
@@ -91,7 +90,6 @@ impl Default for ListenerOptions {
             keepalive_timeout: Duration::from_secs(20),
             max_connections: MAX_CONNECTIONS,
             max_pending_handshakes: MAX_PENDING_HANDSHAKES,
-            max_streams: MAX_STREAMS,
         }
     }
 }
@@ -109,9 +107,9 @@ pub struct Peer {
 /// issuer was verified depends on the listener's TLS configuration.
 #[derive(Debug)]
 pub struct PeerCertificate {
-    /// The DER-encoded certificate.
+    /// The client's TLS certificate, in DER.
     pub der: Bytes,
-    /// The fields parsed from the certificate.
+    /// The public key, common name and expiry time of the client's TLS certificate.
     pub info: CertificateSummary,
 }
 
@@ -124,8 +122,7 @@ pub struct PeerCertificate {
 pub struct ListenError {
     /// The address that could not be bound.
     pub address: String,
-    /// The underlying I/O error.
-    #[source]
+    /// The I/O error from binding the address.
     pub source: io::Error,
 }
 
@@ -170,7 +167,7 @@ impl Listener {
         let force_close = CancellationToken::new();
         let name = self.address();
         let mut server = Server::builder()
-            .max_concurrent_streams(self.options.max_streams)
+            .max_concurrent_streams(MAX_STREAMS)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_frame_size(MAX_FRAME_BYTES)
@@ -184,19 +181,13 @@ impl Listener {
             opened: metrics.conn_opened.clone(),
             closed: metrics.conn_closed.clone(),
         });
-        tasks.spawn(
-            format!("accept on {name}"),
-            accept(self.socket, acceptor, tasks.clone()),
-        );
+        let accepting = accept(self.socket, acceptor, tasks.clone());
+        tasks.spawn(format!("accept on {name}"), accepting);
         let shutdown = tasks.shutdown().clone();
         tasks.spawn(format!("serve on {name}"), async move {
-            let shutdown_signal = shutdown.clone();
-            let serving = server.add_routes(routes).serve_with_incoming_shutdown(
-                ReceiverStream::new(incoming),
-                async move {
-                    shutdown_signal.requested().await;
-                },
-            );
+            let incoming = ReceiverStream::new(incoming);
+            let router = server.add_routes(routes);
+            let serving = router.serve_with_incoming_shutdown(incoming, shutdown.requested());
             let drain_deadline = async {
                 shutdown.requested().await;
                 sleep(DRAIN_TIMEOUT).await;
@@ -205,8 +196,7 @@ impl Listener {
                 outcome = serving => outcome,
                 () = drain_deadline => Ok(()),
             };
-            // Close the connections to terminate streams that never end by themselves (Deliver and
-            // Step).
+            // Deliver and Step streams never end by themselves, so close their connections.
             force_close.cancel();
             outcome
         });
@@ -245,46 +235,43 @@ impl Acceptor {
     /// Performs the handshake and passes the connection to the gRPC server. Dropping the future
     /// closes the connection.
     async fn establish(&self, tcp: TcpStream, from: SocketAddr) {
-        let connection = match timeout(self.options.handshake_timeout, self.handshake(tcp, from))
-            .await
-        {
-            Ok(Some(connection)) => connection,
-            Ok(None) => return,
-            Err(_) => {
-                tracing::debug!(target: LOG_TARGET, remoteaddress = %from, "connection dropped: the handshake timed out");
-                return;
+        match timeout(self.options.handshake_timeout, self.handshake(tcp, from)).await {
+            Ok(Some(connection)) => {
+                // Sending fails only after the server has stopped, which closes the connection.
+                let _ = self.accepted.send(Ok(connection)).await;
             }
-        };
-        // Sending fails only after the server has stopped. The connection is then dropped and
-        // closed.
-        let _ = self.accepted.send(Ok(connection)).await;
+            Ok(None) => {}
+            Err(_) => {
+                tracing::debug!(target: LOG_TARGET, remoteaddress = %from,
+                    "connection dropped: the handshake timed out")
+            }
+        }
     }
 
     async fn handshake(&self, tcp: TcpStream, address: SocketAddr) -> Option<Connection> {
-        if tcp.set_nodelay(true).is_err() {
-            return None;
-        }
+        tcp.set_nodelay(true).ok()?;
         let Some(tls) = &self.options.tls else {
-            return self.admit_connection(ServerStream::Plain(tcp), Peer::plain(address));
+            return self.admit_connection(Either::Left(tcp), address, None);
         };
         // Load balancer probes send no data, and must not be logged as failed handshakes.
-        match tcp.peek(&mut [0]).await {
-            Ok(0) | Err(_) => {
-                tracing::debug!(target: LOG_TARGET, remoteaddress = %address, "connection closed before sending any data");
-                return None;
-            }
-            Ok(_) => {}
+        if matches!(tcp.peek(&mut [0]).await, Ok(0) | Err(_)) {
+            tracing::debug!(target: LOG_TARGET, remoteaddress = %address,
+                "connection closed before sending any data");
+            return None;
         }
         let started = Instant::now();
         let (config, rejection) = tls.handshake_config();
-        match TlsAcceptor::from(config)
-            .accept(ReadAheadStream::new(tcp))
-            .await
-        {
+        let handshake = TlsAcceptor::from(config).accept(ReadAheadStream::new(tcp));
+        match handshake.await {
             Ok(stream) => {
-                let peer = Peer::from_certificates(address, stream.get_ref().1.peer_certificates());
-                tracing::debug!(target: LOG_TARGET, server = %self.options.server, remoteaddress = %address, "Server TLS handshake completed in {}", GoDuration::from(started.elapsed()));
-                self.admit_connection(ServerStream::Tls(Box::new(stream)), peer)
+                let presented = stream.get_ref().1.peer_certificates().unwrap_or_default();
+                let certificate = presented
+                    .first()
+                    .and_then(|der| PeerCertificate::parse(der));
+                tracing::debug!(target: LOG_TARGET,
+                    server = %self.options.server, remoteaddress = %address,
+                    "Server TLS handshake completed in {}", GoDuration::from(started.elapsed()));
+                self.admit_connection(Either::Right(Box::new(stream)), address, certificate)
             }
             Err(error) => {
                 tracing::error!(
@@ -300,52 +287,41 @@ impl Acceptor {
         }
     }
 
-    fn admit_connection(&self, stream: ServerStream, peer: Peer) -> Option<Connection> {
+    fn admit_connection(
+        &self,
+        stream: ServerStream,
+        address: SocketAddr,
+        certificate: Option<Arc<PeerCertificate>>,
+    ) -> Option<Connection> {
         let permit = ConnectionPermit {
             connections: self.connections.clone(),
             closed: self.closed.clone(),
         };
         self.opened.inc();
         if self.connections.fetch_add(1, Ordering::AcqRel) >= self.options.max_connections {
-            tracing::warn!(target: LOG_TARGET, remoteaddress = %peer.address, "connection rejected: the limit of {} connections is reached", self.options.max_connections);
+            tracing::warn!(target: LOG_TARGET, remoteaddress = %address,
+                "connection rejected: the limit of {} connections is reached",
+                self.options.max_connections);
             return None;
         }
         Some(Connection {
             stream,
-            peer,
+            peer: Peer {
+                address,
+                certificate,
+            },
             force_close: Box::pin(self.force_close.clone().cancelled_owned()),
             _permit: permit,
         })
     }
 }
 
-impl Peer {
-    fn plain(address: SocketAddr) -> Self {
-        Self {
-            address,
-            certificate: None,
-        }
-    }
-
-    fn from_certificates(
-        address: SocketAddr,
-        presented: Option<&[rustls_pki_types::CertificateDer<'static>]>,
-    ) -> Self {
-        let certificate = presented
-            .and_then(<[_]>::first)
-            .and_then(|der| {
-                // The TLS handshake has already parsed this certificate successfully.
-                let info = CertificateSummary::parse(der).ok()?;
-                Some(PeerCertificate {
-                    der: Bytes::copy_from_slice(der),
-                    info,
-                })
-            })
-            .map(Arc::new);
-        Self {
-            address,
-            certificate,
-        }
+impl PeerCertificate {
+    fn parse(der: &[u8]) -> Option<Arc<Self>> {
+        // The TLS handshake has already parsed this certificate successfully.
+        let info = CertificateSummary::parse(der).ok()?;
+        let der = Bytes::copy_from_slice(der);
+        Some(Arc::new(Self { der, info }))
     }
 }
 
@@ -362,10 +338,8 @@ impl Drop for ConnectionPermit {
     }
 }
 
-enum ServerStream {
-    Plain(TcpStream),
-    Tls(Box<tokio_rustls::server::TlsStream<ReadAheadStream>>),
-}
+/// A plain TCP stream or a TLS stream.
+type ServerStream = Either<TcpStream, Box<tokio_rustls::server::TlsStream<ReadAheadStream>>>;
 
 /// An accepted connection. Reads return end-of-file once the listener has stopped.
 struct Connection {
@@ -392,10 +366,7 @@ impl AsyncRead for Connection {
         if self.force_close.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Ok(()));
         }
-        match &mut self.stream {
-            ServerStream::Plain(tcp) => Pin::new(tcp).poll_read(cx, buffer),
-            ServerStream::Tls(tls) => Pin::new(tls).poll_read(cx, buffer),
-        }
+        Pin::new(&mut self.stream).poll_read(cx, buffer)
     }
 }
 
@@ -405,10 +376,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        match &mut self.stream {
-            ServerStream::Plain(tcp) => Pin::new(tcp).poll_write(cx, bytes),
-            ServerStream::Tls(tls) => Pin::new(tls).poll_write(cx, bytes),
-        }
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
@@ -416,10 +384,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match &mut self.stream {
-            ServerStream::Plain(tcp) => Pin::new(tcp).poll_write_vectored(cx, slices),
-            ServerStream::Tls(tls) => Pin::new(tls).poll_write_vectored(cx, slices),
-        }
+        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
     }
 
     // Without vectored writes, each HTTP/2 frame header would be sent in a separate packet.
@@ -428,16 +393,10 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.stream {
-            ServerStream::Plain(tcp) => Pin::new(tcp).poll_flush(cx),
-            ServerStream::Tls(tls) => Pin::new(tls).poll_flush(cx),
-        }
+        Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.stream {
-            ServerStream::Plain(tcp) => Pin::new(tcp).poll_shutdown(cx),
-            ServerStream::Tls(tls) => Pin::new(tls).poll_shutdown(cx),
-        }
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }

@@ -66,12 +66,8 @@ struct FixedChannels(Vec<ChannelHandle>);
 
 impl Channels for FixedChannels {
     fn find(&self, channel: &str) -> ChannelLookup {
-        self.0
-            .iter()
-            .find(|known| known.id() == channel)
-            .map_or(ChannelLookup::NotServed, |known| {
-                ChannelLookup::Served(known.clone())
-            })
+        let known = self.0.iter().find(|known| known.id() == channel).cloned();
+        known.map_or(ChannelLookup::NotServed, ChannelLookup::Served)
     }
 }
 
@@ -139,24 +135,13 @@ impl Orderer {
         }
         for channel in &channels {
             let mut leader = channel.leader();
-            leader
-                .wait_for(|leader| *leader == RaftId(1))
-                .await
-                .unwrap();
+            let elected = leader.wait_for(|leader| *leader == RaftId(1));
+            elected.await.unwrap();
         }
-        let checker = MessageValidator::new(
-            2,
-            ValidationRules::default(),
-            signer,
-            entropy.clone(),
-            clock,
-        );
-        let broadcast = Broadcast::new(
-            Arc::new(FixedChannels(channels.clone())),
-            checker,
-            ack,
-            &metrics.broadcast,
-        );
+        let rules = ValidationRules::default();
+        let validator = MessageValidator::new(2, rules, signer, entropy.clone(), clock);
+        let served = Arc::new(FixedChannels(channels.clone()));
+        let broadcast = Broadcast::new(served, validator, ack, &metrics.broadcast);
         Self {
             broadcast,
             channels,
@@ -278,12 +263,8 @@ async fn responses_and_blocks_match_fabric() {
             continue;
         }
         let name = case["name"].as_str().unwrap();
-        let requests: Vec<Bytes> = case["requests"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .map(|path| read_named("statuses", path))
-            .collect();
+        let paths = case["requests"].as_array().unwrap().iter();
+        let requests: Vec<Bytes> = paths.map(|path| read_named("statuses", path)).collect();
         if requests.is_empty() {
             // The request was too large to keep as a fixture.
             continue;
@@ -335,11 +316,9 @@ async fn responses_and_blocks_match_fabric() {
 async fn enqueued_message_is_acknowledged_and_ordered() {
     let orderer = Orderer::start(&["fixture1"], Ack::Enqueued).await;
     let message = orderer.message(b"one").encoded().clone();
-    let responses: Vec<_> = orderer
-        .broadcast
-        .serve("client".to_owned(), decoded(vec![message.clone()]))
-        .collect()
-        .await;
+    let requests = decoded(vec![message.clone()]);
+    let responses = orderer.broadcast.serve("client".to_owned(), requests);
+    let responses: Vec<_> = responses.collect().await;
     assert_eq!(statuses(&responses), [Status::Success]);
     orderer.wait_for_height(2).await;
     assert_eq!(orderer.envelopes(1), [message]);

@@ -25,10 +25,8 @@ const NEVER: u64 = 1_000_000_000_000;
 
 fn elected(world: &Simulation) -> bool {
     world.leader().is_some_and(|leader| {
-        world
-            .nodes
-            .values()
-            .all(|node| node.halted.is_some() || node.core.leader().0 == leader)
+        let mut nodes = world.nodes.values();
+        nodes.all(|node| node.halted.is_some() || node.core.leader().0 == leader)
     })
 }
 
@@ -36,6 +34,19 @@ fn elected(world: &Simulation) -> bool {
 fn elect(world: &mut Simulation) -> u64 {
     world.run_until("a leader", 2, elected);
     world.leader().unwrap()
+}
+
+/// Returns the leader once it is elected and all consenters are known to be active.
+fn elect_with_active_consenters(world: &mut Simulation) -> u64 {
+    elect(world);
+    world.advance(4000);
+    world.leader().unwrap()
+}
+
+fn wait_for_other_leader(world: &mut Simulation, former: u64, seconds: u64) {
+    world.run_until("another leader", seconds, |world| {
+        world.leader().is_some_and(|leader| leader != former)
+    });
 }
 
 fn converged(world: &Simulation) -> bool {
@@ -137,10 +148,8 @@ fn config_block_metadata_matches_fabric() {
         world.advance(4000);
         let leader = world.leader().unwrap();
         // Send half of the updates to a follower, which must forward them.
-        let follower = world
-            .nodes
-            .iter()
-            .find(|(id, node)| **id != leader && node.halted.is_none());
+        let mut nodes = world.nodes.iter();
+        let follower = nodes.find(|(id, node)| **id != leader && node.halted.is_none());
         let receiver = match follower {
             Some((id, _)) if case["block_number"].as_u64().unwrap() % 2 == 1 => *id,
             _ => leader,
@@ -158,10 +167,8 @@ fn config_block_metadata_matches_fabric() {
         }
         let number = case["block_number"].as_u64().unwrap();
         world.run_until(name, 20, |world| {
-            world
-                .nodes
-                .values()
-                .all(|node| node.halted.is_some() || node.chain.len() as u64 > number)
+            let mut nodes = world.nodes.values();
+            nodes.all(|node| node.halted.is_some() || node.chain.len() as u64 > number)
         });
         let recorded = read_named("config-updates", &case["block"]);
         let recorded: Block = prost::Message::decode(recorded).unwrap();
@@ -311,9 +318,7 @@ fn deposed_leader_forwards_accepted_messages() {
             }
             world.advance(seed);
         }
-        world.run_until("another leader", 10, |world| {
-            world.leader().is_some_and(|leader| leader != first)
-        });
+        wait_for_other_leader(&mut world, first, 10);
         // A block from the new leader settles the outcome of the old leader's proposals. Test with
         // and without one.
         if seed % 2 == 0 {
@@ -341,7 +346,8 @@ fn chains_agree_under_random_faults() {
         let run = std::panic::catch_unwind(|| run_schedule(seed));
         faults.extend(run.unwrap_or_else(|panic| {
             println!(
-                "to replay: TEST_SEED={seed} ./scripts/test -p quorate-orderer --run-ignored only channel::replay_seed"
+                "to replay: TEST_SEED={seed} ./scripts/test -p quorate-orderer \
+                 --run-ignored only channel::replay_seed"
             );
             std::panic::resume_unwind(panic)
         }));
@@ -680,11 +686,8 @@ fn member_removed_during_catch_up_is_evicted() {
         world.update(leader, &removal).unwrap();
         world.run_until("the removal", 20, |world| world.nodes[&1].halted.is_some());
         let number = world.nodes[&leader].chain.len() as u64 - 1;
-        assert_eq!(
-            world.nodes[&1].halted,
-            Some(Halt::Evicted(BlockNumber(number))),
-            "seed {seed}"
-        );
+        let evicted = Halt::Evicted(BlockNumber(number));
+        assert_eq!(world.nodes[&1].halted, Some(evicted), "seed {seed}");
         assert!(world.nodes[&1].chain.len() as u64 <= number);
     }
 }
@@ -744,16 +747,13 @@ fn an_update_that_removes_the_leader_is_not_lost() {
         while world.leader() != Some(1) {
             let leader = world.leader().unwrap();
             world.cut_off(leader);
-            world.run_until("another leader", 20, |world| {
-                world.leader().is_some_and(|other| other != leader)
-            });
+            wait_for_other_leader(&mut world, leader, 20);
             world.cut.clear();
             world.run_until("agreement on the leader", 20, elected);
         }
         world.advance(4000);
-        let outcome = world
-            .update(1, &recorded_update("06-remove-consenter-orderer0"))
-            .unwrap();
+        let removal = recorded_update("06-remove-consenter-orderer0");
+        let outcome = world.update(1, &removal).unwrap();
         if seed % 2 == 1 {
             // No successor is reachable for a while.
             world.cut_off(1);
@@ -764,9 +764,7 @@ fn an_update_that_removes_the_leader_is_not_lost() {
             world.outcomes[outcome] != Outcome::Pending
         });
         assert!(world.is_acknowledged(outcome), "seed {seed}");
-        world.run_until("another leader", 30, |world| {
-            world.leader().is_some_and(|leader| leader != 1)
-        });
+        wait_for_other_leader(&mut world, 1, 30);
         let leader = world.leader().unwrap();
         assert_eq!(world.view(leader).consenters[..], [2, 3, 4].map(RaftId));
         world.commit(leader, "after", 20);
@@ -783,10 +781,7 @@ fn resigning_leader_transfers_promptly() {
         // All leaders check the term of forwarded messages, so a follower can safely resend them to
         // the new leader.
         world.basic_leader_percent = 0;
-        world.run_until("a leader", 2, elected);
-        // Wait until all consenters are known to be active.
-        world.advance(4000);
-        let leader = world.leader().unwrap();
+        let leader = elect_with_active_consenters(&mut world);
         let (follower, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
         let mut sent = Vec::new();
         for number in 0_u64..100 {
@@ -829,10 +824,7 @@ fn resigning_leader_transfers_promptly() {
 #[test]
 fn failed_leader_transfer_creates_no_duplicates() {
     let mut world = Simulation::new(1_500);
-    world.run_until("a leader", 2, elected);
-    // Wait until all consenters are known to be active.
-    world.advance(4000);
-    let leader = world.leader().unwrap();
+    let leader = elect_with_active_consenters(&mut world);
     world.loss = 100;
     for number in 0_u64..10 {
         world.send(leader, &number.to_be_bytes(), Ack::Committed);
@@ -860,9 +852,7 @@ fn failed_leader_transfer_creates_no_duplicates() {
 #[test]
 fn leader_verifies_unverified_messages() {
     let mut world = Simulation::new(501);
-    world.run_until("a leader", 2, elected);
-    world.advance(4000);
-    let leader = world.leader().unwrap();
+    let leader = elect_with_active_consenters(&mut world);
     let mut expected = Vec::new();
     for round in 0..20 {
         for node in 1..=3 {
@@ -964,12 +954,9 @@ fn extreme_tick_settings_do_not_panic() {
 #[test]
 fn queued_messages_are_revalidated_after_update() {
     let mut world = Simulation::new(500);
-    world.run_until("a leader", 2, elected);
-    world.advance(4000);
-    let leader = world.leader().unwrap();
-    let update = world
-        .update(leader, &recorded_update("01-batch-size"))
-        .unwrap();
+    let leader = elect_with_active_consenters(&mut world);
+    let update = recorded_update("01-batch-size");
+    let update = world.update(leader, &update).unwrap();
     // The message was accepted under the old configuration, so its signature is verified again
     // under the new one.
     let good = world.send(leader, b"good", Ack::Committed);

@@ -18,6 +18,10 @@ use quorate_runtime::Entropy;
 
 use crate::fixtures::{NOW, json, orderer_msp, read, read_named, recorded_update};
 
+const NO_EXPIRATION_CHECKS: ValidationRules = ValidationRules {
+    no_expiration_checks: true,
+};
+
 fn config_in(path: &str) -> ChannelConfig {
     ChannelConfig::from_block(&Block::decode(read(path)).unwrap()).unwrap()
 }
@@ -43,7 +47,9 @@ fn validate(
     let Some(config) = configs.get(header.channel_id.as_str()) else {
         return Err(Rejection {
             status: Status::BadRequest,
-            info: "channel creation request not allowed because the orderer system channel is not defined".to_owned(),
+            info: "channel creation request not allowed because the orderer system channel is \
+                   not defined"
+                .to_owned(),
         });
     };
     let rules = ValidationRules::default();
@@ -96,7 +102,8 @@ fn broadcast_responses_match_fabric() {
             // The reported size includes the orderer's own signature, whose length varies.
             let expected = response["info"].as_str().unwrap();
             if name == "config-update-grows-too-large" {
-                let text = "config update for existing channel did not pass final checks: message payload is ";
+                let text = "config update for existing channel did not pass final checks: \
+                            message payload is ";
                 assert!(info.starts_with(text), "{name}: {info}");
                 assert!(info.ends_with(" bytes and exceeds maximum allowed 65536 bytes"));
             } else {
@@ -113,13 +120,7 @@ fn expiration_checks_can_be_disabled() {
     let config = config_in("genesis/fixture1.block");
     let request = read("statuses/requests/b-identity-org1-expired.pb");
     let envelope = RawEnvelope::decode(request).unwrap();
-    let rules = ValidationRules {
-        no_expiration_checks: true,
-    };
-    assert_eq!(
-        checks::validate_normal(&config, &envelope, &rules, NOW),
-        Ok(())
-    );
+    checks::validate_normal(&config, &envelope, &NO_EXPIRATION_CHECKS, NOW).unwrap();
 }
 
 /// As in Fabric, an expired certificate is reported as expired even if the channel does not know
@@ -141,10 +142,7 @@ fn expired_non_member_is_reported_as_expired() {
     let rejection = validate(ValidationRules::default());
     assert_eq!(rejection.status, Status::BadRequest);
     assert_eq!(rejection.info, "broadcast client identity expired");
-    let rejection = validate(ValidationRules {
-        no_expiration_checks: true,
-    });
-    assert_eq!(rejection.status, Status::Forbidden);
+    assert_eq!(validate(NO_EXPIRATION_CHECKS).status, Status::Forbidden);
 }
 
 #[test]

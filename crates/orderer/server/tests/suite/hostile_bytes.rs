@@ -25,7 +25,8 @@ use quorate_orderer::api::participation::{
 use quorate_orderer::channel::checks::{self, RequestClass, UpdateContext, ValidationRules};
 use quorate_orderer::config::ChannelParticipation;
 use quorate_runtime::Entropy;
-use quorate_testkit::hostile::{InputFormat, fuzz};
+use quorate_testkit::hostile::InputFormat::{Plain, Protobuf};
+use quorate_testkit::hostile::fuzz;
 use quorate_testkit::tier;
 use tower::ServiceExt as _;
 
@@ -74,7 +75,7 @@ fn ledger_files() {
         let dir = tempfile::tempdir().unwrap();
         let inside = inside(dir.path());
         let mut number = 0;
-        fuzz(name, InputFormat::Plain, &[sample], 1_500, |bytes| {
+        fuzz(name, Plain, &[sample], 1_500, |bytes| {
             number += 1;
             fs::create_dir_all(&inside).unwrap();
             fs::write(inside.join(name), bytes).unwrap();
@@ -106,21 +107,15 @@ fn ledger_marker_files() {
     let dir = tempfile::tempdir().unwrap();
     let ledgers = Ledgers::open(dir.path()).unwrap();
     let names = [&b"fixture.join"[..], b"a.remove", b"..", b".join"].map(<[u8]>::to_vec);
-    fuzz(
-        "names of join blocks",
-        InputFormat::Plain,
-        &names,
-        500,
-        |bytes| {
-            let name = String::from_utf8_lossy(bytes);
-            let name: String = name.chars().take(64).collect();
-            if ledgers.save_join_block(&name, b"block").is_ok() {
-                let _ = ledgers.join_blocks();
-                let _ = ledgers.remove_join_block(&name);
-            }
-            let _ = ledgers.get(&name);
-        },
-    );
+    fuzz("names of join blocks", Plain, &names, 500, |bytes| {
+        let name = String::from_utf8_lossy(bytes);
+        let name: String = name.chars().take(64).collect();
+        if ledgers.save_join_block(&name, b"block").is_ok() {
+            let _ = ledgers.join_blocks();
+            let _ = ledgers.remove_join_block(&name);
+        }
+        let _ = ledgers.get(&name);
+    });
     // No join block was written outside its directory.
     let around: Vec<_> = fs::read_dir(dir.path())
         .unwrap()
@@ -140,23 +135,16 @@ fn pulled_blocks() {
         .collect();
     let config = Arc::new(config());
     let first = chain()[0].header().clone();
-    fuzz(
-        "pulled block",
-        InputFormat::Protobuf,
-        &blocks,
-        3_000,
-        |bytes| {
-            let Ok(block) = Block::decode(bytes) else {
-                return;
-            };
-            let _ = StoredBlock::decode(Bytes::copy_from_slice(bytes));
-            let mut verifier =
-                ChainVerifier::new(CHANNEL, Some(config.clone()), Some(first.clone()));
-            let _ = verifier.verify(std::slice::from_ref(&block));
-            let mut verifier = ChainVerifier::new(CHANNEL, None, None);
-            let _ = verifier.verify(&[block]);
-        },
-    );
+    fuzz("pulled block", Protobuf, &blocks, 3_000, |bytes| {
+        let Ok(block) = Block::decode(bytes) else {
+            return;
+        };
+        let _ = StoredBlock::decode(Bytes::copy_from_slice(bytes));
+        let mut verifier = ChainVerifier::new(CHANNEL, Some(config.clone()), Some(first.clone()));
+        let _ = verifier.verify(std::slice::from_ref(&block));
+        let mut verifier = ChainVerifier::new(CHANNEL, None, None);
+        let _ = verifier.verify(&[block]);
+    });
 }
 
 #[test]
@@ -174,33 +162,27 @@ fn client_messages() {
         signer: &signer,
         entropy: &entropy,
     };
-    fuzz(
-        "client's message",
-        InputFormat::Protobuf,
-        &samples,
-        6_000,
-        |bytes| {
-            let Ok(envelope) = RawEnvelope::decode(Bytes::copy_from_slice(bytes)) else {
-                return;
-            };
-            let Ok(header) = checks::channel_header(&envelope) else {
-                return;
-            };
-            match checks::classify(&header) {
-                Ok(RequestClass::ConfigUpdate) => {
-                    let built = checks::validate_update(&context, &envelope, &rules, NOW);
-                    if let Ok(built) = built {
-                        checks::revalidate_config(&context, &built, &rules, NOW).unwrap();
-                    }
+    fuzz("client's message", Protobuf, &samples, 6_000, |bytes| {
+        let Ok(envelope) = RawEnvelope::decode(Bytes::copy_from_slice(bytes)) else {
+            return;
+        };
+        let Ok(header) = checks::channel_header(&envelope) else {
+            return;
+        };
+        match checks::classify(&header) {
+            Ok(RequestClass::ConfigUpdate) => {
+                let built = checks::validate_update(&context, &envelope, &rules, NOW);
+                if let Ok(built) = built {
+                    checks::revalidate_config(&context, &built, &rules, NOW).unwrap();
                 }
-                Ok(RequestClass::Normal) => {
-                    let _ = checks::validate_normal(&config, &envelope, &rules, NOW);
-                }
-                Err(_) => {}
             }
-            let _ = checks::revalidate_config(&context, &envelope, &rules, NOW);
-        },
-    );
+            Ok(RequestClass::Normal) => {
+                let _ = checks::validate_normal(&config, &envelope, &rules, NOW);
+            }
+            Err(_) => {}
+        }
+        let _ = checks::revalidate_config(&context, &envelope, &rules, NOW);
+    });
 }
 
 /// A stub that counts the join requests that reach it.
@@ -260,7 +242,7 @@ fn join_requests() {
         }
     };
     let forms = [form.to_vec()];
-    fuzz("form", InputFormat::Plain, &forms, 4_000, |bytes| {
+    fuzz("form", Plain, &forms, 4_000, |bytes| {
         send(kind.as_bytes(), bytes);
     });
     assert!(*counter.joined.lock().unwrap() > tier::scale(10, 100));
@@ -268,11 +250,11 @@ fn join_requests() {
         kind.as_bytes().to_vec(),
         b"multipart/form-data; charset=\"a b\"; Boundary=\"b0123456789\"".to_vec(),
     ];
-    fuzz("content type", InputFormat::Plain, &kinds, 4_000, |bytes| {
+    fuzz("content type", Plain, &kinds, 4_000, |bytes| {
         send(bytes, form);
     });
     let paths = [b"/participation/v1/channels/fixture".to_vec()];
-    fuzz("path", InputFormat::Plain, &paths, 4_000, |bytes| {
+    fuzz("path", Plain, &paths, 4_000, |bytes| {
         for method in ["GET", "DELETE"] {
             let request = Request::builder()
                 .method(method)

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use prost::Message;
 use quorate_fabric::envelope::{EnvelopeError, EnvelopeParts, RawEnvelope};
 use quorate_fabric::policy::SignedData;
@@ -20,7 +19,8 @@ pub(super) enum InvalidRequestError {
     #[error("channel header in envelope must contain timestamp")]
     NoTimestamp,
     #[error(
-        "envelope timestamp is {skew:?} apart from current server time, and no more than {window:?} are allowed"
+        "envelope timestamp is {skew:?} apart from current server time, and no more than \
+         {window:?} are allowed"
     )]
     OutsideTimeWindow { skew: Duration, window: Duration },
     #[error("client didn't include its TLS cert hash")]
@@ -35,7 +35,8 @@ pub(super) enum InvalidRequestError {
 #[derive(Debug)]
 pub(super) struct DeliverRequest {
     parts: EnvelopeParts,
-    signed: SignedData,
+    /// The Deliver request's signed data, to evaluate against the channel's readers policy.
+    pub(super) signed: SignedData,
 }
 
 impl DeliverRequest {
@@ -52,11 +53,8 @@ impl DeliverRequest {
     /// Checks that the request's timestamp is within `window` of `now`, which is in microseconds
     /// since the Unix epoch.
     pub(super) fn check_time(&self, now: i64, window: Duration) -> Result<(), InvalidRequestError> {
-        let timestamp = self
-            .parts
-            .channel_header
-            .timestamp
-            .ok_or(InvalidRequestError::NoTimestamp)?;
+        let header = &self.parts.channel_header;
+        let timestamp = header.timestamp.ok_or(InvalidRequestError::NoTimestamp)?;
         // The client controls both fields, so use `i128` to avoid overflow.
         let created_at =
             i128::from(timestamp.seconds) * 1_000_000_000 + i128::from(timestamp.nanos);
@@ -94,11 +92,6 @@ impl DeliverRequest {
 
     /// Decodes the `SeekInfo` that specifies the requested blocks.
     pub(super) fn seek_info(&self) -> Result<SeekInfo, prost::DecodeError> {
-        SeekInfo::decode(Bytes::clone(&self.parts.data))
-    }
-
-    /// Returns the signed data to evaluate against the channel's readers policy.
-    pub(super) fn signed_data(&self) -> &SignedData {
-        &self.signed
+        SeekInfo::decode(self.parts.data.clone())
     }
 }

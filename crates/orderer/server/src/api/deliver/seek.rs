@@ -11,30 +11,9 @@
 
 use quorate_fabric::BlockNumber;
 use quorate_fabric::proto::common::Status;
-use quorate_fabric::proto::orderer::SeekInfo;
-use quorate_fabric::proto::orderer::SeekPosition;
 use quorate_fabric::proto::orderer::seek_info::{SeekBehavior, SeekErrorResponse};
 use quorate_fabric::proto::orderer::seek_position::Type;
-
-/// The position of a Deliver request within its block range.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct SeekCursor {
-    /// The number of the next block to send, or `None` after the last block was sent.
-    pub(super) next: Option<BlockNumber>,
-    /// Whether to fail the request instead of waiting when the next block does not exist yet.
-    pub(super) fail_if_not_ready: bool,
-}
-
-/// The number of the last block to deliver. If this block is never reached, the request continues
-/// indefinitely.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct StopBlock(BlockNumber);
-
-impl StopBlock {
-    pub(super) fn is_at(self, number: BlockNumber) -> bool {
-        self.0 == number
-    }
-}
+use quorate_fabric::proto::orderer::{SeekInfo, SeekPosition};
 
 /// The status and reason for a Deliver request whose block range cannot be served.
 #[derive(Debug, PartialEq, Eq)]
@@ -61,7 +40,7 @@ pub(super) fn resolve(
     stop: &SeekPosition,
     oldest: BlockNumber,
     height: BlockNumber,
-) -> Result<(SeekCursor, StopBlock), SeekError> {
+) -> Result<(BlockNumber, BlockNumber), SeekError> {
     let not_found = |reason: &str| SeekError {
         status: Status::NotFound,
         reason: reason.to_owned(),
@@ -95,9 +74,5 @@ pub(super) fn resolve(
         Some(Type::Specified(specified)) => BlockNumber(specified.number),
         Some(Type::NextCommit(_)) | None => BlockNumber::ZERO,
     };
-    let cursor = SeekCursor {
-        next: Some(first),
-        fail_if_not_ready: false,
-    };
-    Ok((cursor, StopBlock(last)))
+    Ok((first, last))
 }

@@ -70,10 +70,7 @@ impl AccessSession {
             });
         }
         let sequence = config.sequence();
-        if self
-            .granted_sequence
-            .is_some_and(|granted| granted >= sequence)
-        {
+        if self.granted_sequence >= Some(sequence) {
             return Ok(());
         }
         if self.orderers_only && !is_in_orderer_organisation(config, &self.signed.identity) {

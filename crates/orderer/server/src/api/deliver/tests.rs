@@ -703,7 +703,7 @@ fn resolved_start_never_exceeds_height() {
         for start in positions(height) {
             for stop in positions(height) {
                 match seek::resolve(&start, &stop, BlockNumber::ZERO, BlockNumber(height)) {
-                    Ok((range, _)) => assert!(range.next.unwrap() <= BlockNumber(height)),
+                    Ok((first, _)) => assert!(first <= BlockNumber(height)),
                     Err(error) => assert!(
                         [Status::NotFound, Status::BadRequest].contains(&error.status),
                         "{error:?}"

@@ -43,12 +43,11 @@ pub(super) fn check_content_type(headers: &HeaderMap) -> Result<(), FormError> {
         .collect();
     if types
         .iter()
-        .any(|content_type| content_type.contains("multipart/form-data"))
+        .any(|value| value.contains("multipart/form-data"))
     {
-        Ok(())
-    } else {
-        Err(FormError::ContentType(types))
+        return Ok(());
     }
+    Err(FormError::ContentType(types))
 }
 
 /// Extracts the config block from the request's form, reading at most `max_bytes` of the body.

@@ -18,9 +18,9 @@ use crate::metrics::RateEstimator;
 /// orderers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MembershipStatus {
-    /// The configuration block with this number does not list this orderer.
+    /// The configuration block with this number does not list this orderer as a consenter.
     Evicted(BlockNumber),
-    /// The configuration block with this number lists this orderer.
+    /// The configuration block with this number lists this orderer as a consenter.
     Member(BlockNumber),
 }
 

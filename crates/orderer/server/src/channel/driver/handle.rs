@@ -188,7 +188,6 @@ impl std::fmt::Debug for ChannelHandle {
 
 /// A status or shutdown request to the task that runs a channel.
 pub(super) enum ControlRequest {
-    /// Requests the Raft status.
     Status(oneshot::Sender<RaftStatus>),
     /// Starts a graceful shutdown. The channel's task responds when the process may exit.
     PrepareShutdown(oneshot::Sender<()>),

@@ -2,12 +2,13 @@
 //! at its next tick, to save wake-ups.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use quorate_consensus::RaftId;
 use quorate_fabric::raftpb::is_heartbeat;
 use quorate_runtime::Clock;
+use quorate_runtime::tasks::lock;
 use tokio::sync::mpsc;
 
 use super::now;
@@ -43,7 +44,8 @@ pub(super) fn inbox(clock: Clock) -> (InboxSender, Inbox) {
     (InboxSender { sender, shared }, inbox)
 }
 
-/// A queued consensus message.
+/// A Raft message from another consenter that waits for the channel to process it.
+#[derive(Clone)]
 pub(super) struct Message {
     from: RaftId,
     payload: Bytes,
@@ -70,12 +72,6 @@ struct Shared {
     deferred: Mutex<Vec<(Now, Message)>>,
 }
 
-impl Shared {
-    fn deferred(&self) -> MutexGuard<'_, Vec<(Now, Message)>> {
-        self.deferred.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// The sending end of a channel's consensus message queue, which the cluster transport uses.
 pub(super) struct InboxSender {
     sender: mpsc::Sender<Message>,
@@ -85,49 +81,38 @@ pub(super) struct InboxSender {
 impl InboxSender {
     /// Queues or defers a message. Never blocks, and drops the message if the queue is full.
     pub(super) fn send(&self, from: RaftId, payload: Bytes, metadata: Bytes) {
-        if self.try_defer(from, &payload, &metadata) {
+        let message = Message {
+            from,
+            payload,
+            metadata,
+        };
+        if self.try_defer(&message) {
             return;
         }
-        let (bytes, queued_bytes) = (payload.len(), &self.shared.queued_bytes);
+        let (bytes, queued_bytes) = (message.payload.len(), &self.shared.queued_bytes);
         let queued = queued_bytes.load(Ordering::Relaxed);
         if queued > 0 && queued + bytes > MAX_QUEUED_MESSAGE_BYTES {
             return;
         }
         queued_bytes.fetch_add(bytes, Ordering::Relaxed);
-        if self
-            .sender
-            .try_send(Message {
-                from,
-                payload,
-                metadata,
-            })
-            .is_err()
-        {
+        if self.sender.try_send(message).is_err() {
             queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
         }
     }
 
     /// Defers the message if it is a heartbeat, and returns whether it was deferred. A second
     /// heartbeat from the same consenter is not deferred, because it may need a prompt reaction.
-    fn try_defer(&self, from: RaftId, payload: &Bytes, metadata: &Bytes) -> bool {
+    fn try_defer(&self, message: &Message) -> bool {
         let may_defer = self.shared.may_defer.load(Ordering::Relaxed)
-            && payload.len() + metadata.len() <= MAX_DEFERRED_HEARTBEAT_BYTES
-            && is_heartbeat(payload);
+            && message.payload.len() + message.metadata.len() <= MAX_DEFERRED_HEARTBEAT_BYTES
+            && is_heartbeat(&message.payload);
         if !may_defer {
             return false;
         }
-        let mut deferred = self.shared.deferred();
-        let first = deferred.iter().all(|(_, heartbeat)| heartbeat.from != from);
+        let mut deferred = lock(&self.shared.deferred);
+        let first = deferred.iter().all(|(_, other)| other.from != message.from);
         if first {
-            let (payload, metadata) = (payload.clone(), metadata.clone());
-            deferred.push((
-                now(&self.shared.clock),
-                Message {
-                    from,
-                    payload,
-                    metadata,
-                },
-            ));
+            deferred.push((now(&self.shared.clock), message.clone()));
         }
         first
     }
@@ -149,9 +134,8 @@ impl Inbox {
     /// Converts a dequeued Raft message into an input for the channel's state machine, and stops
     /// counting its bytes against the queue's size limit.
     pub(super) fn release(&self, message: Message) -> Event {
-        self.shared
-            .queued_bytes
-            .fetch_sub(message.payload.len(), Ordering::Relaxed);
+        let queued_bytes = &self.shared.queued_bytes;
+        queued_bytes.fetch_sub(message.payload.len(), Ordering::Relaxed);
         message.into_event()
     }
 
@@ -161,7 +145,7 @@ impl Inbox {
 
     /// Takes the Raft heartbeats that were held until the next tick, with their arrival times.
     pub(super) fn take_heartbeats(&self) -> impl Iterator<Item = (Now, Event)> + use<> {
-        let deferred = std::mem::take(&mut *self.shared.deferred());
+        let deferred = std::mem::take(&mut *lock(&self.shared.deferred));
         deferred
             .into_iter()
             .map(|(arrived, message)| (arrived, message.into_event()))
@@ -178,21 +162,26 @@ mod tests {
     fn quiescent_channel_defers_one_heartbeat_per_consenter() {
         let (clock, clock_control) = Clock::manual(0);
         let (sender, inbox) = inbox(clock);
+        let try_defer = |from, payload: &Bytes, metadata: &Bytes| {
+            sender.try_defer(&Message {
+                from: RaftId(from),
+                payload: payload.clone(),
+                metadata: metadata.clone(),
+            })
+        };
         let heartbeat = Bytes::from_static(&[0x08, 8, 0x10, 2]);
         let (vote, empty) = (Bytes::from_static(&[0x08, 5, 0x10, 2]), Bytes::new());
-        assert!(!sender.try_defer(RaftId(1), &heartbeat, &empty));
+        assert!(!try_defer(1, &heartbeat, &empty));
         inbox.set_defer_heartbeats(true);
-        assert!(!sender.try_defer(RaftId(1), &vote, &empty));
+        assert!(!try_defer(1, &vote, &empty));
         let long = Bytes::from(vec![0; MAX_DEFERRED_HEARTBEAT_BYTES]);
-        assert!(!sender.try_defer(RaftId(1), &heartbeat, &long));
-        assert!(sender.try_defer(RaftId(1), &heartbeat, &empty));
+        assert!(!try_defer(1, &heartbeat, &long));
+        assert!(try_defer(1, &heartbeat, &empty));
         clock_control.advance(Duration::from_millis(30));
-        assert!(!sender.try_defer(RaftId(1), &heartbeat, &empty));
-        assert!(sender.try_defer(RaftId(2), &heartbeat, &empty));
-        let arrived: Vec<_> = inbox
-            .take_heartbeats()
-            .map(|(at, _)| at.monotonic)
-            .collect();
+        assert!(!try_defer(1, &heartbeat, &empty));
+        assert!(try_defer(2, &heartbeat, &empty));
+        let heartbeats = inbox.take_heartbeats();
+        let arrived: Vec<_> = heartbeats.map(|(at, _)| at.monotonic).collect();
         assert_eq!(arrived[1], arrived[0] + Duration::from_millis(30));
     }
 }

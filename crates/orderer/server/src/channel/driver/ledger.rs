@@ -16,7 +16,7 @@ use crate::channel::events::Event;
 /// Syncing a whole `SnapshotIntervalSize` at that point would stall the channel.
 const SYNC_AHEAD_BYTES: usize = 1 << 20;
 
-/// The reason why blocks could not be written.
+/// The reason why blocks could not be written to a channel's ledger.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LedgerError {
     #[error(transparent)]

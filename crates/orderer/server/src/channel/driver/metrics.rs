@@ -35,54 +35,43 @@ impl ChannelMetrics {
         if previous == current {
             return;
         }
-        let label = [channel];
-        let etcdraft = &self.etcdraft;
-        let set = |family: &Family<1>, value: u64| {
-            family
-                .with(label)
-                .set(i64::try_from(value).unwrap_or(i64::MAX));
-        };
-        set(&etcdraft.cluster_size, current.cluster_size);
-        set(&etcdraft.is_leader, u64::from(current.is_leader));
-        set(&etcdraft.active_nodes, current.active_nodes);
-        set(
-            &etcdraft.committed_block_number,
-            current.committed_block_number,
-        );
-        set(
-            &etcdraft.snapshot_block_number,
-            current.snapshot_block_number,
-        );
-        let count = |family: &Counters<1>, previous: u64, current: u64| {
-            family.with(label).inc_by(current.saturating_sub(previous));
-        };
-        count(
-            &etcdraft.leader_changes,
-            previous.leader_changes,
-            current.leader_changes,
-        );
-        count(
-            &etcdraft.proposal_failures,
-            previous.proposal_failures,
-            current.proposal_failures,
-        );
-        count(
-            &etcdraft.normal_proposals_received,
-            previous.normal_proposals_received,
-            current.normal_proposals_received,
-        );
-        count(
-            &etcdraft.config_proposals_received,
-            previous.config_proposals_received,
-            current.config_proposals_received,
-        );
+        for (family, value) in self.gauges(current) {
+            let value = i64::try_from(value).unwrap_or(i64::MAX);
+            family.with([channel]).set(value);
+        }
+        let counters = self.counters(current).into_iter();
+        for ((family, total), (_, recorded)) in counters.zip(self.counters(previous)) {
+            let increase = total.saturating_sub(recorded);
+            family.with([channel]).inc_by(increase);
+        }
+    }
+
+    fn gauges(&self, values: &Gauges) -> [(&Family<1>, u64); 5] {
+        let raft = &self.etcdraft;
+        [
+            (&raft.cluster_size, values.cluster_size),
+            (&raft.is_leader, u64::from(values.is_leader)),
+            (&raft.active_nodes, values.active_nodes),
+            (&raft.committed_block_number, values.committed_block_number),
+            (&raft.snapshot_block_number, values.snapshot_block_number),
+        ]
+    }
+
+    fn counters(&self, values: &Gauges) -> [(&Counters<1>, u64); 4] {
+        let raft = &self.etcdraft;
+        let normal = values.normal_proposals_received;
+        let config = values.config_proposals_received;
+        [
+            (&raft.leader_changes, values.leader_changes),
+            (&raft.proposal_failures, values.proposal_failures),
+            (&raft.normal_proposals_received, normal),
+            (&raft.config_proposals_received, config),
+        ]
     }
 
     pub(super) fn observe_block_fill(&self, channel: &str, duration: Duration) {
-        self.blockcutter
-            .block_fill_duration
-            .with([channel])
-            .observe(duration);
+        let family = &self.blockcutter.block_fill_duration;
+        family.with([channel]).observe(duration);
     }
 
     pub(super) fn observe_snapshot_save(&self, duration: Duration) {
@@ -99,18 +88,10 @@ impl ChannelMetrics {
         self.replication.set_progress(channel, progress);
     }
 
-    /// Removes a channel's gauges.
+    /// Stops exporting the gauges of a channel.
     pub(super) fn remove(&self, channel: &str) {
-        let etcdraft = &self.etcdraft;
-        let label = [channel];
-        for family in [
-            &etcdraft.cluster_size,
-            &etcdraft.is_leader,
-            &etcdraft.active_nodes,
-            &etcdraft.committed_block_number,
-            &etcdraft.snapshot_block_number,
-        ] {
-            family.remove(label);
+        for (family, _) in self.gauges(&Gauges::default()) {
+            family.remove([channel]);
         }
         self.replication.set_progress(channel, None);
     }

@@ -18,7 +18,7 @@ const PEER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A channel's connection to its other consenters.
 pub trait Peers: Send + Sync + 'static {
-    /// Replaces the consenter set. `members` includes this orderer.
+    /// Replaces the channel's consenter set in the transport. `members` includes this orderer.
     fn connect(&self, members: Vec<Member>);
 
     /// Sends a consensus message, given in chunks, with best-effort delivery. Never blocks.
@@ -84,19 +84,15 @@ impl PeerLink {
 
     pub(super) fn forward(&mut self, id: ForwardId, to: RaftId, transaction: Transaction) {
         let forward = self.peers.forward(to, transaction);
-        self.forwards.push(
-            forward
-                .map(move |result| Event::Forwarded(id, result))
-                .boxed(),
-        );
+        let event = forward.map(move |result| Event::Forwarded(id, result));
+        self.forwards.push(event.boxed());
     }
 
     pub(super) fn watch(&mut self, leader: Option<RaftId>, timeout: Duration) {
         self.leader_watch = leader.map(|leader| {
             let unreachable = self.peers.wait_unreachable(leader, timeout);
-            unreachable
-                .map(move |()| Event::PeerUnreachable(leader))
-                .boxed()
+            let event = unreachable.map(move |()| Event::PeerUnreachable(leader));
+            event.boxed()
         });
     }
 

@@ -16,6 +16,7 @@ const MAX_QUEUED_SUBMISSIONS: usize = 1024;
 const MAX_SUBMISSION_BATCH: usize = 256;
 
 type SubmitResult = Result<(), SubmitError>;
+type QueuedSubmission = (Submission, oneshot::Sender<SubmitResult>);
 
 /// A message that is queued for ordering, whose result can be awaited.
 #[derive(Debug)]
@@ -23,7 +24,7 @@ type SubmitResult = Result<(), SubmitError>;
 pub struct PendingSubmission(oneshot::Receiver<SubmitResult>);
 
 impl PendingSubmission {
-    /// Waits for the result of the submission.
+    /// Waits until the channel acknowledges or fails a message that was queued for ordering.
     ///
     /// # Errors
     /// Returns an error if the message was rejected, or if the channel could not order it or has
@@ -51,7 +52,7 @@ pub(super) fn submissions() -> (SubmissionSender, Submissions) {
 }
 
 /// The sending end of a channel's queue of messages to order.
-pub(super) struct SubmissionSender(mpsc::Sender<(Submission, oneshot::Sender<SubmitResult>)>);
+pub(super) struct SubmissionSender(mpsc::Sender<QueuedSubmission>);
 
 impl SubmissionSender {
     pub(super) async fn send(
@@ -59,18 +60,16 @@ impl SubmissionSender {
         submission: Submission,
     ) -> Result<PendingSubmission, SubmitError> {
         let (response, pending) = oneshot::channel();
-        self.0
-            .send((submission, response))
-            .await
-            .map_err(|_| stopped())?;
+        let sent = self.0.send((submission, response)).await;
+        sent.map_err(|_| stopped())?;
         Ok(PendingSubmission(pending))
     }
 }
 
 /// The receiving end of a channel's submission queue. Dropping it fails all waiting submissions.
 pub(super) struct Submissions {
-    receiver: mpsc::Receiver<(Submission, oneshot::Sender<SubmitResult>)>,
-    received: Vec<(Submission, oneshot::Sender<SubmitResult>)>,
+    receiver: mpsc::Receiver<QueuedSubmission>,
+    received: Vec<QueuedSubmission>,
     submitters: HashMap<Ticket, oneshot::Sender<SubmitResult>>,
     last_ticket: u64,
 }

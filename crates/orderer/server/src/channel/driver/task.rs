@@ -39,7 +39,7 @@ pub trait ChannelCreator: Send + Sync + 'static {
 /// The reason why a channel that a system channel block requests could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum CreateChannelError {
-    /// The genesis block could not be written.
+    /// The new channel's genesis block could not be written.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The task that writes the genesis block panicked.
@@ -57,21 +57,21 @@ pub enum CreateChannelError {
 pub struct ChannelStart {
     /// The initial state of the channel's ordering state machine.
     pub setup: ChannelSetup,
-    /// The channel's block store.
+    /// The block store that holds the channel's ledger.
     pub store: BlockStore,
     /// The WAL that all channels share.
     pub log: Wal,
     /// The ID of the channel's Raft group in the WAL.
     pub group: GroupId,
-    /// The directory in which snapshot files are saved.
+    /// The directory in which the channel's Raft snapshot files are saved.
     pub snapshots: SnapshotFiles,
-    /// The connection to the other consenters.
+    /// The connection to the channel's other consenters.
     pub peers: Arc<dyn Peers>,
     /// Fetches missing blocks from other orderers.
     pub replication: Arc<dyn BlockFetcher>,
-    /// Creates new channels. Set only for a system channel.
+    /// Creates the channels that blocks request. Set only for a system channel.
     pub creator: Option<Arc<dyn ChannelCreator>>,
-    /// The source of time for ticks and timeouts.
+    /// The source of time for the channel's Raft ticks and timeouts.
     pub clock: Clock,
     /// The metrics that the channel updates.
     pub metrics: ChannelMetrics,
@@ -139,9 +139,7 @@ pub fn start(start: ChannelStart, tasks: &Tasks) -> Result<ChannelHandle, SetupE
 
 /// The reason why the task that runs a channel exits.
 enum Stop {
-    /// A shutdown was requested.
-    Requested,
-    /// The state machine halted.
+    ShutdownRequested,
     Halted(Halt),
     WalFailed(WalError),
     LedgerFailed(LedgerError),
@@ -182,7 +180,7 @@ impl Driver {
     /// Logs the cause if the channel's task failed, and returns the stop reason to publish.
     fn report(&self, stop: Stop) -> Option<Halt> {
         let reason = match stop {
-            Stop::Requested => return None,
+            Stop::ShutdownRequested => return None,
             Stop::Halted(halt) => return Some(halt),
             Stop::WalFailed(error) => {
                 log!(
@@ -233,7 +231,7 @@ impl Driver {
             let accepts = self.core.accepts_submissions();
             self.inbox.set_defer_heartbeats(self.core.is_quiescent());
             tokio::select! {
-                () = self.shutdown.requested() => return Err(Stop::Requested),
+                () = self.shutdown.requested() => return Err(Stop::ShutdownRequested),
                 written = self.raft_state.written() => {
                     self.handle_event(Event::Written(written.map_err(Stop::WalFailed)?));
                 }
@@ -365,9 +363,7 @@ impl Driver {
                     to,
                     payload,
                     metadata,
-                } => {
-                    self.peers.transport().send(to, payload, metadata);
-                }
+                } => self.peers.transport().send(to, payload, metadata),
                 Action::Forward {
                     id,
                     to,
@@ -397,17 +393,15 @@ impl Driver {
     async fn create_channel(&mut self, created: CreatedChannel) -> Result<(), Stop> {
         let name = created.channel_id.clone();
         let Some(creator) = &self.creator else {
-            return Err(Stop::CreationFailed(
-                name,
-                CreateChannelError::NotSystemChannel,
-            ));
+            let error = CreateChannelError::NotSystemChannel;
+            return Err(Stop::CreationFailed(name, error));
         };
         tokio::select! {
             result = creator.create(created) => {
                 result.map_err(|error| Stop::CreationFailed(name, error))
             }
             // The registrar starts the new channel, but it may be waiting for this task to stop.
-            () = self.shutdown.requested() => Err(Stop::Requested),
+            () = self.shutdown.requested() => Err(Stop::ShutdownRequested),
         }
     }
 }

@@ -53,7 +53,7 @@ impl Batcher {
         self.is_overdue = true;
     }
 
-    /// Adds a message, and returns the batches that it completes.
+    /// Adds a message to the next block, and returns the batches that it completes.
     pub(super) fn add(
         &mut self,
         message: AcceptedMessage,
@@ -61,15 +61,12 @@ impl Batcher {
         timeout: Duration,
     ) -> Vec<Vec<AcceptedMessage>> {
         let size = message.envelope.size();
-        let mut batches = Vec::new();
-        let has_pending = self
-            .cutter
-            .ordered(message, size, |batch| batches.push(batch));
+        let batches = self.cutter.ordered(message, size);
         for _ in &batches {
             self.record_fill(now);
             self.deadline = None;
         }
-        if has_pending && self.deadline.is_none() {
+        if !self.is_empty() && self.deadline.is_none() {
             self.since = Some(now);
             self.deadline = Some(now + timeout);
         }

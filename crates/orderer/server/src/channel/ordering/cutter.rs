@@ -18,7 +18,6 @@ pub(super) struct BlockCutter<T> {
 }
 
 impl<T> BlockCutter<T> {
-    /// Creates an empty cutter with the given limits.
     pub(super) fn new(limits: BatchSize) -> Self {
         Self {
             limits,
@@ -32,36 +31,24 @@ impl<T> BlockCutter<T> {
         self.limits = limits;
     }
 
-    /// Adds a message of `bytes` bytes (payload and signature), and passes each completed batch, at
-    /// most two, to `on_batch` in order. Returns whether messages are still pending.
+    /// Adds a message of `bytes` bytes (payload and signature), and returns the batches that it
+    /// completes, at most two, in order.
     ///
     /// A message larger than `preferred_max_bytes` gets a batch of its own. If a message would take
     /// the pending batch over that size, the pending batch is cut first.
-    pub(super) fn ordered(
-        &mut self,
-        message: T,
-        bytes: usize,
-        mut on_batch: impl FnMut(Vec<T>),
-    ) -> bool {
+    pub(super) fn ordered(&mut self, message: T, bytes: usize) -> Vec<Vec<T>> {
         let preferred = usize::try_from(self.limits.preferred_max_bytes).unwrap_or(usize::MAX);
-        if bytes > preferred {
-            if !self.pending.is_empty() {
-                on_batch(self.cut());
-            }
-            on_batch(vec![message]);
-            return false;
-        }
+        let count = usize::try_from(self.limits.max_message_count).unwrap_or(usize::MAX);
+        let mut batches = Vec::new();
         if !self.pending.is_empty() && self.pending_bytes + bytes > preferred {
-            on_batch(self.cut());
+            batches.push(self.cut());
         }
         self.pending.push(message);
         self.pending_bytes += bytes;
-        let count = usize::try_from(self.limits.max_message_count).unwrap_or(usize::MAX);
-        if self.pending.len() >= count {
-            on_batch(self.cut());
-            return false;
+        if bytes > preferred || self.pending.len() >= count {
+            batches.push(self.cut());
         }
-        true
+        batches
     }
 
     /// Removes and returns the pending batch, which may be empty.
@@ -72,7 +59,6 @@ impl<T> BlockCutter<T> {
         std::mem::replace(&mut self.pending, next)
     }
 
-    /// Returns whether no messages are pending.
     pub(super) fn is_empty(&self) -> bool {
         self.pending.is_empty()
     }
@@ -80,29 +66,18 @@ impl<T> BlockCutter<T> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::panic)]
-
     use super::*;
 
-    /// Feeds messages of the given sizes to a cutter, and returns the cut batches and the pending
-    /// messages.
-    fn feed(limits: BatchSize, sizes: &[usize]) -> (Vec<Vec<usize>>, Vec<usize>) {
-        let mut cutter = BlockCutter::new(limits);
-        let mut batches = Vec::new();
-        for size in sizes {
-            let has_pending = cutter.ordered(*size, *size, |batch| batches.push(batch));
-            assert_eq!(has_pending, !cutter.is_empty());
+    fn limits(max_message_count: u32, preferred_max_bytes: u32) -> BatchSize {
+        BatchSize {
+            max_message_count,
+            absolute_max_bytes: 1000,
+            preferred_max_bytes,
         }
-        (batches, cutter.cut())
     }
 
     #[test]
     fn batches_are_cut_by_count_and_size() {
-        let limits = |count, preferred| BatchSize {
-            max_message_count: count,
-            absolute_max_bytes: 1000,
-            preferred_max_bytes: preferred,
-        };
         type Case<'a> = (u32, u32, &'a [usize], &'a [&'a [usize]], &'a [usize]);
         let cases: &[Case<'_>] = &[
             // Columns: maximum count, preferred bytes, message sizes, expected batches, expected
@@ -126,28 +101,22 @@ mod tests {
             (2, 100, &[0, 0, 0], &[&[0, 0]], &[0]),
         ];
         for (count, preferred, messages, batches, pending) in cases {
-            let (cut, rest) = feed(limits(*count, *preferred), messages);
+            let mut cutter = BlockCutter::new(limits(*count, *preferred));
+            let mut cut: Vec<Vec<usize>> = Vec::new();
+            for size in *messages {
+                cut.extend(cutter.ordered(*size, *size));
+            }
+            assert_eq!(cutter.is_empty(), pending.is_empty());
             assert_eq!(cut, *batches, "{count} {preferred} {messages:?}");
-            assert_eq!(rest, *pending, "{count} {preferred} {messages:?}");
+            assert_eq!(cutter.cut(), *pending, "{count} {preferred} {messages:?}");
         }
     }
 
     #[test]
     fn new_limits_apply_to_later_messages() {
-        let mut cutter = BlockCutter::new(BatchSize {
-            max_message_count: 10,
-            absolute_max_bytes: 1000,
-            preferred_max_bytes: 100,
-        });
-        let mut batches = Vec::new();
-        cutter.ordered(1, 1, |batch| batches.push(batch));
-        cutter.set_limits(BatchSize {
-            max_message_count: 2,
-            absolute_max_bytes: 1000,
-            preferred_max_bytes: 100,
-        });
-        assert!(batches.is_empty());
-        cutter.ordered(2, 1, |batch| batches.push(batch));
-        assert_eq!(batches, [vec![1, 2]]);
+        let mut cutter = BlockCutter::new(limits(10, 100));
+        assert!(cutter.ordered(1, 1).is_empty());
+        cutter.set_limits(limits(2, 100));
+        assert_eq!(cutter.ordered(2, 1), [vec![1, 2]]);
     }
 }

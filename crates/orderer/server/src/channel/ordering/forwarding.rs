@@ -234,10 +234,8 @@ impl Forwarder {
         }
         self.oldest_retained_term = term;
         let lost = self.waiters.remove_if(|waiter| {
-            waiter
-                .retained
-                .as_ref()
-                .is_some_and(|retained| retained.term < term)
+            let retained = waiter.retained.as_ref();
+            retained.is_some_and(|retained| retained.term < term)
         });
         backlog.retry(lost.filter_map(|(_, waiter)| Some(waiter.retained?.message)));
     }
@@ -265,9 +263,7 @@ impl Forwarder {
         let expired = self.waiters.remove_if(|waiter| {
             // Without a leader, or in a later term, the message can still be retried.
             let grace_expired = waiter.retained.as_ref().is_some_and(|retained| {
-                let passed = retained
-                    .grace_deadline
-                    .is_some_and(|deadline| deadline <= now);
+                let passed = retained.grace_deadline.is_some_and(|end| end <= now);
                 passed && retained.term == term && leader != RaftId::NONE
             });
             grace_expired || waiter.deadline <= now
@@ -317,10 +313,8 @@ struct CommitWaiters {
 
 impl CommitWaiters {
     fn add(&mut self, ticket: Ticket, waiter: Waiter) {
-        self.by_envelope
-            .entry(waiter.envelope.clone())
-            .or_default()
-            .push_back(ticket);
+        let queue = self.by_envelope.entry(waiter.envelope.clone());
+        queue.or_default().push_back(ticket);
         self.by_ticket.insert(ticket, waiter);
     }
 
@@ -341,15 +335,13 @@ impl CommitWaiters {
         Some(waiter)
     }
 
-    /// Removes and returns the waiters that match `predicate`, oldest first.
+    /// Removes and returns the waiting submitters that match `predicate`, oldest first.
     fn remove_if(
         &mut self,
         predicate: impl Fn(&Waiter) -> bool,
     ) -> std::vec::IntoIter<(Ticket, Waiter)> {
-        let matching = self
-            .by_ticket
-            .iter()
-            .filter(|(_, waiter)| predicate(waiter));
+        let waiters = self.by_ticket.iter();
+        let matching = waiters.filter(|(_, waiter)| predicate(waiter));
         let tickets: Vec<Ticket> = matching.map(|(ticket, _)| *ticket).collect();
         let remove = |ticket| Some((ticket, self.remove(ticket)?));
         let removed: Vec<_> = tickets.into_iter().filter_map(remove).collect();

@@ -112,10 +112,9 @@ impl Pipeline {
         // Messages of earlier terms can no longer commit once the log has reached a later term
         // without them. During a catch-up, they may be in blocks that are not fetched yet.
         if !cx.is_catching_up {
-            self.proposer
-                .retry_before(self.applied_term, &mut self.backlog);
-            self.forwarder
-                .retry_before(self.applied_term, &mut self.backlog);
+            let term = self.applied_term;
+            self.proposer.retry_before(term, &mut self.backlog);
+            self.forwarder.retry_before(term, &mut self.backlog);
         }
         if self.proposer.is_leading() {
             self.order_pending(cx);
@@ -343,10 +342,8 @@ impl Pipeline {
         envelopes: &[Bytes],
         outbox: &mut Outbox,
     ) {
-        if !self
-            .proposer
-            .on_block_committed(block, &mut self.backlog, outbox)
-        {
+        let backlog = &mut self.backlog;
+        if !self.proposer.on_block_committed(block, backlog, outbox) {
             self.forwarder.on_block_committed(envelopes, outbox);
         }
     }

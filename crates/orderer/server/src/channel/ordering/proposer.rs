@@ -38,7 +38,7 @@ struct Leadership {
 /// A block that this orderer has proposed and not yet seen committed.
 #[derive(Debug)]
 struct InFlightBlock {
-    /// The term in which the block was proposed.
+    /// The Raft term in which this orderer proposed the block.
     term: Term,
     block: Tip,
     messages: Vec<AcceptedMessage>,
@@ -125,7 +125,7 @@ impl Proposer {
         }
     }
 
-    /// Proposes the next block.
+    /// Builds the next block from `envelopes` and proposes it to Raft.
     ///
     /// # Errors
     /// If Raft drops the proposal, returns the messages for a retry. The leader then pauses until

@@ -55,7 +55,7 @@ struct PendingUpdate {
 /// The progress of a pending configuration update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// The update is waiting to be proposed or forwarded.
+    /// The configuration update waits to be proposed to Raft or forwarded to the leader.
     Queued,
     /// The update was forwarded to the leader, and is forwarded again at the given time.
     Forwarded(Duration),
@@ -97,10 +97,8 @@ impl ConfigUpdates {
             return existing.tickets.push(ticket);
         }
         if self.pending.len() >= MAX_CONFIG_UPDATES {
-            return cx.outbox.reply_unavailable(
-                [ticket],
-                "too many configuration updates are pending: retry when some are committed",
-            );
+            let text = "too many configuration updates are pending: retry when some are committed";
+            return cx.outbox.reply_unavailable([ticket], text);
         }
         self.last_id += 1;
         let pending = PendingUpdate {
@@ -195,10 +193,8 @@ impl ConfigUpdates {
     /// Returns the consenter that should take over before update `id` is ordered, if the update
     /// removes this leader or rotates its certificate.
     pub(super) fn required_transferee(&self, id: UpdateId, cx: &Context<'_>) -> Option<RaftId> {
-        let update = self
-            .pending
-            .get(&id)
-            .filter(|update| !update.skip_transfer)?;
+        let update = self.pending.get(&id);
+        let update = update.filter(|update| !update.skip_transfer)?;
         let config = checks::config_envelope(&update.envelope).ok()?;
         let metadata = checks::consensus_metadata(&config)?;
         let change = cx.chain.consenters().change(&metadata).ok()?;
@@ -208,15 +204,12 @@ impl ConfigUpdates {
             return None;
         }
         let transferee = cx.activity.pick_transferee(&cx.group.status(), &[])?;
-        if rotated {
-            log!(info, cx.label, "Detected certificate rotation of our node");
+        let finding = if rotated {
+            "Detected certificate rotation of our node"
         } else {
-            log!(
-                info,
-                cx.label,
-                "Detected eviction of ourselves from the configuration"
-            );
-        }
+            "Detected eviction of ourselves from the configuration"
+        };
+        log!(info, cx.label, "{finding}");
         Some(transferee)
     }
 
@@ -286,15 +279,8 @@ impl ConfigUpdates {
     /// Removes the configuration updates that match `predicate`, and returns the tickets of their
     /// waiting submitters, oldest update first.
     fn remove_if(&mut self, predicate: impl Fn(&PendingUpdate) -> bool) -> Vec<Ticket> {
-        let mut tickets = Vec::new();
-        self.pending.retain(|_, update| {
-            let matches = predicate(update);
-            if matches {
-                tickets.append(&mut update.tickets);
-            }
-            !matches
-        });
-        tickets
+        let removed = self.pending.extract_if(.., |_, update| predicate(&*update));
+        removed.flat_map(|(_, update)| update.tickets).collect()
     }
 }
 
@@ -315,10 +301,8 @@ impl PendingUpdate {
             ),
             None => {}
         }
-        let active = cx.activity.active();
-        self.envelope = cx
-            .chain
-            .revalidate_config(&self.envelope, active, cx.now.wall)?;
+        let (active, now) = (cx.activity.active(), cx.now.wall);
+        self.envelope = cx.chain.revalidate_config(&self.envelope, active, now)?;
         self.validated_at = Some(sequence);
         Ok(())
     }

@@ -129,7 +129,7 @@ async fn failed_checks_and_readiness_are_reported() {
     operations
         .shared
         .health
-        .register("disk", || async { Err("full <99%>".to_owned()) });
+        .register("disk", || async { Err("full <99%>".into()) });
     let readiness = operations.shared.readiness.clone();
     let router = operations.router();
     let get = |path: &str| {

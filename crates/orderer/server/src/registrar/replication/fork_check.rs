@@ -77,13 +77,9 @@ impl Puller {
             .buffered(MAX_PROBES)
             .collect()
             .await;
-        let comparison = checks
-            .iter()
-            .filter_map(|(_, comparison)| comparison.as_ref());
-        let disputed = comparison
-            .filter(|comparison| !comparison.same)
-            .map(|comparison| comparison.number);
-        let Some(disputed) = disputed.max() else {
+        let compared = checks.iter().filter_map(|(_, check)| check.as_ref());
+        let disputed = compared.filter(|check| !check.same);
+        let Some(disputed) = disputed.map(|check| check.number).max() else {
             return Ok(());
         };
         // The local ledger votes for the chosen orderer if it conflicts with every orderer that
@@ -98,10 +94,7 @@ impl Puller {
                 }
                 comparison => comparison,
             };
-            if comparison
-                .as_ref()
-                .is_some_and(|comparison| !comparison.same)
-            {
+            if comparison.as_ref().is_some_and(|check| !check.same) {
                 own_ledger_agrees =
                     own_ledger_agrees && self.conflicts_with_own_ledger(&other).await;
             }

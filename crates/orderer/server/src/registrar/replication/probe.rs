@@ -45,8 +45,6 @@ pub(super) struct ProbedOrderer {
     pub(super) last: BlockNumber,
 }
 
-type ProbeResult = (OrdererEndpoint, Result<ProbedOrderer, PullError>);
-
 /// A decoded block together with its bytes as received.
 pub(super) struct ReceivedBlock {
     pub(super) block: Block,
@@ -85,7 +83,6 @@ pub(super) struct PullSession {
     _request: RequestStreamGuard,
 }
 
-/// The responses of a Deliver stream.
 type DeliverStream =
     Pin<Box<dyn Stream<Item = Result<DeliverResponse, tonic::Status>> + Send + Sync>>;
 
@@ -145,22 +142,27 @@ impl Puller {
             let (channel, endpoint) = (&self.channel, &source.address);
             match response {
                 Ok(probed) if found.iter().any(|known| known.endpoint == probed.endpoint) => {
-                    tracing::warn!(target: LOG, %channel, "Duplicate endpoint found({endpoint}), skipping it");
+                    tracing::warn!(target: LOG, %channel,
+                        "Duplicate endpoint found({endpoint}), skipping it");
                 }
                 Ok(probed) => {
-                    tracing::info!(target: LOG, %channel, "{endpoint} is at block sequence of {}", probed.last);
+                    tracing::info!(target: LOG, %channel,
+                        "{endpoint} is at block sequence of {}", probed.last);
                     found.push(probed);
                 }
                 Err(failure) => {
                     match &failure {
                         PullError::Behind { .. } => {
-                            tracing::debug!(target: LOG, %channel, "Skipping pulling from {endpoint}: {failure}");
+                            tracing::debug!(target: LOG, %channel,
+                                "Skipping pulling from {endpoint}: {failure}");
                         }
                         PullError::Connection(_) => {
-                            tracing::warn!(target: LOG, %channel, "Failed connecting to {endpoint}: {failure}");
+                            tracing::warn!(target: LOG, %channel,
+                                "Failed connecting to {endpoint}: {failure}");
                         }
                         _ => {
-                            tracing::warn!(target: LOG, %channel, "Received error of type '{failure}' from {endpoint}");
+                            tracing::warn!(target: LOG, %channel,
+                                "Received error of type '{failure}' from {endpoint}");
                         }
                     }
                     failures.push(failure);
@@ -178,7 +180,8 @@ impl Puller {
             return Err(failures.swap_remove(behind));
         }
         let endpoints: Vec<_> = self.sources.iter().map(|source| &source.address).collect();
-        tracing::warn!(target: LOG, channel = %self.channel, "Could not connect to any endpoint of {endpoints:?}");
+        tracing::warn!(target: LOG, channel = %self.channel,
+            "Could not connect to any endpoint of {endpoints:?}");
         let by_priority = [
             PullError::Forbidden,
             PullError::ServiceUnavailable,
@@ -196,7 +199,7 @@ impl Puller {
         &self,
         sources: Vec<OrdererEndpoint>,
         requested: BlockNumber,
-    ) -> Vec<ProbeResult> {
+    ) -> Vec<(OrdererEndpoint, Result<ProbedOrderer, PullError>)> {
         stream::iter(sources)
             .map(|source| async move {
                 let response = self.probe_one(&source, requested).await;
@@ -240,18 +243,13 @@ impl Puller {
         probed: ProbedOrderer,
         number: BlockNumber,
     ) -> Result<PullSession, PullError> {
-        let ProbedOrderer {
-            endpoint,
-            link,
-            last,
-            ..
-        } = probed;
-        tracing::info!(target: LOG, channel = %self.channel, "Sending request for block [{number}] to {endpoint}");
-        let position = seek_position::Type::Specified(SeekSpecified { number: number.0 });
-        let session = self
-            .seek(&endpoint, link, (position, BlockNumber::MAX), number)
-            .await?;
-        let responses = read_ahead(session.responses, self.options.buffer_bytes, &self.tasks);
+        let (endpoint, link, last) = (probed.endpoint, probed.link, probed.last);
+        tracing::info!(target: LOG, channel = %self.channel,
+            "Sending request for block [{number}] to {endpoint}");
+        let range = (specified(number), BlockNumber::MAX);
+        let session = self.seek(&endpoint, link, range, number).await?;
+        let (options, tasks) = (&self.context.options, &self.context.tasks);
+        let responses = read_ahead(session.responses, options.buffer_bytes, tasks);
         Ok(PullSession {
             last,
             responses,
@@ -269,11 +267,9 @@ impl Puller {
         if number == probed.last {
             return Ok(probed.newest.clone());
         }
-        let position = seek_position::Type::Specified(SeekSpecified { number: number.0 });
+        let range = (specified(number), number);
         let (endpoint, link) = (&probed.endpoint, probed.link.clone());
-        let mut session = self
-            .seek(endpoint, link, (position, number), number)
-            .await?;
+        let mut session = self.seek(endpoint, link, range, number).await?;
         let received = self.next_block(&mut session).await?;
         received.expect_number(number, endpoint)?.into_stored()
     }
@@ -284,50 +280,49 @@ impl Puller {
         session: &mut PullSession,
         number: BlockNumber,
     ) -> Result<ReceivedBlock, PullError> {
-        let received = self
-            .next_block(session)
-            .await
-            .map_err(|failure| match failure {
-                PullError::NotFound if number <= session.last => PullError::Pruned {
-                    requested: number,
-                    endpoint: session.endpoint.clone(),
-                    last: session.last,
-                },
-                failure => failure,
-            });
+        let received = self.next_block(session).await;
+        let received = received.map_err(|failure| match failure {
+            PullError::NotFound if number <= session.last => PullError::Pruned {
+                requested: number,
+                endpoint: session.endpoint.clone(),
+                last: session.last,
+            },
+            failure => failure,
+        });
         let received = received.inspect_err(|failure| {
             let (channel, endpoint) = (&self.channel, &session.endpoint);
             if number > session.last {
                 // The orderer has sent all its blocks. A follower that is up to date waits like
                 // this before every new block.
-                tracing::debug!(target: LOG, %channel, "No further block from {endpoint}: {failure}");
+                tracing::debug!(target: LOG, %channel,
+                    "No further block from {endpoint}: {failure}");
             } else {
-                tracing::error!(target: LOG, %channel, "Failed receiving next block from {endpoint}: {failure}");
+                tracing::error!(target: LOG, %channel,
+                    "Failed receiving next block from {endpoint}: {failure}");
             }
         })?;
         received.expect_number(number, &session.endpoint)
     }
 
     async fn dial(&self, source: &OrdererEndpoint) -> Result<Link, PullError> {
-        let destination = Destination::parse(&source.address).ok_or_else(|| {
-            PullError::Connection(format!(
-                "the address {} does not have the form host:port",
-                source.address
-            ))
-        })?;
-        let tls = self.tls.as_ref().map(|tls| {
-            let cas = source.tls_cas.iter().chain(&self.extra_roots);
+        let (context, address) = (&self.context, &source.address);
+        let Some(destination) = Destination::parse(address) else {
+            let reason = format!("the address {address} does not have the form host:port");
+            return Err(PullError::Connection(reason));
+        };
+        let tls = context.tls.as_ref().map(|tls| {
+            let cas = source.tls_cas.iter().chain(&context.extra_roots);
             let pool: Pool = cas.cloned().collect();
             ClientTls {
                 roots: Roots::from(pool),
                 ..tls.clone()
             }
         });
-        let limit = self.options.dial_timeout;
+        let limit = context.options.dial_timeout;
         let dialling = async {
-            match dial(&destination, tls.as_ref(), &self.tasks).await {
-                Err(ConnectError(reason)) if self.plaintext && reason.ends_with(NO_TLS) => {
-                    dial(&destination, None, &self.tasks).await
+            match dial(&destination, tls.as_ref(), &context.tasks).await {
+                Err(ConnectError(reason)) if context.plaintext && reason.ends_with(NO_TLS) => {
+                    dial(&destination, None, &context.tasks).await
                 }
                 dialled => dialled,
             }
@@ -336,26 +331,18 @@ impl Puller {
             Ok(Ok(dialled)) => dialled,
             Ok(Err(ConnectError(reason))) => return Err(PullError::Connection(reason.to_string())),
             Err(_) => {
-                return Err(PullError::Connection(format!(
-                    "no connection within {}",
-                    GoDuration::from(limit)
-                )));
+                let reason = format!("no connection within {}", GoDuration::from(limit));
+                return Err(PullError::Connection(reason));
             }
         };
-        let shutdown = self.tasks.shutdown().clone();
+        let shutdown = context.tasks.shutdown().clone();
+        let name = format!("replication from {destination}");
         // The task exits when the last clone of the link is dropped.
-        self.tasks.spawn(
-            format!("replication from {destination}"),
-            async move {
-                tokio::select! {
-                    biased;
-                    () = shutdown.requested() => {}
-                    ended = driver => if let Err(reason) = ended {
-                        tracing::debug!(target: LOG, "The connection to {destination} ended: {reason}");
-                    }
-                }
-            },
-        );
+        context.tasks.spawn(name, async move {
+            if let Some(Err(reason)) = shutdown.run(driver).await {
+                tracing::debug!(target: LOG, "The connection to {destination} ended: {reason}");
+            }
+        });
         Ok(link)
     }
 
@@ -369,14 +356,15 @@ impl Puller {
     ) -> Result<PullSession, PullError> {
         let request = self.request(start, stop)?;
         let (requests, keep_open) = single_request_stream(request);
-        let mut client = AtomicBroadcastClient::new(link, self.options.max_message_size);
-        let limit = self.options.pull_timeout;
+        let options = &self.context.options;
+        let mut client = AtomicBroadcastClient::new(link, options.max_message_size);
+        let limit = options.pull_timeout;
         match timeout(limit, client.deliver(requests)).await {
             Ok(Ok(responses)) => Ok(PullSession {
                 endpoint: endpoint.to_owned(),
                 last: BlockNumber::ZERO,
                 next,
-                started_at: self.clock.monotonic(),
+                started_at: self.context.clock.monotonic(),
                 responses: Box::pin(responses),
                 _request: keep_open,
             }),
@@ -395,15 +383,14 @@ impl Puller {
         let position = |at| Some(SeekPosition { r#type: Some(at) });
         let seek = SeekInfo {
             start: position(start),
-            stop: position(seek_position::Type::Specified(SeekSpecified {
-                number: stop.0,
-            })),
+            stop: position(specified(stop)),
             behavior: seek_info::SeekBehavior::BlockUntilReady.into(),
             error_response: seek_info::SeekErrorResponse::BestEffort.into(),
             ..SeekInfo::default()
         };
-        let now = self.clock.now_micros();
-        let certificate = self.tls.as_ref().and_then(|tls| tls.credentials.as_ref());
+        let now = self.context.clock.now_micros();
+        let tls = self.context.tls.as_ref();
+        let certificate = tls.and_then(|tls| tls.credentials.as_ref());
         let header = ChannelHeader {
             r#type: HeaderType::DeliverSeekInfo.into(),
             channel_id: self.channel.clone(),
@@ -412,26 +399,23 @@ impl Puller {
                 nanos: i32::try_from(now.rem_euclid(1_000_000) * 1_000).unwrap_or(0),
             }),
             tls_cert_hash: certificate.map_or_else(Vec::new, |credentials| {
-                SecureHash::sha256(credentials.certificate())
-                    .as_bytes()
-                    .to_vec()
+                let hash = SecureHash::sha256(credentials.certificate());
+                hash.as_bytes().to_vec()
             }),
             ..ChannelHeader::default()
         };
-        let nonce: [u8; NONCE_BYTES] = self.entropy.bytes();
-        let signer = Arc::clone(&self.signer);
-        envelope::sign(&header, seek.encode_to_vec(), &nonce, &*signer)
+        let nonce: [u8; NONCE_BYTES] = self.context.entropy.bytes();
+        envelope::sign(&header, seek.encode_to_vec(), &nonce, &*self.context.signer)
             .map_err(|error| PullError::Signing(error.to_string()))
     }
 
     async fn next_block(&self, session: &mut PullSession) -> Result<ReceivedBlock, PullError> {
-        let limit = self.options.pull_timeout;
+        let limit = self.context.options.pull_timeout;
         let response = match timeout(limit, session.responses.next()).await {
             Ok(Some(Ok(response))) => response,
             Ok(None) => {
-                return Err(PullError::Connection(
-                    "the stream was closed by the peer".to_owned(),
-                ));
+                let reason = "the stream was closed by the peer";
+                return Err(PullError::Connection(reason.to_owned()));
             }
             Ok(Some(Err(status))) => return Err(status_error(&status)),
             Err(_) => return Err(PullError::Timeout(GoDuration::from(limit).to_string())),
@@ -462,17 +446,20 @@ impl Puller {
                 };
                 // The two spaces match Fabric's output, where Go prints a protobuf message with a
                 // trailing space.
-                tracing::warn!(target: LOG, channel = %self.channel, "Received status:{}  from {}: {failure}", status.as_str_name(), session.endpoint);
+                tracing::warn!(target: LOG, channel = %self.channel,
+                    "Received status:{}  from {}: {failure}",
+                    status.as_str_name(), session.endpoint);
                 Err(failure)
             }
         }
     }
 }
 
+fn specified(number: BlockNumber) -> seek_position::Type {
+    seek_position::Type::Specified(SeekSpecified { number: number.0 })
+}
+
 fn status_error(status: &tonic::Status) -> PullError {
-    PullError::Connection(format!(
-        "rpc error: code = {:?} desc = {}",
-        status.code(),
-        status.message()
-    ))
+    let (code, message) = (status.code(), status.message());
+    PullError::Connection(format!("rpc error: code = {code:?} desc = {message}"))
 }

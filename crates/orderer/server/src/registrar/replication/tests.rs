@@ -335,7 +335,7 @@ async fn plaintext_fallback_is_used_only_when_enabled() {
     assert!(error.to_string().ends_with(probe::NO_TLS), "{error}");
     for address in [&without, &with] {
         let mut ours = puller(&tasks, &[address]);
-        ours.plaintext = true;
+        ours.context.plaintext = true;
         assert_complete_chain(&pull_all(ours).await);
     }
 }
@@ -353,7 +353,7 @@ async fn puller_switches_away_from_slow_orderer() {
     puller.tried = BTreeSet::from([fast]);
     // Slowness is measured per batch. A batch that ends by size just before `SLOW_BATCH_THRESHOLD`
     // has elapsed would hide it.
-    puller.options.buffer_bytes = MAX_VERIFY_BATCH_BYTES;
+    puller.context.options.buffer_bytes = MAX_VERIFY_BATCH_BYTES;
     assert_complete_chain(&pull_all(puller).await);
     assert_eq!((slow_server.streams(), fast_server.streams()), (1, 1));
 }
@@ -512,9 +512,9 @@ async fn puller_fails_over_past_faulty_orderers() {
     addresses.push(serve(1, honest(), &tasks).await.0);
     let addresses: Vec<&str> = addresses.iter().map(String::as_str).collect();
     let mut puller = puller(&tasks, &addresses);
-    puller.options.pull_timeout = SHORT_PULL_TIMEOUT;
-    puller.options.max_retries = 0;
-    puller.options.buffer_bytes = 16 * 1024;
+    puller.context.options.pull_timeout = SHORT_PULL_TIMEOUT;
+    puller.context.options.max_retries = 0;
+    puller.context.options.buffer_bytes = 16 * 1024;
     assert_complete_chain(&pull_all(puller).await);
 }
 
@@ -528,7 +528,7 @@ async fn up_to_date_puller_logs_no_errors() {
     for number in 0..HEIGHT {
         puller.pull(BlockNumber(number)).await.unwrap();
     }
-    puller.options.pull_timeout = SHORT_PULL_TIMEOUT;
+    puller.context.options.pull_timeout = SHORT_PULL_TIMEOUT;
     let failure = puller.pull(BlockNumber(HEIGHT)).await.unwrap_err();
     assert!(matches!(failure, PullError::Behind { .. }), "{failure}");
     let logged = log.take();
@@ -557,7 +557,7 @@ async fn deliver_statuses_map_to_errors() {
         let (address, _) = serve(1, rejecting(status), &tasks).await;
         // An unreachable orderer must not mask the status that the other one returns.
         let mut puller = puller(&tasks, &[&address, "127.0.0.1:1"]);
-        puller.options.max_retries = 2;
+        puller.context.options.max_retries = 2;
         let heights = puller.heights().await;
         if matches!(expected, PullError::Status(_)) {
             assert!(heights.is_err());
@@ -575,14 +575,14 @@ async fn deliver_statuses_map_to_errors() {
         }
     }
     let mut no_sources = puller(&tasks, &[]);
-    no_sources.options.max_retries = 1;
+    no_sources.context.options.max_retries = 1;
     assert_eq!(
         no_sources.pull(BlockNumber::ZERO).await.unwrap_err(),
         PullError::NoSources
     );
     let (address, _) = serve(1, honest(), &tasks).await;
     let mut ahead = puller(&tasks, &[&address]);
-    ahead.options.max_retries = 1;
+    ahead.context.options.max_retries = 1;
     let failure = ahead.pull(BlockNumber(HEIGHT)).await.unwrap_err();
     assert_eq!(
         failure.to_string(),
@@ -731,7 +731,7 @@ async fn fork_without_majority_is_not_pulled() {
     let (server1, _) = serve(1, honest(), &tasks).await;
     let (fork, _) = serve(0, forked(29), &tasks).await;
     let mut puller = joining_puller(&tasks, &[&server1, &fork]);
-    puller.options.max_retries = 2;
+    puller.context.options.max_retries = 2;
     let error = puller.pull(BlockNumber::ZERO).await.unwrap_err();
     assert!(matches!(error, PullError::Fork(_)), "{error}");
     let error = error.to_string();
@@ -808,8 +808,8 @@ async fn puller_rotates_sources() {
     let (second, server2) = serve(2, honest(), &tasks).await;
     let mut puller = puller(&tasks, &[&first, &second]);
     let (clock, time) = Clock::manual(0);
-    puller.clock = clock;
-    puller.options.buffer_bytes = 1;
+    puller.context.clock = clock;
+    puller.context.options.buffer_bytes = 1;
     puller.pull(BlockNumber::ZERO).await.unwrap();
     time.advance(SOURCE_ROTATION_INTERVAL);
     puller.pull(BlockNumber(1)).await.unwrap();
@@ -823,7 +823,7 @@ async fn previous_source_is_used_while_new_sources_are_down() {
     let tasks = Tasks::new("");
     let (first, _) = serve(1, honest(), &tasks).await;
     let mut puller = puller(&tasks, &[&first]);
-    puller.options.buffer_bytes = 1;
+    puller.context.options.buffer_bytes = 1;
     puller.pull(BlockNumber::ZERO).await.unwrap();
     puller.update_sources(sources(&["127.0.0.1:1"]));
     puller.pull(BlockNumber(1)).await.unwrap();
@@ -840,7 +840,7 @@ async fn updated_sources_take_effect() {
     let (first, server1) = serve(1, honest(), &tasks).await;
     let (second, server2) = serve(2, honest(), &tasks).await;
     let mut puller = puller(&tasks, &[&first]);
-    puller.options.buffer_bytes = 1;
+    puller.context.options.buffer_bytes = 1;
     let genesis = puller.pull(BlockNumber::ZERO).await.unwrap();
     // A caller that failed to store the block can pull it again.
     assert_eq!(puller.pull(BlockNumber::ZERO).await.unwrap(), genesis);

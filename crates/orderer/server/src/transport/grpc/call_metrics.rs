@@ -95,13 +95,9 @@ impl CallTracker {
         if std::mem::replace(&mut self.finished, true) {
             return;
         }
-        let StreamMetrics {
-            metrics,
-            service,
-            method,
-            ..
-        } = &self.metrics;
-        let labels = [*service, *method, go_code_name(code)];
+        let (stream, code) = (&self.metrics, go_code_name(code));
+        let metrics = &stream.metrics;
+        let labels = [stream.service, stream.method, code.as_str()];
         metrics.stream_requests_completed.with(labels).inc();
         let duration = metrics.stream_request_duration.with(labels);
         duration.observe(self.started_at.elapsed());
@@ -121,24 +117,11 @@ impl Drop for CallTracker {
 }
 
 /// Returns the name that Go's gRPC library uses for a status code.
-fn go_code_name(code: Code) -> &'static str {
+fn go_code_name(code: Code) -> String {
     match code {
-        Code::Ok => "OK",
-        Code::Cancelled => "Canceled",
-        Code::Unknown => "Unknown",
-        Code::InvalidArgument => "InvalidArgument",
-        Code::DeadlineExceeded => "DeadlineExceeded",
-        Code::NotFound => "NotFound",
-        Code::AlreadyExists => "AlreadyExists",
-        Code::PermissionDenied => "PermissionDenied",
-        Code::ResourceExhausted => "ResourceExhausted",
-        Code::FailedPrecondition => "FailedPrecondition",
-        Code::Aborted => "Aborted",
-        Code::OutOfRange => "OutOfRange",
-        Code::Unimplemented => "Unimplemented",
-        Code::Internal => "Internal",
-        Code::Unavailable => "Unavailable",
-        Code::DataLoss => "DataLoss",
-        Code::Unauthenticated => "Unauthenticated",
+        Code::Ok => "OK".to_owned(),
+        Code::Cancelled => "Canceled".to_owned(),
+        // tonic names all other codes as Go does.
+        _ => format!("{code:?}"),
     }
 }

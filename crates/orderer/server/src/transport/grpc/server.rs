@@ -160,10 +160,8 @@ where
                 }
                 path => {
                     let method = path.rsplit('/').next().unwrap_or_default();
-                    let message = format!(
-                        "unknown method {method} for service {}",
-                        <Self as NamedService>::NAME
-                    );
+                    let service = <Self as NamedService>::NAME;
+                    let message = format!("unknown method {method} for service {service}");
                     Status::unimplemented(message).into_http()
                 }
             })
@@ -192,20 +190,16 @@ impl<R: WireResponse> StreamingService<RawEnvelope> for MethodCall<R> {
         };
         let caller = request.extensions().get::<Peer>().cloned();
         let record_request = call.request_recorder();
-        let requests = request
-            .into_inner()
-            .map(move |request| {
-                request
-                    .inspect(|_| record_request())
-                    .map_err(map_to_go_code)
-            })
-            .boxed();
+        let requests = request.into_inner().map(move |request| {
+            request
+                .inspect(|_| record_request())
+                .map_err(map_to_go_code)
+        });
         let caller = caller.unwrap_or_else(unknown_caller);
         let (address, limit) = (caller.address, self.max_response_bytes);
-        let responses =
-            with_call_metrics(handler(caller, requests), call, permit, move |response| {
-                check_response_size(response, limit, address)
-            });
+        let validate = move |response: R| check_response_size(response, limit, address);
+        let responses = handler(caller, requests.boxed());
+        let responses = with_call_metrics(responses, call, permit, validate);
         std::future::ready(Ok(tonic::Response::new(responses)))
     }
 }
@@ -231,7 +225,8 @@ fn check_response_size<R: WireResponse>(
         return Ok(response);
     }
     let message = format!("trying to send message larger than max ({length} vs. {limit})");
-    tracing::warn!(target: LOG_TARGET, "Error sending to {client_address}: {message}; General.MaxSendMsgSize is the limit");
+    tracing::warn!(target: LOG_TARGET,
+        "Error sending to {client_address}: {message}; General.MaxSendMsgSize is the limit");
     Err(Status::resource_exhausted(message))
 }
 
