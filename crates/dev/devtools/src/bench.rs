@@ -181,19 +181,17 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
             flow["recipient"] = json!(recipient);
         }
         if *scenario == Scenario::Payment {
-            let coins = issue_payment_coins(&clients, &load, &arguments, currency).await?;
+            let coins = issue_payment_coins(&clients, &load, currency).await?;
             report.balances.issued += coins * AMOUNT;
         }
         let sample = || Sample::take(&network, &processes);
         let run = load::run_load(&clients, scenario.flow_name(), &flow, &load, sample).await?;
         let quantity = run.completed as i64 * AMOUNT;
-        match scenario {
-            Scenario::Issue => report.balances.issued += quantity,
-            Scenario::Payment => report.balances.paid += quantity,
-            Scenario::IssueAndPay => {
-                report.balances.issued += quantity;
-                report.balances.paid += quantity;
-            }
+        if *scenario != Scenario::Payment {
+            report.balances.issued += quantity;
+        }
+        if *scenario != Scenario::Issue {
+            report.balances.paid += quantity;
         }
         let measured = ScenarioReport::new(scenario.flow_name(), run);
         print_line(measured.to_string());
@@ -228,24 +226,19 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
 async fn issue_payment_coins(
     clients: &[Client],
     load: &LoadSpec,
-    arguments: &NodeArguments,
     currency: Currency,
 ) -> Result<i64> {
-    let existing_coins = holdings::query_cash(&clients[0], currency)
-        .await?
-        .states
-        .len();
-    // Issuing is faster than paying, so issuing for the duration of the scenario yields enough
-    // states.
-    let flow = json!({ "amount": AMOUNT as f64 / 100.0, "currency": currency });
-    if existing_coins > usize::from(arguments.clients) * 100 {
+    let existing = holdings::query_cash(&clients[0], currency).await?;
+    if existing.states.len() > load.in_flight * 100 {
         return Ok(0);
     }
+    // Issuing is faster than paying, so issuing for the scenario's duration yields enough states.
     let load = LoadSpec {
         warmup: Duration::ZERO,
         window: load.warmup + load.window,
         in_flight: load.in_flight,
     };
+    let flow = json!({ "amount": AMOUNT as f64 / 100.0, "currency": currency });
     let run = load::run_load(clients, Issue::NAME, &flow, &load, async || Ok(())).await?;
     Ok(run.completed as i64)
 }

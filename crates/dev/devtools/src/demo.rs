@@ -116,27 +116,40 @@ fn print_verdict(correct: bool, subject: &str, started_at: Instant) -> ExitCode 
     }
 }
 
+/// Prints the process id and ports of each node. The first column is `width` characters wide.
+fn print_nodes(network: &LocalNetwork, heading: &str, width: usize) {
+    println!("  {heading:<width$} process  P2P    RPC    web    operations");
+    for node in &network.nodes {
+        let (process, ports) = (node.pid(), &node.ports);
+        println!(
+            "  {:<width$} {process:<8} {:<6} {:<6} {:<6} {}",
+            node.label, ports.p2p, ports.rpc, ports.web, ports.operations
+        );
+    }
+}
+
 /// Stops the network. If its directory is kept, prints the commands to restart it and to open a
 /// shell on each of `rpc_addresses`.
 async fn shut_down(network: &mut LocalNetwork, rpc_addresses: &[String]) -> Result<()> {
     network.stop().await?;
     println!();
-    if network.is_kept() {
-        let path = network.path().display();
-        if network.postgres.is_some() {
-            println!("The network is kept in {path}, but its PostgreSQL server stops now.");
-            return Ok(());
-        }
-        println!("The network is kept in {path}. To restart it:");
-        for node in &network.nodes {
-            println!("  quorate node -b {}", node.directory.display());
-        }
-        if let Some(command) = haproxy::restart_command(network.path()) {
-            println!("  {command}");
-        }
-        for address in rpc_addresses {
-            println!("  quorate shell -u {RPC_USER} -a {address}");
-        }
+    if !network.is_kept() {
+        return Ok(());
+    }
+    let path = network.path().display();
+    if network.postgres.is_some() {
+        println!("The network is kept in {path}, but its PostgreSQL server stops now.");
+        return Ok(());
+    }
+    println!("The network is kept in {path}. To restart it:");
+    for node in &network.nodes {
+        println!("  quorate node -b {}", node.directory.display());
+    }
+    if let Some(command) = haproxy::restart_command(network.path()) {
+        println!("  {command}");
+    }
+    for address in rpc_addresses {
+        println!("  quorate shell -u {RPC_USER} -a {address}");
     }
     Ok(())
 }
@@ -145,11 +158,12 @@ async fn shut_down(network: &mut LocalNetwork, rpc_addresses: &[String]) -> Resu
 async fn run_flow<F: Flow, R: DeserializeOwned>(
     client: &Client,
     arguments: Value,
-) -> Result<(R, Duration)> {
+) -> Result<(R, HumanDuration)> {
     let started_at = Instant::now();
     let flow: RunningFlow = client.start_flow(F::NAME, arguments).await?;
     let result = flow.result(FLOW_TIMEOUT).await?;
-    Ok((serde_json::from_value(result)?, started_at.elapsed()))
+    let elapsed = HumanDuration(started_at.elapsed());
+    Ok((serde_json::from_value(result)?, elapsed))
 }
 
 /// Returns the number of unfinished flows of both parties, once it is zero or the timeout expires.

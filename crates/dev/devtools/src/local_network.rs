@@ -91,10 +91,8 @@ impl LocalNetwork {
             let label = node.label(index);
             let text = node.configuration(index, &ports, &database, self.notary_database.as_ref());
             if index == 0 {
-                write_file(
-                    &self.path().join(format!("{organisation}_node.conf")),
-                    &text,
-                )?;
+                let file = self.path().join(format!("{organisation}_node.conf"));
+                write_file(&file, &text)?;
             }
             let directory = self.path().join(&label);
             self.nodes.push(LocalNode {

@@ -14,12 +14,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
+use quorate_fabric::BlockNumber;
 use quorate_fabric::envelope::{RawEnvelope, sign};
 use quorate_fabric::msp::{LocalMsp, Signer, SigningIdentity};
 use quorate_fabric::proto::common::{ChannelHeader, HeaderType};
 use quorate_orderer_admin::crypto_material;
 use quorate_orderer_admin::deliver_client::{DeliverClient, DeliverContext};
-use quorate_orderer_admin::grpc::{AtomicBroadcastClient, Link};
+use quorate_orderer_admin::grpc::{AtomicBroadcastClient, Link, SeekRequest, SeekTarget};
 use quorate_runtime::{Clock, Entropy, Tasks};
 use quorate_testkit::poll::within;
 use time::OffsetDateTime;
@@ -39,7 +40,7 @@ const MAX_MESSAGE_BYTES: usize = 100 * 1024 * 1024;
 pub(crate) struct ClusterSpec {
     /// The cluster's directory, or `None` for a temporary directory.
     pub(crate) directory: Option<PathBuf>,
-    /// Whether to keep the temporary directory afterwards.
+    /// Whether to keep the cluster's temporary directory after the cluster is dropped.
     pub(crate) keep: bool,
     /// Number of consenters in each channel.
     pub(crate) count: usize,
@@ -56,9 +57,10 @@ pub(crate) struct LocalOrderers {
     pub(crate) orderers: Vec<LocalOrderer>,
     consenters: usize,
     directory: NetworkDir,
+    /// The client identity that signs messages and Deliver requests.
     user: Arc<LocalMsp>,
-    /// The genesis block of [`CHANNEL`].
-    genesis: Vec<u8>,
+    /// The encoded genesis block of the channel that demos and benchmarks use.
+    pub(crate) genesis: Vec<u8>,
     /// Owns the tasks of the client connections.
     tasks: Tasks,
 }
@@ -95,11 +97,6 @@ impl LocalOrderers {
         })
     }
 
-    /// Returns the genesis block of [`CHANNEL`].
-    pub(crate) fn genesis(&self) -> &[u8] {
-        &self.genesis
-    }
-
     /// Starts all consenters, joins them to the channel and waits until each knows the leader.
     /// Spares are not started.
     pub(crate) async fn start(&mut self) -> Result<()> {
@@ -123,14 +120,8 @@ impl LocalOrderers {
             .with_context(|| orderer.timeout_message("find a leader"))
     }
 
-    /// Returns the cluster's directory.
     pub(crate) fn path(&self) -> &Path {
         self.directory.path()
-    }
-
-    /// Returns the client identity that signs messages and Deliver requests.
-    pub(crate) fn identity(&self) -> Arc<LocalMsp> {
-        self.user.clone()
     }
 
     /// Issues `count` more identities that may write to the channel.
@@ -163,7 +154,7 @@ impl LocalOrderers {
         let address = format!("localhost:{}", self.orderers[index].ports.general);
         let context = DeliverContext {
             tls: Some(tls),
-            signer: self.identity(),
+            signer: self.user.clone(),
             timeout: TIMEOUT,
             clock: Clock::system(),
             entropy: Entropy::system(),
@@ -171,6 +162,13 @@ impl LocalOrderers {
         };
         let client = DeliverClient::connect(&address, context).await?;
         Ok(client.grpc_client(MAX_MESSAGE_BYTES))
+    }
+
+    /// Returns a signed Deliver request for the blocks of [`CHANNEL`] from `first` to `last`.
+    pub(crate) fn seek_request(&self, first: SeekTarget, last: BlockNumber) -> Result<RawEnvelope> {
+        let seek = SeekRequest::new(CHANNEL, first, SeekTarget::Number(last));
+        let nonce = Entropy::system().bytes::<24>();
+        Ok(seek.sign(self.user.as_ref(), &nonce, Clock::system().now_micros())?)
     }
 
     /// Waits until all running consenters report the same leader, and that leader is running.

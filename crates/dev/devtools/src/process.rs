@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
@@ -99,7 +99,8 @@ impl Process {
 
     /// Returns the last lines of the process's output.
     pub fn output_tail(&self) -> String {
-        tail(&self.log)
+        let output = fs::read_to_string(&self.log).unwrap_or_default();
+        last_lines(&output, TAIL_LINES)
     }
 }
 
@@ -110,11 +111,9 @@ impl Drop for Process {
     }
 }
 
-/// Returns the last lines of a log file, or nothing if it cannot be read.
-pub(crate) fn tail(file: &Path) -> String {
-    let text = fs::read_to_string(file).unwrap_or_default();
+pub(crate) fn last_lines(text: &str, count: usize) -> String {
     let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
+    lines[lines.len().saturating_sub(count)..].join("\n")
 }
 
 /// Runs `work` to completion, or cancels it on SIGTERM, SIGINT or SIGHUP. Cancelling drops `work`,

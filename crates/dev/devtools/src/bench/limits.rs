@@ -5,8 +5,7 @@
 //! compare as a fraction of limits that were measured in the same run.
 
 use std::fmt;
-use std::fs::{self, File};
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,6 +18,7 @@ use quorate_runtime::Clock;
 use quorate_runtime::tasks::blocking;
 use rustls_pki_types::ServerName;
 use serde::Serialize;
+use tempfile::NamedTempFile;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -49,11 +49,11 @@ impl HardwareLimits {
     /// seconds. The disk measurement writes a file in `directory`.
     pub(super) async fn measure(directory: &Path) -> Result<Self> {
         let path = directory.to_owned();
-        let work = move || Ok::<_, anyhow::Error>((verification_rate(), sync_rate(&path)?));
-        let (verifications, syncs) = blocking("measuring limits", work).await??;
+        let work = move || (verification_rate(), sync_rate(&path));
+        let (verifications, syncs) = blocking("measuring limits", work).await?;
         Ok(Self {
             verifications_per_second_and_core: verifications,
-            syncs_per_second: syncs,
+            syncs_per_second: syncs.context("cannot measure fdatasync")?,
             tls_bytes_per_second: tls_throughput()
                 .await
                 .context("cannot measure TLS throughput over loopback")?,
@@ -77,21 +77,16 @@ fn verification_rate() -> f64 {
     count as f64 / started_at.elapsed().as_secs_f64()
 }
 
-fn sync_rate(directory: &Path) -> Result<f64> {
-    let path = directory.join("limit-measurement");
-    let measured = (|| {
-        let mut file = File::create(&path)?;
-        let started_at = Instant::now();
-        let mut count = 0_u32;
-        while started_at.elapsed() < WINDOW {
-            file.write_all(&RECORD)?;
-            file.sync_data()?;
-            count += 1;
-        }
-        Ok::<_, std::io::Error>(f64::from(count) / started_at.elapsed().as_secs_f64())
-    })();
-    let _ = fs::remove_file(&path);
-    measured.context("cannot measure fdatasync")
+fn sync_rate(directory: &Path) -> io::Result<f64> {
+    let mut file = NamedTempFile::new_in(directory)?;
+    let started_at = Instant::now();
+    let mut count = 0_u32;
+    while started_at.elapsed() < WINDOW {
+        file.write_all(&RECORD)?;
+        file.as_file().sync_data()?;
+        count += 1;
+    }
+    Ok(f64::from(count) / started_at.elapsed().as_secs_f64())
 }
 
 async fn tls_throughput() -> Result<f64> {
@@ -114,19 +109,16 @@ async fn tls_throughput() -> Result<f64> {
                 read => bytes += read as u64,
             }
         }
-        Ok::<_, std::io::Error>(bytes as f64 / started_at.elapsed().as_secs_f64())
+        Ok::<_, io::Error>(bytes as f64 / started_at.elapsed().as_secs_f64())
     };
     let sending = async {
         let stream = TcpStream::connect(address).await?;
         let name = ServerName::try_from("localhost").expect("localhost is a valid host name");
         let mut stream = TlsConnector::from(client).connect(name, stream).await?;
         let chunk = vec![0x51; CHUNK_BYTES];
-        loop {
-            // The write fails once the receiver has finished measuring and closed the connection.
-            if stream.write_all(&chunk).await.is_err() {
-                return Ok::<_, std::io::Error>(());
-            }
-        }
+        // A write fails once the receiver has finished measuring and closed the connection.
+        while stream.write_all(&chunk).await.is_ok() {}
+        Ok::<_, io::Error>(())
     };
     tokio::select! {
         rate = receiving => Ok(rate?),
@@ -141,7 +133,8 @@ impl fmt::Display for HardwareLimits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "Limits      {:.0} P-256 verifications/s per core, {:.0} fdatasyncs/s, {:.0} MB/s of TLS over loopback",
+            "Limits      {:.0} P-256 verifications/s per core, {:.0} fdatasyncs/s, \
+             {:.0} MB/s of TLS over loopback",
             self.verifications_per_second_and_core,
             self.syncs_per_second,
             self.tls_bytes_per_second / 1e6

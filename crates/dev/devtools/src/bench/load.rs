@@ -25,7 +25,6 @@ pub(super) struct LoadSpec {
     pub(super) window: Duration,
 }
 
-/// The result of a load run.
 pub(super) struct LoadResult<L> {
     /// The actual duration of the measurement window.
     pub(super) window: Duration,
@@ -33,9 +32,8 @@ pub(super) struct LoadResult<L> {
     pub(super) latencies: Vec<Duration>,
     /// Number of flows that succeeded, inside or outside the measurement window.
     pub(super) completed: u64,
-    /// Number of flows that failed.
+    /// Number of flows that failed, inside or outside the measurement window.
     pub(super) failed: u64,
-    /// The error message of the first failed flow.
     pub(super) first_failure: Option<String>,
     /// The caller's resource readings, such as CPU time, at the start of the measurement window.
     /// `after` is taken at its end.
@@ -45,8 +43,8 @@ pub(super) struct LoadResult<L> {
 
 #[derive(Default)]
 struct WorkerStats {
+    /// The end time and the latency of each flow that succeeded.
     completions: Vec<(Instant, Duration)>,
-    completed: u64,
     failed: u64,
     first_failure: Option<String>,
 }
@@ -68,17 +66,12 @@ pub(super) async fn run_load<L>(
             let mut worker = WorkerStats::default();
             while !stop.load(Ordering::Relaxed) {
                 let started_at = Instant::now();
-                match run_flow(&client, flow, &arguments).await {
-                    Ok(()) => {
-                        worker.completed += 1;
-                        worker
-                            .completions
-                            .push((Instant::now(), started_at.elapsed()));
-                    }
-                    Err(error) => {
-                        worker.failed += 1;
-                        worker.first_failure.get_or_insert(error.to_string());
-                    }
+                if let Err(error) = run_flow(&client, flow, &arguments).await {
+                    worker.failed += 1;
+                    worker.first_failure.get_or_insert(error.to_string());
+                } else {
+                    let now = Instant::now();
+                    worker.completions.push((now, now - started_at));
                 }
             }
             worker
@@ -104,7 +97,7 @@ pub(super) async fn run_load<L>(
     let join_workers = async {
         while let Some(worker) = workers.join_next().await {
             let worker = worker?;
-            run.completed += worker.completed;
+            run.completed += worker.completions.len() as u64;
             run.failed += worker.failed;
             run.first_failure = run.first_failure.take().or(worker.first_failure);
             let in_window = |(at, _): &&(Instant, Duration)| (started_at..ended_at).contains(at);

@@ -1,13 +1,14 @@
 //! Describes the machine on which a benchmark runs.
 
 use std::fmt;
-use std::fs::{self, File};
+use std::fs;
 use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use serde::Serialize;
+use tempfile::NamedTempFile;
 
 use super::report::{millis, percentile};
 
@@ -67,30 +68,24 @@ fn proc_field(text: &str, name: &str) -> Option<String> {
 /// point.
 fn file_system(directory: &Path) -> Option<String> {
     let mounts = fs::read_to_string("/proc/mounts").ok()?;
-    mounts
-        .lines()
-        .filter_map(|line| {
-            let mut words = line.split(' ');
-            let (_, mount_point, kind) = (words.next()?, words.next()?, words.next()?);
-            directory
-                .starts_with(mount_point)
-                .then(|| (mount_point.len(), kind.to_owned()))
-        })
-        .max()
-        .map(|(_, kind)| kind)
+    let containing = mounts.lines().filter_map(|line| {
+        let mut words = line.split(' ');
+        let (_, mount_point, kind) = (words.next()?, words.next()?, words.next()?);
+        let contains = directory.starts_with(mount_point);
+        contains.then_some((mount_point.len(), kind))
+    });
+    containing.max().map(|(_, kind)| kind.to_owned())
 }
 
 fn measure_syncs(directory: &Path) -> Result<Vec<Duration>> {
-    let path = directory.join("sync-measurement");
-    let mut file = File::create(&path)?;
+    let mut file = NamedTempFile::new_in(directory)?;
     let mut times = Vec::with_capacity(SYNC_SAMPLES);
     for _ in 0..SYNC_SAMPLES {
         let started_at = Instant::now();
         file.write_all(&PAGE)?;
-        file.sync_data()?;
+        file.as_file().sync_data()?;
         times.push(started_at.elapsed());
     }
-    fs::remove_file(path)?;
     Ok(times)
 }
 

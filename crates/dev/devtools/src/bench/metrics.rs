@@ -18,10 +18,9 @@ const WAL_FSYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CommitStats {
     pub(super) count: f64,
-    /// The number of units of work (atomic writes) that the database transactions committed
-    /// together.
+    /// The total number of units of work (atomic writes) in the database transactions.
     pub(super) units: f64,
-    /// Total duration of the transactions, in seconds.
+    /// Total duration of the database transactions, in seconds.
     pub(super) seconds: f64,
 }
 

@@ -5,6 +5,7 @@
 //! the durable commit and signing the batch.
 
 use std::collections::VecDeque;
+use std::process::ExitCode;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -28,7 +29,7 @@ use tokio::task::JoinSet;
 
 use super::machine_info::MachineInfo;
 use super::metrics::MetricsSnapshot;
-use super::report::{millis, percentile};
+use super::report::{build_warning, millis, percentile};
 use crate::local_network::Engine;
 
 /// Timeout for stopping the notary's tasks.
@@ -73,7 +74,7 @@ struct Report {
     mean_commit_millis: f64,
 }
 
-pub(super) async fn run(arguments: Arguments) -> Result<std::process::ExitCode> {
+pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     let directory = tempfile::Builder::new()
         .prefix("quorate-notary-")
         .tempdir()?;
@@ -94,10 +95,8 @@ pub(super) async fn run(arguments: Arguments) -> Result<std::process::ExitCode> 
     let key = KeyPair::generate(SignatureScheme::Ed25519);
     let notary = Party::new("O=Notary, L=Zurich, C=CH".parse()?, key.public().clone());
     let requester_key = KeyPair::generate(SignatureScheme::Ed25519);
-    let requester = Party::new(
-        "O=PartyA, L=London, C=GB".parse()?,
-        requester_key.public().clone(),
-    );
+    let requester_name = "O=PartyA, L=London, C=GB".parse()?;
+    let requester = Party::new(requester_name, requester_key.public().clone());
     let requests = (0..arguments.requests)
         .map(|number| signed_request(number, arguments.inputs, &notary, &requester_key))
         .collect::<Result<VecDeque<_>>>()?;
@@ -171,7 +170,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<std::process::ExitCode> 
     } else {
         print_report(&report);
     }
-    Ok(std::process::ExitCode::SUCCESS)
+    Ok(ExitCode::SUCCESS)
 }
 
 fn print_report(report: &Report) {
@@ -179,11 +178,7 @@ fn print_report(report: &Report) {
     println!(
         "Settings    {}{} with durable commits, {} requests of {} state(s), {} in flight",
         report.database,
-        if report.optimised {
-            ""
-        } else {
-            " (WITHOUT OPTIMISATION)"
-        },
+        build_warning(report.optimised),
         report.requests,
         report.inputs_per_request,
         report.in_flight

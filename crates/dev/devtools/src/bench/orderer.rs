@@ -25,10 +25,8 @@ use quorate_blockstore::StoredBlock;
 use quorate_fabric::BlockNumber;
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
 use quorate_fabric::proto::common::Status;
-use quorate_orderer_admin::grpc::{
-    AtomicBroadcastClient, DeliverResponse, Link, SeekRequest, SeekTarget,
-};
-use quorate_runtime::{Clock, Entropy};
+use quorate_orderer_admin::grpc::{AtomicBroadcastClient, DeliverResponse, Link, SeekTarget};
+use quorate_runtime::Entropy;
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -38,9 +36,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::limits::HardwareLimits;
 use super::machine_info::MachineInfo;
 use super::metrics::MetricsSnapshot;
-use super::processes::{MemoryUsage, OTHERS, ProcessMonitor};
-use super::report::{format_memory, millis, percentile};
-use crate::local_orderers::{CHANNEL, ChannelSpec, ClusterSpec, LocalOrderers, signed_message};
+use super::processes::{MemoryUsage, ProcessMonitor};
+use super::report::{build_warning, format_memory, millis, percentile};
+use crate::local_orderers::{
+    ChannelSpec, ClusterSpec, LocalOrderer, LocalOrderers, signed_message,
+};
 
 /// Number of distinct pre-signed messages. The senders cycle through them.
 const POOL_SIZE: usize = 20_000;
@@ -124,7 +124,6 @@ struct Settings {
     committed_acks: bool,
 }
 
-/// The result of the throughput benchmark.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Report {
@@ -158,9 +157,30 @@ struct Report {
     loaded: Vec<MemoryUsage>,
 }
 
-/// For each of the benchmark's pre-signed messages, the times at which its undelivered copies were
-/// sent, oldest first.
-type SendTimes = Arc<Vec<Mutex<VecDeque<Instant>>>>;
+/// The state that a benchmark's Broadcast senders and its block reader share.
+struct Workload {
+    /// The pre-signed messages. Each payload starts with the message's index in this list.
+    messages: Vec<RawEnvelope>,
+    /// For each pre-signed message, when its undelivered copies were sent, oldest first.
+    send_times: Vec<Mutex<VecDeque<Instant>>>,
+    stop: AtomicBool,
+}
+
+impl Workload {
+    fn new(cluster: &LocalOrderers, count: usize, arguments: &Arguments) -> Result<Arc<Self>> {
+        let signers = cluster.issue_signers(arguments.signers.into())?;
+        let (bytes, entropy) = (arguments.bytes as usize, Entropy::system());
+        let sign_message = |number: usize| {
+            let signer = &signers[number % signers.len()];
+            signed_message(signer, &entropy, &format!("{number};"), bytes)
+        };
+        Ok(Arc::new(Self {
+            messages: (0..count).map(sign_message).collect::<Result<_>>()?,
+            send_times: (0..count).map(|_| Mutex::default()).collect(),
+            stop: AtomicBool::new(false),
+        }))
+    }
+}
 
 pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     match (arguments.channels, arguments.stored) {
@@ -218,73 +238,64 @@ fn print_report(report: &(impl Serialize + fmt::Display), json: bool) -> Result<
     Ok(())
 }
 
-/// Returns the processes of the running orderers.
-fn running_processes(cluster: &LocalOrderers) -> ProcessMonitor {
-    let named = cluster.orderers.iter();
-    let named = named.filter_map(|orderer| Some((orderer.label.clone(), orderer.pid()?)));
-    ProcessMonitor::from_pids(named.collect())
+/// Stops or kills `orderers`, then starts them and waits until they serve. Returns the time at
+/// which the processes were started.
+async fn restart(orderers: &mut [LocalOrderer], kill: bool) -> Result<Instant> {
+    for orderer in orderers.iter_mut() {
+        if kill {
+            orderer.kill()?;
+        } else {
+            orderer.stop().await?;
+        }
+    }
+    let started_at = Instant::now();
+    orderers.iter_mut().try_for_each(LocalOrderer::spawn)?;
+    for orderer in orderers {
+        orderer.wait_until_serving().await?;
+    }
+    Ok(started_at)
 }
 
-/// Builds `count` signed messages. Each payload starts with the message's index in the pool.
-fn build_pool(
+/// Starts one Broadcast sender per connection. Together they send `count` messages at full speed,
+/// or, without a count, send at `--rate` until the workload is stopped.
+async fn start_senders(
     cluster: &LocalOrderers,
-    count: usize,
     arguments: &Arguments,
-) -> Result<Arc<Vec<RawEnvelope>>> {
-    let signers = cluster.issue_signers(arguments.signers.into())?;
-    let bytes = arguments.bytes as usize;
-    let entropy = Entropy::system();
-    let sign_message = |number: usize| {
-        let signer = &signers[number % signers.len()];
-        signed_message(signer, &entropy, &format!("{number};"), bytes)
-    };
-    Ok(Arc::new(
-        (0..count).map(sign_message).collect::<Result<_>>()?,
-    ))
+    workload: &Arc<Workload>,
+    count: Option<usize>,
+) -> Result<JoinSet<Result<()>>> {
+    let orderers = usize::from(arguments.orderers);
+    let connections = usize::from(arguments.connections);
+    let rate = arguments.rate.filter(|_| count.is_none());
+    let interval = |rate: u32| Duration::from_secs_f64(connections as f64 / f64::from(rate.max(1)));
+    let mut senders = JoinSet::new();
+    for index in 0..connections {
+        let sender = BroadcastSender {
+            workload: Arc::clone(workload),
+            limit: count.map_or(usize::MAX, |count| (count + index) / connections),
+            first: index % workload.messages.len(),
+            step: connections,
+            in_flight: (arguments.in_flight as usize / connections).max(1),
+            interval: rate.map(interval),
+        };
+        senders.spawn(sender.run(cluster.connect(index % orderers).await?));
+    }
+    Ok(senders)
 }
 
 async fn measure_throughput(arguments: &Arguments) -> Result<ExitCode> {
     let (mut cluster, settings) = prepare(arguments, 0, arguments.committed).await?;
-    let (identity, entropy) = (cluster.identity(), Entropy::system());
-    let pool = build_pool(&cluster, POOL_SIZE, arguments)?;
+    let workload = Workload::new(&cluster, POOL_SIZE, arguments)?;
     cluster.start().await?;
     sleep(IDLE_DELAY).await;
-    let processes = running_processes(&cluster);
+    let processes = ProcessMonitor::from_cluster(&cluster);
     let idle = processes.memory()?;
 
-    let send_times: SendTimes = Arc::new((0..POOL_SIZE).map(|_| Mutex::default()).collect());
-    let stop = Arc::new(AtomicBool::new(false));
-    let mut senders = JoinSet::new();
-    let connections = usize::from(arguments.connections);
-    for index in 0..connections {
-        let client = cluster.connect(index % cluster.orderers.len()).await?;
-        let sender = BroadcastSender {
-            pool: pool.clone(),
-            send_times: send_times.clone(),
-            stop: stop.clone(),
-            limit: usize::MAX,
-            first: index,
-            step: connections,
-            in_flight: (arguments.in_flight as usize / connections).max(1),
-            interval: arguments
-                .rate
-                .map(|rate| Duration::from_secs_f64(connections as f64 / f64::from(rate.max(1)))),
-        };
-        senders.spawn(sender.run(client));
-    }
+    let mut senders = start_senders(&cluster, arguments, &workload, None).await?;
     let reader = cluster.connect(cluster.orderers.len() - 1).await?;
-    let seek = SeekRequest::new(
-        CHANNEL,
-        SeekTarget::Number(BlockNumber(1)),
-        SeekTarget::Number(BlockNumber::MAX),
-    );
-    let seek = seek.sign(
-        identity.as_ref(),
-        &entropy.bytes::<24>(),
-        Clock::system().now_micros(),
-    )?;
+    let seek = cluster.seek_request(SeekTarget::Number(BlockNumber(1)), BlockNumber::MAX)?;
     let mut readers = JoinSet::new();
-    readers.spawn(read_blocks(reader, seek, send_times.clone(), stop.clone()));
+    readers.spawn(read_blocks(reader, seek, Arc::clone(&workload)));
 
     sleep(Duration::from_secs(arguments.warmup)).await;
     let leader = cluster.leader().await?;
@@ -293,17 +304,15 @@ async fn measure_throughput(arguments: &Arguments) -> Result<ExitCode> {
     let started_at = Instant::now();
     sleep(Duration::from_secs(arguments.seconds)).await;
     let ended_at = Instant::now();
-    let after = processes.cpu()?;
+    let cpu = processes.cpu_since(&before)?;
     let fsyncs = total_wal_fsyncs(&cluster).await? - fsyncs_before;
     let loaded = processes.memory()?;
-    stop.store(true, Ordering::Relaxed);
+    workload.stop.store(true, Ordering::Relaxed);
     while let Some(sender) = senders.join_next().await {
         sender??;
     }
-    let arrivals = readers
-        .join_next()
-        .await
-        .context("the block reader task is missing")???;
+    let arrivals = readers.join_next().await;
+    let arrivals = arrivals.context("the block reader task is missing")???;
     cluster.stop().await?;
 
     let mut latencies: Vec<Duration> = arrivals
@@ -317,21 +326,17 @@ async fn measure_throughput(arguments: &Arguments) -> Result<ExitCode> {
     );
     latencies.sort_unstable();
     let seconds = (ended_at - started_at).as_secs_f64();
-    let cpu: Vec<(String, f64)> = after
-        .into_iter()
-        .zip(before)
-        .map(|((process, after), (_, before))| (process, after - before))
-        .collect();
     let orderers: f64 = cpu
         .iter()
-        .filter(|(process, _)| process.starts_with("orderer") && process != OTHERS)
+        .filter(|(process, _)| process.starts_with("orderer"))
         .map(|(_, seconds)| seconds)
         .sum();
     let per_second = latencies.len() as f64 / seconds;
     let cores = std::thread::available_parallelism()?.get() as f64;
     let log_fsyncs_per_second = fsyncs / seconds;
+    let connections = usize::from(arguments.connections);
     let tls_copies = tls_copies(cluster.orderers.len(), connections, leader);
-    let message_bytes = pool.first().map_or(0, |message| message.encoded().len());
+    let message_bytes = workload.messages[0].encoded().len();
     let tls_bytes_per_second = per_second * message_bytes as f64 * tls_copies;
     let report = Report {
         share_of_verification_limit: per_second
@@ -377,9 +382,7 @@ fn tls_copies(orderers: usize, connections: usize, leader: usize) -> f64 {
 
 /// Repeatedly broadcasts a share of the benchmark's pre-signed messages over one connection.
 struct BroadcastSender {
-    pool: Arc<Vec<RawEnvelope>>,
-    send_times: SendTimes,
-    stop: Arc<AtomicBool>,
+    workload: Arc<Workload>,
     /// Maximum number of messages to send.
     limit: usize,
     first: usize,
@@ -392,22 +395,23 @@ impl BroadcastSender {
     async fn run(self, mut client: AtomicBroadcastClient<Link>) -> Result<()> {
         let (sender, receiver) = mpsc::channel(self.in_flight);
         let mut responses = client.broadcast(ReceiverStream::new(receiver)).await?;
-        let mut numbers = (self.first..self.pool.len()).step_by(self.step).cycle();
+        let messages = &self.workload.messages;
+        let mut numbers = (self.first..messages.len()).step_by(self.step).cycle();
         let mut pending = 0_usize;
         let started_at = Instant::now();
         let (mut count, mut total) = (0_u32, 0);
         loop {
-            let stopping = self.stop.load(Ordering::Relaxed) || total == self.limit;
+            let stopping = self.workload.stop.load(Ordering::Relaxed) || total == self.limit;
             let is_due = self
                 .interval
                 .is_none_or(|interval| started_at.elapsed() >= interval * count);
             if !stopping && is_due && pending < self.in_flight {
                 let number = numbers.next().context("the message pool is empty")?;
-                self.send_times[number]
+                self.workload.send_times[number]
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner)
                     .push_back(Instant::now());
-                sender.send(self.pool[number].clone()).await?;
+                sender.send(messages[number].clone()).await?;
                 pending += 1;
                 count = count.wrapping_add(1);
                 total += 1;
@@ -426,40 +430,38 @@ impl BroadcastSender {
             } else {
                 RESPONSE_TIMEOUT
             };
-            match timeout(wait, responses.message()).await {
-                Ok(response) => match response? {
-                    Some(response) if response.status() == Status::Success => pending -= 1,
-                    Some(response) => bail!(
-                        "the orderer rejected a message: {:?} {}",
-                        response.status(),
-                        response.info
-                    ),
-                    None => bail!("the orderer closed the Broadcast stream"),
-                },
-                Err(_) if wait == RESPONSE_TIMEOUT => {
-                    bail!("timed out waiting for a Broadcast response")
+            let Ok(response) = timeout(wait, responses.message()).await else {
+                if wait == RESPONSE_TIMEOUT {
+                    bail!("timed out waiting for a Broadcast response");
                 }
-                Err(_) => {}
+                continue;
+            };
+            let response = response?.context("the orderer closed the Broadcast stream")?;
+            let status = response.status();
+            if status != Status::Success {
+                bail!(
+                    "the orderer rejected a message: {status:?} {}",
+                    response.info
+                );
             }
+            pending -= 1;
         }
     }
 }
 
-/// Reads blocks until `stop` is set. Returns the arrival time and the latency of each message.
+/// Reads blocks until the workload stops. Returns the arrival time and latency of each message.
 async fn read_blocks(
     mut client: AtomicBroadcastClient<Link>,
     seek: RawEnvelope,
-    send_times: SendTimes,
-    stop: Arc<AtomicBool>,
+    workload: Arc<Workload>,
 ) -> Result<Vec<(Instant, Duration)>> {
     let mut responses = client.deliver(tokio_stream::iter([seek])).await?;
     let mut arrivals = Vec::new();
-    while !stop.load(Ordering::Relaxed) {
-        let response = match timeout(Duration::from_millis(500), responses.message()).await {
-            Ok(response) => response?,
-            Err(_) => continue,
+    while !workload.stop.load(Ordering::Relaxed) {
+        let Ok(response) = timeout(Duration::from_millis(500), responses.message()).await else {
+            continue;
         };
-        let Some(DeliverResponse::Block(bytes)) = response else {
+        let Some(DeliverResponse::Block(bytes)) = response? else {
             bail!("the orderer stopped delivering blocks");
         };
         let now = Instant::now();
@@ -469,15 +471,11 @@ async fn read_blocks(
             let parts = EnvelopeParts::parse(&envelope)?;
             let digits = parts.data.split(|byte| *byte == b';').next();
             let number: usize = std::str::from_utf8(digits.unwrap_or_default())?.parse()?;
-            let started_at = send_times
-                .get(number)
-                .context("a block contains a message that the benchmark did not send")?
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .pop_front();
-            if let Some(started_at) = started_at {
-                arrivals.push((now, now - started_at));
-            }
+            let times = workload.send_times.get(number);
+            let times =
+                times.context("a block contains a message that the benchmark did not send")?;
+            let mut times = times.lock().unwrap_or_else(PoisonError::into_inner);
+            arrivals.extend(times.pop_front().map(|sent_at| (now, now - sent_at)));
         }
     }
     Ok(arrivals)
@@ -487,13 +485,10 @@ impl fmt::Display for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "Settings    quorate {}{}, {} orderer(s), blocks of {}, {} bytes, {} signer(s), SUCCESS when {}",
+            "Settings    quorate {}{}, {} orderer(s), blocks of {}, {} bytes, \
+             {} signer(s), SUCCESS when {}",
             self.release,
-            if self.optimised {
-                ""
-            } else {
-                " (WITHOUT OPTIMISATION)"
-            },
+            build_warning(self.optimised),
             self.orderers,
             self.block,
             self.bytes,

@@ -7,6 +7,7 @@ use anyhow::{Context, Result};
 use serde::Serialize;
 
 use crate::local_network::LocalNetwork;
+use crate::local_orderers::LocalOrderers;
 
 /// The report label for the benchmark process itself.
 const LOAD_GENERATOR: &str = "load generator";
@@ -27,13 +28,12 @@ pub(super) struct ProcessMonitor {
 #[serde(rename_all = "camelCase")]
 pub(super) struct MemoryUsage {
     pub(super) process: String,
-    /// The current resident set size. Memory shared between PostgreSQL's processes is counted once.
+    /// A process's current resident set size. Memory that PostgreSQL's processes share counts once.
     pub(super) resident_bytes: u64,
-    /// The anonymous part of the resident set. It excludes the binary's code, which all processes
-    /// share.
+    /// The anonymous part of a process's resident set, which excludes the binary's shared code.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) private_bytes: Option<u64>,
-    /// The peak resident set size.
+    /// The largest resident set size that a process has had since it started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) peak_bytes: Option<u64>,
 }
@@ -41,20 +41,19 @@ pub(super) struct MemoryUsage {
 impl ProcessMonitor {
     /// Monitors the processes of `network`, which must all be running.
     pub(super) fn from_network(network: &LocalNetwork) -> Self {
-        let nodes = network
-            .nodes
-            .iter()
-            .map(|node| (node.label.clone(), node.pid()));
+        let nodes = network.nodes.iter();
         Self {
-            nodes: nodes.collect(),
+            nodes: nodes.map(|node| (node.label.clone(), node.pid())).collect(),
             postgres: network.postgres.as_ref().and_then(|server| server.pid()),
         }
     }
 
-    /// Monitors the given processes, each a pair of report label and process id.
-    pub(super) fn from_pids(nodes: Vec<(String, u32)>) -> Self {
+    /// Monitors the orderers of `cluster` that are running.
+    pub(super) fn from_cluster(cluster: &LocalOrderers) -> Self {
+        let orderers = cluster.orderers.iter();
+        let running = orderers.filter_map(|orderer| Some((orderer.label.clone(), orderer.pid()?)));
         Self {
-            nodes,
+            nodes: running.collect(),
             postgres: None,
         }
     }
@@ -66,27 +65,28 @@ impl ProcessMonitor {
             usage.push((name.clone(), ProcessStat::read(*pid)?.cpu_seconds));
         }
         if let Some(postmaster) = self.postgres {
-            let postmaster_stat = ProcessStat::read(postmaster)?;
+            let stat = ProcessStat::read(postmaster)?;
             // The CPU time of exited children is included in the postmaster's statistics.
             let running_children: f64 = child_pids(postmaster)
                 .iter()
                 .filter_map(|child| ProcessStat::read(*child).ok())
                 .map(|stat| stat.cpu_seconds)
                 .sum();
-            usage.push((
-                POSTGRESQL.to_owned(),
-                postmaster_stat.cpu_seconds
-                    + postmaster_stat.children_cpu_seconds
-                    + running_children,
-            ));
+            let seconds = stat.cpu_seconds + stat.children_cpu_seconds + running_children;
+            usage.push((POSTGRESQL.to_owned(), seconds));
         }
-        usage.push((
-            LOAD_GENERATOR.to_owned(),
-            ProcessStat::read(std::process::id())?.cpu_seconds,
-        ));
+        let own = ProcessStat::read(std::process::id())?;
+        usage.push((LOAD_GENERATOR.to_owned(), own.cpu_seconds));
         let accounted: f64 = usage.iter().map(|(_, seconds)| seconds).sum();
         usage.push((OTHERS.to_owned(), total_busy_seconds()? - accounted));
         Ok(usage)
+    }
+
+    /// Returns the CPU seconds that each process has used since [`Self::cpu`] returned `before`.
+    pub(super) fn cpu_since(&self, before: &[(String, f64)]) -> Result<Vec<(String, f64)>> {
+        let pairs = self.cpu()?.into_iter().zip(before);
+        let used = pairs.map(|((name, after), (_, before))| (name, after - before));
+        Ok(used.collect())
     }
 
     /// Returns the memory usage of the nodes and of PostgreSQL.
@@ -103,13 +103,11 @@ impl ProcessMonitor {
             });
         }
         if let Some(postmaster) = self.postgres {
-            let shares = child_pids(postmaster)
-                .into_iter()
-                .chain([postmaster])
-                .filter_map(|pid| {
-                    let rollup = fs::read_to_string(format!("/proc/{pid}/smaps_rollup"));
-                    parse_kib_field(&rollup.ok()?, "Pss:")
-                });
+            let pids = child_pids(postmaster).into_iter().chain([postmaster]);
+            let shares = pids.filter_map(|pid| {
+                let rollup = fs::read_to_string(format!("/proc/{pid}/smaps_rollup"));
+                parse_kib_field(&rollup.ok()?, "Pss:")
+            });
             usage.push(MemoryUsage {
                 process: POSTGRESQL.to_owned(),
                 resident_bytes: shares.sum(),
@@ -187,14 +185,13 @@ fn child_pids(parent: u32) -> BTreeSet<u32> {
 
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
     use super::*;
 
     #[test]
     fn reports_own_usage_and_finds_children() {
-        let mut child = std::process::Command::new("sleep")
-            .arg("60")
-            .spawn()
-            .expect("sleep can be started");
+        let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let monitor = ProcessMonitor {
             nodes: vec![("this".to_owned(), std::process::id())],
             postgres: None,
@@ -207,12 +204,8 @@ mod tests {
         assert!(!child_pids(std::process::id()).contains(&child.id()));
         assert!(memory[0].resident_bytes > 1 << 20);
         assert!(memory[0].peak_bytes >= Some(memory[0].resident_bytes));
-        let names: Vec<String> = monitor
-            .cpu()
-            .expect("CPU usage is readable")
-            .into_iter()
-            .map(|entry| entry.0)
-            .collect();
+        let cpu = monitor.cpu().expect("CPU usage is readable");
+        let names: Vec<String> = cpu.into_iter().map(|(name, _)| name).collect();
         assert_eq!(names, ["this", LOAD_GENERATOR, OTHERS]);
         assert_eq!(parse_kib_field("VmRSS:\t  12 kB\n", "VmRSS:"), Some(12_288));
         assert_eq!(parse_kib_field("VmRSS:\t  12 MB\n", "VmRSS:"), None);

@@ -1,6 +1,6 @@
 //! Benchmark reports, formatted as text or serialised as JSON.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -22,7 +22,6 @@ pub(super) struct NodeReport {
     pub(super) balances: Balances,
 }
 
-/// The settings of a node benchmark.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Settings {
@@ -43,11 +42,7 @@ impl fmt::Display for Settings {
             "Settings    quorate {}{}, {} with durable commits, {} flows in flight over {} \
              connection(s), {} s after {} s of warm-up",
             self.release,
-            if self.optimised {
-                ""
-            } else {
-                " (WITHOUT OPTIMISATION)"
-            },
+            build_warning(self.optimised),
             self.database,
             self.in_flight,
             self.connections,
@@ -57,7 +52,6 @@ impl fmt::Display for Settings {
     }
 }
 
-/// The result of one benchmark scenario.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct ScenarioReport {
@@ -159,16 +153,12 @@ impl fmt::Display for ScenarioReport {
             self.cpu.iter().partition(|cpu| cpu.process == OTHERS);
         let sum = |usages: &[&CpuUsage]| usages.iter().map(|cpu| cpu.seconds).sum::<f64>();
         let (used, used_by_others) = (sum(&benchmark), sum(&others).max(0.0));
-        let mut line = String::new();
+        f.write_str("  CPU s       ")?;
         for CpuUsage { process, seconds } in benchmark {
-            // Writing to a String cannot fail.
-            let _ = write!(line, "{process} {seconds:.1}, ");
+            write!(f, "{process} {seconds:.1}, ")?;
         }
-        write!(
-            f,
-            "  CPU s       {line}total {used:.1} in {:.1} s; others {used_by_others:.1}",
-            self.seconds
-        )?;
+        write!(f, "total {used:.1} in {:.1} s", self.seconds)?;
+        write!(f, "; others {used_by_others:.1}")?;
         for (index, commits) in self.commits.iter().enumerate() {
             let name = if index == 0 { "commits/s" } else { "" };
             write!(
@@ -189,7 +179,7 @@ pub(super) struct Balances {
     /// The total cash that the benchmark's completed flows issued, in minor currency units.
     pub(super) issued: i64,
     pub(super) paid: i64,
-    /// The balance in PartyA's vault.
+    /// The cash in PartyA's vault after the benchmark, in minor currency units.
     pub(super) party_a: i64,
     pub(super) party_b: i64,
 }
@@ -212,26 +202,30 @@ impl fmt::Display for Balances {
 /// Formats the memory usage of several processes as one report line.
 pub(super) fn format_memory(label: &str, usages: &[MemoryUsage]) -> String {
     let mebibytes = |bytes: u64| bytes as f64 / f64::from(1 << 20);
-    let parts: Vec<String> = usages
-        .iter()
-        .map(|usage| {
-            let mut text = format!("{} {:.1}", usage.process, mebibytes(usage.resident_bytes));
-            let parts = [("private", usage.private_bytes), ("peak", usage.peak_bytes)];
-            let parts: Vec<String> = parts
-                .into_iter()
-                .filter_map(|(kind, bytes)| Some(format!("{kind} {:.1}", mebibytes(bytes?))))
-                .collect();
-            if !parts.is_empty() {
-                // Writing to a String cannot fail.
-                let _ = write!(text, " ({})", parts.join(", "));
-            }
-            text
-        })
-        .collect();
+    let describe = |usage: &MemoryUsage| {
+        let total = format!("{} {:.1}", usage.process, mebibytes(usage.resident_bytes));
+        let details: Vec<String> = [("private", usage.private_bytes), ("peak", usage.peak_bytes)]
+            .into_iter()
+            .filter_map(|(kind, bytes)| Some(format!("{kind} {:.1}", mebibytes(bytes?))))
+            .collect();
+        if details.is_empty() {
+            return total;
+        }
+        format!("{total} ({})", details.join(", "))
+    };
+    let parts: Vec<String> = usages.iter().map(describe).collect();
     format!("{label:<8}RSS {} MiB", parts.join(", "))
 }
 
-/// Converts a duration to milliseconds.
+/// Returns the text that marks a benchmark report as coming from a debug build, or nothing.
+pub(super) fn build_warning(optimised: bool) -> &'static str {
+    if optimised {
+        ""
+    } else {
+        " (WITHOUT OPTIMISATION)"
+    }
+}
+
 pub(super) fn millis(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1000.0
 }
@@ -240,10 +234,8 @@ pub(super) fn millis(duration: Duration) -> f64 {
 /// empty.
 pub(super) fn percentile(sorted: &[Duration], quantile: f64) -> Duration {
     let rank = (quantile * sorted.len() as f64).ceil() as usize;
-    sorted
-        .get(rank.saturating_sub(1))
-        .copied()
-        .unwrap_or_default()
+    let value = sorted.get(rank.saturating_sub(1));
+    value.copied().unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -254,10 +246,8 @@ mod tests {
     fn percentile_uses_nearest_rank() {
         let sorted: Vec<Duration> = (1..=200).map(Duration::from_millis).collect();
         for (quantile, expected) in [(0.0, 1), (0.5, 100), (0.99, 198), (1.0, 200)] {
-            assert_eq!(
-                percentile(&sorted, quantile),
-                Duration::from_millis(expected)
-            );
+            let expected = Duration::from_millis(expected);
+            assert_eq!(percentile(&sorted, quantile), expected);
         }
         assert_eq!(percentile(&sorted[..1], 0.99), Duration::from_millis(1));
         assert_eq!(percentile(&[], 0.5), Duration::ZERO);

@@ -3,9 +3,10 @@
 //! Each step prints its transactions and the resulting balances of both parties. At the end, the
 //! vaults are compared with the reported results. A wrong balance fails the demo.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::Result;
 use quorate_cash::{
@@ -20,14 +21,14 @@ use serde_json::json;
 
 use super::{
     FLOW_TIMEOUT, HumanDuration, NOTARY, PARTY_A, PARTY_B, SETTLE_TIMEOUT, balance_mismatch,
-    count_unfinished_flows, print_verdict, run_flow, shut_down,
+    count_unfinished_flows, print_nodes, print_verdict, run_flow, shut_down,
 };
 use crate::holdings;
 use crate::local_network::{LocalNetwork, NetworkSpec};
 
 /// Number of concurrent payments during which a node is killed.
 const PAYMENTS: usize = 20;
-/// Number of those payments that complete before the node is killed.
+/// Number of the demo's concurrent payments that complete before a node is killed.
 const PAYMENTS_BEFORE_KILL: usize = 5;
 
 pub(super) async fn run(plan: &NetworkSpec) -> Result<ExitCode> {
@@ -55,7 +56,7 @@ struct CashDemo {
     client_a: Client,
     client_b: Client,
     currency: Currency,
-    /// The balances of PartyA and PartyB, in minor currency units.
+    /// The expected balances of PartyA and PartyB, in minor currency units.
     expected: [i64; 2],
     steps: u32,
     correct: bool,
@@ -66,29 +67,16 @@ impl CashDemo {
         let mut network = LocalNetwork::prepare(plan)?;
         let started_at = Instant::now();
         network.start().await?;
-        let elapsed = started_at.elapsed();
-        println!("  node     process  P2P    RPC    web    operations");
-        for node in &network.nodes {
-            let process = node.pid();
-            let ports = &node.ports;
-            println!(
-                "  {:<8} {process:<8} {:<6} {:<6} {:<6} {}",
-                node.label, ports.p2p, ports.rpc, ports.web, ports.operations
-            );
-        }
+        let elapsed = HumanDuration(started_at.elapsed());
+        print_nodes(&network, "node", 8);
         let client_a = network.node(PARTY_A).client().await?;
         let client_b = network.node(PARTY_B).client().await?;
-        println!();
-        println!(
-            "  all three nodes are ready after {}",
-            HumanDuration(elapsed)
-        );
-        let currency: Currency = "GBP".parse()?;
+        println!("\n  all three nodes are ready after {elapsed}");
         Ok(Self {
             network,
             client_a,
             client_b,
-            currency,
+            currency: "GBP".parse()?,
             expected: [0, 0],
             steps: 0,
             correct: true,
@@ -97,8 +85,7 @@ impl CashDemo {
 
     fn start_step(&mut self, title: impl fmt::Display) {
         self.steps += 1;
-        println!();
-        println!("{:>2}. {title}", self.steps);
+        println!("\n{:>2}. {title}", self.steps);
     }
 
     async fn issue(&mut self) -> Result<()> {
@@ -191,40 +178,28 @@ impl CashDemo {
             "    killed       process {process}, after {} payments had completed",
             done.len()
         );
-        let started = node.start().await?;
-        println!(
-            "    restarted    process {}, ready after {}",
-            node.pid(),
-            HumanDuration(started)
-        );
+        let elapsed = HumanDuration(node.start().await?);
+        let process = node.pid();
+        println!("    restarted    process {process}, ready after {elapsed}");
         while let Some(payment) = payments.join_next().await {
             done.push(payment??);
         }
+        let last = done.iter().map(|(_, at)| *at).max().unwrap_or(killed);
         println!(
             "    completed    {} payments, the last one {} after the kill",
             done.len(),
-            HumanDuration(
-                done.iter()
-                    .map(|(_, at)| at.saturating_duration_since(killed))
-                    .max()
-                    .unwrap_or_default()
-            )
+            HumanDuration(last.saturating_duration_since(killed))
         );
-        let mut transactions: Vec<TxId> = done.iter().map(|(tx, _)| *tx).collect();
-        transactions.sort_unstable();
-        transactions.dedup();
+        let transactions: BTreeSet<TxId> = done.iter().map(|(tx, _)| *tx).collect();
         self.correct &= transactions.len() == PAYMENTS;
         self.expect_change(0, 50 * PAYMENTS as i64).await
     }
 
     /// Prints the id, the encoded size and the flow duration of a transaction.
-    async fn print_transaction(&self, id: TxId, elapsed: Duration) -> Result<()> {
+    async fn print_transaction(&self, id: TxId, elapsed: HumanDuration) -> Result<()> {
         let transaction = self.client_a.transaction(id).await?;
         let size = transaction.signed.encode().len();
-        println!(
-            "    transaction  {id}  {size:>5} bytes  {:>8}",
-            HumanDuration(elapsed)
-        );
+        println!("    transaction  {id}  {size:>5} bytes  {elapsed:>8}");
         Ok(())
     }
 

@@ -13,7 +13,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use quorate_cash::{Amount, Currency, Issue, IssueResult, Payment, PaymentResult};
 use quorate_flow::Flow;
 use quorate_identity::X500Name;
@@ -31,8 +31,8 @@ use tokio::time::timeout;
 use super::monitors::{InstanceMonitor, VaultMonitor};
 use super::timeline::Timeline;
 use super::{
-    FLOW_TIMEOUT, HumanDuration, PARTY_A, PARTY_B, SETTLE_TIMEOUT, print_verdict, run_flow,
-    shut_down,
+    FLOW_TIMEOUT, HumanDuration, PARTY_A, PARTY_B, SETTLE_TIMEOUT, print_nodes, print_verdict,
+    run_flow, shut_down,
 };
 use crate::holdings;
 use crate::local_network::{
@@ -54,8 +54,7 @@ const FLOW_START_TIMEOUT: Duration = Duration::from_secs(10);
 /// The name under which the database stores the lease that selects PartyB's active instance.
 const LEASE_RESOURCE: &str = "node";
 
-/// The amount that PartyA issues. This and the following payment amounts are in minor currency
-/// units.
+/// The amounts that the failover demo issues and pays, in minor currency units.
 const ISSUED: i64 = 10_000;
 const PAID: i64 = 1_000;
 const PAID_DURING_FAILOVER: i64 = 500;
@@ -79,8 +78,7 @@ pub(super) async fn run(
         ..NodeSpec::hot_cold(PARTY_B, &["", ""])
     });
     println!(
-        "PartyA pays PartyB, which runs as two processes: an active instance and a standby. \
-         They"
+        "PartyA pays PartyB, which runs as two processes: an active instance and a standby. They"
     );
     println!(
         "share their keys and one database ({}). The instance that holds the lease is active.",
@@ -113,11 +111,8 @@ pub(super) async fn run(
     let correct = demo.timeline.is_correct();
     demo.store.close().await;
     shut_down(&mut demo.network, &demo.rpc_addresses).await?;
-    Ok(print_verdict(
-        correct,
-        "Ledgers, leases and balances",
-        started_at,
-    ))
+    let subject = "Ledgers, leases and balances";
+    Ok(print_verdict(correct, subject, started_at))
 }
 
 /// The active instance of PartyB and its lease generation, which increases at every takeover.
@@ -145,7 +140,6 @@ struct LeaseChange {
 struct FailoverDemo {
     network: LocalNetwork,
     _haproxy: Option<Process>,
-    /// PartyA's RPC client.
     client_a: Client,
     client_b: Client,
     monitor: InstanceMonitor,
@@ -156,7 +150,7 @@ struct FailoverDemo {
     name_a: X500Name,
     name_b: X500Name,
     currency: Currency,
-    expected_a: i64,
+    /// PartyB's expected balance, in minor currency units. PartyA holds the rest of the cash.
     expected_b: i64,
     /// PartyA's issuance transaction, which PartyB receives in the backchain of the payments.
     issued: Option<TxId>,
@@ -175,29 +169,15 @@ impl FailoverDemo {
         let mut network = LocalNetwork::prepare(plan)?;
         network.start().await?;
 
-        println!("  instance  process  P2P    RPC    web    operations");
-        for node in &network.nodes {
-            let (process, ports) = (node.pid(), &node.ports);
-            println!(
-                "  {:<9} {process:<8} {:<6} {:<6} {:<6} {}",
-                node.label, ports.p2p, ports.rpc, ports.web, ports.operations
-            );
+        print_nodes(&network, "instance", 9);
+        let mut haproxy = None;
+        if let Some(front) = &balancer {
+            let process = haproxy::start(&network, PARTY_B, front).await?;
+            let pid = process.pid().unwrap_or_default();
+            let Ports { p2p, rpc, web, .. } = front;
+            println!("  HAProxy   {pid:<8} {p2p:<6} {rpc:<6} {web}");
+            haproxy = Some(process);
         }
-        let haproxy = match &balancer {
-            None => None,
-            Some(front) => {
-                let haproxy = haproxy::start(&network, PARTY_B, front).await?;
-                println!(
-                    "  {:<9} {:<8} {:<6} {:<6} {}",
-                    "HAProxy",
-                    haproxy.pid().unwrap_or_default(),
-                    front.p2p,
-                    front.rpc,
-                    front.web
-                );
-                Some(haproxy)
-            }
-        };
         let b_ports = match &balancer {
             Some(front) => vec![front.rpc],
             None => network.rpc_ports(PARTY_B),
@@ -234,7 +214,6 @@ impl FailoverDemo {
             name_a,
             name_b,
             currency: "GBP".parse()?,
-            expected_a: 0,
             expected_b: 0,
             issued: None,
             completed: Vec::new(),
@@ -275,20 +254,13 @@ impl FailoverDemo {
         let lease = lease::current(&self.store, LEASE_RESOURCE).await?;
         let lease = lease.context("PartyB has no lease")?;
         let holder = instance_label(&lease.holder.instance())?;
-        self.timeline.print_note(
-            "lease",
-            &format!(
-                "generation {}, held by {holder} since {:.3} s",
-                lease.generation,
-                self.timeline.seconds_since_start(lease.acquired_at)
-            ),
-        );
-        let is_correct = self
-            .changes
-            .last()
-            .is_some_and(|last| last.new_holder == holder)
-            && lease.generation == self.changes.len() as u64
-            && !lease.released;
+        let generation = lease.generation;
+        let since = self.timeline.seconds_since_start(lease.acquired_at);
+        let text = format!("generation {generation}, held by {holder} since {since:.3} s");
+        self.timeline.print_note("lease", &text);
+        let expected = self.changes.last().map(|change| change.new_holder);
+        let is_correct =
+            expected == Some(holder) && generation == self.changes.len() as u64 && !lease.released;
         self.timeline.check(
             is_correct,
             "the lease has an unexpected holder or generation",
@@ -301,15 +273,8 @@ impl FailoverDemo {
         self.timeline.start_step(&format!("PartyA issues {amount}"));
         let arguments = json!({ "amount": ISSUED / 100, "currency": self.currency });
         let (issued, elapsed) = run_flow::<Issue, IssueResult>(&self.client_a, arguments).await?;
-        self.timeline.record(
-            Instant::now(),
-            format!(
-                "done in {}, as transaction\n{}",
-                HumanDuration(elapsed),
-                issued.tx
-            ),
-        );
-        self.expected_a += ISSUED;
+        let text = format!("done in {elapsed}, as transaction\n{}", issued.tx);
+        self.timeline.record_now(text);
         self.issued = Some(issued.tx);
         Ok(())
     }
@@ -318,19 +283,12 @@ impl FailoverDemo {
     async fn pay(&mut self, letter: &'static str) -> Result<()> {
         let initial = self.active_instance().await?;
         let amount = self.amount(PAID);
-        self.timeline.start_step(&format!(
-            "Transaction {letter}: PartyA pays {amount} to PartyB"
-        ));
+        let title = format!("Transaction {letter}: PartyA pays {amount} to PartyB");
+        self.timeline.start_step(&title);
         let arguments = self.payment_arguments(PAID, &self.name_b);
         let (paid, elapsed) = run_flow::<Payment, PaymentResult>(&self.client_a, arguments).await?;
-        self.timeline.record(
-            Instant::now(),
-            format!(
-                "done in {}, as transaction\n{}",
-                HumanDuration(elapsed),
-                paid.tx
-            ),
-        );
+        let text = format!("done in {elapsed}, as transaction\n{}", paid.tx);
+        self.timeline.record_now(text);
         self.vault_tracker.wait_for_transaction(paid.tx).await?;
         let served_by = [initial, self.active_instance().await?];
         self.timeline
@@ -340,7 +298,6 @@ impl FailoverDemo {
             served_by[0] == served_by[1] && served_by[0].label == expected,
             "the payment should have been served by the other instance",
         );
-        self.expected_a -= PAID;
         self.expected_b += PAID;
         self.completed.push(CompletedPayment {
             letter: Some(letter),
@@ -356,14 +313,11 @@ impl FailoverDemo {
         let back = self.payment_arguments(PAID_BACK, &self.name_a);
         let (client_a, client_b) = (self.client_a.clone(), self.client_b.clone());
         let id = ClientId::new(format!("demo {}: payment back", self.timeline.step()))?;
-        self.timeline.record(
-            Instant::now(),
-            format!(
-                "PartyA starts paying {} to PartyB, and PartyB {} to PartyA",
-                self.amount(PAID_DURING_FAILOVER),
-                self.amount(PAID_BACK)
-            ),
-        );
+        self.timeline.record_now(format!(
+            "PartyA starts paying {} to PartyB, and PartyB {} to PartyA",
+            self.amount(PAID_DURING_FAILOVER),
+            self.amount(PAID_BACK)
+        ));
         let mut payments = JoinSet::new();
         payments.spawn(async move {
             let flow = client_a.start_flow(Payment::NAME, forward).await?;
@@ -398,13 +352,11 @@ impl FailoverDemo {
                 self.timeline.seconds_since_start(recorded)
             );
             self.timeline.record(at, text);
-            let paid = if payer == PARTY_A {
+            self.expected_b += if payer == PARTY_A {
                 PAID_DURING_FAILOVER
             } else {
                 -PAID_BACK
             };
-            self.expected_a -= paid;
-            self.expected_b += paid;
             self.completed.push(CompletedPayment {
                 letter: None,
                 tx,
@@ -418,8 +370,9 @@ impl FailoverDemo {
     /// Kills PartyB's active instance while it is processing a payment, and waits for the failover.
     async fn kill(&mut self) -> Result<()> {
         let active = self.active_instance().await?;
-        self.timeline
-            .start_step(&format!("kill -9 of {} during payments", active.label));
+        let label = active.label;
+        let title = format!("kill -9 of {label} during payments");
+        self.timeline.start_step(&title);
         let before = self.monitor.terms().len();
         let flows = self.client_b.flows().await?;
         let known: BTreeSet<FlowId> = flows.into_iter().map(|flow| flow.flow_id).collect();
@@ -436,23 +389,16 @@ impl FailoverDemo {
             }
         };
         let responder = timeout(FLOW_START_TIMEOUT, responder).await;
-        let node = self.network.node(active.label);
+        let node = self.network.node(label);
         let process = node.pid();
         node.kill()?;
         let killed = Instant::now();
-        let responder = responder.with_context(|| {
-            format!("{} did not start the responder flow in time", active.label)
-        })??;
-        self.timeline.record(
-            killed,
-            format!(
-                "kill -9 {process}: {} was running flow\n{}",
-                active.label, responder.flow_id
-            ),
-        );
-        let new_holder = self
-            .wait_for_takeover(before, active.label, "killed")
-            .await?;
+        let responder = responder
+            .with_context(|| format!("{label} did not start the responder flow in time"))??;
+        let flow = responder.flow_id;
+        let text = format!("kill -9 {process}: {label} was running flow\n{flow}");
+        self.timeline.record(killed, text);
+        let new_holder = self.wait_for_takeover(before, label, "killed").await?;
         self.finish_payments(payments, [active, new_holder]).await
     }
 
@@ -460,22 +406,18 @@ impl FailoverDemo {
     /// lost the lease.
     async fn freeze(&mut self) -> Result<()> {
         let active = self.active_instance().await?;
-        self.timeline.start_step(&format!(
-            "kill -STOP of {}: it hangs with its ports open",
-            active.label
-        ));
+        let label = active.label;
+        let title = format!("kill -STOP of {label}: it hangs with its ports open");
+        self.timeline.start_step(&title);
         let before = self.monitor.terms().len();
-        let node = self.network.node(active.label);
+        let node = self.network.node(label);
         let process = node.pid();
         node.signal(Signal::STOP)?;
-        self.timeline
-            .record(Instant::now(), format!("kill -STOP {process}"));
+        self.timeline.record_now(format!("kill -STOP {process}"));
         let payments = self.pay_both_ways()?;
-        let new_holder = self
-            .wait_for_takeover(before, active.label, "froze")
-            .await?;
+        let new_holder = self.wait_for_takeover(before, label, "froze").await?;
 
-        let node = self.network.node(active.label);
+        let node = self.network.node(label);
         let continued = Instant::now();
         node.signal(Signal::CONT)?;
         let status = node.wait_for_exit().await?;
@@ -486,21 +428,16 @@ impl FailoverDemo {
             .split_once(": ")
             .map_or(last_line, |(_, reason)| reason);
         if status.signal().is_some() {
-            self.timeline.record(
-                continued,
-                format!(
-                    "{} had already killed process {process}, which held the database file \
-                     lock",
-                    new_holder.label
-                ),
+            let text = format!(
+                "{} had already killed process {process}, which held the database file lock",
+                new_holder.label
             );
+            self.timeline.record(continued, text);
         } else {
-            self.timeline.record(
-                continued,
-                format!("kill -CONT {process}: it resumes with unread messages"),
-            );
+            let text = format!("kill -CONT {process}: it resumes with unread messages");
+            self.timeline.record(continued, text);
             self.timeline
-                .record(exited_at, format!("{} exits: {last_line}", active.label));
+                .record(exited_at, format!("{label} exits: {last_line}"));
         }
         self.timeline.check(
             !status.success(),
@@ -524,10 +461,8 @@ impl FailoverDemo {
         let gap = HumanDuration(term.first_response.saturating_duration_since(last));
         self.timeline
             .record(last, format!("last response from {old}"));
-        self.timeline.record(
-            term.first_response,
-            format!("first response from {new_holder}: a gap of {gap}"),
-        );
+        let text = format!("first response from {new_holder}: a gap of {gap}");
+        self.timeline.record(term.first_response, text);
         let active = ActiveInstance {
             label: instance_label(&term.instance)?,
             generation: term.generation,
@@ -543,14 +478,9 @@ impl FailoverDemo {
         let label = other_instance(self.active_instance().await?.label);
         self.timeline
             .start_step(&format!("{label} is restarted as a standby"));
-        let node = self.network.node(label);
-        let started_at = Instant::now();
-        node.start_standby().await?;
-        let standby_at = Instant::now();
-        self.timeline
-            .record(started_at, format!("{label} is started"));
-        self.timeline
-            .record(standby_at, format!("{label} is on standby"));
+        self.timeline.record_now(format!("{label} is started"));
+        self.network.node(label).start_standby().await?;
+        self.timeline.record_now(format!("{label} is on standby"));
         self.check_standby(label).await?;
         self.check_lease().await
     }
@@ -585,15 +515,11 @@ impl FailoverDemo {
         let before = self.monitor.terms().len();
         let directory = self.network.node(active).directory.clone();
         self.timeline
-            .record(Instant::now(), format!("handover requested from {active}"));
+            .record_now(format!("handover requested from {active}"));
         let response = control::send_request(&directory, &ControlRequest::HandOver).await?;
-        self.timeline
-            .record(Instant::now(), format!("{active}: {}", response.message));
-        ensure!(
-            response.ok,
-            "{active} did not hand over: {}",
-            response.message
-        );
+        let message = &response.message;
+        self.timeline.record_now(format!("{active}: {message}"));
+        ensure!(response.ok, "{active} did not hand over: {message}");
         self.wait_for_takeover(before, active, "handed over")
             .await?;
         self.check_standby(active).await?;
@@ -602,10 +528,8 @@ impl FailoverDemo {
 
     /// Waits for the balances of both parties to settle, then prints and checks them.
     async fn check_balances(&mut self) -> Result<()> {
-        let (clients, expected) = (
-            [&self.client_a, &self.client_b],
-            [self.expected_a, self.expected_b],
-        );
+        let clients = [&self.client_a, &self.client_b];
+        let expected = [ISSUED - self.expected_b, self.expected_b];
         let held = holdings::settle(clients, self.currency, expected, SETTLE_TIMEOUT).await?;
         let actual = held.map(|holdings| self.amount(holdings.quantity));
         let expected = expected.map(|quantity| self.amount(quantity));
@@ -633,13 +557,10 @@ async fn await_payment(flow: RunningFlow, payer: &'static str) -> Result<Payment
 /// Returns the demo's label for an instance name of the form `machineName:directory`.
 fn instance_label(name: &str) -> Result<&'static str> {
     let machine_name = name.split(':').next();
-    match [FIRST, SECOND]
+    [FIRST, SECOND]
         .into_iter()
         .find(|label| machine_name == Some(label))
-    {
-        Some(label) => Ok(label),
-        None => bail!("{name} is not an instance of PartyB"),
-    }
+        .with_context(|| format!("{name} is not an instance of PartyB"))
 }
 
 fn other_instance(label: &str) -> &'static str {
@@ -647,11 +568,8 @@ fn other_instance(label: &str) -> &'static str {
 }
 
 fn format_served_by([first, last]: [ActiveInstance; 2]) -> String {
-    let name = |active: ActiveInstance| {
-        format!(
-            "{} under lease generation {}",
-            active.label, active.generation
-        )
+    let name = |ActiveInstance { label, generation }| {
+        format!("{label} under lease generation {generation}")
     };
     if first == last {
         name(first)

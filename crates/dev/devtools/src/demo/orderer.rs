@@ -59,7 +59,7 @@ pub(super) async fn run(directory: Option<PathBuf>, keep: bool) -> Result<ExitCo
     print_event(format!(
         "{} messages acknowledged, {} without a response; {} is the new leader; the longest \
          gap between responses was {:.2} s",
-        outcome.acknowledged(),
+        outcome.acknowledged.len(),
         outcome.unacknowledged,
         cluster.orderers[new_leader].label,
         outcome.longest_gap.as_secs_f64()
@@ -86,7 +86,7 @@ pub(super) async fn run(directory: Option<PathBuf>, keep: bool) -> Result<ExitCo
     print_event(format!(
         "{} distinct messages in the chain; {lost} acknowledged messages lost, {duplicates} \
          duplicated; the three chains are {}",
-        chains[0].messages(),
+        chains[0].messages.len(),
         if same { "identical" } else { "DIFFERENT" }
     ));
     cluster.stop().await?;
@@ -110,10 +110,6 @@ async fn wait_for_equal_heights(cluster: &LocalOrderers) -> Result<u64> {
         );
         anyhow::Ok(heights[0])
     };
-    Ok(within(
-        CATCH_UP_TIMEOUT,
-        "the orderers have equal heights",
-        common_height,
-    )
-    .await?)
+    let description = "the orderers have equal heights";
+    Ok(within(CATCH_UP_TIMEOUT, description, common_height).await?)
 }

@@ -23,7 +23,6 @@ pub(super) struct Timeline {
 }
 
 impl Timeline {
-    /// Starts a timeline at the current time.
     pub(super) fn start() -> Self {
         Self {
             origin: Instant::now(),
@@ -37,8 +36,7 @@ impl Timeline {
     pub(super) fn start_step(&mut self, title: &str) {
         self.flush();
         self.steps += 1;
-        println!();
-        println!("{:>2}. {title}", self.steps);
+        println!("\n{:>2}. {title}", self.steps);
     }
 
     /// Returns the number of the demo step that is being printed.
@@ -48,8 +46,12 @@ impl Timeline {
 
     /// Records an event, whose text may have several lines. Recorded events are printed in time
     /// order before the next heading, note or row.
-    pub(super) fn record(&mut self, at: Instant, text: impl Into<String>) {
-        self.events.push((at, text.into()));
+    pub(super) fn record(&mut self, at: Instant, text: String) {
+        self.events.push((at, text));
+    }
+
+    pub(super) fn record_now(&mut self, text: String) {
+        self.record(Instant::now(), text);
     }
 
     fn flush(&mut self) {
@@ -68,7 +70,6 @@ impl Timeline {
         println!("{:INDENT$}{label:<12}{text}", "");
     }
 
-    /// Prints one row of a table.
     pub(super) fn print_row(&mut self, text: &str) {
         self.flush();
         println!("{:INDENT$}{text}", "");

@@ -73,24 +73,16 @@ pub async fn start(
     let mut process = Process::new(network.path().join("haproxy.log"));
     process.spawn(command(network, organisation, frontend)?.arg("-db"))?;
     let connect = async || TcpStream::connect((Ipv4Addr::LOCALHOST, frontend.p2p));
-    poll::within(START_TIMEOUT, "HAProxy listens", connect)
-        .await
-        .with_context(|| {
-            format!(
-                "HAProxy did not start listening:\n{}",
-                process.output_tail()
-            )
-        })?;
+    let waited = poll::within(START_TIMEOUT, "HAProxy listens", connect).await;
+    let output = || process.output_tail();
+    waited.with_context(|| format!("HAProxy did not start listening:\n{}", output()))?;
     Ok(process)
 }
 
 /// Returns the shell command that restarts HAProxy, if it has run in the network's `directory`.
 pub(crate) fn restart_command(directory: &Path) -> Option<String> {
     let [variables, file] = [ENV_FILE, CONFIG_FILE].map(|name| directory.join(name));
-    let command = format!(
-        "env $(cat {}) haproxy -f {}",
-        variables.display(),
-        file.display()
-    );
-    file.exists().then_some(command)
+    let (variables, path) = (variables.display(), file.display());
+    file.exists()
+        .then(|| format!("env $(cat {variables}) haproxy -f {path}"))
 }

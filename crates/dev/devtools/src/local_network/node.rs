@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::{DatabaseLocation, Ports, Program, client_options, read_logs, run, write_file};
 use crate::http;
-use crate::process::Process;
+use crate::process::{Process, last_lines};
 
 /// Timeout for a node instance to become active or standby, or to exit.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -266,9 +266,8 @@ impl LocalNode {
 
     /// Returns the last lines of the console output and of the log.
     pub fn tail(&self) -> String {
-        let (console, log) = (self.process.child.output_tail(), self.log());
-        let lines: Vec<&str> = log.lines().collect();
-        let log = lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n");
+        let console = self.process.child.output_tail();
+        let log = last_lines(&self.log(), TAIL_LINES);
         format!("--- console\n{console}\n--- log\n{log}")
     }
 }

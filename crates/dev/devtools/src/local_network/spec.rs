@@ -8,8 +8,8 @@ use std::time::Duration;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::postgres::{self, Postgres};
 
-/// The RPC user name and password of every node. The RPC ports are reachable only from the local
-/// machine.
+/// The fixed word that is both the user name and the password of the RPC user on every node of a
+/// local demo or test network. It need not be secret, because these nodes listen only on 127.0.0.1.
 pub const RPC_USER: &str = "demo";
 
 /// The legal name of the notary service when several worker nodes provide it.
@@ -43,9 +43,9 @@ pub struct NetworkSpec {
     pub program: Program,
     /// The network's directory, or `None` for a temporary directory.
     pub directory: Option<PathBuf>,
-    /// Whether to keep the temporary directory afterwards.
+    /// Whether to keep the network's temporary directory after the network is dropped.
     pub keep: bool,
-    /// The engine of all databases.
+    /// The database engine that all nodes of the network use.
     pub engine: Engine,
     /// Whether PostgreSQL syncs commits to disk.
     pub durable: bool,
@@ -56,7 +56,7 @@ pub struct NetworkSpec {
 /// Whether a node provides a notary service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// An ordinary node.
+    /// A node that provides no notary service.
     Party,
     /// A non-validating notary.
     Notary,
@@ -81,7 +81,7 @@ pub struct NodeSpec {
     pub wait_interval: Duration,
     /// The P2P ports of a proxy, load balancer or firewall that the node advertises as its address.
     pub advertised: Option<Vec<u16>>,
-    /// Text appended to the configuration of each instance.
+    /// HOCON text that is appended to the `node.conf` of each of the node's instances.
     pub extra_config: String,
 }
 
@@ -217,7 +217,7 @@ pub struct Ports {
     pub p2p: u16,
     /// The port on which RPC clients connect.
     pub rpc: u16,
-    /// The port of the HTTP API.
+    /// The port of the node's HTTP API.
     pub web: u16,
     /// The port for health checks and metrics. A load balancer does not listen on it.
     pub operations: u16,
@@ -238,13 +238,13 @@ impl Ports {
 /// Where a node's database is.
 #[derive(Debug, Clone)]
 pub enum DatabaseLocation {
-    /// An SQLite file.
+    /// The path of the SQLite file that holds the node's database.
     Sqlite(PathBuf),
     /// A database on the network's PostgreSQL server.
     Postgres {
-        /// The server, which runs as long as it is referenced.
+        /// The private PostgreSQL server, which stops when its last reference is dropped.
         server: Arc<Postgres>,
-        /// The name of the database.
+        /// The name of the node's database on the PostgreSQL server.
         database: String,
     },
 }

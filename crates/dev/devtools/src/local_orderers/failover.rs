@@ -11,8 +11,8 @@ use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
 use quorate_fabric::proto::common::Status;
 use quorate_fabric::{BlockNumber, block};
-use quorate_orderer_admin::grpc::{DeliverResponse, SeekRequest, SeekTarget};
-use quorate_runtime::{Clock, Entropy};
+use quorate_orderer_admin::grpc::{DeliverResponse, SeekTarget};
+use quorate_runtime::Entropy;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -26,7 +26,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Describes a Broadcast load and the point at which the leader is killed.
 pub(crate) struct FailoverLoad {
-    /// Number of messages. Each is sent exactly once.
+    /// Number of messages to broadcast during a leader failover. Each is sent exactly once.
     pub(crate) messages: usize,
     /// Payload size of each message, in bytes.
     pub(crate) bytes: usize,
@@ -39,13 +39,14 @@ pub(crate) struct FailoverLoad {
 }
 
 /// What a Broadcast client observed while the leader was killed under load ([`FailoverLoad`]).
+#[derive(Default)]
 pub(crate) struct FailoverOutcome {
-    /// For each message, whether the orderer returned SUCCESS.
-    acknowledged: Vec<bool>,
+    /// The numbers of the broadcast messages for which the orderer returned SUCCESS.
+    pub(crate) acknowledged: Vec<usize>,
     /// Number of messages that were in flight when the stream ended or the orderer had no leader.
     /// They may or may not be in the chain.
     pub(crate) unacknowledged: usize,
-    /// The longest gap between two acknowledgements.
+    /// The longest gap between two Broadcast acknowledgements, which measures the leader failover.
     pub(crate) longest_gap: Duration,
 }
 
@@ -60,13 +61,9 @@ impl FailoverLoad {
     ) -> Result<FailoverOutcome> {
         let leader = cluster.leader().await?;
         let follower = (leader + 1) % cluster.orderers.len();
-        let (entropy, identity) = (Entropy::system(), cluster.identity());
-        let mut outcome = FailoverOutcome {
-            acknowledged: vec![false; self.messages],
-            unacknowledged: 0,
-            longest_gap: Duration::ZERO,
-        };
-        let (mut next, mut done, mut on_kill) = (0, 0, Some(on_kill));
+        let (entropy, identity) = (Entropy::system(), cluster.user.clone());
+        let mut outcome = FailoverOutcome::default();
+        let (mut next, mut on_kill) = (0, Some(on_kill));
         let started_at = Instant::now();
         let mut last_ack = started_at;
         let time_until_due = |next: usize| match self.interval {
@@ -117,17 +114,13 @@ impl FailoverLoad {
                         let number = pending
                             .pop_front()
                             .context("received a response although no message was pending")?;
-                        outcome.acknowledged[number] = true;
-                        done += 1;
+                        outcome.acknowledged.push(number);
                         outcome.longest_gap = outcome.longest_gap.max(last_ack.elapsed());
                         last_ack = Instant::now();
                     }
                     Ok(Some(response)) if response.status() != Status::ServiceUnavailable => {
-                        bail!(
-                            "the orderer rejected a message: {:?} {}",
-                            response.status(),
-                            response.info
-                        );
+                        let (status, info) = (response.status(), &response.info);
+                        bail!("the orderer rejected a message: {status:?} {info}");
                     }
                     // The stream has failed, so the outcome of all pending messages is unknown.
                     _ => {
@@ -136,6 +129,7 @@ impl FailoverLoad {
                         break;
                     }
                 }
+                let done = outcome.acknowledged.len();
                 if done == self.kill_after
                     && let Some(on_kill) = on_kill.take()
                 {
@@ -146,57 +140,37 @@ impl FailoverLoad {
         }
         ensure!(
             on_kill.is_none(),
-            "the leader was never killed, because only {done} messages were acknowledged"
+            "the leader was never killed, because only {} messages were acknowledged",
+            outcome.acknowledged.len()
         );
         Ok(outcome)
     }
 }
 
 impl FailoverOutcome {
-    /// Returns the number of acknowledged messages.
-    pub(crate) fn acknowledged(&self) -> usize {
-        self.acknowledged
-            .iter()
-            .filter(|is_acknowledged| **is_acknowledged)
-            .count()
-    }
-
     /// Returns the number of acknowledged messages that are missing from `chain`.
     pub(crate) fn lost(&self, chain: &ChainSummary) -> usize {
-        let acknowledged = self.acknowledged.iter().enumerate();
-        acknowledged
-            .filter(|(number, acknowledged)| **acknowledged && !chain.messages.contains_key(number))
-            .count()
+        let is_lost = |number: &&usize| !chain.messages.contains_key(*number);
+        self.acknowledged.iter().filter(is_lost).count()
     }
 }
 
 /// The block hashes and messages in one orderer's chain.
+#[derive(Default)]
 pub(crate) struct ChainSummary {
     /// The header hash of each block.
     pub(crate) hashes: Vec<[u8; 32]>,
     /// The number of occurrences of each message, by message number.
-    messages: BTreeMap<usize, usize>,
+    pub(crate) messages: BTreeMap<usize, usize>,
 }
 
 impl ChainSummary {
     /// Reads and verifies the first `height` blocks of the orderer at `index`.
     pub(crate) async fn read(cluster: &LocalOrderers, index: usize, height: u64) -> Result<Self> {
         let mut client = cluster.connect(index).await?;
-        let seek = SeekRequest::new(
-            CHANNEL,
-            SeekTarget::Oldest,
-            SeekTarget::Number(BlockNumber(height - 1)),
-        );
-        let request = seek.sign(
-            cluster.identity().as_ref(),
-            &Entropy::system().bytes::<24>(),
-            Clock::system().now_micros(),
-        )?;
+        let request = cluster.seek_request(SeekTarget::Oldest, BlockNumber(height - 1))?;
         let mut responses = client.deliver(tokio_stream::iter([request])).await?;
-        let mut chain = Self {
-            hashes: Vec::new(),
-            messages: BTreeMap::new(),
-        };
+        let mut chain = Self::default();
         let mut verifier: Option<ChainVerifier> = None;
         while chain.hashes.len() < height as usize {
             let response = timeout(RESPONSE_TIMEOUT, responses.message()).await??;
@@ -211,11 +185,8 @@ impl ChainSummary {
                     // The genesis block is unsigned. It is trusted because this process created it.
                     block::check_data_hash(&block)?;
                     let config = ChannelConfig::from_block(&block)?;
-                    verifier = Some(ChainVerifier::new(
-                        CHANNEL,
-                        Some(config.into()),
-                        Some(stored.header().clone()),
-                    ));
+                    let header = Some(stored.header().clone());
+                    verifier = Some(ChainVerifier::new(CHANNEL, Some(config.into()), header));
                 }
             }
             chain.hashes.push(*stored.header_hash());
@@ -233,11 +204,6 @@ impl ChainSummary {
             }
         }
         Ok(chain)
-    }
-
-    /// Returns the number of distinct messages in the chain.
-    pub(crate) fn messages(&self) -> usize {
-        self.messages.len()
     }
 
     /// Returns the number of messages that occur more than once in the chain.

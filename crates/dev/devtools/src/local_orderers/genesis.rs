@@ -20,15 +20,15 @@ use super::orderer::{LocalOrderer, ORDERER_MSP};
 pub struct ChannelSpec {
     /// The duration of one Raft tick (`TickInterval`), in milliseconds.
     pub tick: u64,
-    /// The election timeout, in ticks.
+    /// The Raft election timeout (`ElectionTick`), in ticks.
     pub election_tick: u64,
-    /// The number of bytes ordered between two snapshots.
+    /// The number of bytes that a channel orders between two Raft snapshots.
     pub snapshot_bytes: u64,
     /// How long the block cutter waits before it cuts a partial block, in milliseconds.
     pub batch_timeout: u64,
     /// Maximum number of messages per block.
     pub max_message_count: u32,
-    /// Maximum size of a message, in bytes.
+    /// Maximum size of a message that the channel accepts (`AbsoluteMaxBytes`), in bytes.
     pub absolute_max_bytes: u32,
     /// The block size, in bytes, above which the block cutter cuts a block.
     pub preferred_max_bytes: u32,
@@ -96,7 +96,10 @@ pub fn write_configtx(root: &Path, members: &[&LocalOrderer], spec: &ChannelSpec
         .iter()
         .map(|orderer| {
             format!(
-                "        - Host: 127.0.0.1\n          Port: {}\n          ClientTLSCert: {tls}\n          ServerTLSCert: {tls}\n",
+                "        - Host: 127.0.0.1
+          Port: {}
+          ClientTLSCert: {tls}
+          ServerTLSCert: {tls}\n",
                 orderer.advertised_port,
                 tls = orderer.tls("server.crt").display()
             )
@@ -115,18 +118,14 @@ pub fn write_configtx(root: &Path, members: &[&LocalOrderer], spec: &ChannelSpec
         absolute_max_bytes,
         preferred_max_bytes,
     } = spec;
-    let signature =
-        |msp: &str, role: &str| format!("{{Type: Signature, Rule: \"OR('{msp}.{role}')\"}}");
     let organisation = |msp: &str| {
-        format!(
-            "{{Readers: {}, Writers: {}, Admins: {}, Endorsement: {}}}",
-            signature(msp, "member"),
-            signature(msp, "member"),
-            signature(msp, "admin"),
-            signature(msp, "member"),
-        )
+        let [member, admin] = ["member", "admin"]
+            .map(|role| format!("{{Type: Signature, Rule: \"OR('{msp}.{role}')\"}}"));
+        format!("{{Readers: {member}, Writers: {member}, Admins: {admin}, Endorsement: {member}}}")
     };
-    let implicit = "Readers: {Type: ImplicitMeta, Rule: ANY Readers}, Writers: {Type: ImplicitMeta, Rule: ANY Writers}, Admins: {Type: ImplicitMeta, Rule: MAJORITY Admins}";
+    let implicit = "Readers: {Type: ImplicitMeta, Rule: ANY Readers}, \
+                    Writers: {Type: ImplicitMeta, Rule: ANY Writers}, \
+                    Admins: {Type: ImplicitMeta, Rule: MAJORITY Admins}";
     let text = format!(
         "Profiles:
   Local:
@@ -141,7 +140,8 @@ pub fn write_configtx(root: &Path, members: &[&LocalOrderer], spec: &ChannelSpec
         PreferredMaxBytes: {preferred_max_bytes}
       EtcdRaft:
         Consenters:
-{consenters}        Options: {{TickInterval: {tick}ms, ElectionTick: {election_tick}, HeartbeatTick: 1, MaxInflightBlocks: 5, SnapshotIntervalSize: {snapshot_bytes}}}
+{consenters}        Options: {{TickInterval: {tick}ms, ElectionTick: {election_tick}, \
+          HeartbeatTick: 1, MaxInflightBlocks: 5, SnapshotIntervalSize: {snapshot_bytes}}}
       Policies: {{{implicit}, BlockValidation: {{Type: ImplicitMeta, Rule: ANY Writers}}}}
       Capabilities: {{V2_0: true}}
       Organizations:
@@ -152,7 +152,8 @@ pub fn write_configtx(root: &Path, members: &[&LocalOrderer], spec: &ChannelSpec
         OrdererEndpoints:
 {endpoints}    Application:
       Capabilities: {{V2_0: true}}
-      Policies: {{{implicit}, Endorsement: {{Type: ImplicitMeta, Rule: MAJORITY Endorsement}}, LifecycleEndorsement: {{Type: ImplicitMeta, Rule: MAJORITY Endorsement}}}}
+      Policies: {{{implicit}, Endorsement: {{Type: ImplicitMeta, Rule: MAJORITY Endorsement}}, \
+        LifecycleEndorsement: {{Type: ImplicitMeta, Rule: MAJORITY Endorsement}}}}
       Organizations:
       - Name: Org1
         ID: Org1MSP

@@ -58,8 +58,8 @@ pub struct LocalOrderer {
     pub label: String,
     /// The ports on which the orderer listens, as written to its initial `orderer.yaml`.
     pub ports: Ports,
-    /// The port that the channel configuration lists. It differs from the general port if the
-    /// orderer is behind a proxy.
+    /// The orderer's port as the channel configuration lists it. It differs from the gRPC port on
+    /// which the orderer listens if the orderer is behind a proxy.
     pub advertised_port: u16,
     /// The contents of `orderer.yaml`, which is written at every start.
     pub configuration: Value,
@@ -96,7 +96,9 @@ impl LocalOrderer {
         let text = |path: PathBuf| path.display().to_string();
         let [certificate, key, ca] =
             ["server.crt", "server.key", "ca.crt"].map(|file| text(self.tls(file)));
-        let tls = json!({"Enabled": true, "PrivateKey": key, "Certificate": certificate, "RootCAs": [ca]});
+        let tls = json!({
+            "Enabled": true, "PrivateKey": key, "Certificate": certificate, "RootCAs": [ca],
+        });
         let mut mutual_tls = tls.clone();
         mutual_tls["ClientAuthRequired"] = true.into();
         mutual_tls["ClientRootCAs"] = json!([ca]);
@@ -253,10 +255,8 @@ impl LocalOrderer {
 
     /// Returns a client for the channel participation API.
     pub fn admin_client(&self) -> Result<AdminClient> {
-        let (address, tls) = (
-            format!("127.0.0.1:{}", self.ports.admin),
-            self.client_tls()?,
-        );
+        let address = format!("127.0.0.1:{}", self.ports.admin);
+        let tls = self.client_tls()?;
         Ok(AdminClient::new(address, Some(tls), TIMEOUT)?)
     }
 

@@ -2,12 +2,9 @@
 //! take to restart.
 
 use std::fmt;
-use std::fs::{self, File};
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -15,13 +12,13 @@ use futures::StreamExt as _;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::proto::common::Status;
 use serde::Serialize;
-use tokio::task::JoinSet;
+use tempfile::NamedTempFile;
 use tokio::time::{sleep, timeout};
 
 use super::{
-    Arguments, BroadcastSender, POOL_SIZE, Settings, build_pool, prepare, print_report,
-    running_processes,
+    Arguments, POOL_SIZE, Settings, Workload, prepare, print_report, restart, start_senders,
 };
+use crate::bench::processes::ProcessMonitor;
 use crate::local_orderers::{CHANNEL, LocalOrderers};
 
 /// Timeout for a new orderer to catch up, and for restarted orderers to resume ordering.
@@ -31,10 +28,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The buffer that is written repeatedly to measure disk throughput.
 static CHUNK: [u8; 1 << 20] = [0x51; 1 << 20];
-/// Number of times that [`CHUNK`] is written.
+/// Number of 1 MiB writes in the disk throughput measurement.
 const CHUNK_COUNT: u32 = 256;
 
-/// The result of the catch-up and restart benchmark.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Report {
@@ -57,9 +53,9 @@ struct Report {
 #[serde(rename_all = "camelCase")]
 struct RestartTiming {
     scenario: &'static str,
-    /// Time from starting the processes until all of them were healthy.
+    /// Time from restarting the orderers until all of them were healthy.
     healthy_seconds: f64,
-    /// Time from starting the processes until the first new message was in a block.
+    /// Time from restarting the orderers until the first new message was in a block.
     serving_seconds: f64,
 }
 
@@ -67,22 +63,24 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
     // With committed acknowledgements, every acknowledged message is in a block, so the blocks need
     // not be read.
     let (mut cluster, settings) = prepare(arguments, 1, true).await?;
-    let disk_bytes_per_second = disk_throughput(cluster.path())?;
-    let pool = build_pool(&cluster, POOL_SIZE.min(count as usize), arguments)?;
+    let disk_bytes_per_second =
+        disk_throughput(cluster.path()).context("cannot measure disk throughput")?;
+    let workload = Workload::new(&cluster, POOL_SIZE.min(count as usize), arguments)?;
     cluster.start().await?;
-    order_messages(&cluster, arguments, &pool, count as usize).await?;
+    let mut senders = start_senders(&cluster, arguments, &workload, Some(count as usize)).await?;
+    while let Some(sender) = senders.join_next().await {
+        sender??;
+    }
     let blocks = cluster.orderers[0].height(CHANNEL).await?;
 
     let consenters = usize::from(arguments.orderers);
     let spare = consenters;
     cluster.orderers[spare].spawn()?;
     cluster.orderers[spare].wait_until_serving().await?;
-    let monitored = running_processes(&cluster);
+    let monitored = ProcessMonitor::from_cluster(&cluster);
     let (before, started_at) = (monitored.cpu()?, Instant::now());
-    cluster.orderers[spare]
-        .admin_client()?
-        .join(cluster.genesis())
-        .await?;
+    let admin = cluster.orderers[spare].admin_client()?;
+    admin.join(&cluster.genesis).await?;
     while cluster.orderers[spare].height(CHANNEL).await? < blocks {
         ensure!(
             started_at.elapsed() < CATCH_UP_TIMEOUT,
@@ -92,29 +90,14 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
         sleep(POLL_INTERVAL).await;
     }
     let fetched_seconds = started_at.elapsed().as_secs_f64();
-    let cpu = monitored.cpu()?.into_iter().zip(before);
-    let cpu = cpu.map(|((name, after), (_, before))| (name, after - before));
-    let cpu = cpu.collect();
+    let cpu = monitored.cpu_since(&before)?;
     cluster.orderers[spare].stop().await?;
 
     let mut restarts = Vec::new();
     for (scenario, kill) in [("a graceful shutdown", false), ("kill -9", true)] {
-        for orderer in &mut cluster.orderers[..consenters] {
-            if kill {
-                orderer.kill()?;
-            } else {
-                orderer.stop().await?;
-            }
-        }
-        let started_at = Instant::now();
-        for orderer in &mut cluster.orderers[..consenters] {
-            orderer.spawn()?;
-        }
-        for orderer in &mut cluster.orderers[..consenters] {
-            orderer.wait_until_serving().await?;
-        }
+        let started_at = restart(&mut cluster.orderers[..consenters], kill).await?;
         let healthy_seconds = started_at.elapsed().as_secs_f64();
-        while !try_order(&cluster, &pool[0]).await {
+        while !try_order(&cluster, &workload.messages[0]).await {
             ensure!(
                 started_at.elapsed() < CATCH_UP_TIMEOUT,
                 "ordering did not resume within {} s of the restart",
@@ -144,51 +127,15 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn disk_throughput(directory: &Path) -> Result<f64> {
-    let path = directory.join("limit-measurement");
-    let measured = (|| {
-        let mut file = File::create(&path)?;
-        let started_at = Instant::now();
-        for _ in 0..CHUNK_COUNT {
-            file.write_all(&CHUNK)?;
-        }
-        file.sync_data()?;
-        let bytes = f64::from(CHUNK_COUNT) * CHUNK.len() as f64;
-        Ok::<_, std::io::Error>(bytes / started_at.elapsed().as_secs_f64())
-    })();
-    let _ = fs::remove_file(&path);
-    measured.context("cannot measure disk throughput")
-}
-
-/// Broadcasts `count` messages and waits until all are acknowledged.
-async fn order_messages(
-    cluster: &LocalOrderers,
-    arguments: &Arguments,
-    pool: &Arc<Vec<RawEnvelope>>,
-    count: usize,
-) -> Result<()> {
-    let connections = usize::from(arguments.connections);
-    let mut senders = JoinSet::new();
-    for index in 0..connections {
-        let client = cluster
-            .connect(index % usize::from(arguments.orderers))
-            .await?;
-        let sender = BroadcastSender {
-            pool: pool.clone(),
-            send_times: Arc::new((0..pool.len()).map(|_| Default::default()).collect()),
-            stop: Arc::new(AtomicBool::new(false)),
-            limit: (count + index) / connections,
-            first: index % pool.len(),
-            step: connections,
-            in_flight: (arguments.in_flight as usize / connections).max(1),
-            interval: None,
-        };
-        senders.spawn(sender.run(client));
+fn disk_throughput(directory: &Path) -> io::Result<f64> {
+    let mut file = NamedTempFile::new_in(directory)?;
+    let started_at = Instant::now();
+    for _ in 0..CHUNK_COUNT {
+        file.write_all(&CHUNK)?;
     }
-    while let Some(sender) = senders.join_next().await {
-        sender??;
-    }
-    Ok(())
+    file.as_file().sync_data()?;
+    let bytes = f64::from(CHUNK_COUNT) * CHUNK.len() as f64;
+    Ok(bytes / started_at.elapsed().as_secs_f64())
 }
 
 /// Broadcasts `message` to the first orderer and returns whether it was ordered.
@@ -217,26 +164,24 @@ impl fmt::Display for Report {
             "Disk        {:.0} MB/s written and synced",
             self.disk_bytes_per_second / 1e6
         )?;
-        writeln!(
+        write!(
             f,
-            "Fetched     {:.0}/s by a new orderer, verified ({} messages in {} blocks in {:.2} s); CPU s: {}",
+            "Fetched     {:.0}/s by a new orderer, verified ({} messages in {} blocks in \
+             {:.2} s); CPU s: {}",
             self.fetched_per_second,
             self.messages,
             self.blocks,
             self.fetched_seconds,
             cpu.join(", ")
         )?;
-        let restarts = self.restarts.iter().map(
-            |RestartTiming {
-                 scenario,
-                 healthy_seconds,
-                 serving_seconds,
-             }| {
-                format!(
-                    "Restart     after {scenario}: healthy after {healthy_seconds:.2} s, first message in a block after {serving_seconds:.2} s"
-                )
-            },
-        );
-        f.write_str(&restarts.collect::<Vec<_>>().join("\n"))
+        for timing in &self.restarts {
+            write!(
+                f,
+                "\nRestart     after {}: healthy after {:.2} s, first message in a block after \
+                 {:.2} s",
+                timing.scenario, timing.healthy_seconds, timing.serving_seconds
+            )?;
+        }
+        Ok(())
     }
 }

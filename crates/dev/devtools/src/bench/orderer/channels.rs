@@ -9,17 +9,16 @@ use futures::future::try_join_all;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::{Arguments, Settings, prepare, print_report, running_processes};
-use crate::bench::processes::{MemoryUsage, OTHERS};
+use super::{Arguments, Settings, prepare, print_report, restart};
+use crate::bench::processes::{MemoryUsage, OTHERS, ProcessMonitor};
 use crate::bench::report::{format_memory, millis, percentile};
-use crate::local_orderers::{LocalOrderer, LocalOrderers, genesis_block};
+use crate::local_orderers::{LocalOrderer, genesis_block};
 
 /// Timeout for all channels to elect a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Poll interval while waiting for an orderer to become ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The result of the idle-channel benchmark.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Report {
@@ -69,21 +68,22 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
         orderer.wait_until_serving().await?;
     }
     let started_at = Instant::now();
-    let joining =
-        (0..cluster.orderers.len()).map(|index| join_all_channels(&cluster, index, &blocks));
+    let orderers = cluster.orderers.iter();
+    let joining = orderers.map(|orderer| join_all_channels(orderer, &blocks));
     let mut joins: Vec<Duration> = try_join_all(joining).await?.into_iter().flatten().collect();
     joins.sort_unstable();
     let joined = started_at.elapsed();
     let election_time = wait_for_leaders(&cluster.orderers).await?;
 
     sleep(Duration::from_secs(arguments.warmup)).await;
-    let monitored = running_processes(&cluster);
+    let monitored = ProcessMonitor::from_cluster(&cluster);
     let (before, started_at) = (monitored.cpu()?, Instant::now());
     sleep(Duration::from_secs(arguments.seconds)).await;
-    let (after, idle_seconds) = (monitored.cpu()?, started_at.elapsed().as_secs_f64());
-    let cores = after.into_iter().zip(before);
-    let cores = cores.map(|((name, after), (_, before))| (name, (after - before) / idle_seconds));
-    let cores = cores.collect();
+    let mut cores = monitored.cpu_since(&before)?;
+    let idle_seconds = started_at.elapsed().as_secs_f64();
+    for (_, used) in &mut cores {
+        *used /= idle_seconds;
+    }
     let idle = monitored.memory()?;
 
     let mut pages = Vec::new();
@@ -100,33 +100,15 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
         });
     }
 
-    let first_only = 0..1;
-    let all = 0..cluster.orderers.len();
+    let all = cluster.orderers.len();
     let mut restarts = Vec::new();
-    for (scenario, range, kill) in [
-        (
-            "one orderer, after a graceful shutdown",
-            first_only.clone(),
-            false,
-        ),
-        ("one orderer, after kill -9", first_only, true),
+    for (scenario, restarted, kill) in [
+        ("one orderer, after a graceful shutdown", 1, false),
+        ("one orderer, after kill -9", 1, true),
         ("all orderers, after kill -9", all, true),
     ] {
-        let orderers = &mut cluster.orderers[range];
-        for orderer in orderers.iter_mut() {
-            if kill {
-                orderer.kill()?;
-            } else {
-                orderer.stop().await?;
-            }
-        }
-        let started_at = Instant::now();
-        for orderer in orderers.iter_mut() {
-            orderer.spawn()?;
-        }
-        for orderer in orderers.iter_mut() {
-            orderer.wait_until_serving().await?;
-        }
+        let orderers = &mut cluster.orderers[..restarted];
+        let started_at = restart(orderers, kill).await?;
         let healthy_seconds = started_at.elapsed().as_secs_f64();
         wait_for_leaders(orderers).await?;
         restarts.push(RestartTiming {
@@ -156,12 +138,8 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
 
 /// Joins an orderer to all channels sequentially, as an operator's script would. Returns the
 /// duration of each join.
-async fn join_all_channels(
-    cluster: &LocalOrderers,
-    index: usize,
-    blocks: &[Vec<u8>],
-) -> Result<Vec<Duration>> {
-    let admin = cluster.orderers[index].admin_client()?;
+async fn join_all_channels(orderer: &LocalOrderer, blocks: &[Vec<u8>]) -> Result<Vec<Duration>> {
+    let admin = orderer.admin_client()?;
     let mut times = Vec::with_capacity(blocks.len());
     for block in blocks {
         let started_at = Instant::now();
@@ -215,27 +193,18 @@ impl fmt::Display for Report {
             cores.collect::<Vec<_>>().join(", "),
             self.idle_seconds
         )?;
-        writeln!(f, "{}", format_memory("Idle", &self.idle))?;
-        for PageTiming {
-            path,
-            bytes,
-            millis,
-        } in &self.pages
-        {
-            writeln!(f, "Page        {path}: {bytes} bytes in {millis:.1} ms")?;
+        f.write_str(&format_memory("Idle", &self.idle))?;
+        for page in &self.pages {
+            let (path, bytes, millis) = (page.path, page.bytes, page.millis);
+            write!(f, "\nPage        {path}: {bytes} bytes in {millis:.1} ms")?;
         }
-        let restarts = self.restarts.iter().map(
-            |RestartTiming {
-                 scenario,
-                 healthy_seconds,
-                 ready_seconds,
-             }| {
-                format!(
-                    "Restart     {scenario}: healthy after {healthy_seconds:.2} s, all \
-                     channels had a leader after {ready_seconds:.2} s"
-                )
-            },
-        );
-        f.write_str(&restarts.collect::<Vec<_>>().join("\n"))
+        for timing in &self.restarts {
+            write!(
+                f,
+                "\nRestart     {}: healthy after {:.2} s, all channels had a leader after {:.2} s",
+                timing.scenario, timing.healthy_seconds, timing.ready_seconds
+            )?;
+        }
+        Ok(())
     }
 }

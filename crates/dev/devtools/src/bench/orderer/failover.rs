@@ -20,14 +20,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Messages per second if `--rate` is not given.
 const DEFAULT_RATE: u32 = 200;
 
-/// The result of the failover benchmark.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Report {
     #[serde(flatten)]
     settings: Settings,
     rate: u32,
-    /// The longest gap between two acknowledgements.
+    /// The longest gap between two Broadcast acknowledgements, which measures the leader failover.
     gap_seconds: f64,
     acknowledged: usize,
     /// Number of messages that got no response or were rejected for lack of a leader. A client
@@ -72,7 +71,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
         settings,
         rate,
         gap_seconds: outcome.longest_gap.as_secs_f64(),
-        acknowledged: outcome.acknowledged(),
+        acknowledged: outcome.acknowledged.len(),
         unanswered: outcome.unacknowledged,
         lost,
     };

@@ -38,14 +38,12 @@ impl FailoverDemo {
             is_correct &= instance_label(&lease.holder.instance())? == active.label;
             let (because, gap) = match number.checked_sub(1) {
                 None => (change.reason.to_owned(), "-".to_owned()),
-                Some(before) => (
-                    format!("{} {}", other_instance(change.new_holder), change.reason),
-                    HumanDuration(
-                        term.first_response
-                            .saturating_duration_since(terms[before].last_response),
-                    )
-                    .to_string(),
-                ),
+                Some(before) => {
+                    let last = terms[before].last_response;
+                    let gap = HumanDuration(term.first_response.saturating_duration_since(last));
+                    let old = other_instance(change.new_holder);
+                    (format!("{old} {}", change.reason), gap.to_string())
+                }
             };
             let letters: Vec<&str> = (self.completed.iter())
                 .filter(|payment| payment.served_by == [active; 2])
@@ -79,14 +77,12 @@ impl FailoverDemo {
                     && transaction.signed.verify_required_signatures().is_ok();
             }
         }
-        self.timeline.print_note(
-            "ledgers",
-            &format!(
-                "{} transactions, final at both parties; PartyB's client was notified of \
-                 each payment once",
-                expected.len() + 1
-            ),
+        let text = format!(
+            "{} transactions, final at both parties; PartyB's client was notified of each \
+             payment once",
+            expected.len() + 1
         );
+        self.timeline.print_note("ledgers", &text);
         self.timeline
             .check(is_correct, "a transaction is not final at both parties");
         let mut notified = self.vault_tracker.transactions();

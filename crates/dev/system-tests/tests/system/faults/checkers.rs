@@ -43,19 +43,21 @@ const CORRUPTIONS: [(&str, &str, &str); 8] = [
     ),
     (
         "PartyA",
-        "UPDATE transactions SET generation = 99 WHERE tx_id = (SELECT MAX(tx_id) FROM transactions)",
+        "UPDATE transactions SET generation = 99
+             WHERE tx_id = (SELECT MAX(tx_id) FROM transactions)",
         "no instance held generation 99",
     ),
     (
         "PartyA",
-        "INSERT INTO lease_history SELECT resource, 2, machine, base_directory, process_id, process_started, host,
-             (SELECT MAX(recorded_at) - 1 FROM transactions), last_batch FROM lease_history",
+        "INSERT INTO lease_history SELECT resource, 2, machine, base_directory, process_id,
+             process_started, host, (SELECT MAX(recorded_at) - 1 FROM transactions), last_batch
+             FROM lease_history",
         "but its term was",
     ),
     (
         "PartyA",
-        "INSERT INTO lease_history SELECT resource, 2, machine, base_directory, process_id, process_started, host,
-             acquired_at - 1, last_batch FROM lease_history",
+        "INSERT INTO lease_history SELECT resource, 2, machine, base_directory, process_id,
+             process_started, host, acquired_at - 1, last_batch FROM lease_history",
         "out of order",
     ),
 ];
@@ -73,15 +75,10 @@ async fn checker_detects_corrupt_databases() -> Result<()> {
     let check = async |payments: &[_]| reconcile(&network, &[(&payer, payments)]).await;
     check(&settled).await?;
     // A payment that the client never saw, and a payment that it saw twice.
-    ensure!(
-        check(&settled[1..]).await.is_err(),
-        "an extra payment was not detected"
-    );
-    let twice = [&settled[..], &settled[..1]].concat();
-    ensure!(
-        check(&twice).await.is_err(),
-        "a duplicate payment was not detected"
-    );
+    let extra = check(&settled[1..]).await;
+    ensure!(extra.is_err(), "an extra payment was not detected");
+    let duplicate = check(&[&settled[..], &settled[..1]].concat()).await;
+    ensure!(duplicate.is_err(), "a duplicate payment was not detected");
 
     for (owner, corruption, expected) in CORRUPTIONS {
         let location = &network.instances(owner).next().unwrap().database;
@@ -91,10 +88,8 @@ async fn checker_detects_corrupt_databases() -> Result<()> {
         let backup = path.with_extension("kept");
         fs::copy(path, &backup)?;
         let mut database = NodeDatabase::open(location).await?;
-        ensure!(
-            database.execute(corruption).await? > 0,
-            "no rows were changed by {corruption}"
-        );
+        let changed = database.execute(corruption).await?;
+        ensure!(changed > 0, "no rows were changed by {corruption}");
         database.close().await?;
         let result = check(&settled).await;
         let text = result.err().map(|error| format!("{error:#}"));

@@ -1,15 +1,15 @@
 //! A dishonest node bypasses its own vault and spends the same cash twice.
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 use quorate_devtools::local_network::{Engine, NodeSpec};
 use quorate_rpc::ClientError;
 use quorate_testkit::machine;
 use serde_json::json;
 
-use crate::faults::support::TIMEOUT;
 use crate::faults::support::consistency::{reconcile, wait_until_idle};
 use crate::faults::support::network::Network;
 use crate::faults::support::payments::Payer;
+use crate::faults::support::{TIMEOUT, ensure_contains};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn notary_rejects_double_spend() -> Result<()> {
@@ -20,18 +20,13 @@ async fn notary_rejects_double_spend() -> Result<()> {
     let paid = payer.pay(0, 4_025).await?;
 
     let arguments = json!({ "tx": paid.tx });
-    let theft = payer
-        .client
-        .start_flow("thief.SpendAgain", arguments)
-        .await?;
-    let reason = match theft.result(TIMEOUT).await {
+    let theft = payer.client.start_flow("thief.SpendAgain", arguments);
+    let reason = match theft.await?.result(TIMEOUT).await {
         Err(ClientError::FlowFailed { reason, .. }) => reason,
         other => bail!("the second spend did not fail: {other:?}"),
     };
-    ensure!(
-        reason.contains("notary") && reason.contains(&paid.tx.to_string()),
-        "expected the notary to name the transaction that consumed the cash: {reason}"
-    );
+    // The notary names the transaction that consumed the cash.
+    ensure_contains(&reason, &["notary", &paid.tx.to_string()])?;
 
     wait_until_idle(&network).await?;
     network.terminate().await?;

@@ -47,12 +47,11 @@ async fn check_fencing(engine: Engine) -> Result<()> {
     let _machine = machine::shared();
     let mut rng = tier::rng();
     let (in_flight, coins) = tier::scale((3, 6), (8, 30));
-    let node = NodeSpec::hot_cold("PartyB", &["whenLost = EXIT", "whenLost = STANDBY"]);
-    let plan = with_peers(tier::scale(
-        node.clone(),
-        node.with_wait_interval(SHORT_WAIT_INTERVAL),
-    ));
-    let mut network = Network::launch(engine, &plan).await?;
+    let mut node = NodeSpec::hot_cold("PartyB", &["whenLost = EXIT", "whenLost = STANDBY"]);
+    if tier::is_full() {
+        node.wait_interval = SHORT_WAIT_INTERVAL;
+    }
+    let mut network = Network::launch(engine, &with_peers(node)).await?;
     let client = Client::new(failover_client_options(&network.rpc_ports("PartyB")))?;
     let payer = Payer::with_client(client, &network, "PartyB", "PartyA", coins).await?;
     let load = Load::closed(payer.clone(), in_flight, u64::MAX);
@@ -82,12 +81,11 @@ async fn suspend_and_resume(
     rng: &mut Xoshiro256PlusPlus,
     in_transaction: bool,
 ) -> Result<Duration> {
-    let labels = ["PartyB-1", "PartyB-2"];
-    let first = network.node(labels[0]).role().await;
-    let (hot, cold) = match first.as_str() {
-        "active" => (labels[0], labels[1]),
-        _ => (labels[1], labels[0]),
+    let (hot, cold) = match network.node("PartyB-1").role().await.as_str() {
+        "active" => ("PartyB-1", "PartyB-2"),
+        _ => ("PartyB-2", "PartyB-1"),
     };
+    let timing = describe_timing(in_transaction);
     load.wait_for_payments(1).await?;
     if tier::is_full() {
         sleep(rng.random_range(LOAD_DURATION)).await;
@@ -104,23 +102,22 @@ async fn suspend_and_resume(
     let elapsed = stopped.elapsed();
     ensure!(
         elapsed <= SHORT_WAIT_INTERVAL + TAKEOVER_LIMIT,
-        "{cold} took over from {hot}, stopped {}, after {elapsed:?}",
-        describe_timing(in_transaction)
+        "{cold} took over from {hot}, stopped {timing}, after {elapsed:?}"
     );
     let before = written_under(&mut database, generation).await?;
 
-    let machine = network.node(hot);
-    machine.signal(Signal::CONT)?;
+    let node = network.node(hot);
+    node.signal(Signal::CONT)?;
     let continued = Instant::now();
-    let exits = machine.configuration.contains("whenLost = EXIT");
+    let exits = node.configuration.contains("whenLost = EXIT");
     within(TIMEOUT, "the former holder steps down", async || {
-        let role = machine.role().await;
-        !machine.is_running().unwrap() || (!exits && role == "standby")
+        let role = node.role().await;
+        !node.is_running().unwrap() || (!exits && role == "standby")
     })
     .await?;
     let mut outcome = "stood by";
-    if !machine.is_running()? {
-        let status = machine.wait_for_exit().await?;
+    if !node.is_running()? {
+        let status = node.wait_for_exit().await?;
         ensure!(
             !status.success(),
             "{hot} has lost its lease and ended with {status}"
@@ -132,7 +129,7 @@ async fn suspend_and_resume(
                 exits,
                 "{hot} exited with {status} instead of becoming a standby"
             );
-            let last = machine.log().lines().last().unwrap_or_default().to_owned();
+            let last = node.log().lines().last().unwrap_or_default().to_owned();
             let why = [
                 "taken over",
                 "has passed from generation",
@@ -145,15 +142,14 @@ async fn suspend_and_resume(
             );
         }
         outcome = if survived { "ended" } else { "had been ended" };
-        machine.spawn()?;
+        node.spawn()?;
     }
     println!(
-        "{hot} stopped {}: {cold} serves after {}; {hot} {outcome} {} after it was continued",
-        describe_timing(in_transaction),
+        "{hot} stopped {timing}: {cold} serves after {}; {hot} {outcome} {} after SIGCONT",
         millis(elapsed),
         millis(continued.elapsed())
     );
-    machine.wait_for_role("standby").await?;
+    node.wait_for_role("standby").await?;
     load.wait_for_payments(tier::scale(2, 5)).await?;
     // Later generations may have overwritten some of these rows.
     let after = written_under(&mut database, generation).await?;
@@ -169,9 +165,8 @@ async fn suspend_and_resume(
 /// Returns the number of rows last written under `generation`, and the time of the latest write.
 async fn written_under(database: &mut NodeDatabase, generation: i64) -> Result<(i64, i64)> {
     let writes = database.writes().await?;
-    Ok(writes
-        .get(&generation)
-        .map_or((0, 0), |(rows, _, last)| (*rows, *last)))
+    let (rows, _, last) = writes.get(&generation).copied().unwrap_or_default();
+    Ok((rows, last))
 }
 
 fn describe_timing(in_transaction: bool) -> &'static str {
@@ -191,20 +186,17 @@ async fn suspend(
     rng: &mut Xoshiro256PlusPlus,
     in_transaction: bool,
 ) -> Result<()> {
-    let machine = network.node(hot);
+    let node = network.node(hot);
     for _ in 0..ATTEMPTS {
-        machine.signal(Signal::STOP)?;
+        node.signal(Signal::STOP)?;
         // Let the server process statements that were already sent.
         sleep(Duration::from_millis(5)).await;
-        let inside = database.has_open_write().await?;
-        if inside == in_transaction {
+        if database.has_open_write().await? == in_transaction {
             return Ok(());
         }
-        machine.signal(Signal::CONT)?;
+        node.signal(Signal::CONT)?;
         sleep(rng.random_range(Duration::from_millis(1)..=Duration::from_millis(20))).await;
     }
-    bail!(
-        "{hot} was never stopped {}",
-        describe_timing(in_transaction)
-    )
+    let timing = describe_timing(in_transaction);
+    bail!("{hot} was never stopped {timing}")
 }

@@ -16,6 +16,7 @@ use quorate_testkit::ports::free_port;
 use quorate_testkit::{machine, tier};
 use rand::RngExt as _;
 use rustix::process::Signal;
+use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::faults::support::consistency::audit;
@@ -41,7 +42,6 @@ struct Firewall {
 }
 
 impl Firewall {
-    /// Writes the configuration of one process.
     fn configure(network: &Network, label: &'static str, configuration: &str) -> Result<Self> {
         let directory = network.path().join("firewalls").join(label);
         fs::create_dir_all(&directory)?;
@@ -110,15 +110,9 @@ async fn payments_survive_firewall_kills_on_postgres() -> Result<()> {
     kills(Engine::Postgres, 50).await
 }
 
-/// A running network of two parties behind firewalls and a notary without a firewall.
-struct FirewalledNetwork {
-    // Dropped in this order.
-    firewalls: Vec<Firewall>,
-    network: Network,
-    _keys: tempfile::TempDir,
-}
-
-async fn start_network(engine: Engine) -> Result<FirewalledNetwork> {
+/// Starts two parties behind firewalls and a notary without a firewall. The directory holds the
+/// keys of the firewalls' internal links.
+async fn start_network(engine: Engine) -> Result<(TempDir, Network, Vec<Firewall>)> {
     let keys = tempfile::tempdir()?;
     let password = keys.path().join("password");
     fs::write(&password, format!("{PASSWORD}\n"))?;
@@ -196,11 +190,7 @@ async fn start_network(engine: Engine) -> Result<FirewalledNetwork> {
         let version: serde_json::Value = serde_json::from_str(&version)?;
         assert_eq!(version["CommitSHA"], quorate_cli::REVISION);
     }
-    Ok(FirewalledNetwork {
-        firewalls,
-        network,
-        _keys: keys,
-    })
+    Ok((keys, network, firewalls))
 }
 
 /// Kills every process once, and then random ones until each party has made `payments`.
@@ -209,11 +199,7 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
     let mut rng = tier::rng();
     let (in_flight, coins) = tier::scale((2, 4), (6, 30));
     let pause = Duration::from_millis(tier::scale(200, 1));
-    let FirewalledNetwork {
-        mut firewalls,
-        mut network,
-        _keys,
-    } = start_network(engine).await?;
+    let (_keys, mut network, mut firewalls) = start_network(engine).await?;
     let a = Payer::new(&network, "PartyA", "PartyB", coins).await?;
     let b = Payer::new(&network, "PartyB", "PartyA", coins).await?;
 
@@ -271,28 +257,19 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
     audit(&network, &[(&a, &settled_a), (&b, &settled_b)]).await?;
 
     // A float writes nothing but logs in the DMZ, and the logs name the peers that connected.
-    for float in firewalls
-        .iter()
-        .filter(|firewall| firewall.label.starts_with("float"))
-    {
+    let is_float = |firewall: &&Firewall| firewall.label.starts_with("float");
+    for float in firewalls.iter().filter(is_float) {
         let mut names: Vec<_> = fs::read_dir(&float.directory)?
             .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
             .collect::<Result<_>>()?;
         names.sort();
-        ensure!(
-            names == ["console.log", "firewall.conf", "logs"],
-            "{} has {names:?}",
-            float.label
-        );
-        let logs = read_logs(&float.directory);
+        let (label, logs) = (float.label, read_logs(&float.directory));
+        let expected = ["console.log", "firewall.conf", "logs"];
+        ensure!(names == expected, "{label} has {names:?}");
         for expected in ["\"event\":\"connected\"", "O=PartyA, L=London, C=GB"] {
-            ensure!(logs.contains(expected), "{} has no {expected}", float.label);
+            ensure!(logs.contains(expected), "{label} has no {expected}");
         }
-        ensure!(
-            !logs.contains("ERROR"),
-            "{} logged errors:\n{logs}",
-            float.label
-        );
+        ensure!(!logs.contains("ERROR"), "{label} logged errors:\n{logs}");
     }
     firewalls.clear();
     network.finish().await
@@ -305,11 +282,7 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(45);
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_bridge_or_float_fails_over() -> Result<()> {
     let _machine = machine::shared();
-    let FirewalledNetwork {
-        mut firewalls,
-        network,
-        _keys,
-    } = start_network(Engine::Sqlite).await?;
+    let (_keys, network, mut firewalls) = start_network(Engine::Sqlite).await?;
     let a = Payer::new(&network, "PartyA", "PartyB", 1).await?;
     let mut settled = vec![a.pay(0, 100).await?];
     // Each round takes ten seconds or more, so the default tier stops a float and a bridge
@@ -329,10 +302,8 @@ async fn hung_bridge_or_float_fails_over() -> Result<()> {
         let paid = timeout(FAILOVER_TIMEOUT, a.pay(number, 100)).await;
         signal(Signal::CONT)?;
         let paid = paid.with_context(|| format!("no payment with {labels:?} stopped"))??;
-        println!(
-            "with {labels:?} stopped, a payment takes {}",
-            millis(paid.elapsed)
-        );
+        let elapsed = millis(paid.elapsed);
+        println!("with {labels:?} stopped, a payment takes {elapsed}");
         settled.push(paid);
         for firewall in &firewalls {
             firewall.ready().await?;

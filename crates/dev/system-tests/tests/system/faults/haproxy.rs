@@ -61,11 +61,8 @@ async fn haproxy_routes_to_active_instance() -> Result<()> {
             millis(to_b.elapsed),
             millis(from_b.elapsed)
         );
-        ensure!(
-            signalled_at.elapsed() <= FAILOVER_LIMIT,
-            "traffic came back after {:?}",
-            signalled_at.elapsed()
-        );
+        let gap = signalled_at.elapsed();
+        ensure!(gap <= FAILOVER_LIMIT, "traffic came back after {gap:?}");
         network.node(hot).wait_for_exit().await?;
         check_frontends(&mut network, &front, &b.client, cold).await?;
         network.node(hot).spawn()?;
@@ -99,12 +96,7 @@ async fn check_frontends(
 
 /// Checks that HAProxy's probes cause no log lines on an idle node.
 async fn check_quiet(network: &Network) -> Result<()> {
-    let logs = || {
-        network
-            .instances("PartyB")
-            .map(LocalNode::log)
-            .collect::<Vec<_>>()
-    };
+    let logs = || Vec::from_iter(network.instances("PartyB").map(LocalNode::log));
     ensure!(!logs().is_empty(), "PartyB has no instances");
     // Poll, because the last payment may still be finishing.
     let quiet = within(TIMEOUT, "the logs are quiet under probes", async || {

@@ -49,9 +49,9 @@ enum FaultKind {
     Crash,
     /// SIGSTOP, and SIGCONT after the takeover.
     Stop,
-    /// SIGTERM.
+    /// The active instance receives SIGTERM and shuts down gracefully.
     Terminate,
-    /// `quorate node handover`.
+    /// `quorate node handover` passes the lease to the standby.
     HandOver,
     /// `kill -9` of the standby.
     KillCold,
@@ -71,7 +71,7 @@ enum FaultKind {
     DatabaseCrash,
     /// Traffic to the other party's P2P port stalls.
     PeerSilent,
-    /// The other party's port is closed.
+    /// Connections to the other party's P2P port are closed.
     PeerCut,
 }
 
@@ -153,10 +153,8 @@ async fn payments_survive_database_server_and_peer_faults() -> Result<()> {
 /// Injects each of `kinds` once, alternating between the two nodes.
 async fn inject_once(kinds: &[FaultKind]) -> Result<()> {
     let mut rng = tier::rng();
-    let nodes = NODES
-        .into_iter()
-        .cycle()
-        .skip(rng.random_range(0..NODES.len()));
+    let first = rng.random_range(0..NODES.len());
+    let nodes = NODES.into_iter().cycle().skip(first);
     let faults = kinds.iter().zip(nodes).map(|(kind, node)| {
         let hits_all = FaultKind::NETWORK_WIDE_FAULTS.contains(kind);
         (*kind, if hits_all { "all" } else { node })
@@ -176,10 +174,8 @@ async fn payments_survive_all_faults() -> Result<()> {
         .chain(FaultKind::NETWORK_WIDE_FAULTS.map(|kind| (kind, "all")));
     let times = inject(schedule.collect(), tier::rng()).await?;
     let all: Vec<Duration> = times.into_values().flatten().collect();
-    let late = all
-        .iter()
-        .filter(|elapsed| **elapsed > SHORT_WAIT_INTERVAL + PROMPT_TAKEOVER)
-        .count();
+    let limit = SHORT_WAIT_INTERVAL + PROMPT_TAKEOVER;
+    let late = all.iter().filter(|elapsed| **elapsed > limit).count();
     ensure!(late * 2 <= all.len(), "most takeovers were late: {all:?}");
     Ok(())
 }
@@ -222,17 +218,10 @@ async fn inject(mut schedule: Schedule, mut rng: Xoshiro256PlusPlus) -> Result<T
         number += 1;
         sleep(rng.random_range(FAULT_DELAY)).await;
         let at = started.elapsed();
-        let fault = Fault {
-            kind,
-            node,
-            duration: rng.random_range(FAULT_DURATION),
-        };
-        let description = format!(
-            "fault {number}: {kind:?} of {node} for {}",
-            millis(fault.duration)
-        );
-        let elapsed = fault
-            .apply(&mut network, &peer_proxy)
+        let duration = rng.random_range(FAULT_DURATION);
+        let lasting = millis(duration);
+        let description = format!("fault {number}: {kind:?} of {node} for {lasting}");
+        let elapsed = apply_fault(&mut network, &peer_proxy, kind, node, duration)
             .await
             .with_context(|| description.clone())?;
         times.entry(kind).or_default().extend(elapsed);
@@ -263,9 +252,8 @@ async fn inject(mut schedule: Schedule, mut rng: Xoshiro256PlusPlus) -> Result<T
     print_summary(&times, started.elapsed(), &from_a, &from_b);
 
     audit(&network, &[(&a, &from_a), (&b, &from_b)]).await?;
-    monitor
-        .check(&mut network, &[from_a, from_b].concat())
-        .await?;
+    let settled = [from_a, from_b].concat();
+    monitor.check(&mut network, &settled).await?;
     network.finish().await?;
     Ok(times)
 }
@@ -283,78 +271,65 @@ fn print_summary(times: &Takeovers, elapsed: Duration, from_a: &[Settled], from_
     }
 }
 
-struct Fault {
+/// Injects a fault and then clears it. Returns the takeover time if the fault causes a takeover.
+async fn apply_fault(
+    network: &mut Network,
+    peer_proxy: &FaultProxy,
     kind: FaultKind,
-    node: &'static str,
+    node: &str,
     duration: Duration,
-}
-
-impl Fault {
-    /// Injects the fault and then clears it. Returns the takeover time if the fault causes a
-    /// takeover.
-    async fn apply(
-        &self,
-        network: &mut Network,
-        peer_proxy: &FaultProxy,
-    ) -> Result<Option<Duration>> {
-        let Self {
-            kind,
-            node,
-            duration,
-        } = *self;
-        if node == "all" {
-            if matches!(kind, FaultKind::PeerSilent | FaultKind::PeerCut) {
-                peer_proxy.set(kind.proxy_mode());
-                sleep(duration).await;
-                peer_proxy.set(ProxyMode::Open);
-            } else {
-                restart_database(network, kind == FaultKind::DatabaseCrash, duration).await?;
-            }
-            return Ok(None);
-        }
-        let (hot, cold) = roles(network, node).await?;
-        let started = Instant::now();
-        match kind {
-            FaultKind::Kill => network.node(&hot).kill()?,
-            FaultKind::Crash => {
-                let mut database = NodeDatabase::open(&network.node(&hot).database).await?;
-                database
-                    .execute("UPDATE leases SET host = 'another'")
-                    .await?;
-                network.node(&hot).kill()?;
-            }
-            FaultKind::Stop => network.node(&hot).signal(Signal::STOP)?,
-            FaultKind::Terminate => network.node(&hot).signal(Signal::TERM)?,
-            FaultKind::HandOver => {
-                let mut command = network.node(&hot).command(&["handover"]);
-                tokio::task::spawn_blocking(move || run(&mut command)).await??;
-            }
-            FaultKind::KillCold => network.node(&cold).kill()?,
-            FaultKind::KillBoth => {
-                network.node(&hot).kill()?;
-                network.node(&cold).kill()?;
-            }
-            FaultKind::DatabaseSilent | FaultKind::DatabaseCut => {
-                network.set_database_proxy(&hot, kind.proxy_mode());
-            }
-            FaultKind::DatabaseSilentForBoth | FaultKind::DatabaseCutForBoth => {
-                network.set_database_proxy(&hot, kind.proxy_mode());
-                network.set_database_proxy(&cold, kind.proxy_mode());
-            }
-            _ => bail!("{kind:?} does not happen to one node"),
-        }
-        let mut elapsed = None;
-        if kind.causes_takeover() {
-            network.node(&cold).wait_until_active().await?;
-            elapsed = Some(started.elapsed());
-        } else {
+) -> Result<Option<Duration>> {
+    if node == "all" {
+        if matches!(kind, FaultKind::PeerSilent | FaultKind::PeerCut) {
+            peer_proxy.set(kind.proxy_mode());
             sleep(duration).await;
+            peer_proxy.set(ProxyMode::Open);
+        } else {
+            restart_database(network, kind == FaultKind::DatabaseCrash, duration).await?;
         }
-        network.node(&hot).signal(Signal::CONT)?;
-        network.set_database_proxy(&hot, ProxyMode::Open);
-        network.set_database_proxy(&cold, ProxyMode::Open);
-        Ok(elapsed)
+        return Ok(None);
     }
+    let (hot, cold) = roles(network, node).await?;
+    let started = Instant::now();
+    match kind {
+        FaultKind::Kill => network.node(&hot).kill()?,
+        FaultKind::Crash => {
+            let mut database = NodeDatabase::open(&network.node(&hot).database).await?;
+            let move_away = "UPDATE leases SET host = 'another'";
+            database.execute(move_away).await?;
+            network.node(&hot).kill()?;
+        }
+        FaultKind::Stop => network.node(&hot).signal(Signal::STOP)?,
+        FaultKind::Terminate => network.node(&hot).signal(Signal::TERM)?,
+        FaultKind::HandOver => {
+            let mut command = network.node(&hot).command(&["handover"]);
+            tokio::task::spawn_blocking(move || run(&mut command)).await??;
+        }
+        FaultKind::KillCold => network.node(&cold).kill()?,
+        FaultKind::KillBoth => {
+            network.node(&hot).kill()?;
+            network.node(&cold).kill()?;
+        }
+        FaultKind::DatabaseSilent | FaultKind::DatabaseCut => {
+            network.set_database_proxy(&hot, kind.proxy_mode());
+        }
+        FaultKind::DatabaseSilentForBoth | FaultKind::DatabaseCutForBoth => {
+            network.set_database_proxy(&hot, kind.proxy_mode());
+            network.set_database_proxy(&cold, kind.proxy_mode());
+        }
+        _ => bail!("{kind:?} does not happen to one node"),
+    }
+    let mut elapsed = None;
+    if kind.causes_takeover() {
+        network.node(&cold).wait_until_active().await?;
+        elapsed = Some(started.elapsed());
+    } else {
+        sleep(duration).await;
+    }
+    network.node(&hot).signal(Signal::CONT)?;
+    network.set_database_proxy(&hot, ProxyMode::Open);
+    network.set_database_proxy(&cold, ProxyMode::Open);
+    Ok(elapsed)
 }
 
 /// Returns the labels of the active instance and the standby.
@@ -420,16 +395,11 @@ async fn recover(network: &mut Network, loads: &[Load]) -> Result<Duration> {
             node.spawn().unwrap();
         }
         for (load, from) in loads.iter().zip(&from) {
-            ensure!(
-                load.count() >= from + 2,
-                "payments stand at {}",
-                load.count()
-            );
+            let count = load.count();
+            ensure!(count >= from + 2, "payments stand at {count}");
         }
-        ensure!(
-            network.roles("PartyA").await == ["active"],
-            "PartyA is not active"
-        );
+        let roles = network.roles("PartyA").await;
+        ensure!(roles == ["active"], "PartyA is not active");
         for node in NODES {
             let roles = network.roles(node).await;
             ensure!(
@@ -493,12 +463,9 @@ impl ClientMonitor {
             let mut last = None;
             loop {
                 let update = tracker.next().await?;
-                ensure!(
-                    last < Some(update.cursor),
-                    "{:?} came after {last:?}",
-                    update.cursor
-                );
-                last = Some(update.cursor);
+                let cursor = update.cursor;
+                ensure!(last < Some(cursor), "{cursor:?} came after {last:?}");
+                last = Some(cursor);
                 let new =
                     sender.send_if_modified(|observed| observed.transactions.insert(update.tx));
                 ensure!(new, "duplicate vault update for {}", update.tx);
@@ -521,21 +488,18 @@ impl ClientMonitor {
                 }
             }
             let observed = self.observed.borrow();
-            let missing = settled
-                .iter()
-                .filter(|payment| !observed.transactions.contains(&payment.tx))
-                .count();
+            let is_missing = |payment: &&Settled| !observed.transactions.contains(&payment.tx);
+            let missing = settled.iter().filter(is_missing).count();
             ensure!(missing == 0, "{missing} transactions have no vault update");
             Ok(())
         })
         .await?;
-        let terms = NodeDatabase::open(&network.node("PartyB").database)
-            .await?
-            .terms()
-            .await?;
+        let mut database = NodeDatabase::open(&network.node("PartyB").database).await?;
+        let terms = database.terms().await?;
         let observed = self.observed.borrow();
         println!(
-            "PartyB had {} generations; its client lost its connection {} times and found one {} times",
+            "PartyB had {} generations; its client lost its connection {} times \
+             and found one {} times",
             terms.len(),
             observed.disconnects,
             observed.connects

@@ -15,17 +15,17 @@ use quorate_testkit::{machine, postgres};
 use rustix::process::Signal;
 use tokio::time::timeout;
 
-use crate::faults::support::TIMEOUT;
 use crate::faults::support::consistency::NodeDatabase;
 use crate::faults::support::network::{Network, SHORT_WAIT_INTERVAL, party_b_pair};
+use crate::faults::support::{TIMEOUT, ensure_contains};
 
-/// Runs a node that must fail to start, and returns its output.
-async fn expect_startup_failure(machine: &LocalNode) -> Result<String> {
-    let mut command = tokio::process::Command::from(machine.command(&[]));
+/// Runs a node that must fail to start, with an error that contains all of `expected`.
+async fn expect_startup_failure(node: &LocalNode, expected: &[&str]) -> Result<()> {
+    let mut command = tokio::process::Command::from(node.command(&[]));
     command.stdin(Stdio::null()).kill_on_drop(true);
     let output = timeout(TIMEOUT, command.output())
         .await
-        .with_context(|| format!("{} did not fail to start", machine.label))??;
+        .with_context(|| format!("{} did not fail to start", node.label))??;
     let mut text = String::from_utf8_lossy(&output.stdout).into_owned();
     text.push_str(&String::from_utf8_lossy(&output.stderr));
     ensure!(
@@ -33,19 +33,13 @@ async fn expect_startup_failure(machine: &LocalNode) -> Result<String> {
         "the node exited successfully: {text}"
     );
     ensure!(!text.contains("panicked"), "{text}");
-    Ok(text)
+    assert_error_mentions(&text, expected)
 }
 
 /// Checks that the last lines of `text` contain every expected fragment.
 fn assert_error_mentions(text: &str, expected: &[&str]) -> Result<()> {
     let error = text.lines().rev().take(8).collect::<Vec<_>>().join("\n");
-    for word in expected {
-        ensure!(
-            error.contains(word),
-            "the error does not contain '{word}': {text}"
-        );
-    }
-    Ok(())
+    ensure_contains(&error, expected).with_context(|| text.to_owned())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -53,14 +47,11 @@ async fn wait_interval_must_exceed_update_interval() -> Result<()> {
     let _machine = machine::shared();
     let plan = [party_b_pair().with_wait_interval(SHORT_WAIT_INTERVAL)];
     let network = Network::new(Engine::Sqlite, &plan)?;
-    for machine in &network.nodes {
+    for node in &network.nodes {
         for interval in ["500", "499"] {
-            let text = machine
-                .configuration
-                .replace("waitInterval = 3000", &format!("waitInterval = {interval}"));
-            machine.configure(&text)?;
-            let output = expect_startup_failure(machine).await?;
-            assert_error_mentions(&output, &["waitInterval", "updateInterval", "greater"])?;
+            let setting = format!("waitInterval = {interval}");
+            node.configure(&node.configuration.replace("waitInterval = 3000", &setting))?;
+            expect_startup_failure(node, &["waitInterval", "updateInterval", "greater"]).await?;
         }
     }
     network.finish().await
@@ -71,22 +62,16 @@ async fn wait_interval_must_exceed_update_interval() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn second_process_in_same_directory_is_rejected() -> Result<()> {
     let _machine = machine::shared();
-    let plan = [party_b_pair()];
-    let mut network = Network::launch(Engine::Sqlite, &plan).await?;
+    let mut network = Network::launch(Engine::Sqlite, &[party_b_pair()]).await?;
     // Concurrently, because each second process first waits for the running one to exit.
-    let attempts = network.nodes.iter().map(async |machine| {
+    let attempts = network.nodes.iter().map(async |node| {
         // Remove the shared operations port, so that a port conflict cannot cause the failure.
-        let text = machine
-            .configuration
-            .lines()
-            .filter(|line| !line.starts_with("operations"))
-            .collect::<Vec<_>>()
-            .join("\n");
-        machine.configure(&text)?;
-        let output = expect_startup_failure(machine).await?;
-        let directory = machine.directory.display().to_string();
-        assert_error_mentions(&output, &[&directory, "[errorCode=already-running"])?;
-        let log = machine.log();
+        let mut lines: Vec<&str> = node.configuration.lines().collect();
+        lines.retain(|line| !line.starts_with("operations"));
+        node.configure(&lines.join("\n"))?;
+        let directory = node.directory.display().to_string();
+        expect_startup_failure(node, &[&directory, "[errorCode=already-running"]).await?;
+        let log = node.log();
         ensure!(
             !log.contains("cannot run"),
             "the rejected process wrote to the running node's log: {log}"
@@ -94,15 +79,10 @@ async fn second_process_in_same_directory_is_rejected() -> Result<()> {
         Ok(())
     });
     futures::future::try_join_all(attempts).await?;
-    let roles = [("PartyB-1", "active"), ("PartyB-2", "standby")];
-    for (label, role) in roles {
-        let machine = network.node(label);
-        assert_eq!(machine.role().await, role);
-        let status = machine.run(&["status"])?;
-        ensure!(
-            status.contains(&format!("role: {role}")),
-            "{label} is asked for its status: {status}"
-        );
+    for (label, role) in [("PartyB-1", "active"), ("PartyB-2", "standby")] {
+        let node = network.node(label);
+        assert_eq!(node.role().await, role);
+        ensure_contains(&node.run(&["status"])?, &[&format!("role: {role}")])?;
     }
     network.finish().await
 }
@@ -112,10 +92,7 @@ async fn second_process_in_same_directory_is_rejected() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn manual_lease_edits_never_reuse_a_generation() -> Result<()> {
     let _machine = machine::shared();
-    let plan = [NodeSpec::hot_cold(
-        "PartyB",
-        &["whenLost = STANDBY", "whenLost = STANDBY"],
-    )];
+    let plan = [NodeSpec::hot_cold("PartyB", &["whenLost = STANDBY"; 2])];
     let mut network = Network::launch(Engine::Sqlite, &plan).await?;
     let mut database = NodeDatabase::open(&network.node("PartyB").database).await?;
     for edit in [
@@ -156,10 +133,10 @@ async fn manual_lease_edits_never_reuse_a_generation() -> Result<()> {
     database
         .execute("UPDATE leases SET generation = -5")
         .await?;
-    for machine in &mut network.nodes {
-        let status = machine.wait_for_exit().await?;
-        ensure!(!status.success(), "{} ended with {status}", machine.label);
-        assert_error_mentions(&machine.tail(), &["lease", "-5 is negative"])?;
+    for node in &mut network.nodes {
+        let status = node.wait_for_exit().await?;
+        ensure!(!status.success(), "{} ended with {status}", node.label);
+        assert_error_mentions(&node.tail(), &["lease", "-5 is negative"])?;
     }
     database.execute("DELETE FROM leases").await?;
     network.start().await?;
@@ -173,15 +150,12 @@ async fn manual_lease_edits_never_reuse_a_generation() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn instance_with_different_keys_is_rejected() -> Result<()> {
     let _machine = machine::shared();
-    let plan = [party_b_pair()];
-    let mut network = Network::new(Engine::Sqlite, &plan)?;
-    let first = network.node("PartyB-1");
-    first.start().await?;
+    let mut network = Network::new(Engine::Sqlite, &[party_b_pair()])?;
+    network.node("PartyB-1").start().await?;
     // In development mode a node without keys generates new ones.
     let other = network.node("PartyB-2");
     fs::remove_dir_all(other.directory.join("certificates"))?;
-    let output = expect_startup_failure(other).await?;
-    assert_error_mentions(&output, &["O=PartyB, L=New York, C=US", "certificates"])?;
+    expect_startup_failure(other, &["O=PartyB, L=New York, C=US", "certificates"]).await?;
     network.finish().await
 }
 
@@ -189,54 +163,42 @@ async fn instance_with_different_keys_is_rejected() -> Result<()> {
 async fn incompatible_schema_is_rejected() -> Result<()> {
     let _machine = machine::shared();
     let mut network = Network::new(Engine::Sqlite, &[NodeSpec::single("PartyB")])?;
-    let machine = network.node("PartyB");
-    machine.configure(
-        &machine
-            .configuration
-            .replace("runMigration = true", "runMigration = false"),
-    )?;
+    let node = network.node("PartyB");
+    let generated = &node.configuration;
+    node.configure(&generated.replace("runMigration = true", "runMigration = false"))?;
     // The node creates the database file when it first opens it.
-    let output = expect_startup_failure(machine).await?;
-    assert_error_mentions(
-        &output,
+    expect_startup_failure(
+        node,
         &["quorate database execute-migration", "runMigration"],
-    )?;
+    )
+    .await?;
     // Follow the advice in the error.
-    let missing = machine.run_database(&["status"]);
-    ensure!(
-        missing.is_err(),
-        "a status without what is missing: {missing:?}"
-    );
-    let script = machine.run_database(&["dry-run"])?;
-    ensure!(script.contains("CREATE TABLE"), "{script}");
-    machine.run_database(&["execute-migration"])?;
+    let missing = node.run_database(&["status"]);
+    ensure!(missing.is_err(), "the status reports no error: {missing:?}");
+    ensure_contains(&node.run_database(&["dry-run"])?, &["CREATE TABLE"])?;
+    node.run_database(&["execute-migration"])?;
     // Reproduce the state that the generated script leaves.
-    let mut database = NodeDatabase::open(&machine.database).await?;
-    let by_hand = "UPDATE quorate_migrations SET applied_at = -applied_at WHERE component = 'app:cash' AND version = 1";
+    let mut database = NodeDatabase::open(&node.database).await?;
+    let by_hand = "UPDATE quorate_migrations SET applied_at = -applied_at
+                   WHERE component = 'app:cash' AND version = 1";
     let changed = database.execute(by_hand).await?;
     ensure!(changed == 1, "{changed} migrations");
     database.close().await?;
-    let status = machine.run_database(&["status"])?;
-    ensure!(status.contains(", backfill pending"), "{status}");
-    let served = fs::read_to_string(machine.directory.join("node.conf"))?;
-    machine.configure(&format!("{served}\njarDirs = [], sshd.port = 2222\n"))?;
-    let report = machine.run(&["validate-configuration"])?;
+    ensure_contains(&node.run_database(&["status"])?, &[", backfill pending"])?;
+    let served = fs::read_to_string(node.directory.join("node.conf"))?;
+    node.configure(&format!("{served}\njarDirs = [], sshd.port = 2222\n"))?;
+    let report = node.run(&["validate-configuration"])?;
     for (kind, key) in [("note: ", "`jarDirs`"), ("warning: ", "`sshd`")] {
-        let mut lines = report.lines();
-        ensure!(
-            lines.any(|line| line.starts_with(kind) && line.contains(key)),
-            "{report}"
-        );
+        let mentions_key = |line: &str| line.starts_with(kind) && line.contains(key);
+        ensure!(report.lines().any(mentions_key), "{report}");
     }
     ensure!(report.contains("The configuration is valid."), "{report}");
-    machine.configure(&served)?;
-    machine.start().await?;
-    let status = machine.run_database(&["status"])?;
+    node.configure(&served)?;
+    node.start().await?;
+    let status = node.run_database(&["status"])?;
     ensure!(!status.contains("backfill pending"), "{status}");
-    let rpc = format!(
-        "RPC connection address            : 127.0.0.1:{}",
-        machine.ports.rpc
-    );
+    let port = node.ports.rpc;
+    let rpc = format!("RPC connection address            : 127.0.0.1:{port}");
     for line in [
         concat!("--- Quorate ", env!("CARGO_PKG_VERSION"), " ---"),
         "Logs can be found in",
@@ -248,27 +210,20 @@ async fn incompatible_schema_is_rejected() -> Result<()> {
         "Node for \"PartyB\" started up and registered in ",
         " sec (lease generation ",
     ] {
-        within(TIMEOUT, line, async || machine.console().contains(line)).await?;
+        within(TIMEOUT, line, async || node.console().contains(line)).await?;
     }
-    let early = machine.run_database(&["restored"]);
-    let early = early
-        .err()
-        .context("the restore was recorded while the node was running")?;
-    ensure!(
-        early
-            .to_string()
-            .contains("is the active instance of this node"),
-        "{early}"
-    );
-    machine.kill()?;
-    machine.run_database(&["restored"])?;
-    machine.configure(&machine.configuration)?;
-    let mut database = NodeDatabase::open(&machine.database).await?;
-    let newer = "INSERT INTO quorate_migrations SELECT component, 99, checksum, description, applied_at FROM quorate_migrations
+    let early = node.run_database(&["restored"]).err();
+    let early = early.context("the restore was recorded while the node was running")?;
+    ensure_contains(&early.to_string(), &["is the active instance of this node"])?;
+    node.kill()?;
+    node.run_database(&["restored"])?;
+    node.configure(&node.configuration)?;
+    let mut database = NodeDatabase::open(&node.database).await?;
+    let newer = "INSERT INTO quorate_migrations
+                 SELECT component, 99, checksum, description, applied_at FROM quorate_migrations
                  WHERE component = 'quorate' AND version = 1";
     database.execute(newer).await?;
-    let output = expect_startup_failure(machine).await?;
-    assert_error_mentions(&output, &["99", "newer"])?;
+    expect_startup_failure(node, &["99", "newer"]).await?;
     network.finish().await
 }
 
@@ -277,34 +232,27 @@ async fn unprivileged_database_user_is_rejected() -> Result<()> {
     let _machine = machine::shared();
     let mut network = Network::new(Engine::Postgres, &[NodeSpec::single("PartyB")])?;
     let server = network.postgres.clone().context("this is on PostgreSQL")?;
-    server.psql(
-        "partyb",
-        "CREATE ROLE nobody_at_all LOGIN; CREATE ROLE reader LOGIN",
-    )?;
-    let machine = network.node("PartyB");
+    let roles = "CREATE ROLE nobody_at_all LOGIN; CREATE ROLE reader LOGIN";
+    server.psql("partyb", roles)?;
+    let node = network.node("PartyB");
     let user = format!("user = \"{}\"", postgres::USER);
-    let as_planned = machine.configuration.clone();
+    let as_planned = node.configuration.clone();
     let with = |other: &str| as_planned.replace(&user, &format!("user = \"{other}\""));
 
     // The tables do not exist, and this user may not create them.
-    machine.configure(&with("nobody_at_all"))?;
-    let output = expect_startup_failure(machine).await?;
-    assert_error_mentions(&output, &["permission denied for schema public"])?;
-    machine.configure(&with("not_even_there"))?;
-    let output = expect_startup_failure(machine).await?;
-    assert_error_mentions(&output, &["not_even_there", "does not exist"])?;
+    node.configure(&with("nobody_at_all"))?;
+    expect_startup_failure(node, &["permission denied for schema public"]).await?;
+    node.configure(&with("not_even_there"))?;
+    expect_startup_failure(node, &["not_even_there", "does not exist"]).await?;
 
     // The tables exist, and this user has read-only access.
-    machine.configure(&machine.configuration)?;
-    machine.start().await?;
-    machine.kill()?;
-    server.psql(
-        "partyb",
-        "GRANT SELECT ON ALL TABLES IN SCHEMA public TO reader",
-    )?;
-    machine.configure(&with("reader").replace("runMigration = true", "runMigration = false"))?;
-    let output = expect_startup_failure(machine).await?;
-    assert_error_mentions(&output, &["permission denied for table lease"])?;
+    node.configure(&node.configuration)?;
+    node.start().await?;
+    node.kill()?;
+    let grant = "GRANT SELECT ON ALL TABLES IN SCHEMA public TO reader";
+    server.psql("partyb", grant)?;
+    node.configure(&with("reader").replace("runMigration = true", "runMigration = false"))?;
+    expect_startup_failure(node, &["permission denied for table lease"]).await?;
     network.finish().await
 }
 
@@ -334,10 +282,10 @@ async fn rpc_tls_setup_and_certificate_renewal() -> Result<()> {
     run_shell(&mut network, &[], issue)?;
     run_shell(&mut network, &[], PAY)?;
 
-    let machine = network.node("PartyB");
-    let password = machine.directory.join("rpc-password");
+    let node = network.node("PartyB");
+    let password = node.directory.join("rpc-password");
     fs::write(&password, PASSWORD)?;
-    let mut generate = machine.command(&["generate-rpc-ssl-settings"]);
+    let mut generate = node.command(&["generate-rpc-ssl-settings"]);
     generate.arg("--key-store-password-file").arg(&password);
     // An environment variable that is not UTF-8 must not break the command.
     generate.env("NOT_TEXT", OsStr::from_bytes(b"\xff"));
@@ -348,14 +296,14 @@ async fn rpc_tls_setup_and_certificate_renewal() -> Result<()> {
         .and_then(|(_, rest)| rest.split_once("\n}\n"))
         .with_context(|| format!("the output contains no rpcSettings: {output}"))?;
     let settings = settings.0.replace('…', PASSWORD);
-    let configuration = &machine.configuration;
-    machine.configure(&format!(
+    let configuration = &node.configuration;
+    node.configure(&format!(
         "{configuration}\nrpcSettings {{\n{settings}\n}}\n"
     ))?;
 
-    let certificates = machine.directory.join("certificates");
+    let certificates = node.directory.join("certificates");
     let before = fs::read(certificates.join("sslkeystore.json"))?;
-    let output = machine.run(&["renew-certificates"])?;
+    let output = node.run(&["renew-certificates"])?;
     ensure!(output.contains("New certificates were written"), "{output}");
     let former = fs::read(certificates.join("sslkeystore.json.former"))?;
     ensure!(former == before, "the former key store is kept");
@@ -364,26 +312,21 @@ async fn rpc_tls_setup_and_certificate_renewal() -> Result<()> {
         .find(|word| word.contains("nodeInfo-"));
     let info = info.with_context(|| format!("the output names no nodeInfo file: {output}"))?;
     let before = fs::read(info)?;
-    machine.signal(Signal::TERM)?;
-    machine.wait_for_exit().await?;
-    machine.start().await?;
+    node.signal(Signal::TERM)?;
+    node.wait_for_exit().await?;
+    node.start().await?;
     ensure!(fs::read(info)? != before, "{info} is not new");
 
-    let web = machine.ports.web;
+    let web = node.ports.web;
     let trust = certificates.join("export/rpcssltrust.pem");
     let trust = trust.to_str().context("the path is text")?;
     run_shell(&mut network, &["--tls-trust", trust], PAY)?;
     let mut curl = Command::new("curl");
     curl.args(["--silent", "--show-error", "--fail", "--max-time", "20"])
-        .args([
-            "--cacert",
-            trust,
-            "--user",
-            &format!("{RPC_USER}:{RPC_USER}"),
-        ])
+        .args(["--cacert", trust])
+        .args(["--user", &format!("{RPC_USER}:{RPC_USER}")])
         .arg(format!("https://localhost:{web}/api/v1/node"));
-    let node = run(&mut curl)?;
-    ensure!(node.contains("O=PartyB"), "{node}");
+    ensure_contains(&run(&mut curl)?, &["O=PartyB"])?;
     let plain = http::get(web, "/").await;
     ensure!(plain.is_err(), "passwords could be sent in the clear");
     // The error for a client without TLS names the missing option.

@@ -108,7 +108,8 @@ async fn orderer_waits_for_ports_and_directory_locks() -> Result<()> {
     let root = directory.path();
     let keys = concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/../../../fixtures/fabric/crypto/ordererOrganizations/orderer.test/orderers/orderer0.orderer.test"
+        "/../../../fixtures/fabric/crypto/ordererOrganizations/orderer.test",
+        "/orderers/orderer0.orderer.test"
     );
     let [general, cluster, operations, admin] = [(); 4].map(|()| free_port());
     let configuration = format!(

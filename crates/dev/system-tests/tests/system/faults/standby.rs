@@ -23,26 +23,23 @@ use crate::faults::support::network::{
 };
 use crate::faults::support::payments::{CURRENCY, Payer, issue};
 use crate::faults::support::proxy::ProxyMode;
-use crate::faults::support::{TIMEOUT, millis};
+use crate::faults::support::{TIMEOUT, ensure_contains, millis};
 
 /// Time limit for a payment when the recipient's first address hangs. Well below the timeout of one
 /// connection attempt.
 const FALLBACK_PAYMENT_LIMIT: Duration = Duration::from_secs(5);
 
 /// Returns the names and numbers of an instance's P2P, RPC and web ports.
-fn service_ports(machine: &LocalNode) -> [(&'static str, u16); 3] {
-    let ports = &machine.ports;
+fn service_ports(node: &LocalNode) -> [(&'static str, u16); 3] {
+    let ports = &node.ports;
     [("P2P", ports.p2p), ("RPC", ports.rpc), ("web", ports.web)]
 }
 
-async fn check_closed(machine: &LocalNode) -> Result<()> {
-    for (service, port) in service_ports(machine) {
+async fn check_closed(node: &LocalNode) -> Result<()> {
+    let label = &node.label;
+    for (service, port) in service_ports(node) {
         let opened = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await;
-        ensure!(
-            opened.is_err(),
-            "{} has its {service} port open",
-            machine.label
-        );
+        ensure!(opened.is_err(), "{label} has its {service} port open");
     }
     Ok(())
 }
@@ -60,7 +57,7 @@ async fn standby_opens_no_ports_and_reports_holder() -> Result<()> {
     let holder = hot.instance_name();
     for (service, port) in service_ports(hot) {
         let opened = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await;
-        ensure!(opened.is_ok(), "the hot one's {service} port is closed");
+        ensure!(opened.is_ok(), "the active {service} port is closed");
     }
     for label in ["PartyB-2", "PartyB-3"] {
         let cold = network.node(label);
@@ -71,47 +68,37 @@ async fn standby_opens_no_ports_and_reports_holder() -> Result<()> {
         assert_eq!(report["holder"], holder.as_str());
         assert_eq!(report["generation"], 1);
         let expires_in = report["takeoverInMillis"].as_u64().unwrap_or(u64::MAX);
-        ensure!(
-            u128::from(expires_in) <= wait_interval.as_millis(),
-            "{report}"
-        );
-        ensure!(
-            report["heldSince"].is_string() && report["renewedAt"].is_string(),
-            "{report}"
-        );
+        let expires_in = Duration::from_millis(expires_in);
+        ensure!(expires_in <= wait_interval, "{report}");
+        ensure!(report["heldSince"].is_string(), "{report}");
+        ensure!(report["renewedAt"].is_string(), "{report}");
         assert_eq!(cold.get("/healthz").await?.0, 200);
         let (_, version) = cold.get("/version").await?;
         let version: serde_json::Value = serde_json::from_str(&version)?;
         assert_eq!(version["CommitSHA"], quorate_cli::REVISION);
-        let status = cold.run(&["status"])?;
-        ensure!(
-            status.contains("role: standby") && status.contains(&holder),
-            "{status}"
-        );
+        ensure_contains(&cold.run(&["status"])?, &["role: standby", &holder])?;
     }
 
     let mut hot = "PartyB-1".to_owned();
     for end in ["kill", "terminate", "hand over"] {
-        let machine = network.node(&hot);
+        let node = network.node(&hot);
         match end {
-            "kill" => machine.kill()?,
-            "terminate" => machine.signal(Signal::TERM)?,
-            _ => drop(machine.run(&["handover"])?),
+            "kill" => node.kill()?,
+            "terminate" => node.signal(Signal::TERM)?,
+            _ => drop(node.run(&["handover"])?),
         }
         let ended = Instant::now();
         let next = within(TIMEOUT, "another instance takes over", async || {
-            for machine in &network.nodes {
-                if machine.label != hot && machine.role().await == "active" {
-                    return Some(machine.label.clone());
+            for node in &network.nodes {
+                if node.label != hot && node.role().await == "active" {
+                    return Some(node.label.clone());
                 }
             }
             None
         })
         .await?;
-        println!(
-            "{end}: another one serves after {}",
-            millis(ended.elapsed())
-        );
+        let elapsed = millis(ended.elapsed());
+        println!("{end}: another one serves after {elapsed}");
         let former = std::mem::replace(&mut hot, next);
         if end == "terminate" {
             // It releases the lease before it exits.
@@ -120,15 +107,13 @@ async fn standby_opens_no_ports_and_reports_holder() -> Result<()> {
         network.node(&former).spawn()?;
         network.node(&former).wait_for_role("standby").await?;
     }
-    for machine in &network.nodes {
-        if machine.role().await == "standby" {
-            check_closed(machine).await?;
+    for node in &network.nodes {
+        if node.role().await == "standby" {
+            check_closed(node).await?;
         }
     }
-    assert_eq!(
-        network.roles("PartyB").await,
-        ["active", "standby", "standby"]
-    );
+    let roles = network.roles("PartyB").await;
+    assert_eq!(roles, ["active", "standby", "standby"]);
     network.finish().await
 }
 
@@ -159,10 +144,8 @@ async fn standby_reports_database_outage() -> Result<()> {
         .await?;
         let health = cold.command(&["health"]).output()?;
         let output = String::from_utf8_lossy(&health.stdout).into_owned();
-        ensure!(
-            health.status.code() == Some(exit_code) && output.contains(expected_health),
-            "{output}"
-        );
+        ensure!(health.status.code() == Some(exit_code), "{output}");
+        ensure_contains(&output, &[expected_health])?;
     }
     network.node("PartyB-2").wait_for_role("standby").await?;
     network.finish().await
@@ -172,10 +155,8 @@ async fn standby_reports_database_outage() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn when_held_selects_wait_exit_or_manual() -> Result<()> {
     let _machine = machine::shared();
-    let plan = [NodeSpec::hot_cold(
-        "PartyB",
-        &["", "whenHeld = EXIT", "whenHeld = MANUAL"],
-    )];
+    let instances = ["", "whenHeld = EXIT", "whenHeld = MANUAL"];
+    let plan = [NodeSpec::hot_cold("PartyB", &instances)];
     let mut network = Network::new(Engine::Sqlite, &plan)?;
     network.node("PartyB-1").start().await?;
     let holder = network.node("PartyB-1").instance_name();
@@ -183,15 +164,8 @@ async fn when_held_selects_wait_exit_or_manual() -> Result<()> {
     let leaving = network.node("PartyB-2");
     leaving.spawn()?;
     let status = leaving.wait_for_exit().await?;
-    ensure!(
-        !status.success(),
-        "it could not serve, and ended with {status}"
-    );
-    let console = leaving.tail();
-    ensure!(
-        console.contains(&holder) && console.contains("whenHeld"),
-        "{console}"
-    );
+    ensure!(!status.success(), "PartyB-2 ended with {status}");
+    ensure_contains(&leaving.tail(), &[&holder, "whenHeld"])?;
 
     let manual = network.node("PartyB-3");
     manual.spawn()?;
@@ -205,24 +179,18 @@ async fn when_held_selects_wait_exit_or_manual() -> Result<()> {
     network.node("PartyB-2").kill()?;
     let mut database = NodeDatabase::open(&network.node("PartyB").database).await?;
     database.execute("UPDATE leases SET renewed_at = 0").await?;
-    within(
-        TIMEOUT,
-        "the standby reports an expired lease",
-        async || {
-            let (_, report) = network.node("PartyB-3").readiness().await.unwrap();
-            report["takeoverInMillis"] == 0 && report["failure"].is_string()
-        },
-    )
+    let manual = network.node("PartyB-3");
+    within(TIMEOUT, "the standby reports lease expiry", async || {
+        let (_, report) = manual.readiness().await.unwrap();
+        report["takeoverInMillis"] == 0 && report["failure"].is_string()
+    })
     .await?;
-    assert_eq!(network.node("PartyB-3").role().await, "standby");
+    assert_eq!(manual.role().await, "standby");
     let started = Instant::now();
-    let output = network.node("PartyB-3").run(&["promote"])?;
-    ensure!(output.contains("takes over"), "{output}");
-    network.node("PartyB-3").wait_until_active().await?;
-    println!(
-        "promoted with no active instance: active after {}",
-        millis(started.elapsed())
-    );
+    ensure_contains(&manual.run(&["promote"])?, &["takes over"])?;
+    manual.wait_until_active().await?;
+    let elapsed = millis(started.elapsed());
+    println!("promoted with no active instance: active after {elapsed}");
 
     // A forced promotion takes the lease from an active instance immediately.
     let plain = network.node("PartyB-1");
@@ -231,15 +199,12 @@ async fn when_held_selects_wait_exit_or_manual() -> Result<()> {
     let started = Instant::now();
     plain.run(&["promote", "--force"])?;
     plain.wait_until_active().await?;
-    println!(
-        "promoted by force: serves after {}",
-        millis(started.elapsed())
-    );
+    let elapsed = millis(started.elapsed());
+    println!("promoted by force: serves after {elapsed}");
     let fenced = network.node("PartyB-3");
     let status = fenced.wait_for_exit().await?;
     ensure!(!status.success(), "it was fenced, and ended with {status}");
-    let last = fenced.tail();
-    ensure!(last.contains("[errorCode=lease-lost"), "{last}");
+    ensure_contains(&fenced.tail(), &["[errorCode=lease-lost"])?;
     network.finish().await
 }
 
@@ -251,11 +216,8 @@ async fn take_over_from_stopped(network: &mut Network, from: &str, to: &str) -> 
     network.node(from).signal(Signal::STOP)?;
     let elapsed = network.node(to).wait_until_active().await?;
     println!("{to} took over after {}", millis(elapsed));
-    let term = database
-        .terms()
-        .await?
-        .pop()
-        .context("the lease has a history")?;
+    let terms = database.terms().await?;
+    let term = terms.last().context("the lease has a history")?;
     let age = Duration::from_micros((term.acquired_at - renewed_at).try_into()?);
     // SQLite's clock counts milliseconds.
     ensure!(
@@ -272,10 +234,8 @@ async fn standby_takes_over_when_lease_expires() -> Result<()> {
     let plan = [party_b_pair().with_wait_interval(SHORT_WAIT_INTERVAL)];
     let mut network = Network::launch(Engine::Sqlite, &plan).await?;
     let elapsed = take_over_from_stopped(&mut network, "PartyB-1", "PartyB-2").await?;
-    ensure!(
-        elapsed <= SHORT_WAIT_INTERVAL + PROMPT_TAKEOVER,
-        "it took {elapsed:?}"
-    );
+    let limit = SHORT_WAIT_INTERVAL + PROMPT_TAKEOVER;
+    ensure!(elapsed <= limit, "the takeover took {elapsed:?}");
     network.finish().await
 }
 
@@ -297,20 +257,15 @@ async fn check_clock_skew(offset: &'static str, ahead: i64) -> Result<()> {
     let mut network = Network::new(Engine::Postgres, &plan)?;
     network.node("PartyB-2").clock = Some(offset);
     network.start().await?;
-    tokio::time::sleep(tier::scale(
-        plan[0].update_interval,
-        SHORT_WAIT_INTERVAL * 2,
-    ))
-    .await;
+    let quiet_period = tier::scale(plan[0].update_interval, SHORT_WAIT_INTERVAL * 2);
+    tokio::time::sleep(quiet_period).await;
     assert_eq!(network.node("PartyB-1").role().await, "active");
 
     // Suspend the instance with the correct clock first, then the one with the skewed clock.
     for (from, to) in [("PartyB-1", "PartyB-2"), ("PartyB-2", "PartyB-1")] {
         let elapsed = take_over_from_stopped(&mut network, from, to).await?;
-        ensure!(
-            elapsed <= SHORT_WAIT_INTERVAL + TAKEOVER_LIMIT,
-            "{to} took over after {elapsed:?}"
-        );
+        let limit = SHORT_WAIT_INTERVAL + TAKEOVER_LIMIT;
+        ensure!(elapsed <= limit, "{to} took over after {elapsed:?}");
         let client = network.node(to).client().await?;
         network.node(to).run(&["health"])?;
         let there = client.current_node_time().await?.as_micros() / 1_000_000;
@@ -338,7 +293,6 @@ async fn client_resumes_flows_and_updates_after_takeover() -> Result<()> {
     let _machine = machine::shared();
     let plan = with_peers(party_b_pair());
     let mut network = Network::launch(Engine::Sqlite, &plan).await?;
-    let address = |machine: &LocalNode| format!("127.0.0.1:{}", machine.ports.rpc);
     let first = network.node("PartyB-1").client().await?;
     let both = network.client("PartyB")?;
     let mut tracker = first.vault_track(TrackFrom::Now).await?;
@@ -366,14 +320,10 @@ async fn client_resumes_flows_and_updates_after_takeover() -> Result<()> {
     network.node("PartyA").wait_until_active().await?;
 
     let second = network.node("PartyB-2").client().await?;
-    within(
-        TIMEOUT,
-        "the flow finishes without a waiting client",
-        async || {
-            let flows = second.finished_flows_with_client_ids().await.unwrap();
-            flows.iter().any(|flow| flow.client_id == id)
-        },
-    )
+    within(TIMEOUT, "the flow finishes without a client", async || {
+        let flows = second.finished_flows_with_client_ids().await.unwrap();
+        flows.iter().any(|flow| flow.client_id == id)
+    })
     .await?;
     let again = second
         .start_flow_with_client_id(id.clone(), Payment::NAME, arguments)
@@ -408,16 +358,12 @@ async fn client_resumes_flows_and_updates_after_takeover() -> Result<()> {
     let address_of = |event: &Event| match event {
         Event::Connected { address, .. } | Event::Disconnected { address, .. } => address.clone(),
     };
-    let (one, two) = (
-        address(network.node("PartyB-1")),
-        address(network.node("PartyB-2")),
-    );
+    let ports = network.rpc_ports("PartyB");
+    let expected = Vec::from_iter(ports.iter().map(|port| format!("127.0.0.1:{port}")));
     let addresses: Vec<_> = received.iter().map(address_of).collect();
-    assert_eq!(addresses, [one, two], "{received:?}");
-    assert!(
-        matches!(received[0], Event::Disconnected { .. }),
-        "{received:?}"
-    );
+    assert_eq!(addresses, expected, "{received:?}");
+    let disconnected_first = matches!(received[0], Event::Disconnected { .. });
+    assert!(disconnected_first, "{received:?}");
     network.finish().await
 }
 
@@ -435,10 +381,8 @@ async fn standby_takes_over_with_default_intervals() -> Result<()> {
         network.node("PartyB-2").role().await == "active"
     })
     .await?;
-    println!(
-        "takeover from a stopped holder after {}",
-        millis(stopped.elapsed())
-    );
+    let elapsed = millis(stopped.elapsed());
+    println!("takeover from a stopped holder after {elapsed}");
     network.finish().await
 }
 
@@ -460,19 +404,10 @@ async fn peers_skip_unresponsive_address() -> Result<()> {
     // out.
     network.node("PartyA").kill()?;
     network.node("PartyA").start().await?;
-    let paid = payer.pay(2, 100).await?;
-    println!(
-        "a payment past a silent machine took {}",
-        millis(paid.elapsed)
-    );
-    ensure!(
-        paid.elapsed <= FALLBACK_PAYMENT_LIMIT,
-        "it took {:?}",
-        paid.elapsed
-    );
-    ensure!(
-        network.node("PartyB-1").is_running()?,
-        "the silent machine has ended"
-    );
+    let elapsed = payer.pay(2, 100).await?.elapsed;
+    println!("a payment past a hung instance took {}", millis(elapsed));
+    ensure!(elapsed <= FALLBACK_PAYMENT_LIMIT, "it took {elapsed:?}");
+    let is_running = network.node("PartyB-1").is_running()?;
+    ensure!(is_running, "the hung instance has exited");
     network.finish().await
 }

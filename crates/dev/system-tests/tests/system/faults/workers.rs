@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use crate::faults::support::consistency::audit;
 use crate::faults::support::network::Network;
 use crate::faults::support::payments::{Load, Payer};
-use crate::faults::support::{TIMEOUT, choose_victim, millis};
+use crate::faults::support::{TIMEOUT, choose_victim, ensure_contains, millis};
 
 /// Ranges of the delay between two kills and of a killed worker's downtime. The downtime is long
 /// enough to force a failover.
@@ -66,25 +66,18 @@ async fn payments_continue_with_remaining_worker() -> Result<()> {
             prefix: "after",
             ..payer
         };
-        settled.extend(
-            Load::closed(payer.clone(), in_flight, payments)
-                .join()
-                .await?,
-        );
-        println!(
-            "{payments} payments without {dead} in {}",
-            millis(started.elapsed())
-        );
+        let load = Load::closed(payer.clone(), in_flight, payments);
+        settled.extend(load.join().await?);
+        let elapsed = millis(started.elapsed());
+        println!("{payments} payments without {dead} in {elapsed}");
         // The restarted worker processes its queued requests, which must change nothing.
         network.node(dead).start().await?;
         audit(&network, &[(&payer, &settled)]).await?;
         // An operator can list the spent states on any worker.
         let list = ["--mode", "JPA_NOTARY", "spent-states", "--json"];
         let spent = network.node(dead).run_database(&list)?;
-        let states = spent
-            .lines()
-            .filter(|line| line.contains("consumedBy"))
-            .count();
+        let lines = spent.lines();
+        let states = lines.filter(|line| line.contains("consumedBy")).count();
         ensure!(
             states >= settled.len(),
             "{states} states are spent: {spent}"
@@ -143,11 +136,6 @@ async fn worker_without_shared_database_fails_to_start() -> Result<()> {
     let status = worker.wait_for_exit().await?;
     ensure!(!status.success());
     let output = worker.tail();
-    for word in ["Worker1", "notary.jpa.dataSourceProperties"] {
-        ensure!(
-            output.contains(word),
-            "the output does not contain {word}: {output}"
-        );
-    }
+    ensure_contains(&output, &["Worker1", "notary.jpa.dataSourceProperties"])?;
     network.finish().await
 }

@@ -8,7 +8,6 @@
 //! `tutorial`, which runs the commands of the guide's first page.
 
 mod node;
-
 mod tutorial;
 
 use std::process::{Command, Stdio};
@@ -21,6 +20,8 @@ use crate::orderer_harness::fixture;
 
 /// Envelopes that a scenario sends; more than one block of the channel holds.
 const COUNT: u64 = 15;
+const TLS_CA: &str = "crypto/ordererOrganizations/orderer.test/tlsca/tlsca.orderer.test-cert.pem";
+const ADMIN_TLS: &str = "crypto/ordererOrganizations/orderer.test/users/Admin@orderer.test/tls";
 
 /// Returns the array at `pointer` in a script's report.
 fn list<'a>(seen: &'a Value, pointer: &str) -> &'a Vec<Value> {
@@ -58,16 +59,20 @@ async fn start(mutual: bool) -> Node {
     node.start().await
 }
 
-fn join_channel(orderer: &Node) {
-    let seen = run("participation", orderer, COUNT);
+/// Starts an orderer, joins it to the channel and runs `scenario`. Returns the script's report.
+async fn run_in_channel(scenario: &str, mutual: bool) -> (Node, Value) {
+    let orderer = start(mutual).await;
+    let seen = run("participation", &orderer);
     assert_eq!(seen.pointer("/joined/status"), Some(&json!(201)), "{seen}");
+    let seen = run(scenario, &orderer);
+    (orderer, seen)
 }
 
 #[tokio::test]
 #[ignore = "full tier: needs Node.js and packages from the npm registry"]
 async fn node_joins_a_channel_as_osnadmin_does() {
     let orderer = start(false).await;
-    let seen = run("participation", &orderer, COUNT);
+    let seen = run("participation", &orderer);
     assert_eq!(
         text(&seen["withoutCertificate"]["error"]),
         "ERR_SSL_TLSV13_ALERT_CERTIFICATE_REQUIRED"
@@ -75,6 +80,10 @@ async fn node_joins_a_channel_as_osnadmin_does() {
     let info = concat!(
         r#"{"name":"fixture1","url":"/participation/v1/channels/fixture1","#,
         r#""consensusRelation":"consenter","status":"active","height":1}"#,
+    );
+    let channels = concat!(
+        r#"{"systemChannel":null,"channels":"#,
+        r#"[{"name":"fixture1","url":"/participation/v1/channels/fixture1"}]}"#,
     );
     for (case, status, body) in [
         ("before", 200, r#"{"systemChannel":null,"channels":null}"#),
@@ -89,11 +98,7 @@ async fn node_joins_a_channel_as_osnadmin_does() {
             405,
             r#"{"error":"cannot join: channel already exists"}"#,
         ),
-        (
-            "list",
-            200,
-            r#"{"systemChannel":null,"channels":[{"name":"fixture1","url":"/participation/v1/channels/fixture1"}]}"#,
-        ),
+        ("list", 200, channels),
         ("info", 200, info),
         ("unknown", 404, r#"{"error":"channel does not exist"}"#),
     ] {
@@ -106,17 +111,11 @@ async fn node_joins_a_channel_as_osnadmin_does() {
     // Repeat with curl, which covers HTTP/1.0 and another TLS client.
     let curl = Command::new("curl")
         .args(["--silent", "--show-error", "--max-time", "20", "--cacert"])
-        .arg(fixture(
-            "crypto/ordererOrganizations/orderer.test/tlsca/tlsca.orderer.test-cert.pem",
-        ))
+        .arg(fixture(TLS_CA))
         .arg("--cert")
-        .arg(fixture(
-            "crypto/ordererOrganizations/orderer.test/users/Admin@orderer.test/tls/client.crt",
-        ))
+        .arg(fixture(ADMIN_TLS).join("client.crt"))
         .arg("--key")
-        .arg(fixture(
-            "crypto/ordererOrganizations/orderer.test/users/Admin@orderer.test/tls/client.key",
-        ))
+        .arg(fixture(ADMIN_TLS).join("client.key"))
         .args(["--http1.0", "--write-out", "%{http_code}"])
         .arg(format!(
             "https://127.0.0.1:{}/participation/v1/channels/fixture1",
@@ -127,7 +126,7 @@ async fn node_joins_a_channel_as_osnadmin_does() {
     let output = String::from_utf8_lossy(&curl.stdout).into_owned();
     assert_eq!(output, format!("{info}\n200"), "{curl:?}");
 
-    let removed = run("remove", &orderer, COUNT);
+    let removed = run("remove", &orderer);
     assert_eq!(removed["removed"]["status"], 204, "{removed}");
     assert_eq!(removed["again"]["status"], 404, "{removed}");
     assert_eq!(
@@ -139,21 +138,16 @@ async fn node_joins_a_channel_as_osnadmin_does() {
 /// Checks that transactions from fabric-common are ordered exactly once, and that its event service
 /// sees the same chain.
 async fn transactions_are_ordered(mutual: bool) {
-    let orderer = start(mutual).await;
-    join_channel(&orderer);
-    let seen = run("transactions", &orderer, COUNT);
+    let (_orderer, seen) = run_in_channel("transactions", mutual).await;
 
     let sent = list(&seen, "/sent");
     assert_eq!(sent.len() as u64, 2 * COUNT);
     for response in sent {
         assert_eq!(response["status"], "SUCCESS", "{response}");
     }
-    assert_eq!(
-        seen["refused"]["status"], "FORBIDDEN",
-        "{}",
-        seen["refused"]
-    );
-    assert!(text(&seen["refused"]["info"]).ends_with("permission denied"));
+    let refused = &seen["refused"];
+    assert_eq!(refused["status"], "FORBIDDEN", "{refused}");
+    assert!(text(&refused["info"]).ends_with("permission denied"));
 
     assert_eq!(seen["chain"]["status"], "SUCCESS");
     let blocks = list(&seen, "/chain/blocks");
@@ -165,10 +159,7 @@ async fn transactions_are_ordered(mutual: bool) {
     assert_eq!(list(&blocks[0], "/signers").len(), 0, "a genesis block");
     blocks[1..].iter().for_each(assert_valid_block);
     let ordered = tx_ids(&blocks[1..]);
-    let given: Vec<String> = sent
-        .iter()
-        .map(|response| text(&response["txId"]))
-        .collect();
+    let given = Vec::from_iter(sent.iter().map(|response| text(&response["txId"])));
     // Sequential transactions keep their order. Concurrent ones may be in any order.
     let (in_turn, together) = ordered.split_at(COUNT as usize);
     assert_eq!(in_turn, &given[..COUNT as usize]);
@@ -202,9 +193,7 @@ async fn fabric_common_works_over_mutual_tls() {
 #[tokio::test]
 #[ignore = "full tier: needs Node.js and packages from the npm registry"]
 async fn grpc_streams_behave_as_clients_expect() {
-    let orderer = start(false).await;
-    join_channel(&orderer);
-    let seen = run("streams", &orderer, COUNT);
+    let (_orderer, seen) = run_in_channel("streams", false).await;
 
     // One response per envelope, followed by the end of the stream.
     let responses = list(&seen, "/answers");
@@ -219,10 +208,8 @@ async fn grpc_streams_behave_as_clients_expect() {
     let live = list(&seen, "/live");
     live.iter().for_each(assert_valid_block);
     assert_eq!(live[0]["number"], seen["height"]);
-    let arrived: Vec<String> = tx_ids(live)
-        .into_iter()
-        .filter(|tx_id| tx_id != "first")
-        .collect();
+    let mut arrived = tx_ids(live);
+    arrived.retain(|tx_id| tx_id != "first");
     let given: Vec<String> = (0..COUNT).map(|number| format!("tx-{number}")).collect();
     assert_eq!(arrived, given);
     assert_eq!(seen["quiet"], true);
@@ -263,10 +250,8 @@ async fn grpc_streams_behave_as_clients_expect() {
     ] {
         let rejection = &rejections[case];
         assert_eq!(rejection["answer"]["status"], status, "{case}: {rejection}");
-        assert!(
-            text(&rejection["answer"]["info"]).ends_with(info),
-            "{case}: {rejection}"
-        );
+        let actual = text(&rejection["answer"]["info"]);
+        assert!(actual.ends_with(info), "{case}: {rejection}");
         // The orderer closes the stream with status OK.
         assert_eq!(rejection["after"], json!({"end": true}), "{case}");
     }
@@ -285,22 +270,18 @@ async fn grpc_streams_behave_as_clients_expect() {
 #[tokio::test]
 #[ignore = "full tier: needs Node.js and packages from the npm registry"]
 async fn the_configuration_is_read_and_changed() {
-    let orderer = start(false).await;
-    join_channel(&orderer);
-    let seen = run("configuration", &orderer, COUNT);
+    let (orderer, seen) = run_in_channel("configuration", false).await;
 
     assert_eq!(
         seen["before"],
         json!({
-            "block": 0, "sequence": 0, "consensusType": "etcdraft", "consenters": ["127.0.0.1:21050"],
-            "maxMessageCount": 10, "batchTimeout": "200ms", "capabilities": ["V2_0"], "organizations": ["Org1"],
+            "block": 0, "sequence": 0, "consensusType": "etcdraft",
+            "consenters": ["127.0.0.1:21050"], "maxMessageCount": 10, "batchTimeout": "200ms",
+            "capabilities": ["V2_0"], "organizations": ["Org1"],
         })
     );
-    assert_eq!(
-        seen["sent"]["answer"]["status"], "SUCCESS",
-        "{}",
-        seen["sent"]
-    );
+    let sent = &seen["sent"];
+    assert_eq!(sent["answer"]["status"], "SUCCESS", "{sent}");
     let made = &seen["made"];
     assert_valid_block(made);
     assert_eq!(list(made, "/transactions").len(), 1, "{made}");
@@ -316,19 +297,14 @@ async fn the_configuration_is_read_and_changed() {
 #[tokio::test]
 #[ignore = "full tier: needs Node.js and packages from the npm registry"]
 async fn mutual_tls_requires_bound_client_certificate() {
-    let orderer = start(true).await;
-    join_channel(&orderer);
-    let seen = run("bindings", &orderer, COUNT);
+    let (_orderer, seen) = run_in_channel("bindings", true).await;
     for (client, alert) in [
         ("withoutCertificate", "certificate required"),
         ("foreignCertificate", "bad certificate"),
     ] {
-        assert_eq!(seen[client]["grpc"], 14, "{client}: {}", seen[client]);
-        assert!(
-            text(&seen[client]["details"]).contains(alert),
-            "{client}: {}",
-            seen[client]
-        );
+        let error = &seen[client];
+        assert_eq!(error["grpc"], 14, "{client}: {error}");
+        assert!(text(&error["details"]).contains(alert), "{client}: {error}");
     }
     assert_eq!(seen["bound"], json!({"blocks": [0], "status": "SUCCESS"}));
     for client in ["unbound", "wronglyBound"] {
@@ -343,17 +319,10 @@ async fn openssl_agrees_on_tls_and_http2() {
     for version in ["-tls1_2", "-tls1_3"] {
         let client = Command::new("openssl")
             .args(["s_client", "-alpn", "h2", "-verify_return_error"])
-            .args([
-                version,
-                "-servername",
-                "localhost",
-                "-connect",
-                &format!("127.0.0.1:{}", orderer.ports.general),
-            ])
+            .args([version, "-servername", "localhost", "-connect"])
+            .arg(format!("127.0.0.1:{}", orderer.ports.general))
             .arg("-CAfile")
-            .arg(fixture(
-                "crypto/ordererOrganizations/orderer.test/tlsca/tlsca.orderer.test-cert.pem",
-            ))
+            .arg(fixture(TLS_CA))
             .stdin(Stdio::null())
             .output()
             .unwrap();

@@ -17,7 +17,6 @@ use crate::orderer::support::Node;
 use crate::orderer_harness::fixture;
 
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
-
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn scripts() -> &'static Path {
@@ -32,7 +31,7 @@ pub(crate) fn text(value: &Value) -> String {
 }
 
 /// Runs one scenario against `orderer` and returns its JSON report.
-pub(crate) fn run(scenario: &str, orderer: &Node, count: u64) -> Value {
+pub(crate) fn run(scenario: &str, orderer: &Node) -> Value {
     let fixtures = fixture("").canonicalize().expect("the fixtures are there");
     let settings = json!({
         "orderer": format!("127.0.0.1:{}", orderer.ports.general),
@@ -40,7 +39,7 @@ pub(crate) fn run(scenario: &str, orderer: &Node, count: u64) -> Value {
         "fixtures": fixtures,
         "channel": "fixture1",
         "mutual": orderer.configuration["General"]["TLS"]["ClientAuthRequired"],
-        "count": count,
+        "count": super::COUNT,
     });
     let mut command = Command::new("node");
     command
@@ -98,10 +97,7 @@ async fn run_with_timeout(timeout: Duration, command: Command) -> String {
         .expect("the program starts; `scripts/prepare full` installs it");
     eprint!("{}", String::from_utf8_lossy(&output.stderr));
     let stdout = String::from_utf8(output.stdout).expect("the output is UTF-8");
-    assert!(
-        output.status.success(),
-        "{}: {command:?}: {stdout}",
-        output.status
-    );
+    let status = output.status;
+    assert!(status.success(), "{status}: {command:?}: {stdout}");
     stdout
 }

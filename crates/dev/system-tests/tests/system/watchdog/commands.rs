@@ -5,22 +5,14 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::thread;
 
-use quorate_testkit::postgres::{self, Postgres};
+use quorate_testkit::postgres::Postgres;
 
 use crate::watchdog::processes::{BaseDirectory, Process, until};
 
 /// Runs a command on a node's directory. Returns the exit code and the output.
-fn run(base: &BaseDirectory, command: &[&str], environment: &[(&str, String)]) -> (i32, String) {
-    let mut process = base.spawn(command, environment);
+fn run(base: &BaseDirectory, command: &[&str]) -> (i32, String) {
+    let mut process = base.spawn(command, &[]);
     (process.exit_code(), process.output())
-}
-
-/// Runs a command that must exit with `code` and print `expected`. Returns the output.
-#[track_caller]
-fn check(base: &BaseDirectory, command: &[&str], code: i32, expected: &str) -> String {
-    let output = base.spawn(command, &[]).expect_exit(code);
-    assert!(output.contains(expected), "no {expected} in {output}");
-    output
 }
 
 #[test]
@@ -40,7 +32,7 @@ fn obfuscated_password_opens_key_store() {
     assert!(!written.contains("cordacadevpass"), "{written}");
 
     let generate = ["node", "generate-node-info"];
-    check(&base, &generate, 1, "CONFIG_OBFUSCATION_PASSPHRASE");
+    base.check(&generate, 1, &["CONFIG_OBFUSCATION_PASSPHRASE"]);
     let output = base.spawn(&generate, &secrets).expect_exit(0);
     // The command prints the path of the nodeInfo file.
     let info = fs::read(output.trim_end()).unwrap();
@@ -63,14 +55,14 @@ fn rpc_audit_is_readable_while_node_runs() {
     shell.expect_exit(0);
 
     let audit = ["database", "rpc-audit", "--user", "ops", "--json"];
-    check(&base, &audit, 0, r#""action":"currentNodeTime""#);
+    base.check(&audit, 0, &[r#""action":"currentNodeTime""#]);
     let before = [&audit[..], &["--until", "2001-01-01T00:00:00Z"]].concat();
-    check(&base, &before, 0, "has no matching audit records");
+    base.check(&before, 0, &["has no matching audit records"]);
     let query = "SELECT username, action FROM rpc_audit WHERE username = 'ops'";
     let row = r#"{"username":"ops","action":"currentNodeTime"}"#;
-    check(&base, &["database", "query", query], 0, row);
+    base.check(&["database", "query", query], 0, &[row]);
     let order = ["database", "query", "DELETE FROM rpc_audit"];
-    check(&base, &order, 1, "expected one SELECT statement");
+    base.check(&order, 1, &["expected one SELECT statement"]);
 }
 
 #[test]
@@ -78,10 +70,8 @@ fn corrupt_database_file_is_not_a_connection_error() {
     let base = BaseDirectory::new("");
     let text = "What somebody has copied here by mistake.\n".repeat(1_000);
     fs::write(base.path().join("persistence.db"), text).unwrap();
-    let output = base.spawn(&["node"], &[]).expect_exit(1);
-    for expected in ["persistence.db", "from a backup", "[errorCode=database,"] {
-        assert!(output.contains(expected), "no {expected} in {output}");
-    }
+    let expected = ["persistence.db", "from a backup", "[errorCode=database,"];
+    let output = base.check(&["node"], 1, &expected);
     assert!(!output.contains("accepts this user"), "{output}");
 }
 
@@ -93,26 +83,23 @@ fn cash_is_removed_only_explicitly() {
 
     // A new production database has no cash tables. The node then stops at its development keys.
     base.configure(production);
-    assert!(!check(&base, &migrate, 0, "Done").contains("app:cash"));
-    check(&base, &["node"], 78, "[errorCode=keys,");
+    assert!(!base.check(&migrate, 0, &["Done"]).contains("app:cash"));
+    base.check(&["node"], 78, &["[errorCode=keys,"]);
     let sql = ["database", "create-migration-sql-for-cordapp", "cash"];
-    check(&base, &sql, 0, "app:cash");
+    base.check(&sql, 0, &["app:cash"]);
 
     base.configure(&format!("{production}, builtInApps = [cash]"));
-    check(&base, &migrate, 0, "app:cash");
+    base.check(&migrate, 0, &["app:cash"]);
     base.configure(production);
-    check(&base, &["node"], 78, "set builtInApps = [cash]");
+    base.check(&["node"], 78, &["set builtInApps = [cash]"]);
 
     base.configure("builtInApps = []");
     let node = base.start_node();
-    assert!(
-        !node.output().contains("cash (version"),
-        "{}",
-        node.output()
-    );
+    let output = node.output();
+    assert!(!output.contains("cash (version"), "{output}");
     drop(node);
     base.configure("");
-    check(&base, &["database", "status"], 0, "The schema is current.");
+    base.check(&["database", "status"], 0, &["The schema is current."]);
 }
 
 #[test]
@@ -120,7 +107,7 @@ fn operations_port_conflict_has_error_code() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap();
     let base = BaseDirectory::new(&format!("operations.address = \"{address}\""));
-    check(&base, &["node"], 1, "[errorCode=port,");
+    base.check(&["node"], 1, &["[errorCode=port,"]);
 }
 
 #[test]
@@ -130,26 +117,20 @@ fn suggested_command_migrates_notary_database() {
          notary.jpa.dataSourceProperties.dataSource.url = \"jdbc:sqlite:shared.db\"\n\
          notary.jpa.database.runMigration = false",
     );
-    let output = base.spawn(&["node"], &[]).expect_exit(78);
     let command = format!(
         "`quorate database execute-migration -b {} --mode JPA_NOTARY`",
         base.path().display()
     );
-    assert!(output.contains(&command), "no {command} in {output}");
+    base.check(&["node"], 78, &[&command]);
     let migrate = ["database", "execute-migration", "--mode", "JPA_NOTARY"];
-    let output = base.spawn(&migrate, &[]).expect_exit(0);
+    let output = base.check(&migrate, 0, &[]);
     assert!(!output.contains("No migrations were pending"), "{output}");
 }
 
 #[test]
 fn release_lock_terminates_hung_migration() {
     let server = Postgres::shared().unwrap();
-    server.create_database("solo").unwrap();
-    let base = BaseDirectory::new(&format!(
-        "dataSourceProperties.dataSource {{ url = \"jdbc:postgresql://127.0.0.1:{}/solo\", user = {} }}",
-        server.port(),
-        postgres::USER
-    ));
+    let base = BaseDirectory::on_postgres(&server, "solo");
     let hanging = thread::spawn({
         let server = Arc::clone(&server);
         // Take the migration lock of the default schema.
@@ -158,14 +139,11 @@ fn release_lock_terminates_hung_migration() {
         move || server.psql("solo", sql)
     });
     until("the migration is terminated", || {
-        let output = base
-            .spawn(&["database", "release-lock"], &[])
-            .expect_exit(0);
+        let output = base.check(&["database", "release-lock"], 0, &[]);
         output.contains("Terminated 1 migration(s)")
     });
     assert!(hanging.join().unwrap().is_err(), "its session was ended");
-    base.spawn(&["database", "execute-migration"], &[])
-        .expect_exit(0);
+    base.check(&["database", "execute-migration"], 0, &[]);
 }
 
 /// Follows the database guide: one user owns the tables, and the node connects as another.
@@ -184,14 +162,16 @@ fn node_runs_unprivileged_after_admin_migration() {
     // Require passwords for these two users only.
     let rules = server.psql("postgres", "SHOW hba_file").unwrap();
     let sql = format!(
-        "COPY (VALUES ('host all party_b,party_b_admin 127.0.0.1/32 scram-sha-256'), ('host all all 127.0.0.1/32 trust'))
+        "COPY (VALUES ('host all party_b,party_b_admin 127.0.0.1/32 scram-sha-256'),
+                      ('host all all 127.0.0.1/32 trust'))
          TO '{rules}'; SELECT pg_reload_conf()"
     );
     server.psql("postgres", &sql).unwrap();
 
     let base = BaseDirectory::new(&format!(
         "dataSourceProperties.dataSource {{\n\
-           url = \"jdbc:postgresql://127.0.0.1:{}/party_b\", user = party_b, password = node-secret\n\
+           url = \"jdbc:postgresql://127.0.0.1:{}/party_b\", \
+           user = party_b, password = node-secret\n\
          }}\n\
          database {{ schema = party_b, runMigration = false }}",
         server.port()
@@ -201,20 +181,18 @@ fn node_runs_unprivileged_after_admin_migration() {
         fs::write(&file, format!("{password}\nnot this line\n")).unwrap();
         let user = "--db-admin-user=party_b_admin";
         let password = format!("--db-admin-password-file={}", file.display());
-        run(&base, &["database", command, user, &password], &[])
+        run(&base, &["database", command, user, &password])
     };
     until("passwords are enforced", || {
         let (_, output) = as_administrator("status", "wrong");
         output.contains("password authentication failed")
     });
-    let (code, output) = run(&base, &["database", "execute-migration"], &[]);
-    assert!(
-        code != 0 && output.contains("permission denied"),
-        "{output}"
-    );
+    let (code, output) = run(&base, &["database", "execute-migration"]);
+    assert_ne!(code, 0, "{output}");
+    assert!(output.contains("permission denied"), "{output}");
     let (code, output) = as_administrator("execute-migration", "admin-secret");
     assert_eq!(code, 0, "{output}");
-    base.spawn(&["database", "status"], &[]).expect_exit(0);
+    base.check(&["database", "status"], 0, &[]);
 
     let _node = base.start_node();
     let (code, line) = base.health();

@@ -76,10 +76,8 @@ fn unresponsive_node_is_critical() {
     let base = BaseDirectory::without_keys("");
     let (code, line) = base.health();
     assert_eq!(code, 2);
-    assert!(
-        line.starts_with("QUORATE CRITICAL - Solo: no node responds at "),
-        "{line}"
-    );
+    let prefix = "QUORATE CRITICAL - Solo: no node responds at ";
+    assert!(line.starts_with(prefix), "{line}");
 
     serve_fake_node(&base, None);
     let (code, line) = base.health();
@@ -100,12 +98,11 @@ fn health_check_needs_no_secrets() {
     assert!(line.contains("no node responds at "), "{line}");
     assert_eq!(line.lines().count(), 1, "{line}");
 
-    serve_fake_node(
-        &base,
-        Some(
-            r#"{"ok":true,"message":"flows work","role":"active","report":{"node":"O=Solo, L=Osaka, C=JP"}}"#,
-        ),
+    let response = concat!(
+        r#"{"ok":true,"message":"flows work","role":"active","#,
+        r#""report":{"node":"O=Solo, L=Osaka, C=JP"}}"#,
     );
+    serve_fake_node(&base, Some(response));
     let expected = (0, "QUORATE OK - Solo: active, flows work\n".to_owned());
     assert_eq!(base.health(), expected);
 }
@@ -114,9 +111,7 @@ fn health_check_needs_no_secrets() {
 fn missing_directory_is_unknown() {
     let (code, line) = health_in(Path::new("/nowhere/at/all"));
     assert_eq!(code, 3);
-    assert!(
-        line.starts_with("QUORATE UNKNOWN - ") && line.contains("/nowhere/at/all"),
-        "{line}"
-    );
+    assert!(line.starts_with("QUORATE UNKNOWN - "), "{line}");
+    assert!(line.contains("/nowhere/at/all"), "{line}");
     assert_eq!(line.lines().count(), 1, "{line}");
 }

@@ -12,7 +12,7 @@ mod terminal;
 
 use std::time::Duration;
 
-use processes::{BaseDirectory, Process, until};
+use processes::{BaseDirectory, Process, assert_contains, until};
 use rustix::process::Signal;
 
 /// Watchdog arguments with short intervals.
@@ -76,8 +76,7 @@ fn killed_node_is_restarted_and_sigterm_is_forwarded() {
     processes::send_signal(first, Signal::KILL);
     let second = wait_until_healthy(&watchdog, &base, 2);
     assert_ne!(first, second);
-    watchdog.signal(Signal::TERM);
-    let output = watchdog.expect_exit(0);
+    let output = watchdog.stop();
     assert!(!processes::is_running(second));
     assert!(output.contains("on signal 9"), "{output}");
 }
@@ -90,14 +89,12 @@ fn hung_node_is_killed_and_restarted() {
     processes::send_signal(first, Signal::STOP);
     let second = wait_until_healthy(&watchdog, &base, 2);
     assert!(!processes::is_running(first));
-    let output = watchdog.output();
-    for expected in [
+    let expected = [
         "check 1 of 2 failed: the node did not respond within 3s",
         "the node is unhealthy; stopping it: the node did not respond within 3s",
         "the node did not exit within 1s; killing it",
-    ] {
-        assert!(output.contains(expected), "{expected} is not in {output}");
-    }
+    ];
+    assert_contains(&watchdog.output(), &expected);
     watchdog.signal(Signal::INT);
     watchdog.expect_exit(0);
     assert!(!processes::is_running(second));
@@ -135,9 +132,8 @@ fn transient_failures_are_retried_indefinitely() {
 fn misconfiguration_stops_restarts() {
     let base = BaseDirectory::new("p2pAdress = nonsense");
     let mut watchdog = watchdog(&base, &[]);
-    watchdog.expect_exit(78);
+    let output = watchdog.expect_exit(78);
     assert_eq!(child_pids(&watchdog).len(), 3);
-    let output = watchdog.output();
     assert!(output.contains("did you mean `p2pAddress`?"), "{output}");
     assert!(output.contains("because it is misconfigured"), "{output}");
 
@@ -148,19 +144,13 @@ fn misconfiguration_stops_restarts() {
 #[test]
 fn non_node_command_is_rejected() {
     for (command, reason) in [
-        (vec!["quorate", "node", "status"], "omit the subcommand"),
-        (vec!["quorate", "demo"], "does not run a node"),
-        (
-            vec!["sh", "run-it"],
-            "pass the node's base directory explicitly",
-        ),
+        ("quorate node status", "omit the subcommand"),
+        ("quorate demo", "does not run a node"),
+        ("sh run-it", "pass the node's base directory explicitly"),
     ] {
         let mut arguments = vec!["watchdog", "--"];
-        arguments.extend(command);
-        let mut watchdog = Process::start(&arguments, &[]);
-        watchdog.expect_exit(1);
-        let output = watchdog.output();
-        assert!(output.contains(reason), "{reason} is not in {output}");
+        arguments.extend(command.split(' '));
+        assert_contains(&Process::start(&arguments, &[]).expect_exit(1), &[reason]);
     }
 }
 
@@ -181,21 +171,20 @@ fn standby_is_healthy_and_when_held_exit_stops_watchdog() {
     rejected.expect_exit(75);
     assert_eq!(child_pids(&rejected).len(), 1);
 
-    active.signal(Signal::TERM);
-    active.expect_exit(0);
+    active.stop();
     until("the standby serves", || {
         cold.health().1.contains("OK - Solo: active")
     });
     // The role has changed, the process has not.
     assert_eq!(child_pids(&standby), [standby_process]);
-    standby.signal(Signal::TERM);
-    standby.expect_exit(0);
+    standby.stop();
 }
 
 fn exclusion(machine: &str, when_held: &str) -> String {
     format!(
-        "enterpriseConfiguration.mutualExclusionConfiguration {{ on = true, machineName = {machine}, \
-         updateInterval = 500, waitInterval = 60000, whenHeld = {when_held} }}"
+        "enterpriseConfiguration.mutualExclusionConfiguration {{ on = true, \
+         machineName = {machine}, updateInterval = 500, waitInterval = 60000, \
+         whenHeld = {when_held} }}"
     )
 }
 

@@ -9,6 +9,7 @@ use quorate_devtools::process;
 use quorate_testkit::directory;
 use quorate_testkit::poll::{Outcome, within_blocking};
 use quorate_testkit::ports::free_port;
+use quorate_testkit::postgres::{self, Postgres};
 use quorate_testkit::test_dir::TestDir;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, test_kill_process, waitpid};
 
@@ -18,6 +19,13 @@ use crate::watchdog::TIMEOUT;
 /// Blocks until a condition holds.
 pub(crate) fn until<O: Outcome>(description: &str, condition: impl FnMut() -> O) -> O::Value {
     within_blocking(TIMEOUT, description, condition).unwrap()
+}
+
+#[track_caller]
+pub(crate) fn assert_contains(output: &str, fragments: &[&str]) {
+    for fragment in fragments {
+        assert!(output.contains(fragment), "no {fragment:?} in: {output}");
+    }
 }
 
 fn pid(id: i32) -> Pid {
@@ -64,6 +72,13 @@ impl Process {
         waitpid(Some(pid(id)), WaitOptions::UNTRACED).unwrap();
     }
 
+    /// Sends SIGTERM, expects a clean exit, and returns the output.
+    #[track_caller]
+    pub(crate) fn stop(&mut self) -> String {
+        self.signal(Signal::TERM);
+        self.expect_exit(0)
+    }
+
     /// Waits for the process to exit with `code`, and returns its output.
     #[track_caller]
     pub(crate) fn expect_exit(&mut self, code: i32) -> String {
@@ -101,15 +116,22 @@ impl BaseDirectory {
     /// Bootstraps a node and appends `extra_config` to its configuration.
     pub(crate) fn new(extra_config: &str) -> Self {
         let mut base = Self::without_keys("");
-        fs::rename(
-            base.path.join("node.conf"),
-            base.path.join("Solo_node.conf"),
-        )
-        .unwrap();
+        let generated = base.path.join("node.conf");
+        fs::rename(generated, base.path.join("Solo_node.conf")).unwrap();
         bootstrap(quorate, &base.path).unwrap();
         base.path.push("Solo");
         base.configure(extra_config);
         base
+    }
+
+    /// Creates `database` on `server`, and bootstraps a node that uses it.
+    pub(crate) fn on_postgres(server: &Postgres, database: &str) -> Self {
+        server.create_database(database).unwrap();
+        let (port, user) = (server.port(), postgres::USER);
+        Self::new(&format!(
+            "dataSourceProperties.dataSource {{ \
+             url = \"jdbc:postgresql://127.0.0.1:{port}/{database}\", user = {user} }}"
+        ))
     }
 
     /// A directory with only a configuration, for tests that start no node.
@@ -169,16 +191,22 @@ impl BaseDirectory {
         Process::start(&arguments, environment)
     }
 
+    /// Runs a command that must exit with `code` and print all of `expected`. Returns the output.
+    #[track_caller]
+    pub(crate) fn check(&self, command: &[&str], code: i32, expected: &[&str]) -> String {
+        let output = self.spawn(command, &[]).expect_exit(code);
+        assert_contains(&output, expected);
+        output
+    }
+
     /// Starts the node and waits until it is active.
     pub(crate) fn start_node(&self) -> Process {
         let mut node = self.spawn(&["node"], &[]);
         until("the node has started", || {
             let status = node.child.try_wait().unwrap();
             let output = node.output();
-            assert!(
-                status.is_none() && !output.contains("errorCode="),
-                "{output}"
-            );
+            assert!(status.is_none(), "{output}");
+            assert!(!output.contains("errorCode="), "{output}");
             output.contains("started up and registered")
         });
         node

@@ -4,7 +4,7 @@ use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use quorate_testkit::postgres::{self, Postgres};
+use quorate_testkit::postgres::Postgres;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -26,9 +26,8 @@ impl FakeSystemd {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("notify");
         let socket = UnixDatagram::bind(&path).expect("a socket");
-        socket
-            .set_read_timeout(Some(Duration::from_millis(100)))
-            .expect("a time limit");
+        let timeout = Duration::from_millis(100);
+        socket.set_read_timeout(Some(timeout)).unwrap();
         Self {
             socket,
             path,
@@ -58,6 +57,13 @@ impl FakeSystemd {
                 .filter(|lines| lines.iter().any(|line| line == expected))
         })
     }
+
+    /// Waits for a readiness notification, whose status must start with `prefix`.
+    #[track_caller]
+    fn expect_ready(&self, prefix: &str) {
+        let ready = self.wait_for("READY=1");
+        assert!(status(&ready).starts_with(prefix), "{ready:?}");
+    }
 }
 
 fn status(lines: &[String]) -> &str {
@@ -70,11 +76,7 @@ fn node_notifies_readiness_heartbeats_and_shutdown() {
     let base = BaseDirectory::new("");
     let systemd = FakeSystemd::new();
     let mut node = base.spawn(&["node"], &systemd.environment());
-    let ready = systemd.wait_for("READY=1");
-    assert!(
-        status(&ready).starts_with("active in generation 1: P2P 127.0.0.1:"),
-        "{ready:?}"
-    );
+    systemd.expect_ready("active in generation 1: P2P 127.0.0.1:");
     for _ in 0..2 {
         systemd.wait_for("WATCHDOG=1");
     }
@@ -102,41 +104,27 @@ fn standby_notifies_readiness() {
     let mut active = hot.spawn(&["node"], &first.environment());
     first.wait_for("READY=1");
     let mut standby = cold.spawn(&["node"], &second.environment());
-    let ready = second.wait_for("READY=1");
-    assert!(status(&ready).starts_with("standby: hot:"), "{ready:?}");
+    second.expect_ready("standby: hot:");
     second.wait_for("WATCHDOG=1");
-    active.signal(Signal::TERM);
-    active.expect_exit(0);
-    let promoted = second.wait_for("READY=1");
-    assert!(
-        status(&promoted).starts_with("active in generation 2"),
-        "{promoted:?}"
-    );
-    standby.signal(Signal::TERM);
-    standby.expect_exit(0);
+    active.stop();
+    second.expect_ready("active in generation 2");
+    standby.stop();
 }
 
 /// Otherwise systemd's start timeout would repeatedly kill a node that is waiting for its database.
 #[test]
 fn standby_notifies_readiness_despite_database_failure() {
     let server = Postgres::shared().unwrap();
-    server.create_database("full").unwrap();
-    let base = BaseDirectory::new(&format!(
-        "dataSourceProperties.dataSource {{ url = \"jdbc:postgresql://127.0.0.1:{}/full\", user = {} }}",
-        server.port(),
-        postgres::USER
-    ));
-    base.spawn(&["database", "execute-migration"], &[])
-        .expect_exit(0);
-    let fill = "CREATE FUNCTION no_room() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';
+    let base = BaseDirectory::on_postgres(&server, "full");
+    base.check(&["database", "execute-migration"], 0, &[]);
+    let fill = "CREATE FUNCTION no_room() RETURNS trigger LANGUAGE plpgsql
+        AS 'BEGIN RAISE disk_full; END';
         CREATE TRIGGER no_room BEFORE INSERT ON leases FOR EACH ROW EXECUTE FUNCTION no_room()";
     server.psql("full", fill).unwrap();
 
     let systemd = FakeSystemd::new();
     let mut node = base.spawn(&["node"], &systemd.environment());
-    let ready = systemd.wait_for("READY=1");
-    assert!(status(&ready).starts_with("cannot serve: "), "{ready:?}");
+    systemd.expect_ready("cannot serve: ");
     systemd.wait_for("WATCHDOG=1");
-    node.signal(Signal::TERM);
-    node.expect_exit(0);
+    node.stop();
 }

@@ -11,6 +11,7 @@ use quorate_testkit::poll::until;
 use quorate_testkit::tier;
 use rand::RngExt as _;
 use rustix::process::Signal;
+use tempfile::TempDir;
 use tokio::time::sleep;
 
 use super::{command, wait_until_voting};
@@ -23,12 +24,33 @@ use crate::orderer_harness::client::Submissions;
 
 const BUFFER: &str = "GENERAL_CLUSTER_REPLICATIONBUFFERSIZE";
 
+/// Starts three orderers and a load, and waits for `acknowledged` transactions. Also returns the
+/// number of the leader.
+async fn start_loaded(
+    spec: &ChannelSpec,
+    seed: u64,
+    acknowledged: usize,
+) -> (Network, Load, usize) {
+    let network = Network::start(3, 3, spec).await;
+    let leader = network.leader(&ALL).await;
+    let load = Load::start(&network, &ALL, 4, seed);
+    load.wait_for_progress(acknowledged).await;
+    (network, load, leader)
+}
+
+/// Kills an orderer, copies its disk, restarts it and waits until it catches up. Returns the copy.
+async fn take_disk_image(network: &mut Network, number: usize) -> TempDir {
+    let image = tempfile::tempdir().unwrap();
+    network.orderers[number].kill();
+    directory::copy(&network.orderers[number].data(""), image.path()).unwrap();
+    network.run(number).await;
+    network.wait_for_sync(&ALL).await;
+    image
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wiped_orderer_recovers_by_rejoining() {
-    let mut network = Network::start(3, 3, &SETTINGS).await;
-    let leader = network.leader(&ALL).await;
-    let load = Load::start(&network, &ALL, 4, 21);
-    load.wait_for_progress(150).await;
+    let (mut network, load, leader) = start_loaded(&SETTINGS, 21, 150).await;
     let wiped = (leader + 1) % 3;
     network.orderers[wiped].wipe();
     load.wait_for_progress(50).await;
@@ -49,16 +71,9 @@ async fn wiped_orderer_recovers_by_rejoining() {
 async fn leader_repairs_rolled_back_disk() {
     // The leader is alone for a moment. If it stepped down, it would forget what the old disk had
     // acknowledged.
-    let mut network = Network::start(3, 3, &STABLE_LEADER).await;
-    let leader = network.leader(&ALL).await;
-    let load = Load::start(&network, &ALL, 4, 22);
-    load.wait_for_progress(100).await;
+    let (mut network, load, leader) = start_loaded(&STABLE_LEADER, 22, 100).await;
     let (old, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    let image = tempfile::tempdir().unwrap();
-    network.orderers[old].kill();
-    directory::copy(&network.orderers[old].data(""), image.path()).unwrap();
-    network.run(old).await;
-    network.wait_for_sync(&ALL).await;
+    let image = take_disk_image(&mut network, old).await;
     load.wait_for_progress(100).await;
     // With the third orderer down, new entries exist only on the leader and on the disk that will
     // be rolled back.
@@ -68,10 +83,8 @@ async fn leader_repairs_rolled_back_disk() {
     directory::copy(image.path(), &network.orderers[old].data("")).unwrap();
     network.run(old).await;
     // The orderer cannot rule out that it voted for the third orderer in a later term.
-    let waits = format!(
-        "have reported their term, and consenters [{}] have not",
-        other + 1
-    );
+    let raft_id = other + 1;
+    let waits = format!("have reported their term, and consenters [{raft_id}] have not");
     network.orderers[old].wait_for_log(&waits).await;
     network.run(other).await;
     load.wait_for_progress(50).await;
@@ -84,16 +97,9 @@ async fn leader_repairs_rolled_back_disk() {
 /// marker next to the ledgers tells the orderer that it is recovering.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolled_back_orderer_without_wal_does_not_vote() {
-    let mut network = Network::start(3, 3, &SETTINGS).await;
-    let leader = network.leader(&ALL).await;
-    let load = Load::start(&network, &ALL, 4, 24);
-    load.wait_for_progress(100).await;
+    let (mut network, load, leader) = start_loaded(&SETTINGS, 24, 100).await;
     let (old, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    let image = tempfile::tempdir().unwrap();
-    network.orderers[old].kill();
-    directory::copy(&network.orderers[old].data(""), image.path()).unwrap();
-    network.run(old).await;
-    network.wait_for_sync(&ALL).await;
+    let image = take_disk_image(&mut network, old).await;
     network.orderers[other].kill();
     load.wait_for_progress(100).await;
     network.orderers[old].kill();
@@ -122,9 +128,7 @@ async fn rolled_back_orderer_without_wal_does_not_vote() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_snapshots_and_wal_lose_no_data() {
-    let mut network = Network::start(3, 3, &SETTINGS).await;
-    let load = Load::start(&network, &ALL, 4, 23);
-    load.wait_for_progress(100).await;
+    let (mut network, load, _) = start_loaded(&SETTINGS, 23, 100).await;
     // Delete the snapshots of each orderer in turn, then of all at once.
     for number in ALL {
         network.kill_and_delete(number, "snap");

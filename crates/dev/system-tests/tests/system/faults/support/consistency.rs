@@ -38,9 +38,9 @@ pub(crate) struct NodeDatabase {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Term {
     pub(crate) generation: i64,
-    /// Machine and base directory.
+    /// The node instance that held the lease, as `machineName:directory`.
     pub(crate) instance: String,
-    /// Acquisition time by the database's clock, in microseconds since 1970.
+    /// When the lease was acquired, by the database's clock, in microseconds since 1970.
     pub(crate) acquired_at: i64,
 }
 
@@ -96,10 +96,8 @@ impl NodeDatabase {
 
     async fn query_integer(&mut self, sql: &'static str) -> Result<i64> {
         let rows = self.rows(sql).await?;
-        Ok(rows
-            .first()
-            .context("the query returned no row")?
-            .try_get(0)?)
+        let row = rows.first().context("the query returned no row")?;
+        Ok(row.try_get(0)?)
     }
 
     pub(crate) async fn execute(&mut self, sql: &'static str) -> Result<u64> {
@@ -111,21 +109,18 @@ impl NodeDatabase {
     pub(crate) async fn terms(&mut self) -> Result<Vec<Term>> {
         let sql = "SELECT generation, machine, base_directory, acquired_at FROM lease_history
                    WHERE resource = 'node' ORDER BY generation";
-        let terms = self.rows(sql).await?;
-        terms
-            .iter()
-            .map(|row| {
-                let (machine, directory): (String, String) = (row.try_get(1)?, row.try_get(2)?);
-                Ok(Term {
-                    generation: row.try_get(0)?,
-                    instance: format!("{machine}:{directory}"),
-                    acquired_at: row.try_get(3)?,
-                })
-            })
-            .collect()
+        let mut terms = Vec::new();
+        for row in self.rows(sql).await? {
+            let (machine, directory): (String, String) = (row.try_get(1)?, row.try_get(2)?);
+            terms.push(Term {
+                generation: row.try_get(0)?,
+                instance: format!("{machine}:{directory}"),
+                acquired_at: row.try_get(3)?,
+            });
+        }
+        Ok(terms)
     }
 
-    /// Returns the current lease generation.
     pub(crate) async fn generation(&mut self) -> Result<i64> {
         self.query_integer("SELECT generation FROM leases WHERE resource = 'node'")
             .await
@@ -158,15 +153,15 @@ impl NodeDatabase {
     pub(crate) async fn writes(&mut self) -> Result<BTreeMap<i64, (i64, i64, i64)>> {
         let sql = "SELECT generation, COUNT(*), MIN(at), MAX(at) FROM (
                        SELECT generation, recorded_at AS at FROM transactions
-                       UNION ALL SELECT generation, finished_at FROM flows WHERE finished_at IS NOT NULL) written
+                       UNION ALL SELECT generation, finished_at FROM flows
+                       WHERE finished_at IS NOT NULL) written
                    GROUP BY generation";
-        let rows = self.rows(sql).await?;
-        rows.iter()
-            .map(|row| {
-                let figures = (row.try_get(1)?, row.try_get(2)?, row.try_get(3)?);
-                Ok((row.try_get(0)?, figures))
-            })
-            .collect()
+        let mut writes = BTreeMap::new();
+        for row in self.rows(sql).await? {
+            let figures = (row.try_get(1)?, row.try_get(2)?, row.try_get(3)?);
+            writes.insert(row.try_get(0)?, figures);
+        }
+        Ok(writes)
     }
 
     /// Checks that no two processes wrote concurrently: generations are ordered in time, and every
@@ -184,12 +179,12 @@ impl NodeDatabase {
             let position =
                 position.with_context(|| format!("no instance held generation {generation}"))?;
             let from = terms[position].acquired_at;
-            let to = terms
-                .get(position + 1)
-                .map_or(i64::MAX, |next| next.acquired_at);
+            let next = terms.get(position + 1);
+            let to = next.map_or(i64::MAX, |next| next.acquired_at);
             ensure!(
                 from <= first && last <= to,
-                "{rows} rows of generation {generation} were written from {first} to {last}, but its term was {from} to {to}"
+                "{rows} rows of generation {generation} were written from {first} to {last}, \
+                 but its term was {from} to {to}"
             );
         }
         Ok(terms)
@@ -223,30 +218,24 @@ impl NodeDatabase {
 
     /// Describes up to five unfinished flows, for error messages.
     async fn unfinished_flows(&mut self) -> Result<Vec<String>> {
-        let sql = "SELECT class, status, COALESCE(progress, '') FROM flows WHERE finished_at IS NULL LIMIT 5";
-        let rows = self.rows(sql).await?;
-        rows.iter()
-            .map(|row| {
-                let (class, status, progress): (String, String, String) =
-                    (row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);
-                Ok(format!("{class} {status} {progress}"))
-            })
-            .collect()
+        let sql = "SELECT class, status, COALESCE(progress, '') FROM flows
+                   WHERE finished_at IS NULL LIMIT 5";
+        let mut flows = Vec::new();
+        for row in self.rows(sql).await? {
+            let columns: [String; 3] = [row.try_get(0)?, row.try_get(1)?, row.try_get(2)?];
+            flows.push(columns.join(" "));
+        }
+        Ok(flows)
     }
 
     async fn ledger(&mut self, organisation: &'static str) -> Result<Ledger> {
         let mut transactions = BTreeMap::new();
-        for row in self
-            .rows("SELECT tx_id, bytes FROM transactions WHERE status = 1")
-            .await?
-        {
+        let sql = "SELECT tx_id, bytes FROM transactions WHERE status = 1";
+        for row in self.rows(sql).await? {
             let id = TxId::from(hash(&row, 0)?);
             let transaction = SignedTransaction::decode(&row.try_get::<Vec<u8>, _>(1)?)?;
-            ensure!(
-                transaction.id() == id,
-                "{id} is recorded with the bytes of {}",
-                transaction.id()
-            );
+            let actual = transaction.id();
+            ensure!(actual == id, "{id} is recorded with the bytes of {actual}");
             transactions.insert(id, transaction);
         }
         let mut unconsumed = BTreeSet::new();
@@ -269,9 +258,8 @@ impl NodeDatabase {
 
     /// Returns the states that the notary recorded as spent, each with its consuming transaction.
     async fn notarised(&mut self) -> Result<BTreeMap<StateRef, TxId>> {
-        let rows = self
-            .rows("SELECT tx_id, idx, consumed_by FROM notary_states")
-            .await?;
+        let sql = "SELECT tx_id, idx, consumed_by FROM notary_states";
+        let rows = self.rows(sql).await?;
         rows.iter()
             .map(|row| Ok((reference(row)?, TxId::from(hash(row, 2)?))))
             .collect()
@@ -313,16 +301,15 @@ pub(crate) async fn reconcile(network: &Network, payments: &Payments<'_>) -> Res
     if let Some(log) = &network.notary_database {
         notarised = NodeDatabase::open(log).await?.notarised().await?;
     }
-    for machine in network.nodes.iter().filter(|machine| machine.is_first) {
-        let mut database = NodeDatabase::open(&machine.database).await?;
-        database
-            .check_single_writer()
-            .await
-            .with_context(|| format!("the writers of {}", machine.organisation))?;
-        if machine.organisation == "Notary" {
+    for node in network.nodes.iter().filter(|node| node.is_first) {
+        let name = node.organisation;
+        let mut database = NodeDatabase::open(&node.database).await?;
+        let checked = database.check_single_writer().await;
+        checked.with_context(|| format!("the writers of {name}"))?;
+        if name == "Notary" {
             notarised = database.notarised().await?;
-        } else if !machine.organisation.starts_with("Worker") {
-            ledgers.push(database.ledger(machine.organisation).await?);
+        } else if !name.starts_with("Worker") {
+            ledgers.push(database.ledger(name).await?);
         }
     }
 
@@ -340,62 +327,46 @@ pub(crate) async fn reconcile(network: &Network, payments: &Payments<'_>) -> Res
             }
         }
     }
+    let by_parties: BTreeSet<_> = spent.iter().collect();
+    let by_notary: BTreeSet<_> = notarised.iter().collect();
     ensure!(
-        spent == notarised,
-        "the parties' transactions consume {} states, the notary knows of {}; of one side only: {:?}",
+        by_parties == by_notary,
+        "the parties' transactions consume {} states, the notary knows of {}; \
+         of one side only: {:?}",
         spent.len(),
         notarised.len(),
-        spent
-            .iter()
-            .filter(|(state, tx)| notarised.get(state) != Some(tx))
-            .chain(
-                notarised
-                    .iter()
-                    .filter(|(state, tx)| spent.get(state) != Some(tx))
-            )
-            .take(5)
-            .collect::<Vec<_>>()
+        Vec::from_iter(by_parties.symmetric_difference(&by_notary).take(5))
     );
 
     for ledger in &ledgers {
         let name = ledger.organisation;
         for (state, consumer) in &ledger.consumed {
-            let valid = spent.get(state) == Some(consumer);
+            let actual = spent.get(state);
             ensure!(
-                valid,
-                "{name} has {state} as consumed by {consumer}; it was {:?}",
-                spent.get(state)
+                actual == Some(consumer),
+                "{name} has {state} as consumed by {consumer}; it was {actual:?}"
             );
         }
         for state in &ledger.unconsumed {
-            ensure!(
-                !spent.contains_key(state),
-                "{name} has {state} as unconsumed; {:?} consumed it",
-                spent.get(state)
-            );
+            if let Some(consumer) = spent.get(state) {
+                bail!("{name} has {state} as unconsumed; {consumer} consumed it");
+            }
         }
     }
     check_cash(&ledgers, &all, &spent, payments)?;
 
     let mut seen = BTreeSet::new();
     for (payer, settled) in payments {
-        for payment in *settled {
+        for Settled { tx, client_id, .. } in *settled {
+            let is_new = seen.insert(*tx);
             ensure!(
-                seen.insert(payment.tx),
-                "{} settled two payments, one of them '{}'",
-                payment.tx,
-                payment.client_id
+                is_new,
+                "{tx} settled two payments, one of them '{client_id}'"
             );
             for party in [payer.organisation, payer.recipient.organisation()] {
                 let ledger = ledgers.iter().find(|ledger| ledger.organisation == party);
-                let known =
-                    ledger.is_some_and(|ledger| ledger.transactions.contains_key(&payment.tx));
-                ensure!(
-                    known,
-                    "{party} does not have {} of payment '{}'",
-                    payment.tx,
-                    payment.client_id
-                );
+                let known = ledger.is_some_and(|ledger| ledger.transactions.contains_key(tx));
+                ensure!(known, "{party} does not have {tx} of payment '{client_id}'");
             }
         }
     }
@@ -429,17 +400,14 @@ fn check_cash(
             let name = cash.owner.name.organisation().to_owned();
             let ledger = ledgers.iter().find(|ledger| ledger.organisation == name);
             let ledger = ledger.with_context(|| format!("{name} has no ledger"))?;
-            let consumed = spent.contains_key(&output.reference);
+            let state = &output.reference;
+            let consumed = spent.contains_key(state);
             let held = if consumed {
-                ledger.consumed.contains_key(&output.reference)
+                ledger.consumed.contains_key(state)
             } else {
-                ledger.unconsumed.contains(&output.reference)
+                ledger.unconsumed.contains(state)
             };
-            ensure!(
-                held,
-                "{name} lacks {} (consumed: {consumed})",
-                output.reference
-            );
+            ensure!(held, "{name} lacks {state} (consumed: {consumed})");
             if !consumed {
                 *owned.entry(name).or_default() += cash.amount.quantity;
             }

@@ -10,6 +10,7 @@ pub(crate) mod proxy;
 
 use std::time::Duration;
 
+use anyhow::{Result, ensure};
 use rand::RngExt as _;
 use rand::rngs::Xoshiro256PlusPlus;
 
@@ -26,7 +27,13 @@ pub(crate) fn choose_victim(rng: &mut Xoshiro256PlusPlus, round: usize, count: u
     }
 }
 
-/// Formats a duration in milliseconds.
+pub(crate) fn ensure_contains(text: &str, fragments: &[&str]) -> Result<()> {
+    for fragment in fragments {
+        ensure!(text.contains(fragment), "no {fragment:?} in: {text}");
+    }
+    Ok(())
+}
+
 pub(crate) fn millis(duration: Duration) -> String {
     format!("{} ms", duration.as_millis())
 }

@@ -42,7 +42,7 @@ pub(crate) fn with_peers(party_b: NodeSpec) -> [NodeSpec; 3] {
 pub(crate) struct Network {
     // Dropped in this order.
     local: LocalNetwork,
-    /// By instance label.
+    /// The proxy between each node instance and PostgreSQL, by instance label.
     database_proxies: BTreeMap<String, FaultProxy>,
     directory: TestDir,
 }
@@ -93,11 +93,8 @@ impl Network {
 
     /// Makes each instance of a node reach PostgreSQL through a fault proxy of its own.
     pub(crate) async fn add_database_proxies(&mut self, organisation: &str) -> Result<()> {
-        let server = self
-            .postgres
-            .as_ref()
-            .context("this is on PostgreSQL")?
-            .port();
+        let postgres = self.postgres.as_ref();
+        let server = postgres.context("this is on PostgreSQL")?.port();
         let url = |port: u16| format!("postgresql://127.0.0.1:{port}/");
         for node in self.local.instances(organisation) {
             let port = free_port();

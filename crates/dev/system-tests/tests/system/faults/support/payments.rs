@@ -35,9 +35,9 @@ pub(crate) const CURRENCY: &str = "GBP";
 pub(crate) struct Settled {
     pub(crate) client_id: String,
     pub(crate) tx: TxId,
-    /// The amount in minor units.
+    /// The amount paid, in minor currency units.
     pub(crate) quantity: i64,
-    /// Time from the first request to the result.
+    /// Time from the first request to start the payment flow until its result arrived.
     pub(crate) elapsed: Duration,
 }
 
@@ -49,7 +49,7 @@ pub(crate) struct Payer {
     pub(crate) recipient: X500Name,
     /// The amount that the payer has issued to itself, in minor units.
     pub(crate) issued: i64,
-    /// The prefix of the client ids.
+    /// The prefix of the client ids (idempotency keys) of this payer's payment flows.
     pub(crate) prefix: &'static str,
 }
 
@@ -117,13 +117,12 @@ impl Payer {
             let flow = self.start(&client_id, quantity, started_at).await?;
             loop {
                 match flow.result(PAYMENT_TIMEOUT).await {
-                    Ok(result) => return Ok(serde_json::from_value::<PaymentResult>(result)?),
+                    Ok(json) => return anyhow::Ok(serde_json::from_value::<PaymentResult>(json)?),
                     Err(error) => wait_before_retry(error, started_at).await?,
                 }
             }
         };
-        let paid: Result<PaymentResult> = payment.await;
-        let paid = match paid {
+        let paid = match payment.await {
             Ok(paid) => paid,
             Err(error) => {
                 let flows = self.client.flows().await;
@@ -276,9 +275,9 @@ impl Load {
     }
 
     /// Stops starting payments and waits for the running ones.
-    pub(crate) async fn stop(mut self) -> Result<Vec<Settled>> {
+    pub(crate) async fn stop(self) -> Result<Vec<Settled>> {
         self.stop.store(true, Ordering::Relaxed);
-        (&mut self.task).await?
+        self.join().await
     }
 
     /// Waits until all payments have settled.

@@ -9,10 +9,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// How the proxy treats traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ProxyMode {
-    /// All traffic is forwarded.
+    /// The proxy forwards all traffic.
     Open,
     /// Traffic stalls without an error, and is delivered when the proxy opens again.
     Stalled,
@@ -45,11 +44,8 @@ impl FaultProxy {
                 let Ok((caller, _)) = listener.accept().await else {
                     continue;
                 };
-                let state = state.clone();
-                tokio::spawn(async move {
-                    // Connection failures are expected.
-                    let _ = proxy_connection(caller, target, state).await;
-                });
+                // Connection failures are expected, so the result is ignored.
+                tokio::spawn(proxy_connection(caller, target, state.clone()));
             }
         });
         Ok(Self { mode, task })
@@ -65,9 +61,7 @@ async fn proxy_connection(
     target: SocketAddr,
     mut state: watch::Receiver<ProxyMode>,
 ) -> io::Result<()> {
-    if !wait_until_open(&mut state).await {
-        return Ok(());
-    }
+    wait_until_open(&mut state).await?;
     let called = TcpStream::connect(target).await?;
     caller.set_nodelay(true)?;
     called.set_nodelay(true)?;
@@ -86,19 +80,14 @@ async fn forward(
     mut to: tokio::net::tcp::OwnedWriteHalf,
     mut state: watch::Receiver<ProxyMode>,
 ) -> io::Result<()> {
-    let cut = || io::Error::from(io::ErrorKind::ConnectionReset);
     let mut buffer = vec![0; 64 * 1024];
     loop {
-        if !wait_until_open(&mut state).await {
-            return Err(cut());
-        }
+        wait_until_open(&mut state).await?;
         let read = tokio::select! {
             read = from.read(&mut buffer) => read?,
             _ = state.changed() => continue,
         };
-        if !wait_until_open(&mut state).await {
-            return Err(cut());
-        }
+        wait_until_open(&mut state).await?;
         if read == 0 {
             return to.shutdown().await;
         }
@@ -106,8 +95,10 @@ async fn forward(
     }
 }
 
-/// Waits while the proxy is stalled. Returns whether it is then open.
-async fn wait_until_open(state: &mut watch::Receiver<ProxyMode>) -> bool {
-    let settled = state.wait_for(|mode| *mode != ProxyMode::Stalled).await;
-    settled.is_ok_and(|mode| *mode == ProxyMode::Open)
+/// Waits while the proxy is stalled. Fails if it then cuts connections or has been dropped.
+async fn wait_until_open(state: &mut watch::Receiver<ProxyMode>) -> io::Result<()> {
+    match state.wait_for(|mode| *mode != ProxyMode::Stalled).await {
+        Ok(mode) if *mode == ProxyMode::Open => Ok(()),
+        _ => Err(io::ErrorKind::ConnectionReset.into()),
+    }
 }
