@@ -455,6 +455,11 @@ impl LedgerTransaction {
         values_of(self.inputs.iter().map(|input| &input.state))
     }
 
+    /// Decodes the reference states of type `S`. See [`inputs_of`](Self::inputs_of).
+    pub fn references_of<S: ContractState>(&self) -> Result<Vec<S>, StateError> {
+        values_of(self.references.iter().map(|reference| &reference.state))
+    }
+
     /// Decodes the output states of type `S`. See [`inputs_of`](Self::inputs_of).
     pub fn outputs_of<S: ContractState>(&self) -> Result<Vec<S>, StateError> {
         values_of(self.outputs())

@@ -275,7 +275,7 @@ where
             ctx.record(vec![transaction], StatesToRecord::None, Finality::Void)
                 .await?;
         }
-        // The initiator's final message carries the reason for the abort.
+        // The initiator's final message is an error with the reason for the abort. Return it.
         session.receive_bytes().await?;
         return Err(session.malformed("the reason for the abort", "received another payload"));
     }

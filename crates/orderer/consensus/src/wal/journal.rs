@@ -68,6 +68,7 @@ pub(super) struct WalWriter {
 /// A Raft group and its queued WAL write. `None` deletes the group from the WAL.
 type QueuedWrite = (GroupId, Option<WalWrite>);
 
+/// A WAL record that a Raft group still needs. Records are relocated in the order of the variants.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum LiveRecord {
     RecoveryState,

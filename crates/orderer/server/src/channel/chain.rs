@@ -43,11 +43,21 @@ pub(super) enum ApplyError {
     #[error("the snapshot at Raft index {0} does not contain a valid block")]
     InvalidSnapshot(LogIndex),
     #[error(
-        "the committed block {0} does not follow block {1}, the last block in the local ledger"
+        "the committed block {number} does not follow block {tip}, the last block in the local \
+         ledger"
     )]
-    CommittedGap(BlockNumber, BlockNumber),
-    #[error("the fetched block {0} does not follow block {1}, the last block in the local ledger")]
-    FetchedGap(BlockNumber, BlockNumber),
+    CommittedGap {
+        number: BlockNumber,
+        tip: BlockNumber,
+    },
+    #[error(
+        "the fetched block {number} does not follow block {tip}, the last block in the local \
+         ledger"
+    )]
+    FetchedGap {
+        number: BlockNumber,
+        tip: BlockNumber,
+    },
     #[error(
         "block {number} has hash {} in the local ledger, but the channel's orderers \
          committed hash {}: these are two forks. Back up this ledger and find out which \
@@ -246,7 +256,7 @@ impl Chain {
             return Ok(None);
         }
         if number > tip + 1 {
-            return Err(ApplyError::CommittedGap(number, tip));
+            return Err(ApplyError::CommittedGap { number, tip });
         }
         if header.previous_hash.as_ref() != self.tip.hash {
             return Err(ApplyError::Fork {
@@ -263,6 +273,7 @@ impl Chain {
             BlockContent::Config(next) => (number, next.change.as_ref()),
             _ => (self.last_config, None),
         };
+        // As in Fabric, a block that writes the consensus type repeats the previous Raft index.
         if change.is_none() {
             self.raft_index = index;
         }
@@ -289,7 +300,7 @@ impl Chain {
     ) -> Result<AppendedBlock, ApplyError> {
         let (number, tip) = (stored.number(), self.tip.number);
         if number != tip + 1 || stored.header().previous_hash.as_ref() != self.tip.hash {
-            return Err(ApplyError::FetchedGap(number, tip));
+            return Err(ApplyError::FetchedGap { number, tip });
         }
         let block = stored.block();
         let metadata = block::consenter_metadata(&block)

@@ -217,8 +217,10 @@ impl Shared {
 
     fn record_failure(&self, reason: Arc<str>) {
         let destination = &self.destination;
-        let failures = *lock(&self.failures);
-        *lock(&self.failures) = failures.saturating_add(1);
+        let mut count = lock(&self.failures);
+        let failures = *count;
+        *count = failures.saturating_add(1);
+        drop(count);
         // Fabric logs every failed attempt. Here only the first and every sixteenth are warnings.
         if failures.is_multiple_of(16) {
             tracing::warn!(target: LOG, "Unable to obtain connection to {destination}: {reason}");
