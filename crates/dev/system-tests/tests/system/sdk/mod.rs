@@ -62,9 +62,9 @@ async fn start(mutual: bool) -> Node {
 /// Starts an orderer, joins it to the channel and runs `scenario`. Returns the script's report.
 async fn run_in_channel(scenario: &str, mutual: bool) -> (Node, Value) {
     let orderer = start(mutual).await;
-    let seen = run("participation", &orderer);
+    let seen = run("participation", &orderer).await;
     assert_eq!(seen.pointer("/joined/status"), Some(&json!(201)), "{seen}");
-    let seen = run(scenario, &orderer);
+    let seen = run(scenario, &orderer).await;
     (orderer, seen)
 }
 
@@ -72,7 +72,7 @@ async fn run_in_channel(scenario: &str, mutual: bool) -> (Node, Value) {
 #[ignore = "full tier: needs Node.js and packages from the npm registry"]
 async fn node_joins_a_channel_as_osnadmin_does() {
     let orderer = start(false).await;
-    let seen = run("participation", &orderer);
+    let seen = run("participation", &orderer).await;
     assert_eq!(
         text(&seen["withoutCertificate"]["error"]),
         "ERR_SSL_TLSV13_ALERT_CERTIFICATE_REQUIRED"
@@ -126,7 +126,7 @@ async fn node_joins_a_channel_as_osnadmin_does() {
     let output = String::from_utf8_lossy(&curl.stdout).into_owned();
     assert_eq!(output, format!("{info}\n200"), "{curl:?}");
 
-    let removed = run("remove", &orderer);
+    let removed = run("remove", &orderer).await;
     assert_eq!(removed["removed"]["status"], 204, "{removed}");
     assert_eq!(removed["again"]["status"], 404, "{removed}");
     assert_eq!(

@@ -8,7 +8,6 @@ use std::env;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -31,8 +30,8 @@ pub(crate) fn text(value: &Value) -> String {
 }
 
 /// Runs one scenario against `orderer` and returns its JSON report.
-pub(crate) fn run(scenario: &str, orderer: &Node) -> Value {
-    let fixtures = fixture("").canonicalize().expect("the fixtures are there");
+pub(crate) async fn run(scenario: &str, orderer: &Node) -> Value {
+    let fixtures = fixture("").canonicalize().expect("the fixtures exist");
     let settings = json!({
         "orderer": format!("127.0.0.1:{}", orderer.ports.general),
         "admin": format!("127.0.0.1:{}", orderer.ports.admin),
@@ -45,49 +44,45 @@ pub(crate) fn run(scenario: &str, orderer: &Node) -> Value {
     command
         .arg(scripts().join("run.js"))
         .args([scenario, &settings.to_string()])
-        .env("NODE_PATH", packages());
-    let stdout = run_with_timeout(SCENARIO_TIMEOUT, command);
+        .env("NODE_PATH", packages().await);
+    let stdout = run_with_timeout(SCENARIO_TIMEOUT, command).await;
     let last = stdout.lines().last().unwrap_or_default();
     serde_json::from_str(last).unwrap_or_else(|error| panic!("{scenario}: {error}: {stdout}"))
 }
 
 /// Returns the `node_modules` directory, installing the packages if necessary.
-fn packages() -> &'static Path {
-    static PACKAGES: OnceLock<PathBuf> = OnceLock::new();
-    PACKAGES.get_or_init(|| {
-        if let Some(given) = env::var_os("TEST_SDK_MODULES") {
-            return PathBuf::from(given);
-        }
-        let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join("sdk");
-        fs::create_dir_all(&home).expect("cargo's temporary directory is writable");
-        // Serialise concurrent installations.
-        let install_lock = File::create(home.join("lock")).expect("a file to lock");
-        install_lock.lock().expect("the lock is had");
-        let modules = home.join("node_modules");
-        let installed = home.join("installed.json");
-        let lock_file =
-            fs::read(scripts().join("package-lock.json")).expect("the list of versions");
-        if fs::read(&installed).is_ok_and(|present| present == lock_file) {
-            return modules;
-        }
-        for file in ["package.json", "package-lock.json"] {
-            fs::copy(scripts().join(file), home.join(file)).expect("the list is copied");
-        }
-        let mut command = Command::new("npm");
-        command
-            .args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"])
-            .args(["--prefer-offline", "--fetch-retries=3"])
-            .arg("--fetch-timeout=60000")
-            .current_dir(&home);
-        run_with_timeout(INSTALL_TIMEOUT, command);
-        // Written last, so that an interrupted installation is done again.
-        fs::write(installed, lock_file).expect("the mark is written");
-        modules
-    })
+async fn packages() -> PathBuf {
+    if let Some(given) = env::var_os("TEST_SDK_MODULES") {
+        return PathBuf::from(given);
+    }
+    let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join("sdk");
+    fs::create_dir_all(&home).expect("cargo's temporary directory is writable");
+    // Serialise concurrent installations.
+    let install_lock = File::create(home.join("lock")).expect("the lock file is created");
+    install_lock.lock().expect("the lock is acquired");
+    let modules = home.join("node_modules");
+    let installed = home.join("installed.json");
+    let lock_file =
+        fs::read(scripts().join("package-lock.json")).expect("the npm lock file is readable");
+    if fs::read(&installed).is_ok_and(|present| present == lock_file) {
+        return modules;
+    }
+    for file in ["package.json", "package-lock.json"] {
+        fs::copy(scripts().join(file), home.join(file)).expect("the npm manifest is copied");
+    }
+    let mut command = Command::new("npm");
+    command
+        .args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"])
+        .args(["--prefer-offline", "--fetch-retries=3"])
+        .arg("--fetch-timeout=60000")
+        .current_dir(&home);
+    run_with_timeout(INSTALL_TIMEOUT, command).await;
+    // Written last, so that an interrupted installation is done again.
+    fs::write(installed, lock_file).expect("the marker file is written");
+    modules
 }
 
 /// Runs a command that must succeed within `timeout`, and returns its standard output.
-#[tokio::main(flavor = "current_thread")]
 async fn run_with_timeout(timeout: Duration, command: Command) -> String {
     let mut command = tokio::process::Command::from(command);
     command.stdin(Stdio::null()).kill_on_drop(true);
