@@ -16,7 +16,7 @@ function application(context) {
         sdk.setTlsClientCertAndKey(context.clientTls.certificate.toString(), context.clientTls.key.toString());
     }
     const endpoint = sdk.newEndpoint({
-        url: `grpcs://${world.settings.orderer}`,
+        url: `grpcs://${context.settings.orderer}`,
         pem: context.roots.toString(),
         'ssl-target-name-override': 'localhost',
         requestTimeout: TIMEOUT_MS,

@@ -384,7 +384,7 @@ fn created_channel(envelope: &RawEnvelope) -> Result<Option<CreatedChannel>, Rej
 
 /// Returns the configuration in a [`MessageKind::Config`] message: the channel's next
 /// configuration, or that of a new channel. Returns `BAD_REQUEST` if there is none.
-pub(super) fn extract_config(envelope: &RawEnvelope) -> Result<ConfigEnvelope, Rejection> {
+pub fn extract_config(envelope: &RawEnvelope) -> Result<ConfigEnvelope, Rejection> {
     match created_channel(envelope)? {
         Some(created) => Ok(created.config),
         None => config_envelope(envelope),
