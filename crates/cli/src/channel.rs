@@ -17,7 +17,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use quorate_identity::mutual_tls::{ClientTls, Credentials, Roots};
 
@@ -62,6 +62,10 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>> {
+    // The error below would print a private key that was given instead of its file name.
+    if path.to_string_lossy().contains("-----BEGIN") {
+        bail!("an option contains PEM data, but requires the name of a file");
+    }
     fs::read(path).with_context(|| format!("cannot read {}", path.display()))
 }
 

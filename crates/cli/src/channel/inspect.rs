@@ -20,6 +20,14 @@ const BLOCK_VALIDATION: &str = "/Channel/Orderer/BlockValidation";
 /// The exit code for a block that fails verification.
 const NOT_VERIFIED: u8 = 2;
 
+/// What a successful verification has established.
+enum Evidence {
+    /// The block's signatures satisfy the configuration's policy.
+    Signatures,
+    /// The block is the given genesis block, which is unsigned.
+    SameGenesisBlock,
+}
+
 #[derive(Args)]
 pub(super) struct Arguments {
     /// Input file, or - for standard input. The type of its content is detected automatically
@@ -46,7 +54,14 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     }
     Ok(match verdict {
         None => ExitCode::SUCCESS,
-        Some(Ok(())) => {
+        Some(Ok(Evidence::SameGenesisBlock)) => {
+            eprintln!(
+                "same block: both files contain the same genesis block; it is unsigned, so this \
+                 does not prove its origin"
+            );
+            ExitCode::SUCCESS
+        }
+        Some(Ok(Evidence::Signatures)) => {
             eprintln!("verified: the block was created by the orderers of that configuration");
             ExitCode::SUCCESS
         }
@@ -95,7 +110,7 @@ fn read_input(path: &Path) -> io::Result<Vec<u8>> {
 
 /// Verifies that the block was created by the orderers of the channel in `config_block`. The inner
 /// result is the verdict. The outer error means that verification could not be performed.
-fn verify(document: &Document, config_block: &Path) -> Result<Result<()>> {
+fn verify(document: &Document, config_block: &Path) -> Result<Result<Evidence>> {
     let Document::Block(block_to_verify) = document else {
         bail!(
             "only blocks can be verified; this file contains: {}",
@@ -142,7 +157,7 @@ fn verify(document: &Document, config_block: &Path) -> Result<Result<()>> {
         let same = block::check_data_hash(block_to_verify).is_ok()
             && block::header_hash(header) == block::header_hash(config_header);
         return Ok(if same {
-            Ok(())
+            Ok(Evidence::SameGenesisBlock)
         } else {
             Err(anyhow!(
                 "a genesis block is unsigned, so it can only be verified against the block \
@@ -152,5 +167,6 @@ fn verify(document: &Document, config_block: &Path) -> Result<Result<()>> {
     }
     Ok(block::check_data_hash(block_to_verify)
         .and_then(|()| block::verify_signatures(block_to_verify, &policy))
+        .map(|()| Evidence::Signatures)
         .map_err(|error| anyhow!(quorate_runtime::tasks::error_chain(&error))))
 }

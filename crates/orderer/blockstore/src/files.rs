@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use quorate_atomic_file::TEMPORARY_SUFFIX;
 
 use super::error::IoContext;
 use super::format::{self, MAX_VARINT_BYTES};
@@ -75,6 +76,19 @@ pub(super) fn remove_before(dir: &Path, first: u32) -> Result<(u32, u64), StoreE
         sync_dir(dir)?;
     }
     Ok((files, bytes))
+}
+
+/// Deletes the temporary files that a crash during an atomic write left in `dir`.
+pub(super) fn remove_temporary(dir: &Path) -> Result<(), StoreError> {
+    for entry in std::fs::read_dir(dir).context("read", dir)? {
+        let name = entry.context("read", dir)?.file_name();
+        let text = name.to_string_lossy();
+        if text.starts_with(".tmp") && text.ends_with(TEMPORARY_SUFFIX) {
+            let path = dir.join(&name);
+            std::fs::remove_file(&path).context("remove", &path)?;
+        }
+    }
+    Ok(())
 }
 
 /// Opens block file `number` for writing, creating it if necessary.

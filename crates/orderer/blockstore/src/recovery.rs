@@ -77,6 +77,7 @@ impl ScanPosition {
 
 /// Opens and recovers the chain in the existing directory `dir`.
 pub(super) fn open(dir: &Path, channel: &str) -> Result<RecoveredChain, StoreError> {
+    files::remove_temporary(dir)?;
     let base = ChainBase::read(dir, channel)?;
     let (removed, _) = files::remove_before(dir, base.file)?;
     if removed > 0 {

@@ -1055,3 +1055,17 @@ fn copy_rejects_forks_and_corruption() {
     fs::write(&path, &original).unwrap();
     assert_eq!(dir.copy_to(&backup).unwrap().added, 0);
 }
+
+#[test]
+fn opening_a_chain_removes_temporary_files() {
+    let dir = TempDir::new().unwrap();
+    let chain = dir.path().join("chains").join(CHANNEL);
+    fs::create_dir_all(&chain).unwrap();
+    let (temporary, other) = (chain.join(".tmpAb12Cd~"), chain.join("notes~"));
+    fs::write(&temporary, b"partial").unwrap();
+    fs::write(&other, b"notes").unwrap();
+    let ledgers = Ledgers::open(dir.path()).unwrap();
+    assert!(ledgers.get(CHANNEL).unwrap().is_some());
+    assert!(!temporary.exists());
+    assert!(other.exists());
+}

@@ -96,7 +96,8 @@ impl Reconfiguration<'_> {
     /// Joins a running orderer to the channel through its admin endpoint, waits until it has copied
     /// the blocks, makes it a consenter, and publishes its client endpoint once it is active.
     ///
-    /// With [`UpdateMode::Prepare`], the orderer still joins and copies the blocks.
+    /// With [`UpdateMode::Prepare`], the orderer still joins and copies the blocks. With
+    /// [`UpdateMode::DryRun`], it does not join, and all checks run except that of the signatures.
     ///
     /// # Errors
     /// As [`Reconfiguration::apply`]. Also fails if the orderer cannot join or catch up in time.
@@ -105,9 +106,6 @@ impl Reconfiguration<'_> {
         new: &NewConsenter,
         admin: &AdminClient,
     ) -> Result<JoinOutcome> {
-        if self.mode == UpdateMode::DryRun {
-            return self.add_consenter(new).await.map(JoinOutcome::Pending);
-        }
         // Check the admin endpoint first: an orderer that cannot join must not count towards the
         // quorum.
         admin.list().await?;
@@ -115,7 +113,9 @@ impl Reconfiguration<'_> {
         let is_new = self.check_addition(new).await?;
         // A consenter counts towards the quorum as soon as it is added, so copy the blocks first if
         // possible.
-        let is_following = is_new && self.join(&new.address, admin, Role::Follower).await?;
+        let may_join = self.mode != UpdateMode::DryRun;
+        let is_following =
+            may_join && is_new && self.join(&new.address, admin, Role::Follower).await?;
         if is_following {
             self.wait_for_catch_up(new, admin, Role::Follower).await?;
         }
@@ -123,7 +123,7 @@ impl Reconfiguration<'_> {
         let outcome = self
             .change(&current, &self.addition(&current.config, new)?)
             .await?;
-        if matches!(outcome, Outcome::Prepared { .. }) {
+        if !may_join || matches!(outcome, Outcome::Prepared { .. }) {
             return Ok(JoinOutcome::Pending(outcome));
         }
         if !is_following {
@@ -245,7 +245,7 @@ impl Reconfiguration<'_> {
         };
         let review = &proposal.review;
         self.validate(&current, &review.next).await?;
-        if !review.is_authorised() && self.mode != UpdateMode::Prepare {
+        if !review.is_authorised() && matches!(self.mode, UpdateMode::Submit { .. }) {
             self.emit(Event::Proposed {
                 current: &current.config,
                 review,

@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::value::excerpt;
 use super::viper::Section;
 
 /// The maximum of Go's 64-bit `int`. Settings that gRPC stores as `int32` use `MAX_INT32` instead.
@@ -299,7 +300,7 @@ impl Bccsp {
         let section = section.tolerating_unknown_keys();
         let provider = section.text_or("Default", "SW");
         if !provider.eq_ignore_ascii_case("SW") {
-            let provider = provider.escape_debug();
+            let provider = excerpt(&provider);
             let reason = format!(
                 "is `{provider}`, but only SW is supported: private keys must be files in the MSP \
                  directory"
@@ -313,7 +314,7 @@ impl Bccsp {
         if !hash.eq_ignore_ascii_case("SHA2") || !matches!(security, 0 | 256) {
             let reason = format!(
                 "and Security are `{}` and {security}, but only SHA2 and 256 are supported",
-                hash.escape_debug()
+                excerpt(&hash)
             );
             software.reject("Hash", &reason);
         }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use quorate_runtime::Metrics;
 use quorate_runtime::telemetry::{self, FabricFormat, Layout, Level, LogSpec};
 
+use super::value::excerpt;
 use super::{LogFormat, Options, OptionsError};
 
 /// The environment variable that sets the log levels.
@@ -34,7 +35,7 @@ pub fn logging_options(
             .filter(|value| !value.is_empty())
     };
     let invalid_variable = |name: &str, error: &dyn std::fmt::Display| OptionsError::Conflict {
-        problem: format!("{error}; correct or unset {name}"),
+        problem: format!("{}; correct or unset {name}", excerpt(&error.to_string())),
     };
     let spec = match variable(LOGGING_SPEC_VARIABLE) {
         None => LogSpec::default(),

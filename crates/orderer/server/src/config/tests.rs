@@ -605,3 +605,45 @@ fn admin_tls_without_client_auth_is_rejected() {
         "Admin: {{TLS: {{{tls}, ClientAuthRequired: true}}}}"
     ));
 }
+
+#[test]
+fn inline_private_key_is_rejected_without_being_shown() {
+    let pem = "-----BEGIN PRIVATE KEY-----\nhunter2\n-----END PRIVATE KEY-----";
+    for variable in [
+        "ORDERER_GENERAL_TLS_PRIVATEKEY",
+        "ORDERER_GENERAL_TLS_ROOTCAS",
+        "ORDERER_GENERAL_LOCALMSPDIR",
+        "ORDERER_GENERAL_LISTENPORT",
+    ] {
+        for value in [pem, &pem.replace('\n', " "), "LS0tLS1CRUdJTiBhunter2"] {
+            let error = parse_with("", &[(variable, value)])
+                .unwrap_err()
+                .to_string();
+            assert!(error.contains("contains PEM data"), "{error}");
+            assert!(!error.contains("hunter2"), "{error}");
+        }
+    }
+}
+
+#[test]
+fn errors_are_bounded_and_escaped() {
+    let long = "x".repeat(900);
+    for general in [
+        format!("ListenPort: {long}"),
+        format!("BootstrapMethod: {long}"),
+        format!("LocalMSPDir: {}", long.repeat(5)),
+        format!("{long}: 1"),
+        r#""a\e[2J": 1"#.to_owned(),
+        r#"ListenAddress: "a\e[2J""#.to_owned(),
+    ] {
+        let error = error_message(&format!("General: {{{general}}}"));
+        assert!(error.len() < 500 && !error.contains('\x1b'), "{error:?}");
+    }
+}
+
+#[test]
+fn invalid_override_names_its_variable() {
+    let error = parse_with("", &[("ORDERER_GENERAL_LISTENPORT", "99999")]).unwrap_err();
+    let expected = "from 0 to 65535 (set by ORDERER_GENERAL_LISTENPORT)";
+    assert!(error.to_string().ends_with(expected), "{error}");
+}

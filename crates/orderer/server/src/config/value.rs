@@ -1,8 +1,16 @@
-//! Parsers for configuration values in the formats that Go and Fabric accept.
+//! Parsers for configuration values in the formats that Go and Fabric accept, and the rules for
+//! showing a value in a message.
 
 use std::time::Duration;
 
 use quorate_fabric::config::duration::GoDuration;
+use quorate_runtime::config::REDACTED;
+
+/// The maximum length of a configuration value, in bytes. This is Linux's limit for a path.
+const MAX_VALUE_BYTES: usize = 4096;
+
+/// The maximum number of characters that a message quotes from the configuration.
+const MAX_EXCERPT_CHARS: usize = 256;
 
 /// An invalid configuration value. The message describes the expected format.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -17,6 +25,51 @@ pub(super) enum ValueError {
     Size { max: u64 },
     #[error("is neither true nor false")]
     Boolean,
+    #[error("contains PEM data; put keys and certificates in files and specify the file names")]
+    Pem,
+    #[error("contains a control character")]
+    ControlCharacter,
+    #[error("is longer than {MAX_VALUE_BYTES} bytes")]
+    TooLong,
+}
+
+/// Returns whether `text` contains PEM data, either plain or in Base64 as in a Kubernetes secret.
+fn contains_pem(text: &str) -> bool {
+    text.contains("-----BEGIN") || text.contains("LS0tLS1CRUdJT")
+}
+
+/// Checks that a value is safe to log. The components that use a path or an address quote it in
+/// their errors.
+pub(super) fn check_loggable(text: &str) -> Result<(), ValueError> {
+    if contains_pem(text) {
+        Err(ValueError::Pem)
+    } else if text.contains(char::is_control) {
+        Err(ValueError::ControlCharacter)
+    } else if text.len() > MAX_VALUE_BYTES {
+        Err(ValueError::TooLong)
+    } else {
+        Ok(())
+    }
+}
+
+/// Returns `text` for use in a message: truncated, with control characters escaped, and redacted if
+/// it contains PEM data.
+pub(super) fn excerpt(text: &str) -> String {
+    if contains_pem(text) {
+        return REDACTED.to_owned();
+    }
+    let mut shown = String::new();
+    let mut characters = text.chars();
+    for character in characters.by_ref().take(MAX_EXCERPT_CHARS) {
+        match character {
+            '\'' | '"' => shown.push(character),
+            _ => shown.extend(character.escape_debug()),
+        }
+    }
+    if characters.next().is_some() {
+        shown.push('…');
+    }
+    shown
 }
 
 /// Parses a duration in the format of Go's `time.ParseDuration` (`1m0s`, `250ms`, `1.5h`). As in

@@ -11,11 +11,11 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_runtime::config::{self, OnUnknownKeys, Report, nearest};
+use quorate_runtime::config::{self, MAX_PROBLEMS, OnUnknownKeys, Report, nearest};
 use quorate_runtime::hocon::{Kind, Origin, Value};
 use serde_json::Value as Json;
 
-use super::value::{self, ValueError};
+use super::value::{self, ValueError, excerpt};
 use super::{ConfigNotice, OptionsError};
 
 /// The prefix of all environment variables that override settings.
@@ -44,7 +44,7 @@ pub(super) fn parse_yaml(text: &str, file: &Path) -> Result<Value, OptionsError>
         let first_line = message.lines().map(str::trim).find(|line| !line.is_empty());
         OptionsError::Yaml {
             path: file.to_owned(),
-            reason: first_line.unwrap_or("unknown error").to_owned(),
+            reason: excerpt(first_line.unwrap_or("unknown error")),
         }
     })?;
     let origin = Origin::file(file.to_string_lossy().into());
@@ -155,6 +155,7 @@ impl Context<'_> {
                 let suggestion = nearest(name, known.iter().map(String::as_str))
                     .map(|suggestion| format!("; did you mean {suggestion}?"))
                     .unwrap_or_default();
+                let name = excerpt(name);
                 let warning = format!(
                     "the environment variable {name} is ignored: it matches no configuration \
                      key{suggestion}"
@@ -201,18 +202,41 @@ impl<'a> Section<'a> {
         self.walker.has(key)
     }
 
+    /// Returns the name of the environment variable that overrides `key`.
+    fn variable_name(&self, key: &str) -> String {
+        let path = self.walker.full_key(key).replace('.', "_").to_uppercase();
+        format!("{VARIABLE_PREFIX}_{path}")
+    }
+
     /// Returns the value of the environment variable that overrides `key`. As in Fabric, an empty
     /// variable is ignored.
     fn env_override(&self, key: &str) -> Option<&'a str> {
-        let path = self.walker.full_key(key).replace('.', "_").to_uppercase();
-        let name = format!("{VARIABLE_PREFIX}_{path}");
+        let name = self.variable_name(key);
         let found = self.context.environment.get(&name).map(String::as_str);
         self.context.known_variables.borrow_mut().insert(name);
         found.filter(|value| !value.is_empty())
     }
 
-    /// Returns the string value of `key`, or an empty string if the key is unset.
+    /// Returns the string value of `key`. Returns an empty string if the key is unset or, with an
+    /// error, if the value is not safe to log.
     pub(super) fn text(&self, key: &str) -> String {
+        let text = self.unchecked_text(key);
+        if self.check_loggable(key, &text) {
+            text
+        } else {
+            String::new()
+        }
+    }
+
+    /// Returns whether `text`, a value of `key`, is safe to log. If not, records an error that does
+    /// not quote it.
+    fn check_loggable(&self, key: &str, text: &str) -> bool {
+        value::check_loggable(text)
+            .inspect_err(|error| self.reject(key, &error.to_string()))
+            .is_ok()
+    }
+
+    fn unchecked_text(&self, key: &str) -> String {
         let value = self.walker.value(key);
         let text = self.env_override(key).or_else(|| {
             let value = value?;
@@ -246,7 +270,15 @@ impl<'a> Section<'a> {
 
     /// Returns the value of `key` as a resolved path, or `None` if the key is unset.
     pub(super) fn path(&self, key: &str) -> Option<PathBuf> {
-        self.nonempty_text(key).map(|text| self.resolve(text))
+        let name = self.unchecked_text(key);
+        (!name.is_empty()).then(|| self.checked_path(key, &name))
+    }
+
+    /// Resolves `name`, a value of `key`, and records an error if it is not safe to log. The path
+    /// is returned even then, so that the key is not also reported as unset.
+    fn checked_path(&self, key: &str, name: &str) -> PathBuf {
+        self.check_loggable(key, name);
+        self.resolve(name)
     }
 
     /// Returns the value of `key` as a list of resolved paths.
@@ -273,7 +305,10 @@ impl<'a> Section<'a> {
             (None, Some(_)) => self.reject(key, "must be a list of file names, but is a section"),
             (None, None) => {}
         }
-        names.iter().map(|name| self.resolve(name)).collect()
+        names
+            .iter()
+            .map(|name| self.checked_path(key, name))
+            .collect()
     }
 
     /// Returns the boolean value of `key`, or `false` if the key is unset.
@@ -299,7 +334,8 @@ impl<'a> Section<'a> {
     pub(super) fn duration(&self, key: &str) -> Option<Duration> {
         let (duration, is_unitless) = self.parsed(key, value::parse_duration);
         if is_unitless {
-            let (name, text) = (self.walker.full_key(key), self.text(key));
+            let name = self.walker.full_key(key);
+            let text = excerpt(self.unchecked_text(key).trim());
             self.warn(format!(
                 "{name} is {text} without a unit, which means nanoseconds; add a unit, for \
                  example {text}s"
@@ -325,7 +361,7 @@ impl<'a> Section<'a> {
         }
         if !text.is_empty() {
             let known: Vec<&str> = choices.iter().map(|(label, _)| *label).collect();
-            let (text, known) = (text.escape_debug(), known.join(", "));
+            let (text, known) = (excerpt(&text), known.join(", "));
             self.reject(key, &format!("is `{text}`, but must be one of {known}"));
         }
         choices[0].1
@@ -337,11 +373,13 @@ impl<'a> Section<'a> {
         key: &str,
         parse: impl FnOnce(&str) -> Result<T, ValueError>,
     ) -> T {
-        let Some(text) = self.nonempty_text(key) else {
+        let text = self.unchecked_text(key);
+        // The parsers ignore surrounding whitespace, such as a final newline.
+        if text.is_empty() || !self.check_loggable(key, text.trim()) {
             return T::default();
-        };
+        }
         parse(&text).unwrap_or_else(|error| {
-            self.reject(key, &format!("is `{}`, which {error}", text.escape_debug()));
+            self.reject(key, &format!("is `{}`, which {error}", excerpt(&text)));
             T::default()
         })
     }
@@ -361,9 +399,13 @@ impl<'a> Section<'a> {
         self.context.report.add_warning(None, "", text);
     }
 
-    /// Records an error about the value of `key`.
+    /// Records an error about the value of `key`, and names the environment variable that set it.
     pub(super) fn reject(&self, key: &str, reason: &str) {
         let name = self.walker.full_key(key);
+        let reason = match self.env_override(key) {
+            Some(_) => format!("{reason} (set by {})", self.variable_name(key)),
+            None => reason.to_owned(),
+        };
         self.context.report.add_problem(None, name, reason);
     }
 }
@@ -381,13 +423,13 @@ impl Drop for Section<'_> {
                 Some(known) if is_duplicate => {
                     (known.clone(), format!(" ({known} is specified twice)"))
                 }
-                Some(known) => (name.clone(), format!(" (did you mean {known}?)")),
-                None => (name.clone(), String::new()),
+                Some(known) => (excerpt(name), format!(" (did you mean {known}?)")),
+                None => (excerpt(name), String::new()),
             };
             if self.tolerates_unknown_keys && !is_duplicate {
                 let name = self.walker.full_key(&name);
                 self.warn(format!("{name} is not a known key and is ignored{hint}"));
-            } else {
+            } else if names.len() < MAX_PROBLEMS {
                 names.push(name);
                 hints.push_str(&hint);
             }

@@ -1088,3 +1088,19 @@ fn slow_member_eventually_catches_up() {
         world.check_chains();
     }
 }
+
+#[test]
+fn oversized_config_block_is_rejected_and_ordering_continues() {
+    let mut world = Simulation::new(1);
+    let leader = elect_with_active_consenters(&mut world);
+    let update = options_update(&world.nodes[&leader].chain[0], |options| {
+        options.max_inflight_blocks += 1;
+    });
+    let outcome = world.padded_update(leader, &update, quorate_consensus::MAX_ENTRY_BYTES);
+    world.commit(leader, "after", 30);
+    let outcome = &world.outcomes[outcome];
+    assert!(
+        matches!(outcome, Outcome::Rejected(reason) if reason.contains("entry size limit")),
+        "{outcome:?}"
+    );
+}

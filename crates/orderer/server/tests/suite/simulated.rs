@@ -471,6 +471,14 @@ impl Simulation {
         Ok(self.enqueue(node, submission))
     }
 
+    /// Like [`Self::update`], but pads the resulting configuration transaction with a signature of
+    /// `bytes` bytes.
+    pub(crate) fn padded_update(&mut self, node: u64, update: &RawEnvelope, bytes: usize) -> usize {
+        let mut submission = self.validate_update(node, update).unwrap();
+        submission.envelope = RawEnvelope::new(submission.envelope.payload(), &vec![0; bytes]);
+        self.enqueue(node, submission)
+    }
+
     fn validate_update(
         &mut self,
         node: u64,

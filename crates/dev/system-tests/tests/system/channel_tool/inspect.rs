@@ -147,6 +147,13 @@ fn block_is_verified_against_channel_policy() {
 }
 
 #[test]
+fn genesis_block_is_not_reported_as_verified() {
+    let genesis = fixture("genesis/fixture.block");
+    let outcome = inspect(&genesis, &["--verify-with", &text(&genesis)]);
+    assert!(outcome.err.starts_with("same block: "), "{}", outcome.err);
+}
+
+#[test]
 fn reads_standard_input() {
     let mut child = Command::new(crate::binary())
         .args(["channel", "inspect", "-"])

@@ -11,7 +11,7 @@ use super::backlog::Backlog;
 use super::batching::Batcher;
 use super::forwarding::Forwarder;
 use super::membership::{MembershipProposal, unfinished_change};
-use super::proposer::Proposer;
+use super::proposer::{ProposeError, Proposer};
 use super::updates::ConfigUpdates;
 use super::{AcceptedMessage, Context, ORDERING_TIMEOUT, ProposalLimit, STOPPED, tickets};
 use crate::channel::assembly::Tip;
@@ -292,15 +292,23 @@ impl Pipeline {
             return self.updates.start_transfer(id, transferee, cx);
         }
         // The batch that was just cut may have reached `MaxInflightBlocks`.
+        if !self.can_order(cx.limit) {
+            return;
+        }
         let envelopes = vec![transaction.envelope];
-        if self.can_order(cx.limit) && self.proposer.propose(envelopes, Vec::new(), cx).is_ok() {
-            self.updates.mark_proposed(id);
-            self.proposer.set_config_in_flight(true);
-            log!(
-                debug,
-                cx.label,
-                "Received config transaction, pause accepting transaction till it is committed"
-            );
+        match self.proposer.propose(envelopes, Vec::new(), cx) {
+            Ok(()) => {
+                self.updates.mark_proposed(id);
+                self.proposer.set_config_in_flight(true);
+                log!(
+                    debug,
+                    cx.label,
+                    "Received config transaction, pause accepting transaction till it is committed"
+                );
+            }
+            // The update stays queued for a retry.
+            Err(ProposeError::Dropped(_)) => {}
+            Err(ProposeError::TooLarge(reason)) => self.updates.reject(id, &reason, cx.outbox),
         }
     }
 
@@ -322,7 +330,8 @@ impl Pipeline {
         let envelopes = batch
             .iter()
             .map(|message| message.envelope.encoded().clone());
-        if let Err(dropped) = self.proposer.propose(envelopes.collect(), batch, cx) {
+        let result = self.proposer.propose(envelopes.collect(), batch, cx);
+        if let Err(ProposeError::Dropped(dropped)) = result {
             self.backlog.retry(dropped);
         }
     }

@@ -44,6 +44,16 @@ struct InFlightBlock {
     messages: Vec<AcceptedMessage>,
 }
 
+/// The reason why a block was not proposed.
+#[derive(Debug)]
+pub(super) enum ProposeError {
+    /// Raft dropped the proposal. Holds its messages, for a retry.
+    Dropped(Vec<AcceptedMessage>),
+    /// The block exceeds Raft's entry size limit, so a retry would fail too. Holds the reason, with
+    /// which the block's normal messages were already rejected.
+    TooLarge(String),
+}
+
 impl Proposer {
     pub(super) fn start_leading(&mut self, term: Term) {
         self.leading = Some(Leadership {
@@ -130,19 +140,19 @@ impl Proposer {
     /// # Errors
     /// If Raft drops the proposal, returns the messages for a retry. The leader then pauses until
     /// the next tick and until its earlier proposals are committed, and continues from the
-    /// committed tip.
+    /// committed tip. If the block is too large, the leader continues without it.
     pub(super) fn propose(
         &mut self,
         envelopes: Vec<Bytes>,
         mut messages: Vec<AcceptedMessage>,
         cx: &mut Context<'_>,
-    ) -> Result<(), Vec<AcceptedMessage>> {
+    ) -> Result<(), ProposeError> {
         let uncommitted_count = self.uncommitted_count(cx.limit);
         let Some(leading) = &mut self.leading else {
-            return Err(messages);
+            return Err(ProposeError::Dropped(messages));
         };
         let Some(mut tip) = leading.tip else {
-            return Err(messages);
+            return Err(ProposeError::Dropped(messages));
         };
         let block = tip.propose(envelopes);
         let number = tip.number;
@@ -164,16 +174,15 @@ impl Proposer {
                 Ok(())
             }
             Err(error @ GroupError::TooLarge { .. }) => {
-                // A retry would fail in the same way.
                 cx.counters.proposal_failures += 1;
                 log!(
                     warn,
                     cx.label,
                     "Failed to propose block [{number}] to raft: {error}"
                 );
-                cx.outbox
-                    .reply_unavailable(tickets(messages), &error.to_string());
-                Ok(())
+                let reason = error.to_string();
+                cx.outbox.reply_unavailable(tickets(messages), &reason);
+                Err(ProposeError::TooLarge(reason))
             }
             Err(error) => {
                 log!(
@@ -183,7 +192,7 @@ impl Proposer {
                 );
                 leading.tip = None;
                 leading.paused = true;
-                Err(messages)
+                Err(ProposeError::Dropped(messages))
             }
         }
     }

@@ -138,6 +138,13 @@ impl ConfigUpdates {
         }
     }
 
+    /// Drops an update that cannot be proposed, and responds to its submitters with `reason`.
+    pub(super) fn reject(&mut self, id: UpdateId, reason: &str, outbox: &mut Outbox) {
+        if let Some(update) = self.pending.remove(&id) {
+            outbox.reply_unavailable(update.tickets, reason);
+        }
+    }
+
     pub(super) fn mark_proposed(&mut self, id: UpdateId) {
         self.set_stage(id, Stage::InFlight);
     }
