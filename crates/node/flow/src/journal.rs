@@ -101,8 +101,8 @@ pub enum HostRequest {
         /// The IDs of the transactions to look for.
         ids: Vec<TxId>,
     },
-    /// Loads final transactions from the store, without duplicates and ordered by ID. Unknown IDs
-    /// are skipped. The reply is [`Reply::Transactions`].
+    /// Loads final transactions from the store in the order of `ids`, until `max_bytes` is reached.
+    /// Repeated and unknown IDs are skipped. The reply is [`Reply::Transactions`].
     Transactions {
         /// The IDs of the transactions to load.
         ids: Vec<TxId>,

@@ -165,6 +165,24 @@ fn a_hostile_peer_cannot_fill_the_store() {
 }
 
 #[test]
+fn failed_commit_releases_storage_quota() {
+    // The quota has room for the message, but not for its journal entry as well.
+    let limits = Limits {
+        peer_bytes: 15_000,
+        ..LIMITS
+    };
+    let mut harness = Harness::with_limits(registry(), limits);
+    let ops = [Op::Receive(0), Op::Receive(0)];
+    let [first, second] = [1, 2].map(|n| SessionId::from_bytes([n; 16]));
+    harness.run_delivery("You", first, true, 0, initiate(&ops));
+    let (_, actions) = harness.deliver("You", first, true, 1, text(&"x".repeat(10_000)));
+    let actions = harness.reject_commit(actions);
+    harness.settle(actions);
+    let rejections = harness.run_delivery("You", second, true, 0, initiate(&ops));
+    assert_eq!(rejections, []);
+}
+
+#[test]
 fn corrupt_flow_keeps_rows_and_messages() {
     let mut harness = Harness::new();
     let (flow, id) = start_request(&mut harness);

@@ -39,6 +39,8 @@ struct PendingCommit {
     /// The flow's new checkpoint header, unless the commit keeps the current one.
     header: Option<Box<FlowHeader>>,
     new_entries: usize,
+    /// The size of the new journal entries, in bytes.
+    new_bytes: usize,
 }
 
 pub(super) struct Commits {
@@ -49,6 +51,7 @@ pub(super) struct Commits {
     header: DurableHeader,
     /// The number of the flow's operation results (journal entries) that are in the database.
     entries: usize,
+    /// The size of those entries, in bytes.
     journal_bytes: usize,
     /// True if the stored checkpoint is corrupt. Only the commit that ends the flow may overwrite
     /// it.
@@ -96,9 +99,10 @@ impl Commits {
         self.pending.is_some()
     }
 
-    /// Returns the size of the flow's replay journal in bytes, which estimates its memory use.
+    /// Returns the size of the flow's replay journal in bytes, including the entries of the commit
+    /// in progress. The size also estimates the flow's memory use.
     pub(super) fn journal_bytes(&self) -> usize {
-        self.journal_bytes
+        self.journal_bytes + self.pending.as_ref().map_or(0, |commit| commit.new_bytes)
     }
 
     /// Returns the header of the flow's last checkpoint, unless it is unreadable.
@@ -133,8 +137,7 @@ impl Commits {
         after: AfterCommit,
     ) -> Vec<u8> {
         self.status = step.status;
-        self.journal_bytes += size_of_entries(&step.entries);
-        self.begin(after, Some(header), step.entries.len())
+        self.begin(after, Some(header), &step.entries)
     }
 
     /// Begins the commit that pauses or hospitalises the flow, and returns the checkpoint's encoded
@@ -152,19 +155,19 @@ impl Commits {
         if let Some(header) = &mut header {
             header.hospital_record = record.cloned();
         }
-        Some(self.begin(AfterCommit::StayStopped, header, 0))
+        Some(self.begin(AfterCommit::StayStopped, header, &[]))
     }
 
     /// Begins the commit that kills the flow, and returns its checkpoint's encoded header.
     pub(super) fn begin_kill(&mut self) -> Vec<u8> {
-        self.begin(AfterCommit::End, None, 0)
+        self.begin(AfterCommit::End, None, &[])
     }
 
     fn begin(
         &mut self,
         after: AfterCommit,
         header: Option<FlowHeader>,
-        new_entries: usize,
+        entries: &[(u32, Vec<u8>)],
     ) -> Vec<u8> {
         let header = header.map(Box::new);
         let encoded = match (&header, &self.header) {
@@ -174,7 +177,8 @@ impl Commits {
         self.pending = Some(PendingCommit {
             after,
             header,
-            new_entries,
+            new_entries: entries.len(),
+            new_bytes: size_of_entries(entries),
         });
         encoded
     }
@@ -184,6 +188,7 @@ impl Commits {
         let commit = self.pending.take()?;
         self.is_stored = true;
         self.entries += commit.new_entries;
+        self.journal_bytes += commit.new_bytes;
         if let Some(header) = commit.header {
             self.header = DurableHeader::Decoded(header);
         }

@@ -369,6 +369,8 @@ impl FlowInstance {
             return Lifecycle::Continues;
         };
         self.body.with_mailboxes(Mailboxes::commit_failed);
+        // Release the quota that was charged for the rejected journal entries.
+        self.charge_storage(env);
         for endpoint in lost_sessions {
             env.routes.remove(&endpoint);
         }
