@@ -218,6 +218,7 @@ async fn serve(
     }
     let apps = apps::installed(&configuration, apps);
 
+    service::raise_file_limit();
     let tasks = Tasks::new("");
     let metrics = Metrics::new();
     let health = Health::new();

@@ -29,7 +29,6 @@ use quorate_runtime::operations::Version;
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::telemetry;
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::{error, info, warn};
 
@@ -124,7 +123,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
         "Starting quorate {} ({}) as an orderer with {}",
         crate::RELEASE, crate::REVISION, loaded.file.display()
     );
-    raise_file_limit();
+    service::raise_file_limit();
     let mut signals = install_signal_handlers()?;
     let tasks = Tasks::new("");
     let starting = Orderer::start(OrdererContext {
@@ -164,21 +163,6 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
     }
     orderer.sync_ledgers().await;
     Ok(code)
-}
-
-/// Raises the soft limit on open files to the hard limit, as Fabric's orderer does. The usual soft
-/// limit allows only a few hundred channels.
-fn raise_file_limit() {
-    let limit = getrlimit(Resource::Nofile);
-    if limit.current != limit.maximum {
-        let raised = Rlimit {
-            current: limit.maximum,
-            ..limit
-        };
-        if let Err(reason) = setrlimit(Resource::Nofile, raised) {
-            warn!(target: LOG_TARGET, "Cannot raise the open file limit: {reason}");
-        }
-    }
 }
 
 /// Returns the environment variables for loading the configuration. `config_path`, if given,

@@ -4,6 +4,7 @@
 use anyhow::Result;
 use quorate_runtime::config::DecodeSummary;
 use quorate_runtime::{ShutdownReason, Tasks};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -29,6 +30,21 @@ pub(crate) const RESERVED_VARIABLES: [&str; 8] = [
     "QUORATE_RPC_PASSWORD",
     "QUORATE_RPC_USER",
 ];
+
+/// Raises the soft limit on open files to the hard limit, as Fabric's orderer does. The usual soft
+/// limit allows only a few hundred channels, and is below a node's connection limits.
+pub(crate) fn raise_file_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    if limit.current != limit.maximum {
+        let raised = Rlimit {
+            current: limit.maximum,
+            ..limit
+        };
+        if let Err(reason) = setrlimit(Resource::Nofile, raised) {
+            tracing::warn!("Cannot raise the open file limit: {reason}");
+        }
+    }
+}
 
 /// Requests the shutdown of `tasks` when the process receives SIGTERM or SIGINT.
 pub(crate) fn stop_on_signals(tasks: &Tasks) -> Result<()> {

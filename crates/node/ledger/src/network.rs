@@ -282,7 +282,7 @@ pub enum FieldError {
     #[error("{0} is listed as both a current and a former notary")]
     CurrentAndFormer(Party),
     /// A size limit in the network parameters is out of range. Holds its name, value and bounds.
-    #[error("{0} is {1} bytes; expected {2} to {3}")]
+    #[error("the network parameter {0} is out of range: it is {1} bytes; expected {2} to {3}")]
     Size(&'static str, u64, usize, usize),
     /// The description of a parameters update is too long. Holds its length in bytes.
     #[error("the description has {0} bytes, but the limit is {MAX_DESCRIPTION_BYTES}")]

@@ -27,6 +27,9 @@ pub const MAX_CLIENT_ID_BYTES: usize = 128;
 pub const MAX_FLOW_NAME_BYTES: usize = 256;
 /// The maximum size of a flow's JSON-encoded arguments or result, in bytes.
 pub const MAX_JSON_BYTES: usize = 8 * 1024 * 1024;
+/// The maximum number of array elements and object members in the JSON of one request. A parsed
+/// value can take a hundred times the memory of its text, so a limit in bytes is not enough.
+pub const MAX_JSON_VALUES: usize = 100_000;
 /// The maximum size of an attachment in the API, in bytes. It equals the ledger's limit.
 pub const MAX_ATTACHMENT_BYTES: usize = quorate_ledger::limits::MAX_ATTACHMENT_BYTES;
 /// The number of vault updates that one long poll of the vault returns unless it sets a limit.

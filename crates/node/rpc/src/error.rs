@@ -154,8 +154,8 @@ fn remedy_suffix(remedy: &Option<String>) -> String {
 /// The gRPC trailer that carries an RPC error's code, retryable flag and suggested fix.
 const ERROR_TRAILER: &str = "quorate-error-bin";
 
-/// Error messages are truncated to this many bytes, because they are sent in an HTTP header, whose
-/// size peers limit.
+/// Error messages and remedies are truncated to this many bytes. They may quote a client's input,
+/// and gRPC sends them in an HTTP header, whose size peers limit.
 const MAX_MESSAGE_BYTES: usize = 2048;
 
 impl RpcError {
@@ -169,9 +169,10 @@ impl RpcError {
                 | ErrorCode::Overloaded
                 | ErrorCode::TimedOut
         );
+        let message: String = message.into();
         Self {
             code,
-            message: message.into(),
+            message: truncated(&message).to_owned(),
             retryable,
             remedy: None,
         }
@@ -179,7 +180,8 @@ impl RpcError {
 
     /// Adds a suggested fix to the error.
     pub fn with_remedy(mut self, remedy: impl Into<String>) -> Self {
-        self.remedy = Some(remedy.into());
+        let remedy: String = remedy.into();
+        self.remedy = Some(truncated(&remedy).to_owned());
         self
     }
 

@@ -69,7 +69,8 @@ methods! {
     }
 
     /// Returns the status of a running or finished flow, after waiting for it to finish. Returns
-    /// `NOT_FOUND` if the flow is unknown.
+    /// `NOT_FOUND` if the flow is unknown, or `PERMISSION_DENIED` if the user also lacks
+    /// `InvokeRpc.flowStatus`.
     FlowStatus {
         call: fn flow_status(
             flow_id: api::FlowId,

@@ -85,6 +85,38 @@ fn parse_json<T: serde::de::DeserializeOwned>(field: &'static str, text: &str) -
     serde_json::from_str(text).map_err(|error| WireError::new(field, error))
 }
 
+/// Parses JSON that a client has sent.
+fn parse_request_json<T: serde::de::DeserializeOwned>(
+    field: &'static str,
+    text: &str,
+) -> WireResult<T> {
+    check_json_values(field, text.as_bytes())?;
+    parse_json(field, text)
+}
+
+/// Rejects JSON text with more than [`api::MAX_JSON_VALUES`] values, without parsing it. An empty
+/// array or object counts as having one element. `field` names the text in the error.
+pub fn check_json_values(field: &'static str, json: &[u8]) -> Result<(), WireError> {
+    let (mut values, mut in_string) = (0, false);
+    let mut bytes = json.iter();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' => in_string = !in_string,
+            b'\\' => {
+                bytes.next();
+            }
+            b'[' | b'{' | b',' if !in_string => values += 1,
+            _ => {}
+        }
+    }
+    let limit = api::MAX_JSON_VALUES;
+    if values > limit {
+        let reason = format!("{values} JSON values exceed the limit of {limit}");
+        return Err(WireError::new(field, reason));
+    }
+    Ok(())
+}
+
 /// Implements [`Wire`] for each listed type from two closures, one per direction.
 macro_rules! convert {
     ($($Type:ty),+ => $Proto:ty: $encode:expr, $decode:expr) => {$(
@@ -162,9 +194,12 @@ convert!(Timestamp => i64: |time| time.as_micros(), |_, micros| Ok(Timestamp::fr
 convert!(api::FlowId, api::ClientId, TxId, AttachmentId, StateRef, SecureHash, PublicKey, X500Name
     => String: |value| value.to_string(), |field, text| parse_text(field, &text));
 // Serialising these types cannot fail.
-convert!(Value, VaultQuery, network::NetworkParameters => String:
+convert!(Value, network::NetworkParameters => String:
     |value| serde_json::to_string(&value).unwrap_or_default(),
     |field, text| parse_json(field, &text));
+convert!(VaultQuery => String:
+    |query| serde_json::to_string(&query).unwrap_or_default(),
+    |field, text| parse_request_json(field, &text));
 // Protobuf makes every nested message optional, but the API requires these two.
 convert!(Party => Option<proto::Party>:
     |party| Some(party.into_proto()),
@@ -256,7 +291,7 @@ impl Wire<proto::StartFlowRequest> for api::StartFlow {
     fn from_proto(_: &'static str, request: proto::StartFlowRequest) -> WireResult<Self> {
         let arguments = match request.arguments_json.trim() {
             "" => Value::Object(serde_json::Map::new()),
-            text => parse_json("arguments_json", text)?,
+            text => parse_request_json("arguments_json", text)?,
         };
         Ok(Self {
             client_id: Wire::from_proto("client_id", request.client_id)?,

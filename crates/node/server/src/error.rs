@@ -213,7 +213,7 @@ impl NodeError {
                 ..FailureReason::from_store_error(error)
             },
             Self::NotaryMismatch { .. } | Self::NotaryDatabaseNotShared { .. } => {
-                FailureReason::transient("notary-database")
+                FailureReason::permanent("notary-database")
             }
             Self::IdentityMismatch { .. } => FailureReason::permanent("other-identity"),
             Self::Messaging(_) | Self::RpcBind(_) | Self::Address { .. } => {
@@ -233,5 +233,26 @@ impl NodeError {
     /// Formats the whole error chain and the error code on one line, for operators.
     pub(crate) fn message_with_code(&self) -> String {
         format!("{} [errorCode={}]", error_chain(self), self.reason().code)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notary_misconfiguration_is_permanent() {
+        let name = |organisation: &str| X500Name::new(organisation, "London", "GB").unwrap();
+        let mismatch = NodeError::NotaryMismatch {
+            database: "one notary".to_owned(),
+            ours: "another notary".to_owned(),
+        };
+        let not_shared = NodeError::NotaryDatabaseNotShared {
+            notary: name("Notary"),
+            other: name("Worker"),
+        };
+        for error in [mismatch, not_shared] {
+            assert!(error.reason().permanent, "{error}");
+        }
     }
 }

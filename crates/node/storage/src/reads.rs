@@ -500,8 +500,10 @@ impl Store {
     /// by name.
     pub async fn settings(&self, prefix: &str) -> Result<Vec<String>, Error> {
         let operation = "reading settings";
-        let sql = "SELECT value FROM settings WHERE name LIKE $1 ORDER BY name LIMIT $2";
-        let parameters = values![format!("{prefix}%"), MAX_ROWS];
+        // `LIKE` would treat `%` and `_` in the prefix as wildcards, and ignores case in SQLite.
+        let sql = "SELECT value FROM settings WHERE SUBSTR(name, 1, LENGTH($1)) = $1
+                   ORDER BY name LIMIT $2";
+        let parameters = values![prefix, MAX_ROWS];
         let value = |row: &Row| row.text(0);
         self.fetch_all(operation, sql, parameters, value).await
     }

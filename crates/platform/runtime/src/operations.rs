@@ -27,7 +27,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::{DefaultBodyLimit, RawQuery, State};
+use axum::body::Bytes;
+use axum::extract::{DefaultBodyLimit, FromRequest, RawQuery, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -46,6 +47,9 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum size of a request body, in bytes. The only body is the logging specification sent to
 /// `/logspec`.
 pub const MAX_BODY_BYTES: usize = 16 * 1024;
+
+/// The time allowed for a client to send the body of a request.
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reason why a health check failed. The operations endpoint reports it with its causes.
 pub type CheckError = Box<dyn std::error::Error + Send + Sync>;
@@ -356,7 +360,15 @@ struct LogSpecRequest {
     spec: String,
 }
 
-async fn write_logspec(State(operations): Shared, body: axum::body::Bytes) -> Response {
+async fn write_logspec(State(operations): Shared, request: Request) -> Response {
+    let body = match tokio::time::timeout(BODY_TIMEOUT, Bytes::from_request(request, &())).await {
+        Ok(Ok(body)) => body,
+        Ok(Err(rejection)) => return rejection.into_response(),
+        Err(_) => {
+            let reason = "timed out reading the request body";
+            return go_json::error_response(StatusCode::REQUEST_TIMEOUT, reason);
+        }
+    };
     let bad_request = |reason: String| go_json::error_response(StatusCode::BAD_REQUEST, reason);
     let request: LogSpecRequest = match serde_json::from_slice(&body) {
         Ok(request) => request,

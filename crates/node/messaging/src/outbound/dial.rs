@@ -42,7 +42,7 @@ pub(super) enum DialError {
     Tls(HostAndPort, #[source] io::Error),
     #[error("cannot connect to {0} through the firewall")]
     Firewall(HostAndPort, #[source] OpenError),
-    #[error("{address} is not {requested}: {found}")]
+    #[error("{address} is not the expected node {requested}: {found}")]
     WrongPeer {
         address: HostAndPort,
         requested: X500Name,

@@ -129,6 +129,10 @@ impl Patterns {
         }
     }
 
+    fn is_empty(&self) -> bool {
+        self.exact.is_empty() && self.prefixes.is_empty()
+    }
+
     fn matches(&self, name: &str) -> bool {
         self.exact.contains(name) || self.prefixes.iter().any(|prefix| name.starts_with(prefix))
     }
@@ -239,6 +243,15 @@ impl Caller {
             return Ok(());
         }
         Err(self.permission_denied(&format!("StartFlow.{flow}")))
+    }
+
+    /// Returns an error if the RPC user may not call `method` with any arguments at all.
+    pub(super) fn require_for_some_arguments(&self, method: Method) -> Result<(), RpcError> {
+        match method {
+            Method::StartFlow if !self.permissions.start.is_empty() => Ok(()),
+            Method::StartFlow => self.require_start("<flow class>"),
+            _ => self.require(method),
+        }
     }
 
     fn permission_denied(&self, permission: &str) -> RpcError {

@@ -30,6 +30,9 @@ const MAX_CONCURRENT_WAITS: usize = 8192;
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// The maximum number of characters of the request path that are logged for a failed login.
 const MAX_LOGGED_METHOD_CHARS: usize = 64;
+/// The size in bytes up to which a request is parsed before its permission is checked, so that the
+/// error and the audit record of a denied call can name its arguments.
+const MAX_UNAUTHORISED_BODY_BYTES: u64 = 16 * 1024;
 
 /// The state that the request handlers of one gRPC or HTTP server share.
 #[derive(Clone)]
@@ -198,13 +201,21 @@ impl RpcDispatcher {
         .await
     }
 
-    /// Rejects an unauthorised upload before any of the attachment is read.
-    pub(super) async fn admit_upload(&self, caller: &Caller) -> RpcResult<()> {
-        let method = Method::UploadAttachment;
-        let mut admitted = caller.require(method);
+    /// Rejects an unauthorised request with a large body before the body is parsed. `bytes` is the
+    /// size of the body, if it is known.
+    pub(super) async fn admit_body(
+        &self,
+        caller: &Caller,
+        method: Method,
+        bytes: Option<u64>,
+    ) -> RpcResult<()> {
+        if bytes.is_some_and(|bytes| bytes <= MAX_UNAUTHORISED_BODY_BYTES) {
+            return Ok(());
+        }
+        let mut admitted = caller.require_for_some_arguments(method);
         if admitted.is_err() {
-            // Record only a rejected upload here. An admitted upload is recorded once it has been
-            // received completely.
+            // Record only a rejected request here. An admitted request is recorded once it has been
+            // parsed.
             let recorded = self.record_call(caller, method, false, String::new).await;
             admitted = recorded.and(admitted);
         }
@@ -233,9 +244,13 @@ impl RpcDispatcher {
                 check_flow_name(class)?;
                 permitted?;
             }
-            Access::MethodOrFlowClass(key) if caller.require(method).is_err() => {
+            Access::MethodOrFlowClass(key) => {
+                let Err(denied) = caller.require(method) else {
+                    self.record_call(caller, method, true, parameters).await?;
+                    return Ok(None);
+                };
                 self.ready()?;
-                let lookup = self.status_if_startable(caller, method, key).await;
+                let lookup = self.status_if_startable(caller, key, denied).await;
                 self.record_call(caller, method, lookup.is_ok(), parameters)
                     .await?;
                 if let Some(response) = C::response_from_lookup(&lookup) {
@@ -243,7 +258,7 @@ impl RpcDispatcher {
                 }
                 lookup?;
             }
-            Access::Method | Access::MethodOrFlowClass(_) => {
+            Access::Method => {
                 self.require(caller, method, parameters).await?;
             }
         }
@@ -264,24 +279,32 @@ impl RpcDispatcher {
     }
 
     /// Returns the status of a flow if the RPC user may start flows of its class. Otherwise returns
-    /// an error saying that the user lacks the permission to invoke `method`.
+    /// `denied`, the error for the missing permission to invoke the method.
+    ///
+    /// An unknown flow id gives the same error, so that the user cannot find out which ids exist.
+    /// Client ids need no such care, because only the user's own are looked up.
     async fn status_if_startable(
         &self,
         caller: &Caller,
-        method: Method,
         key: api::FlowKey,
+        mut denied: RpcError,
     ) -> RpcResult<api::FlowStatus> {
         let _permit = self.admit(&self.call_permits)?;
         let no_wait = api::WaitMillis(0);
+        let is_flow_id = matches!(key, api::FlowKey::Flow(_));
         let lookup = match key {
             api::FlowKey::Flow(id) => self.node.flow_status(caller, id, no_wait),
             api::FlowKey::Client(id) => self.node.flow_status_by_client_id(caller, id, no_wait),
         };
-        let status = with_timeout(CALL_TIMEOUT, lookup).await?;
-        caller
-            .require_start(&status.class)
-            .or_else(|_| caller.require(method))?;
-        Ok(status)
+        match with_timeout(CALL_TIMEOUT, lookup).await {
+            Ok(status) if caller.require_start(&status.class).is_ok() => Ok(status),
+            Err(error) if !is_flow_id || error.code != ErrorCode::NotFound => Err(error),
+            _ => {
+                let reason = ", and the flow is unknown or the user may not start its class";
+                denied.message.push_str(reason);
+                Err(denied)
+            }
+        }
     }
 
     /// Records the call in the database, if auditing is enabled. Must complete before the call is

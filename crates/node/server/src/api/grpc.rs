@@ -19,7 +19,7 @@ use prost::Message;
 use quorate_ledger::vault::Cursor;
 use quorate_rpc::methods::{self, GrpcCall, Visitor};
 use quorate_rpc::wire::{self, Wire, proto};
-use quorate_rpc::{API_VERSION, ErrorCode, MAX_MESSAGE_BYTES, RpcError, api};
+use quorate_rpc::{API_VERSION, ErrorCode, MAX_MESSAGE_BYTES, Method, RpcError, api};
 use quorate_runtime::Tasks;
 use quorate_runtime::listener::BindError;
 use tonic::server::Grpc;
@@ -131,6 +131,8 @@ async fn table_call<C: GrpcCall>(
     caller: Caller,
     request: C::ProtoRequest,
 ) -> Reply<C::ProtoResponse> {
+    let (method, bytes) = (C::METHOD, Some(request.encoded_len() as u64));
+    server.dispatcher.admit_body(&caller, method, bytes).await?;
     let request: C = wire::decode(request)?;
     Ok(server.call(&caller, request).await?.into_proto())
 }
@@ -244,6 +246,8 @@ async fn start_flow(
     caller: Caller,
     request: proto::StartFlowRequest,
 ) -> Reply<proto::FlowHandle> {
+    let (method, bytes) = (Method::StartFlow, Some(request.encoded_len() as u64));
+    server.dispatcher.admit_body(&caller, method, bytes).await?;
     let request = wire::decode(request)?;
     let handle = server.call(&caller, methods::StartFlow { request }).await?;
     Ok(handle.into_proto())
@@ -441,7 +445,8 @@ async fn receive_attachment(
     caller: Caller,
     mut chunks: Streaming<proto::AttachmentChunk>,
 ) -> Reply<Response<proto::AttachmentIdReply>> {
-    server.dispatcher.admit_upload(&caller).await?;
+    let method = Method::UploadAttachment;
+    server.dispatcher.admit_body(&caller, method, None).await?;
     let mut bytes = Vec::new();
     while let Some(chunk) = chunks.message().await? {
         methods::check_attachment_size(bytes.len() + chunk.data.len().max(1))?;

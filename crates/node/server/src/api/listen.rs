@@ -1,8 +1,8 @@
 //! Accepts connections for the gRPC and HTTP servers, with TLS if configured.
 //!
 //! The number of connections is limited, and unauthenticated connections are evicted to admit new
-//! ones. Slow handshakes and clients that stop reading time out. A load balancer's plain TCP probe
-//! is cheap and causes no warning in the log.
+//! ones. Slow handshakes, clients that do not log in and clients that stop reading time out. A load
+//! balancer's plain TCP probe is cheap and causes no warning in the log.
 
 use std::error::Error;
 use std::io;
@@ -25,8 +25,10 @@ use super::access;
 const MAX_CONNECTIONS: usize = 1024;
 /// The default for [`ListenOptions::unread_timeout`].
 const UNREAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// The default for [`ListenOptions::login_timeout`].
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an unauthenticated connection may take to close gracefully when the RPC server stops.
+/// How long an unauthenticated connection may take to close gracefully.
 const UNAUTHENTICATED_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The address, TLS configuration and connection limits of a node's gRPC or HTTP server.
@@ -42,6 +44,8 @@ pub struct ListenOptions {
     pub max_connections: usize,
     /// How long a client may leave sent data unread before its connection is closed.
     pub unread_timeout: Duration,
+    /// How long a connection may stay unauthenticated after its handshake before it is closed.
+    pub login_timeout: Duration,
 }
 
 impl ListenOptions {
@@ -52,6 +56,7 @@ impl ListenOptions {
             tls,
             max_connections: MAX_CONNECTIONS,
             unread_timeout: UNREAD_TIMEOUT,
+            login_timeout: LOGIN_TIMEOUT,
         }
     }
 }
@@ -61,6 +66,7 @@ pub(super) struct Listener {
     listener: listener::Listener,
     tls: Option<TlsAcceptor>,
     max_connections: usize,
+    login_timeout: Duration,
 }
 
 /// The byte stream of a connection, with or without TLS.
@@ -95,6 +101,7 @@ impl Listener {
             listener,
             tls,
             max_connections: options.max_connections,
+            login_timeout: options.login_timeout,
         })
     }
 
@@ -126,8 +133,9 @@ impl Listener {
                 return None;
             };
             let (tls, serve_http) = (self.tls.clone(), serve_http.clone());
-            let owner = owner.clone();
-            let handling = handle_connection(stream, connection, tls, serve_http, owner);
+            let (owner, login_timeout) = (owner.clone(), self.login_timeout);
+            let handling =
+                handle_connection(stream, connection, tls, login_timeout, serve_http, owner);
             let handling = Box::pin(handling);
             Some(async move {
                 let result = slot.run(handling).await;
@@ -147,6 +155,7 @@ async fn handle_connection<C>(
     stream: TcpStream,
     connection: access::Connection,
     tls: Option<TlsAcceptor>,
+    login_timeout: Duration,
     serve_http: impl FnOnce(Box<dyn IoStream>, access::Connection) -> C,
     owner: Tasks,
 ) -> Result<(), Box<dyn Error + Send + Sync>>
@@ -162,12 +171,21 @@ where
     tokio::select! {
         result = serving.as_mut() => return Ok(result?),
         () = shutdown.requested() => {}
+        () = unauthenticated_after(login_timeout, &connection) => {}
     }
     // HTTP/2's GOAWAY frame identifies the requests that were not accepted, so none is lost.
     serving.as_mut().graceful_shutdown();
     tokio::select! {
         result = serving.as_mut() => Ok(result?),
-        () = sleep(UNAUTHENTICATED_CLOSE_TIMEOUT), if !connection.has_logged_in() => Ok(()),
+        () = unauthenticated_after(UNAUTHENTICATED_CLOSE_TIMEOUT, &connection) => Ok(()),
+    }
+}
+
+/// Completes after `delay` if no user has logged in on the connection by then, and otherwise never.
+async fn unauthenticated_after(delay: Duration, connection: &access::Connection) {
+    sleep(delay).await;
+    if connection.has_logged_in() {
+        std::future::pending::<()>().await;
     }
 }
 

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
+use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{FromRequest, FromRequestParts, RawPathParams, Request, State};
 use axum::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, HOST, ORIGIN, WWW_AUTHENTICATE};
 use axum::http::request::Parts;
@@ -24,7 +24,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use quorate_ledger::vault::Cursor;
 use quorate_rpc::methods::{self, Call, HttpVerb, Visitor};
-use quorate_rpc::{ErrorCode, MAX_MESSAGE_BYTES, Method, RpcError, RpcResult, api};
+use quorate_rpc::{ErrorCode, MAX_MESSAGE_BYTES, Method, RpcError, RpcResult, api, wire};
 use quorate_runtime::Tasks;
 use quorate_runtime::listener::BindError;
 use serde::de::DeserializeOwned;
@@ -123,8 +123,13 @@ type Reply = Result<Response, ErrorResponse>;
 async fn json_call<C: Call>(
     State(web): State<ServerState>,
     Authenticated(caller): Authenticated,
-    Arguments(request): Arguments<C>,
+    request: Request,
 ) -> Reply {
+    if openapi::has_request_body::<C>() {
+        let bytes = request.body().size_hint().exact();
+        web.dispatcher.admit_body(&caller, C::METHOD, bytes).await?;
+    }
+    let Arguments(request) = Arguments::<C>::from_request(request, &web).await?;
     respond(&web, &caller, request).await
 }
 
@@ -210,6 +215,8 @@ async fn json_body<T: DeserializeOwned>(request: Request) -> RpcResult<T> {
         return Err(error.with_remedy("send the header Content-Type: application/json"));
     }
     let bytes = body(request.into_body(), MAX_MESSAGE_BYTES).await?;
+    wire::check_json_values("request body", &bytes)
+        .map_err(|error| RpcError::invalid(error.to_string()))?;
     serde_json::from_slice(&bytes)
         .map_err(|error| RpcError::invalid(format!("invalid request body: {error}")))
 }
@@ -376,7 +383,8 @@ async fn upload_attachment(
     Authenticated(caller): Authenticated,
     request: Request,
 ) -> Reply {
-    web.dispatcher.admit_upload(&caller).await?;
+    let method = Method::UploadAttachment;
+    web.dispatcher.admit_body(&caller, method, None).await?;
     let bytes = body(request.into_body(), api::MAX_ATTACHMENT_BYTES).await?;
     let request = methods::UploadAttachment {
         bytes: bytes.into(),

@@ -504,7 +504,7 @@ impl<'a> CertificatesDirectory<'a> {
         keys.validate(now)
             .map_err(|source| NodeKeysError::InvalidCertificates {
                 directory: self.directory(),
-                remedy: remedy(&source),
+                remedy: remedy(&source, keys, now),
                 source: Box::new(source),
             })
     }
@@ -700,10 +700,23 @@ pub(crate) fn open_lock(directory: &Path) -> io::Result<File> {
         .open(directory.join(LOCK_FILE))
 }
 
-fn remedy(error: &PathError) -> &'static str {
+/// Returns whether the certificates that [`renew_certificates`] does not replace are all unexpired.
+/// A [`PathError`] cannot show this, because it names only the first expired certificate.
+fn is_renewable(keys: &NodeKeys, now: UnixTime) -> bool {
+    let is_unexpired = |identity: &Identity| now <= identity.path().expires_at();
+    now <= keys.trust_root().validity().not_after
+        && is_unexpired(keys.node_ca())
+        && keys.notary_service().is_none_or(is_unexpired)
+}
+
+fn remedy(error: &PathError, keys: &NodeKeys, now: UnixTime) -> &'static str {
     match error {
-        PathError::Expired { .. } => {
+        PathError::Expired { .. } if is_renewable(keys, now) => {
             "`quorate node renew-certificates` issues new certificates for the same identity"
+        }
+        PathError::Expired { .. } => {
+            "a CA or notary service certificate has expired, and the node cannot renew it; \
+             request new certificates for the same keys from the network's CA"
         }
         PathError::NotYetValid { .. } => "check this host's clock",
         PathError::UntrustedRoot { .. } | PathError::BadSignature { .. } => {

@@ -228,8 +228,7 @@ pub(crate) async fn start_rpc_servers(
     };
     let dispatcher = new_dispatcher(operations, options);
     // Both servers carry the same passwords, so both use the same TLS configuration.
-    let tls = prepared.rpc_tls()?;
-    let listen = |address: String| ListenOptions::new(address, tls.clone());
+    let listen = |address: String| ListenOptions::new(address, prepared.rpc_tls.clone());
     let options = listen(configuration.rpc.address.to_string());
     let rpc = in_use::retry_bind(|| RpcServer::bind(&options)).await?;
     let address = rpc.address();

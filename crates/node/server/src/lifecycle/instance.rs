@@ -19,7 +19,7 @@ use quorate_storage::{Store, migrate};
 
 use super::control::NodeControl;
 use super::notary::SharedNotaryDatabase;
-use super::prepared::{LEASE_RESOURCE, PreparedNode, unrecorded_identities};
+use super::prepared::{LEASE_RESOURCE, PreparedNode, load_rpc_tls, unrecorded_identities};
 use crate::api::queries::InstanceInfo;
 use crate::config::NodeConfiguration;
 use crate::error::NodeError;
@@ -87,7 +87,7 @@ impl Node {
         let (configuration, clock, tasks) = (options.configuration, options.clock, options.tasks);
         let started_at = Timestamp::from_micros(clock.now_micros());
         let applications = Arc::new(Applications::install(&options.apps)?);
-        let (configuration, keys, bridge_link, map) = {
+        let (configuration, keys, bridge_link, rpc_tls, map) = {
             let clock = clock.clone();
             blocking("read keys and network map", move || {
                 let now = UnixTime(clock.now_seconds());
@@ -95,9 +95,10 @@ impl Node {
                 let bridge = configuration.external_bridge.as_ref();
                 let link = bridge.and_then(|bridge| bridge.link.as_ref());
                 let link = link.map(|files| files.load(now)).transpose()?;
+                let rpc_tls = load_rpc_tls(&configuration, &clock)?;
                 let own = configuration.local_node_info(&keys);
                 let map = NetworkMap::load(&configuration.base_directory, &own, clock)?;
-                Ok::<_, NodeError>((configuration, keys, link, map))
+                Ok::<_, NodeError>((configuration, keys, link, rpc_tls, map))
             })
             .await??
         };
@@ -169,6 +170,7 @@ impl Node {
                 configuration,
                 keys,
                 bridge_link,
+                rpc_tls,
                 applications,
                 store,
                 notary_database,

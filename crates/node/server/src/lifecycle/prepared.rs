@@ -30,6 +30,9 @@ pub(crate) struct PreparedNode {
     pub(crate) keys: NodeKeys,
     /// The TLS identity for the link to the firewall bridges, if that link has its own keys.
     pub(crate) bridge_link: Option<TlsParty>,
+    /// The TLS configuration of the gRPC and HTTP servers. A standby loads it too, so that an
+    /// unusable key store is reported before a failover.
+    pub(crate) rpc_tls: Option<Arc<rustls::ServerConfig>>,
     pub(crate) applications: Arc<Applications>,
     pub(crate) store: Store,
     /// The shared database of spent states, if this node is one of several notary workers.
@@ -101,15 +104,19 @@ impl PreparedNode {
             .min(options.max_message_bytes);
         Ok(options)
     }
+}
 
-    pub(crate) fn rpc_tls(&self) -> Result<Option<Arc<rustls::ServerConfig>>, NodeError> {
-        let Some(tls) = &self.configuration.rpc.tls else {
-            return Ok(None);
-        };
-        let identity = RpcIdentity::load(&tls.key_store_path, tls.key_store_password.expose())?;
-        let clock = certificate_clock(&self.clock);
-        Ok(Some(rpc_server_config(&identity, &[b"h2"], clock)?))
-    }
+/// Loads the TLS configuration of the gRPC and HTTP servers. Returns `None` if TLS is off.
+pub(crate) fn load_rpc_tls(
+    configuration: &NodeConfiguration,
+    clock: &Clock,
+) -> Result<Option<Arc<rustls::ServerConfig>>, NodeError> {
+    let Some(tls) = &configuration.rpc.tls else {
+        return Ok(None);
+    };
+    let identity = RpcIdentity::load(&tls.key_store_path, tls.key_store_password.expose())?;
+    let clock = certificate_clock(clock);
+    Ok(Some(rpc_server_config(&identity, &[b"h2"], clock)?))
 }
 
 /// The key of the database setting that records which legal identity owns the database.

@@ -454,3 +454,13 @@ async fn peer_introduces_unknown_party() {
     assert_eq!(introduce().await, json!([]), "PartyC is blocked");
     stop_all([a, b, c, notary]).await;
 }
+
+/// Otherwise, a standby would fail only when it takes over.
+#[tokio::test(flavor = "multi_thread")]
+async fn rpc_key_store_is_loaded_before_activation() {
+    let tls = "rpcSettings { useSsl = true, ssl { keyStorePath = missing, keyStorePassword = x } }";
+    let world = TestNetwork::new(vec![node_spec("PartyA").with(tls)]).await;
+    let (base, apps) = (world.directory("PartyA"), world.apps("PartyA"));
+    let launched = world.launch("PartyA", &base, apps).await;
+    assert!(matches!(launched, Err(quorate_node::NodeError::RpcTls(_))));
+}

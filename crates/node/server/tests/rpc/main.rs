@@ -255,6 +255,40 @@ async fn denied_call_names_missing_permission() {
 }
 
 #[tokio::test]
+async fn flow_status_hides_which_flow_ids_exist() {
+    let instance = Instance::start(&FakeDatabase::new());
+    let ops = connect(&[instance.rpc], "ops").await;
+    let app = connect(&[instance.rpc], "app").await;
+    let other = ops.start_flow("test.Other", json!({})).await.unwrap();
+    let rejection = async |id: FlowId| {
+        let status = app.flow_status(FlowKey::Flow(id), Duration::ZERO).await;
+        match status.unwrap_err() {
+            ClientError::Rejected { error, .. } => error,
+            error => panic!("{error}"),
+        }
+    };
+    let unknown = rejection(FlowId::from_bytes([0xee; 16])).await;
+    assert_eq!(rejection(other.id().clone()).await, unknown);
+}
+
+#[tokio::test]
+async fn json_values_are_limited_after_permission_check() {
+    let instance = Instance::start(&FakeDatabase::new());
+    let ops = connect(&[instance.rpc], "ops").await;
+    let nobody = connect(&[instance.rpc], "nobody").await;
+    let limit = quorate_rpc::api::MAX_JSON_VALUES;
+    let many = json!({ "a": vec![0; limit] });
+    let denied = nobody.start_flow("test.Hold", many.clone()).await;
+    let code = denied.unwrap_err().code();
+    assert_eq!(code, Some(ErrorCode::PermissionDenied));
+    let rejected = ops.start_flow("test.Hold", many).await.unwrap_err();
+    assert_contains(&rejected, "JSON values exceed");
+    // Punctuation in a string does not count.
+    let text = json!({ "a": "\",,".repeat(limit) });
+    ops.start_flow("test.Hold", text).await.unwrap();
+}
+
+#[tokio::test]
 async fn wrong_password_is_fatal_and_throttled() {
     let instance = Instance::start(&FakeDatabase::new());
     let logged_in = connect(&[instance.rpc], "ops").await;
@@ -515,6 +549,7 @@ async fn call_times_out() {
 async fn unauthenticated_connections_are_evicted() {
     let mut listen = ListenOptions::new("127.0.0.1:0", None);
     listen.max_connections = 3;
+    listen.login_timeout = TIMEOUT * 2;
     let instance = Instance::with_listen_options(&FakeDatabase::new(), listen);
     let connect = || Client::connect(options(&[instance.rpc], "ops"));
     let logged_in = connect().await.unwrap();
@@ -537,6 +572,25 @@ async fn unauthenticated_connections_are_evicted() {
     }
     let disturbed = timeout(Duration::ZERO, events.next()).await;
     assert!(disturbed.is_err(), "{disturbed:?}");
+}
+
+#[tokio::test]
+async fn connections_without_login_time_out() {
+    let mut listen = ListenOptions::new("127.0.0.1:0", None);
+    listen.login_timeout = Duration::from_millis(500);
+    let instance = Instance::with_listen_options(&FakeDatabase::new(), listen);
+    let logged_in = connect(&[instance.rpc], "ops").await;
+    let is_closed_after = async |bytes: &[u8]| {
+        let mut stream = TcpStream::connect(instance.rpc).await.unwrap();
+        stream.write_all(bytes).await.unwrap();
+        let mut received = Vec::new();
+        let read = timeout(TIMEOUT, stream.read_to_end(&mut received));
+        read.await.is_ok()
+    };
+    let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    let closed = tokio::join!(is_closed_after(&[]), is_closed_after(&preface[..]));
+    assert_eq!(closed, (true, true));
+    logged_in.node_info().await.unwrap();
 }
 
 #[tokio::test]

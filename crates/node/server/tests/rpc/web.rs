@@ -237,6 +237,41 @@ async fn invalid_requests_get_helpful_errors() {
 }
 
 #[tokio::test]
+async fn large_body_is_denied_before_it_is_read() {
+    let instance = Instance::start(&FakeDatabase::new());
+    // `nobody:secret`.
+    let nobody = "Authorization: Basic bm9ib2R5OnNlY3JldA==\r\n";
+    for path in ["flows", "vault/query"] {
+        let mut stream = TcpStream::connect(instance.web).await.unwrap();
+        let head = format!(
+            "POST /api/v1/{path} HTTP/1.1\r\nHost: node\r\n{nobody}{JSON}\
+             Content-Length: 8000000\r\n\r\n"
+        );
+        stream.write_all(head.as_bytes()).await.unwrap();
+        let mut start = [0; 12];
+        let read = timeout(TIMEOUT, stream.read_exact(&mut start)).await;
+        read.unwrap().unwrap();
+        assert_eq!(&start[9..], b"403", "{path}");
+    }
+}
+
+#[tokio::test]
+async fn oversized_json_gets_short_error() {
+    let instance = Instance::start(&FakeDatabase::new());
+    let headers = format!("{OPS}{JSON}");
+    let long_key = format!("{{\"{}\":1}}", "x".repeat(100_000));
+    let many = vec![0; quorate_rpc::api::MAX_JSON_VALUES];
+    let many = json!({ "flow": "test.Hold", "arguments": { "a": many } }).to_string();
+    for (body, expected) in [(long_key, "unknown field"), (many, "JSON values exceed")] {
+        let (status, error) = request_json(&instance, "POST /api/v1/flows", &headers, &body).await;
+        let error = error.to_string();
+        assert_eq!(status, 400);
+        assert_contains(&error, expected);
+        assert!(error.len() < 4096, "{} bytes", error.len());
+    }
+}
+
+#[tokio::test]
 async fn vault_updates_support_polling_and_sse() {
     let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);

@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use quorate_identity::{CertificateAuthority, NodeKeys, SignatureScheme, UnixTime, X500Name};
+use quorate_identity::{
+    CertificateAuthority, KeyPair, NodeKeys, SignatureScheme, UnixTime, X500Name,
+};
 use quorate_node::keys::{KeyOptions, expiring_certificates, load_or_create, renew_certificates};
 use quorate_runtime::Secret;
 use quorate_testkit::assert_contains;
@@ -240,6 +242,30 @@ fn mismatched_keys_are_rejected_with_details() {
     .unwrap();
     let error = load_error(&options, NOW);
     assert_contains(&error, "must come from the same network");
+}
+
+#[test]
+fn renewal_is_not_suggested_for_ca_or_notary_certificates() {
+    let directory = tempfile::tempdir().unwrap();
+    let party = name("PartyA");
+    let (ca, keys) = production_keys(directory.path(), &party);
+    let passwords = Passwords::new("one", "two");
+    let options = passwords.production_options(directory.path(), &party);
+    let check = |expiry: UnixTime| {
+        let error = load_error(&options, expiry.plus_seconds(1));
+        assert_contains(&error, "the node cannot renew it");
+        assert!(!error.contains("renew-certificates"), "{error}");
+    };
+    check(keys.node_ca().path().expires_at());
+
+    // The notary service certificate is issued earlier, so it expires before the CA certificates.
+    let key = KeyPair::generate(SignatureScheme::Ed25519).into();
+    let service = ca.certify_service(&name("Notary"), key, NOW.plus_seconds(-60));
+    let service = service.unwrap();
+    let expiry = service.path().expires_at();
+    let keys = keys.with_notary_service(service);
+    keys.save(directory.path(), "one", "two").unwrap();
+    check(expiry);
 }
 
 #[test]

@@ -290,6 +290,20 @@ async fn attachments_and_settings_are_kept(#[values(Sqlite, Postgres)] engine: E
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
+async fn settings_prefix_is_literal(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    let names = ["a_1", "a%1", "a\\1", "A_1"];
+    for name in names {
+        node.set(name, name).await;
+    }
+    for name in names {
+        let values = node.store.settings(name.trim_end_matches('1')).await;
+        assert_eq!(values.unwrap(), [name]);
+    }
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
 async fn attachments_commit_atomically_with_step(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
     let attachment = Attachment::new(b"a file".to_vec()).unwrap();

@@ -226,3 +226,13 @@ async fn endpoint_tolerates_bad_clients_and_closes_on_stop() {
     assert!(TcpStream::connect(endpoint.address).await.is_err());
     drop(silent_client);
 }
+
+#[tokio::test(start_paused = true)]
+async fn unfinished_logspec_body_times_out() {
+    let operations = State(Arc::new(endpoint().await.operations));
+    let endless = futures::stream::pending::<std::io::Result<Vec<u8>>>();
+    let request = Request::new(axum::body::Body::from_stream(endless));
+    let response = tokio::time::timeout(BODY_TIMEOUT * 2, write_logspec(operations, request));
+    let status = response.await.unwrap().status();
+    assert_eq!(status, StatusCode::REQUEST_TIMEOUT);
+}
