@@ -6,6 +6,11 @@
 //! only this process holds open.
 //!
 //! This module manages only the server, not the data in it. Start reading at [`Postgres`].
+//! [`Postgres::start_replica`] adds a streaming replica.
+
+mod patroni;
+mod pgbouncer;
+mod replication;
 
 use std::fs;
 use std::io;
@@ -17,7 +22,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::ports::free_port;
+use crate::proxy::Proxy;
 use crate::test_dir::{TestDir, create_log};
+
+pub use patroni::PatroniCluster;
+pub use pgbouncer::PgBouncer;
+pub use replication::{ReplicationMode, multi_host_url};
 
 /// The timeout for the PostgreSQL server to start or stop.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -89,6 +99,9 @@ pub enum PostgresError {
         /// The process id of the shell that supervises the server.
         pid: u32,
     },
+    /// The server did not reach an expected state, such as streaming from its primary.
+    #[error(transparent)]
+    TimedOut(#[from] crate::poll::TimedOut),
 }
 
 /// The settings of a private PostgreSQL server.
@@ -122,6 +135,8 @@ pub struct Postgres {
     logs: Option<TestDir>,
     port: u16,
     running: Mutex<Option<ServerProcess>>,
+    /// On a replica, the proxy through which it streams from its primary.
+    upstream: Mutex<Option<Proxy>>,
 }
 
 /// The unprivileged account that runs the server if this process runs as root.
@@ -142,6 +157,14 @@ struct ServerProcess {
 impl Postgres {
     /// Creates a new PostgreSQL data directory and starts a server on it.
     pub fn start(options: &PostgresOptions) -> Result<Self, PostgresError> {
+        let server = Self::without_data()?;
+        server.initialise(options)?;
+        server.ensure_running()?;
+        Ok(server)
+    }
+
+    /// Reserves a directory and a port for a server.
+    fn without_data() -> Result<Self, PostgresError> {
         let bin_dir = find_binaries()?;
         let account = unprivileged_account()?;
         let dir = tempfile::Builder::new()
@@ -154,17 +177,15 @@ impl Postgres {
         }
         let logs = crate::target_dir().map(|_| TestDir::new()).transpose();
         let logs = logs.map_err(file_error(&std::env::temp_dir()))?;
-        let server = Self {
+        Ok(Self {
             bin_dir,
             account,
             dir,
             logs,
             port: free_port(),
             running: Mutex::new(None),
-        };
-        server.initialise(options)?;
-        server.ensure_running()?;
-        Ok(server)
+            upstream: Mutex::new(None),
+        })
     }
 
     /// Returns a server that all tests in this process share. The first call starts it, and

@@ -1,0 +1,176 @@
+//! A TCP proxy that injects network faults: latency, refused connections and silence.
+//!
+//! It runs on its own threads, so it works with or without an async runtime.
+
+use std::io::{self, Read, Write};
+use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak, mpsc};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// The maximum number of bytes in one read from a socket.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// The maximum number of chunks that are held back in each direction of a connection.
+const MAX_DELAYED_CHUNKS: usize = 16_384;
+
+/// Forwards connections from a port on 127.0.0.1 to another one, until it is dropped.
+#[derive(Debug)]
+pub struct Proxy {
+    port: u16,
+    shared: Arc<Shared>,
+}
+
+#[derive(Debug, Default)]
+struct Shared {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    mode: Mode,
+    delay: Duration,
+    sockets: Vec<Weak<TcpStream>>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Mode {
+    #[default]
+    Forwarding,
+    Silent,
+    Cut,
+    Stopped,
+}
+
+impl Proxy {
+    /// Starts a proxy for the port `target` on 127.0.0.1.
+    pub fn start(target: u16) -> io::Result<Self> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        let port = listener.local_addr()?.port();
+        let shared = Arc::new(Shared::default());
+        let acceptor = Arc::clone(&shared);
+        thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                if acceptor.lock().mode == Mode::Stopped {
+                    return;
+                }
+                // If the target is down, the client sees its connection close.
+                let _ = acceptor.connect(client, target);
+            }
+        });
+        Ok(Self { port, shared })
+    }
+
+    /// Returns the port on 127.0.0.1 to which clients connect.
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// Closes all connections and discards their delayed bytes. Closes new connections at once.
+    pub fn cut(&self) {
+        self.set_mode(Mode::Cut);
+    }
+
+    /// Keeps accepting connections but forwards nothing, not even the end of a connection, as when
+    /// the target's host loses power.
+    pub fn silence(&self) {
+        self.set_mode(Mode::Silent);
+    }
+
+    /// Forwards again after [`cut`](Self::cut) or [`silence`](Self::silence).
+    pub fn resume(&self) {
+        self.set_mode(Mode::Forwarding);
+    }
+
+    /// Delays the bytes that the target sends from now on.
+    pub fn set_delay(&self, delay: Duration) {
+        self.shared.lock().delay = delay;
+    }
+
+    fn set_mode(&self, mode: Mode) {
+        let mut state = self.shared.lock();
+        state.mode = mode;
+        if matches!(mode, Mode::Cut | Mode::Stopped) {
+            for socket in state.sockets.drain(..).filter_map(|weak| weak.upgrade()) {
+                let _ = socket.shutdown(Shutdown::Both);
+            }
+        }
+        self.shared.changed.notify_all();
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        self.set_mode(Mode::Stopped);
+        // Wake the thread that accepts connections, so that it exits.
+        let _ = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port));
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn wait_while_silent(&self) {
+        let is_silent = |state: &mut State| state.mode == Mode::Silent;
+        drop(self.changed.wait_while(self.lock(), is_silent));
+    }
+
+    fn connect(self: &Arc<Self>, client: TcpStream, target: u16) -> io::Result<()> {
+        let mut state = self.lock();
+        let client = Arc::new(client);
+        if state.mode == Mode::Cut {
+            return Ok(());
+        }
+        let server = match TcpStream::connect((Ipv4Addr::LOCALHOST, target)) {
+            Ok(server) => Arc::new(server),
+            Err(error) => {
+                let shared = Arc::clone(self);
+                thread::spawn(move || {
+                    shared.wait_while_silent();
+                    drop(client);
+                });
+                return Err(error);
+            }
+        };
+        state.sockets.retain(|socket| socket.strong_count() > 0);
+        for socket in [&client, &server] {
+            socket.set_nodelay(true)?;
+            state.sockets.push(Arc::downgrade(socket));
+        }
+        self.forward(Arc::clone(&client), Arc::clone(&server), false);
+        self.forward(server, client, true);
+        Ok(())
+    }
+
+    /// Copies one direction of a connection. Reading and writing use separate threads, so that a
+    /// delay does not limit the throughput.
+    fn forward(self: &Arc<Self>, from: Arc<TcpStream>, to: Arc<TcpStream>, is_delayed: bool) {
+        let (sender, chunks) = mpsc::sync_channel::<(Instant, Vec<u8>)>(MAX_DELAYED_CHUNKS);
+        let shared = Arc::clone(self);
+        thread::spawn(move || {
+            let mut buffer = vec![0; CHUNK_BYTES];
+            while let Ok(length @ 1..) = (&*from).read(&mut buffer) {
+                let delay = is_delayed.then(|| shared.lock().delay);
+                let due = Instant::now() + delay.unwrap_or_default();
+                if sender.send((due, buffer[..length].to_vec())).is_err() {
+                    return;
+                }
+            }
+        });
+        let shared = Arc::clone(self);
+        thread::spawn(move || {
+            for (due, chunk) in chunks {
+                thread::sleep(due.saturating_duration_since(Instant::now()));
+                shared.wait_while_silent();
+                if (&*to).write_all(&chunk).is_err() {
+                    break;
+                }
+            }
+            shared.wait_while_silent();
+            let _ = to.shutdown(Shutdown::Both);
+        });
+    }
+}
