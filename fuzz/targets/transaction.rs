@@ -59,7 +59,7 @@ fn check(selector: u8, bytes: &[u8]) -> Option<()> {
             let _ = payload.request().verify(&message.request_signature);
         }
         b'a' => {
-            if let NotarisationResponse::Refused(error) = decode!(NotarisationResponse) {
+            if let Some(error) = decode!(NotarisationResponse).error() {
                 drop(error.to_string());
             }
         }

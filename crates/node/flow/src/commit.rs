@@ -1,10 +1,12 @@
 //! The changes that a flow makes between two checkpoints (one step), as plain data for the store.
 
+use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::X500Name;
-use quorate_ledger::{Attachment, SignedTransaction, Timestamp};
+use quorate_ledger::{Attachment, SignedTransaction, Timestamp, TxId};
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{ClientId, FlowId};
+use crate::doubt::UnknownOutcome;
+use crate::ids::{ClientId, ClientTag, FlowId};
 use crate::message::Envelope;
 
 /// The lifecycle status of a flow. The names are shown to operators.
@@ -96,7 +98,20 @@ pub struct FlowStart {
 }
 
 /// Selects which output states of a recorded transaction are added to the vault.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    BorshSerialize,
+    BorshDeserialize,
+)]
 pub enum StatesToRecord {
     /// Adds no outputs to the vault. The transaction is stored only as part of a backchain.
     None,
@@ -131,6 +146,34 @@ pub struct Recording {
     pub finality: Finality,
 }
 
+/// Whether this node sent a transaction to the peer or received it from the peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub enum Direction {
+    /// This node received the transaction.
+    Received,
+    /// This node sent the transaction, and with it offered the whole backchain.
+    Sent,
+}
+
+/// A distribution record, which notes that a transaction was exchanged with a peer. A peer that has
+/// lost data gets back exactly the transactions that these records name.
+///
+/// The store keeps one record per transaction and peer. It merges repeated exchanges by keeping
+/// [`Direction::Sent`], the widest visibility and the first client tag.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Distribution {
+    /// The ID of the transaction. The transaction itself may be recorded later, or never.
+    pub tx: TxId,
+    /// The legal name of the peer.
+    pub peer: X500Name,
+    /// Which side sent the transaction.
+    pub direction: Direction,
+    /// Which outputs the *peer* keeps in its vault once the transaction is final.
+    pub visibility: StatesToRecord,
+    /// The tag of the client ID with which the peer's flow was started, if any.
+    pub client_tag: Option<ClientTag>,
+}
+
 /// Identifies a message in the inbox by its sender and its sequence number in the sender's queue.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct InboxId {
@@ -155,6 +198,9 @@ pub enum FlowOutcome {
     },
     /// An operator killed the flow.
     Killed,
+    /// The flow was ended although its work may have taken effect. Its status is
+    /// [`FlowStatus::Killed`].
+    Unknown(UnknownOutcome),
 }
 
 /// All changes that a flow made since its last checkpoint. The store commits them atomically.
@@ -179,6 +225,8 @@ pub struct StepCommit {
     pub outgoing: Vec<Envelope>,
     /// The ledger transactions that the flow recorded in this step.
     pub recordings: Vec<Recording>,
+    /// The exchanges of transactions with peers that the flow completed in this step.
+    pub distributions: Vec<Distribution>,
     /// The attachments that peers have sent and that the recorded transactions reference.
     pub attachments: Vec<Attachment>,
     /// The flow's outcome. Present only in the last commit, which also deletes the flow's journal

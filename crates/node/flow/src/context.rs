@@ -17,9 +17,10 @@ use quorate_ledger::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::commit::{Finality, Recording, StatesToRecord};
+use crate::commit::{Direction, Distribution, Finality, Recording, StatesToRecord};
+use crate::doubt::Stage;
 use crate::error::FlowError;
-use crate::ids::{FlowId, SessionId};
+use crate::ids::{ClientTag, FlowId, SessionId};
 use crate::journal::{FailoverWait, HostRequest, LockTarget, Reply, Request, SignaturePolicy};
 use crate::state::SharedState;
 
@@ -203,6 +204,7 @@ impl Context {
         states: StatesToRecord,
         finality: Finality,
     ) -> Result<(), FlowError> {
+        self.settle_stages(&transactions, finality);
         let attachments = match finality {
             Finality::Void => Vec::new(),
             Finality::InFlight | Finality::Final => transactions
@@ -226,6 +228,46 @@ impl Context {
         self.perform(request).await
     }
 
+    /// Notes in the flow's next checkpoint that transaction `id` has reached at least `stage`.
+    /// Recording the transaction as final or void updates the note.
+    pub(crate) fn reach_stage(&self, id: TxId, stage: Stage) {
+        let mut state = self.state.lock();
+        let stages = &mut state.sessions().header_mut().transactions;
+        let reached = stages.entry(id).or_insert(stage);
+        *reached = stage.max(*reached);
+    }
+
+    /// Updates the stages of those `transactions` that [`Self::reach_stage`] has noted.
+    fn settle_stages(&self, transactions: &[SignedTransaction], finality: Finality) {
+        let mut state = self.state.lock();
+        let stages = &mut state.sessions().header_mut().transactions;
+        for id in transactions.iter().map(SignedTransaction::id) {
+            match (finality, stages.get_mut(&id)) {
+                (Finality::Final, Some(stage)) => *stage = Stage::Final,
+                (Finality::Void, Some(Stage::Proposed | Stage::InDoubt)) => {
+                    stages.remove(&id);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Records a transaction as in flight, in the commit that sends this node's signature to a
+    /// peer. The peer can then have it notarised alone, and the node must be able to find that out.
+    ///
+    /// This is not a flow operation, so the journals of earlier releases still replay.
+    pub(crate) fn keep_signed(&self, transaction: &SignedTransaction, stage: Stage) {
+        if !transaction.wire().needs_notary() {
+            return;
+        }
+        self.reach_stage(transaction.id(), stage);
+        self.state.lock().record_unjournalled(Recording {
+            transaction: transaction.without_unrequired_signatures(),
+            states: StatesToRecord::None,
+            finality: Finality::InFlight,
+        });
+    }
+
     /// Signs the transaction `id` with each key in `by`. This node must hold all of the keys.
     pub async fn sign(
         &self,
@@ -247,13 +289,19 @@ impl Context {
     }
 
     /// Validates a notarisation request and records its inputs as spent. Only a notary can do this.
+    /// `invalid` is the reason to refuse a transaction that failed verification.
     pub(crate) async fn commit_as_notary(
         &self,
         requester: Party,
         message: NotarisationMessage,
+        invalid: Option<String>,
     ) -> Result<NotarisationResponse, FlowError> {
         let message = Box::new(message);
-        let request = HostRequest::Notarise { requester, message };
+        let request = HostRequest::Notarise {
+            requester,
+            message,
+            invalid,
+        };
         let reply = self.host_request(request).await?;
         expect_reply!(reply, Reply::NotaryAnswer, "a notarisation response")
     }
@@ -364,6 +412,13 @@ impl Context {
         expect_reply!(reply, Reply::States, "states")
     }
 
+    /// Makes [`lock_states`](Self::lock_states) in all flows select these states only if no others
+    /// suffice. This is a hint: the node keeps a limited number of them, until it restarts.
+    pub async fn avoid_states(&self, refs: Vec<StateRef>) -> Result<(), FlowError> {
+        self.perform(Request::Host(HostRequest::AvoidStates { refs }))
+            .await
+    }
+
     /// Returns the IDs in `ids` of the attachments that are neither in the store nor already
     /// received by this flow.
     pub async fn missing_attachments(
@@ -468,6 +523,36 @@ impl Session {
         self.ctx.perform(Request::Send { session, payload }).await
     }
 
+    /// Returns the tag of the peer flow's client ID, if the peer opened this session with one.
+    pub(crate) fn peer_client_tag(&self) -> Option<ClientTag> {
+        let mut state = self.ctx.state.lock();
+        let session = state.sessions().header().sessions.get(&self.id)?;
+        session.peer_client_tag
+    }
+
+    /// Records that transaction `tx` was exchanged with the peer, whose vault keeps the outputs
+    /// selected by `visibility`.
+    pub(crate) fn record_distribution(
+        &self,
+        tx: TxId,
+        direction: Direction,
+        visibility: StatesToRecord,
+    ) {
+        if self.peer == self.ctx.me().name {
+            return;
+        }
+        // A transaction that is only shown to a party is not the result of the client's request.
+        let is_result = visibility != StatesToRecord::None;
+        let distribution = Distribution {
+            tx,
+            peer: self.peer.clone(),
+            direction,
+            visibility,
+            client_tag: self.peer_client_tag().filter(|_| is_result),
+        };
+        self.ctx.state.lock().record_distribution(distribution);
+    }
+
     pub(crate) fn id(&self) -> SessionId {
         self.id
     }
@@ -493,8 +578,9 @@ impl Session {
     }
 
     /// Returns a copy of this session in which each receive fails with [`FlowError::TimedOut`]
-    /// after `timeout`.
-    pub(crate) fn with_timeout(&self, timeout: Duration) -> Self {
+    /// after `timeout`. Use it while holding soft locks, so that a silent peer cannot keep them.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self {
             timeout: Some(timeout),
             ..self.clone()

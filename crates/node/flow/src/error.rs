@@ -46,6 +46,12 @@ pub enum FlowError {
         /// The legal name of the counterparty.
         peer: X500Name,
     },
+    /// The counterparty no longer has its side of the session.
+    #[error("{peer} has lost this session, probably because its database was restored")]
+    SessionLost {
+        /// The legal name of the counterparty.
+        peer: X500Name,
+    },
     /// No message arrived before the receive timeout expired.
     #[error("{peer} did not respond within {milliseconds} ms")]
     TimedOut {
@@ -79,6 +85,18 @@ pub enum FlowError {
         tx: TxId,
         /// The reason why verification failed.
         reason: String,
+    },
+    /// A transaction's backchain is too large to send to a peer or to load for verification.
+    #[error(
+        "the backchain of transaction {tx} is too large to send or verify, mostly because of \
+         transaction {parent}; use other states than its outputs, or ask the issuer to redeem \
+         and reissue them, which starts a new backchain"
+    )]
+    BackchainTooLarge {
+        /// The ID of the transaction that was to be sent or verified.
+        tx: TxId,
+        /// The transaction that contributes most to the size, together with its own backchain.
+        parent: TxId,
     },
     /// The notary rejected the transaction.
     #[error("the notary rejected transaction {tx}: {error}")]
@@ -134,9 +152,11 @@ impl FlowError {
     pub(crate) fn message_for_peer(&self, peer: &X500Name, flow: FlowId) -> String {
         let may_disclose = match self {
             Self::Failed(_) | Self::Verification { .. } | Self::Notary { .. } => true,
+            Self::BackchainTooLarge { .. } => true,
             Self::Counterparty { peer: subject, .. }
             | Self::Rejected { peer: subject, .. }
             | Self::SessionEnded { peer: subject }
+            | Self::SessionLost { peer: subject }
             | Self::TimedOut { peer: subject, .. }
             | Self::Malformed { peer: subject, .. } => subject == peer,
             Self::Internal(_)

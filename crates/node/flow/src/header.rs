@@ -4,10 +4,12 @@
 use std::collections::BTreeMap;
 
 use quorate_identity::{Party, X500Name};
-use quorate_ledger::Timestamp;
+use quorate_ledger::{Timestamp, TxId};
 use serde::{Deserialize, Serialize};
 
-use crate::ids::SessionId;
+use crate::commit::FlowOutcome;
+use crate::doubt::{Commitments, Stage, UnknownOutcome};
+use crate::ids::{ClientTag, SessionId};
 use crate::journal::{ENTRY_VERSION, FormatError, decode_versioned};
 use crate::trace::FlowTrace;
 
@@ -23,6 +25,13 @@ pub(crate) struct FlowHeader {
     pub(crate) hospital_record: Option<HospitalRecord>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) trace: Option<FlowTrace>,
+    /// The transactions that the flow signs or finalises. They are kept here and not only in the
+    /// journal, so that they are known without running the flow.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) transactions: BTreeMap<TxId, Stage>,
+    /// The tag of this flow's client ID, which is sent with the first message of each session.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) client_tag: Option<ClientTag>,
 }
 
 impl FlowHeader {
@@ -35,6 +44,8 @@ impl FlowHeader {
             deadline: None,
             hospital_record: None,
             trace,
+            transactions: BTreeMap::new(),
+            client_tag: None,
         }
     }
 
@@ -44,6 +55,10 @@ impl FlowHeader {
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, FormatError> {
         decode_versioned(bytes, |header: &Self| header.version)
+    }
+
+    pub(crate) fn commitments(&self) -> Commitments {
+        Commitments::from_stages(&self.transactions)
     }
 
     /// Returns the flow's side of each of its sessions.
@@ -70,6 +85,9 @@ pub(crate) struct SessionState {
     pub(crate) received: u64,
     pub(crate) peer_ended: bool,
     pub(crate) closed: bool,
+    /// The client tag with which the peer opened the session.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) peer_client_tag: Option<ClientTag>,
 }
 
 impl SessionState {
@@ -83,6 +101,7 @@ impl SessionState {
             received: 0,
             peer_ended: false,
             closed: false,
+            peer_client_tag: None,
         }
     }
 }
@@ -93,4 +112,16 @@ pub(crate) struct HospitalRecord {
     pub(crate) reason: String,
     pub(crate) since: Timestamp,
     pub(crate) visits: u32,
+}
+
+impl FlowOutcome {
+    /// Returns the outcome of a flow that is ended for `reason` at an unknown point of its work. It
+    /// names the transactions in the encoded header of the flow's checkpoint, if that is readable.
+    pub fn unknown(reason: impl Into<String>, header: &[u8]) -> Self {
+        let header = FlowHeader::decode(header);
+        Self::Unknown(UnknownOutcome {
+            reason: reason.into(),
+            transactions: header.map(|it| it.commitments()).unwrap_or_default(),
+        })
+    }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_identity::{SecureHash, X500Name};
+use quorate_identity::{HmacKey, SecureHash, X500Name};
 use serde::{Deserialize, Serialize};
 
 /// Maximum length of a client ID, in bytes.
@@ -98,6 +98,19 @@ sixteen_byte_id! {
     /// Identifies a session between two flows. The initiator generates the ID and both sides use
     /// it.
     SessionId
+}
+
+sixteen_byte_id! {
+    /// A keyed hash of a [`ClientId`]. A flow sends it to its peers, which return it if this node
+    /// loses the flow in a database restore. Without the key, it reveals nothing about the ID.
+    ClientTag
+}
+
+impl ClientTag {
+    /// Derives the tag of `client_id` with the node's secret `key`.
+    pub fn new(key: &HmacKey, client_id: &ClientId) -> Self {
+        Self::from_hash(&key.hash(client_id.as_str().as_bytes()))
+    }
 }
 
 impl FlowId {

@@ -81,6 +81,8 @@ pub enum HostRequest {
         /// The notarisation request. A validating notary has already verified the transaction in
         /// it.
         message: Box<NotarisationMessage>,
+        /// Why the transaction failed verification, if it did. Nothing is then recorded as spent.
+        invalid: Option<String>,
     },
     /// Verifies the signatures, backchain and contracts of `transaction`. The `dependencies` are
     /// verified too, with all their signatures required. The reply is [`Reply::Done`].
@@ -143,6 +145,12 @@ pub enum HostRequest {
         /// The maximum number of states to lock.
         max_states: u32,
     },
+    /// Makes later soft lock requests of all flows select these states only if no others suffice.
+    /// The reply is [`Reply::Done`].
+    AvoidStates {
+        /// The references of the states to avoid.
+        refs: Vec<StateRef>,
+    },
     /// Finds which of the given attachments are not in the store. The reply is
     /// [`Reply::Attachments`].
     MissingAttachments {
@@ -183,6 +191,7 @@ impl HostRequest {
             Self::States { .. } => "states",
             Self::Query(_) => "query",
             Self::Lock { .. } => "lock",
+            Self::AvoidStates { .. } => "avoid-states",
             Self::MissingAttachments { .. } => "missing-attachments",
             Self::Attachment { .. } => "attachment",
             Self::StoreAttachment { .. } => "store-attachment",
@@ -406,9 +415,9 @@ impl HostRequest {
         match self {
             Self::Sign { id, by } => fingerprint.text(id).texts(by),
             Self::SignNotarisation { request } => fingerprint.bytes(&request.encode()),
-            Self::Notarise { requester, message } => {
-                fingerprint.text(&requester.name).bytes(&message.encode())
-            }
+            Self::Notarise {
+                requester, message, ..
+            } => fingerprint.text(&requester.name).bytes(&message.encode()),
             Self::Verify {
                 transaction,
                 dependencies,
@@ -430,7 +439,7 @@ impl HostRequest {
             Self::MarkConsumed { states } => {
                 fingerprint.texts(states.iter().map(|(state, _)| state))
             }
-            Self::States { refs } => fingerprint.texts(refs),
+            Self::States { refs } | Self::AvoidStates { refs } => fingerprint.texts(refs),
             Self::Query(query) => fingerprint.json(query),
             Self::Lock {
                 criteria,

@@ -17,6 +17,7 @@
 mod arguments;
 mod commit;
 mod context;
+mod doubt;
 mod error;
 mod header;
 mod ids;
@@ -33,12 +34,13 @@ mod state;
 mod trace;
 
 pub use commit::{
-    Checkpoint, Finality, FlowOutcome, FlowStart, FlowStatus, InboxId, Origin, Recording,
-    StatesToRecord, StepCommit,
+    Checkpoint, Direction, Distribution, Finality, FlowOutcome, FlowStart, FlowStatus, InboxId,
+    Origin, Recording, StatesToRecord, StepCommit,
 };
 pub use context::{Context, Flow, Responder, Session};
+pub use doubt::{Commitments, UnknownOutcome};
 pub use error::{FlowError, HostError};
-pub use ids::{ClientId, FlowId, IdError, MAX_CLIENT_ID_BYTES, SessionId};
+pub use ids::{ClientId, ClientTag, FlowId, IdError, MAX_CLIENT_ID_BYTES, SessionId};
 pub use journal::{ENTRY_VERSION, HostRequest, LockTarget, Reply, SignaturePolicy, describe_entry};
 pub use machine::{
     Action, Event, FlowStartError, FlowView, Limits, Machine, RetryPolicy, SigningRetries,

@@ -240,9 +240,12 @@ impl PendingMessage {
         self.local_error
     }
 
-    /// Returns true if the message reports that the sender's flow failed.
+    /// Returns true if the message reports that the sender's flow failed or was lost.
     fn is_error(&self) -> bool {
-        matches!(self.body(), Some(SessionMessage::Error { .. }))
+        matches!(
+            self.body(),
+            Some(SessionMessage::Error { .. } | SessionMessage::Lost)
+        )
     }
 
     /// Returns true if the message fits within the pending-message budget and the sender's storage
@@ -336,6 +339,7 @@ fn is_last(body: &SessionMessage) -> bool {
     match body {
         SessionMessage::Data { last, .. } => *last,
         SessionMessage::End | SessionMessage::Error { .. } | SessionMessage::Reject { .. } => true,
+        SessionMessage::Lost | SessionMessage::Reset => true,
         SessionMessage::Initiate { .. } | SessionMessage::Confirm => false,
     }
 }

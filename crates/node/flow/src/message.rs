@@ -7,7 +7,7 @@
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{SecureHash, X500Name};
 
-use crate::ids::SessionId;
+use crate::ids::{ClientTag, SessionId};
 use crate::trace::TraceContext;
 
 /// Maximum size of an encoded envelope that is accepted, in bytes.
@@ -20,10 +20,21 @@ pub(crate) const MAX_REASON_CHARS: usize = 2_000;
 /// it held.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Owner {
-    /// The host name and base directory of the node instance that wrote the message.
+    /// A label for the node instance that wrote the message. Peers can read it, so a node leaves it
+    /// empty: the generation already identifies the instance to the node's operator.
     pub instance: String,
     /// The generation (fencing token) of the database lease that the sending instance held.
     pub generation: u64,
+}
+
+impl Owner {
+    /// Identifies the writer of a message by its lease generation alone.
+    pub fn anonymous(generation: u64) -> Self {
+        Self {
+            instance: String::new(),
+            generation,
+        }
+    }
 }
 
 /// A message within a flow session.
@@ -60,6 +71,11 @@ pub enum SessionMessage {
         /// The part of the error that may be disclosed to the peer.
         message: String,
     },
+    /// Reports that the sender has no flow for this session. It ends the session.
+    Lost,
+    /// Reports that the sender has lost all its sessions with the recipient, because its database
+    /// was restored. It belongs to no session. See [`Envelope::reset`].
+    Reset,
 }
 
 /// A session message with the metadata needed to route and deduplicate it.
@@ -86,6 +102,9 @@ pub struct Envelope {
     /// The distributed tracing span that sent the message, if tracing is enabled.
     #[borsh(skip)]
     pub trace: Option<TraceContext>,
+    /// The tag of the sending flow's client ID. Only the first message of a session carries it.
+    #[borsh(skip)]
+    pub client_tag: Option<ClientTag>,
 }
 
 impl SessionMessage {
@@ -95,7 +114,7 @@ impl SessionMessage {
             Self::Initiate { flow, first, .. } => flow.len() + first.as_ref().map_or(0, Vec::len),
             Self::Data { payload, .. } => payload.len(),
             Self::Reject { reason: text } | Self::Error { message: text } => text.len(),
-            Self::Confirm | Self::End => 0,
+            Self::Confirm | Self::End | Self::Lost | Self::Reset => 0,
         }
     }
 }
@@ -111,7 +130,7 @@ pub enum MessageError {
     },
     /// The bytes are not an encoded flow message, or have an unsupported format version.
     #[error(
-        "cannot decode a flow message: it is not a valid envelope of a supported version (1 or 2)"
+        "cannot decode a flow message: it is not a valid envelope of a supported version (1 to 3)"
     )]
     Malformed(#[source] std::io::Error),
 }
@@ -121,6 +140,8 @@ enum Versioned<E> {
     V1(E),
     /// Version 2 of the envelope format, which adds a trace context. Used only when tracing is on.
     V2(E, TraceContext),
+    /// Version 3 of the envelope format, which adds a client tag. Used only when there is one.
+    V3(E, Option<TraceContext>, ClientTag),
 }
 
 impl Envelope {
@@ -153,7 +174,16 @@ impl Envelope {
             owner,
             body,
             trace: None,
+            client_tag: None,
         }
+    }
+
+    /// Creates the message with which the node `sender`, after a database restore, makes the node
+    /// `recipient` fail every session between the two. Both are legal names of nodes. The sender
+    /// must queue it before any message of a new flow.
+    pub fn reset(sender: X500Name, recipient: X500Name) -> Self {
+        let (endpoint, owner) = ((SessionId::from_bytes([0; 16]), true), Owner::anonymous(0));
+        Self::new(sender, recipient, endpoint, 0, owner, SessionMessage::Reset)
     }
 
     /// Converts a message that can never be delivered into two error messages with the text
@@ -173,9 +203,10 @@ impl Envelope {
 
     /// Encodes the envelope in its versioned wire format.
     pub fn encode(&self) -> Vec<u8> {
-        let versioned = match self.trace {
-            None => Versioned::V1(self),
-            Some(trace) => Versioned::V2(self, trace),
+        let versioned = match (self.trace, self.client_tag) {
+            (None, None) => Versioned::V1(self),
+            (Some(trace), None) => Versioned::V2(self, trace),
+            (trace, Some(tag)) => Versioned::V3(self, trace, tag),
         };
         borsh::to_vec(&versioned).expect("writing to memory cannot fail")
     }
@@ -188,11 +219,16 @@ impl Envelope {
         }
         let versioned: Versioned<Self> =
             borsh::from_slice(bytes).map_err(MessageError::Malformed)?;
-        let (envelope, trace) = match versioned {
-            Versioned::V1(envelope) => (envelope, None),
-            Versioned::V2(envelope, trace) => (envelope, Some(trace)),
+        let (envelope, trace, client_tag) = match versioned {
+            Versioned::V1(envelope) => (envelope, None, None),
+            Versioned::V2(envelope, trace) => (envelope, Some(trace), None),
+            Versioned::V3(envelope, trace, tag) => (envelope, trace, Some(tag)),
         };
-        Ok(Self { trace, ..envelope })
+        Ok(Self {
+            trace,
+            client_tag,
+            ..envelope
+        })
     }
 }
 

@@ -46,6 +46,10 @@ impl SessionTable {
         &self.header
     }
 
+    pub(crate) fn header_mut(&mut self) -> &mut FlowHeader {
+        &mut self.header
+    }
+
     pub(crate) fn mailboxes(&mut self) -> &mut Mailboxes {
         &mut self.mailboxes
     }
@@ -226,6 +230,9 @@ impl SessionTable {
             body,
         );
         envelope.trace = self.header.trace.map(|trace| trace.own);
+        if matches!(envelope.body, SessionMessage::Initiate { .. }) {
+            envelope.client_tag = self.header.client_tag;
+        }
         session.sent += 1;
         self.outgoing.push(envelope);
     }
@@ -285,6 +292,7 @@ fn peer_error(peer: &X500Name, body: &SessionMessage) -> Option<FlowError> {
             peer: peer.clone(),
             reason: truncate_reason(text),
         }),
+        SessionMessage::Lost => Some(FlowError::SessionLost { peer: peer.clone() }),
         _ => None,
     }
 }

@@ -15,7 +15,7 @@ use std::{future, iter, mem};
 use quorate_identity::{SecureHash, X500Name};
 use quorate_ledger::{Attachment, AttachmentId, ContractRef, Timestamp};
 
-use crate::commit::{InboxId, Recording, StepCommit};
+use crate::commit::{Distribution, InboxId, Recording, StepCommit};
 use crate::error::FlowError;
 use crate::header::FlowHeader;
 use crate::ids::{FlowId, SessionId};
@@ -145,6 +145,7 @@ pub(crate) enum Readiness {
 struct StepOutput {
     entries: Vec<(u32, Vec<u8>)>,
     recordings: Vec<Recording>,
+    distributions: Vec<Distribution>,
     attachments: Vec<Attachment>,
     progress: Option<String>,
 }
@@ -197,6 +198,25 @@ impl FlowState {
             // The text may come from a peer, and some databases reject control characters.
             let printable = step.chars().filter(|c| !c.is_control());
             self.output.progress = Some(printable.take(MAX_PROGRESS_CHARS).collect());
+        }
+    }
+
+    /// Adds a recording to the current step without a journal entry. A replay skips it, because it
+    /// was committed no later than the next entry.
+    pub(crate) fn record_unjournalled(&mut self, recording: Recording) {
+        if self.replay.is_empty() {
+            let ids = recording.transaction.wire().attachments().iter();
+            let received = ids.filter_map(|id| self.received_attachments.get(id));
+            self.output.attachments.extend(received.cloned());
+            self.output.recordings.push(recording);
+        }
+    }
+
+    /// Adds a distribution record to the current step, without a journal entry or a commit of its
+    /// own. A replay skips it, because it was committed no later than the next entry.
+    pub(crate) fn record_distribution(&mut self, distribution: Distribution) {
+        if self.replay.is_empty() {
+            self.output.distributions.push(distribution);
         }
     }
 
@@ -325,6 +345,7 @@ impl FlowState {
         let output = mem::take(&mut self.output);
         step.entries = output.entries;
         step.recordings = output.recordings;
+        step.distributions = output.distributions;
         step.attachments = output.attachments;
         step.progress = output.progress;
         step.consumed = self.sessions.mailboxes().begin_commit();

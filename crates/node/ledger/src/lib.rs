@@ -42,9 +42,10 @@ pub use limits::{MAX_MESSAGE_BYTES, PLATFORM_VERSION};
 pub use merkle::{MerkleProof, ProofError};
 pub use notarisation::{
     ConsumingTx, NotarisationMessage, NotarisationPayload, NotarisationRequest,
-    NotarisationResponse, NotaryError, RequestSignature,
+    NotarisationResponse, NotaryError, NotaryStatus, NotaryStatusRequest, RequestDigest,
+    RequestSignature, SignedNotaryStatus, SignedRefusal,
 };
-pub use reference::{AttachmentId, ReferenceError, StateRef, TxId, UniqueId};
+pub use reference::{AttachmentId, HashedTxId, ReferenceError, StateRef, TxId, UniqueId};
 pub use signature::{
     SignatureMetadata, TransactionSignature, TransactionSignatureError, sign_batch,
     sign_transaction, signable, try_sign_batch, try_sign_transaction,

@@ -465,7 +465,8 @@ pub struct NetworkParameters {
     pub notaries: Vec<NotaryInfo>,
     /// The maximum message size in bytes, from 131,072 to 10,485,760.
     pub max_message_size: u64,
-    /// The maximum size of an encoded signed transaction in bytes, at most 7,274,496.
+    /// The maximum size of an encoded signed transaction and its attachments in bytes, at most
+    /// 7,274,496.
     pub max_transaction_size: u64,
     /// The time at which these parameters were created.
     pub modified_time: Timestamp,

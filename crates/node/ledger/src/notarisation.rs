@@ -5,6 +5,8 @@
 //! which the notary can later prove who made the request. The response is either a signature or an
 //! error that indicates whether a retry can succeed.
 
+mod statement;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
@@ -16,6 +18,9 @@ use quorate_identity::{
 };
 use serde::{Deserialize, Serialize};
 
+pub use self::statement::{
+    NotaryStatus, NotaryStatusRequest, RequestDigest, SignedNotaryStatus, SignedRefusal,
+};
 use crate::{
     canonical::{self, DecodeError, serde_as_base64},
     component::{Component, ComponentGroup},
@@ -23,7 +28,7 @@ use crate::{
         MAX_INPUTS, MAX_NOTARISATION_DEPENDENCIES, MAX_REASON_BYTES, MAX_REFERENCES,
         MAX_SIGNATURES, MAX_VALUE_BYTES, PLATFORM_VERSION,
     },
-    reference::{StateRef, TxId},
+    reference::{HashedTxId, StateRef, TxId},
     signature::{SignaturePurpose, TransactionSignature},
     signed_transaction::SignedTransaction,
     tear_off::{FilteredTransaction, TearOffError},
@@ -275,10 +280,22 @@ serde_as_base64!(NotarisationMessage);
 )]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ConsumingTx {
-    /// The ID of the transaction that consumed the state.
-    pub tx: TxId,
+    /// The hashed ID of the transaction that consumed the state. The ID itself would let the
+    /// requester follow the state's successors.
+    #[serde(alias = "tx")]
+    pub tx_hash: HashedTxId,
     /// True if the rejected transaction used the state as a reference state and not as an input.
     pub as_reference: bool,
+}
+
+impl ConsumingTx {
+    /// Describes a conflict with transaction `tx`.
+    pub fn new(tx: TxId, as_reference: bool) -> Self {
+        Self {
+            tx_hash: HashedTxId::of(&tx),
+            as_reference,
+        }
+    }
 }
 
 /// A notary's response to a notarisation request.
@@ -287,8 +304,11 @@ pub struct ConsumingTx {
 pub enum NotarisationResponse {
     /// The notary signed the transaction.
     Signed(Vec<TransactionSignature>),
-    /// The notary rejected the request.
+    /// The notary cannot process the request now. This response is not signed, so it never proves
+    /// that the transaction cannot be notarised.
     Refused(NotaryError),
+    /// The notary refused the request and signed the refusal.
+    SignedRefusal(SignedRefusal),
 }
 
 impl NotarisationResponse {
@@ -296,30 +316,42 @@ impl NotarisationResponse {
     /// [`MAX_REASON_BYTES`] is truncated.
     pub fn encode(&self) -> Vec<u8> {
         let mut response = self.clone();
-        if let Self::Refused(error) = &mut response
-            && let Some(reason) = error.reason_mut()
-        {
-            reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
+        if let Self::Refused(error) = &mut response {
+            error.truncate();
         }
         canonical::encode_v1(response)
+    }
+
+    /// Returns the error of a refusal, without verifying its signature.
+    pub fn error(&self) -> Option<&NotaryError> {
+        match self {
+            Self::Signed(_) => None,
+            Self::Refused(error) => Some(error),
+            Self::SignedRefusal(refusal) => Some(&refusal.error),
+        }
     }
 
     /// Decodes a notarisation response without verifying its signatures.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "notarisation response";
         let response: Self = canonical::decode_v1(WHAT, bytes, MAX_VALUE_BYTES)?;
-        let reason = match &response {
-            Self::Signed(signatures) if signatures.len() > MAX_SIGNATURES => "too many signatures",
-            Self::Refused(NotaryError::Conflict { consumed, .. })
+        let reason = match (&response, response.error()) {
+            (Self::Signed(signatures), _) if signatures.len() > MAX_SIGNATURES => {
+                "too many signatures"
+            }
+            (_, Some(NotaryError::Conflict { consumed, .. }))
                 if consumed.len() > MAX_INPUTS + MAX_REFERENCES =>
             {
                 "the number of conflicts exceeds the number of states that a transaction can \
                  have"
             }
-            Self::Refused(
-                NotaryError::TransactionInvalid(text)
-                | NotaryError::RequestSignatureInvalid(text)
-                | NotaryError::General(text),
+            (
+                _,
+                Some(
+                    NotaryError::TransactionInvalid(text)
+                    | NotaryError::RequestSignatureInvalid(text)
+                    | NotaryError::General(text),
+                ),
             ) if text.len() > MAX_REASON_BYTES => "the error text is too long",
             _ => return Ok(response),
         };
@@ -391,12 +423,13 @@ pub enum NotaryError {
 }
 
 impl NotaryError {
-    fn reason_mut(&mut self) -> Option<&mut String> {
-        match self {
-            Self::TransactionInvalid(reason)
-            | Self::RequestSignatureInvalid(reason)
-            | Self::General(reason) => Some(reason),
-            _ => None,
+    /// Cuts the error's text to [`MAX_REASON_BYTES`].
+    pub(crate) fn truncate(&mut self) {
+        if let Self::TransactionInvalid(reason)
+        | Self::RequestSignatureInvalid(reason)
+        | Self::General(reason) = self
+        {
+            reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
         }
     }
 
@@ -439,7 +472,11 @@ impl fmt::Display for ConflictSummary<'_> {
             } else {
                 ""
             };
-            write!(f, "{separator}{state} by {}{reference}", by.tx)?;
+            let hash = by.tx_hash;
+            write!(
+                f,
+                "{separator}{state} by the transaction with the hashed id {hash}{reference}"
+            )?;
         }
         match self.0.len().checked_sub(MAX_LISTED) {
             Some(more) if more > 0 => write!(f, ", and {more} more"),

@@ -83,6 +83,27 @@ hash_newtype! {
 }
 
 hash_newtype! {
+    /// The hash of a transaction ID, by which a notary names the transaction that consumed a state.
+    /// A party that knows the ID can recognise it. Other parties cannot derive the references of
+    /// the transaction's outputs from it.
+    HashedTxId, "the hash of a transaction id (64 hexadecimal digits)"
+}
+
+impl HashedTxId {
+    /// Computes the hash of a transaction ID.
+    pub fn of(tx: &TxId) -> Self {
+        const PREFIX: &[u8] = b"quorate consuming transaction 1\n";
+        Self::new(SecureHash::sha256(&[PREFIX, tx.as_bytes()].concat()))
+    }
+
+    /// Returns the value that a vault stores as a state's consumer until it records the consuming
+    /// transaction. No transaction has this ID.
+    pub const fn placeholder(self) -> TxId {
+        TxId::new(self.0)
+    }
+}
+
+hash_newtype! {
     /// The ID of an attachment, which is the SHA-256 hash of its content.
     AttachmentId, "an attachment id (64 hexadecimal digits)"
 }

@@ -28,6 +28,8 @@ use crate::{
 pub(crate) enum SignaturePurpose {
     Transaction,
     NotarisationRequest,
+    NotaryRefusal,
+    NotaryStatus,
     NodeInfo,
     NetworkParameters,
     ParametersUpdate,
@@ -38,6 +40,8 @@ impl SignaturePurpose {
         match self {
             Self::Transaction => "quorate transaction signature 1\n",
             Self::NotarisationRequest => "quorate notarisation request 1\n",
+            Self::NotaryRefusal => "quorate notary refusal 1\n",
+            Self::NotaryStatus => "quorate notary status 1\n",
             Self::NodeInfo => "quorate node info 1\n",
             Self::NetworkParameters => "quorate network parameters 1\n",
             Self::ParametersUpdate => "quorate parameters update 1\n",
@@ -139,6 +143,15 @@ impl TransactionSignature {
     /// Verifies that the signature covers the transaction `id`, either directly or through its
     /// batch proof.
     pub fn verify(&self, id: &TxId) -> Result<(), TransactionSignatureError> {
+        self.verify_for(SignaturePurpose::Transaction, id)
+    }
+
+    /// Like [`verify`](Self::verify), for a hash that was signed for `purpose`.
+    pub(crate) fn verify_for(
+        &self,
+        purpose: SignaturePurpose,
+        id: &TxId,
+    ) -> Result<(), TransactionSignatureError> {
         self.check_structure()?;
         let signed = match &self.proof {
             None => *id.hash(),
@@ -147,13 +160,14 @@ impl TransactionSignature {
                 TransactionSignatureError::Proof { by, source }
             })?,
         };
-        self.by
-            .verify(&signable(&signed, &self.metadata), &self.signature)
-            .map_err(|source| TransactionSignatureError::Invalid {
+        let message = signable_for(purpose, &signed, &self.metadata);
+        self.by.verify(&message, &self.signature).map_err(|source| {
+            TransactionSignatureError::Invalid {
                 by: self.by.clone(),
                 tx: *id,
                 source,
-            })
+            }
+        })
     }
 
     /// Checks the scheme and the shape of the batch proof, which does not require the transaction.
@@ -176,12 +190,25 @@ impl TransactionSignature {
 /// Returns the bytes that a transaction signature covers. `hash` is the transaction ID or the
 /// Merkle root of a batch.
 pub fn signable(hash: &SecureHash, metadata: &SignatureMetadata) -> Vec<u8> {
-    SignaturePurpose::Transaction.message(&canonical::encode(&(hash, metadata)))
+    signable_for(SignaturePurpose::Transaction, hash, metadata)
+}
+
+fn signable_for(
+    purpose: SignaturePurpose,
+    hash: &SecureHash,
+    metadata: &SignatureMetadata,
+) -> Vec<u8> {
+    purpose.message(&canonical::encode(&(hash, metadata)))
 }
 
 /// Signs a single transaction ID.
 pub fn sign_transaction(key: &KeyPair, id: &TxId) -> TransactionSignature {
-    let Ok(signature) = sign::<Infallible>(key.public(), id.hash(), &|bytes| Ok(key.sign(bytes)));
+    let Ok(signature) = sign::<Infallible>(
+        SignaturePurpose::Transaction,
+        key.public(),
+        id.hash(),
+        &|bytes| Ok(key.sign(bytes)),
+    );
     signature
 }
 
@@ -193,7 +220,12 @@ pub fn try_sign_transaction(
     key: &SigningKey,
     id: &TxId,
 ) -> Result<TransactionSignature, SigningError> {
-    sign(key.public(), id.hash(), &|message| key.sign(message))
+    sign(
+        SignaturePurpose::Transaction,
+        key.public(),
+        id.hash(),
+        &|message| key.sign(message),
+    )
 }
 
 /// Signs many transactions with one signature over their Merkle root, and returns a signature with
@@ -202,7 +234,10 @@ pub fn try_sign_transaction(
 /// A batch with a single ID is signed without a proof. More than [`MAX_BATCH`] IDs are split into
 /// several batches.
 pub fn sign_batch(key: &KeyPair, ids: &[TxId]) -> Vec<TransactionSignature> {
-    let Ok(all) = sign_batches::<Infallible>(key.public(), ids, &|bytes| Ok(key.sign(bytes)));
+    let Ok(all) =
+        sign_batches::<Infallible>(SignaturePurpose::Transaction, key.public(), ids, &|bytes| {
+            Ok(key.sign(bytes))
+        });
     all
 }
 
@@ -214,13 +249,19 @@ pub fn try_sign_batch(
     key: &SigningKey,
     ids: &[TxId],
 ) -> Result<Vec<TransactionSignature>, SigningError> {
-    sign_batches(key.public(), ids, &|message| key.sign(message))
+    sign_batches(
+        SignaturePurpose::Transaction,
+        key.public(),
+        ids,
+        &|message| key.sign(message),
+    )
 }
 
 /// A function that signs bytes with a fixed key.
 type SignFn<'a, E> = &'a dyn Fn(&[u8]) -> Result<Signature, E>;
 
-fn sign_batches<E>(
+pub(crate) fn sign_batches<E>(
+    purpose: SignaturePurpose,
     by: &PublicKey,
     ids: &[TxId],
     signer: SignFn<'_, E>,
@@ -228,11 +269,11 @@ fn sign_batches<E>(
     let mut signatures = Vec::with_capacity(ids.len());
     for batch in ids.chunks(MAX_BATCH) {
         if let [id] = batch {
-            signatures.push(sign(by, id.hash(), signer)?);
+            signatures.push(sign(purpose, by, id.hash(), signer)?);
             continue;
         }
         let leaves: Vec<_> = batch.iter().map(batch_leaf).collect();
-        let shared = sign(by, &merkle::root(&leaves), signer)?;
+        let shared = sign(purpose, by, &merkle::root(&leaves), signer)?;
         let proofs = MerkleProof::for_each_leaf(&leaves).into_iter();
         signatures.extend(proofs.map(|proof| TransactionSignature {
             proof: Some(proof),
@@ -243,12 +284,13 @@ fn sign_batches<E>(
 }
 
 fn sign<E>(
+    purpose: SignaturePurpose,
     by: &PublicKey,
     hash: &SecureHash,
     signer: SignFn<'_, E>,
 ) -> Result<TransactionSignature, E> {
     let metadata = SignatureMetadata::for_scheme(by.scheme());
-    let signature = signer(&signable(hash, &metadata))?;
+    let signature = signer(&signable_for(purpose, hash, &metadata))?;
     Ok(TransactionSignature {
         by: by.clone(),
         signature,

@@ -211,6 +211,13 @@ impl SignedTransaction {
         canonical::encode_v1((&*self.wire, &*self.signatures))
     }
 
+    /// Returns the length of the output of [`encode`](Self::encode), without copying it.
+    pub fn encoded_len(&self) -> usize {
+        const VERSION_BYTES: usize = 1;
+        let parts = (&*self.wire, &*self.signatures);
+        VERSION_BYTES + borsh::object_length(&parts).expect("a transaction has a bounded size")
+    }
+
     /// Decodes a signed transaction and checks its structural rules. Signatures are not verified.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "signed transaction";

@@ -411,7 +411,8 @@ pub struct VaultState {
     /// The time at which this node recorded the state as consumed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consumed_at: Option<Timestamp>,
-    /// The ID of the transaction that consumed the state.
+    /// The ID of the transaction that consumed the state. If only the notary has reported the
+    /// consumption, this is the hash of that id until the node records the transaction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consumed_by: Option<TxId>,
     /// The holder of the state's soft lock, if it is locked.

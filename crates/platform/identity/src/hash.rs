@@ -7,6 +7,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use aws_lc_rs::digest::{Context, SHA256};
+use aws_lc_rs::hmac;
 use borsh::{BorshDeserialize, BorshSerialize};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -87,6 +88,56 @@ impl fmt::Debug for SecureHash {
     }
 }
 
+/// A secret key for HMAC-SHA-256 (RFC 2104). Its `Debug` output does not contain the secret.
+#[derive(Debug, Clone)]
+pub struct HmacKey(hmac::Key);
+
+impl HmacKey {
+    /// Creates a key from secret random bytes.
+    #[must_use]
+    pub fn new(secret: &[u8]) -> Self {
+        Self(hmac::Key::new(hmac::HMAC_SHA256, secret))
+    }
+
+    /// Computes the keyed hash of `message`.
+    #[must_use]
+    pub fn hash(&self, message: &[u8]) -> SecureHash {
+        let bytes = hmac::sign(&self.0, message).as_ref().try_into();
+        SecureHash(bytes.expect("an HMAC-SHA-256 tag has 32 bytes"))
+    }
+
+    /// Returns whether `hash` is the keyed hash of `message`. Compares in constant time.
+    #[must_use]
+    pub fn verify(&self, message: &[u8], hash: &SecureHash) -> bool {
+        hmac::verify(&self.0, message, hash.as_bytes()).is_ok()
+    }
+}
+
+/// Computes a [`SecureHash`] incrementally, for data that does not fit in memory.
+#[derive(Clone)]
+pub struct Hasher(Context);
+
+impl Default for Hasher {
+    fn default() -> Self {
+        Self(Context::new(&SHA256))
+    }
+}
+
+impl Hasher {
+    /// Appends `bytes` to the hashed data.
+    pub fn update(&mut self, bytes: &[u8]) {
+        self.0.update(bytes);
+    }
+
+    /// Returns the SHA-256 hash of the data so far.
+    #[must_use]
+    pub fn hash(&self) -> SecureHash {
+        let digest = self.0.clone().finish();
+        let bytes = digest.as_ref().try_into();
+        SecureHash(bytes.expect("a SHA-256 digest has 32 bytes"))
+    }
+}
+
 /// The error returned when a string is not a valid hexadecimal SHA-256 hash.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid hash: expected 64 hexadecimal digits, found a string of {length} bytes")]
@@ -147,6 +198,16 @@ mod tests {
         assert_eq!(
             SecureHash::ZERO.concat(&SecureHash::ALL_ONES),
             SecureHash::sha256(&[[0u8; 32], [255u8; 32]].concat())
+        );
+    }
+
+    /// Test case 2 of RFC 4231.
+    #[test]
+    fn keyed_hash_is_hmac_sha256() {
+        let hash = HmacKey::new(b"Jefe").hash(b"what do ya want for nothing?");
+        assert_eq!(
+            hash.to_string(),
+            "5BDCC146BF60754E6A042426089575C75A003F089D2739839DEC58B964EC3843"
         );
     }
 

@@ -30,7 +30,7 @@ pub mod x509;
 
 pub use ca::{CertificateAuthority, IssueError};
 pub use certificate::{CertRole, Certificate, CertificatePath, UnixTime};
-pub use hash::SecureHash;
+pub use hash::{HmacKey, SecureHash};
 pub use identity::{Identity, KeyMismatch};
 pub use key_store::{KeyStore, KeyStoreError};
 pub use keys::{KeyPair, PublicKey, Signature, SignatureError, SignatureScheme};

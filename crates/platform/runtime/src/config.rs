@@ -16,6 +16,7 @@ mod units;
 
 use std::cell::RefCell;
 use std::fmt;
+use std::path::PathBuf;
 use std::str::FromStr;
 
 use zeroize::Zeroizing;
@@ -151,6 +152,8 @@ pub struct Report {
     warnings: RefCell<Vec<Problem>>,
     notes: RefCell<Vec<Problem>>,
     settings: RefCell<Vec<Setting>>,
+    secrets: RefCell<Vec<Secret>>,
+    files: RefCell<Vec<PathBuf>>,
 }
 
 /// The warnings, notes and effective values of a successfully decoded configuration.
@@ -162,6 +165,10 @@ pub struct DecodeSummary {
     pub notes: Vec<Problem>,
     /// The value in effect for each configuration key, including defaults, sorted by key.
     pub settings: Vec<Setting>,
+    /// The secret values in the configuration, so that they can be removed from other text.
+    pub secrets: Vec<Secret>,
+    /// The files from which the configuration was read, starting with the main file.
+    pub files: Vec<PathBuf>,
 }
 
 impl Report {
@@ -210,6 +217,16 @@ impl Report {
         push_limited(&self.notes, origin, key.into(), reason.into());
     }
 
+    /// Records that a value is secret. [`Section::secret`] calls this for the values that it reads.
+    pub fn add_secret(&self, secret: Secret) {
+        self.secrets.borrow_mut().push(secret);
+    }
+
+    /// Records that part of the configuration was read from `files`.
+    pub fn add_files(&self, files: Vec<PathBuf>) {
+        self.files.borrow_mut().extend(files);
+    }
+
     fn add_setting(&self, key: String, value: impl Into<String>, origin: Option<Origin>) {
         self.settings.borrow_mut().push(Setting {
             key,
@@ -235,6 +252,8 @@ impl Report {
             return Ok(DecodeSummary {
                 warnings: self.warnings.into_inner(),
                 notes: self.notes.into_inner(),
+                secrets: self.secrets.into_inner(),
+                files: self.files.into_inner(),
                 settings,
             });
         }

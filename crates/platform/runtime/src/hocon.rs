@@ -157,7 +157,7 @@ impl fmt::Debug for Environment {
 /// # Errors
 /// Returns an error if the text is malformed or a required substitution is undefined.
 pub fn parse_str(text: &str, source: &str, environment: &Environment) -> Result<Value, Error> {
-    parse(text, Arc::from(source), None, environment)
+    Ok(parse(text, Arc::from(source), None, environment)?.0)
 }
 
 /// Parses a configuration file and the files that it includes.
@@ -166,11 +166,24 @@ pub fn parse_str(text: &str, source: &str, environment: &Environment) -> Result<
 /// Returns an error if a file is unreadable, too large, not UTF-8 or malformed, or if a required
 /// substitution is undefined.
 pub fn parse_file(path: &Path, environment: &Environment) -> Result<Value, Error> {
+    Ok(parse_file_and_list(path, environment)?.0)
+}
+
+/// Like [`parse_file`], but also lists the files that were read, starting with `path`.
+///
+/// # Errors
+/// As for [`parse_file`].
+pub fn parse_file_and_list(
+    path: &Path,
+    environment: &Environment,
+) -> Result<(Value, Vec<PathBuf>), Error> {
     let source: Arc<str> = Arc::from(path.to_string_lossy());
     let origin = Origin::file(source.clone());
     let text = read_text(path).map_err(|failure| failure.into_error(&origin, "the file"))?;
     let dir = path.parent().unwrap_or(Path::new("")).to_owned();
-    parse(&text, source, Some(dir), environment)
+    let (value, mut files) = parse(&text, source, Some(dir), environment)?;
+    files.insert(0, path.to_owned());
+    Ok((value, files))
 }
 
 fn parse(
@@ -178,15 +191,16 @@ fn parse(
     source: Arc<str>,
     dir: Option<PathBuf>,
     environment: &Environment,
-) -> Result<Value, Error> {
-    let (root, missing) =
+) -> Result<(Value, Vec<PathBuf>), Error> {
+    let (root, missing, included_files) =
         parser::Parser::new(text, source.clone(), dir, environment).parse_root()?;
     let start = Origin {
         source,
         line: 1,
         column: 1,
     };
-    resolve::resolve(&root, missing, &start, environment)
+    let value = resolve::resolve(&root, missing, &start, environment)?;
+    Ok((value, included_files))
 }
 
 enum ReadFileError {

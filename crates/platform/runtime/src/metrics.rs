@@ -106,6 +106,21 @@ impl Metrics {
             .expect("each metric name is registered only once");
     }
 
+    /// Resets the gauges whose names satisfy `is_selected`. A gauge without labels becomes 0. A
+    /// family with labels loses all its series.
+    pub fn reset_gauges(&self, is_selected: impl Fn(&str) -> bool) {
+        let families_by_name = lock(&self.inner.families_by_name);
+        let selected = families_by_name
+            .iter()
+            .filter(|(name, _)| is_selected(name));
+        for family in selected.filter_map(|(_, family)| family.downcast_ref::<IntGaugeVec>()) {
+            match family.get_metric_with_label_values::<&str>(&[]) {
+                Ok(unlabelled) => unlabelled.set(0),
+                Err(_) => family.reset(),
+            }
+        }
+    }
+
     /// Returns the current values of all metrics, sorted by name.
     pub fn gather(&self) -> Vec<MetricFamily> {
         self.inner.registry.gather()

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use quorate_identity::X500Name;
 
-use crate::ids::SessionId;
+use crate::ids::{ClientTag, SessionId};
 use crate::mailbox::{EnqueueResult, PendingMessage};
 use crate::trace::TraceContext;
 
@@ -20,6 +20,7 @@ pub(super) struct Delivery {
     pub(super) session: SessionId,
     pub(super) from_initiator: bool,
     pub(super) trace: Option<TraceContext>,
+    pub(super) client_tag: Option<ClientTag>,
     /// The name of the initiating flow, if this is the first message of a session.
     pub(super) initiating_flow: Option<String>,
     pub(super) message: PendingMessage,

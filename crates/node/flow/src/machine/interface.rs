@@ -8,6 +8,7 @@ use quorate_ledger::Timestamp;
 use serde::Serialize;
 
 use crate::commit::{Checkpoint, FlowStart, FlowStatus, InboxId, Origin, StepCommit};
+use crate::doubt::Commitments;
 use crate::error::HostError;
 use crate::ids::{ClientId, FlowId};
 use crate::journal::{HostRequest, Reply};
@@ -190,7 +191,8 @@ pub enum Event {
     },
     /// Fires the flow timers that are due: sleeps, receive timeouts and retries of failed requests.
     Tick,
-    /// Kills a flow at an operator's request.
+    /// Kills a flow at an operator's request. If the flow has [`FlowView::commitments`], its outcome
+    /// is [`FlowOutcome::Unknown`](crate::FlowOutcome::Unknown).
     Kill {
         /// The ID of the flow to kill.
         flow: FlowId,
@@ -219,6 +221,14 @@ pub enum Action {
         inbox: InboxId,
         /// The message to send back to the sender, if any.
         reply: Option<Box<Envelope>>,
+    },
+    /// Delete a peer's [`Envelope::reset`] from the inbox and queue the messages that end the
+    /// sessions with that peer, in a single commit.
+    EndSessions {
+        /// The ID of the inbox message to delete.
+        inbox: InboxId,
+        /// The messages to queue, some for the peer and some for this node.
+        messages: Vec<Envelope>,
     },
     /// Perform a flow's request, such as signing, and report the result with [`Event::HostResult`].
     Execute {
@@ -325,4 +335,6 @@ pub struct FlowView {
     pub transient_failure: Option<TransientFailure>,
     /// The parties with which the flow has open sessions.
     pub peers: Vec<X500Name>,
+    /// The transactions that killing the flow would not undo.
+    pub commitments: Commitments,
 }

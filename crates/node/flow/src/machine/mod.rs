@@ -17,6 +17,14 @@
 //! checkpoint is held in the same way, with its messages, and does not prevent other flows from
 //! starting.
 //!
+//! # Session reset
+//!
+//! A peer's [`Envelope::reset`](crate::Envelope::reset) is replaced, in one commit, by two messages
+//! for each session with that peer. One fails the local flow and travels through this node's own
+//! queue, so it also reaches a flow that is paused or not in memory. The other ends the peer's side,
+//! in case the session's first message is still on its way. In addition, a node replies to a
+//! message for a session that it does not know, so that the sending flow does not wait for ever.
+//!
 //! # Memory limits
 //!
 //! Exceeding the memory budget never loses a message, because evicted data remains in the store. An
@@ -37,11 +45,12 @@ mod table;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use quorate_ledger::Timestamp;
+use quorate_identity::HmacKey;
+use quorate_ledger::{Timestamp, TxId};
 
 use crate::commit::{Checkpoint, FlowStatus};
 use crate::header::FlowHeader;
-use crate::ids::FlowId;
+use crate::ids::{ClientTag, FlowId};
 use crate::mailbox::Mailboxes;
 use crate::message::Owner;
 use crate::network::NetworkView;
@@ -71,6 +80,7 @@ pub struct Machine {
     held: HeldSessions,
     /// The quota for the number of received messages that their flows have not processed yet.
     message_budget: Quota,
+    client_tag_key: Option<HmacKey>,
     draining: bool,
 }
 
@@ -104,6 +114,7 @@ impl Machine {
             },
             flows: FlowTable::default(),
             held: HeldSessions::default(),
+            client_tag_key: None,
             draining: false,
         }
     }
@@ -114,6 +125,12 @@ impl Machine {
             instance.set_network(&network);
         }
         self.env.network = network;
+    }
+
+    /// Sets the key from which flows derive the [`ClientTag`] of their client ID. Flows that start
+    /// without a key send no tag.
+    pub fn set_client_tag_key(&mut self, key: HmacKey) {
+        self.client_tag_key = Some(key);
     }
 
     /// Enables or disables draining mode, in which new flows are rejected and sessions opened by
@@ -211,9 +228,23 @@ impl Machine {
         self.flows.iter().map(FlowInstance::view)
     }
 
+    /// Returns the status of each unfinished flow and the time at which it entered that status.
+    /// This is much cheaper than [`views`](Self::views).
+    pub fn statuses(&self) -> impl Iterator<Item = (FlowId, FlowStatus, Timestamp)> + '_ {
+        self.flows.iter().map(FlowInstance::status_since)
+    }
+
     /// Returns a summary of one unfinished flow, for operators.
     pub fn view(&self, flow: FlowId) -> Option<FlowView> {
         self.flows.get(flow).map(FlowInstance::view)
+    }
+
+    /// Returns the transactions that flows are working on. Paused and hospitalised flows do not
+    /// count.
+    pub fn active_transactions(&self) -> impl Iterator<Item = TxId> + '_ {
+        self.flows
+            .iter()
+            .flat_map(FlowInstance::active_transactions)
     }
 
     /// Returns the retry status of a flow whose pending operation has failed transiently.
@@ -244,7 +275,9 @@ impl Machine {
                 seed,
             } => {
                 if flows.get(flow).is_none() {
-                    let header = FlowHeader::new(env.network.me.clone(), trace);
+                    let mut header = FlowHeader::new(env.network.me.clone(), trace);
+                    let keyed = self.client_tag_key.as_ref().zip(start.client_id.as_ref());
+                    header.client_tag = keyed.map(|(key, id)| ClientTag::new(key, id));
                     let mailboxes = Mailboxes::default();
                     let instance = FlowInstance::start(flow, start, header, mailboxes, seed, env);
                     flows.insert(flow, instance);

@@ -18,6 +18,9 @@ use crate::trace::FlowTrace;
 
 impl Machine {
     pub(super) fn on_deliver(&mut self, inbox: InboxId, envelope: Envelope, seed: [u8; 32]) {
+        if envelope.body == SessionMessage::Reset {
+            return self.on_reset(inbox, &envelope.sender);
+        }
         let initiating_flow = match &envelope.body {
             SessionMessage::Initiate { flow, .. }
                 if envelope.from_initiator && envelope.sequence == 0 =>
@@ -44,6 +47,7 @@ impl Machine {
             session: envelope.session,
             from_initiator: envelope.from_initiator,
             trace: envelope.trace,
+            client_tag: envelope.client_tag,
             initiating_flow,
             message,
             seed,
@@ -72,10 +76,31 @@ impl Machine {
             }
         } else if delivery.from_initiator && delivery.initiating_flow.is_some() {
             self.on_initiate(delivery);
-        } else {
+        } else if delivery.message.is_last() {
             // The session's flow has finished or never existed.
             self.env.discard(delivery.message.inbox);
+        } else {
+            // If the flow has finished, the sender ignores this reply, because it follows the
+            // flow's last message.
+            self.reply(delivery, SessionMessage::Lost);
         }
+    }
+
+    /// Fails every session with `peer`. A session that still waits for its responder fails once it
+    /// starts, because the peer replies that it does not know the session.
+    fn on_reset(&mut self, inbox: InboxId, peer: &X500Name) {
+        if self.env.network.local_identity(peer).is_some() {
+            return self.env.discard(inbox);
+        }
+        let affected = self.flows.iter().filter(|it| it.needs_reset(peer));
+        let affected: Vec<FlowId> = affected.map(FlowInstance::id).collect();
+        let mut messages = Vec::new();
+        for flow in affected {
+            let ending = self.flows.update(flow, |it| it.reset(peer, &self.env));
+            messages.extend(ending.into_iter().flatten());
+        }
+        let action = Action::EndSessions { inbox, messages };
+        self.env.actions.push(action);
     }
 
     /// Returns the responder for the message's session if that flow's checkpoint is unreadable. The
@@ -153,7 +178,8 @@ impl Machine {
             .trace
             .map(|parent| FlowTrace::new(flow, Some(parent)));
         let mut header = FlowHeader::new(me, trace);
-        let session = SessionState::new(peer.clone(), class.clone(), false);
+        let mut session = SessionState::new(peer.clone(), class.clone(), false);
+        session.peer_client_tag = delivery.client_tag;
         header.sessions.insert(id, session);
         let start = FlowStart {
             class,
@@ -171,13 +197,18 @@ impl Machine {
     }
 
     fn reject(&mut self, delivery: Delivery, reason: String) {
+        self.reply(delivery, SessionMessage::Reject { reason });
+    }
+
+    /// Discards a message and ends its sender's session with `body`.
+    fn reply(&mut self, delivery: Delivery, body: SessionMessage) {
         let reply = Envelope::new(
             delivery.recipient,
             delivery.sender,
-            (delivery.session, false),
+            (delivery.session, !delivery.from_initiator),
             0,
             self.env.sender.owner.clone(),
-            SessionMessage::Reject { reason },
+            body,
         );
         self.env.actions.push(Action::Discard {
             inbox: delivery.message.inbox,

@@ -12,11 +12,14 @@ use std::collections::BTreeSet;
 use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::{NotaryError, SignedTransaction, TransactionSignature, TxId, canonical};
 
-use crate::commit::{Finality, StatesToRecord};
+use crate::commit::{Direction, Finality, StatesToRecord};
 use crate::context::{Context, Session};
+use crate::doubt::Stage;
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
-use crate::standard::backchain::{accept, offer, receive_and_verify, serve_backchain};
+use crate::standard::backchain::{
+    accept_keeping, offer, receive_and_verify, record_receipt, serve_and_record,
+};
 use crate::standard::notarise::notarise;
 use crate::standard::recovery::resolve_in_flight;
 use crate::standard::signatures::add_signatures;
@@ -51,6 +54,11 @@ pub async fn finalise(
     } else {
         record_final(ctx, transaction).await?;
     }
+    let stage = match notary_needed {
+        true => Stage::Proposed,
+        false => Stage::Final,
+    };
+    ctx.reach_stage(transaction.id(), stage);
     if !sessions.is_empty() {
         ctx.progress("Sending the transaction to its participants.");
     }
@@ -87,7 +95,9 @@ pub async fn finalise(
             {
                 // Otherwise a vault restored from an old backup would keep selecting the same
                 // consumed states.
-                let consumers = consumed.iter().map(|(state, by)| (*state, by.tx));
+                let consumers = consumed
+                    .iter()
+                    .map(|(state, by)| (*state, by.tx_hash.placeholder()));
                 ctx.mark_consumed(consumers.collect()).await?;
             }
             return Err(error);
@@ -159,7 +169,9 @@ async fn distribute_final(
     let mut accepted = Ok(());
     for (session, offered) in sessions.iter().zip(offers) {
         let result = match offered {
-            Ok(()) => serve_backchain(ctx, session, transaction).await,
+            Ok(()) => {
+                serve_and_record(ctx, session, transaction, StatesToRecord::OnlyRelevant).await
+            }
             failed => failed,
         };
         if result.is_ok() {
@@ -187,8 +199,14 @@ async fn distribute_in_flight(
     for session in sessions {
         offer(session, transaction).await?;
     }
+    // A later peer's acceptance stays unread while an earlier peer is slow. If the later peer loses
+    // its database meanwhile, its recovery must already find the transaction.
+    for session in sessions.iter().skip(1) {
+        let (id, states) = (transaction.id(), StatesToRecord::OnlyRelevant);
+        session.record_distribution(id, Direction::Sent, states);
+    }
     for session in sessions {
-        serve_backchain(ctx, session, transaction).await?;
+        serve_and_record(ctx, session, transaction, StatesToRecord::OnlyRelevant).await?;
     }
     Ok(())
 }
@@ -244,12 +262,14 @@ where
     F: Future<Output = Result<(), FlowError>> + Send,
 {
     let received = receive_and_verify(ctx, session, |_| SignaturePolicy::AllButNotary).await?;
-    let transaction = received.transaction;
+    let transaction = received.transaction.clone();
     check(transaction.clone()).await?;
+    record_receipt(session, &received, StatesToRecord::OnlyRelevant);
     ctx.record(received.dependencies, StatesToRecord::None, Finality::Final)
         .await?;
     record_in_flight(ctx, &transaction).await?;
-    accept(session).await?;
+    ctx.reach_stage(transaction.id(), Stage::InDoubt);
+    accept_keeping(session, states).await?;
     ctx.progress("Waiting for the notarised transaction.");
     let bytes = match session.receive_bytes().await {
         Ok(bytes) => bytes,

@@ -33,8 +33,8 @@ use crate::context::Flow;
 use crate::registry::{App, FlowRegistry};
 
 pub use backchain::{
-    MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, ReceivedTransaction, receive_transaction,
-    send_transaction,
+    MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, ReceivedTransaction, dependencies_of,
+    receive_transaction, send_transaction, topological_sort,
 };
 pub use finality::{finalise, receive_finality, receive_finality_if};
 pub use identities::{
@@ -43,7 +43,7 @@ pub use identities::{
 pub use notarise::{NOTARISE, VALIDATING_NOTARISE, notarise};
 pub use notary_change::ChangeNotary;
 pub use notary_check::{CheckNotary, NotaryCheckResult};
-pub use recovery::{FinalityOutcome, RecoverFinality, RecoveryResult};
+pub use recovery::{EXPIRY_GRACE_PERIOD, FinalityOutcome, RecoverFinality, RecoveryResult};
 pub use self_check::SelfCheck;
 pub use signatures::{collect_signatures, sign_transaction, sign_transaction_if};
 

@@ -5,11 +5,12 @@ use std::time::Duration;
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::{
     NotarisationMessage, NotarisationPayload, NotarisationRequest, NotarisationResponse,
-    NotaryError, RequestSignature, SignedTransaction, TransactionSignature,
+    NotaryError, RequestDigest, RequestSignature, SignedTransaction, TransactionSignature,
 };
 
 use crate::commit::{Finality, StatesToRecord};
 use crate::context::{Context, Responder, Session};
+use crate::doubt::Stage;
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
 use crate::standard::backchain::{accept, resolve_backchain, serve_backchain};
@@ -41,6 +42,7 @@ pub async fn notarise(
     ctx: &Context,
     transaction: &SignedTransaction,
 ) -> Result<Vec<TransactionSignature>, FlowError> {
+    ctx.reach_stage(transaction.id(), Stage::InDoubt);
     request_until_decided(ctx, transaction, None).await
 }
 
@@ -71,7 +73,8 @@ async fn request_until_decided(
     let mut attempt = 0;
     let mut earlier: Vec<Session> = Vec::new();
     loop {
-        let session = send_request(ctx, transaction, &signature, &notary.name, validating).await?;
+        let (session, digest) =
+            send_request(ctx, transaction, &signature, &notary.name, validating).await?;
         let session = match timeout {
             Some(timeout) => session.with_timeout(timeout),
             None => {
@@ -98,14 +101,32 @@ async fn request_until_decided(
                 }
                 continue;
             }
+            // The notary's database was restored. The request is idempotent, so send it again.
+            Err(FlowError::SessionLost { .. }) => {
+                session.close().await?;
+                continue;
+            }
             result => result?,
         };
-        match verify_response(&session, &bytes, transaction, &notary)? {
+        match verify_response(&session, &bytes, transaction, &notary, &digest)? {
             Ok(signatures) => return Ok(signatures),
             Err(NotaryError::Overloaded { retry_after_millis }) => {
                 session.close().await?;
                 let delay = Duration::from_millis(retry_after_millis).min(MAX_RETRY_DELAY);
                 ctx.sleep(delay).await?;
+            }
+            // Only a conflict binds all workers. After any other refusal, a worker that received
+            // the request earlier may still sign, so the transaction stays in flight until a probe
+            // shows its outcome.
+            Err(error)
+                if attempt > 0
+                    && error.is_final()
+                    && !matches!(error, NotaryError::Conflict { .. }) =>
+            {
+                let error = NotaryError::General(format!(
+                    "one worker refused it, but another has not responded and may sign ({error})"
+                ));
+                return Err(FlowError::Notary { tx: id, error });
             }
             Err(error) => return Err(FlowError::Notary { tx: id, error }),
         }
@@ -125,14 +146,14 @@ pub(super) async fn is_validating(ctx: &Context, notary: &Party) -> Result<bool,
 }
 
 /// Opens a session to `to`, which is a notary or one of its nodes, and sends a notarisation
-/// request.
+/// request. Also returns the digest that the signature of a refusal must cover.
 pub(super) async fn send_request(
     ctx: &Context,
     transaction: &SignedTransaction,
     signature: &RequestSignature,
     to: &X500Name,
     validating: bool,
-) -> Result<Session, FlowError> {
+) -> Result<(Session, RequestDigest), FlowError> {
     let (flow, payload) = if validating {
         let (tx, dependencies) = (transaction.clone(), Vec::new());
         (
@@ -153,23 +174,37 @@ pub(super) async fn send_request(
         request_signature: signature.clone(),
     };
     let session = ctx.session_for(to, flow).await?;
-    session.send_bytes(message.encode()).await?;
-    Ok(session)
+    let bytes = message.encode();
+    let digest = RequestDigest::new(&ctx.me().name, &bytes);
+    session.send_bytes(bytes).await?;
+    Ok((session, digest))
 }
 
 /// Decodes a notary's response and verifies its signatures. The inner error is the notary's
-/// rejection.
+/// rejection. It is [final](NotaryError::is_final) only if the notary signed it for this request.
 pub(super) fn verify_response(
     session: &Session,
     bytes: &[u8],
     transaction: &SignedTransaction,
     notary: &Party,
+    request: &RequestDigest,
 ) -> Result<Result<Vec<TransactionSignature>, NotaryError>, FlowError> {
     let response = NotarisationResponse::decode(bytes)
         .map_err(|error| session.malformed("a notarisation response", error))?;
     let signatures = match response {
         NotarisationResponse::Signed(signatures) => signatures,
-        NotarisationResponse::Refused(error) => return Ok(Err(error)),
+        NotarisationResponse::SignedRefusal(refusal)
+            if refusal.is_valid(&notary.owning_key, request) =>
+        {
+            return Ok(Err(restrict_conflict(refusal.error, transaction)));
+        }
+        NotarisationResponse::Refused(
+            error @ (NotaryError::Overloaded { .. } | NotaryError::General(_)),
+        ) => return Ok(Err(error)),
+        NotarisationResponse::Refused(_) | NotarisationResponse::SignedRefusal(_) => {
+            let reason = "the refusal does not have the notary's signature for this request";
+            return Ok(Err(NotaryError::General(reason.to_owned())));
+        }
     };
     if !signatures.iter().any(|s| s.by == notary.owning_key) {
         let reason = "the notary's own signature is missing";
@@ -181,6 +216,22 @@ pub(super) fn verify_response(
             .map_err(|error| session.malformed("a valid notary signature", error))?;
     }
     Ok(Ok(signatures))
+}
+
+/// Removes from a conflict the states that `transaction` does not use. The caller marks the others
+/// as consumed, and a notary has no authority over unrelated states.
+fn restrict_conflict(error: NotaryError, transaction: &SignedTransaction) -> NotaryError {
+    let NotaryError::Conflict { mut consumed, .. } = error else {
+        return error;
+    };
+    let own = NotarisationRequest::for_transaction(transaction.wire());
+    consumed.retain(|state, _| own.inputs().contains(state) || own.references().contains(state));
+    if consumed.is_empty() {
+        let reason = "the reported conflict involves none of the transaction's states";
+        return NotaryError::General(reason.to_owned());
+    }
+    let tx = transaction.id();
+    NotaryError::Conflict { tx, consumed }
 }
 
 /// Waits for the notary's response to a request. For a validating notary, serves the transaction's
@@ -238,19 +289,20 @@ impl Responder for ValidatingNotarise {
             .verify_with(&transaction, dependencies.clone(), policy)
             .await;
         accept(&session).await?;
-        let response = match verification {
+        let invalid = match verification {
             Ok(()) => {
                 ctx.record(dependencies, StatesToRecord::None, Finality::Final)
                     .await?;
-                let requester = ctx.party(session.counterparty()).await?;
-                ctx.commit_as_notary(requester, message).await?
+                None
             }
-            Err(FlowError::Verification { reason, .. }) => {
-                NotarisationResponse::Refused(NotaryError::TransactionInvalid(reason))
-            }
+            Err(FlowError::Verification { reason, .. }) => Some(reason),
+            Err(error @ FlowError::BackchainTooLarge { .. }) => Some(error.to_string()),
             Err(error) => return Err(error),
         };
-        if let NotarisationResponse::Signed(signatures) = &response {
+        let is_verified = invalid.is_none();
+        let requester = ctx.party(session.counterparty()).await?;
+        let response = ctx.commit_as_notary(requester, message, invalid).await?;
+        if is_verified && let NotarisationResponse::Signed(signatures) = &response {
             // Record the transaction, so that its successors can be verified later.
             let notarised = add_signatures(&transaction, signatures.clone())?;
             ctx.record(vec![notarised], StatesToRecord::None, Finality::Final)

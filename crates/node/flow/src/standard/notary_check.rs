@@ -57,7 +57,8 @@ impl Flow for CheckNotary {
         let transaction = build_probe(&ctx, transaction, &notary).await?;
         let signature = NotarisationRequest::for_transaction(transaction.wire());
         let signature = ctx.sign_notarisation(signature).await?;
-        let session = send_request(&ctx, &transaction, &signature, &node, validating).await?;
+        let (session, digest) =
+            send_request(&ctx, &transaction, &signature, &node, validating).await?;
         let timeout = self
             .timeout_seconds
             .map_or(DEFAULT_TIMEOUT, Duration::from_secs);
@@ -67,7 +68,7 @@ impl Flow for CheckNotary {
         }
         let response = session.receive_bytes_within(Some(timeout)).await?;
         let elapsed = ctx.now().await?.since(started_at);
-        match verify_response(&session, &response, &transaction, &notary)? {
+        match verify_response(&session, &response, &transaction, &notary, &digest)? {
             Ok(_) => Ok(NotaryCheckResult {
                 milliseconds: u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
             }),

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use quorate_identity::{KeyPair, Party, SecureHash, X500Name};
 use quorate_ledger::{
-    Command, Contract, ContractRef, ContractViolation, LedgerTransaction, NotaryError,
+    Command, Contract, ContractRef, ContractViolation, HashedTxId, LedgerTransaction, NotaryError,
     SignedTransaction, TimeWindow, TransactionBuilder, TransactionState, TxId, sign_transaction,
 };
 use serde::{Deserialize, Serialize};
@@ -26,7 +26,7 @@ use crate::standard::signatures::add_signatures;
 
 /// How long after the end of its time window an unnotarised transaction is considered impossible to
 /// notarise. The margin allows for delayed requests and clock skew.
-const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(3600);
+pub const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(3600);
 
 /// How long the recovery of an unfinalised transaction waits for the notary. It can be repeated.
 const NOTARY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -115,6 +115,11 @@ pub(super) async fn resolve_in_flight(
                 let signatures = notarise_within(ctx, &transaction, NOTARY_TIMEOUT).await?;
                 transaction = add_signatures(&transaction, signatures)?;
             }
+            // A signer's copy may lack the signatures of the parties that signed after it.
+            if let Err(error) = transaction.verify_required_signatures() {
+                let (tx, reason) = (transaction.id(), error.to_string());
+                return Err(FlowError::Verification { tx, reason });
+            }
             ctx.record(vec![transaction.clone()], states, Finality::Final)
                 .await?;
             Ok((outcome, Some(transaction)))
@@ -152,7 +157,10 @@ async fn query_outcome(
         Err(FlowError::Notary {
             error: NotaryError::Conflict { consumed, .. },
             ..
-        }) => match consumed.values().all(|by| by.tx == transaction.id()) {
+        }) => match consumed
+            .values()
+            .all(|by| by.tx_hash == HashedTxId::of(&transaction.id()))
+        {
             true => Ok(FinalityOutcome::Final),
             false => Ok(FinalityOutcome::Void),
         },

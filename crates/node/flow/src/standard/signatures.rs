@@ -4,9 +4,12 @@ use quorate_ledger::{SignedTransaction, TransactionSignature, canonical};
 
 use crate::commit::{Finality, StatesToRecord};
 use crate::context::{Context, Session};
+use crate::doubt::Stage;
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
-use crate::standard::backchain::{accept, offer, receive_and_verify, serve_backchain};
+use crate::standard::backchain::{
+    accept, offer, receive_and_verify, record_receipt, serve_and_record,
+};
 
 /// Maximum number of signatures that one party may return.
 const MAX_SIGNATURES: usize = 100;
@@ -22,12 +25,13 @@ pub async fn collect_signatures(
     sessions: &[Session],
 ) -> Result<SignedTransaction, FlowError> {
     ctx.progress("Collecting signatures from counterparties.");
+    ctx.keep_signed(transaction, Stage::Proposed);
     for session in sessions {
         offer(session, transaction).await?;
     }
     let mut collected = transaction.clone();
     for session in sessions {
-        serve_backchain(ctx, session, transaction).await?;
+        serve_and_record(ctx, session, transaction, StatesToRecord::OnlyRelevant).await?;
         let bytes = session.receive_bytes().await?;
         let signatures: Vec<TransactionSignature> =
             borsh::from_slice(&bytes).map_err(|error| session.malformed("signatures", error))?;
@@ -49,8 +53,9 @@ pub async fn collect_signatures(
 /// The counterpart of [`collect_signatures`]. Receives and verifies a transaction, and signs it
 /// with this node's identity key if `check` accepts it.
 ///
-/// Returns the signed transaction, which is not yet final. If this node is also the notary that the
-/// transaction needs, it adds no signature at this stage.
+/// Returns the signed transaction, which is not yet final. If it needs a notary, it is recorded as
+/// in flight, so that the node finds out if the initiator has it notarised and disappears. If this
+/// node is that notary, it adds no signature at this stage.
 pub async fn sign_transaction(
     ctx: &Context,
     session: &Session,
@@ -75,7 +80,7 @@ where
         SignaturePolicy::AllBut(transaction.missing_signers().into_iter().collect())
     })
     .await?;
-    let transaction = received.transaction;
+    let transaction = received.transaction.clone();
     let me = ctx.me();
     let initiator = ctx.party(session.counterparty()).await?;
     let missing = transaction.missing_signers();
@@ -88,6 +93,7 @@ where
         return Err(session.malformed("a transaction to sign", reason));
     }
     check(transaction.clone()).await?;
+    record_receipt(session, &received, StatesToRecord::OnlyRelevant);
     ctx.record(received.dependencies, StatesToRecord::None, Finality::Final)
         .await?;
     accept(session).await?;
@@ -99,8 +105,11 @@ where
     } else {
         ctx.sign(transaction.id(), vec![me.owning_key]).await?
     };
-    session.send_bytes(canonical::encode(&signatures)).await?;
-    add_signatures(&transaction, signatures)
+    let encoded = canonical::encode(&signatures);
+    let signed = add_signatures(&transaction, signatures)?;
+    ctx.keep_signed(&signed, Stage::InDoubt);
+    session.send_bytes(encoded).await?;
+    Ok(signed)
 }
 
 /// Returns a copy of `transaction` with `signatures` added.

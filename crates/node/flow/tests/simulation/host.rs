@@ -9,8 +9,8 @@ use quorate_identity::{KeyPair, Party, PublicKey, X500Name};
 use quorate_ledger::vault::{Page, StateStatus, VaultState};
 use quorate_ledger::{
     Attachment, AttachmentId, ConsumingTx, ContractRegistry, LedgerTransaction,
-    NotarisationMessage, NotarisationResponse, NotaryError, SignedTransaction, StateRef, Timestamp,
-    TransactionState, TxId, sign_transaction,
+    NotarisationMessage, NotarisationResponse, NotaryError, RequestDigest, SignedRefusal,
+    SignedTransaction, StateRef, Timestamp, TransactionState, TxId, sign_transaction,
 };
 
 use crate::app::SimulatedApp;
@@ -83,9 +83,17 @@ pub(crate) fn handle_request(
         HostRequest::SignNotarisation { request } => {
             Reply::RequestSignature(request.sign(&participants.keys[node]))
         }
-        HostRequest::Notarise { requester, message } => {
-            Reply::NotaryAnswer(notarise(store, requester, message))
+        HostRequest::Notarise {
+            requester,
+            message,
+            invalid: Some(reason),
+        } => {
+            let error = NotaryError::TransactionInvalid(reason.clone());
+            Reply::NotaryAnswer(refuse(requester, message, error))
         }
+        HostRequest::Notarise {
+            requester, message, ..
+        } => Reply::NotaryAnswer(notarise(store, requester, message)),
         HostRequest::Verify {
             transaction,
             dependencies,
@@ -151,6 +159,7 @@ pub(crate) fn handle_request(
             Some(attachment) => Reply::Payload(attachment.content().to_vec()),
             None => return Err(FlowError::unknown(id).into()),
         },
+        HostRequest::AvoidStates { .. } => Reply::Done,
         HostRequest::StoreAttachment { data } => {
             let attachment =
                 Attachment::new(data.as_slice()).expect("the attachment is within the size limit");
@@ -176,11 +185,15 @@ pub(crate) fn notarise(
     let signature = &message.request_signature;
     if signature.by != requester.owning_key || request.verify(signature).is_err() {
         let reason = "not signed by the requester".to_owned();
-        return NotarisationResponse::Refused(NotaryError::RequestSignatureInvalid(reason));
+        return refuse(
+            requester,
+            message,
+            NotaryError::RequestSignatureInvalid(reason),
+        );
     }
     if let Err(error) = message.payload.check_complete() {
         let reason = error.to_string();
-        return NotarisationResponse::Refused(NotaryError::TransactionInvalid(reason));
+        return refuse(requester, message, NotaryError::TransactionInvalid(reason));
     }
     let tx = request.tx();
     let consumed: BTreeMap<StateRef, ConsumingTx> = request
@@ -191,16 +204,27 @@ pub(crate) fn notarise(
         .filter(|(_, by)| *by != tx)
         .map(|(input, tx)| {
             let as_reference = false;
-            (input, ConsumingTx { tx, as_reference })
+            (input, ConsumingTx::new(tx, as_reference))
         })
         .collect();
     if !consumed.is_empty() {
-        return NotarisationResponse::Refused(NotaryError::Conflict { tx, consumed });
+        return refuse(requester, message, NotaryError::Conflict { tx, consumed });
     }
     for input in request.inputs() {
         store.spent.insert(*input, tx);
     }
     NotarisationResponse::Signed(vec![sign_transaction(&participants().notary_key, &tx)])
+}
+
+fn refuse(
+    requester: &Party,
+    message: &NotarisationMessage,
+    error: NotaryError,
+) -> NotarisationResponse {
+    let request = RequestDigest::new(&requester.name, &message.encode());
+    let key = participants().notary_key.clone().into();
+    let mut signed = SignedRefusal::sign_batch(&key, vec![(request, error)]).expect("a local key");
+    NotarisationResponse::SignedRefusal(signed.remove(0))
 }
 
 fn verify(

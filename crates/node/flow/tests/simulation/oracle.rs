@@ -54,7 +54,7 @@ pub(crate) fn check(world: &World, skip_locking: bool) -> RunStats {
                     check_failure(request, &error, skip_locking);
                 }
             }
-            FlowOutcome::Killed => assert!(world.killed > 0),
+            FlowOutcome::Killed | FlowOutcome::Unknown(_) => assert!(world.killed > 0),
         }
     }
     check_ledger(world, &spent, &notarised);

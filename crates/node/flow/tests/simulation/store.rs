@@ -103,6 +103,16 @@ impl Store {
         }
     }
 
+    /// Ends all flows without telling their peers and empties the inbox, as a restore does.
+    pub(crate) fn lose_flows(&mut self) {
+        for (flow, Checkpoint { start, header, .. }) in std::mem::take(&mut self.flows) {
+            let outcome = FlowOutcome::unknown("restored", &header);
+            self.finished.insert(flow, FinishedFlow { start, outcome });
+        }
+        self.inbox.clear();
+        self.vault.values_mut().for_each(|row| row.lock = None);
+    }
+
     /// Checks that every recorded transaction has its attachments, and that a step stores no
     /// unreferenced attachment.
     fn check_attachments(&self, step: &StepCommit) {

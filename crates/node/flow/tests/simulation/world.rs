@@ -115,7 +115,7 @@ pub(crate) struct World {
     pub(crate) nodes: Vec<Node>,
     pub(crate) requests: Vec<Request>,
     pub(crate) effects: Effects,
-    /// The number of flows that an operator has killed.
+    /// The number of flows that an operator has killed, plus the number of database restores.
     pub(crate) killed: u32,
     faults: Faults,
     kills: bool,
@@ -320,6 +320,9 @@ impl World {
             return false;
         }
         self.faults.crashes -= 1;
+        if self.kills && self.rng.random_bool(0.3) {
+            self.restore_database(node);
+        }
         self.crashes += 1;
         self.trace_line(node, || format!("CRASH {crash_point}"));
         let state = &mut self.nodes[node];
@@ -328,6 +331,21 @@ impl World {
         let wait = self.rng.random_range(1_000..=800_000);
         self.schedule(wait, SimEvent::Restart(node));
         true
+    }
+
+    /// Makes a crashing node lose its flows, and queues a session reset for every other node.
+    fn restore_database(&mut self, node: usize) {
+        self.trace_line(node, || "LOSES ITS FLOWS".to_owned());
+        self.killed += 1;
+        self.nodes[node].store.lose_flows();
+        // The simulated notary has no providers, so its sessions are with the service's name.
+        let service = (node == self.notary_node).then(|| &participants().notary.name);
+        for sender in [self.name(node)].into_iter().chain(service) {
+            for peer in (0..NODES).filter(|peer| *peer != node) {
+                let reset = Envelope::reset(sender.clone(), self.name(peer).clone());
+                self.nodes[node].store.enqueue(&reset, X500Name::clone);
+            }
+        }
     }
 
     fn incarnation(&self, node: usize) -> Incarnation {
@@ -388,6 +406,13 @@ impl World {
             Action::Commit(step) => return self.apply(node, &step),
             Action::Discard { inbox, reply } => {
                 return self.discard(node, &inbox, reply.as_deref());
+            }
+            Action::EndSessions { inbox, messages } => {
+                if !self.crashes(node, "before ending sessions") {
+                    self.discard(node, &inbox, &messages);
+                    self.crashes(node, "after ending sessions");
+                }
+                return;
             }
             Action::Execute {
                 flow,
@@ -557,13 +582,18 @@ impl World {
         }
     }
 
-    fn discard(&mut self, node: usize, inbox: &InboxId, reply: Option<&Envelope>) {
+    fn discard<'a>(
+        &mut self,
+        node: usize,
+        inbox: &InboxId,
+        replies: impl IntoIterator<Item = &'a Envelope>,
+    ) {
         let store = &mut self.nodes[node].store;
         assert!(
             store.inbox.remove(inbox).is_some(),
             "node {node} discards {inbox:?}, which is not there"
         );
-        if let Some(reply) = reply {
+        for reply in replies {
             store.enqueue(reply, |name| served_by(name, self.notary_node));
         }
         self.pump_all(node);

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use crate::harness::{Harness, Op, greet_then, name, owner, party, session, text, transaction};
 use quorate_flow::{
-    Action, Checkpoint, Envelope, FlowError, FlowId, FlowStart, FlowStatus, Origin, Reply,
-    SessionId, SessionMessage, describe_entry,
+    Action, Checkpoint, ClientTag, Envelope, FlowError, FlowId, FlowStart, FlowStatus, Origin,
+    Reply, SessionId, SessionMessage, describe_entry,
 };
 use quorate_identity::{KeyPair, SecureHash};
 use quorate_ledger::network::NotaryInfo;
@@ -56,7 +56,7 @@ fn replies() -> Vec<Reply> {
     let tx = signed().id();
     let peer = name("You");
     let as_reference = true;
-    let consumed = BTreeMap::from([(StateRef::new(tx, 3), ConsumingTx { tx, as_reference })]);
+    let consumed = BTreeMap::from([(StateRef::new(tx, 3), ConsumingTx::new(tx, as_reference))]);
     let conflict = NotaryError::Conflict { tx, consumed };
     let moment = Timestamp::from_micros(1_750_000_000_123_456);
     let page = Page {
@@ -261,6 +261,19 @@ fn envelope_encoding_is_stable() {
         text.push('\n');
     }
     golden("envelopes-v1.hex", &text);
+}
+
+/// Version 3 is version 1 followed by an optional trace context and the client tag.
+#[test]
+fn envelope_encoding_with_client_tag_is_stable() {
+    let ends = (SessionId::from_bytes([5; 16]), true);
+    let owner = owner("host:/opt/quorate", 4);
+    let mut envelope = Envelope::new(name("Me"), name("You"), ends, 0, owner, SessionMessage::End);
+    let version_1 = envelope.encode();
+    envelope.client_tag = Some(ClientTag::from_bytes([7; 16]));
+    let bytes = envelope.encode();
+    assert_eq!(bytes, [&[2], &version_1[1..], &[0], &[7; 16]].concat());
+    assert_eq!(Envelope::decode(&bytes).expect("an envelope"), envelope);
 }
 
 /// The checkpoint of a flow, as stored in the golden file.

@@ -608,6 +608,21 @@ pub(crate) fn discard(inbox: InboxId) -> Action {
     Action::Discard { inbox, reply: None }
 }
 
+/// Returns the action for a message in an unknown session. `as_initiator` is the sender's role.
+pub(crate) fn report_lost(inbox: InboxId, session: SessionId, as_initiator: bool) -> Action {
+    let (ends, owner) = ((session, !as_initiator), owner("host:/opt/quorate", 4));
+    let (peer, body) = (inbox.peer.clone(), SessionMessage::Lost);
+    let reply = Some(Box::new(Envelope::new(
+        name("Me"),
+        peer,
+        ends,
+        0,
+        owner,
+        body,
+    )));
+    Action::Discard { inbox, reply }
+}
+
 /// Returns a script that sends a greeting to the party "You" and then performs `ops`.
 pub(crate) fn greet_then(ops: &[Op]) -> Vec<Op> {
     [&[Op::Open("You".into()), Op::Send(0, "hello".into())], ops].concat()

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::harness::{
     Harness, LIMITS, Op, data, discard, greet_then, initiate, name, only_commit, only_request,
-    session, text, transaction,
+    report_lost, session, text, transaction,
 };
 use quorate_flow::{
     Action, Context, Event, Flow, FlowError, FlowId, FlowRegistry, FlowStartError, FlowStatus,
@@ -222,7 +222,7 @@ fn killing_unreadable_flow_discards_messages() {
     harness.run_restore(flow);
     let (inbox, _) = harness.deliver("You", id, false, 0, text("one"));
     let actions = harness.handle(Event::Kill { flow });
-    assert_eq!(harness.settle(actions), [discard(inbox)]);
+    assert_eq!(harness.settle(actions), [report_lost(inbox, id, false)]);
 }
 
 #[test]
@@ -259,7 +259,7 @@ fn invalid_sequence_numbers_are_harmless() {
     let mut harness = Harness::new();
     let id = SessionId::from_bytes([3; 16]);
     let (inbox, actions) = harness.deliver("You", id, true, u64::MAX, initiate(&[]));
-    assert_eq!(actions, [discard(inbox)]);
+    assert_eq!(actions, [report_lost(inbox, id, true)]);
 }
 
 /// A node restored from a backup has lost its sequence numbers, but must still be able to end its

@@ -14,3 +14,4 @@ mod identities;
 mod machine;
 mod memory;
 mod notaries;
+mod reset;

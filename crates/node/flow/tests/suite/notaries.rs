@@ -7,7 +7,10 @@ use std::time::Duration;
 use crate::harness::{Harness, Op, key, name, only_request, transaction};
 use quorate_flow::{Event, FlowId, HostRequest, Reply, SessionId, SessionMessage, StepCommit};
 use quorate_identity::X500Name;
-use quorate_ledger::{NotarisationRequest, NotarisationResponse, sign_transaction};
+use quorate_ledger::{
+    ConsumingTx, NotarisationMessage, NotarisationPayload, NotarisationRequest,
+    NotarisationResponse, NotaryError, RequestDigest, SignedRefusal, StateRef, sign_transaction,
+};
 
 /// Sets the nodes that provide the notary service.
 fn set_notary_workers(harness: &mut Harness, nodes: &[&str]) {
@@ -130,4 +133,78 @@ fn rejection_by_one_worker_does_not_fail_flow() {
     harness.run_delivery(first.organisation(), session, false, 0, body);
     assert!(!harness.machine.is_empty(), "the other worker may respond");
     complete(&mut harness, flow, &requests[1]);
+}
+
+#[test]
+fn request_is_sent_again_when_the_notary_has_lost_it() {
+    let (mut harness, flow) = start_notarisation(&["You"]);
+    let (_, lost) = all_notary_requests(&harness)[0];
+    harness.run_delivery("You", lost, false, 0, SessionMessage::Lost);
+    let requests = all_notary_requests(&harness);
+    assert_eq!(requests.len(), 2);
+    assert_eq!(
+        harness.view(flow).commitments.in_doubt,
+        [transaction().id()]
+    );
+    complete(&mut harness, flow, &requests[1]);
+}
+
+/// Returns the refusal of `requester`'s request for the test transaction, signed by `signer`.
+fn signed_refusal(signer: &str, requester: &str, error: NotaryError) -> NotarisationResponse {
+    let payload = NotarisationPayload::filtered(transaction().wire()).unwrap();
+    let message = NotarisationMessage::new(payload, &key(requester));
+    let refusals = vec![(
+        RequestDigest::new(&name(requester), &message.encode()),
+        error,
+    )];
+    let signed = SignedRefusal::sign_batch(&key(signer).into(), refusals);
+    NotarisationResponse::SignedRefusal(signed.unwrap().remove(0))
+}
+
+/// Returns the result of a notarisation that receives `response` after `failovers` timeouts.
+fn result_of(response: &NotarisationResponse, failovers: usize) -> String {
+    let (mut harness, flow) = start_notarisation(&["You", "Other"]);
+    for _ in 0..failovers {
+        expire_timeout(&mut harness);
+    }
+    let (from, session) = all_notary_requests(&harness).remove(failovers);
+    let body = SessionMessage::Data {
+        payload: response.encode(),
+        last: true,
+    };
+    harness.run_delivery(from.organisation(), session, false, 0, body);
+    harness.result(flow).concat()
+}
+
+/// A final error makes the caller delete the transaction, and a conflict consumes vault states.
+#[test]
+fn only_the_notarys_refusal_of_this_request_is_final() {
+    let invalid = || NotaryError::TransactionInvalid("no".to_owned());
+    let genuine = signed_refusal("Notary", "Me", invalid());
+    assert!(result_of(&genuine, 0).contains("error: TransactionInvalid"));
+
+    let tx = transaction().id();
+    let consumed = [(StateRef::new(tx, 7), ConsumingTx::new(tx, false))].into();
+    let unrelated = NotaryError::Conflict { tx, consumed };
+    let mut altered = signed_refusal("Notary", "Me", NotaryError::General("busy".to_owned()));
+    if let NotarisationResponse::SignedRefusal(refusal) = &mut altered {
+        refusal.error = invalid();
+    }
+    for (response, failovers, reason) in [
+        (NotarisationResponse::Refused(invalid()), 0, "signature"),
+        (
+            NotarisationResponse::Refused(unrelated.clone()),
+            0,
+            "signature",
+        ),
+        (signed_refusal("You", "Me", invalid()), 0, "signature"),
+        (signed_refusal("Notary", "Other", invalid()), 0, "signature"),
+        (altered, 0, "signature"),
+        (signed_refusal("Notary", "Me", unrelated), 0, "none of the"),
+        (genuine, 1, "may sign"),
+    ] {
+        let result = result_of(&response, failovers);
+        let is_inconclusive = result.contains("error: General") && result.contains(reason);
+        assert!(is_inconclusive, "{response:?}: {result}");
+    }
 }

@@ -115,6 +115,11 @@ fn notarisation() {
         retry_after_millis: 1500,
     });
     insta::assert_snapshot!("refusal", dump(&rejection.encode()));
+    let request = quorate_ledger::RequestDigest::new(&party("Alice").name, b"request");
+    let refusals = vec![(request, NotaryError::TransactionInvalid("no".to_owned()))];
+    let refusals = quorate_ledger::SignedRefusal::sign_batch(&key("Notary").into(), refusals);
+    let refusal = NotarisationResponse::SignedRefusal(refusals.unwrap().remove(0));
+    insta::assert_snapshot!("signed_refusal", dump(&refusal.encode()));
 }
 
 /// Returns a fixed certificate path from the development CA. Its content is irrelevant, but must

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use quorate_ledger::{
     Component, ComponentGroup, ConsumingTx, FilteredTransaction, NotarisationMessage,
-    NotarisationPayload, NotarisationRequest, NotarisationResponse, NotaryError, StateRef,
-    TearOffError, Timestamp, limits::MAX_REASON_BYTES, sign_transaction,
+    NotarisationPayload, NotarisationRequest, NotarisationResponse, NotaryError, NotaryStatus,
+    NotaryStatusRequest, SignedNotaryStatus, StateRef, TearOffError, Timestamp,
+    limits::MAX_REASON_BYTES, sign_transaction,
 };
 
 use crate::sample::{
@@ -126,7 +127,7 @@ fn a_request_is_signed_by_the_requester() {
 fn conflict() -> NotaryError {
     let state = |n: u8| StateRef::new(tx_id(&[n]), u32::from(n));
     let tx = tx_id(b"winner");
-    let by = |as_reference| ConsumingTx { tx, as_reference };
+    let by = |as_reference| ConsumingTx::new(tx, as_reference);
     NotaryError::Conflict {
         tx: payment().id(),
         consumed: BTreeMap::from([(state(1), by(false)), (state(2), by(true))]),
@@ -188,4 +189,26 @@ fn transient_errors_are_classified() {
     assert!(early.is_transient() && !late.is_transient() && !conflict().is_transient());
     let retry_after_millis = 1;
     assert!(NotaryError::Overloaded { retry_after_millis }.is_transient());
+}
+
+#[test]
+fn status_is_valid_only_from_the_notary_and_for_its_request() {
+    let id = payment().id();
+    let request = |nonce| NotaryStatusRequest {
+        nonce: [nonce; 16],
+        states: Vec::new(),
+        transactions: vec![id],
+    };
+    let is_valid = |signer: &str, nonce, signed_tx| {
+        let mut status = NotaryStatus::default();
+        let signature = sign_transaction(&key("Notary"), &signed_tx);
+        status.signatures.insert(id, signature);
+        let signed = SignedNotaryStatus::sign(&key(signer).into(), &request(nonce), status);
+        let verified = signed.unwrap().verify(key("Notary").public(), &request(1));
+        verified.is_some()
+    };
+    assert!(is_valid("Notary", 1, id));
+    assert!(!is_valid("Alice", 1, id));
+    assert!(!is_valid("Notary", 2, id));
+    assert!(!is_valid("Notary", 1, tx_id(b"another")));
 }

@@ -319,6 +319,7 @@ impl<'a> Section<'a> {
     pub fn secret(&self, key: &str) -> Option<Secret> {
         let secret = Secret::new(self.raw_text(key)?);
         self.record_setting(key, REDACTED);
+        self.report.add_secret(secret.clone());
         Some(secret)
     }
 

@@ -25,6 +25,7 @@ struct SharedState {
     /// Holds the number used last.
     sequence: u64,
     includes: usize,
+    included_files: Vec<PathBuf>,
     missing: MissingVariables,
 }
 
@@ -76,10 +77,10 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses the whole input as one object. Also returns the undefined environment variables used
-    /// in quoted strings.
-    pub(super) fn parse_root(mut self) -> Result<(Slot, MissingVariables), Error> {
+    /// in quoted strings, and the paths of the included files.
+    pub(super) fn parse_root(mut self) -> Result<(Slot, MissingVariables, Vec<PathBuf>), Error> {
         let slot = self.parse_document()?;
-        Ok((slot, self.shared.missing))
+        Ok((slot, self.shared.missing, self.shared.included_files))
     }
 
     fn parse_document(&mut self) -> Result<Slot, Error> {

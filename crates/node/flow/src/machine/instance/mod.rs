@@ -17,14 +17,15 @@ use std::sync::Arc;
 use std::{iter, mem};
 
 use quorate_identity::X500Name;
-use quorate_ledger::Timestamp;
+use quorate_ledger::{Timestamp, TxId};
 
 use super::environment::Environment;
 use super::held::{self, Delivery, DeliveryQueue};
 use super::interface::{Action, FlowView, TransientFailure};
 use crate::commit::{Checkpoint, FlowOutcome, FlowStart, FlowStatus, InboxId, Origin, StepCommit};
+use crate::doubt::UnknownOutcome;
 use crate::error::{FlowError, HostError};
-use crate::header::{FlowHeader, HospitalRecord};
+use crate::header::{FlowHeader, HospitalRecord, SessionState};
 use crate::ids::{FlowId, SessionId};
 use crate::journal::{Entry, Reply, decode_journal};
 use crate::mailbox::{EnqueueResult, Mailboxes};
@@ -76,6 +77,8 @@ pub(super) struct FlowInstance {
     unrouted: DeliveryQueue,
     /// Charges a responder flow's stored operation results to the initiating peer's storage quota.
     storage_permit: Option<Permit>,
+    /// The sessions that a peer's reset has ended, so that repeated resets queue no more messages.
+    reset_sessions: BTreeSet<SessionId>,
 }
 
 // Starting, restoring and removing.
@@ -126,6 +129,7 @@ impl FlowInstance {
             instance.body = previous.body;
             instance.host = previous.host;
             instance.loads = previous.loads;
+            instance.reset_sessions = previous.reset_sessions;
             // Keep the hospital record in case the header is still unreadable.
             instance.hospital_record = previous.hospital_record;
         }
@@ -167,6 +171,7 @@ impl FlowInstance {
             host: HostRequests::default(),
             unrouted: DeliveryQueue::new(),
             storage_permit: None,
+            reset_sessions: BTreeSet::new(),
         };
         instance.charge_storage(env);
         instance
@@ -340,6 +345,7 @@ impl FlowInstance {
             consumed: Vec::new(),
             outgoing: Vec::new(),
             recordings: Vec::new(),
+            distributions: Vec::new(),
             attachments: Vec::new(),
             outcome: None,
         }
@@ -618,7 +624,14 @@ impl FlowInstance {
         let mut step = self.empty_step(FlowStatus::Killed);
         step.checkpoint = self.commits.begin_kill();
         step.consumed = self.consume_all_messages();
-        step.outcome = Some(FlowOutcome::Killed);
+        let transactions = self.commits.header().map(FlowHeader::commitments);
+        step.outcome = Some(match transactions.filter(|found| !found.is_empty()) {
+            None => FlowOutcome::Killed,
+            Some(transactions) => FlowOutcome::Unknown(UnknownOutcome {
+                reason: "an operator killed the flow".to_owned(),
+                transactions,
+            }),
+        });
         // Use the durable session state, because messages of an abandoned step were never sent.
         if let Some(header) = self.commits.header() {
             let sender = Arc::clone(&env.sender);
@@ -632,8 +645,64 @@ impl FlowInstance {
     }
 }
 
+// Session reset.
+impl FlowInstance {
+    /// Returns the sessions that `peer` may have lost. A session whose first message is not
+    /// committed yet is left out, because the peer receives that message after its restore.
+    fn sessions_to_reset(
+        &self,
+        peer: &X500Name,
+    ) -> impl Iterator<Item = (&SessionId, &SessionState)> {
+        let header = self.commits.header().into_iter();
+        let sessions = header.flat_map(|header| &header.sessions);
+        sessions.filter(move |(id, session)| {
+            let is_open = (session.opened || !session.initiator) && !session.closed;
+            session.peer == *peer
+                && is_open
+                && !session.peer_ended
+                && !self.reset_sessions.contains(*id)
+        })
+    }
+
+    pub(super) fn needs_reset(&self, peer: &X500Name) -> bool {
+        self.sessions_to_reset(peer).next().is_some()
+    }
+
+    /// Returns the messages that end both sides of each of this flow's sessions with `peer`.
+    pub(super) fn reset(&mut self, peer: &X500Name, env: &Environment) -> Vec<Envelope> {
+        let Some(me) = self.commits.header().map(|header| &header.me.name) else {
+            return Vec::new();
+        };
+        let mut messages = Vec::new();
+        for (id, session) in self.sessions_to_reset(peer) {
+            let envelope = |from: &X500Name, to: &X500Name, from_initiator, body| {
+                let (endpoint, owner) = ((*id, from_initiator), env.sender.owner.clone());
+                Envelope::new(from.clone(), to.clone(), endpoint, 0, owner, body)
+            };
+            let message = format!("the session was ended because {peer} restored its database");
+            let error = SessionMessage::Error { message };
+            messages.push(envelope(peer, me, !session.initiator, SessionMessage::Lost));
+            messages.push(envelope(me, peer, session.initiator, error));
+        }
+        let ended = messages.iter().map(|message| message.session);
+        self.reset_sessions.extend(ended);
+        messages
+    }
+}
+
 // Queries.
 impl FlowInstance {
+    pub(super) fn id(&self) -> FlowId {
+        self.id
+    }
+
+    /// Returns the transactions in the flow's last checkpoint, unless it waits for an operator.
+    pub(super) fn active_transactions(&self) -> impl Iterator<Item = TxId> {
+        let is_active = matches!(self.status, FlowStatus::Runnable | FlowStatus::Suspended);
+        let header = self.commits.header().filter(|_| is_active).into_iter();
+        header.flat_map(|header| header.transactions.keys().copied())
+    }
+
     pub(super) fn class(&self) -> &str {
         &self.start.class
     }
@@ -678,6 +747,10 @@ impl FlowInstance {
         }
     }
 
+    pub(super) fn status_since(&self) -> (FlowId, FlowStatus, Timestamp) {
+        (self.id, self.status, self.since)
+    }
+
     pub(super) fn view(&self) -> FlowView {
         let peers = self.with_header(|header| {
             let sessions = header.sessions.values();
@@ -700,6 +773,9 @@ impl FlowInstance {
             admissions: self.admissions(),
             transient_failure: self.host.failure().cloned(),
             peers: peers.into_iter().flatten().collect(),
+            commitments: self
+                .with_header(FlowHeader::commitments)
+                .unwrap_or_default(),
         }
     }
 

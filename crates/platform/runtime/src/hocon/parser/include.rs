@@ -127,6 +127,7 @@ impl Parser<'_> {
             };
             let slot = nested_parser.parse_document()?;
             self.shared = nested_parser.shared;
+            self.shared.included_files.push(path);
             return Ok(Some(slot));
         }
         if required {
