@@ -16,6 +16,8 @@
 //!   arrived.
 //! * A peer that is down, slow or malicious affects only its own connections.
 //!
+//! The same port also serves queries, which are not durable. See [`QueryClient`].
+//!
 //! A node may run behind its own [`firewall`], which consists of a float in the DMZ and a bridge in
 //! the internal network. The firewall only relays bytes, so the guarantees above hold end to end
 //! between nodes.
@@ -25,7 +27,9 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `service`, `firewall` | The two entry points: a node's messaging, and a firewall process |
-//! | `inbound`, `outbound` | One receiving task per connection, and one sending task per peer |
+//! | `inbound` | One receiving task per connection |
+//! | `query` | Requests and responses that bypass the queues |
+//! | `outbound` | One sending task per peer |
 //! | `context`, `peers` | The state that those tasks share |
 //! | `tunnel` | The protocol between float, bridge and node |
 //! | `amqp` | The message format, and the guard between untrusted peers and the AMQP library |
@@ -41,6 +45,7 @@ mod inbound;
 mod options;
 mod outbound;
 mod peers;
+mod query;
 mod queues;
 mod security;
 mod service;
@@ -49,8 +54,12 @@ mod transport;
 mod tunnel;
 
 pub use options::{DEFAULT_IDLE_TIMEOUT, MAX_ADDRESSES_PER_PEER, Options, OptionsError};
-pub use queues::{DeliveryError, Epoch, Inbound, Incoming, OutboundQueue, Outgoing, QueueError};
+pub use query::{QueryClient, QueryError, QueryHandler};
+pub use queues::{
+    DeliveryError, Epoch, Inbound, Incoming, MAX_WITNESS_BYTES, OutboundQueue, Outgoing, QueueError,
+};
 pub use security::Security;
 pub use service::{BindError, Handle, Messaging};
 pub use status::{Change, Direction, Event, OutboundState, PeerStatus, Status};
+pub use transport::query_frame::MAX_QUERY_BYTES;
 pub use transport::{AddressError, HostAndPort};

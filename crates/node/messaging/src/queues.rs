@@ -18,6 +18,9 @@ use quorate_identity::X500Name;
 /// duplicates of old ones.
 pub type Epoch = [u8; 16];
 
+/// Maximum size in bytes of a [witness](OutboundQueue::witness). A larger one is ignored.
+pub const MAX_WITNESS_BYTES: usize = 4096;
+
 /// A queued message that is waiting to be sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outgoing {
@@ -34,6 +37,8 @@ pub struct Incoming {
     pub sequence: u64,
     /// The encoded node-to-node message, exactly as it was in the sender's queue.
     pub body: Vec<u8>,
+    /// The sender's [witness](OutboundQueue::witness), if it differs from the last one sent.
+    pub witness: Option<Vec<u8>>,
 }
 
 /// The durable destination of received messages.
@@ -53,6 +58,15 @@ pub trait Inbound: Send + Sync + 'static {
         epoch: Epoch,
         batch: Vec<Incoming>,
     ) -> BoxFuture<'_, Result<(), DeliveryError>>;
+
+    /// Returns the last [`Incoming::witness`] that was stored for a peer, which is returned to that
+    /// peer when it opens a link. An error closes the connection, and the peer retries.
+    fn stored_witness(
+        &self,
+        _peer: X500Name,
+    ) -> BoxFuture<'_, Result<Option<Vec<u8>>, DeliveryError>> {
+        Box::pin(async { Ok(None) })
+    }
 }
 
 /// The reason why a batch of received messages was rejected.
@@ -120,6 +134,22 @@ pub trait OutboundQueue: Send + Sync + 'static {
         sequence: u64,
         reason: &str,
     ) -> BoxFuture<'_, Result<(), QueueError>>;
+
+    /// Returns the current witness: an opaque record of the state of this node's store. It is sent
+    /// with the messages, and each peer keeps the last one.
+    fn witness(&self) -> Option<Arc<[u8]>> {
+        None
+    }
+
+    /// Checks the witness that `peer` has returned, before the first message of each connection.
+    /// The bytes are untrusted. After an error, the connection is closed and dialled again later.
+    fn check_witness(
+        &self,
+        _peer: X500Name,
+        _witness: Option<Vec<u8>>,
+    ) -> BoxFuture<'_, Result<(), QueueError>> {
+        Box::pin(async { Ok(()) })
+    }
 }
 
 /// An error from reading or updating an outbound queue.

@@ -17,6 +17,7 @@ use crate::inbound;
 use crate::options::{MAX_ADDRESSES_PER_PEER, Options, OptionsError};
 use crate::outbound::PeerSender;
 use crate::peers::Peers;
+use crate::query::{QueryClient, QueryHandler, QueryServer};
 use crate::queues::{Inbound, OutboundQueue};
 use crate::security::Security;
 use crate::status::{Event, PeerStatus, Status};
@@ -47,6 +48,7 @@ pub enum BindError {
 pub struct Messaging {
     context: Arc<Context>,
     listener: Listener,
+    queries: Option<Arc<QueryServer>>,
 }
 
 impl Messaging {
@@ -82,7 +84,16 @@ impl Messaging {
         Ok(Self {
             context: Arc::new(context),
             listener,
+            queries: None,
         })
+    }
+
+    /// Serves the queries of peers with `handler`. Without one, query connections are closed.
+    #[must_use]
+    pub fn with_queries(mut self, handler: Arc<dyn QueryHandler>) -> Self {
+        let limit = self.context.options.max_encoded_bytes() as usize;
+        self.queries = Some(Arc::new(QueryServer::new(handler, limit)));
+        self
     }
 
     /// Returns the listening address, with the actual port if port 0 was configured.
@@ -93,11 +104,17 @@ impl Messaging {
     /// Starts accepting peers. All messaging tasks, including those of senders started later, run
     /// in a child group of `tasks` named `messaging`, which [`Handle::shutdown`] stops.
     pub fn start(self, tasks: &Tasks) -> Handle {
-        let Self { context, listener } = self;
+        let context = self.context;
         let tasks = tasks.child("messaging");
-        let listening = inbound::listen(context.clone(), listener, tasks.clone());
+        let listening =
+            inbound::listen(context.clone(), self.listener, self.queries, tasks.clone());
         tasks.spawn_essential("listener", listening);
-        Handle { context, tasks }
+        let queries = QueryClient::start(&context, &tasks);
+        Handle {
+            context,
+            queries,
+            tasks,
+        }
     }
 }
 
@@ -105,6 +122,7 @@ impl Messaging {
 #[derive(Debug, Clone)]
 pub struct Handle {
     context: Arc<Context>,
+    queries: QueryClient,
     tasks: Tasks,
 }
 
@@ -133,6 +151,11 @@ impl Handle {
         if previous != addresses {
             peer.addresses_changed.notify_one();
         }
+    }
+
+    /// Returns the client that sends queries to peers.
+    pub fn queries(&self) -> QueryClient {
+        self.queries.clone()
     }
 
     /// Returns the address on which the P2P messaging service listens.

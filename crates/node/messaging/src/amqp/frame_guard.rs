@@ -15,6 +15,8 @@ use std::sync::{Arc, Mutex};
 
 use quorate_runtime::tasks::lock;
 
+use crate::transport::query_frame::{MAX_QUERY_BYTES, QUERY_HEADER, QueryGuard};
+
 /// Maximum AMQP frame size in bytes, in both directions. It is small enough for heartbeats and
 /// dispositions to interleave with a large message, and large enough for the framing overhead to be
 /// negligible.
@@ -137,6 +139,8 @@ pub(crate) struct FrameGuard {
     detached: bool,
     /// The progress of the message whose frames are currently arriving.
     delivery: Option<Delivery>,
+    /// Set if a firewall relays a query connection, whose bytes never reach the AMQP library.
+    query: Option<QueryGuard>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -167,6 +171,7 @@ impl FrameGuard {
             link: None,
             detached: false,
             delivery: None,
+            query: None,
         }
     }
 
@@ -176,6 +181,17 @@ impl FrameGuard {
     ///
     /// This may modify the idle timeout in an open frame. See [`FrameGuard::check_open`].
     pub(crate) fn check(&mut self, bytes: &mut [u8]) -> GuardResult<usize> {
+        let is_start_of_relay = self.read_ahead.is_none() && self.protocol_headers == 0;
+        if is_start_of_relay && self.query.is_none() && bytes.starts_with(&QUERY_HEADER) {
+            self.query = Some(QueryGuard::new(match self.side {
+                Side::Sender => self.max_message,
+                Side::Receiver => MAX_QUERY_BYTES as u64,
+            }));
+        }
+        if let Some(query) = &mut self.query {
+            let checked = query.check(bytes);
+            return checked.ok_or(ProtocolError("an oversized query frame"));
+        }
         let mut offset = 0;
         loop {
             let rest = &mut bytes[offset..];

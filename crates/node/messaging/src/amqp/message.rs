@@ -8,16 +8,20 @@
 //! | | `sender`, `recipient` | string, legal names |
 //! | | `epoch` | string, 32 lower-case hexadecimal digits |
 //! | | `sequence` | ulong |
+//! | | `witness` | binary, optional: the sender's [witness](crate::OutboundQueue::witness) |
 //! | body | | one data section: the encoded envelope |
 //!
 //! Other properties are ignored, so that a broker or a later version can add its own.
+//!
+//! A receiver returns the last witness that it stored in the link property `witness`.
 
 use fe2o3_amqp::Sendable;
+use fe2o3_amqp::types::definitions::Fields;
 use fe2o3_amqp::types::messaging::{ApplicationProperties, Data, Header, Message, Properties};
-use fe2o3_amqp::types::primitives::{Binary, SimpleValue};
+use fe2o3_amqp::types::primitives::{Binary, SimpleValue, Symbol, Value};
 use quorate_identity::X500Name;
 
-use crate::queues::{Epoch, Outgoing};
+use crate::queues::{Epoch, MAX_WITNESS_BYTES, Outgoing};
 
 /// The version of the AMQP message format.
 pub(crate) const VERSION: u32 = 1;
@@ -27,6 +31,7 @@ const PROPERTY_SENDER: &str = "sender";
 const PROPERTY_RECIPIENT: &str = "recipient";
 const PROPERTY_EPOCH: &str = "epoch";
 const PROPERTY_SEQUENCE: &str = "sequence";
+const PROPERTY_WITNESS: &str = "witness";
 
 /// Returns the AMQP address of a party's inbox. An intermediate broker would use the same name for
 /// its queue.
@@ -65,6 +70,32 @@ pub(crate) fn pack(
     Sendable::from(message)
 }
 
+/// Adds the sender's witness to a packed message.
+pub(crate) fn add_witness(packed: &mut Sendable<Data>, witness: &[u8]) {
+    let properties = packed
+        .message
+        .application_properties
+        .get_or_insert_default();
+    let witness = SimpleValue::Binary(Binary::from(witness.to_vec()));
+    properties.insert(PROPERTY_WITNESS.to_owned(), witness);
+}
+
+/// Returns the link properties with which a receiver returns a sender's witness.
+pub(crate) fn witness_properties(witness: Vec<u8>) -> Fields {
+    let mut properties = Fields::new();
+    let witness = Value::Binary(Binary::from(witness));
+    properties.insert(Symbol::from(PROPERTY_WITNESS), witness);
+    properties
+}
+
+/// Returns the witness in a receiver's link properties, unless it is missing or too large.
+pub(crate) fn returned_witness(properties: Option<&Fields>) -> Option<Vec<u8>> {
+    match properties?.get(&Symbol::from(PROPERTY_WITNESS))? {
+        Value::Binary(witness) if witness.len() <= MAX_WITNESS_BYTES => Some(witness.to_vec()),
+        _ => None,
+    }
+}
+
 /// A decoded message that has not yet been validated against the connection on which it arrived.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ReceivedMessage {
@@ -73,6 +104,7 @@ pub(crate) struct ReceivedMessage {
     pub(crate) epoch: Epoch,
     pub(crate) sequence: u64,
     pub(crate) body: Vec<u8>,
+    pub(crate) witness: Option<Vec<u8>>,
 }
 
 /// The error for an AMQP message that does not have Quorate's message format.
@@ -115,12 +147,19 @@ pub(crate) fn unpack(message: Message<Data>) -> Result<ReceivedMessage, Malforme
         Some(SimpleValue::Ulong(sequence)) => *sequence,
         _ => return Err(MalformedMessageError::Missing(PROPERTY_SEQUENCE)),
     };
+    let witness = match properties.get(PROPERTY_WITNESS) {
+        Some(SimpleValue::Binary(bytes)) if bytes.len() <= MAX_WITNESS_BYTES => {
+            Some(bytes.to_vec())
+        }
+        _ => None,
+    };
     Ok(ReceivedMessage {
         sender: name(PROPERTY_SENDER)?,
         recipient: name(PROPERTY_RECIPIENT)?,
         epoch,
         sequence,
         body: message.body.0.into_vec(),
+        witness,
     })
 }
 
@@ -150,8 +189,27 @@ mod tests {
             epoch: [0xAB; 16],
             sequence: u64::MAX,
             body: vec![1, 2, 3],
+            witness: None,
         };
         assert_eq!(received, expected);
+    }
+
+    #[test]
+    fn oversized_witness_is_ignored() {
+        let (sender, recipient) = names();
+        let outgoing = Outgoing {
+            sequence: 1,
+            body: vec![].into(),
+        };
+        for size in [MAX_WITNESS_BYTES, MAX_WITNESS_BYTES + 1] {
+            let witness = vec![7; size];
+            let expected = (size <= MAX_WITNESS_BYTES).then(|| witness.clone());
+            let mut packed = pack(&sender, &recipient, [0; 16], &outgoing);
+            add_witness(&mut packed, &witness);
+            assert_eq!(unpack(packed.message).unwrap().witness, expected);
+            let properties = witness_properties(witness);
+            assert_eq!(returned_witness(Some(&properties)), expected);
+        }
     }
 
     #[test]

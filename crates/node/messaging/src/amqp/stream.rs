@@ -120,6 +120,14 @@ impl GuardedStream {
         (stream, StreamMonitor { state })
     }
 
+    /// Validates the first bytes of the stream, which the caller has already read, and makes them
+    /// available for reading.
+    pub(crate) fn unread(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.buffer.extend_from_slice(bytes);
+        self.checked = self.guard.check(&mut self.buffer)?;
+        Ok(())
+    }
+
     fn record_failure(&self, error: io::Error) -> io::Error {
         lock(&self.state.failure).get_or_insert_with(|| error.to_string());
         error

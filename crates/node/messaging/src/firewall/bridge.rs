@@ -36,7 +36,7 @@ use crate::tunnel::control::{
 use crate::tunnel::frame::{
     DialRequest, FrameError, InboundPeer, OpenRequest, OpenResponse, Purpose, Service, read_frame,
 };
-use crate::tunnel::hub::update_services;
+use crate::tunnel::hub::{NOT_ANNOUNCED, update_services};
 use crate::tunnel::reconnect::{Endpoint, LinkHandler};
 use crate::tunnel::relay::relay;
 
@@ -302,7 +302,7 @@ impl LinkHandler for NodeLink {
         match known {
             Some((service, control)) => self.bridge.dial(service, control, request, stream).await,
             None => {
-                let reason = "the node has not announced its identity to the bridge yet".to_owned();
+                let reason = NOT_ANNOUNCED.to_owned();
                 OpenResponse::Failed(reason).send(&mut stream).await;
             }
         }

@@ -2,8 +2,8 @@
 //!
 //! The float is assumed to be open to compromise. It therefore holds no node key and requests
 //! handshake signatures through a bridge. It stores nothing, opens no connections, and forwards
-//! only AMQP frames from authenticated peers. It listens for peers only while it has an identity to
-//! serve, so that a load balancer can detect which floats are usable.
+//! only AMQP and query frames from authenticated peers. It listens for peers only while it has an
+//! identity to serve, so that a load balancer can detect which floats are usable.
 
 use std::io;
 use std::net::SocketAddr;

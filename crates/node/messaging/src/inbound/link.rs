@@ -32,16 +32,18 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::amqp::frame_guard::{CREDIT, MAX_FRAME_BYTES, Side};
-use crate::amqp::message::{MalformedMessageError, ReceivedMessage, address_of, unpack};
+use crate::amqp::message::{
+    MalformedMessageError, ReceivedMessage, address_of, unpack, witness_properties,
+};
 use crate::amqp::sasl::ExternalSasl;
 use crate::amqp::stream::{GuardedStream, StreamMonitor};
 use crate::amqp::{
     CLOSE_TIMEOUT, FRAME_QUEUE_CAPACITY, describe_amqp_error, describe_close, idle_check,
 };
 use crate::context::Context;
-use crate::options::{MAX_WINDOW, Options};
+use crate::options::MAX_WINDOW;
 use crate::peers::Peer;
-use crate::queues::{Epoch, Incoming};
+use crate::queues::{DeliveryError, Epoch, Incoming};
 use crate::status::{Change, Direction};
 use crate::transport::{BoxStream, HostAndPort};
 
@@ -91,6 +93,8 @@ enum OpenError {
     WrongAddress(String),
     #[error("the peer tried to open a receiving link on this connection")]
     ReceivingLink,
+    #[error(transparent)]
+    Unavailable(DeliveryError),
 }
 
 impl OpenError {
@@ -118,17 +122,22 @@ enum InvalidMessage {
     Sequence { sequence: u64, previous: u64 },
 }
 
-/// Receives messages on an authenticated peer connection until it closes.
+/// Receives messages on an authenticated peer connection until it closes. `header` has already been
+/// read from it.
 pub(super) async fn serve(
     context: &Context,
     shutdown: &Shutdown,
     tls: BoxStream,
+    header: &[u8],
     name: X500Name,
     from: SocketAddr,
 ) {
     let options = &context.options;
     let (stream, monitor) = GuardedStream::new(tls, Side::Receiver, options.max_encoded_bytes());
-    let opening = timeout(options.handshake_timeout, Box::pin(open(options, stream)));
+    let opening = timeout(
+        options.handshake_timeout,
+        Box::pin(open(context, stream, header, &name)),
+    );
     let opened = match shutdown.run(opening).await {
         None => return,
         Some(Ok(Ok(opened))) => opened,
@@ -191,7 +200,14 @@ struct InboundLink {
 }
 
 /// Accepts the AMQP connection, session and link.
-async fn open(options: &Options, stream: GuardedStream) -> Result<InboundLink, OpenError> {
+async fn open(
+    context: &Context,
+    mut stream: GuardedStream,
+    header: &[u8],
+    peer: &X500Name,
+) -> Result<InboundLink, OpenError> {
+    let options = &context.options;
+    stream.unread(header).map_err(OpenError::amqp)?;
     let acceptor = ConnectionAcceptor::builder()
         .container_id(options.own_name.sni_hash())
         .sasl_acceptor(ExternalSasl)
@@ -216,19 +232,27 @@ async fn open(options: &Options, stream: GuardedStream) -> Result<InboundLink, O
     let is_local_address = std::iter::once(&options.own_name)
         .chain(&options.additional_names)
         .any(|name| address_of(name) == address);
-    let fault = if attach.role != Role::Sender {
-        Some((AmqpError::NotImplemented, OpenError::NotSender))
+    let witness = if attach.role != Role::Sender {
+        Err((AmqpError::NotImplemented, OpenError::NotSender))
     } else if !is_local_address {
-        Some((AmqpError::NotFound, OpenError::WrongAddress(address)))
+        Err((AmqpError::NotFound, OpenError::WrongAddress(address)))
     } else {
-        None
+        let stored = context.inbound.stored_witness(peer.clone()).await;
+        stored.map_err(|error| (AmqpError::PreconditionFailed, OpenError::Unavailable(error)))
     };
-    if let Some((condition, fault)) = fault {
-        let error = definitions::Error::new(condition, fault.to_string(), None);
-        let _ = timeout(CLOSE_TIMEOUT, connection.close_with_error(error)).await;
-        return Err(fault);
+    let witness = match witness {
+        Ok(witness) => witness,
+        Err((condition, fault)) => {
+            let error = definitions::Error::new(condition, fault.to_string(), None);
+            let _ = timeout(CLOSE_TIMEOUT, connection.close_with_error(error)).await;
+            return Err(fault);
+        }
+    };
+    let mut acceptor = LinkAcceptor::builder();
+    if let Some(witness) = witness {
+        acceptor = acceptor.properties(witness_properties(witness));
     }
-    let acceptor = LinkAcceptor::builder()
+    let acceptor = acceptor
         .supported_sender_settle_modes(SupportedSenderSettleModes::UnsettledAndMixed)
         .supported_receiver_settle_modes(SupportedReceiverSettleModes::First)
         .max_message_size(options.max_encoded_bytes())
@@ -330,6 +354,7 @@ impl ReceiverLink<'_> {
             batch.messages.push(Incoming {
                 sequence: received.sequence,
                 body: received.body,
+                witness: received.witness,
             });
             let batch_limit = match self.peer.unbatched_remaining.load(Ordering::Relaxed) {
                 0 => MAX_BATCH,

@@ -1,7 +1,8 @@
 //! Receives messages from peers, with one task per inbound connection.
 //!
 //! A connection arrives directly or through a firewall bridge. Once the peer is authenticated and
-//! within the connection limits, [`link`] receives its messages.
+//! within the connection limits, its protocol header decides whether [`link`] receives its messages
+//! or the query server responds to it.
 
 mod link;
 
@@ -11,14 +12,23 @@ use std::sync::Arc;
 use quorate_identity::X500Name;
 use quorate_runtime::listener::Listener;
 use quorate_runtime::{Shutdown, Tasks};
+use tokio::io::AsyncReadExt;
+use tokio::time::timeout;
 
 use crate::context::Context;
+use crate::query::QueryServer;
 use crate::transport::BoxStream;
 use crate::transport::accept::TlsListener;
+use crate::transport::query_frame::QUERY_HEADER;
 use crate::tunnel::node::accept_peer;
 
 /// Accepts peers, or bridges if the node is behind a firewall, until shutdown is requested.
-pub(crate) async fn listen(context: Arc<Context>, listener: Listener, tasks: Tasks) {
+pub(crate) async fn listen(
+    context: Arc<Context>,
+    listener: Listener,
+    queries: Option<Arc<QueryServer>>,
+    tasks: Tasks,
+) {
     let listener = TlsListener {
         listener,
         config: context.security.server_config(),
@@ -26,12 +36,13 @@ pub(crate) async fn listen(context: Arc<Context>, listener: Listener, tasks: Tas
         handshake_timeout: context.options.handshake_timeout,
     };
     let shutdown = tasks.shutdown().clone();
-    let serve = move |stream, name, from| serve(context, shutdown, stream, name, from);
+    let serve = move |stream, name, from| serve(context, queries, shutdown, stream, name, from);
     listener.serve(tasks, serve).await;
 }
 
 async fn serve(
     context: Arc<Context>,
+    queries: Option<Arc<QueryServer>>,
     shutdown: Shutdown,
     stream: BoxStream,
     name: X500Name,
@@ -41,7 +52,7 @@ async fn serve(
         Some(hub) => accept_peer(hub, &context.security, stream, &name, from, &shutdown).await,
         None => Some((stream, name, from)),
     };
-    let Some((stream, name, from)) = peer else {
+    let Some((mut stream, name, from)) = peer else {
         return;
     };
     let Some(_permit) = context.connections.try_acquire(&name) else {
@@ -49,5 +60,20 @@ async fn serve(
         tracing::warn!(%from, %peer, "rejected a connection: the connection limit is reached");
         return;
     };
-    link::serve(&context, &shutdown, stream, name, from).await;
+    let mut header = [0; QUERY_HEADER.len()];
+    let reading = timeout(
+        context.options.handshake_timeout,
+        stream.read_exact(&mut header),
+    );
+    let Some(Ok(Ok(_))) = shutdown.run(reading).await else {
+        tracing::debug!(peer = %name, %from, "a connection sent no protocol header");
+        return;
+    };
+    if header != QUERY_HEADER {
+        link::serve(&context, &shutdown, stream, &header, name, from).await;
+    } else if let Some(queries) = queries
+        && let Some(Err(error)) = shutdown.run(queries.serve(stream, &name)).await
+    {
+        tracing::debug!(peer = %name, %from, "a query connection was closed: {error}");
+    }
 }

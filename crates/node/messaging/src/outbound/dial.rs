@@ -13,11 +13,12 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use crate::amqp::frame_guard::{MAX_FRAME_BYTES, Side};
-use crate::amqp::message::address_of;
+use crate::amqp::message::{address_of, returned_witness};
 use crate::amqp::sasl::authenticate;
 use crate::amqp::stream::{GuardedStream, StreamMonitor};
 use crate::amqp::{CLOSE_TIMEOUT, FRAME_QUEUE_CAPACITY, describe_close};
 use crate::context::Context;
+use crate::queues::QueueError;
 use crate::transport::{BoxStream, ConnectError, HostAndPort, connect};
 use crate::tunnel::frame::{DialRequest, OpenRequest};
 use crate::tunnel::hub::OpenError;
@@ -33,7 +34,7 @@ pub(super) struct Link {
 
 /// An error from opening a connection to a peer.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum DialError {
+pub(crate) enum DialError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
     #[error("timed out connecting to {0}")]
@@ -54,6 +55,8 @@ pub(super) enum DialError {
         step: &'static str,
         reason: String,
     },
+    #[error(transparent)]
+    Witness(QueueError),
 }
 
 /// Opens a connection to `peer` at `address`, within the connect timeout. Dropping the future
@@ -111,12 +114,17 @@ async fn open_link(
         .attach(&mut session)
         .await;
     match attached {
-        Ok(sender) => Ok(Link {
-            sender,
-            _session: session,
-            connection,
-            monitor,
-        }),
+        Ok(sender) => {
+            let witness = sender.properties(|properties| returned_witness(properties.as_ref()));
+            let checked = context.queue.check_witness(peer.clone(), witness).await;
+            checked.map_err(DialError::Witness)?;
+            Ok(Link {
+                sender,
+                _session: session,
+                connection,
+                monitor,
+            })
+        }
         Err(error) => {
             // A receiver reports its reason by closing the connection with an error.
             let reason = match timeout(CLOSE_TIMEOUT, connection.on_close()).await {
@@ -130,7 +138,7 @@ async fn open_link(
 
 /// Opens a TLS connection to `address`, directly or through a firewall bridge, and verifies the
 /// peer's legal name.
-async fn connect_tls(
+pub(crate) async fn connect_tls(
     context: &Context,
     peer: &X500Name,
     address: &HostAndPort,

@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 use std::future::pending;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use tokio::time::{Instant, Interval, sleep, sleep_until, timeout};
 
 use super::PeerSender;
 use super::dial::Link;
-use crate::amqp::message::pack;
+use crate::amqp::message::{add_witness, pack};
 use crate::amqp::{describe_amqp_error, describe_close, idle_check};
 use crate::options::MESSAGE_OVERHEAD_BYTES;
 use crate::peers::Peer;
@@ -99,6 +100,8 @@ pub(super) struct SenderLink<'a> {
     settling: Option<(u64, BoxFuture<'a, Result<(), QueueError>>)>,
     queue_retry_at: Option<Instant>,
     transfers: u64,
+    /// The last witness that was sent on this connection.
+    sent_witness: Option<Arc<[u8]>>,
     no_credit_since: Option<Instant>,
     idle_since: Instant,
     idle_check: Interval,
@@ -156,6 +159,7 @@ impl<'a> SenderLink<'a> {
             settling: None,
             queue_retry_at: None,
             transfers: 0,
+            sent_witness: None,
             no_credit_since: None,
             idle_since: Instant::now(),
             idle_check,
@@ -313,9 +317,16 @@ impl<'a> SenderLink<'a> {
         } else {
             options.idle_timeout
         };
-        let packed = pack(&options.own_name, &self.owner.peer.name, epoch, outgoing);
+        let mut packed = pack(&options.own_name, &self.owner.peer.name, epoch, outgoing);
+        let witness = self.queue.witness();
+        if let Some(witness) = witness.as_ref().filter(|_| witness != self.sent_witness) {
+            add_witness(&mut packed, witness);
+        }
         match timeout(credit_timeout, self.link.sender.send_batchable(packed)).await {
-            Ok(Ok(disposition)) => TransferResult::Sent(disposition),
+            Ok(Ok(disposition)) => {
+                self.sent_witness = witness;
+                TransferResult::Sent(disposition)
+            }
             Ok(Err(SendError::MessageSizeExceeded(exceeded))) => TransferResult::TooLarge(format!(
                 "with its header it has {} bytes, and the peer's limit is {}",
                 exceeded.size, exceeded.max_size

@@ -12,7 +12,7 @@
 //! messages to the queue.
 
 mod backoff;
-mod dial;
+pub(crate) mod dial;
 mod link;
 
 use std::collections::VecDeque;

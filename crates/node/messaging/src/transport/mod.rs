@@ -4,6 +4,7 @@
 pub(crate) mod accept;
 mod address;
 pub(crate) mod limiter;
+pub(crate) mod query_frame;
 
 use std::io;
 use std::time::Duration;

@@ -25,6 +25,9 @@ const MAX_LINKS: usize = 32;
 /// Maximum number of pre-opened idle connections that a float or node keeps per bridge.
 const MAX_SPARES: usize = 64;
 
+/// The reason for which a bridge that has only just connected rejects a request to dial.
+pub(crate) const NOT_ANNOUNCED: &str = "the node has not announced its identity to the bridge yet";
+
 /// Tracks the bridges connected to a float or node, and the idle connections they opened for peers.
 pub(crate) struct Hub {
     links: Mutex<Links>,
@@ -59,6 +62,8 @@ pub(crate) enum OpenError {
     NoSpare,
     #[error("the firewall bridge did not respond in time to a request for a connection")]
     Timeout,
+    #[error("{NOT_ANNOUNCED}")]
+    NotAnnounced,
     #[error("{0}")]
     Rejected(String),
 }
@@ -193,6 +198,9 @@ impl Hub {
             };
             match timeout(2 * STEP_TIMEOUT, exchange).await {
                 Ok(Ok(OpenResponse::Opened { certificates })) => return Ok((stream, certificates)),
+                Ok(Ok(OpenResponse::Failed(reason))) if reason == NOT_ANNOUNCED => {
+                    return Err(OpenError::NotAnnounced);
+                }
                 Ok(Ok(OpenResponse::Failed(reason))) => {
                     return Err(OpenError::Rejected(sanitise(&reason)));
                 }

@@ -12,5 +12,6 @@ mod fault_injection;
 mod firewall;
 mod hostile;
 mod proton;
+mod queries;
 mod support;
 mod throughput;

@@ -13,7 +13,7 @@ use quorate_identity::{
 };
 use quorate_messaging::{
     DeliveryError, Epoch, Handle, HostAndPort, Inbound, Incoming, Messaging, Options,
-    OutboundQueue, OutboundState, Outgoing, QueueError, Security,
+    OutboundQueue, OutboundState, Outgoing, QueryHandler, QueueError, Security,
 };
 use quorate_runtime::{Entropy, Tasks};
 use quorate_testkit::poll::until;
@@ -295,7 +295,7 @@ impl Inbound for Inbox {
             }
             let mut marks = self.marks.lock().unwrap();
             let mark = marks.entry((from.clone(), epoch)).or_default();
-            for Incoming { sequence, body } in batch {
+            for Incoming { sequence, body, .. } in batch {
                 if sequence <= *mark {
                     *self.duplicates.lock().unwrap() += 1;
                     continue;
@@ -314,6 +314,20 @@ impl Inbound for Inbox {
                 });
             }
             Ok(())
+        }
+        .boxed()
+    }
+}
+
+/// Responds with as many bytes as the request specifies. Queries also block at the gate.
+impl QueryHandler for Inbox {
+    fn respond(&self, _: X500Name, request: Vec<u8>, _: usize) -> BoxFuture<'_, Vec<u8>> {
+        async move {
+            self.waiting.fetch_add(1, Ordering::SeqCst);
+            let mut gate = self.gate_closed.subscribe();
+            gate.wait_for(|closed| !closed).await.unwrap();
+            self.waiting.fetch_sub(1, Ordering::SeqCst);
+            vec![7; usize::from_be_bytes(request.try_into().unwrap())]
         }
         .boxed()
     }
@@ -499,7 +513,7 @@ fn run(
         Entropy::seeded(1),
     )
     .unwrap();
-    let handle = service.start(&tasks);
+    let handle = service.with_queries(inbox.clone()).start(&tasks);
     (tasks, handle)
 }
 

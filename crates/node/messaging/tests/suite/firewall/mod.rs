@@ -7,6 +7,7 @@
 mod dmz;
 mod hostile;
 mod proxies;
+mod queries;
 
 use std::time::Duration;
 

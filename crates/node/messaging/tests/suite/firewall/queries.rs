@@ -1,0 +1,30 @@
+//! Queries pass the float and the bridge in both directions.
+
+use super::dmz::Dmz;
+use crate::queries::{ask, assert_bad_frames_are_rejected};
+use crate::support::Party;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn queries_pass_float_and_bridge_both_ways() {
+    let dmz = Dmz::new();
+    let outside = Party::start("Outside");
+    let inside = Party::start_behind("Inside", Some(dmz.node_link()));
+    let float = dmz.float("").await;
+    let (inside_only, floats, direct) = ([&inside], [&float], [outside.address]);
+    // The first query waits for the bridge.
+    let (first, _bridge) = tokio::join!(
+        ask(&inside, &outside.name, &direct, 1),
+        dmz.bridge(&inside_only, &floats, "")
+    );
+    first.unwrap();
+    let public = float.listening().await;
+    assert_bad_frames_are_rejected(&outside.keys, &inside, public).await;
+    float
+        .wait_for_audit("inbound", "disconnected", "oversized query frame")
+        .await;
+    for size in [1, inside.options.max_message_bytes, 2] {
+        let inward = ask(&outside, &inside.name, &[public], size).await;
+        let outward = ask(&inside, &outside.name, &direct, size).await;
+        assert_eq!((inward.unwrap(), outward.unwrap()), (size, size));
+    }
+}
