@@ -67,6 +67,7 @@ pub(crate) enum Job {
     Call {
         requester: Party,
         message: Box<NotarisationMessage>,
+        invalid: Option<String>,
         reply: oneshot::Sender<NotarisationResponse>,
     },
 }
@@ -192,6 +193,27 @@ impl NotaryHandle {
         requester: Party,
         message: NotarisationMessage,
     ) -> Option<NotarisationResponse> {
+        self.call(requester, message, None).await
+    }
+
+    /// Returns the signed refusal of a transaction that this node found invalid for `reason`. If
+    /// another worker has already committed the transaction, returns its signature instead. `None`
+    /// has the same meaning as for [`notarise`](Self::notarise).
+    pub async fn refuse(
+        &self,
+        requester: Party,
+        message: NotarisationMessage,
+        reason: String,
+    ) -> Option<NotarisationResponse> {
+        self.call(requester, message, Some(reason)).await
+    }
+
+    async fn call(
+        &self,
+        requester: Party,
+        message: NotarisationMessage,
+        invalid: Option<String>,
+    ) -> Option<NotarisationResponse> {
         let jitter = message.payload.id().as_bytes()[0];
         if self.admit(0).is_none() {
             return Some(NotarisationResponse::Refused(self.overloaded(jitter)));
@@ -200,6 +222,7 @@ impl NotaryHandle {
         let job = Job::Call {
             requester,
             message: Box::new(message),
+            invalid,
             reply,
         };
         match self.jobs.try_send(job) {

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use quorate_flow::{Envelope, Owner, SessionMessage};
 use quorate_identity::{Party, SigningError, SigningKey};
 use quorate_ledger::{
-    NotarisationResponse, NotaryError, TimeWindow, Timestamp, TransactionSignature, TxId,
-    try_sign_batch,
+    NotarisationResponse, NotaryError, RequestDigest, SignedRefusal, TimeWindow, Timestamp,
+    TransactionSignature, TxId, try_sign_batch,
 };
 use quorate_storage::NotaryResult;
 
@@ -30,7 +30,13 @@ pub(crate) enum RequestStatus {
     InBatch(usize),
     /// The notarisation request was rejected with this error, without being committed.
     Rejected(NotaryError),
+    /// A validating notary found the transaction invalid. It is in the batch, at this index, only
+    /// to find out whether another worker has already committed it.
+    Invalid(usize, NotaryError),
 }
+
+/// A request in a batch. The digest is `None` if the request was declined without being read.
+pub(crate) type Request = (RequestStatus, Option<RequestDigest>);
 
 /// Builds the notary's responses to a batch of requests. It is prepared before the database commit
 /// and invoked during it.
@@ -39,14 +45,14 @@ pub(crate) struct BatchResponder {
     /// The transaction ID and time window of each notarisation request in the batch.
     pub(crate) entries: Vec<(TxId, Option<TimeWindow>)>,
     /// For each notarisation request from a peer: where to respond, and whether it is in the batch.
-    pub(crate) sessions: Vec<(ReturnAddress, RequestStatus)>,
+    pub(crate) sessions: Vec<(ReturnAddress, Request)>,
     /// The time against which the notary checks the time windows of the batch's transactions.
     pub(crate) now: Timestamp,
     pub(crate) metrics: NotaryMetrics,
 }
 
 /// The notary's signature for each committed transaction of a batch.
-pub(crate) type BatchSignatures = BTreeMap<TxId, TransactionSignature>;
+type BatchSignatures = BTreeMap<TxId, TransactionSignature>;
 
 impl BatchResponder {
     /// Signs the Merkle root of all committed transactions once, and returns a signature with an
@@ -54,10 +60,7 @@ impl BatchResponder {
     ///
     /// # Errors
     /// Returns an error if the HSM that holds the notary's key fails to sign.
-    pub(crate) fn signatures(
-        &self,
-        results: &[NotaryResult],
-    ) -> Result<BatchSignatures, SigningError> {
+    fn signatures(&self, results: &[NotaryResult]) -> Result<BatchSignatures, SigningError> {
         let mut committed: Vec<TxId> = self
             .entries
             .iter()
@@ -76,7 +79,37 @@ impl BatchResponder {
         Ok(committed.into_iter().zip(signatures).collect())
     }
 
-    pub(crate) fn response(
+    /// Returns the responses to `requests`, in order. One signature covers the committed
+    /// transactions, and another covers the refusals that do not merely ask for a retry.
+    ///
+    /// # Errors
+    /// Returns an error if the HSM that holds the notary's key fails to sign.
+    pub(crate) fn responses<'a>(
+        &self,
+        requests: impl Iterator<Item = &'a Request>,
+        results: &[NotaryResult],
+    ) -> Result<Vec<NotarisationResponse>, SigningError> {
+        let batch_signatures = self.signatures(results)?;
+        let (mut responses, mut positions, mut refusals) = (Vec::new(), Vec::new(), Vec::new());
+        for (status, digest) in requests {
+            let response = self.unsigned_response(status, results, &batch_signatures);
+            if let (Some(error), Some(digest)) = (response.error(), digest)
+                && !matches!(error, NotaryError::General(_))
+            {
+                positions.push(responses.len());
+                refusals.push((*digest, error.clone()));
+            }
+            responses.push(response);
+        }
+        let refusals = SignedRefusal::sign_batch(&self.identity.key, refusals)?;
+        for (position, refusal) in positions.into_iter().zip(refusals) {
+            responses[position] = NotarisationResponse::SignedRefusal(refusal);
+        }
+        Ok(responses)
+    }
+
+    /// Returns the response to one request. A refusal is not signed yet.
+    fn unsigned_response(
         &self,
         status: &RequestStatus,
         results: &[NotaryResult],
@@ -84,7 +117,12 @@ impl BatchResponder {
     ) -> NotarisationResponse {
         let index = match status {
             RequestStatus::Rejected(error) => return NotarisationResponse::Refused(error.clone()),
-            RequestStatus::InBatch(index) => *index,
+            RequestStatus::Invalid(index, error)
+                if results.get(*index) != Some(&NotaryResult::Committed) =>
+            {
+                return NotarisationResponse::Refused(error.clone());
+            }
+            RequestStatus::InBatch(index) | RequestStatus::Invalid(index, _) => *index,
         };
         let undecided =
             || NotaryError::General("no result was recorded for the request; retry it".to_owned());
@@ -113,21 +151,26 @@ impl BatchResponder {
     /// Signs the batch's notarised transactions and builds the response for each peer's session.
     ///
     /// # Errors
-    /// Returns an error if [`BatchResponder::signatures`] fails.
+    /// Returns an error if [`BatchResponder::responses`] fails.
     pub(crate) fn envelopes(
         &self,
         results: &[NotaryResult],
     ) -> Result<Vec<Envelope>, SigningError> {
-        let batch_signatures = self.signatures(results)?;
-        let envelopes = self.sessions.iter().map(|(address, status)| {
-            let body = SessionMessage::Data {
-                payload: self.response(status, results, &batch_signatures).encode(),
-                last: true,
-            };
-            let (from, to) = (address.recipient.clone(), address.peer.clone());
-            let owner = self.identity.owner.clone();
-            Envelope::new(from, to, (address.session, false), 0, owner, body)
-        });
+        let requests = self.sessions.iter().map(|(_, request)| request);
+        let responses = self.responses(requests, results)?;
+        let envelopes = self
+            .sessions
+            .iter()
+            .zip(responses)
+            .map(|((address, _), response)| {
+                let body = SessionMessage::Data {
+                    payload: response.encode(),
+                    last: true,
+                };
+                let (from, to) = (address.recipient.clone(), address.peer.clone());
+                let owner = self.identity.owner.clone();
+                Envelope::new(from, to, (address.session, false), 0, owner, body)
+            });
         Ok(envelopes.collect())
     }
 }

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use quorate_flow::InboxId;
 use quorate_identity::{Party, SigningError, X500Name};
-use quorate_ledger::{NotarisationMessage, NotarisationResponse, NotaryError, Timestamp};
+use quorate_ledger::{
+    NotarisationMessage, NotarisationResponse, NotaryError, RequestDigest, Timestamp,
+};
 use quorate_runtime::tasks::{self, TaskFailure, error_chain};
 use quorate_runtime::{Clock, Shutdown, Tasks};
 use quorate_storage::{NotaryEntry, NotaryResult, Queued, ResponseBuilder};
@@ -109,6 +111,10 @@ struct RequestData {
     validation: Result<ValidatedRequest, NotaryError>,
     /// The inbox ID and reply address of the notarisation request, if it came from a peer.
     message: Option<(InboxId, ReturnAddress)>,
+    /// What the signature of a refusal refers to.
+    digest: Option<RequestDigest>,
+    /// Why the flow of a validating notary found the transaction invalid, if it did.
+    invalid: Option<String>,
 }
 
 /// Signals that a batch could not be committed and the notary service must stop.
@@ -242,11 +248,14 @@ impl Service {
             Job::Call {
                 requester,
                 message,
+                invalid,
                 reply,
             } => PendingRequest {
                 data: RequestData {
                     validation: self.validate(&requester, &message),
                     message: None,
+                    digest: Some(RequestDigest::new(&requester.name, &message.encode())),
+                    invalid,
                 },
                 reply: Some(reply),
             },
@@ -259,7 +268,9 @@ impl Service {
             } => PendingRequest {
                 data: RequestData {
                     validation: self.decode_and_validate(&return_address.peer, request.as_deref()),
+                    digest: request.map(|bytes| RequestDigest::new(&return_address.peer, &bytes)),
                     message: Some((inbox, return_address)),
+                    invalid: None,
                 },
                 reply: None,
             },
@@ -369,13 +380,22 @@ impl Service {
         for (index, request) in requests.iter().enumerate() {
             let status = match &request.validation {
                 Ok(checked) => {
-                    let entry = checked.entry_at(now);
+                    let mut entry = checked.entry_at(now);
+                    // Outside its time window, only an already committed transaction succeeds.
+                    entry.within_time_window &= request.invalid.is_none();
+                    let index = entries.len();
                     transactions.push((entry.tx, checked.window));
                     entries.push(entry);
-                    RequestStatus::InBatch(entries.len() - 1)
+                    match request.invalid.clone() {
+                        None => RequestStatus::InBatch(index),
+                        Some(reason) => {
+                            RequestStatus::Invalid(index, NotaryError::TransactionInvalid(reason))
+                        }
+                    }
                 }
                 Err(error) => RequestStatus::Rejected(error.clone()),
             };
+            let status = (status, request.digest);
             match &request.message {
                 Some((inbox, return_address)) => {
                     consumed.push(inbox.clone());
@@ -411,12 +431,12 @@ impl Service {
         }
         // The results are durable. A caller that gets no response retries and receives the same
         // result.
-        match responses.signatures(&results) {
-            Ok(signatures) => {
-                for (index, status) in callers {
-                    if let Some(reply) = replies[index].take() {
+        match responses.responses(callers.iter().map(|(_, request)| request), &results) {
+            Ok(responses) => {
+                for ((index, _), response) in callers.iter().zip(responses) {
+                    if let Some(reply) = replies[*index].take() {
                         // The flow may have been killed in the meantime.
-                        let _ = reply.send(responses.response(&status, &results, &signatures));
+                        let _ = reply.send(response);
                     }
                 }
             }
@@ -505,6 +525,8 @@ impl From<DeclinedRequest> for PendingRequest {
             data: RequestData {
                 validation: Err(declined.error),
                 message: Some((declined.inbox, declined.return_address)),
+                digest: None,
+                invalid: None,
             },
             reply: None,
         }

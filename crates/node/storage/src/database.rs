@@ -7,15 +7,18 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sqlx::pool::PoolOptions;
+use futures::future::BoxFuture;
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqliteSynchronous};
-use sqlx::{ConnectOptions, Connection as _, Pool, Postgres, Sqlite};
+use sqlx::{ConnectOptions, Connection as _, Postgres, Sqlite};
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::error::{Error, ErrorClass, ErrorContext, classify};
-use crate::options::{DatabaseUrl, Engine, Options, Tls, UrlError};
-use crate::sql::{Connection, ConnectionHandle, Pooled, STATEMENT_CACHE, values};
+use crate::options::{DatabaseUrl, Engine, Options, ServerType, Tls, UrlError};
+use crate::pool::{ConnectionHandle, OpenConnection, Pool};
+use crate::servers::{POLL_INTERVAL, Servers, Session, SessionSettings};
+use crate::sql::{Connection, STATEMENT_CACHE, values};
 
 /// Size of the connection pool for lease operations. It is separate from the reader pool, so that
 /// heavy query load cannot delay a lease renewal.
@@ -61,14 +64,14 @@ pub(crate) enum ConnectionPurpose {
 
 enum Pools {
     Postgres {
-        options: Box<PgConnectOptions>,
-        readers: Pool<Postgres>,
-        control: Pool<Postgres>,
+        servers: Arc<Servers>,
+        readers: Arc<Pool<Postgres>>,
+        control: Arc<Pool<Postgres>>,
     },
     Sqlite {
         options: Box<SqliteConnectOptions>,
-        readers: Pool<Sqlite>,
-        control: Pool<Sqlite>,
+        readers: Arc<Pool<Sqlite>>,
+        control: Arc<Pool<Sqlite>>,
     },
 }
 
@@ -141,9 +144,8 @@ impl Database {
                     .statement_cache_capacity(STATEMENT_CACHE)
                     .disable_statement_logging();
                 Pools::Sqlite {
-                    readers: pool(&options, options.readers)
-                        .connect_lazy_with(sqlite.clone().pragma("query_only", "ON")),
-                    control: pool(&options, CONTROL_CONNECTIONS).connect_lazy_with(sqlite.clone()),
+                    readers: Pool::new(options.readers),
+                    control: Pool::new(CONTROL_CONNECTIONS),
                     options: Box::new(sqlite),
                 }
             }
@@ -154,14 +156,12 @@ impl Database {
                         ignored.join(", ")
                     );
                 }
-                let postgres = postgres_options(&options)?;
-                let session = |purpose| session_options(&postgres, &options, purpose);
+                let response_timeout = options.statement_timeout * RESPONSE_TIMEOUT_FACTOR;
+                let servers = postgres_options(&options)?;
                 Pools::Postgres {
-                    readers: pool(&options, options.readers)
-                        .connect_lazy_with(session(ConnectionPurpose::Read)),
-                    control: pool(&options, CONTROL_CONNECTIONS)
-                        .connect_lazy_with(session(ConnectionPurpose::Control)),
-                    options: Box::new(postgres),
+                    servers: Servers::new(servers, options.silence_timeout, response_timeout),
+                    readers: Pool::new(options.readers),
+                    control: Pool::new(CONTROL_CONNECTIONS),
                 }
             }
         };
@@ -170,8 +170,10 @@ impl Database {
             name,
             options,
         });
-        // The first connection bypasses the pools, so that a failure reports the server's error
-        // instead of a pool timeout.
+        if let Pools::Postgres { servers, .. } = &database.pools {
+            servers.survey().await;
+            database.reject_transaction_pooling(servers).await?;
+        }
         let mut connection = database.connect(ConnectionPurpose::Control).await?;
         database.check_durability(&mut connection).await?;
         connection.close().await;
@@ -201,59 +203,135 @@ impl Database {
 
     /// Opens a dedicated connection that belongs to no pool.
     pub(crate) async fn connect(&self, purpose: ConnectionPurpose) -> Result<Connection, Error> {
-        let connection = async {
-            Ok(match &self.pools {
-                Pools::Postgres { options, .. } => {
-                    let options = session_options(options, &self.options, purpose);
-                    Connection::from(options.connect().await?)
-                }
-                Pools::Sqlite { options, .. } => {
-                    let busy = match purpose {
-                        // A lease candidate does not wait for the lock. It identifies the blocking
-                        // process instead.
-                        ConnectionPurpose::Candidate => Duration::ZERO,
-                        _ => SQLITE_BUSY_TIMEOUT,
-                    };
-                    Connection::from((**options).clone().busy_timeout(busy).connect().await?)
-                }
-            })
-        };
-        match tokio::time::timeout(self.options.connect_timeout, connection).await {
-            Ok(connection) => connection.map_err(|source| self.connect_error(source)),
-            Err(_) => Err(self.connect_error(sqlx::Error::PoolTimedOut)),
-        }
+        self.connection(purpose, false).await
     }
 
-    /// Acquires a database connection from the pool for read-only queries.
+    /// Acquires a database connection from the pool for read-only queries. While the database is
+    /// unavailable, it waits up to the connect timeout, so that a failover only delays a read.
     pub(crate) async fn reader(&self) -> Result<Connection, Error> {
-        Ok(match &self.pools {
-            Pools::Postgres { readers, .. } => Connection::Postgres(self.acquire(readers).await?),
-            Pools::Sqlite { readers, .. } => Connection::Sqlite(self.acquire(readers).await?),
-        })
+        let deadline = Instant::now() + self.options.connect_timeout;
+        loop {
+            match self.connection(ConnectionPurpose::Read, true).await {
+                Err(error) if error.is_unavailable() && Instant::now() < deadline => {}
+                result => return result,
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Acquires a connection from the pool for lease operations.
     pub(crate) async fn control(&self) -> Result<Connection, Error> {
-        Ok(match &self.pools {
-            Pools::Postgres { control, .. } => Connection::Postgres(self.acquire(control).await?),
-            Pools::Sqlite { control, .. } => Connection::Sqlite(self.acquire(control).await?),
+        self.connection(ConnectionPurpose::Control, true).await
+    }
+
+    fn connection(
+        &self,
+        purpose: ConnectionPurpose,
+        is_pooled: bool,
+    ) -> BoxFuture<'_, Result<Connection, Error>> {
+        let (timeout, is_read) = (
+            self.options.connect_timeout,
+            purpose == ConnectionPurpose::Read,
+        );
+        Box::pin(async move {
+            let connection = match &self.pools {
+                Pools::Postgres {
+                    servers,
+                    readers,
+                    control,
+                } => {
+                    let pool = is_pooled.then_some(if is_read { readers } else { control });
+                    let open = self.open_postgres(servers, purpose);
+                    acquire(pool, timeout, open).await.map(Connection::Postgres)
+                }
+                Pools::Sqlite {
+                    options,
+                    readers,
+                    control,
+                } => {
+                    let pool = is_pooled.then_some(if is_read { readers } else { control });
+                    let open = open_sqlite(options, purpose, timeout);
+                    acquire(pool, timeout, open).await.map(Connection::Sqlite)
+                }
+            };
+            connection.map_err(|source| self.connect_error(source))
         })
+    }
+
+    async fn open_postgres(
+        &self,
+        servers: &Arc<Servers>,
+        purpose: ConnectionPurpose,
+    ) -> Result<Box<OpenConnection<Postgres>>, sqlx::Error> {
+        let mut timeout = self.options.connect_timeout;
+        if matches!(
+            purpose,
+            ConnectionPurpose::Write | ConnectionPurpose::Control
+        ) {
+            // The address may move to a new primary before the lease expires.
+            timeout = timeout.min(self.options.silence_timeout * 2);
+        }
+        let session = self.open_session(servers, purpose, timeout).await?;
+        let watchdog = (purpose != ConnectionPurpose::Migrate).then_some(session.watchdog);
+        Ok(OpenConnection::new(session.connection, watchdog))
+    }
+
+    async fn open_session(
+        &self,
+        servers: &Arc<Servers>,
+        purpose: ConnectionPurpose,
+        timeout: Duration,
+    ) -> Result<Session, sqlx::Error> {
+        let reads = matches!(
+            purpose,
+            ConnectionPurpose::Read | ConnectionPurpose::Control
+        );
+        let target = match &self.options.url {
+            DatabaseUrl::Postgres { target, .. } if reads && self.options.read_only => *target,
+            _ => ServerType::Primary,
+        };
+        let setup = session_setup(&self.options, purpose);
+        let settings = SessionSettings {
+            application_name: match purpose {
+                ConnectionPurpose::Candidate => CANDIDATE_APPLICATION_NAME,
+                _ => APPLICATION_NAME,
+            },
+            setup: &setup,
+        };
+        servers.connect(target, settings, timeout).await
+    }
+
+    /// Fails if two open connections share a server process, which shows a pooler in transaction or
+    /// statement mode. A busy pooler may escape this check.
+    async fn reject_transaction_pooling(&self, servers: &Arc<Servers>) -> Result<(), Error> {
+        let (purpose, timeout) = (ConnectionPurpose::Control, self.options.connect_timeout);
+        let first = self.open_session(servers, purpose, timeout).await;
+        let first = first.map_err(|source| self.connect_error(source))?;
+        let second = self.open_session(servers, purpose, timeout).await;
+        let second = second.map_err(|source| self.connect_error(source))?;
+        let is_shared = first.watchdog.shares_backend_with(&second.watchdog);
+        let _ = first.connection.close().await;
+        let _ = second.connection.close().await;
+        if is_shared {
+            let reason = "it names a connection pooler in transaction mode, which does not keep \
+                          session settings; set pool_mode = session"
+                .to_owned();
+            return Err(UrlError::Malformed { reason }.into());
+        }
+        Ok(())
+    }
+
+    /// Polls the URL's servers for a promotion until the future is dropped.
+    pub(crate) async fn watch_servers(&self) {
+        if let Pools::Postgres { servers, .. } = &self.pools {
+            servers.watch().await;
+        }
     }
 
     /// Returns how long to wait for a response before the database server is considered
     /// unreachable. A reachable server would have cancelled the statement by then.
     pub(crate) fn response_timeout(&self) -> Duration {
         self.options.statement_timeout * RESPONSE_TIMEOUT_FACTOR
-    }
-
-    async fn acquire<D: sqlx::Database>(
-        &self,
-        pool: &Pool<D>,
-    ) -> Result<ConnectionHandle<D>, Error> {
-        let connection = pool.acquire().await;
-        let connection = connection.map_err(|source| self.connect_error(source))?;
-        let pooled = Pooled::new(connection, self.response_timeout());
-        Ok(ConnectionHandle::Pooled(pooled))
     }
 
     /// Runs `work` in a read-only transaction in which all reads see the same snapshot.
@@ -302,8 +380,7 @@ impl Database {
         }
         let operation = "reading the server's settings";
         let sql = "SELECT name, setting FROM pg_settings
-                   WHERE name IN ('fsync', 'full_page_writes', 'synchronous_commit',
-                       'server_version')";
+                   WHERE name IN ('fsync', 'full_page_writes', 'server_version')";
         for row in connection.fetch(operation, sql, values![]).await? {
             let (name, setting) = (row.text(0)?, row.text(1)?);
             if name == "server_version" {
@@ -325,37 +402,48 @@ struct DiscardGuard(Option<Connection>);
 impl Drop for DiscardGuard {
     fn drop(&mut self) {
         match self.0.take() {
-            Some(Connection::Postgres(ConnectionHandle::Pooled(pooled))) => drop(pooled.detach()),
-            Some(Connection::Sqlite(ConnectionHandle::Pooled(pooled))) => drop(pooled.detach()),
-            _ => {}
+            Some(Connection::Postgres(handle)) => drop(handle.detach()),
+            Some(Connection::Sqlite(handle)) => drop(handle.detach()),
+            None => {}
         }
     }
 }
 
-/// The idle time after which a pooled connection is pinged before reuse. Pinging on every use would
-/// add a round trip to each read. If a more recently used connection is dead, the read fails just
-/// as it would if the connection broke midway.
-const PING_AFTER_IDLE: Duration = Duration::from_millis(100);
-
-fn pool<D: sqlx::Database>(options: &Options, size: u32) -> PoolOptions<D> {
-    PoolOptions::new()
-        .max_connections(size.max(1))
-        .acquire_timeout(options.connect_timeout)
-        .test_before_acquire(false)
-        .before_acquire(|connection: &mut D::Connection, metadata| {
-            Box::pin(async move {
-                if metadata.idle_for >= PING_AFTER_IDLE {
-                    connection.ping().await?;
-                }
-                Ok(true)
-            })
-        })
+/// Returns an idle connection of `pool`, or else the one that `open` opens. Without a pool, the
+/// connection is dedicated.
+async fn acquire<D: sqlx::Database>(
+    pool: Option<&Arc<Pool<D>>>,
+    timeout: Duration,
+    open: impl Future<Output = Result<Box<OpenConnection<D>>, sqlx::Error>>,
+) -> Result<ConnectionHandle<D>, sqlx::Error> {
+    let Some(pool) = pool else {
+        return Ok(ConnectionHandle::new(open.await?, None));
+    };
+    Ok(match pool.reserve(timeout).await? {
+        (slot, Some(idle)) => ConnectionHandle::new(idle, Some(slot)),
+        (slot, None) => ConnectionHandle::new(open.await?, Some(slot)),
+    })
 }
 
-fn postgres_options(options: &Options) -> Result<PgConnectOptions, Error> {
+async fn open_sqlite(
+    options: &SqliteConnectOptions,
+    purpose: ConnectionPurpose,
+    timeout: Duration,
+) -> Result<Box<OpenConnection<Sqlite>>, sqlx::Error> {
+    let options = match purpose {
+        ConnectionPurpose::Read => options.clone().pragma("query_only", "ON"),
+        // A lease candidate does not wait for the lock. It identifies the blocking process instead.
+        ConnectionPurpose::Candidate => options.clone().busy_timeout(Duration::ZERO),
+        _ => options.clone(),
+    };
+    let connection = tokio::time::timeout(timeout, options.connect()).await;
+    let connection = connection.map_err(|_| sqlx::Error::PoolTimedOut)??;
+    Ok(OpenConnection::new(connection, None))
+}
+
+fn postgres_options(options: &Options) -> Result<Vec<PgConnectOptions>, Error> {
     let DatabaseUrl::Postgres {
-        host,
-        port,
+        servers,
         database,
         user,
         password,
@@ -367,8 +455,8 @@ fn postgres_options(options: &Options) -> Result<PgConnectOptions, Error> {
         return Err(UrlError::Engine { engine }.into());
     };
     let mut postgres = PgConnectOptions::new_without_pgpass()
-        .host(host)
-        .port(*port)
+        // PgBouncer rejects this startup parameter by default.
+        .extra_float_digits(None::<i8>)
         .database(database)
         .statement_cache_capacity(STATEMENT_CACHE)
         .disable_statement_logging();
@@ -382,7 +470,7 @@ fn postgres_options(options: &Options) -> Result<PgConnectOptions, Error> {
         check_schema_name(schema)?;
     }
     let tls = options.tls.as_ref().or(tls.as_ref());
-    Ok(match tls.unwrap_or(&Tls::Prefer) {
+    let postgres = match tls.unwrap_or(&Tls::Prefer) {
         Tls::Off => postgres.ssl_mode(PgSslMode::Disable),
         Tls::Prefer => postgres.ssl_mode(PgSslMode::Prefer),
         Tls::Require => postgres.ssl_mode(PgSslMode::Require),
@@ -390,7 +478,11 @@ fn postgres_options(options: &Options) -> Result<PgConnectOptions, Error> {
         Tls::Verify { root: Some(root) } => {
             postgres.ssl_mode(PgSslMode::VerifyFull).ssl_root_cert(root)
         }
-    })
+    };
+    let servers = servers.iter();
+    Ok(Vec::from_iter(servers.map(|server| {
+        postgres.clone().host(&server.host).port(server.port)
+    })))
 }
 
 /// Validates a schema name, which is inserted into session settings where bind parameters are not
@@ -407,11 +499,8 @@ fn check_schema_name(schema: &str) -> Result<(), Error> {
     Ok(())
 }
 
-fn session_options(
-    postgres: &PgConnectOptions,
-    options: &Options,
-    purpose: ConnectionPurpose,
-) -> PgConnectOptions {
+/// Returns the SQL that configures a new PostgreSQL session.
+fn session_setup(options: &Options, purpose: ConnectionPurpose) -> String {
     let millis = |duration: Duration| duration.as_millis().to_string();
     let mut settings: Vec<(&str, String)> = KEEPALIVE
         .map(|(name, value)| (name, value.to_owned()))
@@ -431,6 +520,8 @@ fn session_options(
     };
     settings.push(("statement_timeout", millis(statement)));
     settings.push(("jit", "off".into()));
+    // A read after waiting for a lock must see the previous lock holder's changes.
+    settings.push(("default_transaction_isolation", "read committed".into()));
     if matches!(purpose, ConnectionPurpose::Read | ConnectionPurpose::Write) {
         // These sessions run a fixed set of statements that find rows by key, so replanning would
         // only cost time. Full scans are disabled because a plan that is cheap on a small table
@@ -444,11 +535,16 @@ fn session_options(
     if let Some(schema) = options.postgres_schema() {
         settings.push(("search_path", schema.to_owned()));
     }
-    let name = match purpose {
-        ConnectionPurpose::Candidate => CANDIDATE_APPLICATION_NAME,
-        _ => APPLICATION_NAME,
-    };
-    postgres.clone().application_name(name).options(settings)
+    // A commit must be on the disks of the server and of its synchronous standby, whatever the
+    // server's default. Only `remote_apply` is stricter than `on`.
+    let mut sql =
+        "SELECT set_config('synchronous_commit', CASE current_setting('synchronous_commit')
+                       WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END, false)"
+            .to_owned();
+    for (name, value) in settings {
+        sql.push_str(&format!(", set_config('{name}', '{value}', false)"));
+    }
+    sql + ";"
 }
 
 /// Runs a read, and retries it once if its connection was broken. Pools keep stale connections

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::io::ErrorKind;
 
 use quorate_ledger::vault::QueryError;
 
@@ -114,6 +115,46 @@ pub enum Error {
         generation: u64,
         /// A description of the current lease holder, as far as it is known.
         current_holder: String,
+    },
+    /// The database has lost commits or is being recovered, so no instance may use it.
+    #[error("the database is quarantined: {reason}")]
+    Quarantined {
+        /// The evidence of the rollback, or the recovery that is in progress.
+        reason: String,
+    },
+    /// The database records another identity as its owner.
+    #[error("the database belongs to {database}, not to {ours}")]
+    OtherOwner {
+        /// The identity that the database records.
+        database: String,
+        /// The identity of this instance.
+        ours: String,
+    },
+    /// The high-water mark file cannot be read or written.
+    #[error(
+        "cannot update the high-water mark {}, without which a rollback of the database would \
+         go unnoticed; check that the disk works and has free space, and that the file and its \
+         directory belong to the user that runs the node",
+        .path.display()
+    )]
+    Mark {
+        /// The path of the file.
+        path: std::path::PathBuf,
+        /// The error that the operating system returned.
+        #[source]
+        source: std::io::Error,
+    },
+    /// The high-water mark file has no readable content.
+    #[error(
+        "the high-water mark {} is damaged or from a newer release, so a rollback of the \
+         database cannot be ruled out; delete the file, and if the database may have been \
+         restored or failed over, run `quorate node recover` (for a notary, `quorate notary \
+         recover`) before you start the node",
+        .path.display()
+    )]
+    MarkCorrupt {
+        /// The path of the file.
+        path: std::path::PathBuf,
     },
     /// A lease takeover is blocked by a process that this process cannot terminate.
     #[error("cannot take over the lease '{resource}': {reason}")]
@@ -294,6 +335,36 @@ pub(crate) fn classify(error: &sqlx::Error) -> ErrorClass {
     }
 }
 
+/// Returns whether a failure to connect may end without a change to any configuration, because the
+/// server is down, starting or overloaded.
+pub(crate) fn is_unavailable(error: &sqlx::Error) -> bool {
+    match error {
+        // These kinds come from an untrusted certificate or an unreadable CA file.
+        sqlx::Error::Io(error) => !matches!(
+            error.kind(),
+            ErrorKind::InvalidData | ErrorKind::NotFound | ErrorKind::PermissionDenied
+        ),
+        // PgBouncer reports all errors as protocol violations, so only the text distinguishes them.
+        sqlx::Error::Database(db_error) if db_error.code().as_deref() == Some("08P01") => {
+            let permanent = [
+                "authentication failed",
+                "no such",
+                "login rejected",
+                "SSL req",
+            ];
+            !(permanent.iter()).any(|text| db_error.message().contains(text))
+        }
+        sqlx::Error::Database(_) => classify(error) != ErrorClass::Operation,
+        sqlx::Error::PoolTimedOut => true,
+        _ => false,
+    }
+}
+
+/// Returns the error for a server that did not respond in time.
+pub(crate) fn response_timeout_error() -> sqlx::Error {
+    std::io::Error::new(ErrorKind::TimedOut, "the server does not respond").into()
+}
+
 /// Returns whether the error shows that the connection is read-only. A new connection may be
 /// writable, because a connection keeps the mode that the file or server had when it was opened.
 pub(crate) fn is_read_only(error: &sqlx::Error) -> bool {
@@ -335,6 +406,27 @@ impl Error {
             Self::Connect { .. } | Self::Open { .. } => ErrorClass::Connection,
             Self::Database { source, .. } => classify(&source.0),
             _ => ErrorClass::Operation,
+        }
+    }
+
+    /// Returns whether no connection could be opened because the PostgreSQL server is down,
+    /// starting or not the primary. Unlike a rejected login, this can end without an operator.
+    pub fn is_unavailable(&self) -> bool {
+        matches!(self, Self::Connect { source, .. } if is_unavailable(&source.0))
+    }
+
+    /// Returns whether a statement failed because a table or column does not exist, as in a
+    /// database that has not been migrated.
+    pub fn is_missing_table(&self) -> bool {
+        let Self::Database { source, .. } = self else {
+            return false;
+        };
+        match source.code().as_deref() {
+            // PostgreSQL's `undefined_table` and `undefined_column`.
+            Some("42P01" | "42703") => true,
+            // SQLite has only a generic code for this.
+            Some("1") => source.to_string().starts_with("no such "),
+            _ => false,
         }
     }
 

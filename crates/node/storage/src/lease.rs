@@ -23,6 +23,7 @@ use crate::Store;
 use crate::database::{APPLICATION_NAME, ConnectionPurpose};
 use crate::error::{Error, ErrorClass, ErrorContext, classify};
 use crate::options::Engine;
+use crate::position::Position;
 use crate::sql::{Connection, Row, Value, int, values};
 
 /// How long a lease takeover waits for the old holder's database transaction before it terminates
@@ -65,7 +66,7 @@ impl ProcessIdentity {
 
     /// Returns whether the process is still running, or `None` if that cannot be determined, for
     /// example because it is on another host.
-    fn is_alive(&self) -> Option<bool> {
+    pub(crate) fn is_alive(&self) -> Option<bool> {
         if self.host.is_empty() || self.started == 0 || self.host != host_identity() {
             return None;
         }
@@ -131,6 +132,10 @@ pub struct Fence {
     pub(crate) resource: Arc<str>,
     pub(crate) generation: u64,
     pub(crate) instance: Arc<str>,
+    pub(crate) database: [u8; 16],
+    /// The random id of this acquisition. After a rollback, another may have the same generation.
+    pub(crate) term: [u8; 16],
+    started: Timestamp,
 }
 
 impl Fence {
@@ -147,6 +152,18 @@ impl Fence {
     /// Returns the name of the instance that holds the lease, in the form `machine:base_directory`.
     pub fn instance(&self) -> &str {
         &self.instance
+    }
+
+    /// Returns the position of the commit with the number `batch` under this token.
+    pub(crate) fn position(&self, batch: u64) -> Position {
+        Position {
+            database: self.database,
+            resource: self.resource.to_string(),
+            generation: self.generation,
+            term: self.term,
+            started: self.started,
+            batch,
+        }
     }
 }
 
@@ -332,13 +349,17 @@ impl Candidate {
         ]
     }
 
-    fn fence(&self, generation: i64) -> Result<Fence, Error> {
+    /// Builds the token from a row with the database id, the term id and the term's start.
+    fn fence(&self, generation: i64, row: &Row) -> Result<Fence, Error> {
         let generation = u64::try_from(generation)
             .map_err(|_| corrupt(&self.resource, "its generation is negative"))?;
         Ok(Fence {
             resource: self.resource.clone(),
             generation,
             instance: self.holder.instance().into(),
+            database: row.array(0, "database id")?,
+            term: row.array(1, "lease term id")?,
+            started: row.timestamp(2)?,
         })
     }
 
@@ -347,9 +368,8 @@ impl Candidate {
         let mut connection = self.begin_takeover(None).await?;
         let generation = next_generation(&mut connection, &self.resource, 0).await?;
         let sql = "INSERT INTO leases (resource, generation, machine, base_directory, process_id,
-                       process_started, host, acquired_at, renewed_at, renewals, released,
-                       last_batch)
-                   VALUES ($1, $2, $3, $4, $5, $6, $7, {now}, {now}, 0, 0, 0)
+                       process_started, host, acquired_at, renewed_at, renewals, released, term)
+                   VALUES ($1, $2, $3, $4, $5, $6, $7, {now}, {now}, 0, 0, {random16})
                    ON CONFLICT (resource) DO NOTHING";
         let inserted = connection
             .execute("creating the lease", sql, self.row_values(generation))
@@ -366,23 +386,14 @@ impl Candidate {
         let generation = next_generation(&mut connection, &self.resource, previous).await?;
         let sql = "UPDATE leases SET generation = $2, machine = $3, base_directory = $4,
                        process_id = $5, process_started = $6, host = $7, acquired_at = {now},
-                       renewed_at = {now}, renewals = 0, released = 0
+                       renewed_at = {now}, renewals = 0, released = 0, term = {random16}
                    WHERE resource = $1 AND generation = $8 AND (renewals = $9 OR $10 = 1)
-                   RETURNING last_batch";
+                   RETURNING generation";
         let mut parameters = self.row_values(generation);
         let force = self.policy == Policy::Always;
         parameters.extend(values![previous, observed.renewals, force]);
         let updated = self.run_takeover_statement(&mut connection, sql, parameters);
         let updated = updated.await?;
-        if let Some(row) = &updated {
-            // Keep the previous holder's last batch number, so that it can determine whether its
-            // last commit succeeded.
-            let last_batch = row.int(0)?;
-            let sql =
-                "UPDATE lease_history SET last_batch = $3 WHERE resource = $1 AND generation = $2";
-            let parameters = values![&*self.resource, previous, last_batch];
-            connection.execute(TAKEOVER, sql, parameters).await?;
-        }
         self.commit_acquisition(connection, updated.is_some().into(), generation)
             .await
     }
@@ -397,14 +408,27 @@ impl Candidate {
             connection.discard().await;
             return Ok(None);
         }
+        // The term starts after the previous one and after the last recorded restore, even if this
+        // server's clock is behind that of an earlier primary.
         let sql = "INSERT INTO lease_history (resource, generation, machine, base_directory,
-                       process_id, process_started, host, acquired_at)
-                   VALUES ($1, $2, $3, $4, $5, $6, $7, {now})";
+                       process_id, process_started, host, acquired_at, last_batch, term, started_at)
+                   VALUES ($1, $2, $3, $4, $5, $6, $7, {now}, 0,
+                       (SELECT term FROM leases WHERE resource = $1),
+                       (SELECT MAX(earliest) FROM (
+                           SELECT {now} AS earliest
+                           UNION ALL SELECT valid_from FROM database_state
+                           UNION ALL SELECT started_at + 1 FROM lease_history WHERE resource = $1
+                       ) AS bounds))
+                   RETURNING (SELECT database_id FROM database_state), term, started_at";
         let (operation, parameters) = ("writing the lease history", self.row_values(generation));
-        connection.execute(operation, sql, parameters).await?;
+        let row = connection.fetch_one(operation, sql, parameters).await?;
+        let row = row.ok_or(sqlx::Error::RowNotFound).context(operation)?;
+        let fence = self.fence(generation, &row)?;
+        fail::fail_point!("lease::before_acquisition");
         connection.commit().await.context("committing the lease")?;
+        fail::fail_point!("lease::after_acquisition");
         connection.close().await;
-        self.fence(generation).map(Some)
+        Ok(Some(fence))
     }
 
     /// Opens a connection and starts the lease takeover's transaction. SQLite allows only one
@@ -624,10 +648,14 @@ pub async fn history(store: &Store, resource: &str, limit: u32) -> Result<Vec<Le
 pub async fn renew(store: &Store, fence: &Fence) -> Result<Timestamp, Error> {
     let operation = "renewing the lease";
     let sql = "UPDATE leases SET renewed_at = {now}, renewals = renewals + 1
-               WHERE resource = $1 AND generation = $2 AND released = 0 RETURNING renewed_at";
+               WHERE resource = $1 AND generation = $2 AND term = $3 AND released = 0
+               RETURNING renewed_at";
     let mut control = store.database().control().await?;
-    let parameters = values![fence.resource(), int(fence.generation)?];
-    match control.fetch_one(operation, sql, parameters).await? {
+    let parameters = values![fence.resource(), int(fence.generation)?, &fence.term];
+    fail::fail_point!("lease::before_renewal");
+    let renewed = control.fetch_one(operation, sql, parameters).await?;
+    fail::fail_point!("lease::after_renewal");
+    match renewed {
         Some(row) => row.timestamp(0),
         None => Err(fenced_error(&mut control, fence).await),
     }
@@ -638,12 +666,14 @@ pub async fn renew(store: &Store, fence: &Fence) -> Result<Timestamp, Error> {
 /// the lease.
 pub async fn release(store: &Store, fence: &Fence) -> Result<(), Error> {
     let sql = "UPDATE leases SET released = 1, renewals = renewals + 1
-               WHERE resource = $1 AND generation = $2";
+               WHERE resource = $1 AND generation = $2 AND term = $3";
     let mut control = store.database().control().await?;
     let (resource, generation) = (fence.resource(), fence.generation);
-    let parameters = values![resource, int(generation)?];
+    let parameters = values![resource, int(generation)?, &fence.term];
+    fail::fail_point!("lease::before_release");
     let released = control.execute("releasing the lease", sql, parameters);
     if released.await? > 0 {
+        fail::fail_point!("lease::after_release");
         info!(resource, generation, "released the lease");
     }
     Ok(())

@@ -16,20 +16,32 @@ mod adhoc_query;
 mod apply;
 mod audit;
 mod backfill;
+mod client_tags;
 mod columns;
 mod database;
+mod distributions;
+mod dump;
 mod error;
+mod failpoints;
 mod filter;
 pub mod lease;
+mod mark;
 pub mod migrate;
 mod options;
+mod pool;
+mod position;
 mod prepare;
+mod progress;
 mod reads;
+mod replication;
+mod rollback;
 mod schemas;
+mod servers;
 mod spent;
 mod sql;
 mod unit;
 mod vault;
+mod write_health;
 mod writer;
 
 use std::sync::Arc;
@@ -38,21 +50,29 @@ use quorate_ledger::schema::MappedSchema;
 
 pub use adhoc_query::AdHocQueryError;
 pub use audit::{MAX_CLEANUP_ROWS, RpcAuditFilter, RpcAuditRecord};
+pub use distributions::{Holding, StoredDistribution};
+pub use dump::{DumpError, RestoreConditions};
 pub use error::{DbMessage, Error, SchemaError};
 pub use lease::Fence;
-pub use options::{DatabaseUrl, Engine, GroupCommit, Options, Tls, UrlError};
-pub use reads::{
-    AttachmentFilter, AttachmentRecord, FlowRecord, InFlightTransaction, InboxMessage, MAX_ROWS,
-    OutboxPage, OutboxPeer, StoredAttachment, StoredTransaction, UnfinishedFlows,
+pub use options::{
+    DatabaseUrl, Engine, GroupCommit, Options, ServerAddress, ServerType, Tls, UrlError,
 };
-pub use spent::SpentState;
+pub use position::{Position, Rollback};
+pub use reads::{
+    AttachmentFilter, AttachmentRecord, FlowRecord, FlowSummary, InFlightTransaction, InboxMessage,
+    MAX_ROWS, OutboxPage, OutboxPeer, StoredAttachment, StoredTransaction, UnfinishedFlows,
+};
+pub use replication::Replication;
+pub use rollback::Protection;
+pub use spent::{DoubleSpend, SpentState};
 pub use unit::{
     Cleanup, CommitError, Committed, Epoch, InvocationId, LockError, LockRequest, NewAttachment,
-    NotaryCommit, NotaryEntry, NotaryResult, Queued, ReceiveOutcome, Received, RejectionError,
-    Relevance, ResponseBuilder, RpcInvocation, UnitOfWork,
+    NotaryCommit, NotaryEntry, NotaryRepair, NotaryResult, Queued, ReceiveOutcome, Received,
+    RejectionError, Relevance, ResponseBuilder, RpcInvocation, SignedSpends, UnitOfWork,
 };
 pub use vault::MAX_UPDATES;
-pub use writer::{Outage, WriteHealth, Writer, WriterExit, WriterService};
+pub use write_health::{Outage, WriteHealth};
+pub use writer::{Writer, WriterExit, WriterService};
 
 use database::Database;
 use schemas::Schemas;
@@ -63,6 +83,8 @@ use sql::{Row, Value};
 pub struct Store {
     database: Arc<Database>,
     schemas: Arc<Schemas>,
+    /// The high-water mark, if [`Store::protect`] has added one.
+    guard: Option<Arc<rollback::Guard>>,
 }
 
 impl Store {
@@ -73,6 +95,7 @@ impl Store {
         Ok(Self {
             database: Database::open(options).await?,
             schemas,
+            guard: None,
         })
     }
 

@@ -30,7 +30,7 @@ use crate::unit::{Cleanup, Outdated, UnitOfWork};
 const CORE: &str = "quorate";
 
 /// The description and SQL of each migration of the node's own tables, oldest first.
-const CORE_VERSIONS: [(&str, &str); 4] = [
+const CORE_VERSIONS: [(&str, &str); 5] = [
     ("core node tables", include_str!("migrations/0001-core.sql")),
     (
         "RPC audit log, and start times of peer queue epochs",
@@ -44,6 +44,10 @@ const CORE_VERSIONS: [(&str, &str); 4] = [
         "new queue epochs after a restore",
         include_str!("migrations/0004-restored.sql"),
     ),
+    (
+        "rollback detection and disaster recovery",
+        include_str!("migrations/0005-recovery.sql"),
+    ),
 ];
 
 /// The checksums that earlier builds recorded for core versions 1 to 4. They covered the SQL
@@ -54,6 +58,16 @@ const LEGACY_CHECKSUMS: [&str; 4] = [
     "CFC3BA54DDD9B3E8EAB6B5DD9ADE0BB9D9D02B5D578FE31EAB52E9B57CA6812B",
     "9C1C370FB4791B9CE2CA21E3DF1F01160E0FB889526FEF79D03285DF7962AB43",
 ];
+
+/// The version of the node's own tables that this binary requires.
+pub(crate) const CORE_VERSION: u64 = CORE_VERSIONS.len() as u64;
+
+/// Returns the names of the tables that the core migrations create, in order of creation.
+pub(crate) fn core_tables() -> Vec<&'static str> {
+    let lines = CORE_VERSIONS.iter().flat_map(|(_, sql)| sql.lines());
+    let names = lines.filter_map(|line| line.strip_prefix("CREATE TABLE ")?.split(' ').next());
+    names.collect()
+}
 
 #[cfg(test)]
 pub(crate) fn core_sql() -> String {
@@ -581,8 +595,10 @@ async fn migrate(store: &Store, connection: &mut Connection) -> Result<Vec<Migra
             backfill::backfill_table(store.schemas(), connection, schema).await?;
         }
     }
+    fail::fail_point!("migration::before_commit");
     let committed = connection.commit().await;
     committed.context("committing the migration")?;
+    fail::fail_point!("migration::after_commit");
     migrations.retain(|migration| match migration.state {
         MigrationState::BackfillPending(_) => !active,
         state => state == MigrationState::Pending,

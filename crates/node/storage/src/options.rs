@@ -11,7 +11,11 @@ const DEFAULT_READERS: u32 = 4;
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const DEFAULT_STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 const DEFAULT_IDLE_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(10);
+const DEFAULT_SILENCE_TIMEOUT: Duration = Duration::from_millis(2_500);
 const DEFAULT_POSTGRES_PORT: u16 = 5432;
+
+/// The maximum number of servers in a PostgreSQL URL. Each new connection tries all of them.
+const MAX_SERVERS: usize = 16;
 
 /// A supported database engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -40,19 +44,66 @@ pub enum Tls {
     },
 }
 
+/// The address of a PostgreSQL server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServerAddress {
+    /// The server's host name or IP address.
+    pub host: String,
+    /// The server's TCP port.
+    pub port: u16,
+}
+
+/// The kind of PostgreSQL server to read from: JDBC's `targetServerType`, or libpq's
+/// `target_session_attrs`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum ServerType {
+    /// Only the primary.
+    Primary,
+    /// Only a standby.
+    Standby,
+    /// The primary, or a standby if the primary is unavailable. This also serves for `any`.
+    #[default]
+    PreferPrimary,
+    /// A standby, or the primary if no standby is available.
+    PreferStandby,
+}
+
+impl ServerType {
+    pub(crate) fn prefers_standby(self) -> bool {
+        matches!(self, Self::Standby | Self::PreferStandby)
+    }
+
+    pub(crate) fn accepts_either(self) -> bool {
+        matches!(self, Self::PreferPrimary | Self::PreferStandby)
+    }
+
+    fn parse(name: &str) -> Result<Self, UrlError> {
+        match name {
+            "primary" | "master" | "read-write" => Ok(Self::Primary),
+            "secondary" | "slave" | "standby" | "read-only" => Ok(Self::Standby),
+            "any" | "preferPrimary" => Ok(Self::PreferPrimary),
+            "preferSecondary" | "preferSlave" | "prefer-standby" => Ok(Self::PreferStandby),
+            other => Err(malformed(format!(
+                "'{other}' is not a server type; use primary, secondary, preferPrimary, \
+                 preferSecondary or any"
+            ))),
+        }
+    }
+}
+
 /// A parsed database URL.
 ///
 /// The supported forms are PostgreSQL URLs (`postgres://`, `postgresql://`), SQLite URLs
 /// (`sqlite:path`) and the JDBC forms of both (`jdbc:postgresql://host:5432/db?currentSchema=node`,
-/// `jdbc:sqlite:path`).
+/// `jdbc:sqlite:path`). A PostgreSQL URL may list a primary and its standbys, separated by commas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DatabaseUrl {
     /// A database on a PostgreSQL server.
     Postgres {
-        /// The server's host name or IP address.
-        host: String,
-        /// The server's TCP port.
-        port: u16,
+        /// The servers that may hold the database, in no particular order. There is at least one.
+        servers: Vec<ServerAddress>,
+        /// The kind of server that a [read-only](Options::read_only) store uses.
+        target: ServerType,
         /// The name of the database on the server.
         database: String,
         /// The database user, if the URL specifies one.
@@ -161,10 +212,12 @@ fn parse_postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
         Some((credentials, server)) => (Some(credentials), server),
         None => (None, authority),
     };
-    if server.contains(',') {
-        return Err(malformed(
-            "it lists several servers; use a single address that routes to the primary",
-        ));
+    let servers = server.split(',').map(parse_server);
+    let servers = servers.collect::<Result<Vec<_>, _>>()?;
+    if servers.len() > MAX_SERVERS {
+        return Err(malformed(format!(
+            "it lists more than {MAX_SERVERS} servers"
+        )));
     }
     let (mut user, mut password) = (None, None);
     if let Some(credentials) = credentials {
@@ -175,32 +228,19 @@ fn parse_postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
         user = Some(percent_decode(name)?);
         password = secret.map(percent_decode).transpose()?.map(Secret::new);
     }
-    // An IPv6 address is enclosed in brackets and contains colons itself.
-    let bracketed = server.strip_prefix('[');
-    let (host, port) = match bracketed.and_then(|rest| rest.split_once(']')) {
-        Some((host, port)) => (host, port.strip_prefix(':')),
-        None => match server.rsplit_once(':') {
-            Some((host, port)) => (host, Some(port)),
-            None => (server, None),
-        },
-    };
-    let port = match port {
-        None | Some("") => DEFAULT_POSTGRES_PORT,
-        Some(port) => port
-            .parse()
-            .map_err(|_| malformed(format!("'{port}' is not a port")))?,
-    };
-    if host.is_empty() || database.is_empty() {
+    if servers.iter().any(|server| server.host.is_empty()) || database.is_empty() {
         return Err(malformed(
             "it lacks a host or a database; expected //HOST[:PORT]/DATABASE",
         ));
     }
     let (mut schema, mut tls, mut root, mut ignored) = (None, None, None, Vec::new());
+    let mut target = ServerType::default();
     for parameter in parameters.split('&').filter(|text| !text.is_empty()) {
         let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
         let value = percent_decode(value)?;
         match name {
             "currentSchema" | "schema" => schema = Some(value),
+            "targetServerType" | "target_session_attrs" => target = ServerType::parse(&value)?,
             "user" => user = Some(value),
             "password" => password = Some(Secret::new(value)),
             "sslrootcert" => root = Some(PathBuf::from(value)),
@@ -222,8 +262,8 @@ fn parse_postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
         tls = Some(Tls::Verify { root });
     }
     Ok(DatabaseUrl::Postgres {
-        host: host.to_owned(),
-        port,
+        servers,
+        target,
         database: percent_decode(database)?,
         user,
         password,
@@ -231,6 +271,26 @@ fn parse_postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
         tls,
         ignored,
     })
+}
+
+fn parse_server(server: &str) -> Result<ServerAddress, UrlError> {
+    // An IPv6 address is enclosed in brackets and contains colons itself.
+    let bracketed = server.strip_prefix('[');
+    let (host, port) = match bracketed.and_then(|rest| rest.split_once(']')) {
+        Some((host, port)) => (host, port.strip_prefix(':')),
+        None => match server.rsplit_once(':') {
+            Some((host, port)) => (host, Some(port)),
+            None => (server, None),
+        },
+    };
+    let port = match port {
+        None | Some("") => DEFAULT_POSTGRES_PORT,
+        Some(port) => port
+            .parse()
+            .map_err(|_| malformed(format!("'{port}' is not a port")))?,
+    };
+    let host = host.to_owned();
+    Ok(ServerAddress { host, port })
 }
 
 fn percent_decode(text: &str) -> Result<String, UrlError> {
@@ -256,11 +316,12 @@ impl fmt::Display for DatabaseUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Postgres {
-                host,
-                port,
-                database,
-                ..
-            } => write!(f, "postgres://{host}:{port}/{database}"),
+                servers, database, ..
+            } => {
+                let address = |server: &ServerAddress| format!("{}:{}", server.host, server.port);
+                let servers = Vec::from_iter(servers.iter().map(address)).join(",");
+                write!(f, "postgres://{servers}/{database}")
+            }
             Self::Sqlite { path } => write!(f, "sqlite:{}", path.display()),
         }
     }
@@ -277,9 +338,12 @@ pub struct GroupCommit {
     pub max_units: usize,
     /// The size in bytes at which no further queued writes are added to a database transaction.
     pub max_bytes: usize,
-    /// How long commits are retried while the database is unavailable, before the waiting callers
-    /// get an error.
+    /// How long commits are retried while the database rejects them, before the waiting callers get
+    /// an error.
     pub retry_timeout: Duration,
+    /// How long the writer keeps reconnecting to an unreachable database, to retry a commit or to
+    /// learn its outcome. It applies only if it exceeds `retry_timeout`.
+    pub reconnect_timeout: Duration,
 }
 
 impl Default for GroupCommit {
@@ -289,6 +353,7 @@ impl Default for GroupCommit {
             max_units: 512,
             max_bytes: 16 << 20,
             retry_timeout: Duration::from_secs(5),
+            reconnect_timeout: Duration::ZERO,
         }
     }
 }
@@ -311,6 +376,13 @@ pub struct Options {
     pub readers: u32,
     /// Timeout for opening a connection or acquiring one from a pool.
     pub connect_timeout: Duration,
+    /// Whether the store is used only for reading, so that it may use a standby if the URL allows
+    /// it. Otherwise all connections go to the primary.
+    pub read_only: bool,
+    /// How long a PostgreSQL request may go without a response before a second connection checks
+    /// that the server is working on it, and the timeout of that check. A silent server is thus
+    /// abandoned after twice this time.
+    pub silence_timeout: Duration,
     /// Timeout for one SQL statement.
     pub statement_timeout: Duration,
     /// The time after which PostgreSQL terminates a session that is idle inside a transaction. This
@@ -336,6 +408,8 @@ impl Options {
             tls: None,
             readers: DEFAULT_READERS,
             connect_timeout: DEFAULT_CONNECT_TIMEOUT,
+            read_only: false,
+            silence_timeout: DEFAULT_SILENCE_TIMEOUT,
             statement_timeout: DEFAULT_STATEMENT_TIMEOUT,
             idle_transaction_timeout: DEFAULT_IDLE_TRANSACTION_TIMEOUT,
             group_commit: GroupCommit::default(),
@@ -357,13 +431,46 @@ impl Options {
 mod tests {
     use super::*;
 
+    fn server(host: &str, port: u16) -> ServerAddress {
+        let host = host.to_owned();
+        ServerAddress { host, port }
+    }
+
+    #[test]
+    fn multi_host_urls_are_parsed() {
+        for (parameter, expected) in [
+            ("targetServerType=primary", ServerType::Primary),
+            (
+                "targetServerType=preferSecondary",
+                ServerType::PreferStandby,
+            ),
+            ("target_session_attrs=read-write", ServerType::Primary),
+            ("target_session_attrs=standby", ServerType::Standby),
+        ] {
+            let url = format!("jdbc:postgresql://me@db1:5433,[::1],db3/ledger?{parameter}");
+            let url: DatabaseUrl = url.parse().unwrap();
+            let DatabaseUrl::Postgres {
+                servers, target, ..
+            } = url
+            else {
+                panic!("{url}")
+            };
+            let all = [
+                server("db1", 5433),
+                server("::1", 5432),
+                server("db3", 5432),
+            ];
+            assert_eq!((servers.as_slice(), target), (all.as_slice(), expected));
+        }
+    }
+
     #[test]
     fn native_and_jdbc_urls_are_parsed() {
         let jdbc =
             "jdbc:postgresql://db.example:5433/node?currentSchema=party_b&sslmode=require&x=1";
         let expected = DatabaseUrl::Postgres {
-            host: "db.example".into(),
-            port: 5433,
+            servers: vec![server("db.example", 5433)],
+            target: ServerType::PreferPrimary,
             database: "node".into(),
             user: None,
             password: None,
@@ -374,8 +481,8 @@ mod tests {
         assert_eq!(jdbc.parse(), Ok(expected));
         let plain: DatabaseUrl = "postgres://me:p%40ss@[::1]/x".parse().unwrap();
         let expected = DatabaseUrl::Postgres {
-            host: "::1".into(),
-            port: 5432,
+            servers: vec![server("::1", 5432)],
+            target: ServerType::PreferPrimary,
             database: "x".into(),
             user: Some("me".into()),
             password: Some(Secret::new(String::from("p@ss"))),
@@ -409,7 +516,8 @@ mod tests {
             ("postgres:node", "must be followed by //HOST"),
             ("postgres://a:b@/x", "lacks a host"),
             ("postgres://h:port/x", "'port' is not a port"),
-            ("postgres://h1,h2/x", "several servers"),
+            ("postgres://h1,/x", "lacks a host"),
+            ("postgres://h/x?targetServerType=x", "not a server type"),
             ("postgres://h/x?sslmode=never", "not an sslmode"),
             ("postgres://h/x%zz", "two hexadecimal digits"),
             ("sqlite::memory:", "lost when the process exits"),

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use quorate_flow::{
-    Envelope, Finality, FlowId, FlowOutcome, FlowStart, FlowStatus, InboxId, LockTarget, Recording,
-    StatesToRecord,
+    ClientTag, Envelope, Finality, FlowId, FlowOutcome, FlowStart, FlowStatus, InboxId, LockTarget,
+    Recording, StatesToRecord,
 };
 use quorate_identity::X500Name;
 use quorate_ledger::vault::{Criteria, QueryError};
@@ -15,8 +15,8 @@ use crate::filter::Filter;
 use crate::schemas::Schemas;
 use crate::sql::Value;
 use crate::unit::{
-    Cleanup, LockRequest, NewAttachment, NotaryCommit, Received, Relevance, RpcInvocation,
-    UnitOfWork,
+    Cleanup, LockRequest, NewAttachment, NotaryCommit, NotaryRepair, Received, Relevance,
+    RpcInvocation, UnitOfWork,
 };
 
 /// An encoded message that is to be added to a peer's outbox.
@@ -80,20 +80,26 @@ pub(crate) struct PreparedRecording {
 pub(crate) struct PreparedUnit {
     pub(crate) steps: Vec<PreparedStep>,
     pub(crate) received: Vec<Received>,
+    pub(crate) witness: Option<(X500Name, Vec<u8>)>,
     pub(crate) consumed: Vec<InboxId>,
     pub(crate) outgoing: Vec<Outgoing>,
     pub(crate) recordings: Vec<PreparedRecording>,
+    pub(crate) distributions: Vec<quorate_flow::Distribution>,
     pub(crate) consumed_elsewhere: Vec<(StateRef, TxId)>,
     pub(crate) replaced: Vec<(u64, Outgoing)>,
     pub(crate) settled: Vec<(X500Name, u64)>,
     pub(crate) unlocked: Vec<FlowId>,
     pub(crate) forgotten: Vec<FlowId>,
+    pub(crate) recovered_client_tags: Vec<(ClientTag, TxId)>,
+    pub(crate) forgotten_client_tags: Vec<ClientTag>,
     pub(crate) attachments: Vec<NewAttachment>,
     pub(crate) settings: Vec<(String, Option<String>)>,
     pub(crate) notary: Option<NotaryCommit>,
+    pub(crate) notary_repair: Option<NotaryRepair>,
     pub(crate) rpc_audit: Vec<RpcInvocation>,
     pub(crate) cleanup: Option<Cleanup>,
     pub(crate) restored: bool,
+    pub(crate) lift_quarantine: bool,
     pub(crate) paused: bool,
     /// The approximate number of bytes that this unit of work writes to the database.
     pub(crate) size: usize,
@@ -103,16 +109,22 @@ impl PreparedUnit {
     pub(crate) fn new(unit: UnitOfWork, relevance: &Relevance, schemas: &Schemas) -> Self {
         let mut prepared = Self {
             received: unit.received,
+            witness: unit.witness,
             consumed_elsewhere: unit.consumed_elsewhere,
+            distributions: unit.distributions,
             settled: unit.settled,
             unlocked: unit.unlocked,
             forgotten: unit.forgotten,
+            recovered_client_tags: unit.recovered_client_tags,
+            forgotten_client_tags: unit.forgotten_client_tags,
             attachments: unit.attachments,
             settings: unit.settings,
             notary: unit.notary,
+            notary_repair: unit.notary_repair,
             rpc_audit: unit.rpc_audit,
             cleanup: unit.cleanup,
             restored: unit.restored,
+            lift_quarantine: unit.lift_quarantine,
             paused: unit.paused,
             ..Self::default()
         };
@@ -121,6 +133,7 @@ impl PreparedUnit {
             prepared.consumed.extend(step.consumed);
             outgoing.extend(step.outgoing);
             recordings.extend(step.recordings);
+            prepared.distributions.extend(step.distributions);
             for attachment in step.attachments {
                 prepared.attachments.push(NewAttachment {
                     id: attachment.id(),

@@ -26,6 +26,9 @@ pub const MAX_ROWS: u32 = 10_000;
 batch!(READ_TRANSACTIONS, 0, [tx: Bytes],
     "SELECT t.tx_id, t.status, t.recorded_at, t.bytes
      FROM {rows} JOIN transactions t ON t.tx_id = d.tx");
+batch!(WEIGH_TRANSACTIONS, 0, [tx: Bytes],
+    "SELECT t.tx_id, t.status, CAST(LENGTH(t.bytes) AS BIGINT)
+     FROM {rows} JOIN transactions t ON t.tx_id = d.tx");
 batch!(READ_JOURNALS, 0, [flow: Bytes],
     "SELECT j.flow_id, j.seq, j.entries FROM {rows} JOIN journal j ON j.flow_id = d.flow");
 batch!(WEIGH_JOURNALS, 0, [flow: Bytes],
@@ -33,7 +36,7 @@ batch!(WEIGH_JOURNALS, 0, [flow: Bytes],
             COALESCE((SELECT SUM(LENGTH(j.entries)) FROM journal j WHERE j.flow_id = d.flow), 0)
      FROM {rows}");
 batch!(READ_ATTACHMENTS, 0, [id: Bytes],
-    "SELECT a.id FROM {rows} JOIN attachments a ON a.id = d.id");
+    "SELECT a.id, CAST(LENGTH(a.bytes) AS BIGINT) FROM {rows} JOIN attachments a ON a.id = d.id");
 
 /// The size limit in bytes of a page of messages or journals. A page ends with the item that
 /// reaches the limit.
@@ -69,6 +72,19 @@ pub struct FlowRecord {
     pub owner: String,
     /// The lease generation (fencing token) of the node instance that last wrote the flow.
     pub generation: u64,
+}
+
+/// An unfinished flow, without its arguments or any other business data.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FlowSummary {
+    /// The id of the flow.
+    pub id: FlowId,
+    /// The registered name of the flow.
+    pub class: String,
+    /// The name of the flow's status, as stored.
+    pub status: String,
+    /// The time at which the flow was started.
+    pub started_at: Timestamp,
 }
 
 /// A page of unfinished flows to resume. A corrupt flow does not fail the page, but reports the
@@ -192,6 +208,26 @@ impl Store {
         stored_transactions(&rows.await?)
     }
 
+    /// Returns the size in bytes of each final transaction among `ids`, without loading any.
+    pub async fn final_transaction_sizes(
+        &self,
+        ids: &[TxId],
+    ) -> Result<BTreeMap<TxId, u64>, Error> {
+        let operation = "reading the sizes of transactions";
+        let rows = retry_if_disconnected(|| async {
+            let mut reader = self.database().reader().await?;
+            let rows = reader.fetch_batch(operation, &WEIGH_TRANSACTIONS, &[], id_rows(ids));
+            rows.await
+        });
+        let mut sizes = BTreeMap::new();
+        for row in rows.await? {
+            if row.int(1)? != 0 {
+                sizes.insert(row.tx_id(0)?, row.count(2)?);
+            }
+        }
+        Ok(sizes)
+    }
+
     /// Returns up to `limit` transactions that are not final yet and were recorded before `before`,
     /// oldest first, starting after the transaction `after`.
     pub async fn transactions_in_flight(
@@ -276,6 +312,22 @@ impl Store {
             Ok(UnfinishedFlows { flows, next })
         });
         page.await
+    }
+
+    /// Returns summaries of up to `limit` unfinished flows, oldest first.
+    pub async fn flow_summaries(&self, limit: u32) -> Result<Vec<FlowSummary>, Error> {
+        let sql = "SELECT flow_id, class, status, started_at FROM flows
+                   WHERE finished_at IS NULL ORDER BY started_at LIMIT $1";
+        let decode = |row: &Row| {
+            Ok(FlowSummary {
+                id: row.flow_id(0)?,
+                class: row.text(1)?,
+                status: row.text(2)?,
+                started_at: row.timestamp(3)?,
+            })
+        };
+        self.fetch_all("reading flows", sql, values![page_limit(limit)], decode)
+            .await
     }
 
     /// Returns the checkpoint and journal of a flow, or `None` if the flow is unknown or has
@@ -404,7 +456,10 @@ impl Store {
     ) -> Result<OutboxPage, Error> {
         let after = i64::try_from(after).unwrap_or(i64::MAX);
         retry_if_disconnected(|| async {
-            read_outbox(&mut self.database().reader().await?, peer, after, limit).await
+            let page =
+                read_outbox(&mut self.database().reader().await?, peer, after, limit).await?;
+            self.cover_reads().await?;
+            Ok(page)
         })
         .await
     }
@@ -476,16 +531,28 @@ impl Store {
         &self,
         ids: &[AttachmentId],
     ) -> Result<Vec<AttachmentId>, Error> {
-        let operation = "checking for missing attachments";
+        let stored = self.attachment_sizes(ids).await?;
+        let missing = ids.iter().filter(|id| !stored.contains_key(id));
+        Ok(missing.copied().collect())
+    }
+
+    /// Returns the size in bytes of each stored attachment among `ids`, without loading any.
+    pub async fn attachment_sizes(
+        &self,
+        ids: &[AttachmentId],
+    ) -> Result<BTreeMap<AttachmentId, u64>, Error> {
+        if ids.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let operation = "reading the sizes of attachments";
         let mut reader = self.database().reader().await?;
         let keys = ids.iter().flat_map(|id| values![id.as_bytes()]).collect();
         let rows = reader.fetch_batch(operation, &READ_ATTACHMENTS, &[], keys);
-        let mut missing = ids.to_vec();
+        let mut sizes = BTreeMap::new();
         for row in rows.await? {
-            let stored = attachment_id(&row)?;
-            missing.retain(|id| *id != stored);
+            sizes.insert(attachment_id(&row)?, row.count(1)?);
         }
-        Ok(missing)
+        Ok(sizes)
     }
 
     /// Returns the value of the named node setting in the database, if it is set.
@@ -506,6 +573,15 @@ impl Store {
         let parameters = values![prefix, MAX_ROWS];
         let value = |row: &Row| row.text(0);
         self.fetch_all(operation, sql, parameters, value).await
+    }
+
+    /// Returns the last witness that `peer` sent with its messages. A witness is the signed
+    /// position of the peer's database, with which the peer detects a rollback.
+    pub async fn witness(&self, peer: &X500Name) -> Result<Option<Vec<u8>>, Error> {
+        let operation = "reading a peer's witness";
+        let sql = "SELECT witness FROM inbound_peers WHERE peer = $1 AND witness IS NOT NULL";
+        let rows = self.fetch_rows(operation, sql, values![peer]).await?;
+        rows.first().map(|row| row.bytes(0)).transpose()
     }
 
     /// Checks that the database responds, by reading one row.
@@ -664,7 +740,11 @@ fn flow_record(row: &Row) -> Result<FlowRecord, Error> {
     let outcome = match status {
         FlowStatus::Completed => Some(FlowOutcome::Completed { result: text }),
         FlowStatus::Failed => Some(FlowOutcome::Failed { error: text }),
-        FlowStatus::Killed => Some(FlowOutcome::Killed),
+        FlowStatus::Killed if text.is_empty() => Some(FlowOutcome::Killed),
+        FlowStatus::Killed => {
+            let unknown = serde_json::from_str(&text).map_err(|error| corrupt(error.to_string()));
+            Some(FlowOutcome::Unknown(unknown?))
+        }
         FlowStatus::Runnable
         | FlowStatus::Suspended
         | FlowStatus::Hospitalised
@@ -694,6 +774,7 @@ fn flow_record(row: &Row) -> Result<FlowRecord, Error> {
 pub(crate) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![
         &READ_TRANSACTIONS,
+        &WEIGH_TRANSACTIONS,
         &READ_JOURNALS,
         &WEIGH_JOURNALS,
         &READ_ATTACHMENTS,

@@ -11,20 +11,26 @@ use crate::options::Engine;
 use crate::sql::{BatchStatement, Kind, Value};
 
 /// Table names that are reserved for the node and that applications cannot use.
-const CORE_TABLES: [&str; 21] = [
+const CORE_TABLES: [&str; 27] = [
     "attachments",
+    "client_tag_key",
     "counters",
+    "database_state",
+    "distributions",
     "flows",
     "inbound_marks",
+    "inbound_peers",
     "inbox",
     "journal",
     "lease_history",
     "leases",
+    "notary_rivals",
     "notary_states",
     "notary_transactions",
     "outbox",
     "outbox_peers",
     "quorate_migrations",
+    "recovered_client_tags",
     "rpc_audit",
     "settings",
     "transactions",

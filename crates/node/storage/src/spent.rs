@@ -1,14 +1,32 @@
-//! Reads the notary's records of spent states, for audits.
+//! Reads the notary's records of spent states, and the data from which they can be rebuilt.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_identity::X500Name;
 use quorate_ledger::{StateRef, Timestamp, TxId};
 
 use crate::Store;
+use crate::columns::id_rows;
 use crate::error::Error;
 use crate::reads::MAX_ROWS;
-use crate::sql::{Row, values};
+use crate::sql::{Row, batch, int, values};
 
 const OPERATION: &str = "reading spent states";
+
+batch!(READ_CONSUMERS, 0, [tx: Bytes, number: Int],
+    "SELECT n.tx_id, n.idx, n.consumed_by
+     FROM {rows} JOIN notary_states n ON n.tx_id = d.tx AND n.idx = d.number");
+batch!(READ_NOTARISED, 0, [tx: Bytes],
+    "SELECT n.tx_id FROM {rows} JOIN notary_transactions n ON n.tx_id = d.tx");
+
+/// Two transactions that spend the same state, and that members hold with the notary's signature.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DoubleSpend {
+    /// The state that both transactions spend.
+    pub state: StateRef,
+    /// The two transactions. The notary records the first as the state's consumer.
+    pub transactions: [TxId; 2],
+}
 
 /// A state that the notary has recorded as spent.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,6 +72,81 @@ impl Store {
         let found = self.fetch_all(OPERATION, sql, parameters, spent_state);
         Ok(found.await?.pop())
     }
+
+    /// Returns those of `states` that the notary has recorded as spent, each with its consumer.
+    pub async fn consumers(&self, states: &[StateRef]) -> Result<BTreeMap<StateRef, TxId>, Error> {
+        let rows = states.iter();
+        let rows = rows.flat_map(|state| values![&state.tx, state.index]);
+        let rows = rows.collect();
+        let mut reader = self.database().reader().await?;
+        let found = reader.fetch_batch(OPERATION, &READ_CONSUMERS, &[], rows);
+        let decode = |row: &Row| Ok((row.state_ref(0)?, row.tx_id(2)?));
+        found.await?.iter().map(decode).collect()
+    }
+
+    /// Returns those of `transactions` that the notary has committed.
+    pub async fn notarised(&self, transactions: &[TxId]) -> Result<BTreeSet<TxId>, Error> {
+        let rows = id_rows(transactions);
+        let mut reader = self.database().reader().await?;
+        let found = reader.fetch_batch(OPERATION, &READ_NOTARISED, &[], rows);
+        found.await?.iter().map(|row| row.tx_id(0)).collect()
+    }
+
+    /// Returns up to `limit` of the double spends that notary recoveries have found.
+    pub async fn double_spends(&self, limit: u32) -> Result<Vec<DoubleSpend>, Error> {
+        let sql = "SELECT r.tx_id, r.idx, n.consumed_by, r.rival FROM notary_rivals r
+                   JOIN notary_transactions t ON t.tx_id = r.rival AND t.proven = 1
+                   JOIN notary_states n ON n.tx_id = r.tx_id AND n.idx = r.idx
+                   WHERE n.consumed_by <> r.rival ORDER BY r.tx_id, r.idx, r.rival LIMIT $1";
+        let decode = |row: &Row| {
+            Ok(DoubleSpend {
+                state: row.state_ref(0)?,
+                transactions: [row.tx_id(2)?, row.tx_id(3)?],
+            })
+        };
+        self.fetch_all(OPERATION, sql, values![limit.min(MAX_ROWS)], decode)
+            .await
+    }
+
+    /// Returns how many of the notary's decisions notary recoveries have overridden.
+    pub async fn overridden_decisions(&self) -> Result<u64, Error> {
+        let sql = "SELECT COUNT(DISTINCT r.rival) FROM notary_rivals r
+                   WHERE NOT EXISTS (SELECT 1 FROM notary_transactions t WHERE t.tx_id = r.rival)";
+        let counts = self.fetch_all(OPERATION, sql, values![], |row| row.count(0));
+        Ok(counts.await?.pop().unwrap_or_default())
+    }
+
+    /// Returns the ids and sizes in bytes of up to `limit` final transactions, ordered by id. The
+    /// first id is the lowest that is not less than `from`.
+    pub async fn final_transactions_from(
+        &self,
+        from: &[u8],
+        limit: u32,
+    ) -> Result<Vec<(TxId, u64)>, Error> {
+        let sql = "SELECT tx_id, CAST(LENGTH(bytes) AS BIGINT) FROM transactions
+                   WHERE tx_id >= $1 AND status = 1 ORDER BY tx_id LIMIT $2";
+        let (operation, parameters) = ("listing transactions", values![from, limit.min(MAX_ROWS)]);
+        let decode = |row: &Row| Ok((row.tx_id(0)?, row.count(1)?));
+        self.fetch_all(operation, sql, parameters, decode).await
+    }
+
+    /// Returns up to `limit` of the messages of at most `max_bytes` that are queued for `peer`
+    /// after sequence number `after`. Unlike [`Store::outbox`], it includes all epochs.
+    pub async fn queued_messages(
+        &self,
+        peer: &X500Name,
+        after: u64,
+        max_bytes: u32,
+        limit: u32,
+    ) -> Result<Vec<(u64, Vec<u8>)>, Error> {
+        let sql = "SELECT sequence, envelope FROM outbox
+                   WHERE peer = $1 AND sequence > $2 AND LENGTH(envelope) <= $3
+                   ORDER BY sequence LIMIT $4";
+        let parameters = values![peer, int(after)?, max_bytes, limit.min(MAX_ROWS)];
+        let decode = |row: &Row| Ok((row.count(0)?, row.bytes(1)?));
+        self.fetch_all("reading the outbox", sql, parameters, decode)
+            .await
+    }
 }
 
 fn spent_state(row: &Row) -> Result<SpentState, Error> {
@@ -71,4 +164,39 @@ fn spent_state(row: &Row) -> Result<SpentState, Error> {
         consumed_by: row.tx_id(2)?,
         request,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use sqlx::ConnectOptions as _;
+
+    use crate::sql::{Connection, values};
+
+    #[tokio::test]
+    async fn upgrade_binds_only_databases_that_held_spent_states() {
+        let all = crate::migrate::core_sql();
+        let upgrade = include_str!("migrations/0005-recovery.sql");
+        let (earlier, _) = all.split_once(upgrade).unwrap();
+        let identity = "INSERT INTO settings VALUES ('identity', 'node');";
+        let service = "INSERT INTO settings VALUES ('notaryService', 'service');";
+        let shared = "INSERT INTO settings VALUES ('notary', 'shared');";
+        let decision = "INSERT INTO notary_transactions VALUES (x'00', 'member', x'00', 0);";
+        for (rows, expected) in [
+            (vec![], None),
+            (vec![identity], Some("node")),
+            (vec![identity, service], None),
+            (vec![identity, service, decision], Some("service")),
+            (vec![identity, service, decision, shared], Some("shared")),
+        ] {
+            let options = sqlx::sqlite::SqliteConnectOptions::new().in_memory(true);
+            let open = crate::pool::OpenConnection::new(options.connect().await.unwrap(), None);
+            let mut connection = Connection::Sqlite(crate::pool::ConnectionHandle::new(open, None));
+            let script = [earlier, &rows.concat(), upgrade].concat();
+            connection.script(&script).await.unwrap();
+            let sql = "SELECT value FROM settings WHERE name = 'notary'";
+            let row = connection.fetch_one("reading", sql, values![]).await;
+            let bound = row.unwrap().map(|row| row.text(0).unwrap());
+            assert_eq!(bound.as_deref(), expected, "{rows:?}");
+        }
+    }
 }

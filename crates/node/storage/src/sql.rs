@@ -17,22 +17,21 @@
 //! which let PostgreSQL take any number of rows in one prepared statement.
 
 use std::collections::HashMap;
-use std::io::ErrorKind;
-use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
-use std::time::Duration;
 
-use sqlx::pool::PoolConnection;
-use sqlx::postgres::{PgArguments, PgConnection, PgRow};
-use sqlx::sqlite::{SqliteArguments, SqliteConnection, SqliteRow};
+use futures::StreamExt as _;
+use futures::future::BoxFuture;
+use sqlx::postgres::{PgArguments, PgRow};
+use sqlx::sqlite::{SqliteArguments, SqliteRow};
 use sqlx::{
     Arguments, AssertSqlSafe, Column as _, Connection as _, Executor, Postgres, Row as _,
     SqlSafeStr, SqlStr, Sqlite, TypeInfo as _, ValueRef as _,
 };
-use tokio::runtime::Handle;
 
-use crate::error::{Error, ErrorClass, ErrorContext, classify, is_read_only};
+use crate::error::{Error, ErrorContext};
 use crate::options::Engine;
+use crate::pool::ConnectionHandle;
+use crate::servers::Watchdog;
 
 /// The allowed numbers of input rows in a multi-row SQLite statement. Using a few fixed sizes lets
 /// each statement be prepared once and cached.
@@ -310,160 +309,39 @@ macro_rules! batch {
 }
 pub(crate) use batch;
 
-/// Timeout for the health check of a connection that is being returned to its pool.
-const POOL_RETURN_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// A pooled or dedicated connection to either database engine.
 pub(crate) enum Connection {
     Postgres(ConnectionHandle<Postgres>),
     Sqlite(ConnectionHandle<Sqlite>),
 }
 
-/// A driver connection and its ownership. On drop, a dedicated connection is closed and a pooled
-/// one returns to its pool.
-pub(crate) enum ConnectionHandle<D: sqlx::Database> {
-    /// A database connection outside any pool. It has no response timeout, so the caller must apply
-    /// one. Migrations run without one.
-    Owned(Box<D::Connection>),
-    Pooled(Pooled<D>),
-}
-
-/// A connection borrowed from a pool.
-pub(crate) struct Pooled<D: sqlx::Database> {
-    /// The database connection. It is `None` only after it has been detached from the pool.
-    connection: Option<PoolConnection<D>>,
-    /// How long to wait for a response before the database server is considered unreachable.
-    response_timeout: Duration,
-    /// Whether the connection is broken or read-only, in which case it is closed instead of being
-    /// reused.
-    is_broken: bool,
-}
-
-impl<D: sqlx::Database> Pooled<D> {
-    pub(crate) fn new(connection: PoolConnection<D>, response_timeout: Duration) -> Self {
-        Self {
-            connection: Some(connection),
-            response_timeout,
-            is_broken: false,
-        }
-    }
-
-    /// Detaches the connection from its pool, which can then open a replacement.
-    pub(crate) fn detach(mut self) -> Option<D::Connection> {
-        self.connection.take().map(PoolConnection::detach)
-    }
-}
-
-impl<D: sqlx::Database> ConnectionHandle<D> {
-    /// Returns the driver connection, detached from its pool if it had one.
-    fn detach(self) -> Option<D::Connection> {
-        match self {
-            Self::Owned(connection) => Some(*connection),
-            Self::Pooled(pooled) => pooled.detach(),
-        }
-    }
-
-    fn check_broken<T>(&mut self, result: SqlResult<T>) -> SqlResult<T> {
-        if let (Self::Pooled(pooled), Err(error)) = (self, &result) {
-            pooled.is_broken |= classify(error) == ErrorClass::Connection || is_read_only(error);
-        }
-        result
-    }
-
-    /// Closes the connection gracefully, without returning it to a pool.
-    async fn close(self) {
-        if let Some(connection) = self.detach() {
-            let _ = connection.close().await;
-        }
-    }
-}
-
-impl<D: sqlx::Database> Drop for Pooled<D> {
-    fn drop(&mut self) {
-        let Some(mut connection) = self.connection.take() else {
-            return;
-        };
-        if self.is_broken {
-            connection.close_on_drop();
-        } else if let Ok(runtime) = Handle::try_current() {
-            // The pool pings a connection before taking it back, even if a response is still
-            // outstanding. Without a timeout, it would wait forever for an unreachable server and
-            // permanently lose a slot.
-            let returning = connection.return_to_pool();
-            runtime.spawn(tokio::time::timeout(POOL_RETURN_TIMEOUT, returning));
-        }
-    }
-}
-
 impl ConnectionHandle<Postgres> {
     async fn fetch(&mut self, sql: SqlStr, values: PgArguments) -> SqlResult<Vec<PgRow>> {
-        let (query, response_timeout) = (sqlx::query_with(sql, values), self.response_timeout());
-        let rows = with_response_timeout(response_timeout, (&mut **self).fetch_all(query)).await;
-        self.check_broken(rows)
+        let (connection, watchdog) = self.start_request();
+        let rows = guarded(
+            watchdog,
+            connection.fetch_all(sqlx::query_with(sql, values)),
+        )
+        .await;
+        self.finish_request(rows)
     }
 
     async fn execute(&mut self, sql: SqlStr, values: PgArguments) -> SqlResult<u64> {
-        let (query, response_timeout) = (sqlx::query_with(sql, values), self.response_timeout());
-        let result = with_response_timeout(response_timeout, (&mut **self).execute(query)).await;
-        Ok(self.check_broken(result)?.rows_affected())
-    }
-
-    fn response_timeout(&self) -> Option<Duration> {
-        match self {
-            Self::Owned(_) => None,
-            Self::Pooled(pooled) => Some(pooled.response_timeout),
-        }
+        let (connection, watchdog) = self.start_request();
+        let result = guarded(watchdog, connection.execute(sqlx::query_with(sql, values))).await;
+        Ok(self.finish_request(result)?.rows_affected())
     }
 }
 
-/// Awaits a response with an optional client-side timeout. The server's statement timeout does not
-/// help if the server itself becomes unreachable.
-async fn with_response_timeout<T>(
-    response_timeout: Option<Duration>,
-    response: impl Future<Output = SqlResult<T>>,
-) -> SqlResult<T> {
-    let Some(response_timeout) = response_timeout else {
-        return response.await;
-    };
-    let response = tokio::time::timeout(response_timeout, response).await;
-    response.map_err(|_| response_timeout_error())?
-}
-
-/// Returns the error for a server that did not respond within the response timeout.
-pub(crate) fn response_timeout_error() -> sqlx::Error {
-    std::io::Error::new(ErrorKind::TimedOut, "the server does not respond").into()
-}
-
-const ATTACHED: &str = "a connection is detached only when its handle is consumed";
-
-impl<D: sqlx::Database> Deref for ConnectionHandle<D> {
-    type Target = D::Connection;
-    fn deref(&self) -> &D::Connection {
-        match self {
-            Self::Owned(connection) => connection,
-            Self::Pooled(pooled) => pooled.connection.as_deref().expect(ATTACHED),
-        }
-    }
-}
-
-impl<D: sqlx::Database> DerefMut for ConnectionHandle<D> {
-    fn deref_mut(&mut self) -> &mut D::Connection {
-        match self {
-            Self::Owned(connection) => connection,
-            Self::Pooled(pooled) => pooled.connection.as_deref_mut().expect(ATTACHED),
-        }
-    }
-}
-
-impl From<PgConnection> for Connection {
-    fn from(connection: PgConnection) -> Self {
-        Self::Postgres(ConnectionHandle::Owned(Box::new(connection)))
-    }
-}
-
-impl From<SqliteConnection> for Connection {
-    fn from(connection: SqliteConnection) -> Self {
-        Self::Sqlite(ConnectionHandle::Owned(Box::new(connection)))
+/// Awaits a response under the connection's watchdog, if it has one. The server's statement timeout
+/// does not help if the server itself becomes unreachable.
+fn guarded<'a, T: Send + 'a>(
+    watchdog: Option<&'a Watchdog>,
+    response: BoxFuture<'a, SqlResult<T>>,
+) -> BoxFuture<'a, SqlResult<T>> {
+    match watchdog {
+        Some(watchdog) => Box::pin(watchdog.guard(response)),
+        None => response,
     }
 }
 
@@ -532,6 +410,32 @@ impl Connection {
         let values = Parameters::new(self.engine(), values).context(operation)?;
         self.fetch_with(operation, AssertSqlSafe(sql).into_sql_str(), values)
             .await
+    }
+
+    /// Runs a query and passes its rows to `visit` as they arrive, so that they need not fit in
+    /// memory. There is no response timeout. After an error, the connection must be discarded.
+    pub(crate) async fn for_each_row<E: From<Error>>(
+        &mut self,
+        operation: &'static str,
+        sql: String,
+        mut visit: impl FnMut(Row) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let sql = AssertSqlSafe(sql).into_sql_str();
+        let mut rows = match self {
+            Self::Postgres(handle) => {
+                let rows = (&mut **handle).fetch(sqlx::query::<Postgres>(sql));
+                rows.map(|row| row.map(DriverRow::Postgres)).left_stream()
+            }
+            Self::Sqlite(handle) => {
+                let rows = (&mut **handle).fetch(sqlx::query::<Sqlite>(sql));
+                rows.map(|row| row.map(DriverRow::Sqlite)).right_stream()
+            }
+        };
+        while let Some(row) = rows.next().await {
+            let row = row.context(operation)?;
+            visit(Row { row, operation })?;
+        }
+        Ok(())
     }
 
     async fn execute_with(&mut self, sql: SqlStr, values: Parameters) -> SqlResult<u64> {
@@ -647,7 +551,10 @@ impl Connection {
     /// Starts a read-write transaction.
     pub(crate) async fn begin(&mut self) -> SqlResult<()> {
         match self {
-            Self::Postgres(handle) => (&mut **handle).execute("BEGIN").await.map(drop),
+            Self::Postgres(handle) => {
+                let begun = handle.execute("BEGIN".into_sql_str(), PgArguments::default());
+                begun.await.map(drop)
+            }
             // A deferred transaction could fail midway when it tries to take the write lock.
             Self::Sqlite(handle) => (&mut **handle).execute("BEGIN IMMEDIATE").await.map(drop),
         }
@@ -913,9 +820,10 @@ impl Row {
 fn sqlite_json(row: &SqliteRow) -> SqlResult<String> {
     let mut fields = Vec::with_capacity(row.columns().len());
     for (index, column) in row.columns().iter().enumerate() {
-        let kind = row.try_get_raw(index)?.type_info().name().to_owned();
-        let value = match kind.as_str() {
-            "NULL" => serde_json::Value::Null,
+        let raw = row.try_get_raw(index)?;
+        let value = match raw.type_info().name() {
+            // A null value reports the declared type of its column.
+            _ if raw.is_null() => serde_json::Value::Null,
             "INTEGER" => row.try_get::<i64, _>(index)?.into(),
             "REAL" => row.try_get::<f64, _>(index)?.into(),
             "BLOB" => {

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use quorate_flow::{ClientId, Envelope, FlowId, InboxId, LockTarget, Recording, StepCommit};
+use quorate_flow::{
+    ClientId, ClientTag, Envelope, FlowId, InboxId, LockTarget, Recording, StepCommit,
+};
 use quorate_identity::{PublicKey, SigningError, X500Name};
 use quorate_ledger::vault::{Criteria, VaultUpdate};
 use quorate_ledger::{AttachmentId, ConsumingTx, StateRef, Timestamp, TxId};
@@ -45,12 +47,17 @@ pub struct UnitOfWork {
     pub steps: Vec<StepCommit>,
     /// Messages from peers to add to the inbox. Duplicates are ignored.
     pub received: Vec<Received>,
+    /// A peer's witness, which replaces its previous one if a message from that peer is added to
+    /// the inbox. See [`crate::Store::witness`].
+    pub witness: Option<(X500Name, Vec<u8>)>,
     /// Messages to delete from the inbox, because they were handled or discarded outside a flow.
     pub consumed: Vec<InboxId>,
     /// Messages to queue for peers, other than those that flows send.
     pub outgoing: Vec<Envelope>,
     /// Ledger transactions to record, other than those that flows record.
     pub recordings: Vec<Recording>,
+    /// Distribution records to write, other than those that flows write.
+    pub distributions: Vec<quorate_flow::Distribution>,
     /// States to mark as consumed, each with its consuming transaction, which this node may never
     /// receive.
     pub consumed_elsewhere: Vec<(StateRef, TxId)>,
@@ -64,12 +71,19 @@ pub struct UnitOfWork {
     pub unlocked: Vec<FlowId>,
     /// Finished flows whose results are to be deleted, which frees their client ids for reuse.
     pub forgotten: Vec<FlowId>,
+    /// The client tags that peers returned with transactions that this node had lost. The node then
+    /// refuses to start a flow with such a client id. The first transaction of a tag is kept.
+    pub recovered_client_tags: Vec<(ClientTag, TxId)>,
+    /// Recovered client tags to delete, which frees their client ids for reuse.
+    pub forgotten_client_tags: Vec<ClientTag>,
     /// The attachments to store.
     pub attachments: Vec<NewAttachment>,
     /// The settings to write, by name. A value of `None` deletes the setting.
     pub settings: Vec<(String, Option<String>)>,
     /// Notarisation requests that this node, as a notary, decides and records in this commit.
     pub notary: Option<NotaryCommit>,
+    /// A step in rebuilding the notary's spent states after a rollback.
+    pub notary_repair: Option<NotaryRepair>,
     /// RPC calls to record in the audit log before they are executed.
     pub rpc_audit: Vec<RpcInvocation>,
     /// Outdated rows to delete or replace, as found by methods such as
@@ -78,6 +92,8 @@ pub struct UnitOfWork {
     /// Whether to record that the database was restored from a backup. See
     /// [`UnitOfWork::restored()`].
     pub restored: bool,
+    /// Whether to lift the quarantine. See [`UnitOfWork::lift_quarantine()`].
+    pub lift_quarantine: bool,
     /// Whether to pause all unfinished flows. See [`UnitOfWork::paused()`].
     pub paused: bool,
 }
@@ -130,11 +146,23 @@ impl UnitOfWork {
     /// * The next message from each peer may skip sequence numbers.
     /// * Unfinished flows are paused, because they would repeat work that they did after the
     ///   backup.
-    /// * The next lease generation is one that no instance has held.
+    /// * The next lease generation is one that no instance has held, and all other leases end.
+    /// * The [positions](crate::Position) of this and all earlier lease terms no longer prove a
+    ///   rollback, and the [incarnation](crate::Store::incarnation) changes. A quarantine stays.
     pub fn restored() -> Self {
         Self {
             restored: true,
             paused: true,
+            ..Self::default()
+        }
+    }
+
+    /// Creates a unit of work that lets instances use a quarantined database again. It needs a
+    /// [recovery writer](crate::Store::recovery_writer). After a rollback, commit
+    /// [`UnitOfWork::restored()`] first, or the same evidence quarantines the database again.
+    pub fn lift_quarantine() -> Self {
+        Self {
+            lift_quarantine: true,
             ..Self::default()
         }
     }
@@ -330,6 +358,27 @@ impl fmt::Debug for NotaryCommit {
     }
 }
 
+/// A step in rebuilding a notary's spent states. Each can be repeated safely.
+#[derive(Debug, Clone)]
+pub enum NotaryRepair {
+    /// Records the inputs of transactions that the notary has signed as spent.
+    Import(SignedSpends),
+    /// Frees the states that are still recorded as spent by overridden transactions. To keep the
+    /// database transaction short, it covers only the states whose ids start with this byte.
+    ReleaseOverridden(u8),
+}
+
+/// Transactions whose notary signatures the caller has verified.
+#[derive(Debug, Clone)]
+pub struct SignedSpends {
+    /// The node that holds the transactions.
+    pub member: X500Name,
+    /// Whether the signatures have left the notary. If not, they override nothing.
+    pub is_proof: bool,
+    /// The inputs of each transaction.
+    pub spends: BTreeMap<TxId, Vec<StateRef>>,
+}
+
 /// A message that has been added to a peer's outbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Queued {
@@ -436,7 +485,7 @@ pub enum RejectionError {
     #[error(
         "message {found} from {peer} does not follow message {last}, the last one in the \
          recipient's database; if that database was restored from a backup, stop its node and \
-         run `quorate database restored`"
+         run `quorate node recover`"
     )]
     SequenceGap {
         /// The sender of the message.

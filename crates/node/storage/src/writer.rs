@@ -4,7 +4,8 @@
 //! the next one. Every transaction starts with the fence check, which updates the lease row under
 //! this writer's lease generation. That update blocks a takeover until the commit, returns the
 //! database's time, serves as a heartbeat, and increments a batch counter. If the connection breaks
-//! during the commit, the counter later shows whether the commit succeeded.
+//! during the commit, the counter later shows whether the commit succeeded. [`Progress`] implements
+//! this, and raises the high-water mark before any result is returned.
 //!
 //! A lease renewal has to wait for the open transaction. [`BatchSizer`] therefore limits a batch to
 //! what the database can write quickly, however many units are queued.
@@ -15,7 +16,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use quorate_ledger::{StateAndRef, Timestamp};
+use quorate_ledger::StateAndRef;
 use quorate_runtime::metrics::{BATCH_BUCKETS, DURATION_BUCKETS, Histogram, IntCounter};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Backoff, Metrics};
@@ -25,24 +26,22 @@ use tracing::{debug, info, warn};
 use crate::Store;
 use crate::apply::{self, Batch, BatchError, BatchResults};
 use crate::database::{APPLICATION_NAME, ConnectionPurpose};
-use crate::error::{Error, ErrorClass, ErrorContext};
-use crate::lease::{self, Fence};
+use crate::error::{Error, ErrorClass, ErrorContext, response_timeout_error};
+use crate::failpoints;
+use crate::lease::Fence;
 use crate::options::Engine;
+use crate::position::Position;
 use crate::prepare::{PreparedLock, PreparedUnit};
-use crate::sql::{Connection, int, response_timeout_error, values};
+use crate::progress::{FenceCheck, Progress};
+use crate::sql::{Connection, values};
 use crate::unit::{
     CommitError, Committed, LockError, LockRequest, RejectionError, Relevance, UnitOfWork,
 };
+use crate::write_health::WriteHealth;
 
-/// The backoff before reconnecting to the database.
-const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
-
-/// How long database writes must fail before an outage is reported. Brief failures are ignored.
-const OUTAGE_REPORT_DELAY: Duration = Duration::from_secs(2);
-
-/// How long after the last failed database write an outage is still reported. After that, the
-/// database's state is unknown.
-const OUTAGE_EXPIRY: Duration = Duration::from_secs(15);
+/// The backoff before reconnecting to the database. Its maximum adds to the time of a failover.
+const RECONNECT_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(20), Duration::from_millis(250));
 
 /// If a batch of database writes takes longer than this, later batches are made smaller.
 const SLOW_WRITE: Duration = Duration::from_millis(500);
@@ -92,6 +91,7 @@ pub struct Writer {
     relevance: Relevance,
     jobs: mpsc::Sender<Job>,
     heartbeats: watch::Receiver<Option<Instant>>,
+    position: watch::Receiver<Option<Position>>,
     health: WriteHealth,
     /// The error that reports the loss of the database lease. It is set when the lease is lost.
     fenced: Arc<OnceLock<Arc<Error>>>,
@@ -116,6 +116,13 @@ impl Writer {
     /// SQLite, a separate renewal would rarely get the write lock.
     pub fn heartbeats(&self) -> watch::Receiver<Option<Instant>> {
         self.heartbeats.clone()
+    }
+
+    /// Returns a channel with the position of the latest commit, which is at first the acquisition
+    /// of the lease. It is updated before the commit's results are returned. For a
+    /// [recovery writer](Store::recovery_writer), it is always `None`.
+    pub fn position(&self) -> watch::Receiver<Option<Position>> {
+        self.position.clone()
     }
 
     /// Returns a handle that reports whether the database is accepting writes.
@@ -163,42 +170,14 @@ impl Writer {
     }
 }
 
-/// A period during which the database accepts no writes.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("database writes have been failing for {:.0?}: {reason}", .since.elapsed())]
-pub struct Outage {
-    /// The time of the first failed write of this database outage.
-    pub since: Instant,
-    /// The error message of the latest failed database write.
-    pub reason: String,
-    last_attempt: Instant,
-}
-
-/// Reports whether the database is accepting writes. It is cheap to clone and does not keep the
-/// [`Writer`] alive.
-#[derive(Debug, Clone)]
-pub struct WriteHealth(watch::Receiver<Option<Outage>>);
-
-impl WriteHealth {
-    /// Returns the current database outage, if writes have been failing for at least a few seconds
-    /// and the last failure is recent.
-    pub fn outage(&self) -> Option<Outage> {
-        let outage = self.0.borrow();
-        let ongoing = outage.as_ref().filter(|outage| {
-            outage.since.elapsed() >= OUTAGE_REPORT_DELAY
-                && outage.last_attempt.elapsed() < OUTAGE_EXPIRY
-        });
-        ongoing.cloned()
-    }
-}
-
 /// The reason why the background task that commits to the database stopped.
 #[derive(Debug, Clone)]
 pub enum WriterExit {
     /// Every [`Writer`] was dropped and all requests have been completed.
     Closed,
-    /// The lease was lost ([`Error::Fenced`]). This process must no longer act for the leased
-    /// resource.
+    /// This process must no longer act for the leased resource, because it has lost the lease
+    /// ([`Error::Fenced`]), the database is quarantined ([`Error::Quarantined`]) or was swapped
+    /// ([`Error::OtherOwner`]), or the high-water mark cannot be written ([`Error::Mark`]).
     Fenced(Arc<Error>),
 }
 
@@ -208,9 +187,10 @@ pub enum WriterExit {
 pub struct WriterService {
     store: Store,
     fence: Fence,
+    progress: Progress,
     jobs: mpsc::Receiver<Job>,
     heartbeats: watch::Sender<Option<Instant>>,
-    outage: watch::Sender<Option<Outage>>,
+    health: WriteHealth,
     fenced: Arc<OnceLock<Arc<Error>>>,
     session: Option<Session>,
     /// The writer's previous PostgreSQL session, which may still hold the lock on the lease row.
@@ -284,7 +264,6 @@ enum AttemptError {
 }
 
 struct InDoubtCommit {
-    batch: i64,
     /// The results of the batch, valid only if its interrupted commit proves to have succeeded.
     results: BatchResults,
     error: Error,
@@ -294,10 +273,25 @@ impl Store {
     /// Creates a database writer that commits under the fencing token `fence`. Returns its handle
     /// and the service that the caller must run. Create at most one writer per token.
     pub fn writer(&self, fence: Fence, relevance: Relevance) -> (Writer, WriterService) {
+        self.new_writer(Progress::new(self, &fence, false), fence, relevance)
+    }
+
+    /// Like [`writer`](Self::writer), for a recovery command. It also writes to a quarantined
+    /// database, and it does not touch the high-water mark.
+    pub fn recovery_writer(&self, fence: Fence, relevance: Relevance) -> (Writer, WriterService) {
+        self.new_writer(Progress::new(self, &fence, true), fence, relevance)
+    }
+
+    fn new_writer(
+        &self,
+        progress: Progress,
+        fence: Fence,
+        relevance: Relevance,
+    ) -> (Writer, WriterService) {
         let limits = &self.database().options().group_commit;
         let (sender, jobs) = mpsc::channel(limits.queue_capacity.max(1));
         let (heartbeats, heartbeat_receiver) = watch::channel(None);
-        let (outage, health) = watch::channel(None);
+        let health = WriteHealth::default();
         let fenced = Arc::new(OnceLock::new());
         let writer = Writer {
             store: self.clone(),
@@ -305,15 +299,17 @@ impl Store {
             relevance,
             jobs: sender,
             heartbeats: heartbeat_receiver,
-            health: WriteHealth(health),
+            position: progress.subscribe(),
+            health: health.clone(),
             fenced: fenced.clone(),
         };
         let service = WriterService {
             store: self.clone(),
             fence,
+            progress,
             jobs,
             heartbeats,
-            outage,
+            health,
             fenced,
             session: None,
             abandoned_backend: None,
@@ -348,6 +344,14 @@ impl WriterService {
         self
     }
 
+    /// Returns a future that tests the database with a lease renewal whenever the writer is idle,
+    /// so that [`Writer::health`] also reports the outages of an idle node. It runs until it is
+    /// dropped.
+    pub fn probe(&self) -> impl Future<Output = ()> + Send + use<> {
+        let (store, fence) = (self.store.clone(), self.fence.clone());
+        (self.health.clone()).probe(store, fence, self.heartbeats.clone())
+    }
+
     /// Commits queued units of work until every [`Writer`] is dropped or the lease is lost.
     pub async fn run(mut self) -> WriterExit {
         let max_bytes = self.store.database().options().group_commit.max_bytes;
@@ -359,7 +363,10 @@ impl WriterService {
                 size += job.size();
                 jobs.push(job);
             }
-            if let Err(error) = self.write(jobs).await {
+            self.health.set_writing_since(Some(Instant::now()));
+            let written = self.write(jobs).await;
+            self.health.set_writing_since(None);
+            if let Err(error) = written {
                 return self.reject_all(error);
             }
         }
@@ -389,7 +396,19 @@ impl WriterService {
                 continue;
             }
             match self.persist(&group).await {
-                Ok(results) => send_results(group, results),
+                Ok(results) => match self.progress.finish_commit().await {
+                    Ok(()) => send_results(group, results),
+                    Err(error) => {
+                        // The group is committed, but its results must not leave the process.
+                        let error = Arc::new(error);
+                        fail_all(group, &CommitError::Unknown(error.clone()));
+                        fail_all(
+                            groups.drain(..).flatten(),
+                            &CommitError::Fenced(error.clone()),
+                        );
+                        return Err(error);
+                    }
+                },
                 Err(AttemptError::Rejected(BatchError::Unit(index, rejection))) => {
                     let is_unit = |position: &usize| matches!(group[*position], Job::Unit(..));
                     if let Some(position) = (0..group.len()).filter(is_unit).nth(index) {
@@ -421,7 +440,7 @@ impl WriterService {
                     fail_all(groups.drain(..).flatten(), &CommitError::Transient(error));
                 }
                 Err(AttemptError::Fenced(error)) => {
-                    let error = Arc::new(error);
+                    let error = Arc::new(self.progress.diagnose(error).await);
                     group.extend(groups.drain(..).flatten());
                     fail_all(group, &CommitError::Fenced(error.clone()));
                     return Err(error);
@@ -434,7 +453,6 @@ impl WriterService {
     /// Commits a group of write requests. Retries with backoff while the database is unavailable,
     /// until the retry timeout expires.
     async fn persist(&mut self, group: &[Job]) -> Result<BatchResults, AttemptError> {
-        let retry_timeout = self.store.database().options().group_commit.retry_timeout;
         let started = Instant::now();
         let mut retries = 0;
         loop {
@@ -449,8 +467,8 @@ impl WriterService {
                     | AttemptError::Rejected(BatchError::Database(error)),
                 ) => {
                     self.discard_session().await;
-                    self.record_outage(&error);
-                    if started.elapsed() >= retry_timeout {
+                    self.health.record_failure(&error);
+                    if started.elapsed() >= self.retry_timeout(&error) {
                         return Err(AttemptError::NotCommitted(error));
                     }
                     if let Some(metrics) = &self.metrics {
@@ -461,7 +479,7 @@ impl WriterService {
                 }
                 outcome => {
                     if matches!(outcome, Ok(_) | Err(AttemptError::Rejected(_))) {
-                        self.clear_outage();
+                        self.health.record_success();
                     }
                     if let (Some(metrics), Ok(_)) = (&self.metrics, &outcome) {
                         metrics.units.observe(group.len() as f64);
@@ -474,28 +492,12 @@ impl WriterService {
         }
     }
 
-    /// Records a failed write. Logs a warning only if the reason differs from that of the previous
-    /// failure.
-    fn record_outage(&self, error: &Error) {
-        let reason = error_chain(error);
-        let now = Instant::now();
-        self.outage.send_modify(|outage| {
-            if outage.as_ref().is_none_or(|last| last.reason != reason) {
-                warn!("the database could not commit; retrying: {reason}");
-            }
-            *outage = Some(Outage {
-                since: outage.as_ref().map_or(now, |previous| previous.since),
-                reason,
-                last_attempt: now,
-            });
-        });
-    }
-
-    fn clear_outage(&self) {
-        let has_outage = self.outage.borrow().is_some();
-        if has_outage && let Some(outage) = self.outage.send_replace(None) {
-            let duration = outage.since.elapsed();
-            info!("database commits succeed again after {duration:.1?}");
+    /// Returns how long to keep retrying after `error`.
+    fn retry_timeout(&self, error: &Error) -> Duration {
+        let limits = &self.store.database().options().group_commit;
+        match error.class() {
+            ErrorClass::Connection => limits.retry_timeout.max(limits.reconnect_timeout),
+            _ => limits.retry_timeout,
         }
     }
 
@@ -522,7 +524,11 @@ impl WriterService {
                 let begun = connection.begin().await.context(operation);
                 begun.map_err(AttemptError::NotCommitted)?;
             }
-            let (batch, now) = check_fence(connection, &self.fence).await?;
+            let checked = self.progress.check_fence(connection).await;
+            let (batch, now) = match checked.map_err(AttemptError::NotCommitted)? {
+                FenceCheck::Passed(batch, now) => (batch, now),
+                FenceCheck::Failed(error) => return Err(AttemptError::Fenced(error)),
+            };
             let schemas = self.store.schemas();
             let mut context = Batch::new(&mut *connection, schemas, &self.fence, now);
             let results = apply::apply(&mut context, &units, &locks).await;
@@ -549,6 +555,8 @@ impl WriterService {
                 return Err(error);
             }
         };
+        let has_notary_decisions = units.iter().any(|unit| unit.notary.is_some());
+        self.progress.begin_commit(batch, has_notary_decisions);
         let operation = "committing";
         // If more jobs are queued, start the next transaction in the same round trip.
         let chained = connection.engine() == Engine::Postgres && !self.jobs.is_empty();
@@ -558,9 +566,11 @@ impl WriterService {
                 false => connection.commit().await,
             }
         };
+        failpoints::before_commit(&units, &locks);
         let commit = with_timeout(response_timeout, operation, commit).await;
         let error = match commit.and_then(|result| result.context(operation)) {
             Ok(()) => {
+                failpoints::after_commit(&units, &locks);
                 session.in_transaction = chained;
                 self.session = Some(session);
                 self.heartbeats.send_replace(Some(started));
@@ -579,7 +589,6 @@ impl WriterService {
             return Err(AttemptError::Rejected(error.into()));
         }
         Err(AttemptError::InDoubt(Box::new(InDoubtCommit {
-            batch,
             results,
             error,
         })))
@@ -592,14 +601,14 @@ impl WriterService {
         commit: Box<InDoubtCommit>,
         started: Instant,
     ) -> Result<BatchResults, AttemptError> {
-        let (batch, reason) = (commit.batch, error_chain(&commit.error));
+        let reason = error_chain(&commit.error);
         warn!("the connection broke during a commit: {reason}");
-        let retry_timeout = self.store.database().options().group_commit.retry_timeout;
+        let retry_timeout = self.retry_timeout(&commit.error);
         let mut retries = 0;
         loop {
             let operation = "checking the outcome of an interrupted commit";
             let response_timeout = self.store.database().response_timeout();
-            let result = with_timeout(response_timeout, operation, self.was_committed(batch)).await;
+            let result = with_timeout(response_timeout, operation, self.was_committed()).await;
             match result.flatten() {
                 Ok(Some(true)) => {
                     info!("the interrupted commit had succeeded");
@@ -610,7 +619,9 @@ impl WriterService {
                 }
                 Ok(Some(false)) => return Err(AttemptError::NotCommitted(commit.error)),
                 Ok(None) => return Err(AttemptError::InDoubt(commit)),
-                Err(_) if started.elapsed() < retry_timeout => {}
+                Err(error) if started.elapsed() < retry_timeout => {
+                    self.health.record_failure(&error)
+                }
                 Err(_) => {
                     // The current connection may be the one that is unresponsive.
                     self.discard_session().await;
@@ -623,29 +634,14 @@ impl WriterService {
         }
     }
 
-    /// Returns whether the batch with this number was committed, or `None` if the database has no
-    /// record that shows it.
-    async fn was_committed(&mut self, batch: i64) -> Result<Option<bool>, Error> {
-        let operation = "checking the outcome of an interrupted commit";
+    /// Returns whether the interrupted commit succeeded, or `None` if the database has no record
+    /// that shows it.
+    async fn was_committed(&mut self) -> Result<Option<bool>, Error> {
         self.connect().await?;
-        let Some(Session { connection, .. }) = &mut self.session else {
-            return Ok(None);
-        };
-        let key = values![self.fence.resource(), int(self.fence.generation())?];
-        // This update changes nothing, but it waits for the row lock until the interrupted
-        // transaction has committed or rolled back.
-        let sql =
-            "UPDATE leases SET last_batch = last_batch WHERE resource = $1 AND generation = $2
-                   RETURNING last_batch";
-        if let Some(row) = connection.fetch_one(operation, sql, key.clone()).await? {
-            return Ok(Some(row.int(0)? >= batch));
+        match &mut self.session {
+            Some(Session { connection, .. }) => self.progress.probe(connection).await,
+            None => Ok(None),
         }
-        // Another instance has taken over the lease, and has recorded this writer's last batch
-        // number in the lease history.
-        let sql = "SELECT last_batch FROM lease_history WHERE resource = $1 AND generation = $2";
-        let row = connection.fetch_one(operation, sql, key).await?;
-        let last = row.map_or(Ok(None), |row| row.opt_int(0))?;
-        Ok(last.map(|last| last >= batch))
     }
 
     /// Opens a database session unless one is already open.
@@ -666,10 +662,11 @@ impl WriterService {
         if connection.engine() == Engine::Postgres {
             if let Some(Backend { pid, started }) = &self.abandoned_backend {
                 // The previous session may still be inside its transaction and hold the lock on the
-                // lease row.
+                // lease row. A pooler may have given its server process to this session instead.
                 let sql = "SELECT CAST(pg_terminate_backend(pid) AS TEXT) FROM pg_stat_activity
                            WHERE pid = CAST($1 AS INTEGER) AND CAST(backend_start AS TEXT) = $2
-                               AND application_name = $3";
+                               AND application_name = $3 AND state <> 'idle'
+                               AND pid <> pg_backend_pid()";
                 let parameters = values![*pid, started.as_str(), APPLICATION_NAME];
                 connection.fetch(operation, sql, parameters).await?;
             }
@@ -680,15 +677,8 @@ impl WriterService {
                 let (pid, started) = (row.int(0)?, row.text(1)?);
                 backend = Some(Backend { pid, started });
             }
-            // A successful commit must be on disk, regardless of the server's default.
-            let sql = "SELECT set_config('synchronous_commit', 'on', false)
-                       WHERE current_setting('synchronous_commit') = 'off'";
-            connection.fetch(operation, sql, values![]).await?;
-            // Use READ COMMITTED regardless of the server's default, so that a read after waiting
-            // for a lock sees the previous lock holder's changes.
-            let sql = "SELECT set_config('default_transaction_isolation', 'read committed', false)";
-            connection.fetch(operation, sql, values![]).await?;
         }
+        self.progress.check_session(&mut connection).await?;
         self.abandoned_backend = None;
         self.session = Some(Session {
             connection,
@@ -719,27 +709,6 @@ async fn with_timeout<T>(
     result
         .map_err(|_| response_timeout_error())
         .context(operation)
-}
-
-/// Checks that `fence` is still the lease's current token and locks the lease row. Returns the
-/// incremented count of write batches and the database's time.
-async fn check_fence(
-    connection: &mut Connection,
-    fence: &Fence,
-) -> Result<(i64, Timestamp), AttemptError> {
-    let operation = "checking the fence";
-    let sql = "UPDATE leases SET last_batch = last_batch + 1, renewed_at = {now},
-                   renewals = renewals + 1
-               WHERE resource = $1 AND generation = $2 AND released = 0
-               RETURNING last_batch, renewed_at";
-    let generation = int(fence.generation()).map_err(AttemptError::Fenced)?;
-    let row = connection.fetch_one(operation, sql, values![fence.resource(), generation]);
-    let Some(row) = row.await.map_err(AttemptError::NotCommitted)? else {
-        let error = lease::fenced_error(connection, fence).await;
-        return Err(AttemptError::Fenced(error));
-    };
-    let read = || Ok((row.int(0)?, row.timestamp(1)?));
-    read().map_err(AttemptError::NotCommitted)
 }
 
 fn send_results(jobs: Vec<Job>, (committed, locked): BatchResults) {

@@ -1,6 +1,6 @@
 //! Batching of notarisation requests.
 
-use quorate_ledger::NotaryError;
+use quorate_ledger::{HashedTxId, NotaryError};
 use quorate_notary::Options;
 use quorate_storage::Engine;
 use quorate_storage::Engine::{Postgres, Sqlite};
@@ -42,8 +42,14 @@ async fn batch_shares_one_signature(#[values(Sqlite, Postgres)] engine: Engine) 
 
     // The earlier request wins a conflict, even within a batch.
     let conflicts = |index: usize| conflict(responses[index].clone());
-    assert_eq!(conflicts(2), [(state("x"), first.id(), false)]);
-    assert_eq!(conflicts(3), [(state("2"), second.id(), true)]);
+    assert_eq!(
+        conflicts(2),
+        [(state("x"), HashedTxId::of(&first.id()), false)]
+    );
+    assert_eq!(
+        conflicts(3),
+        [(state("2"), HashedTxId::of(&second.id()), true)]
+    );
     let signed = [(0, &first), (1, &second), (4, &third), (5, &first)];
     let signatures = signed.map(|(index, wire)| {
         assert_signs(responses[index].clone(), wire);

@@ -77,7 +77,7 @@ impl Model {
             .chain(references)
             .filter_map(|(state, as_reference)| {
                 let tx = *self.spent.get(&state)?;
-                Some((state, ConsumingTx { tx, as_reference }))
+                Some((state, ConsumingTx::new(tx, as_reference)))
             })
             .collect();
         if !consumed.is_empty() {
@@ -166,8 +166,8 @@ async fn run(engine: Engine, events: Vec<Event>) -> Result<(), TestCaseError> {
             (Some(NotarisationResponse::Signed(signatures)), None) => {
                 prop_assert!(signatures[0].verify(&tx).is_ok());
             }
-            (Some(NotarisationResponse::Refused(error)), Some(expected_error)) => {
-                prop_assert_eq!(error, expected_error);
+            (Some(NotarisationResponse::SignedRefusal(refusal)), Some(expected_error)) => {
+                prop_assert_eq!(refusal.error, expected_error);
             }
             (response, expected_error) => {
                 prop_assert!(false, "{tx}: {response:?} instead of {expected_error:?}");

@@ -2,8 +2,8 @@
 
 use quorate_ledger::NotaryError::{General, RequestSignatureInvalid, TransactionInvalid};
 use quorate_ledger::{
-    ComponentGroup, FilteredTransaction, NotarisationMessage, NotarisationPayload, NotaryError,
-    TimeWindow,
+    ComponentGroup, FilteredTransaction, HashedTxId, NotarisationMessage, NotarisationPayload,
+    NotaryError, TimeWindow,
 };
 use quorate_notary::Options;
 use quorate_storage::Engine;
@@ -33,7 +33,7 @@ async fn first_spender_wins_and_is_named_in_conflicts(#[values(Sqlite, Postgres)
 
     let second = spend(&["2", "3"]).build();
     let found = conflict(service.notarise(&second).await);
-    assert_eq!(found, [(state("2"), first.id(), false)]);
+    assert_eq!(found, [(state("2"), HashedTxId::of(&first.id()), false)]);
     // The rejected transaction consumed nothing.
     let third = spend(&["3"]).build();
     assert_signs(service.notarise(&third).await, &third);
@@ -42,7 +42,7 @@ async fn first_spender_wins_and_is_named_in_conflicts(#[values(Sqlite, Postgres)
     assert_signs(service.notarise(&fourth).await, &fourth);
     let fifth = spend(&["5"]).with_references(&["r", "other"]).build();
     let found = conflict(service.notarise(&fifth).await);
-    assert_eq!(found, [(state("r"), fourth.id(), true)]);
+    assert_eq!(found, [(state("r"), HashedTxId::of(&fourth.id()), true)]);
 
     assert_eq!(service.metric("quorate_notary_commits_total"), 3.0);
     assert_eq!(service.metric("quorate_notary_conflicts_total"), 2.0);
@@ -60,7 +60,7 @@ async fn notarisation_is_idempotent(#[values(Sqlite, Postgres)] engine: Engine) 
     let first = spend(&["1"]).with_references(&["r"]).within(window).build();
     assert_signs(service.notarise(&first).await, &first);
     let thief = spend(&["1"]).within(window).build();
-    let rejected = service.notarise(&thief).await;
+    let rejected = rejection(service.notarise(&thief).await);
 
     // The reference state is spent, the time window expires, and the notary restarts.
     let spender = spend(&["r"]).build();
@@ -70,7 +70,7 @@ async fn notarisation_is_idempotent(#[values(Sqlite, Postgres)] engine: Engine) 
     service.time.set_wall_micros(NOON + 3_600_000_000);
     let repeat = |wire| service.exchange("PartyB", Some(request(wire, "PartyB").encode()));
     assert_signs(repeat(&first).await, &first);
-    assert_eq!(repeat(&thief).await, rejected);
+    assert_eq!(rejection(repeat(&thief).await), rejected);
     service.close().await;
 }
 
@@ -224,8 +224,22 @@ async fn a_validating_notary_signs_only_what_a_flow_has_verified() {
     };
     let error = rejection(by_flow(&tear_off).await);
     assert!(matches!(error, TransactionInvalid(_)), "{error}");
+    let as_invalid = async || {
+        let reason = "the application is missing".to_owned();
+        let refused = service.handle.refuse(party("PartyA"), full.clone(), reason);
+        refused.await.expect("the notary is running")
+    };
+    for _ in 0..2 {
+        assert_reason(
+            &rejection(as_invalid().await),
+            TransactionInvalid,
+            "missing",
+        );
+    }
     assert_signs(by_flow(&full).await, &wire);
     assert_signs(by_flow(&full).await, &wire);
+    // A worker that cannot verify the transaction does not contradict the one that committed it.
+    assert_signs(as_invalid().await, &wire);
     // A flow cannot submit a request on behalf of another party.
     let stolen = service.handle.notarise(party("PartyB"), full.clone()).await;
     let error = rejection(stolen.unwrap());

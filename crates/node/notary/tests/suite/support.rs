@@ -9,9 +9,9 @@ use std::time::Duration;
 use quorate_flow::{Envelope, InboxId, Owner, SessionId, SessionMessage};
 use quorate_identity::{KeyPair, Party, SecureHash, SignatureScheme, X500Name};
 use quorate_ledger::{
-    Command, ContractRef, NotarisationMessage, NotarisationPayload, NotarisationResponse,
-    NotaryError, SignedTransaction, StateRef, TimeWindow, Timestamp, TransactionBuilder,
-    TransactionSignature, TransactionState, TxId, WireTransaction,
+    Command, ContractRef, HashedTxId, NotarisationMessage, NotarisationPayload,
+    NotarisationResponse, NotaryError, SignedTransaction, StateRef, TimeWindow, Timestamp,
+    TransactionBuilder, TransactionSignature, TransactionState, TxId, WireTransaction,
 };
 use quorate_notary::{
     Batch, Identity, LocalDatabaseProvider, NotaryHandle, NotaryMetrics, Options, Service,
@@ -511,14 +511,18 @@ pub(crate) fn signature(response: NotarisationResponse) -> TransactionSignature 
             let [signature] = <[_; 1]>::try_from(signatures).expect("one signature");
             signature
         }
-        NotarisationResponse::Refused(error) => panic!("rejected: {error}"),
+        refusal => panic!("rejected: {refusal:?}"),
     }
 }
 
 #[track_caller]
 pub(crate) fn rejection(response: NotarisationResponse) -> NotaryError {
     match response {
-        NotarisationResponse::Refused(error) => error,
+        NotarisationResponse::Refused(error) => {
+            assert!(!error.is_final(), "a final refusal is not signed: {error}");
+            error
+        }
+        NotarisationResponse::SignedRefusal(refusal) => refusal.error,
         NotarisationResponse::Signed(_) => {
             panic!("expected a rejection, but the transaction was signed")
         }
@@ -533,14 +537,14 @@ pub(crate) fn assert_signs(response: NotarisationResponse, wire: &WireTransactio
     signature.verify(&wire.id()).unwrap();
 }
 
-/// Returns each conflicting state, the transaction that consumed it, and whether the request used
+/// Returns each conflicting state, the hashed id of its consumer, and whether the request used
 /// it as a reference.
 #[track_caller]
-pub(crate) fn conflict(response: NotarisationResponse) -> Vec<(StateRef, TxId, bool)> {
+pub(crate) fn conflict(response: NotarisationResponse) -> Vec<(StateRef, HashedTxId, bool)> {
     match rejection(response) {
         NotaryError::Conflict { consumed, .. } => consumed
             .into_iter()
-            .map(|(state, by)| (state, by.tx, by.as_reference))
+            .map(|(state, by)| (state, by.tx_hash, by.as_reference))
             .collect(),
         other => panic!("{other}"),
     }

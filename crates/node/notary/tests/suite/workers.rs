@@ -85,7 +85,8 @@ fn winner(results: &[(TxId, NotaryResult)]) -> TxId {
     assert_eq!(committed.len(), 1, "{results:?}");
     for (_, result) in results {
         if let NotaryResult::Conflict(consumed) = result {
-            assert!(consumed.values().all(|by| by.tx == committed[0]));
+            let winner = quorate_ledger::HashedTxId::of(&committed[0]);
+            assert!(consumed.values().all(|by| by.tx_hash == winner));
         }
     }
     committed[0]

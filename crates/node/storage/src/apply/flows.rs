@@ -43,6 +43,11 @@ batch!(DELETE_LOCKS, 0, [flow: Bytes],
 batch!(FORGET_RESULTS, 0, [flow: Bytes],
     "DELETE FROM flows WHERE finished_at IS NOT NULL AND flow_id IN (SELECT d.flow FROM {rows})
      RETURNING flow_id");
+batch!(RECOVER_CLIENT_TAGS, 0, [tag: Bytes, tx: Bytes],
+    "INSERT INTO recovered_client_tags (tag, tx_id)
+     SELECT d.tag, d.tx FROM {rows} WHERE true ON CONFLICT (tag) DO NOTHING");
+batch!(FORGET_CLIENT_TAGS, 0, [forgotten: Bytes],
+    "DELETE FROM recovered_client_tags WHERE tag IN (SELECT d.forgotten FROM {rows})");
 
 /// The combined changes of all steps of one flow that are written in one database transaction.
 struct FlowChange<'a> {
@@ -65,6 +70,7 @@ impl FlowChange<'_> {
             FlowOutcome::Completed { result } => Some(result.clone()),
             FlowOutcome::Failed { error } => Some(error.clone()),
             FlowOutcome::Killed => None,
+            FlowOutcome::Unknown(unknown) => serde_json::to_string(unknown).ok(),
         }
     }
 
@@ -75,7 +81,7 @@ impl FlowChange<'_> {
             None => self.status.name(),
             Some(FlowOutcome::Completed { .. }) => FlowStatus::Completed.name(),
             Some(FlowOutcome::Failed { .. }) => FlowStatus::Failed.name(),
-            Some(FlowOutcome::Killed) => FlowStatus::Killed.name(),
+            Some(FlowOutcome::Killed | FlowOutcome::Unknown(_)) => FlowStatus::Killed.name(),
         }
     }
 }
@@ -112,7 +118,17 @@ pub(super) async fn apply(
     batch.defer_write(&DELETE_JOURNAL, &[], id_rows(flows.iter().copied()));
     flows.extend(units.iter().flat_map(|unit| &unit.unlocked));
     batch.defer_write(&DELETE_LOCKS, &[], id_rows(flows));
+    write_client_tags(batch, units);
     Ok(steps)
+}
+
+fn write_client_tags(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
+    let recovered = units.iter().flat_map(|unit| &unit.recovered_client_tags);
+    let rows = recovered.flat_map(|(tag, tx)| values![tag.as_bytes(), tx]);
+    batch.defer_write(&RECOVER_CLIENT_TAGS, &[], rows.collect());
+    let forgotten = units.iter().flat_map(|unit| &unit.forgotten_client_tags);
+    let rows = id_rows(forgotten.map(|tag| tag.as_bytes()));
+    batch.defer_write(&FORGET_CLIENT_TAGS, &[], rows);
 }
 
 /// Queued database writes for the flows that started before the current database transaction.
@@ -309,6 +325,8 @@ pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
         &DELETE_JOURNAL,
         &DELETE_LOCKS,
         &FORGET_RESULTS,
+        &RECOVER_CLIENT_TAGS,
+        &FORGET_CLIENT_TAGS,
     ]
 }
 

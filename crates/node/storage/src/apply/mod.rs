@@ -10,9 +10,11 @@
 //! The writer is responsible for the database transaction itself and for the fence check.
 
 mod cleanup;
+mod distributions;
 mod flows;
 mod locks;
 mod notary;
+mod notary_repair;
 mod queues;
 mod recordings;
 
@@ -173,7 +175,9 @@ pub(crate) async fn apply(
     let mut committed: Vec<Committed> = units.iter().map(|_| Committed::default()).collect();
     let mut responses: Vec<Vec<Outgoing>> = units.iter().map(|_| Vec::new()).collect();
     record_restore(batch, units).await?;
+    lift_quarantine(batch, units).await?;
     pause_flows(batch, units).await?;
+    notary_repair::apply(batch, units).await?;
     notary::apply(batch, units, &mut committed, &mut responses).await?;
     queues::receive(batch, units, &mut committed).await?;
     let consumed = queues::consume(batch, units, &committed).await?;
@@ -182,6 +186,7 @@ pub(crate) async fn apply(
     queues::send(batch, units, &responses, &mut committed).await?;
     queues::replace(batch, units).await?;
     queues::settle(batch, units);
+    distributions::apply(batch, units);
     write_attachments(batch, units);
     write_settings(batch, units).await?;
     write_rpc_audit(batch, units);
@@ -224,9 +229,41 @@ async fn record_restore(
              WHERE resource = $1 AND generation = $2",
             values![batch.fence.resource(), int(batch.fence.generation())?],
         ),
+        // A holder that has not noticed the quarantine must not continue in a void term.
+        (
+            "UPDATE leases SET released = 1 WHERE resource <> $1 AND released = 0",
+            values![batch.fence.resource()],
+        ),
+        // The lost terms were timed by another server, whose clock may have been ahead.
+        (
+            "UPDATE database_state SET timeline = NULL, valid_from = 1 + (
+                 SELECT MAX(latest) FROM (
+                     SELECT {now} AS latest
+                     UNION ALL SELECT valid_from FROM database_state
+                     UNION ALL SELECT newest_evidence FROM database_state
+                     UNION ALL SELECT started_at FROM lease_history
+                 ) AS bounds)",
+            values![],
+        ),
+        (
+            "UPDATE database_state SET incarnation = valid_from",
+            values![],
+        ),
     ] {
         let operation = "recording the restore from a backup";
         batch.connection.execute(operation, sql, parameters).await?;
+    }
+    Ok(())
+}
+
+async fn lift_quarantine(
+    batch: &mut Batch<'_>,
+    units: &[Arc<PreparedUnit>],
+) -> Result<(), BatchError> {
+    if units.iter().any(|unit| unit.lift_quarantine) {
+        let sql = "UPDATE database_state SET quarantine = NULL";
+        let operation = "lifting the quarantine";
+        batch.connection.execute(operation, sql, values![]).await?;
     }
     Ok(())
 }
@@ -298,6 +335,8 @@ mod tests {
         [
             vec![&*STORE_ATTACHMENTS, &*RECORD_RPC],
             cleanup::statements(),
+            distributions::statements(),
+            crate::distributions::statements(),
             flows::statements(),
             locks::statements(),
             notary::statements(),
@@ -320,7 +359,8 @@ mod tests {
     #[tokio::test]
     async fn sqlite_plans_avoid_full_scans() {
         let options = sqlx::sqlite::SqliteConnectOptions::new().in_memory(true);
-        let mut connection = Connection::from(options.connect().await.unwrap());
+        let open = crate::pool::OpenConnection::new(options.connect().await.unwrap(), None);
+        let mut connection = Connection::Sqlite(crate::pool::ConnectionHandle::new(open, None));
         connection.script(&core_sql()).await.unwrap();
         for statement in statements() {
             for rows in [1, 4, 16, 256] {

@@ -34,7 +34,8 @@ batch!(INSERT_TRANSACTIONS, 1, [tx: Bytes, requester: Text, evidence: Bytes],
      SELECT d.tx, d.requester, d.evidence, $1 FROM {rows} WHERE true");
 
 /// The SQL that locks out other notary workers until commit, and counts the notary's batches.
-const ACQUIRE_NOTARY_LOCK: &str = "INSERT INTO counters (name, value) VALUES ('notary', 1)
+pub(super) const ACQUIRE_NOTARY_LOCK: &str =
+    "INSERT INTO counters (name, value) VALUES ('notary', 1)
      ON CONFLICT (name) DO UPDATE SET value = counters.value + 1";
 
 pub(super) async fn apply(
@@ -117,7 +118,7 @@ fn decide(
         .chain(references)
         .filter_map(|(state, as_reference)| {
             let tx = *spent.get(state)?;
-            Some((*state, ConsumingTx { tx, as_reference }))
+            Some((*state, ConsumingTx::new(tx, as_reference)))
         })
         .collect();
     if !consumed.is_empty() {

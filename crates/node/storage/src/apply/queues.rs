@@ -13,16 +13,25 @@ use crate::prepare::{Outgoing, PreparedUnit};
 use crate::sql::{batch, int, values};
 use crate::unit::{Committed, Epoch, Queued, ReceiveOutcome, RejectionError};
 
+/// Maximum number of one peer's epochs in which duplicates are detected. A peer starts an epoch
+/// only when its database is restored, so only a hostile peer resends messages of an older one.
+const MAX_EPOCHS_PER_PEER: u32 = 16;
+
 batch!(READ_MARKS, 0, [peer: Text, epoch: Bytes],
     "SELECT d.peer, d.epoch, COALESCE(m.sequence, 0), m.resumes,
-            COALESCE((SELECT MAX(n.base + n.sequence) FROM inbound_marks n
-                      WHERE n.peer = d.peer), 0)
+            COALESCE((SELECT p.last_number FROM inbound_peers p WHERE p.peer = d.peer), 0)
      FROM {rows} LEFT JOIN inbound_marks m ON m.peer = d.peer AND m.epoch = d.epoch");
 batch!(WRITE_MARKS, 1, [peer: Text, epoch: Bytes, sequence: Int, base: Int],
     "INSERT INTO inbound_marks (peer, epoch, sequence, base, begun_at)
      SELECT d.peer, d.epoch, d.sequence, d.base, $1 FROM {rows} WHERE true
      ON CONFLICT (peer, epoch)
      DO UPDATE SET sequence = excluded.sequence, base = excluded.base, resumes = NULL");
+batch!(WRITE_PEERS, 0, [peer: Text, last_number: Int, witness: Bytes],
+    "INSERT INTO inbound_peers (peer, last_number, witness)
+     SELECT d.peer, d.last_number, d.witness FROM {rows} WHERE true
+     ON CONFLICT (peer)
+     DO UPDATE SET last_number = excluded.last_number,
+                   witness = COALESCE(excluded.witness, inbound_peers.witness)");
 batch!(INSERT_INBOX, 1, [peer: Text, sequence: Int, envelope: Bytes],
     "INSERT INTO inbox (peer, sequence, envelope, received_at)
      SELECT d.peer, d.sequence, d.envelope, $1 FROM {rows} WHERE true");
@@ -114,9 +123,10 @@ pub(super) async fn receive(
                 tracing::warn!(
                     peer = %message.peer,
                     "the peer's message queue has a new epoch because its database was \
-                     restored from a backup or recreated. Flows waiting for work that the \
-                     peer has lost will never resume; see `flow list`"
+                     restored from a backup or recreated. Sessions that the peer has lost fail \
+                     once its operator has run `quorate node recover`"
                 );
+                evict_epochs(batch, &message.peer).await?;
             }
             let number = mark.base.saturating_add(message.sequence);
             let stored = int(number)
@@ -132,12 +142,33 @@ pub(super) async fn receive(
         }
     }
     let mut mark_rows = Vec::new();
+    let mut last_numbers: BTreeMap<&X500Name, u64> = BTreeMap::new();
     for ((peer, epoch), mark) in marks.iter().filter(|(_, mark)| mark.changed) {
         mark_rows.extend(values![*peer, *epoch, int(mark.last)?, int(mark.base)?]);
+        let last_number = last_numbers.entry(*peer).or_default();
+        *last_number = (*last_number).max(mark.base + mark.last);
     }
+    let witnesses = units.iter().filter_map(|unit| unit.witness.clone());
+    let mut witnesses: BTreeMap<X500Name, Vec<u8>> = witnesses.collect();
+    let mut peer_rows = Vec::new();
+    for (peer, last_number) in last_numbers {
+        peer_rows.extend(values![peer, int(last_number)?, witnesses.remove(peer)]);
+    }
+    batch.defer_write(&WRITE_PEERS, &[], peer_rows);
     let now = [batch.now()];
     batch.defer_write(&WRITE_MARKS, &now, mark_rows);
     batch.defer_write(&INSERT_INBOX, &now, rows);
+    Ok(())
+}
+
+/// Makes room for a new epoch of `peer` by deleting its least recently used ones.
+async fn evict_epochs(batch: &mut Batch<'_>, peer: &X500Name) -> Result<(), Error> {
+    let operation = "deleting old epochs of a peer's queue";
+    let sql = "DELETE FROM inbound_marks WHERE peer = $1 AND epoch NOT IN
+                   (SELECT m.epoch FROM inbound_marks m WHERE m.peer = $1
+                    ORDER BY m.base + m.sequence DESC LIMIT $2)";
+    let parameters = values![peer, MAX_EPOCHS_PER_PEER - 1];
+    batch.connection.execute(operation, sql, parameters).await?;
     Ok(())
 }
 
@@ -278,6 +309,7 @@ pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![
         &READ_MARKS,
         &WRITE_MARKS,
+        &WRITE_PEERS,
         &INSERT_INBOX,
         &DELETE_INBOX,
         &NUMBER_OUTBOX,

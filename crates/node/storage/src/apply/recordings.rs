@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use quorate_flow::{Finality, StatesToRecord};
 use quorate_ledger::vault::{Cursor, VaultUpdate};
-use quorate_ledger::{SignedTransaction, StateAndRef, StateRef, TxId};
+use quorate_ledger::{HashedTxId, SignedTransaction, StateAndRef, StateRef, TxId};
 
 use super::{Batch, BatchError};
 use crate::columns::id_rows;
@@ -40,6 +40,11 @@ batch!(CONSUME, 1, [tx: Bytes, number: Int, consumer: Bytes, place: Int],
          consumed_seq = d.place
      FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND status < 1
      RETURNING tx_id, idx, state, consumed_by");
+// A notary's conflict names the consumer only by its hashed id, which the vault stores until the
+// consuming transaction is recorded.
+batch!(NAME_CONSUMERS, 0, [tx: Bytes, number: Int, consumer: Bytes, hashed: Bytes],
+    "UPDATE vault_states SET consumed_by = d.consumer
+     FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND consumed_by = d.hashed");
 batch!(INSERT_STATES, 1, [
         tx: Bytes, number: Int, kind: Text, contract: Text, notary: Text, content: Bytes,
         people: Bytes, state: Int, place: Int, consumed_place: Int, consumed_time: Int,
@@ -58,7 +63,7 @@ const ABSENT: i64 = -1;
 const IN_FLIGHT: i64 = 0;
 const FINAL: i64 = 1;
 
-fn visibility(states: StatesToRecord) -> i64 {
+pub(super) fn visibility(states: StatesToRecord) -> i64 {
     match states {
         StatesToRecord::None => 0,
         StatesToRecord::OnlyRelevant => 1,
@@ -328,10 +333,13 @@ async fn update_vault(
             update.consumed.push(state);
         }
     }
-    let mut rows = Vec::new();
+    let (mut rows, mut named) = (Vec::new(), Vec::new());
     for (input, consumer) in unresolved_inputs {
+        let hashed = HashedTxId::of(&consumer).placeholder();
         rows.extend(values![&input.tx, input.index, &consumer]);
+        named.extend(values![&input.tx, input.index, &consumer, &hashed]);
     }
+    batch.defer_write(&NAME_CONSUMERS, &[], named);
     batch.defer_write(&WRITE_CONSUMPTIONS, &[], rows);
     insert_states(batch, new);
 
@@ -416,6 +424,7 @@ pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
         &READ_CONSUMPTIONS,
         &WRITE_CONSUMPTIONS,
         &CONSUME,
+        &NAME_CONSUMERS,
         &INSERT_STATES,
     ]
 }

@@ -229,6 +229,12 @@ async fn migration_from_v1_keeps_data(#[values(Sqlite, Postgres)] engine: Engine
         "DROP TABLE rpc_audit; ALTER TABLE inbound_marks DROP COLUMN begun_at;
          DROP INDEX transactions_in_flight;
          ALTER TABLE outbox DROP COLUMN epoch; ALTER TABLE inbound_marks DROP COLUMN resumes;
+         DROP TABLE client_tag_key; DROP TABLE recovered_client_tags; DROP TABLE inbound_peers;
+         DROP TABLE distributions; DROP TABLE database_state; DROP TABLE notary_rivals;
+         ALTER TABLE notary_transactions DROP COLUMN proven; ALTER TABLE leases DROP COLUMN term;
+         ALTER TABLE leases ADD COLUMN last_batch BIGINT; DROP INDEX lease_history_term;
+         ALTER TABLE lease_history DROP COLUMN term;
+         ALTER TABLE lease_history DROP COLUMN started_at;
          DELETE FROM quorate_migrations WHERE component = 'quorate' AND version > 1",
     )
     .await;
@@ -242,12 +248,16 @@ async fn migration_from_v1_keeps_data(#[values(Sqlite, Postgres)] engine: Engine
         names.collect()
     };
     let done = migrate::execute(&node.store).await.unwrap();
-    assert_eq!(names(&done), ["quorate 2", "quorate 3", "quorate 4"]);
+    assert_eq!(
+        names(&done),
+        ["quorate 2", "quorate 3", "quorate 4", "quorate 5"]
+    );
     migrate::check_current(&node.store).await.unwrap();
     let again = migrate::status(&node.store).await.unwrap();
     assert_eq!(names(&again), names(&status));
 
-    // All data is intact and the queues continue.
+    // All data is intact and the queues continue under a new lease.
+    let node = self::node(&db).await;
     assert_eq!(node.receive(1, &[2]).await, [Duplicate]);
     assert_eq!(node.receive(2, &[1, 2]).await, [Duplicate, accepted(4)]);
     assert_eq!(node.store.inbox(None, 10).await.unwrap().len(), 4);

@@ -10,6 +10,9 @@
 
 mod cleanup;
 mod commits;
+mod dumps;
+mod epochs;
+mod failover;
 mod leases;
 mod locks;
 mod migrations;
@@ -17,5 +20,6 @@ mod notary;
 mod outage;
 mod queues;
 mod rates;
+mod rollback;
 mod support;
 mod vault;

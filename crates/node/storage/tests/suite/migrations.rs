@@ -40,7 +40,13 @@ async fn empty_database_is_migrated_once(#[values(Sqlite, Postgres)] engine: Eng
     let store = db.empty_store().await;
     let error = migrate::check_current(&store).await.unwrap_err();
     assert_contains(&error, "quorate database execute-migration");
-    let core = ["quorate 1", "quorate 2", "quorate 3", "quorate 4"];
+    let core = [
+        "quorate 1",
+        "quorate 2",
+        "quorate 3",
+        "quorate 4",
+        "quorate 5",
+    ];
     let pending = [&core[..], &["app:coin 1", "app:coin 2"]].concat();
     assert_eq!(schema_error(error), not_current(&pending));
     let script = migrate::dry_run(&store).await.unwrap();
@@ -52,7 +58,7 @@ async fn empty_database_is_migrated_once(#[values(Sqlite, Postgres)] engine: Eng
     // do.
     let (one, two) = tokio::join!(migrate::execute(&store), migrate::execute(&store));
     let done: Vec<usize> = [one, two].iter().flatten().map(Vec::len).collect();
-    assert!(done == [6] || done == [6, 0] || done == [0, 6], "{done:?}");
+    assert!(done == [7] || done == [7, 0] || done == [0, 7], "{done:?}");
     migrate::check_current(&store).await.unwrap();
     assert_eq!(migrate::execute(&store).await.unwrap(), []);
     assert_eq!(migrate::dry_run(&store).await.unwrap(), "");

@@ -7,7 +7,9 @@ use quorate_flow::Envelope;
 use quorate_identity::SecureHash;
 use quorate_ledger::{ConsumingTx, StateRef, TxId};
 use quorate_storage::Engine::{Postgres, Sqlite};
-use quorate_storage::{Engine, NotaryEntry, NotaryResult, UnitOfWork};
+use quorate_storage::{
+    DoubleSpend, Engine, NotaryEntry, NotaryRepair, NotaryResult, SignedSpends, UnitOfWork,
+};
 use rstest::rstest;
 
 use crate::support::*;
@@ -47,7 +49,7 @@ fn request(entries: Vec<NotaryEntry>) -> UnitOfWork {
 
 fn conflict(with: &str, by: &str, as_reference: bool) -> NotaryResult {
     let tx = tx(by);
-    NotaryResult::Conflict([(state(with), ConsumingTx { tx, as_reference })].into())
+    NotaryResult::Conflict([(state(with), ConsumingTx::new(tx, as_reference))].into())
 }
 
 #[rstest]
@@ -151,4 +153,55 @@ async fn spent_states_can_be_listed(#[values(Sqlite, Postgres)] engine: Engine) 
     let spent = node.store.spent_state(&state("b")).await.unwrap();
     assert_eq!(spent.unwrap().consumed_by, tx("one"));
     assert_eq!(node.store.spent_state(&state("r")).await.unwrap(), None);
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn signed_transactions_override_later_decisions(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    let repair = async |repair| {
+        let mut unit = UnitOfWork::new();
+        unit.notary_repair = Some(repair);
+        node.commit(unit).await
+    };
+    let signed = |name, inputs: &[&str], is_proof| {
+        NotaryRepair::Import(SignedSpends {
+            member: them().name,
+            is_proof,
+            spends: [(tx(name), entry(name, inputs, &[]).inputs)].into(),
+        })
+    };
+    let later = vec![
+        entry("unsent", &["1", "2"], &[]),
+        entry("sent", &["3", "4"], &[]),
+    ];
+    node.commit(request(later)).await;
+    for _ in 0..2 {
+        repair(signed("lost", &["1", "3"], true)).await;
+        repair(signed("sent", &["3", "4"], true)).await;
+        // The notary's own copy of a transaction does not show that the signature has left it.
+        repair(signed("unsent", &["1", "2"], false)).await;
+    }
+    for input in ["1", "2", "3", "4"] {
+        repair(NotaryRepair::ReleaseOverridden(tx(input).as_bytes()[0])).await;
+    }
+    let double_spend = DoubleSpend {
+        state: state("3"),
+        transactions: [tx("lost"), tx("sent")],
+    };
+    assert_eq!(node.store.double_spends(9).await.unwrap(), [double_spend]);
+    assert_eq!(node.store.overridden_decisions().await.unwrap(), 1);
+    let requests = vec![
+        entry("unsent", &["1", "2"], &[]),
+        entry("freed", &["2"], &[]),
+        entry("kept", &["4"], &[]),
+        entry("lost", &["1", "3"], &[]),
+    ];
+    let expected = [
+        conflict("1", "lost", false),
+        NotaryResult::Committed,
+        conflict("4", "sent", false),
+        NotaryResult::Committed,
+    ];
+    assert_eq!(node.commit(request(requests)).await.notary, expected);
 }

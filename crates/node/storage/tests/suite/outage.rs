@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_storage::{CommitError, DatabaseUrl, Engine, UnitOfWork, lease};
+use quorate_storage::{CommitError, DatabaseUrl, Engine, ServerAddress, UnitOfWork, lease};
 use quorate_testkit::poll::until;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
@@ -84,9 +84,10 @@ async fn reads_recover_from_unresponsive_connections() {
     let mut db = database(Engine::Postgres).await;
     // Migrate first, before the timeouts are shortened.
     db.store().await.close().await;
-    let DatabaseUrl::Postgres { host, port, .. } = &mut db.options.url else {
+    let DatabaseUrl::Postgres { servers, .. } = &mut db.options.url else {
         unreachable!("the test uses PostgreSQL")
     };
+    let ServerAddress { host, port } = &mut servers[0];
     let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let relay_port = relay.local_addr().unwrap().port();
     let server = (host.clone(), std::mem::replace(port, relay_port));

@@ -431,6 +431,7 @@ pub(crate) fn step(flow: FlowId) -> StepCommit {
         consumed: Vec::new(),
         outgoing: Vec::new(),
         recordings: Vec::new(),
+        distributions: Vec::new(),
         attachments: Vec::new(),
         outcome: None,
     }

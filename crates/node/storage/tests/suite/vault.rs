@@ -76,12 +76,13 @@ async fn state_is_consumed_by_unknown_transaction(#[values(Sqlite, Postgres)] en
     let node = new_node(engine).await;
     let issue = node.issue("USD", &[5, 7]).await;
     let spend = transaction(&[output(&issue, 0)], [coin(5, "USD", &us())]);
+    let hashed = quorate_ledger::HashedTxId::of(&spend.id()).placeholder();
     let consumed = || {
-        let states = vec![(output(&issue, 0), spend.id())];
+        let states = vec![(output(&issue, 0), hashed)];
         node.commit(UnitOfWork::consumed_elsewhere(states))
     };
     let updates = consumed().await.vault_updates;
-    assert_eq!((updates.len(), updates[0].tx), (1, spend.id()));
+    assert_eq!((updates.len(), updates[0].tx), (1, hashed));
     assert_eq!(updates[0].consumed[0].reference, output(&issue, 0));
     assert_eq!(unconsumed(&node).await, [output(&issue, 1)].into());
     assert_eq!(consumed().await.vault_updates, []);
@@ -90,6 +91,12 @@ async fn state_is_consumed_by_unknown_transaction(#[values(Sqlite, Postgres)] en
     assert_eq!(updates.vault_updates[0].consumed, []);
     let left = [output(&issue, 1), output(&spend, 0)];
     assert_eq!(unconsumed(&node).await, left.into());
+    let all = node
+        .store
+        .vault_query(&VaultQuery::new(Criteria::All))
+        .await;
+    let states = all.unwrap().states.into_iter();
+    assert!(states.filter_map(|row| row.consumed_by).eq([spend.id()]));
 }
 
 #[rstest]

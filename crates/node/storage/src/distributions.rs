@@ -1,0 +1,165 @@
+//! Reads distribution records, and the other lists that ledger recovery needs.
+
+use std::collections::BTreeMap;
+
+use quorate_flow::{ClientTag, Direction, Distribution, StatesToRecord};
+use quorate_identity::X500Name;
+use quorate_ledger::{StateRef, TxId};
+
+use crate::Store;
+use crate::columns::id_rows;
+use crate::error::Error;
+use crate::reads::MAX_ROWS;
+use crate::sql::{Row, batch, values};
+
+const OPERATION: &str = "reading distribution records";
+
+batch!(READ_HOLDINGS, 1, [tx: Bytes],
+    "SELECT t.tx_id, t.status, t.visibility,
+            (SELECT r.sent FROM distributions r WHERE r.tx_id = t.tx_id AND r.peer = $1)
+     FROM {rows} JOIN transactions t ON t.tx_id = d.tx");
+
+/// A distribution record whose transaction is stored.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoredDistribution {
+    /// Orders the records of one peer by the time of the first exchange. It need not be unique.
+    pub position: i64,
+    /// The record.
+    pub distribution: Distribution,
+    /// Whether the transaction is final. If not, it is still in flight.
+    pub is_final: bool,
+    /// Which of the transaction's outputs are in this node's vault.
+    pub states: StatesToRecord,
+}
+
+/// How this node holds a transaction, and whether it has exchanged it with a given peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Holding {
+    /// Whether the transaction is final. If not, it is still in flight.
+    pub is_final: bool,
+    /// Which of the transaction's outputs are in this node's vault.
+    pub states: StatesToRecord,
+    /// The direction in the peer's distribution record, or `None` if the peer has no record.
+    pub exchanged: Option<Direction>,
+}
+
+impl Store {
+    /// Returns up to `limit` of the distribution records of `peer`, ordered by position and
+    /// transaction id and starting after `after`. Omits records whose transaction is not stored.
+    pub async fn distributions(
+        &self,
+        peer: &X500Name,
+        after: Option<(i64, TxId)>,
+        limit: u32,
+    ) -> Result<Vec<StoredDistribution>, Error> {
+        let sql = "SELECT r.seq, r.tx_id, r.sent, r.visibility, r.client_tag, t.status,
+                          t.visibility
+                   FROM distributions r JOIN transactions t ON t.tx_id = r.tx_id
+                   WHERE r.peer = $1 AND (r.seq, r.tx_id) > ($2, $3)
+                   ORDER BY r.seq, r.tx_id LIMIT $4";
+        let (position, tx) = position_values(after);
+        let parameters = values![peer, position, tx, limit.min(MAX_ROWS)];
+        let rows = self.fetch_rows(OPERATION, sql, parameters).await?;
+        let tag = |row: &Row, column| row.array(column, "client tag").map(ClientTag::from_bytes);
+        let decode = |row: &Row| {
+            Ok(StoredDistribution {
+                position: row.int(0)?,
+                distribution: Distribution {
+                    tx: row.tx_id(1)?,
+                    peer: peer.clone(),
+                    direction: direction(row.int(2)?),
+                    visibility: visibility(row.int(3)?),
+                    client_tag: row.optional(4, tag)?,
+                },
+                is_final: row.int(5)? != 0,
+                states: visibility(row.int(6)?),
+            })
+        };
+        rows.iter().map(decode).collect()
+    }
+
+    /// Counts the distribution records of `peer` after `after`, including those whose transaction
+    /// is not stored.
+    pub async fn count_distributions(
+        &self,
+        peer: &X500Name,
+        after: Option<(i64, TxId)>,
+    ) -> Result<u64, Error> {
+        let sql = "SELECT COUNT(*) FROM distributions
+                   WHERE peer = $1 AND (seq, tx_id) > ($2, $3)";
+        let (position, tx) = position_values(after);
+        let rows = self.fetch_rows(OPERATION, sql, values![peer, position, tx]);
+        rows.await?.first().map_or(Ok(0), |row| row.count(0))
+    }
+
+    /// Returns how the stored transactions among `ids` are held, without loading them.
+    pub async fn holdings(
+        &self,
+        peer: &X500Name,
+        ids: &[TxId],
+    ) -> Result<BTreeMap<TxId, Holding>, Error> {
+        let mut reader = self.database().reader().await?;
+        let scalars = values![peer];
+        let rows = reader.fetch_batch(OPERATION, &READ_HOLDINGS, &scalars, id_rows(ids));
+        let decode = |row: &Row| {
+            let holding = Holding {
+                is_final: row.int(1)? != 0,
+                states: visibility(row.int(2)?),
+                exchanged: row.opt_int(3)?.map(direction),
+            };
+            Ok((row.tx_id(0)?, holding))
+        };
+        rows.await?.iter().map(decode).collect()
+    }
+
+    /// Returns up to `limit` unconsumed vault states with the names of their notaries, ordered by
+    /// state reference and starting after `after`.
+    pub async fn unconsumed_references(
+        &self,
+        after: Option<StateRef>,
+        limit: u32,
+    ) -> Result<Vec<(StateRef, X500Name)>, Error> {
+        let sql = "SELECT tx_id, idx, notary FROM vault_states
+                   WHERE (tx_id, idx) > ($1, $2) AND status < 1 ORDER BY tx_id, idx LIMIT $3";
+        let (tx, index) = match after {
+            Some(state) => (state.tx.as_bytes().to_vec(), i64::from(state.index)),
+            None => (Vec::new(), -1),
+        };
+        let decode = |row: &Row| {
+            let notary = row.text(2)?.parse::<X500Name>();
+            let notary = notary.map_err(|error| Error::corrupt("notary of a state", error))?;
+            Ok((row.state_ref(0)?, notary))
+        };
+        let parameters = values![tx, index, limit.min(MAX_ROWS)];
+        self.fetch_all("reading unconsumed states", sql, parameters, decode)
+            .await
+    }
+}
+
+fn position_values(after: Option<(i64, TxId)>) -> (i64, Vec<u8>) {
+    match after {
+        Some((position, tx)) => (position, tx.as_bytes().to_vec()),
+        None => (i64::MIN, Vec::new()),
+    }
+}
+
+fn direction(sent: i64) -> Direction {
+    match sent {
+        0 => Direction::Received,
+        _ => Direction::Sent,
+    }
+}
+
+fn visibility(code: i64) -> StatesToRecord {
+    match code {
+        0 => StatesToRecord::None,
+        1 => StatesToRecord::OnlyRelevant,
+        _ => StatesToRecord::AllVisible,
+    }
+}
+
+/// Returns this module's multi-row SQL statements, so that tests can check their query plans.
+#[cfg(test)]
+pub(crate) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
+    vec![&READ_HOLDINGS]
+}

@@ -1,0 +1,91 @@
+//! The failpoints around a group commit, named after what the batch contains. In a shipped build,
+//! these functions do nothing.
+
+use std::sync::Arc;
+
+use quorate_flow::Finality;
+
+use crate::prepare::{PreparedLock, PreparedUnit};
+
+enum Content {
+    FlowStart,
+    FlowStep,
+    FlowEnd,
+    Inbox,
+    Settlement,
+    SoftLock,
+    InFlightRecording,
+    FinalRecording,
+    NotaryDecision,
+    /// A response that neither a flow nor a decision in this database sends, such as a notary
+    /// worker's.
+    Response,
+}
+
+fn contents(units: &[Arc<PreparedUnit>], locks: &[Arc<PreparedLock>]) -> Vec<Content> {
+    let mut contents = Vec::new();
+    if !fail::has_failpoints() {
+        return contents;
+    }
+    contents.extend(locks.iter().map(|_| Content::SoftLock));
+    for unit in units {
+        for step in &unit.steps {
+            contents.push(match (&step.start, &step.outcome) {
+                (Some(_), _) => Content::FlowStart,
+                (None, None) => Content::FlowStep,
+                (None, Some(_)) => Content::FlowEnd,
+            });
+        }
+        for recording in &unit.recordings {
+            match recording.finality {
+                Finality::InFlight => contents.push(Content::InFlightRecording),
+                Finality::Final => contents.push(Content::FinalRecording),
+                _ => {}
+            }
+        }
+        contents.extend(unit.received.iter().map(|_| Content::Inbox));
+        contents.extend(unit.settled.iter().map(|_| Content::Settlement));
+        if unit.notary.is_some() {
+            contents.push(Content::NotaryDecision);
+        } else if unit.steps.is_empty() && !unit.consumed.is_empty() && !unit.outgoing.is_empty() {
+            contents.push(Content::Response);
+        }
+    }
+    contents
+}
+
+/// Marks the point where a batch is written but not committed.
+pub(crate) fn before_commit(units: &[Arc<PreparedUnit>], locks: &[Arc<PreparedLock>]) {
+    for content in contents(units, locks) {
+        match content {
+            Content::FlowStart => fail::fail_point!("commit::before_flow_start"),
+            Content::FlowStep => fail::fail_point!("commit::before_flow_step"),
+            Content::FlowEnd => fail::fail_point!("commit::before_flow_end"),
+            Content::Inbox => fail::fail_point!("commit::before_inbox"),
+            Content::Settlement => fail::fail_point!("commit::before_settlement"),
+            Content::SoftLock => fail::fail_point!("commit::before_soft_lock"),
+            Content::InFlightRecording => fail::fail_point!("commit::before_in_flight_recording"),
+            Content::FinalRecording => fail::fail_point!("commit::before_final_recording"),
+            Content::NotaryDecision => fail::fail_point!("commit::before_notary_decision"),
+            Content::Response => fail::fail_point!("commit::before_response"),
+        }
+    }
+}
+
+/// Marks the point where a batch is committed, but the high-water mark does not cover it yet.
+pub(crate) fn after_commit(units: &[Arc<PreparedUnit>], locks: &[Arc<PreparedLock>]) {
+    for content in contents(units, locks) {
+        match content {
+            Content::FlowStart => fail::fail_point!("commit::after_flow_start"),
+            Content::FlowStep => fail::fail_point!("commit::after_flow_step"),
+            Content::FlowEnd => fail::fail_point!("commit::after_flow_end"),
+            Content::Inbox => fail::fail_point!("commit::after_inbox"),
+            Content::Settlement => fail::fail_point!("commit::after_settlement"),
+            Content::SoftLock => fail::fail_point!("commit::after_soft_lock"),
+            Content::InFlightRecording => fail::fail_point!("commit::after_in_flight_recording"),
+            Content::FinalRecording => fail::fail_point!("commit::after_final_recording"),
+            Content::NotaryDecision => fail::fail_point!("commit::after_notary_decision"),
+            Content::Response => fail::fail_point!("commit::after_response"),
+        }
+    }
+}

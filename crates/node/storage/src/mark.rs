@@ -1,0 +1,284 @@
+//! The high-water mark: a local file with the newest commit that this instance knows of.
+//!
+//! The file is updated after every commit, which rules out replacing it atomically. It has two
+//! slots with checksums instead. Updates overwrite one slot until that has been synced, and then
+//! the other. A power failure can therefore tear only the slot that is not the last synced one.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use quorate_runtime::tasks::blocking;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+
+use crate::error::Error;
+use crate::position::Position;
+
+/// The size of a slot. Each has a file system block of its own.
+const SLOT_BYTES: usize = 4_096;
+
+const FORMAT_VERSION: u8 = 1;
+
+/// How soon an update of the high-water mark must be on disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Durability {
+    /// It survives a crash of the process at once, and a power failure after the next sync.
+    Deferred,
+    /// It is on disk when the update returns.
+    Synced,
+}
+
+/// An open high-water mark file.
+#[derive(Debug)]
+pub(crate) struct Mark {
+    path: PathBuf,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// `None` if the mark is read-only, so that updates change only the memory.
+    file: Option<File>,
+    position: Option<Position>,
+    /// The slot that may be overwritten.
+    slot: usize,
+    /// Whether `position` has changed since the last sync.
+    is_dirty: bool,
+    /// Whether the last write or sync failed. No update succeeds until a sync has.
+    has_failed: bool,
+}
+
+impl Mark {
+    /// Opens the file, or creates it without a position. If `read_only`, the file is only read, and
+    /// need not exist.
+    pub(crate) async fn open(path: PathBuf, read_only: bool) -> Result<Self, Error> {
+        let opening = path.clone();
+        let open = move || State::open(&opening, read_only);
+        let opened = blocking("open the high-water mark", open).await;
+        match opened.map_err(io::Error::other).flatten() {
+            Ok(Some(state)) => Ok(Self {
+                path,
+                state: Arc::new(Mutex::new(state)),
+            }),
+            Ok(None) => Err(Error::MarkCorrupt { path }),
+            Err(source) => Err(Error::Mark { path, source }),
+        }
+    }
+
+    pub(crate) async fn position(&self) -> Option<Position> {
+        self.state.lock().await.position.clone()
+    }
+
+    /// Raises the mark to `position`, unless it is already as high. Cancellation-safe.
+    pub(crate) async fn advance(
+        &self,
+        position: &Position,
+        durability: Durability,
+    ) -> Result<(), Error> {
+        let mut state = Arc::clone(&self.state).lock_owned().await;
+        let is_newer = (state.position.as_ref()).is_none_or(|mark| position.is_newer_than(mark));
+        if is_newer {
+            state.position = Some(position.clone());
+            state.is_dirty = true;
+        }
+        if durability == Durability::Synced || state.has_failed {
+            return self.sync_locked(state).await;
+        }
+        if is_newer {
+            // This only copies to the page cache, which is faster than a switch of threads.
+            let written = state.write();
+            state.has_failed = written.is_err();
+            written.map_err(|source| self.error(source))?;
+        }
+        Ok(())
+    }
+
+    /// Makes all earlier updates durable. Cancellation-safe.
+    pub(crate) async fn sync(&self) -> Result<(), Error> {
+        let state = Arc::clone(&self.state).lock_owned().await;
+        self.sync_locked(state).await
+    }
+
+    async fn sync_locked(&self, mut state: OwnedMutexGuard<State>) -> Result<(), Error> {
+        if !state.is_dirty {
+            return Ok(());
+        }
+        let synced = blocking("sync the high-water mark", move || state.sync()).await;
+        let synced = synced.map_err(io::Error::other).flatten();
+        synced.map_err(|source| self.error(source))
+    }
+
+    fn error(&self, source: io::Error) -> Error {
+        let path = self.path.clone();
+        Error::Mark { path, source }
+    }
+}
+
+impl State {
+    /// Opens or creates the file. Returns `None` if it has no valid slot.
+    fn open(path: &Path, read_only: bool) -> io::Result<Option<Self>> {
+        let mut bytes = encode(None)?;
+        bytes.resize(SLOT_BYTES, 0);
+        bytes = bytes.repeat(2);
+        if !read_only && !path.try_exists()? {
+            // Allocate both slots now, so that updates need no free space.
+            fail::fail_point!("mark::before_creation");
+            quorate_atomic_file::replace(path, &bytes, 0o644)?;
+            fail::fail_point!("mark::after_creation");
+        }
+        let file = match OpenOptions::new().read(true).write(!read_only).open(path) {
+            Err(error) if read_only && error.kind() == ErrorKind::NotFound => None,
+            opened => Some(opened?),
+        };
+        match file.as_ref().map(|file| file.read_exact_at(&mut bytes, 0)) {
+            Some(Err(error)) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
+            read => read.unwrap_or(Ok(()))?,
+        }
+        let slots = bytes.chunks(SLOT_BYTES).enumerate();
+        let valid = slots.filter_map(|(slot, bytes)| Some((slot, decode(bytes)?)));
+        let newest = valid.max_by_key(|(_, position)| {
+            (position.as_ref()).map(|position| (position.started, position.batch))
+        });
+        let Some((slot, position)) = newest else {
+            return Ok(None);
+        };
+        let file = file.filter(|_| !read_only);
+        // The previous process may not have synced the newest slot.
+        file.iter().try_for_each(File::sync_data)?;
+        Ok(Some(Self {
+            file,
+            position,
+            slot: 1 - slot,
+            is_dirty: false,
+            has_failed: false,
+        }))
+    }
+
+    fn write(&self) -> io::Result<()> {
+        let bytes = encode(self.position.as_ref())?;
+        let offset = (self.slot * SLOT_BYTES) as u64;
+        fail::fail_point!("mark::before_write");
+        (self.file.iter()).try_for_each(|file| file.write_all_at(&bytes, offset))?;
+        fail::fail_point!("mark::after_write");
+        Ok(())
+    }
+
+    fn sync(&mut self) -> io::Result<()> {
+        self.has_failed = true;
+        // Always write first, because Linux marks a page as clean when its sync fails.
+        self.write()?;
+        fail::fail_point!("mark::before_sync");
+        self.file.iter().try_for_each(File::sync_data)?;
+        fail::fail_point!("mark::after_sync");
+        (self.slot, self.is_dirty, self.has_failed) = (1 - self.slot, false, false);
+        Ok(())
+    }
+}
+
+/// Encodes a slot in Borsh: a CRC-32C, and the version and position that it covers.
+fn encode(position: Option<&Position>) -> io::Result<Vec<u8>> {
+    let content = borsh::to_vec(&(FORMAT_VERSION, position))?;
+    let slot = borsh::to_vec(&(crc32c::crc32c(&content), content))?;
+    if slot.len() > SLOT_BYTES {
+        return Err(io::Error::other("the name of the lease is too long"));
+    }
+    Ok(slot)
+}
+
+/// Decodes a slot. Returns `None` if it is damaged or has an unknown version.
+fn decode(mut slot: &[u8]) -> Option<Option<Position>> {
+    let (checksum, content): (u32, Vec<u8>) =
+        borsh::BorshDeserialize::deserialize(&mut slot).ok()?;
+    if checksum != crc32c::crc32c(&content) {
+        return None;
+    }
+    let (version, position): (u8, Option<Position>) = borsh::from_slice(&content).ok()?;
+    (version == FORMAT_VERSION).then_some(position)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Durability::{Deferred, Synced};
+    use super::*;
+    use quorate_ledger::Timestamp;
+
+    fn position(batch: u64) -> Position {
+        Position {
+            database: [1; 16],
+            resource: "node".to_owned(),
+            generation: 2,
+            term: [3; 16],
+            started: Timestamp::from_micros(4),
+            batch,
+        }
+    }
+
+    async fn stored(path: &Path) -> Result<Option<Position>, Error> {
+        Ok(Mark::open(path.to_owned(), true).await?.position().await)
+    }
+
+    #[test]
+    fn format_is_stable() {
+        let slot = encode(Some(&position(5))).unwrap();
+        let hex: String = slot.iter().map(|byte| format!("{byte:02x}")).collect();
+        assert_eq!(
+            hex,
+            "b632c2ac42000000010101010101010101010101010101010101040000006e6f646502000000\
+             000000000303030303030303030303030303030304000000000000000500000000000000"
+        );
+    }
+
+    #[tokio::test]
+    async fn torn_write_keeps_the_last_synced_position() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, copy) = (directory.path().join("a"), directory.path().join("b"));
+        let mark = Mark::open(path.clone(), false).await.unwrap();
+        for synced in [10, 20, 30] {
+            mark.advance(&position(synced), Synced).await.unwrap();
+            let before = std::fs::read(&path).unwrap();
+            for batch in [synced + 1, synced + 2, synced] {
+                mark.advance(&position(batch), Deferred).await.unwrap();
+            }
+            let mut after = std::fs::read(&path).unwrap();
+            std::fs::write(&copy, &after).unwrap();
+            assert_eq!(stored(&copy).await.unwrap(), Some(position(synced + 2)));
+            // Destroy every block that was written since the sync.
+            for (new, old) in after.chunks_mut(SLOT_BYTES).zip(before.chunks(SLOT_BYTES)) {
+                if new != old {
+                    new[20..].fill(0xff);
+                }
+            }
+            std::fs::write(&copy, &after).unwrap();
+            assert_eq!(stored(&copy).await.unwrap(), Some(position(synced)));
+        }
+    }
+
+    #[tokio::test]
+    async fn corrupt_file_is_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("mark");
+        for content in [vec![], vec![0; 2 * SLOT_BYTES], vec![0xff; 2 * SLOT_BYTES]] {
+            std::fs::write(&path, content).unwrap();
+            let error = stored(&path).await.unwrap_err();
+            assert!(matches!(error, Error::MarkCorrupt { .. }), "{error}");
+        }
+    }
+
+    #[tokio::test]
+    async fn updates_fail_until_the_file_is_writable_again() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("mark");
+        let mark = Mark::open(path.clone(), false).await.unwrap();
+        let read_only = Some(File::open(&path).unwrap());
+        let writable = std::mem::replace(&mut mark.state.lock().await.file, read_only);
+        for _ in 0..2 {
+            let error = mark.advance(&position(1), Deferred).await.unwrap_err();
+            assert!(matches!(error, Error::Mark { .. }), "{error}");
+        }
+        mark.state.lock().await.file = writable;
+        mark.advance(&position(1), Deferred).await.unwrap();
+        assert_eq!(stored(&path).await.unwrap(), Some(position(1)));
+    }
+}

@@ -1,0 +1,393 @@
+//! Detects that a database has lost commits, and quarantines it.
+//!
+//! All evidence of a commit is a [`Position`] that was kept outside the database: in the writer's
+//! memory, in the high-water mark file, or by a peer. If the database lacks that commit, a flag in
+//! the database stops every instance until a recovery command lifts it. Recording a restore voids
+//! the evidence of all earlier lease terms.
+//!
+//! The node decides when to check and what a quarantined instance does. Start reading at
+//! [`Store::protect`] and [`Store::verify`].
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use quorate_ledger::Timestamp;
+use quorate_runtime::tasks::lock;
+
+use crate::Store;
+use crate::error::Error;
+use crate::mark::{Durability, Mark};
+use crate::options::Engine;
+use crate::position::{Position, Rollback};
+use crate::replication::read_replication;
+use crate::sql::{Connection, values};
+
+const CHECKING: &str = "checking for a rollback";
+
+/// Describes the instance that [`Store::protect`] protects against a rollback.
+#[derive(Debug, Clone)]
+pub struct Protection {
+    /// The high-water mark file, which must not be restored together with the database.
+    pub mark: PathBuf,
+    /// The lease resource under which the instance writes.
+    pub resource: String,
+    /// The name of the instance, as in [`Holder::instance`](crate::lease::Holder::instance).
+    pub instance: String,
+    /// The name of the setting that records who owns the database.
+    pub owner_setting: &'static str,
+    /// The value that this setting must have, if it is set.
+    pub owner: String,
+    /// Whether the database holds a notary's spent states. If another instance has used it, a
+    /// failover without synchronous replication then counts as a rollback, because only that
+    /// instance might know of the lost commits.
+    pub holds_spent_states: bool,
+    /// Whether the process is a command, which reads the instance's mark but never writes it.
+    pub is_command: bool,
+}
+
+/// The state of a protected store, which all its clones share.
+#[derive(Debug)]
+pub(crate) struct Guard {
+    protection: Protection,
+    mark: Mark,
+    /// Whether the file had a position when it was opened.
+    had_mark: bool,
+    /// Set from the start of a commit until the mark covers it, to the durability that it needs.
+    uncovered: Mutex<Option<Durability>>,
+}
+
+impl Guard {
+    /// Notes that a commit is about to become visible to readers.
+    pub(crate) fn begin_commit(&self, durability: Durability) {
+        let mut uncovered = lock(&self.uncovered);
+        // An earlier commit whose outcome is unknown may still be uncovered.
+        *uncovered = (*uncovered).max(Some(durability));
+    }
+
+    /// Raises the mark to a commit that has succeeded.
+    pub(crate) async fn cover_commit(&self, position: &Position) -> Result<(), Error> {
+        let durability = lock(&self.uncovered).unwrap_or(Durability::Deferred);
+        self.mark.advance(position, durability).await?;
+        *lock(&self.uncovered) = None;
+        Ok(())
+    }
+}
+
+/// What a database says about itself and about one piece of evidence. It is read in one statement,
+/// so that a failover cannot come between its parts.
+struct Inspection {
+    database: [u8; 16],
+    quarantine: Option<String>,
+    /// How the database lacks the evidence, unless it has it or the evidence is void.
+    rollback: Option<Rollback>,
+    /// The latest commit under the protected resource.
+    latest: Option<Position>,
+    /// The value of the setting that names the owner.
+    owner: Option<String>,
+}
+
+impl Store {
+    /// Returns a store that keeps a high-water mark. Its writers raise the mark before they return
+    /// a result, and [`verify`](Self::verify) checks the database against it. The caller must call
+    /// [`sync_mark`](Self::sync_mark) regularly.
+    ///
+    /// # Errors
+    /// Returns [`Error::Mark`] or [`Error::MarkCorrupt`] if the file cannot be used.
+    pub async fn protect(mut self, protection: Protection) -> Result<Self, Error> {
+        let mark = Mark::open(protection.mark.clone(), protection.is_command).await?;
+        self.guard = Some(Arc::new(Guard {
+            had_mark: mark.position().await.is_some(),
+            mark,
+            protection,
+            uncovered: Mutex::new(None),
+        }));
+        Ok(self)
+    }
+
+    /// Returns whether an earlier process left a high-water mark. If not, only peers can know of a
+    /// rollback that happened before this process started.
+    pub fn had_mark(&self) -> bool {
+        self.guard().is_some_and(|guard| guard.had_mark)
+    }
+
+    /// Checks that the database may be used, and raises the high-water mark to its latest commit.
+    /// Quarantines the database if it lacks the commit in the mark. Cancellation-safe.
+    ///
+    /// # Errors
+    /// Returns [`Error::Quarantined`] after a rollback, and [`Error::OtherOwner`] if the database
+    /// belongs to another identity. Such a database is not written to.
+    pub async fn verify(&self) -> Result<(), Error> {
+        // Read the mark first. The writer may raise it past what the query sees.
+        let mark = self.mark_position().await;
+        let mut connection = self.database().control().await?;
+        let source = "the high-water mark";
+        let inspection = self.require(&mut connection, mark.as_ref(), source).await?;
+        let database = &inspection.database;
+        self.check_timeline(&mut connection, database).await?;
+        drop(connection);
+        if let (Some(guard), Some(latest)) = (&self.guard, &inspection.latest) {
+            let durability = lock(&guard.uncovered).unwrap_or(Durability::Deferred);
+            guard.mark.advance(latest, durability).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the database contains `position`, and quarantines it otherwise. `source` names
+    /// the origin of the evidence for the operator, such as "the witness O=Bank, L=Oslo, C=NO". The
+    /// caller must have authenticated the position.
+    ///
+    /// A running instance notices the quarantine by itself, with its next commit or poll.
+    ///
+    /// # Errors
+    /// Returns [`Error::Quarantined`] if the database is quarantined, by this call or an earlier one.
+    pub async fn verify_position(&self, position: &Position, source: &str) -> Result<(), Error> {
+        let mut connection = self.database().control().await?;
+        let inspection = self.require(&mut connection, Some(position), source).await;
+        inspection.map(drop)
+    }
+
+    /// Returns how the database lacks the commit at `position`. Returns `None` if it contains the
+    /// commit, or if a restore was recorded after the commit's term started. Writes nothing.
+    pub async fn check_position(&self, position: &Position) -> Result<Option<Rollback>, Error> {
+        let mut connection = self.database().control().await?;
+        let inspection = self.inspect(&mut connection, Some(position)).await?;
+        Ok(inspection.map_or(Some(Rollback::Replaced), |found| found.rollback))
+    }
+
+    /// Returns once the high-water mark covers every commit that finished reads can have seen. A
+    /// commit is visible to readers shortly before the writer raises the mark, so call this before
+    /// data that was read from the database leaves the process. It is free while the writer is idle.
+    pub async fn cover_reads(&self) -> Result<(), Error> {
+        let Some(guard) = &self.guard else {
+            return Ok(());
+        };
+        let Some(durability) = *lock(&guard.uncovered) else {
+            return Ok(());
+        };
+        let mark = guard.mark.position().await;
+        // Use a reader, so that heavy query load cannot delay a lease renewal.
+        let mut connection = self.database().reader().await?;
+        let inspection = self.inspect(&mut connection, mark.as_ref()).await?;
+        drop(connection);
+        let intact = inspection.filter(|inspection| inspection.rollback.is_none());
+        match intact.and_then(|inspection| inspection.latest) {
+            Some(latest) => guard.mark.advance(&latest, durability).await,
+            None => self.verify().await,
+        }
+    }
+
+    /// Makes the high-water mark durable, if it has changed. Cancellation-safe.
+    pub async fn sync_mark(&self) -> Result<(), Error> {
+        match &self.guard {
+            Some(guard) => guard.mark.sync().await,
+            None => Ok(()),
+        }
+    }
+
+    /// Stops every instance and worker that uses the database, until
+    /// [`UnitOfWork::lift_quarantine`](crate::UnitOfWork::lift_quarantine) is committed. It needs
+    /// no lease. A database that is already quarantined keeps its reason.
+    pub async fn quarantine(&self, reason: &str) -> Result<(), Error> {
+        let sql = "UPDATE database_state SET quarantine = $1 WHERE quarantine IS NULL";
+        let mut connection = self.database().control().await?;
+        fail::fail_point!("quarantine::before_request");
+        let written = connection.execute("quarantining the database", sql, values![reason]);
+        written.await?;
+        fail::fail_point!("quarantine::after_request");
+        Ok(())
+    }
+
+    /// Returns the reason why the database is quarantined, or `None` if it is not.
+    pub async fn quarantine_status(&self) -> Result<Option<String>, Error> {
+        let sql = "SELECT quarantine FROM database_state WHERE singleton = 1";
+        let rows = self.fetch_rows("reading the quarantine flag", sql, values![]);
+        rows.await?.pop().map_or(Ok(None), |row| row.opt_text(0))
+    }
+
+    /// Returns a number that is 0 for a new database and increases with every recorded restore. It
+    /// is derived from the clock, so two restores of the same backup get different numbers.
+    pub async fn incarnation(&self) -> Result<u64, Error> {
+        let sql = "SELECT incarnation FROM database_state WHERE singleton = 1";
+        let rows = self.fetch_rows("reading the database's incarnation", sql, values![]);
+        rows.await?.pop().map_or(Ok(0), |row| row.count(0))
+    }
+
+    /// Returns whether a rollback was detected, or a dump was loaded, after the last recorded
+    /// restore. Any progress of a recovery in the database is then that of an earlier recovery,
+    /// during which this copy was made. Also true if no restore was ever recorded.
+    pub async fn has_unrecorded_rollback(&self) -> Result<bool, Error> {
+        let sql = "SELECT singleton FROM database_state WHERE newest_evidence >= valid_from";
+        let rows = self.fetch_rows(CHECKING, sql, values![]).await?;
+        Ok(!rows.is_empty())
+    }
+
+    pub(crate) fn guard(&self) -> Option<&Guard> {
+        self.guard.as_deref()
+    }
+
+    async fn mark_position(&self) -> Option<Position> {
+        self.guard()?.mark.position().await
+    }
+
+    /// Returns the name of the setting that records the owner, and the value that it must have.
+    fn expected_owner(&self) -> (&str, &str) {
+        let protection = self.guard().map(|guard| &guard.protection);
+        protection.map_or(("", ""), |ours| (ours.owner_setting, ours.owner.as_str()))
+    }
+
+    /// Inspects the database and fails unless it may be used. The flag is written on the connection
+    /// that showed the rollback, because another connection may lead to another server.
+    async fn require(
+        &self,
+        connection: &mut Connection,
+        evidence: Option<&Position>,
+        source: &str,
+    ) -> Result<Inspection, Error> {
+        let Some(inspection) = self.inspect(connection, evidence).await? else {
+            // There is no row for the flag. It is written once the tables exist again.
+            let reason = Rollback::Replaced.to_string();
+            return Err(Error::Quarantined { reason });
+        };
+        let (owner_setting, ours) = self.expected_owner();
+        if let Some(database) = inspection.owner.clone().filter(|owner| owner != ours) {
+            let ours = ours.to_owned();
+            return Err(Error::OtherOwner { database, ours });
+        }
+        let (Some(rollback), Some(evidence)) = (&inspection.rollback, evidence) else {
+            return match inspection.quarantine {
+                Some(reason) => Err(Error::Quarantined { reason }),
+                None => Ok(inspection),
+            };
+        };
+        let reason = format!("according to {source}, {rollback}");
+        // A recovery may have voided the evidence since the inspection. A different database that
+        // is in use without our name in it is not ours to stop.
+        let sql = "UPDATE database_state SET quarantine = COALESCE(quarantine, $1),
+                       newest_evidence = CASE WHEN newest_evidence < $2 THEN $2
+                           ELSE newest_evidence END
+                   WHERE valid_from <= $2 AND (quarantine IS NULL OR newest_evidence < $2)
+                       AND (database_id = $3 OR NOT EXISTS (SELECT 1 FROM lease_history)
+                           OR EXISTS (SELECT 1 FROM settings WHERE name = $4 AND value = $5))";
+        let (started, database) = (evidence.started.as_micros(), &evidence.database);
+        let parameters = values![reason.as_str(), started, database, owner_setting, ours];
+        let operation = "quarantining the database";
+        fail::fail_point!("quarantine::before_detection");
+        connection.execute(operation, sql, parameters).await?;
+        fail::fail_point!("quarantine::after_detection");
+        let reason = inspection.quarantine.unwrap_or(reason);
+        Err(Error::Quarantined { reason })
+    }
+
+    /// Returns `None` if the database has lost even the row or the tables that describe it.
+    async fn inspect(
+        &self,
+        connection: &mut Connection,
+        evidence: Option<&Position>,
+    ) -> Result<Option<Inspection>, Error> {
+        let sql = "SELECT s.database_id, s.valid_from, s.quarantine,
+                       (SELECT last_batch FROM lease_history WHERE term = $1),
+                       (SELECT value FROM settings WHERE name = $2),
+                       h.term, h.generation, h.started_at, h.last_batch
+                   FROM database_state s LEFT JOIN lease_history h ON h.resource = $3
+                       AND h.generation =
+                           (SELECT MAX(generation) FROM lease_history WHERE resource = $3)
+                   WHERE s.singleton = 1";
+        let term = evidence.map(|evidence| evidence.term.to_vec());
+        let resource = self.guard().map_or("", |guard| &guard.protection.resource);
+        let parameters = values![term, self.expected_owner().0, resource];
+        let row = match connection.fetch_one(CHECKING, sql, parameters).await {
+            Ok(Some(row)) => row,
+            Ok(None) => return Ok(None),
+            Err(error) if error.is_missing_table() => return Ok(None),
+            Err(error) => return Err(error),
+        };
+        let database = row.array(0, "database id")?;
+        let (valid_from, last_batch) = (row.timestamp(1)?, row.opt_int(3)?);
+        let latest = row.optional(5, |row, column| {
+            Ok(Position {
+                database,
+                resource: resource.to_owned(),
+                generation: row.count(6)?,
+                term: row.array(column, "lease term id")?,
+                started: row.timestamp(7)?,
+                batch: row.count(8)?,
+            })
+        })?;
+        Ok(Some(Inspection {
+            database,
+            quarantine: row.opt_text(2)?,
+            rollback: evidence
+                .and_then(|evidence| compare(evidence, &database, valid_from, last_batch)),
+            latest,
+            owner: row.opt_text(4)?,
+        }))
+    }
+
+    /// Records how a notary's PostgreSQL server replicates, if its database has the id `database`.
+    /// Quarantines it if it has failed over as described at [`Protection::holds_spent_states`].
+    pub(crate) async fn check_timeline(
+        &self,
+        connection: &mut Connection,
+        database: &[u8; 16],
+    ) -> Result<(), Error> {
+        let protection = self.guard().map(|guard| &guard.protection);
+        let applies = |ours: &&Protection| {
+            ours.holds_spent_states && !ours.is_command && self.engine() == Engine::Postgres
+        };
+        let Some(protection) = protection.filter(applies) else {
+            return Ok(());
+        };
+        let replication = read_replication(connection).await?;
+        let Some(timeline) = replication.timeline else {
+            return Ok(());
+        };
+        let reason = format!(
+            "PostgreSQL changed to timeline {timeline} while it had no synchronous replica, so \
+             it may have lost spent states that another instance or worker had recorded"
+        );
+        let sql = "UPDATE database_state SET timeline = $1, synchronous = $2,
+                       quarantine = CASE WHEN quarantine IS NULL AND timeline <> $1
+                           AND synchronous = 0 AND EXISTS (SELECT 1 FROM lease_history
+                               WHERE machine || ':' || base_directory <> $3)
+                           THEN $4 ELSE quarantine END
+                   WHERE database_id = $5 AND (timeline IS DISTINCT FROM $1 OR synchronous <> $2)
+                   RETURNING quarantine";
+        let instance = protection.instance.as_str();
+        let parameters = values![
+            timeline,
+            replication.synchronous,
+            instance,
+            reason,
+            database
+        ];
+        let row = connection.fetch_one(CHECKING, sql, parameters).await?;
+        match row.map_or(Ok(None), |row| row.opt_text(0))? {
+            Some(reason) => Err(Error::Quarantined { reason }),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Returns how a database lacks `evidence`, given the last batch that it has of the evidence's term.
+fn compare(
+    evidence: &Position,
+    database: &[u8; 16],
+    valid_from: Timestamp,
+    last_batch: Option<i64>,
+) -> Option<Rollback> {
+    if evidence.started < valid_from {
+        return None;
+    }
+    if evidence.database != *database {
+        return Some(Rollback::Replaced);
+    }
+    let (generation, expected) = (evidence.generation, evidence.batch);
+    let Some(found) = last_batch.and_then(|batch| u64::try_from(batch).ok()) else {
+        return Some(Rollback::TermLost { generation });
+    };
+    (found < expected).then_some(Rollback::BatchesLost {
+        generation,
+        found,
+        expected,
+    })
+}

@@ -1,0 +1,135 @@
+//! Tests that a dump is one snapshot, and that a restore replaces everything or nothing.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use quorate_ledger::vault::VaultQuery;
+use quorate_storage::Engine::{Postgres, Sqlite};
+use quorate_storage::{DumpError, Engine, RestoreConditions, Store, lease};
+use rstest::rstest;
+
+use crate::support::*;
+
+const OVERWRITE: RestoreConditions<'static> = RestoreConditions {
+    owner_setting: "owner",
+    owner: "us",
+    lease_timeout: Duration::from_secs(600),
+    overwrite: true,
+};
+
+async fn dump(store: &Store) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    store.dump(&mut bytes, |_, _| {}).await.unwrap();
+    bytes
+}
+
+async fn restore(
+    store: &Store,
+    mut bytes: &[u8],
+    conditions: RestoreConditions<'_>,
+) -> Result<(), DumpError> {
+    store.restore(&mut bytes, conditions, "restored").await
+}
+
+async fn rows(store: &Store, table: &str) -> Vec<String> {
+    let sql = format!("SELECT * FROM {table}");
+    let mut rows = store.ad_hoc_query(&sql, 10_000).await.unwrap();
+    rows.sort();
+    rows
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn dump_is_one_snapshot_and_restores_every_table(
+    #[values((Sqlite, Postgres), (Postgres, Sqlite))] engines: (Engine, Engine),
+) {
+    let node = new_node(engines.0).await;
+    node.issue("GBP", &Vec::from_iter(1..=300)).await;
+    node.commit(start_and_send(1)).await;
+    node.receive(1, &[1, 2]).await;
+    node.set("step", "before").await;
+
+    // Commit after the first row of the dump, long before the table of settings is read.
+    let (mut bytes, last) = (Vec::new(), Cell::new((0, 0)));
+    let progress = |done, total| {
+        if last.replace((done, total)) == (0, 0) {
+            let runtime = tokio::runtime::Handle::current();
+            tokio::task::block_in_place(|| runtime.block_on(node.set("step", "during")));
+        }
+    };
+    node.store.dump(&mut bytes, progress).await.unwrap();
+    assert_eq!(last.get().0, last.get().1);
+
+    let db = database(engines.1).await;
+    let copy = db.empty_store().await;
+    restore(&copy, &bytes, OVERWRITE).await.unwrap();
+    assert_eq!(copy.setting("step").await.unwrap().unwrap(), "before");
+    assert_eq!(copy.quarantine_status().await.unwrap().unwrap(), "restored");
+    let lease = lease::current(&copy, node.writer.fence().resource()).await;
+    assert!(lease.unwrap().unwrap().released);
+    let vault = copy.vault_query(&VaultQuery::default()).await;
+    assert_eq!(vault.unwrap().total, 300);
+    let tables = ["vault_states", "transactions", "flows", "inbox", "outbox"];
+    for table in tables.into_iter().chain(["client_tag_key", coins().table]) {
+        let original = rows(&node.store, table).await;
+        assert!(!original.is_empty(), "{table}");
+        assert_eq!(rows(&copy, table).await, original, "{table}");
+    }
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn refused_or_failed_restore_changes_nothing(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    let store = &node.store;
+    node.set("owner", "us").await;
+    let bytes = dump(store).await;
+    node.issue("GBP", &[1]).await;
+    let refusal = async |bytes: &[u8], conditions| restore(store, bytes, conditions).await.err();
+
+    let error = refusal(&bytes, OVERWRITE).await;
+    assert!(matches!(error, Some(DumpError::InUse { .. })), "{error:?}");
+    lease::release(store, node.writer.fence()).await.unwrap();
+    let (mut cautious, mut other_owner) = (OVERWRITE, OVERWRITE);
+    (cautious.overwrite, other_owner.owner) = (false, "them");
+    let error = refusal(&bytes, cautious).await;
+    assert!(matches!(error, Some(DumpError::NotEmpty)), "{error:?}");
+    let error = refusal(&bytes, other_owner).await;
+    assert!(matches!(error, Some(DumpError::OtherOwner { .. })));
+
+    let mut damaged = vec![[&bytes[..], &[0]].concat()];
+    damaged.extend([0, 20, bytes.len() / 2, bytes.len() - 1].map(|end| bytes[..end].to_vec()));
+    // The format, the version, and the first table's columns, row count and first row's lengths.
+    for offset in [7, 8, 16, 55, 56, 59, 64] {
+        damaged.push(bytes.clone());
+        damaged.last_mut().unwrap()[offset] ^= 0x7f;
+    }
+    for (case, bytes) in damaged.iter().enumerate() {
+        assert!(refusal(bytes, OVERWRITE).await.is_some(), "{case}");
+    }
+    assert_eq!(store.quarantine_status().await.unwrap(), None);
+    assert_eq!(rows(store, coins().table).await.len(), 1);
+
+    restore(store, &bytes, OVERWRITE).await.unwrap();
+    assert!(rows(store, "transactions").await.is_empty());
+    assert!(rows(store, coins().table).await.is_empty());
+}
+
+/// Each line of the golden file has a label and a part of the dump in hexadecimal. A new schema
+/// version changes the header and the hashes of the changed tables. Any other difference needs a
+/// new version of the format.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn golden_dump_is_read_and_written_unchanged(#[values(Sqlite, Postgres)] engine: Engine) {
+    let lines = include_str!("../golden/dump-v1.txt").lines();
+    let hex: String = lines.map(|line| line.split_once(' ').unwrap().1).collect();
+    let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
+    let golden = Vec::from_iter((0..hex.len()).step_by(2).map(byte));
+
+    let db = database(engine).await;
+    let store = db.empty_store().await;
+    restore(&store, &golden, OVERWRITE).await.unwrap();
+    assert_eq!(store.setting("owner").await.unwrap().unwrap(), "us");
+    assert_eq!(store.incarnation().await.unwrap(), 258);
+    assert_eq!(dump(&store).await, golden);
+}

@@ -1,0 +1,316 @@
+//! Tests the detection of lost commits, the high-water mark and the quarantine.
+
+use std::path::Path;
+
+use quorate_storage::Engine::{self, Postgres, Sqlite};
+use quorate_storage::lease::{self, Candidate, Policy};
+use quorate_storage::{
+    CommitError, Error, Position, Protection, Relevance, Rollback, Store, UnitOfWork, migrate,
+};
+use quorate_testkit::assert_contains;
+use quorate_testkit::poll::until;
+use quorate_testkit::postgres::{self, PostgresOptions, ReplicationMode, multi_host_url};
+use rstest::rstest;
+use tokio::task::block_in_place;
+
+use crate::support::*;
+
+/// The tables that these tests write to.
+const TABLES: [&str; 4] = ["leases", "lease_history", "database_state", "settings"];
+
+async fn back_up(db: &Db) {
+    let copy = |table| format!("CREATE TABLE old_{table} AS SELECT * FROM {table};");
+    db.run_sql(&TABLES.map(copy).concat()).await;
+}
+
+/// Restores the backup in place, so that the connections and the PostgreSQL timeline stay the same.
+async fn restore(db: &Db) {
+    let copy =
+        |table| format!("DELETE FROM {table}; INSERT INTO {table} SELECT * FROM old_{table};");
+    let sql = format!("BEGIN; {} COMMIT", TABLES.map(copy).concat());
+    db.run_sql(&sql).await;
+}
+
+fn protection(directory: &Path, machine: &str) -> Protection {
+    Protection {
+        mark: directory.join(machine),
+        resource: "node".to_owned(),
+        instance: holder(machine).instance(),
+        owner_setting: "owner",
+        owner: "us".to_owned(),
+        holds_spent_states: true,
+        is_command: false,
+    }
+}
+
+/// Opens the database as a new process on `machine` would.
+async fn protected(db: &Db, directory: &Path, machine: &str) -> Store {
+    let store = db.store().await;
+    store.protect(protection(directory, machine)).await.unwrap()
+}
+
+fn position(node: &Node) -> Position {
+    node.writer.position().borrow().clone().unwrap()
+}
+
+#[track_caller]
+fn quarantine_reason(result: Result<(), Error>) -> String {
+    match result {
+        Err(Error::Quarantined { reason }) => reason,
+        other => panic!("{other:?}"),
+    }
+}
+
+async fn assert_stopped_by_quarantine(node: &Node) {
+    let error = node.commit_error(UnitOfWork::setting("late", None)).await;
+    let CommitError::Fenced(cause) = &error else {
+        panic!("{error:?}")
+    };
+    assert!(matches!(**cause, Error::Quarantined { .. }), "{cause}");
+    assert!(node.store.quarantine_status().await.unwrap().is_some());
+}
+
+/// Does what a recovery command does.
+async fn recover(store: &Store) {
+    let fence = take_lease(store, "a").await;
+    let (writer, service) = store.recovery_writer(fence, Relevance::default());
+    tokio::spawn(service.run());
+    writer.commit(UnitOfWork::restored()).await.unwrap();
+    assert!(store.quarantine_status().await.unwrap().is_some());
+    writer.commit(UnitOfWork::lift_quarantine()).await.unwrap();
+    assert_eq!(*writer.position().borrow(), None);
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn writer_notices_lost_commits(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let node = node(&db).await;
+    node.set("name", "kept").await;
+    back_up(&db).await;
+    node.set("name", "lost").await;
+    assert_eq!(position(&node).batch, 2);
+    restore(&db).await;
+    assert_stopped_by_quarantine(&node).await;
+    let reason = node.store.quarantine_status().await.unwrap().unwrap();
+    assert_contains(&reason, "ends at commit 1 but had reached commit 2");
+    // The flag also stops a writer that has no evidence.
+    assert_stopped_by_quarantine(&start_writer(db.store().await, "b").await).await;
+}
+
+/// The fork has issued the same generation again, and has more commits than the lost history.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn fork_that_overtook_is_a_rollback(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let first = node(&db).await;
+    first.set("name", "kept").await;
+    back_up(&db).await;
+    first.set("name", "lost").await;
+    let second = start_writer(db.store().await, "b").await;
+    second.set("name", "lost").await;
+    restore(&db).await;
+    let fork = start_writer(db.store().await, "c").await;
+    assert_eq!(position(&fork).generation, position(&second).generation);
+    for _ in 0..5 {
+        fork.set("name", "forked").await;
+    }
+    let check = async |node| fork.store.check_position(&position(node)).await.unwrap();
+    let (generation, found, expected) = (1, 1, 2);
+    let lost = Rollback::BatchesLost {
+        generation,
+        found,
+        expected,
+    };
+    assert_eq!(check(&first).await, Some(lost));
+    let lost = Rollback::TermLost { generation: 2 };
+    assert_eq!(check(&second).await, Some(lost));
+    assert_eq!(check(&fork).await, None);
+    // The token of the lost term is worthless, although its generation is current.
+    let fence = second.writer.fence();
+    assert!(lease::renew(&second.store, fence).await.is_err());
+    lease::release(&second.store, fence).await.unwrap();
+    fork.set("name", "forked").await;
+    assert_stopped_by_quarantine(&second).await;
+    assert_stopped_by_quarantine(&fork).await;
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn marks_outlive_restarts_until_recovery(#[values(Sqlite, Postgres)] engine: Engine) {
+    let (db, marks) = (database(engine).await, tempfile::tempdir().unwrap());
+    let restart = async |machine| protected(&db, marks.path(), machine).await;
+    let node = start_writer(restart("active").await, "active").await;
+    assert!(!node.store.had_mark());
+    back_up(&db).await;
+    node.set("name", "lost").await;
+    restart("standby").await.verify().await.unwrap();
+    let command = async |machine| {
+        let mut protection = protection(marks.path(), machine);
+        protection.is_command = true;
+        db.store().await.protect(protection).await.unwrap()
+    };
+    command("nowhere").await.verify().await.unwrap();
+    assert!(!marks.path().join("nowhere").exists());
+    drop(node);
+    restore(&db).await;
+    quarantine_reason(command("active").await.verify().await);
+    let mut incarnation = 0;
+    for _ in 0..2 {
+        for machine in ["active", "standby"] {
+            restore(&db).await;
+            let store = restart(machine).await;
+            assert!(store.had_mark());
+            assert_contains(&quarantine_reason(store.verify().await), "high-water mark");
+        }
+        // An instance without a mark finds the flag.
+        quarantine_reason(restart("new").await.verify().await);
+        let store = restart("active").await;
+        recover(&store).await;
+        let previous = std::mem::replace(&mut incarnation, store.incarnation().await.unwrap());
+        assert!(incarnation > previous);
+        store.verify().await.unwrap();
+        start_writer(store, "active").await.set("name", "new").await;
+        restart("standby").await.verify().await.unwrap();
+    }
+}
+
+/// The lost term was timed by a server whose clock was a day ahead.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn recovery_voids_evidence_from_the_future(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let old = node(&db).await;
+    back_up(&db).await;
+    db.run_sql("UPDATE lease_history SET started_at = started_at + 86400000000")
+        .await;
+    let lost = position(&start_writer(old.store.clone(), "b").await);
+    restore(&db).await;
+    let reason = quarantine_reason(old.store.verify_position(&lost, "a witness").await);
+    assert_contains(&reason, "according to a witness");
+    recover(&old.store).await;
+    old.store.verify_position(&lost, "a witness").await.unwrap();
+    let new = position(&start_writer(old.store.clone(), "b").await);
+    assert!(new.is_newer_than(&lost));
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn emptied_or_swapped_database_is_refused(#[values(Sqlite, Postgres)] engine: Engine) {
+    let (db, marks) = (database(engine).await, tempfile::tempdir().unwrap());
+    let node = start_writer(protected(&db, marks.path(), "a").await, "a").await;
+    node.set("owner", "us").await;
+
+    let other = database(engine).await;
+    let tableless = other.empty_store().await;
+    let tableless = tableless.protect(protection(marks.path(), "a")).await;
+    assert_contains(
+        &quarantine_reason(tableless.unwrap().verify().await),
+        "emptied",
+    );
+    let store = protected(&other, marks.path(), "a").await;
+    assert_contains(&quarantine_reason(store.verify().await), "emptied");
+    assert!(store.quarantine_status().await.unwrap().is_some());
+    other
+        .run_sql("UPDATE database_state SET quarantine = NULL")
+        .await;
+
+    // A database that another node uses is not written to, whether or not it names its owner.
+    let theirs = start_writer(other.store().await, "x").await;
+    quarantine_reason(store.verify().await);
+    theirs.set("owner", "them").await;
+    let error = store.verify().await.unwrap_err();
+    assert!(matches!(error, Error::OtherOwner { .. }), "{error}");
+    assert_eq!(store.quarantine_status().await.unwrap(), None);
+    // Another database of the same node is quarantined.
+    theirs.set("owner", "us").await;
+    quarantine_reason(store.verify().await);
+    assert_stopped_by_quarantine(&theirs).await;
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn deleted_lease_row_neither_is_nor_hides_a_rollback(
+    #[values(Sqlite, Postgres)] engine: Engine,
+) {
+    let (db, marks) = (database(engine).await, tempfile::tempdir().unwrap());
+    let store = protected(&db, marks.path(), "a").await;
+    let old = start_writer(store.clone(), "a").await;
+    old.set("name", "value").await;
+    db.run_sql("DELETE FROM leases").await;
+    store.verify().await.unwrap();
+    assert!(is_fenced(&old.commit_error(UnitOfWork::new()).await));
+    let new = start_writer(store.clone(), "a").await;
+    assert_eq!(store.check_position(&position(&old)).await.unwrap(), None);
+    back_up(&db).await;
+    new.set("name", "lost").await;
+    restore(&db).await;
+    db.run_sql("DELETE FROM leases").await;
+    quarantine_reason(store.verify().await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_worker_stops_all_others() {
+    let db = database(Postgres).await;
+    let worker = async |name: &str| {
+        let store = db.store().await;
+        let mut candidate = Candidate::new(&store, name, holder(name), Policy::Always);
+        with_fence(store, acquired(candidate.try_acquire().await))
+    };
+    let workers = [worker("1").await, worker("2").await, worker("3").await];
+    back_up(&db).await;
+    workers[0].set("name", "lost").await;
+    restore(&db).await;
+    assert_stopped_by_quarantine(&workers[0]).await;
+    assert_stopped_by_quarantine(&workers[1]).await;
+    // A worker that missed the whole quarantine must not continue in its void term.
+    recover(&workers[0].store).await;
+    assert!(is_fenced(&workers[2].commit_error(UnitOfWork::new()).await));
+}
+
+/// The instance `b` has lost no commit of its own, so only the timeline shows what others may have
+/// lost.
+#[rstest]
+#[case::asynchronous(ReplicationMode::Asynchronous, "a", true)]
+#[case::synchronous(ReplicationMode::Synchronous, "a", false)]
+#[case::single_instance(ReplicationMode::Asynchronous, "b", false)]
+#[tokio::test(flavor = "multi_thread")]
+async fn notary_failover_needs_synchronous_replica(
+    #[case] mode: ReplicationMode,
+    #[case] first_holder: &str,
+    #[case] is_quarantined: bool,
+) {
+    let options = PostgresOptions {
+        durable: false,
+        settings: Vec::new(),
+    };
+    let primary = postgres::Postgres::start(&options).unwrap();
+    primary.create_database("node").unwrap();
+    let replica = primary.start_replica(mode).unwrap();
+    let url = multi_host_url(&[primary.port(), replica.port()], "node");
+    let store = Store::connect(url.parse().unwrap(), vec![coins()]).await;
+    let marks = tempfile::tempdir().unwrap();
+    let store = store.unwrap().protect(protection(marks.path(), "b")).await;
+    let store = store.unwrap();
+    migrate::execute(&store).await.unwrap();
+    take_lease(&store, first_holder).await;
+    let node = start_writer(store.clone(), "b").await;
+    node.set("name", "value").await;
+    block_in_place(|| {
+        replica.catch_up_with(&primary).unwrap();
+        primary.kill().and_then(|()| replica.promote()).unwrap();
+    });
+    // The writer checks before its first commit on the new primary.
+    let committed = node.writer.commit(UnitOfWork::new()).await;
+    assert_eq!(committed.is_err(), is_quarantined, "{committed:?}");
+    let verified = until("the pool has reconnected", async || {
+        let verified = store.verify().await;
+        (!verified.as_ref().is_err_and(Error::is_transient)).then_some(verified)
+    })
+    .await;
+    if is_quarantined {
+        assert_contains(&quarantine_reason(verified), "timeline 2");
+        recover(&store).await;
+    }
+    store.verify().await.unwrap();
+}
