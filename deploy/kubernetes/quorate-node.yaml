@@ -110,13 +110,18 @@ spec:
             - { name: operations, containerPort: 10006 }
           # Allow time for schema migrations and for restoring flows from their checkpoints.
           startupProbe:
-            httpGet: { path: "/healthz?exclude=lease", port: operations }
+            httpGet:
+              path: "/healthz?exclude=lease&exclude=quarantine&exclude=database&exclude=notary-database"
+              port: operations
             periodSeconds: 5
             failureThreshold: 60
-          # The lease check is excluded. A standby that cannot reach the database can take over as
-          # soon as the database is back, and a restart would only delay that.
+          # The lease and database checks are excluded. An instance resumes as soon as its database
+          # is back, and a restart would only delay that. Nor does a restart end
+          # a quarantine.
           livenessProbe:
-            httpGet: { path: "/healthz?exclude=lease", port: operations }
+            httpGet:
+              path: "/healthz?exclude=lease&exclude=quarantine&exclude=database&exclude=notary-database"
+              port: operations
             periodSeconds: 5
             timeoutSeconds: 6
             failureThreshold: 3
@@ -131,6 +136,8 @@ spec:
             requests: { cpu: 500m, memory: 512Mi }
             limits: { memory: 2Gi }
       volumes:
+        # Replacing a pod deletes its high-water mark, which detects database rollbacks. Use a
+        # persistent volume per pod to keep it, above all for a notary.
         - name: node
           emptyDir: {}
         - name: network

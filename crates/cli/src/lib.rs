@@ -22,6 +22,7 @@ mod firewall;
 mod node;
 mod orderer;
 mod password_file;
+mod progress;
 mod service;
 mod shell;
 mod watchdog;
@@ -39,7 +40,7 @@ use quorate_runtime::Clock;
 use quorate_runtime::tasks::error_chain;
 
 use node::configuration::load_options;
-use node::{database, explain, network};
+use node::{database, explain, network, notary};
 use orderer::crypto;
 
 /// The release version of the binary.
@@ -63,6 +64,8 @@ struct Arguments {
 enum Command {
     /// Run, configure or control an organisation's ledger node
     Node(node::Arguments),
+    /// Initialise or recover a notary's database of spent states
+    Notary(notary::Arguments),
     /// Run a firewall between a node and its peers: a float, a bridge, or both
     Firewall(firewall::Arguments),
     /// Run an ordering node from a Fabric orderer configuration
@@ -127,7 +130,8 @@ pub fn run(apps: Vec<Arc<dyn App>>) -> ExitCode {
             Command::Orderer(arguments) => orderer::run(arguments).await,
             Command::Watchdog(arguments) => watchdog::run(arguments, Arguments::command()).await,
             Command::Database(arguments) => database::run(arguments, apps).await,
-            Command::Network(arguments) => network::run(arguments),
+            Command::Network(arguments) => network::run(arguments, apps).await,
+            Command::Notary(arguments) => notary::run(arguments, apps).await,
             Command::Channel(arguments) => channel::run(arguments).await,
             Command::Crypto(arguments) => crypto::run(arguments),
             Command::Shell(arguments) => shell::run(arguments).await,

@@ -4,6 +4,7 @@
 //! `quorate node`, and `quorate database`, `quorate network` and `quorate explain`.
 
 mod apps;
+mod backup;
 pub(crate) mod configuration;
 mod control;
 pub(crate) mod database;
@@ -12,7 +13,10 @@ pub(crate) mod health;
 mod heartbeat;
 mod keys;
 pub(crate) mod network;
+pub(crate) mod notary;
 mod obfuscate;
+mod ping;
+mod recover;
 mod rpc_ssl;
 
 use std::io::{self, Write as _};
@@ -25,8 +29,10 @@ use anyhow::{Result, anyhow, bail};
 use clap::{Args, Subcommand};
 use quorate_flow::App;
 use quorate_node::config::NodeConfiguration;
-use quorate_node::control::{ControlRequest, check_not_running};
-use quorate_node::{FailureReason, LifecycleEvent, Node, NodeError, NodeOptions};
+use quorate_node::control::{ControlRequest, NodeControl, check_not_running};
+use quorate_node::{
+    FailureReason, LifecycleEvent, Node, NodeError, NodeOptions, wait_for_databases,
+};
 use quorate_runtime::config::OnUnknownKeys;
 use quorate_runtime::listener::Listener;
 use quorate_runtime::operations::{Health, Operations, Readiness, Version};
@@ -94,6 +100,18 @@ enum Command {
     Handover,
     /// Check that flows, messaging and the database work. Uses the exit codes of a Nagios plugin
     Health,
+    /// Check that peers respond, or that notaries sign. Exits with code 1 if one of them fails, and
+    /// with code 2 if nothing could be checked
+    Ping(ping::Arguments),
+    /// Back up the database, configuration, keys and network files of a running or stopped node
+    Backup(backup::BackupArguments),
+    /// Restore a stopped node from a backup. The database stays quarantined until it is recovered
+    Restore(backup::RestoreArguments),
+    /// Fetch the transactions that the database has lost from the other members, and lift the
+    /// quarantine. Exits with code 3 if something may still be missing
+    Recover(recover::Arguments),
+    /// Collect the configuration, health, metrics and recent logs in one archive, without secrets
+    SupportBundle(backup::BundleArguments),
 }
 
 impl Arguments {
@@ -141,7 +159,14 @@ pub(crate) async fn run(mut arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Re
             control::run(location, ControlRequest::Promote { force }).await
         }
         Command::Handover => control::run(location, ControlRequest::HandOver).await,
+        Command::Recover(arguments) => recover::run(arguments, load()?, apps).await,
         Command::Health => Ok(health::run(location).await),
+        Command::Ping(arguments) => Ok(ping::run(arguments, location).await),
+        Command::Backup(arguments) => backup::back_up(&arguments, &load()?).await,
+        Command::Restore(arguments) => backup::restore(&arguments, location, load, apps).await,
+        Command::SupportBundle(arguments) => {
+            backup::write_support_bundle(arguments, &load()?).await
+        }
     }
 }
 
@@ -212,12 +237,6 @@ async fn serve(
     let advertised = Vec::from_iter(addresses.map(ToString::to_string)).join(", ");
     show!("Advertised P2P messaging addresses: {advertised}");
 
-    if let Some(problem) = apps::find_omitted(&configuration, &apps).await? {
-        let error = anyhow!(problem);
-        return Ok(report_failure(&error, FailureReason::CONFIGURATION));
-    }
-    let apps = apps::installed(&configuration, apps);
-
     service::raise_file_limit();
     let tasks = Tasks::new("");
     let metrics = Metrics::new();
@@ -240,8 +259,27 @@ async fn serve(
         };
         http::serve(server, &tasks, operations.router());
     }
-    let base_directory = configuration.base_directory.clone();
-    let node = Node::prepare(NodeOptions {
+    let organisation = configuration.my_legal_name.organisation().to_owned();
+    let mut starting = Some(started);
+    let mut on_event = |event| report_event(event, &organisation, &mut starting);
+    stop_on_signals(&tasks)?;
+    let shutdown = tasks.shutdown().clone();
+    let control = NodeControl::new(configuration.mutual_exclusion.enabled);
+    control.listen(&configuration.base_directory, Clock::system(), &tasks)?;
+    heartbeat::spawn(control.clone(), Clock::system(), &tasks);
+
+    let on_failure = |error| on_event(LifecycleEvent::DatabaseUnavailable(error));
+    let available = wait_for_databases(&configuration, &control, &health, &readiness, on_failure);
+    if shutdown.run(available).await.transpose()?.is_none() {
+        return Ok(stop_during_startup(&tasks).await);
+    }
+    if let Some(problem) = apps::find_omitted(&configuration, &apps).await? {
+        let error = anyhow!(problem);
+        return Ok(report_failure(&error, FailureReason::CONFIGURATION));
+    }
+    let apps = apps::installed(&configuration, apps);
+
+    let prepared = Node::prepare(NodeOptions {
         configuration,
         apps,
         release: crate::RELEASE.to_owned(),
@@ -252,21 +290,16 @@ async fn serve(
         health,
         readiness,
         tasks: tasks.clone(),
-    })
-    .await?;
+    });
+    let Some(node) = shutdown.run(Box::pin(prepared)).await else {
+        return Ok(stop_during_startup(&tasks).await);
+    };
+    let node = node?.with_control(control);
     let describe = |(name, version): &(String, u32)| format!("{name} (version {version})");
     let apps: Vec<String> = node.applications().iter().map(describe).collect();
     let (count, apps) = (apps.len(), apps.join(", "));
     show!("Loaded {count} app(s)                  : {apps}");
-    let organisation = node.legal_name().organisation().to_owned();
 
-    stop_on_signals(&tasks)?;
-    node.control()
-        .listen(&base_directory, Clock::system(), &tasks)?;
-    heartbeat::spawn(node.control(), Clock::system(), &tasks);
-    let shutdown = tasks.shutdown().clone();
-    let mut starting = Some(started);
-    let on_event = |event| report_event(event, &organisation, &mut starting);
     let result = node.run(&tasks, on_event).await;
     let (reason, failure) = (shutdown.reason(), shutdown.failure::<NodeError>());
     let report = tasks.stop(STOP_TIMEOUT).await;
@@ -285,6 +318,14 @@ async fn serve(
         Some(failure) => Err(failure.into()),
         None => bail!("{reason}"),
     }
+}
+
+/// Stops a node that received a termination signal before it was ready to run.
+async fn stop_during_startup(tasks: &Tasks) -> ExitCode {
+    tasks.stop(STOP_TIMEOUT).await;
+    show!("The node has stopped before it finished starting");
+    tracing::info!("the node has stopped before it finished starting");
+    ExitCode::SUCCESS
 }
 
 /// Reports a change of the node's role on the console and to systemd, which considers the node

@@ -12,7 +12,7 @@ use super::configuration::NodeLocation;
 
 /// Timeout for a control socket request. It exceeds the node's own timeouts for the requested
 /// operations.
-const CONTROL_TIMEOUT: Duration = Duration::from_secs(35);
+pub(super) const CONTROL_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// Sends a request to the running instance's control socket and prints the response.
 pub(super) async fn run(location: &NodeLocation, request: ControlRequest) -> Result<ExitCode> {

@@ -14,6 +14,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use quorate_flow::App;
 use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{StateRef, Timestamp};
+use quorate_node::RecoveryError;
 use quorate_node::config::{DatabaseConfiguration, NodeConfiguration};
 use quorate_runtime::Secret;
 use quorate_runtime::config::OnUnknownKeys;
@@ -23,6 +24,7 @@ use serde_json::json;
 
 use super::apps;
 use super::configuration::NodeLocation;
+use super::recover::with_node_options;
 use crate::password_file;
 
 /// Inspect and migrate a node's database, and read the RPC audit log
@@ -65,8 +67,8 @@ enum Command {
     ExecuteMigration,
     /// Terminate a hung migration to release the migration lock
     ReleaseLock,
-    /// Record that the database was restored from a backup. Run this before restarting the node, or
-    /// messaging with its peers will be out of sync
+    /// Make a restored database usable without fetching what it has lost. Prefer `quorate node
+    /// recover`
     Restored,
     /// Print the RPC audit log, which is recorded if auditService.eventsToRecord is RPC or ALL
     RpcAudit(AuditSelection),
@@ -145,6 +147,9 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
     } = &arguments.command
     {
         return print_application_sql(&arguments, application.as_deref(), *engine, apps);
+    }
+    if let Command::Restored = arguments.command {
+        return mark_restored(&arguments, apps).await;
     }
     let store = open_store(&arguments, apps).await?;
     let result = run_with_store(&arguments, &store).await;
@@ -243,7 +248,6 @@ async fn run_with_store(arguments: &Arguments, store: &Store) -> Result<ExitCode
                 show!("Terminated {terminated} migration(s). Their changes were rolled back.");
             }
         }
-        Command::Restored => mark_restored(arguments, store).await?,
         Command::RpcAudit(selection) => {
             migrate::check_current(store).await?;
             if !print_rpc_audit(selection, store).await? {
@@ -269,7 +273,9 @@ async fn run_with_store(arguments: &Arguments, store: &Store) -> Result<ExitCode
             }
             out.flush()?;
         }
-        Command::CreateMigrationSql { .. } => bail!("this command does not use a database"),
+        Command::CreateMigrationSql { .. } | Command::Restored => {
+            bail!("this command does not use the selected database")
+        }
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -303,22 +309,18 @@ async fn print_status(store: &Store) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn mark_restored(arguments: &Arguments, store: &Store) -> Result<()> {
+async fn mark_restored(arguments: &Arguments, apps: Vec<Arc<dyn App>>) -> Result<ExitCode> {
     if arguments.mode == Mode::Notary {
-        bail!(
-            "the shared database of a notary's workers must not be restored to an earlier \
-             point in time: states spent since the backup could be spent again"
-        );
+        return Err(RecoveryError::Notary.into());
     }
-    migrate::check_current(store).await?;
-    quorate_node::mark_restored(&load_configuration(arguments)?, store).await?;
-    show!("Database: {}", store.name());
+    let configuration = load_configuration(arguments)?;
+    let ended = with_node_options(configuration, apps, quorate_node::mark_restored).await?;
     show!(
-        "Message sequence numbers have been reset. Existing flows are paused, because they \
-         would repeat the work done since the backup. Start the node, review `flow list`, and \
-         retry or kill each flow."
+        "Sessions with all peers have been reset, {ended} unfinished flow(s) have been ended with \
+         an unknown outcome, and the node can run again. Its vault lacks all transactions since \
+         the backup. To fetch them, run `quorate node recover --fetch-only`."
     );
-    Ok(())
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Prints the matching RPC audit records, oldest first. Reads them in pages, because there may be

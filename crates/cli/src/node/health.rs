@@ -22,9 +22,9 @@ pub(crate) enum NodeHealth {
     Healthy,
     /// The node reports that it is starting or stopping.
     Transitioning,
-    /// The node is a standby that cannot currently take over, for example because its database is
-    /// unreachable. It recovers by itself, whereas a restart during the outage might make it exit
-    /// permanently.
+    /// The node cannot currently serve or take over, for example because its database is
+    /// unreachable. It recovers by itself, so a restart would not help. Nor would it help a node
+    /// whose database is quarantined.
     Blocked(String),
     /// The node failed its self-check or did not respond.
     Failed(String),
@@ -47,9 +47,12 @@ impl From<ControlResponse> for NodeHealth {
         if response.ok {
             return Self::Healthy;
         }
+        // A restart cannot end a database outage.
+        let has_failure = response.report.get("failure").is_some();
         match response.role.as_str() {
+            "active" if has_failure => Self::Blocked(response.message),
             "starting" | "stopping" => Self::Transitioning,
-            "standby" => Self::Blocked(response.message),
+            "standby" | control::QUARANTINED => Self::Blocked(response.message),
             _ => Self::Failed(response.message),
         }
     }

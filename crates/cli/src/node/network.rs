@@ -2,9 +2,11 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
+use quorate_flow::App;
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
 use quorate_node::bootstrap::{BootstrapOptions, ProposalOptions, bootstrap};
@@ -55,7 +57,7 @@ struct BootstrapArguments {
     description: String,
 }
 
-pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
+pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result<ExitCode> {
     let Command::Bootstrap(arguments) = arguments.command;
     let options = BootstrapOptions {
         directory: arguments.dir,
@@ -74,5 +76,6 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
     };
     let report = bootstrap(&options, &Clock::system(), &Entropy::system())?;
     println!("{report}");
+    super::notary::initialise_new(&report, &apps).await?;
     Ok(ExitCode::SUCCESS)
 }

@@ -152,7 +152,11 @@ pub(super) const COMMANDS: [(&str, &str, &str); 29] = [
         "<flow id or client id>",
         "Wait for the result of a flow",
     ),
-    ("flow kill", "<flow id>", "Kill a flow"),
+    (
+        "flow kill",
+        "[--force] <flow id>",
+        "Kill a flow; with --force, even if its transaction may take effect",
+    ),
     (
         "flow pause",
         "<flow id>",
@@ -548,6 +552,11 @@ impl ShellSession {
                 let result = self.client.flow_result(key, self.flow_timeout).await?;
                 self.print_value(&result, sink)
             }
+            "kill" if rest.split_whitespace().any(|word| word == "--force") => {
+                let id = rest.replacen("--force", "", 1);
+                let kill = |id| self.client.force_kill_flow(id);
+                self.control_flow("killed", id.trim(), kill, sink).await
+            }
             "kill" => {
                 self.control_flow("killed", rest, |id| self.client.kill_flow(id), sink)
                     .await
@@ -616,6 +625,7 @@ impl ShellSession {
             client_id,
             flow: self.resolve_flow(class, &mut arguments).await?,
             arguments: Value::Object(arguments),
+            incarnation: None,
         };
         if !wait {
             let flow = self.client.start(request).await?;
@@ -634,6 +644,7 @@ impl ShellSession {
             client_id: None,
             flow: flow.to_owned(),
             arguments,
+            incarnation: None,
         };
         self.start_and_wait(request, sink).await
     }

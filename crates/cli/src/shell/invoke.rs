@@ -12,8 +12,10 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_identity::{Party, PublicKey, X500Name};
-use quorate_ledger::vault::{Criteria, Cursor, PageRequest, StateStatus, VaultQuery};
-use quorate_rpc::api::{ClientId, FlowControl, FlowId, FlowKey, NodeInfo, StartFlow, State};
+use quorate_ledger::vault::{Criteria, PageRequest, StateStatus, VaultQuery};
+use quorate_rpc::api::{
+    ClientId, FlowControl, FlowId, FlowKey, NodeInfo, StartFlow, State, VaultCursor,
+};
 use quorate_rpc::methods::{self, GrpcCall, Visitor};
 use quorate_rpc::{Client, Method, TrackFrom};
 use serde::Serialize;
@@ -34,7 +36,7 @@ const QUERY_BY_SYNTAX: &str = "criteria?: {status, contractStateTypes, stateRefs
     paging?: {pageNumber, pageSize}, sorting?: [{by: recorded, descending: true}], \
     contractStateType?: <type>; for any other vault query: query: {criteria, sort, page}";
 const TRACK_BY_SYNTAX: &str = "criteria?: {contractStateTypes}, contractStateType?: <type>, \
-    cursor?: <n>, fromNow?: true; use vaultQueryBy for other criteria, sorting and paging";
+    cursor?: <cursor>, fromNow?: true; use vaultQueryBy for other criteria, sorting and paging";
 
 /// The name, argument syntax and description of each Corda operation that maps to a Quorate RPC
 /// method with different arguments. An entry also applies to longer names that start with its name.
@@ -192,7 +194,7 @@ pub(super) async fn invoke(
     let mut arguments = OperationArguments::new(operation, method, fields);
     let args = &mut arguments;
     match method {
-        Method::KillFlow | Method::PauseFlow | Method::RetryFlow => {
+        Method::KillFlow | Method::ForceKillFlow | Method::PauseFlow | Method::RetryFlow => {
             args.accept_alias("flowId", "id")
         }
         Method::Transaction => args.accept_alias("id", "txnId"),
@@ -206,6 +208,7 @@ pub(super) async fn invoke(
                 client_id: args.optional("clientId")?,
                 flow: args.required("flow")?,
                 arguments: args.optional("arguments")?.unwrap_or_else(|| json!({})),
+                incarnation: None,
             };
             args.expect_no_more()?;
             to_result(client.start(request).await?.handle())
@@ -269,9 +272,9 @@ pub(super) async fn invoke(
         }
         Method::VaultTrack => {
             let from = match (args.optional("cursor")?, args.optional("fromNow")?) {
-                (Some(cursor), None | Some(false)) => TrackFrom::Cursor(Cursor(cursor)),
+                (Some(cursor), None | Some(false)) => TrackFrom::Cursor(cursor),
                 (None, Some(true)) => TrackFrom::Now,
-                (None, _) => TrackFrom::Cursor(Cursor::START),
+                (None, _) => TrackFrom::Cursor(VaultCursor::START),
                 (Some(_), Some(true)) => {
                     return Err(
                         args.usage_error("cursor and fromNow are mutually exclusive".into())

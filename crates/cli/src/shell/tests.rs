@@ -535,7 +535,7 @@ async fn stream_runs_until_sink_stops_it() {
     let cursors = |output: CapturedOutput| -> Vec<u64> {
         let updates = output.items.iter();
         updates
-            .map(|update| update["cursor"].as_u64().unwrap())
+            .map(|update| update["cursor"].as_str().unwrap().parse().unwrap())
             .collect()
     };
     let output = capture(&mut shell, "run vaultTrack cursor: 1", 3).await;

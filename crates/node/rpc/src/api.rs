@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::network;
-use quorate_ledger::vault::{self, Cursor, StateStatus};
+use quorate_ledger::vault::{self, StateStatus};
 use quorate_ledger::view::TransactionView;
 use quorate_ledger::{
     AttachmentId, ContractRef, ContractState, SignedTransaction, StateAndRef, StateError, StateRef,
@@ -188,6 +188,10 @@ pub struct StartFlow {
     /// The flow's arguments, as a JSON object.
     #[serde(default = "empty_arguments")]
     pub arguments: Value,
+    /// In a retry, the incarnation that the node's database had before the first attempt. The
+    /// client sets it for its automatic retries, so applications normally pass `None`.
+    #[serde(skip)]
+    pub incarnation: Option<u64>,
 }
 
 fn empty_arguments() -> Value {
@@ -460,7 +464,8 @@ pub struct VaultState {
     /// The time at which the transaction that consumed the state was recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consumed_at: Option<Timestamp>,
-    /// The id of the transaction that consumed the state.
+    /// The id of the transaction that consumed the state. If only the notary has reported the
+    /// consumption, this is the hash of that id until the node records the transaction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consumed_by: Option<TxId>,
     /// The flow that holds a soft lock on the state.
@@ -498,12 +503,90 @@ pub struct VaultPage {
     pub size: u32,
 }
 
+/// A position in a node's stream of vault updates. A subscriber resumes with the updates that
+/// follow its cursor. In JSON it is an opaque string.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "CursorJson", into = "String")]
+pub struct VaultCursor {
+    /// The incarnation of the node's database, which changes whenever the database is restored. A
+    /// restored database gives the same positions to other updates.
+    pub incarnation: u64,
+    /// The position among the updates of that incarnation.
+    pub position: u64,
+}
+
+impl VaultCursor {
+    /// The cursor before the first vault update of any incarnation.
+    pub const START: Self = Self::new(0, 0);
+
+    /// Creates a cursor from its two parts.
+    pub const fn new(incarnation: u64, position: u64) -> Self {
+        Self {
+            incarnation,
+            position,
+        }
+    }
+}
+
+impl JsonSchema for VaultCursor {
+    fn schema_name() -> std::borrow::Cow<'static, str> {
+        "VaultCursor".into()
+    }
+
+    fn json_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
+        String::json_schema(generator)
+    }
+}
+
+impl fmt::Display for VaultCursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.incarnation {
+            0 => write!(f, "{}", self.position),
+            incarnation => write!(f, "{incarnation}-{}", self.position),
+        }
+    }
+}
+
+impl FromStr for VaultCursor {
+    type Err = std::num::ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (incarnation, position) = text.split_once('-').unwrap_or(("0", text));
+        Ok(Self::new(incarnation.parse()?, position.parse()?))
+    }
+}
+
+impl From<VaultCursor> for String {
+    fn from(cursor: VaultCursor) -> Self {
+        cursor.to_string()
+    }
+}
+
+/// The shell passes a cursor that has only digits as a number.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum CursorJson {
+    Position(u64),
+    Text(String),
+}
+
+impl TryFrom<CursorJson> for VaultCursor {
+    type Error = std::num::ParseIntError;
+
+    fn try_from(json: CursorJson) -> Result<Self, Self::Error> {
+        match json {
+            CursorJson::Position(position) => Ok(Self::new(0, position)),
+            CursorJson::Text(text) => text.parse(),
+        }
+    }
+}
+
 /// The changes that one transaction made to the vault.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct VaultUpdate {
     /// The position of this update in the stream of vault updates.
-    pub cursor: Cursor,
+    pub cursor: VaultCursor,
     /// The id of the transaction that caused the update.
     pub tx: TxId,
     /// The states that the transaction added to the vault.
@@ -519,7 +602,7 @@ pub struct VaultUpdate {
 #[serde(rename_all = "camelCase")]
 pub struct VaultUpdates {
     /// The cursor to pass in the next request, to receive the updates after this batch.
-    pub cursor: Cursor,
+    pub cursor: VaultCursor,
     /// The vault updates, oldest first.
     pub updates: Vec<VaultUpdate>,
 }

@@ -266,12 +266,19 @@ impl Client {
 
     /// Waits for a connection until the call's deadline.
     pub(crate) async fn wait_for_connection(&self, call: &CallSpec) -> Result<Stub, ClientError> {
+        Ok(self.wait_for_login(call).await?.0)
+    }
+
+    /// Like [`Self::wait_for_connection`], but also returns the incarnation of the node's database.
+    pub(crate) async fn wait_for_login(&self, call: &CallSpec) -> Result<(Stub, u64), ClientError> {
         let mut connection_state = self.inner.connection_state.clone();
         let is_settled =
             |state: &ConnectionState| !matches!(state, ConnectionState::Disconnected { .. });
         let reason = match timeout_at(call.deadline, connection_state.wait_for(is_settled)).await {
             Ok(Ok(connection_state)) => match &*connection_state {
-                ConnectionState::Connected { stub, .. } => return Ok(stub.clone()),
+                ConnectionState::Connected {
+                    stub, incarnation, ..
+                } => return Ok((stub.clone(), *incarnation)),
                 ConnectionState::Rejected(error) => {
                     let (method, error) = (call.method, error.clone());
                     return Err(ClientError::Rejected { method, error });

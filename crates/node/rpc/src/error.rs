@@ -29,6 +29,11 @@ pub enum ErrorCode {
     NotFound,
     /// The target of the call exists, but its current state does not allow the operation.
     Conflict,
+    /// The cursor was issued before the node's database was restored.
+    StaleCursor,
+    /// An earlier attempt at the call may have taken effect, but a database restore has erased any
+    /// record of it.
+    OutcomeUnknown,
     /// The node accepts no new flows because it is in draining mode or shutting down.
     Draining,
     /// The instance is not serving requests because it is starting, on standby or stopping.
@@ -44,7 +49,7 @@ pub enum ErrorCode {
 }
 
 /// Every error code with its wire name, in declaration order.
-const CODES: [(ErrorCode, &str); 13] = [
+const CODES: [(ErrorCode, &str); 15] = [
     (ErrorCode::Unauthenticated, "UNAUTHENTICATED"),
     (ErrorCode::PermissionDenied, "PERMISSION_DENIED"),
     (ErrorCode::TooManyAttempts, "TOO_MANY_ATTEMPTS"),
@@ -52,6 +57,8 @@ const CODES: [(ErrorCode, &str); 13] = [
     (ErrorCode::TooLarge, "TOO_LARGE"),
     (ErrorCode::NotFound, "NOT_FOUND"),
     (ErrorCode::Conflict, "CONFLICT"),
+    (ErrorCode::StaleCursor, "STALE_CURSOR"),
+    (ErrorCode::OutcomeUnknown, "OUTCOME_UNKNOWN"),
     (ErrorCode::Draining, "DRAINING"),
     (ErrorCode::NotReady, "NOT_READY"),
     (ErrorCode::Overloaded, "OVERLOADED"),
@@ -81,7 +88,8 @@ impl ErrorCode {
             Self::InvalidArgument => 400,
             Self::TooLarge => 413,
             Self::NotFound => 404,
-            Self::Conflict => 409,
+            Self::Conflict | Self::OutcomeUnknown => 409,
+            Self::StaleCursor => 410,
             Self::Draining | Self::NotReady | Self::Overloaded => 503,
             Self::TimedOut => 504,
             Self::Unimplemented => 501,
@@ -97,7 +105,9 @@ impl ErrorCode {
             Self::InvalidArgument => tonic::Code::InvalidArgument,
             Self::TooLarge => tonic::Code::OutOfRange,
             Self::NotFound => tonic::Code::NotFound,
-            Self::Conflict | Self::Draining => tonic::Code::FailedPrecondition,
+            Self::Conflict | Self::StaleCursor | Self::OutcomeUnknown | Self::Draining => {
+                tonic::Code::FailedPrecondition
+            }
             Self::NotReady => tonic::Code::Unavailable,
             Self::TimedOut => tonic::Code::DeadlineExceeded,
             Self::Unimplemented => tonic::Code::Unimplemented,

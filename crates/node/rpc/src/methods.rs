@@ -50,6 +50,10 @@ methods! {
     /// * `NOT_FOUND` if the flow class is not registered. The error suggests similar names.
     /// * `INVALID_ARGUMENT` if the arguments do not match the flow's fields.
     /// * `CONFLICT` if the client id belongs to a flow with a different class or arguments.
+    /// * `CONFLICT` if the flow of the client id was lost in a database restore, and ledger recovery
+    ///   brought back its transaction. The error names the transaction.
+    /// * `OUTCOME_UNKNOWN` if the request is a retry, the database has been restored since the first
+    ///   attempt, and the client id is unknown.
     /// * `PERMISSION_DENIED` if the client id belongs to another user.
     /// * `DRAINING` if the node is in draining mode.
     StartFlow {
@@ -117,7 +121,8 @@ methods! {
         usage: "clientId: <id>",
     }
 
-    /// Like `removeClientId`, but the client id may belong to any user.
+    /// Like `removeClientId`, but the client id may belong to any user, or to a flow that was lost
+    /// in a database restore.
     RemoveClientIdAsAdmin {
         call: fn remove_client_id_as_admin(client_id: api::ClientId) -> bool,
         name: "removeClientIdAsAdmin",
@@ -193,6 +198,10 @@ methods! {
     }
 
     /// Kills a flow. Returns `false` if no such flow is running.
+    ///
+    /// # Errors
+    /// `CONFLICT` if a transaction of the flow is already final or may still be notarised. The
+    /// error names the transaction.
     KillFlow {
         call: fn kill_flow(flow_id: api::FlowId) -> bool,
         name: "killFlow",
@@ -200,6 +209,20 @@ methods! {
         read_only: false,
         http: Post "/flows/{flowId}/kill",
         grpc: { KillFlow(FlowIdRequest { flow_id }) -> BoolReply },
+        policy: custom,
+        usage: "flowId: <id>",
+    }
+
+    /// Kills a flow even if one of its transactions is already final or may still be notarised. The
+    /// flow's error then starts with `outcome unknown` and names the transaction. Returns `false`
+    /// if no such flow is running.
+    ForceKillFlow {
+        call: fn force_kill_flow(flow_id: api::FlowId) -> bool,
+        name: "forceKillFlow",
+        help: "Kill a flow although its transaction may take effect",
+        read_only: false,
+        http: Post "/flows/{flowId}/force-kill",
+        grpc: { ForceKillFlow(FlowIdRequest { flow_id }) -> BoolReply },
         policy: custom,
         usage: "flowId: <id>",
     }
@@ -333,11 +356,12 @@ methods! {
     /// Returns the vault updates after the cursor, oldest first. Waits for the first one.
     ///
     /// The returned cursor is that of the last update, or the starting cursor if there is none.
-    /// Repeating a call with the same cursor returns the same updates.
+    /// Repeating a call with the same cursor returns the same updates. Returns `STALE_CURSOR` if the
+    /// node's database has been restored since the cursor was issued.
     VaultTrack {
         call: fn vault_updates(
             /// Return updates after this cursor. Defaults to the latest update.
-            cursor: Option<vault::Cursor>,
+            cursor: Option<api::VaultCursor>,
             /// The maximum number of updates to return (at most 1000).
             #[serde(default = "default_updates_per_poll")] limit: usize,
             #[serde(default)] wait_millis: api::WaitMillis,
@@ -348,7 +372,7 @@ methods! {
         http: Get "/vault/updates",
         grpc: custom,
         policy: custom,
-        usage: "contractStateType?: <type>, cursor?: <n>, fromNow?: true",
+        usage: "contractStateType?: <type>, cursor?: <cursor>, fromNow?: true",
         aliases: &[
             "vaultTrackBy", "vaultTrackByCriteria", "vaultTrackByWithPagingSpec",
             "vaultTrackByWithSorting",

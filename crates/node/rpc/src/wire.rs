@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
-use quorate_ledger::vault::{Cursor, StateStatus, VaultQuery};
+use quorate_ledger::vault::{StateStatus, VaultQuery};
 use quorate_ledger::{
     AttachmentId, ContractRef, SignedTransaction, StateRef, Timestamp, TxId, network,
 };
@@ -189,7 +189,6 @@ convert!(u32 => u32: |value| value, |_, value| Ok(value));
 convert!(u64 => u64: |value| value, |_, value| Ok(value));
 convert!(String => String: |value| value, |_, value| Ok(value));
 convert!(Vec<u8> => Vec<u8>: |value| value, |_, value| Ok(value));
-convert!(Cursor => u64: |cursor| cursor.0, |_, number| Ok(Cursor(number)));
 convert!(Timestamp => i64: |time| time.as_micros(), |_, micros| Ok(Timestamp::from_micros(micros)));
 convert!(api::FlowId, api::ClientId, TxId, AttachmentId, StateRef, SecureHash, PublicKey, X500Name
     => String: |value| value.to_string(), |field, text| parse_text(field, &text));
@@ -285,6 +284,7 @@ impl Wire<proto::StartFlowRequest> for api::StartFlow {
             client_id: self.client_id.into_proto(),
             flow: self.flow,
             arguments_json: self.arguments.into_proto(),
+            incarnation: self.incarnation,
         }
     }
 
@@ -297,6 +297,7 @@ impl Wire<proto::StartFlowRequest> for api::StartFlow {
             client_id: Wire::from_proto("client_id", request.client_id)?,
             flow: request.flow,
             arguments,
+            incarnation: request.incarnation,
         })
     }
 }
@@ -328,8 +329,23 @@ message!(api::VaultState => VaultState {
     state, status, recorded_at, consumed_at, consumed_by, locked_by,
 });
 message!(api::VaultPage => VaultPage { states, total, number, size });
-message!(api::VaultUpdate => VaultUpdate { cursor, tx, produced, consumed, recorded_at }
-    without position_only);
+convert!(api::VaultUpdate => proto::VaultUpdate:
+|update| proto::VaultUpdate {
+    cursor: update.cursor.position,
+    incarnation: update.cursor.incarnation,
+    tx: update.tx.into_proto(),
+    produced: update.produced.into_proto(),
+    consumed: update.consumed.into_proto(),
+    recorded_at: update.recorded_at.into_proto(),
+    position_only: false,
+},
+|_, update| Ok(api::VaultUpdate {
+    cursor: api::VaultCursor::new(update.incarnation, update.cursor),
+    tx: Wire::from_proto("tx", update.tx)?,
+    produced: Wire::from_proto("produced", update.produced)?,
+    consumed: Wire::from_proto("consumed", update.consumed)?,
+    recorded_at: Wire::from_proto("recorded_at", update.recorded_at)?,
+}));
 message!(api::AttachmentQuery => AttachmentQuery { uploader, from, until });
 message!(api::AttachmentInfo => AttachmentInfo { id, size, uploader, stored_at });
 

@@ -139,14 +139,27 @@ pub fn bootstrap(
     };
     for node in &plan.nodes {
         let configuration = install_configuration(node)?;
+        let service = node.service_name();
+        let had_service = service.is_some_and(|name| generator.services.contains_key(name));
         let (keys, keys_change) = generator.keys(node, existing[node.name()].keys())?;
         let info = publish_node_info(node, &keys, now)?;
+        let notary = node.notary_info(&keys);
+        let is_new_notary = (notary.as_ref())
+            .is_some_and(|notary| parameters.notary(&notary.identity.name).is_none());
+        // An HSM may have held the key before this run.
+        let is_generated = node.configuration.crypto_services.identity.is_none()
+            && match service {
+                Some(_) => !had_service,
+                None => keys_change == KeysChange::Created,
+            };
         nodes.push(BootstrappedNode {
+            is_new_notary,
+            has_new_notary_key: is_new_notary && is_generated,
             name: node.name().clone(),
             directory: node.directory.clone(),
             configuration,
             keys: keys_change,
-            notary: node.notary_info(&keys),
+            notary,
             node_info_changed: info.written,
             info,
         });

@@ -58,6 +58,7 @@ pub use maintenance::EventsToRecord;
 pub use notary::NotaryConfiguration;
 pub use rpc::{RpcSettings, RpcTls};
 
+use crate::flows::monitor::FlowMonitorOptions;
 use crate::flows::system::NotaryHealthCheck;
 use crate::keys::KeyOptions;
 use crate::keys::hsm::CryptoServices;
@@ -129,6 +130,8 @@ pub struct NodeConfiguration {
     pub crypto_services: CryptoServices,
     /// How long a flow waits for a notary before it tries another worker of that notary.
     pub flow_timeout: FlowTimeout,
+    /// When flows that have waited for a long time are logged.
+    pub flow_monitor: FlowMonitorOptions,
     /// Whether existing flows are paused at startup until an operator retries them
     /// (`smmStartMode = "Safe"`).
     pub pause_all_flows: bool,
@@ -236,8 +239,9 @@ impl NodeConfiguration {
     ) -> Result<Self, ConfigurationError> {
         let path = file.map_or_else(|| base_directory.join(FILE_NAME), Path::to_owned);
         let variables = substitution_variables(&options.environment, base_directory);
-        let tree = hocon::parse_file(&path, &variables)?;
+        let (tree, files) = hocon::parse_file_and_list(&path, &variables)?;
         let mut configuration = Self::from_tree(tree, base_directory, options)?;
+        configuration.findings.files.splice(..0, files);
         if file.is_some() {
             // Commands suggested in error messages must read the same file, from any working
             // directory.
@@ -355,6 +359,7 @@ fn deobfuscate(
             Some(key) => match key.reveal(text) {
                 Ok(revealed) => {
                     *text = revealed.to_string();
+                    report.add_secret(Secret::new(text.as_str()));
                     obfuscated_keys.insert(path.to_owned());
                 }
                 Err(error) => report_problem(&error.to_string()),
@@ -436,11 +441,18 @@ fn decode(
     let trust_store_password = password("trustStorePassword", DEVELOPMENT_TRUST_STORE_PASSWORD);
     let certificates = root.text_or("certificatesDirectory", "certificates");
 
-    let database = database::decode(root, base, dev_mode);
-    let notary = notary::decode(root, base, dev_mode, my_legal_name.as_ref());
+    let mut database = database::decode(root, base, dev_mode);
+    let mut notary = notary::decode(root, base, dev_mode, my_legal_name.as_ref());
     let enterprise = root.section("enterpriseConfiguration");
     let mutual_exclusion = availability::decode(&enterprise, options, base);
     let read_only = enterprise.boolean_or("readOnlyMode", false);
+    let shared = (notary.as_mut()).and_then(|notary| notary.shared_database.as_mut());
+    for database in database.iter_mut().chain(shared) {
+        database.read_only = read_only;
+        if let Some(lease) = mutual_exclusion.as_ref().filter(|lease| lease.enabled) {
+            database.lease_intervals = (lease.update_interval, lease.wait_interval);
+        }
+    }
     let external_bridge = firewall::decode(&enterprise, base);
     let events_to_record = maintenance::events_to_record(&enterprise);
     let maintenance = maintenance::decode_mode(&enterprise);
@@ -448,6 +460,7 @@ fn decode(
     let pause_all_flows = pause_all_flows(root, &enterprise);
     enterprise.finish();
     let flow_timeout = flow_timeout(root);
+    let flow_monitor = flow_monitor(root);
     let node_info_poll_interval = root.duration_or(
         "additionalNodeInfoPollingFrequencyMsec",
         "milliseconds",
@@ -482,6 +495,7 @@ fn decode(
         maintenance,
         crypto_services,
         flow_timeout,
+        flow_monitor,
         pause_all_flows,
         node_info_poll_interval,
         notary_health_check,
@@ -606,6 +620,17 @@ fn flow_timeout(root: &Section<'_>) -> FlowTimeout {
         timeout,
         max_restart_count,
         backoff_base,
+    }
+}
+
+fn flow_monitor(root: &Section<'_>) -> FlowMonitorOptions {
+    let duration = |key| {
+        let range = Duration::from_millis(100)..=Duration::from_secs(30 * 86_400);
+        root.duration_or(key, "milliseconds", Duration::from_secs(60), range)
+    };
+    FlowMonitorOptions {
+        period: duration("flowMonitorPeriodMillis"),
+        threshold: duration("flowMonitorSuspensionLoggingThresholdMillis"),
     }
 }
 

@@ -73,6 +73,22 @@ pub enum NodeError {
         /// The legal name and abbreviated public key in this instance's certificates directory.
         ours: String,
     },
+    /// A database has lost commits or is being recovered. The instance waits for the recovery.
+    #[error(
+        "{database} is quarantined: {reason}; run `{command}`, or bring back the latest copy of \
+         the database"
+    )]
+    Quarantined {
+        /// Names the node's own database or the notary workers' shared one.
+        database: &'static str,
+        /// The evidence of the rollback, or the recovery that is in progress.
+        reason: String,
+        /// The command that recovers this database.
+        command: &'static str,
+    },
+    /// A high-water mark file in the base directory is damaged or cannot be written.
+    #[error(transparent)]
+    Mark(StoreError),
     /// The database shared by the notary's workers cannot be used.
     #[error("cannot use the notary workers' shared database (notary.jpa.dataSourceProperties)")]
     NotaryStore(#[source] StoreError),
@@ -100,6 +116,29 @@ pub enum NodeError {
         notary: X500Name,
         /// The legal name of the other node that provides the notary.
         other: X500Name,
+    },
+    /// A failover of the notary's database could lose spent states.
+    #[error(
+        "the notary's database {database} has standbys or replication slots but no synchronous \
+         standby, so a failover could allow double spends; set synchronous_standby_names in \
+         PostgreSQL, or accept the risk with notary.acceptAsynchronousReplication = true"
+    )]
+    AsynchronousReplication {
+        /// The URL of the database of spent states, without credentials.
+        database: String,
+    },
+    /// The database has not accepted writes for some seconds.
+    #[error(transparent)]
+    Outage(quorate_storage::Outage),
+    /// The database of spent states is not bound to the notary's key.
+    #[error(
+        "the database of spent states is not initialised for the notary {notary}; if this notary \
+         has never signed a transaction, run `quorate notary init`, and otherwise restore its \
+         latest database and run `quorate notary recover`"
+    )]
+    NotaryNotInitialised {
+        /// The legal name of the notary.
+        notary: X500Name,
     },
     /// Another instance holds the lease, and this instance is configured to exit instead of
     /// waiting.
@@ -168,6 +207,9 @@ impl FailureReason {
     /// The error code and classification of a failure caused by an invalid node configuration.
     pub const CONFIGURATION: Self = Self::permanent("configuration");
 
+    /// The classification of a failure caused by a quarantined database.
+    pub(crate) const QUARANTINED: Self = Self::permanent("database-quarantined");
+
     /// Classifies a node failure, with this error code, as one that may go away on a retry.
     pub const fn transient(code: &'static str) -> Self {
         let permanent = false;
@@ -186,6 +228,10 @@ impl FailureReason {
             StoreError::Schema(_) => Self::permanent("database-migration"),
             StoreError::Url(_) => Self::CONFIGURATION,
             StoreError::Fenced { .. } => Self::transient("lease-lost"),
+            StoreError::Quarantined { .. } => Self::QUARANTINED,
+            StoreError::OtherOwner { .. } => Self::permanent("other-identity"),
+            StoreError::Mark { .. } => Self::transient("high-water-mark"),
+            StoreError::MarkCorrupt { .. } => Self::permanent("high-water-mark"),
             _ => Self::transient("database"),
         }
     }
@@ -203,10 +249,16 @@ impl NodeError {
             Self::Keys(_) => FailureReason::permanent("keys"),
             Self::NetworkMap(_) => FailureReason::permanent("network-map"),
             Self::Store(error) | Self::Renewal(error) => FailureReason::from_store_error(error),
+            Self::Quarantined { .. } | Self::NotaryStore(StoreError::Quarantined { .. }) => {
+                FailureReason::QUARANTINED
+            }
+            Self::Mark(error) => FailureReason::from_store_error(error),
             Self::Commit(CommitError::Fenced(error)) => FailureReason::from_store_error(error),
             Self::Commit(_) | Self::LeaseNotRenewed { .. } | Self::DatabaseTimeout(_) => {
                 FailureReason::transient("database")
             }
+            Self::Outage(_) => FailureReason::transient("database"),
+            Self::AsynchronousReplication { .. } => FailureReason::transient("notary-database"),
             Self::ProcessStalled(_) => FailureReason::transient("lease-lost"),
             Self::NotaryStore(error) => FailureReason {
                 code: "notary-database",
@@ -215,6 +267,7 @@ impl NodeError {
             Self::NotaryMismatch { .. } | Self::NotaryDatabaseNotShared { .. } => {
                 FailureReason::permanent("notary-database")
             }
+            Self::NotaryNotInitialised { .. } => FailureReason::transient("notary-not-initialised"),
             Self::IdentityMismatch { .. } => FailureReason::permanent("other-identity"),
             Self::Messaging(_) | Self::RpcBind(_) | Self::Address { .. } => {
                 FailureReason::transient("port")

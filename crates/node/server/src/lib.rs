@@ -8,6 +8,10 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
+//! | [`backup`] | Backs up and restores a node |
+//! | `support_bundle` | Collects diagnostic information, without secrets |
+//! | [`recovery`] | `quorate node recover`, which fetches lost transactions from other members |
+//! | [`notary`] | The commands that initialise, recover and resume a notary |
 //! | `lifecycle` | Startup, the standby, active and read-only roles, the [`control`] socket |
 //! | [`bootstrap`] | Generates the directories, keys and parameters of a whole network |
 //! | [`config`] | Decodes `node.conf` into the options of the modules below |
@@ -22,6 +26,7 @@
 //! Start reading at [`Node::prepare`] and [`Node::run`].
 
 pub mod api;
+pub mod backup;
 pub mod bootstrap;
 pub mod config;
 mod error;
@@ -31,11 +36,16 @@ mod lifecycle;
 pub mod maintenance;
 mod metrics;
 pub mod network;
+pub mod notary;
+pub mod recovery;
+mod support_bundle;
 
 pub use error::{FailureReason, NodeError};
 pub use flows::applications::AppError;
+pub use flows::monitor::FlowMonitorOptions;
 pub use flows::system::NotaryHealthCheck;
 pub use lifecycle::{
-    LifecycleEvent, ListenAddresses, MarkRestoredError, Node, NodeOptions, control, mark_restored,
-    write_node_info,
+    LifecycleEvent, ListenAddresses, Node, NodeOptions, OfflineNode, RecoveryError, control,
+    mark_restored, wait_for_databases, write_node_info,
 };
+pub use support_bundle::write_support_bundle;

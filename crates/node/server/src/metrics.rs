@@ -11,8 +11,57 @@ use quorate_runtime::Metrics;
 use quorate_runtime::metrics::DURATION_BUCKETS;
 
 /// Converts a count to the value of a Prometheus gauge, saturating at the maximum.
-fn gauge_value(count: impl TryInto<i64>) -> i64 {
+pub(crate) fn gauge_value(count: impl TryInto<i64>) -> i64 {
     count.try_into().unwrap_or(i64::MAX)
+}
+
+/// Resets the gauges that only an active instance updates, after its services have stopped. A
+/// standby would otherwise report their last values forever.
+pub(crate) fn reset_active_gauges(metrics: &Metrics) {
+    const PREFIXES: [&str; 5] = [
+        "quorate_flows",
+        "quorate_maintenance_",
+        "quorate_notary_",
+        "quorate_p2p_",
+        "quorate_transactions_",
+    ];
+    metrics.reset_gauges(|name| {
+        // An `InboundGuard` that is dropped later would make its gauge negative.
+        name != INBOUND_QUEUE_LENGTH && PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    });
+}
+
+const INBOUND_QUEUE_LENGTH: &str = "quorate_p2p_inbound_queue_length";
+
+/// The gauges of how long flows have been waiting.
+pub(crate) struct FlowMonitorMetrics {
+    pub(crate) heartbeat: IntGauge,
+    pub(crate) suspended: IntGauge,
+    pub(crate) runnable: IntGauge,
+    pub(crate) stuck: IntGauge,
+}
+
+impl FlowMonitorMetrics {
+    pub(crate) fn new(metrics: &Metrics) -> Self {
+        Self {
+            heartbeat: metrics.gauge(
+                "quorate_flows_heartbeat_latency_milliseconds",
+                "Time that the flow state machine took to respond to the latest periodic probe.",
+            ),
+            suspended: metrics.gauge(
+                "quorate_flows_suspended_duration_max_seconds",
+                "Longest time for which a flow has been waiting for a message or a timer.",
+            ),
+            runnable: metrics.gauge(
+                "quorate_flows_time_in_queue_oldest_seconds",
+                "Longest time for which a runnable flow has been waiting for this node.",
+            ),
+            stuck: metrics.gauge(
+                "quorate_flows_stuck",
+                "Flows that have waited for flowMonitorSuspensionLoggingThresholdMillis or more.",
+            ),
+        }
+    }
 }
 
 pub(crate) struct FlowMetrics {
@@ -206,7 +255,7 @@ impl RouterMetrics {
                 DURATION_BUCKETS,
             ),
             inbound: metrics.gauge(
-                "quorate_p2p_inbound_queue_length",
+                INBOUND_QUEUE_LENGTH,
                 "Received messages that have not yet been stored in the inbox and handed to \
                  flows or the notary.",
             ),

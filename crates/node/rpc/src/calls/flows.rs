@@ -1,5 +1,6 @@
 //! Client calls for starting, reattaching to, awaiting and managing flows.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -39,6 +40,7 @@ impl Client {
             client_id: None,
             flow: flow.to_owned(),
             arguments,
+            incarnation: None,
         })
         .await
     }
@@ -56,19 +58,26 @@ impl Client {
             client_id: Some(client_id),
             flow: flow.to_owned(),
             arguments,
+            incarnation: None,
         })
         .await
     }
 
     /// Starts the flow described by `request`. The call is retried only if the request has a client
-    /// id.
+    /// id. If the node's database was restored between the attempts and lacks the client id, the
+    /// node returns [`OUTCOME_UNKNOWN`](crate::ErrorCode::OutcomeUnknown) and starts no flow.
     pub async fn start(&self, request: StartFlow) -> Result<RunningFlow, ClientError> {
         let mut call = Method::StartFlow.call_spec(self);
         call.idempotent = request.client_id.is_some();
         let request: proto::StartFlowRequest = request.into_proto();
+        let (_, first_seen) = self.wait_for_login(&call).await?;
+        let is_retry = AtomicBool::new(false);
         let handle: FlowHandle = self
-            .call(call, request, |mut stub, request| async move {
-                stub.start_flow(request).await
+            .call(call, request, |mut stub, mut request| {
+                if is_retry.swap(true, Ordering::Relaxed) {
+                    request.get_mut().incarnation.get_or_insert(first_seen);
+                }
+                async move { stub.start_flow(request).await }
             })
             .await?;
         Ok(RunningFlow {

@@ -9,11 +9,11 @@ use std::pin::Pin;
 
 use futures::future::try_join_all;
 use quorate_identity::X500Name;
-use quorate_ledger::vault::Cursor;
 use tonic::{Response, Status, Streaming};
 
 use crate::api::{
-    FlowId, FlowState, FlowStatus, FlowUpdates, NetworkMapChange, NodeInfo, VaultUpdate,
+    FlowId, FlowState, FlowStatus, FlowUpdates, NetworkMapChange, NodeInfo, VaultCursor,
+    VaultUpdate,
 };
 use crate::client::{AttemptError, Client, ClientError, Stub, back_off, invalid_response};
 use crate::error::ErrorCode;
@@ -29,7 +29,7 @@ const MAX_CONCURRENT_OUTCOME_QUERIES: usize = 64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TrackFrom {
     /// The stream starts after the vault update with this cursor.
-    Cursor(Cursor),
+    Cursor(VaultCursor),
     /// The stream starts with the first vault update that is recorded after it is opened.
     Now,
 }
@@ -162,8 +162,8 @@ impl<P: Copy, M> ResumableStream<P, M> {
 
 /// An ordered stream of vault updates, created by [`Client::vault_track`].
 pub struct VaultTracker {
-    feed: ResumableStream<Option<Cursor>, proto::VaultUpdate>,
-    position: Option<Cursor>,
+    feed: ResumableStream<Option<VaultCursor>, proto::VaultUpdate>,
+    position: Option<VaultCursor>,
 }
 
 impl std::fmt::Debug for VaultTracker {
@@ -193,7 +193,8 @@ impl VaultTracker {
                 let first = first.ok_or_else(|| {
                     Status::unavailable("the vault update stream closed before its first message")
                 })?;
-                Ok(Response::new((stream, Cursor(first.cursor))))
+                let start = VaultCursor::new(first.incarnation, first.cursor);
+                Ok(Response::new((stream, start)))
             })
             .await?;
         let open_stream: OpenStream<_, _> = |mut stub, position| {
@@ -207,18 +208,21 @@ impl VaultTracker {
 
     /// Returns the cursor of the last vault update returned, from which an application can resume
     /// after a restart.
-    pub fn cursor(&self) -> Option<Cursor> {
+    pub fn cursor(&self) -> Option<VaultCursor> {
         self.position
     }
 
     /// Waits indefinitely for the next vault update, reconnecting as often as needed. Fails if the
     /// node returns a permanent error, for example because the user has lost the permission.
-    /// Cancellation-safe.
+    /// After a restore of the node's database the error is [`ErrorCode::StaleCursor`], and the
+    /// application must query the vault again. Cancellation-safe.
     pub async fn next(&mut self) -> Result<VaultUpdate, ClientError> {
         loop {
             let message = self.feed.next_message(self.position).await?;
-            let cursor = Cursor(message.cursor);
-            let is_duplicate = self.position.is_some_and(|position| cursor <= position);
+            let cursor = VaultCursor::new(message.incarnation, message.cursor);
+            let is_duplicate = self
+                .position
+                .is_some_and(|last| cursor.position <= last.position);
             if message.position_only || is_duplicate {
                 continue;
             }
@@ -229,9 +233,10 @@ impl VaultTracker {
     }
 }
 
-fn track_request(position: Option<Cursor>) -> proto::VaultTrackRequest {
+fn track_request(position: Option<VaultCursor>) -> proto::VaultTrackRequest {
     proto::VaultTrackRequest {
-        cursor: position.map_or(0, |cursor| cursor.0),
+        cursor: position.map_or(0, |cursor| cursor.position),
+        incarnation: position.map_or(0, |cursor| cursor.incarnation),
         from_now: position.is_none(),
     }
 }

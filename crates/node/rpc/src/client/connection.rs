@@ -59,6 +59,8 @@ pub(super) enum ConnectionState {
         stub: Stub,
         address: String,
         legal_name: X500Name,
+        /// The incarnation of the node's database at the time of the login.
+        incarnation: u64,
     },
     /// The node has rejected this client's login. The background task retries periodically.
     Rejected(RpcError),
@@ -274,12 +276,12 @@ impl Reconnector {
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
 
         let login = timeout_at(deadline, log_in(stub.clone(), target));
-        let legal_name = tokio::select! {
+        let (legal_name, incarnation) = tokio::select! {
             close_result = &mut driver => {
                 return target.closed_before_login(disconnect_reason(close_result));
             }
             response = login => match response {
-                Ok(Ok(legal_name)) => legal_name,
+                Ok(Ok(node)) => node,
                 Ok(Err(connect_error)) => return connect_error,
                 Err(_) => return ConnectError::Transient("the login timed out".to_owned()),
             },
@@ -295,6 +297,7 @@ impl Reconnector {
             stub,
             address: address.clone(),
             legal_name,
+            incarnation,
         });
         let reason = tokio::select! {
             close_result = driver => disconnect_reason(close_result),
@@ -338,7 +341,8 @@ trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
-async fn log_in(mut stub: Stub, target: &Target) -> Result<X500Name, ConnectError> {
+/// Logs in, and returns the node's legal name and the incarnation of its database.
+async fn log_in(mut stub: Stub, target: &Target) -> Result<(X500Name, u64), ConnectError> {
     let request = proto::HelloRequest {
         api_version: API_VERSION,
     };
@@ -364,9 +368,10 @@ async fn log_in(mut stub: Stub, target: &Target) -> Result<X500Name, ConnectErro
             reply.api_version
         )));
     }
-    reply.legal_name.parse().map_err(|error| {
+    let legal_name = reply.legal_name.parse().map_err(|error| {
         ConnectError::Transient(format!("the node returned an invalid legal name: {error}"))
-    })
+    })?;
+    Ok((legal_name, reply.incarnation))
 }
 
 fn disconnect_reason(close_result: Result<(), hyper::Error>) -> String {

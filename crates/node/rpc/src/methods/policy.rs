@@ -6,9 +6,9 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::{
-    FlowStatus, KillFlow, NetworkMapFeed, PauseFlow, QueryAttachments, ReattachFlowWithClientId,
-    RemoveClientId, RemoveClientIdAsAdmin, RetryFlow, Signature, StartFlow, StateMachinesFeed,
-    Terminate, UploadAttachment, VaultQuery, VaultTrack,
+    FlowStatus, ForceKillFlow, KillFlow, NetworkMapFeed, PauseFlow, QueryAttachments,
+    ReattachFlowWithClientId, RemoveClientId, RemoveClientIdAsAdmin, RetryFlow, Signature,
+    StartFlow, StateMachinesFeed, Terminate, UploadAttachment, VaultQuery, VaultTrack,
 };
 use crate::api::{self, FlowKey};
 use crate::error::{ErrorCode, RpcError, RpcResult};
@@ -173,6 +173,12 @@ impl Call for KillFlow {
     }
 }
 
+impl Call for ForceKillFlow {
+    fn log_subject(&self) -> Option<String> {
+        Some(self.flow_id.to_string())
+    }
+}
+
 impl Call for PauseFlow {
     fn log_subject(&self) -> Option<String> {
         Some(self.flow_id.to_string())
@@ -219,7 +225,7 @@ impl Call for VaultTrack {
 
     fn audit_parameters(&self) -> String {
         self.cursor
-            .map_or_else(String::new, |cursor| format!("after: {}", cursor.0))
+            .map_or_else(String::new, |cursor| format!("after: {cursor}"))
     }
 }
 

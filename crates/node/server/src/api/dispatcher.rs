@@ -148,10 +148,10 @@ impl RpcDispatcher {
         result
     }
 
-    /// Logs `hello`, an RPC client's first call on a connection. Fails if this instance is not
-    /// serving.
-    pub(super) fn hello(&self, caller: &Caller) -> RpcResult<()> {
-        let outcome = self.ready();
+    /// Logs `hello`, an RPC client's first call on a connection, and returns the incarnation of the
+    /// database. Fails if this instance is not serving.
+    pub(super) fn hello(&self, caller: &Caller) -> RpcResult<u64> {
+        let outcome = self.ready().map(|()| self.node.incarnation());
         log_call(caller, "hello", None, &outcome);
         outcome
     }

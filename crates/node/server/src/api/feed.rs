@@ -6,14 +6,14 @@
 
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use quorate_identity::SecureHash;
-use quorate_ledger::vault::Cursor;
-use quorate_rpc::api::{self, WaitMillis};
+use quorate_rpc::api::{self, VaultCursor, WaitMillis};
 use quorate_rpc::methods::{Call, NetworkMapFeed, StateMachinesFeed, VaultTrack};
 use quorate_rpc::{Method, RpcError, RpcResult};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::access::Caller;
 use super::dispatcher::ServerState;
+use super::queries::check_cursor;
 
 /// A stream of updates or response parts for an RPC client. An error is always the last item.
 pub(super) type Feed<T> = BoxStream<'static, RpcResult<T>>;
@@ -47,8 +47,8 @@ fn repeat_poll<C: Call>(
 pub(super) async fn vault(
     server: ServerState,
     caller: Caller,
-    cursor: Option<Cursor>,
-) -> RpcResult<(Cursor, Feed<api::VaultUpdate>)> {
+    cursor: Option<VaultCursor>,
+) -> RpcResult<(VaultCursor, Feed<api::VaultUpdate>)> {
     let mut request = VaultTrack {
         cursor,
         limit: api::DEFAULT_UPDATES_PER_POLL,
@@ -62,17 +62,16 @@ pub(super) async fn vault(
             wait_millis: WaitMillis(0),
         };
         let latest = dispatcher.execute(&caller, probe).await?.cursor;
-        match cursor {
-            Some(cursor) if cursor > latest => Err(RpcError::invalid(format!(
-                "cursor {} is beyond the vault's latest update, which is {}",
-                cursor.0, latest.0
-            ))
-            .with_remedy(
+        let start = check_cursor(cursor.unwrap_or(latest), latest.incarnation)?;
+        if start > latest {
+            let message =
+                format!("cursor {start} is beyond the vault's latest update, which is {latest}");
+            return Err(RpcError::invalid(message).with_remedy(
                 "the cursor is from another node, or this node's database was restored from a \
                  backup",
-            )),
-            cursor => Ok(cursor.unwrap_or(latest)),
+            ));
         }
+        Ok(start)
     };
     let parameters = request.audit_parameters();
     let opened = dispatcher.open_stream(&caller, Method::VaultTrack, parameters, start);

@@ -16,7 +16,6 @@ use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use prost::Message;
-use quorate_ledger::vault::Cursor;
 use quorate_rpc::methods::{self, GrpcCall, Visitor};
 use quorate_rpc::wire::{self, Wire, proto};
 use quorate_rpc::{API_VERSION, ErrorCode, MAX_MESSAGE_BYTES, Method, RpcError, api};
@@ -225,7 +224,7 @@ async fn hello(
     caller: Caller,
     request: proto::HelloRequest,
 ) -> Reply<proto::HelloReply> {
-    server.dispatcher.hello(&caller)?;
+    let incarnation = server.dispatcher.hello(&caller)?;
     let client_version = request.api_version;
     if client_version == 0 || client_version > API_VERSION {
         tracing::debug!(
@@ -238,6 +237,7 @@ async fn hello(
         api_version: API_VERSION,
         release: server.dispatcher.release.clone(),
         legal_name: server.dispatcher.legal_name.to_string(),
+        incarnation,
     })
 }
 
@@ -393,10 +393,12 @@ async fn vault_track(
     caller: Caller,
     request: proto::VaultTrackRequest,
 ) -> Reply<Feed<proto::VaultUpdate>> {
-    let after = (!request.from_now).then_some(Cursor(request.cursor));
+    let cursor = api::VaultCursor::new(request.incarnation, request.cursor);
+    let after = (!request.from_now).then_some(cursor);
     let (start, updates) = feed::vault(server, caller, after).await?;
     let position = proto::VaultUpdate {
-        cursor: start.0,
+        cursor: start.position,
+        incarnation: start.incarnation,
         position_only: true,
         ..Default::default()
     };

@@ -17,6 +17,7 @@ mod openapi;
 pub(crate) mod operations;
 pub(crate) mod queries;
 pub(crate) mod read_only;
+pub(crate) mod restored_ids;
 pub(crate) mod rpc_audit;
 mod web;
 
@@ -40,6 +41,11 @@ pub trait NodeOperations: Operations<Caller> + 'static {
     /// call and makes clients try the node's other addresses.
     fn ready(&self) -> RpcResult<()> {
         Ok(())
+    }
+
+    /// Returns the incarnation of the node's database, which changes whenever it is restored.
+    fn incarnation(&self) -> u64 {
+        0
     }
 
     /// Returns whether RPC calls must be [recorded](Self::record_call) for auditing.

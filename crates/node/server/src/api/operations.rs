@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use quorate_flow::{FlowId, FlowStart, FlowStartError, FlowStatus, FlowView};
 use quorate_identity::SecureHash;
-use quorate_ledger::vault::Cursor;
 use quorate_ledger::{Attachment, AttachmentId};
 use quorate_messaging::OutboundState;
 use quorate_rpc::methods::Operations;
@@ -23,6 +22,7 @@ use super::queries::{
     DRAINING_SETTING, Queries, client_id, flow_id, flow_not_found, status_from_record,
     to_api_client_id, to_api_flow_id, to_api_flow_state,
 };
+use super::restored_ids::RestoredIds;
 use super::rpc_audit::RpcAudit;
 use super::{AuditedCall, Caller, NodeOperations};
 use crate::flows::change_log::FlowChange;
@@ -43,6 +43,7 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct ActiveOperations {
     pub(crate) flows: DriverHandle,
     pub(crate) queries: Queries,
+    pub(crate) restored_ids: RestoredIds,
     pub(crate) acceptor: Arc<ParametersAcceptor>,
     pub(crate) writer: Writer,
     pub(crate) host: Arc<FlowHost>,
@@ -61,7 +62,10 @@ impl ActiveOperations {
             api::FlowKey::Flow(id) => flow_id(id)?,
             api::FlowKey::Client(id) => match self.find_by_client_id(Some(user), id).await? {
                 Some((flow, _)) => flow,
-                None => return Err(flow_not_found(key)),
+                None => {
+                    self.restored_ids.check(&client_id(id)?, None).await?;
+                    return Err(flow_not_found(key));
+                }
             },
         };
         self.status(id).await?.ok_or_else(|| flow_not_found(key))
@@ -309,6 +313,10 @@ fn commit_error(error: CommitError) -> RpcError {
 
 #[async_trait]
 impl NodeOperations for ActiveOperations {
+    fn incarnation(&self) -> u64 {
+        self.restored_ids.incarnation()
+    }
+
     fn records_calls(&self) -> bool {
         self.audit.is_some()
     }
@@ -339,6 +347,12 @@ impl Operations<Caller> for ActiveOperations {
             origin: rpc_origin(&caller.user),
             started_at: self.queries.now(),
         };
+        if let Some((id, requested)) = start.client_id.as_ref().zip(request.client_id.as_ref())
+            && let Err(lost) = self.restored_ids.check(id, request.incarnation).await
+            && self.find_by_client_id(None, requested).await?.is_none()
+        {
+            return Err(lost);
+        }
         let parent = caller.trace.map(|trace| trace.own);
         let started = self.flows.start(start, parent).await.map_err(start_error)?;
         Ok(api::FlowHandle {
@@ -373,7 +387,14 @@ impl Operations<Caller> for ActiveOperations {
     }
 
     async fn remove_client_id_as_admin(&self, _: &Caller, id: api::ClientId) -> RpcResult<bool> {
-        self.forget_client_id(None, id).await
+        let recovered = self.restored_ids.recovered(&client_id(&id)?).await?;
+        let had_flow = self.forget_client_id(None, id).await?;
+        if let Some((tag, _)) = recovered {
+            let mut unit = UnitOfWork::new();
+            unit.forgotten_client_tags.push(tag);
+            self.commit(unit).await?;
+        }
+        Ok(had_flow || recovered.is_some())
     }
 
     async fn flows(&self, _: &Caller) -> RpcResult<Vec<api::FlowStatus>> {
@@ -410,6 +431,17 @@ impl Operations<Caller> for ActiveOperations {
     }
 
     async fn kill_flow(&self, _: &Caller, flow: api::FlowId) -> RpcResult<bool> {
+        let killed = self.flows.kill_if_uncommitted(flow_id(&flow)?).await;
+        killed.map_err(|commitments| {
+            let message = format!("killing flow {flow} would not undo its work: {commitments}");
+            RpcError::new(ErrorCode::Conflict, message).with_remedy(format!(
+                "let the flow finish, or run 'flow kill --force {flow}' (forceKillFlow) and check \
+                 the ledger before you repeat the request"
+            ))
+        })
+    }
+
+    async fn force_kill_flow(&self, _: &Caller, flow: api::FlowId) -> RpcResult<bool> {
         self.apply_action(&flow, OperatorAction::Kill).await
     }
 
@@ -453,7 +485,7 @@ impl Operations<Caller> for ActiveOperations {
     async fn vault_updates(
         &self,
         _: &Caller,
-        cursor: Option<Cursor>,
+        cursor: Option<api::VaultCursor>,
         limit: usize,
         wait: api::WaitMillis,
     ) -> RpcResult<api::VaultUpdates> {

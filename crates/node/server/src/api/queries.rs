@@ -81,14 +81,21 @@ impl Queries {
     /// Returns the status of a flow as stored in the database.
     pub(crate) async fn stored_flow(&self, flow: FlowId) -> RpcResult<Option<api::FlowStatus>> {
         let record = self.store.flow(flow).await.map_err(store_error)?;
+        self.cover_reads().await?;
         Ok(record.map(status_from_record))
     }
 
-    fn to_api_update(&self, update: VaultUpdate) -> api::VaultUpdate {
+    /// Must be awaited between reading the ledger or a flow's result and returning it, so that a
+    /// client never sees a commit whose loss the node could not detect.
+    async fn cover_reads(&self) -> RpcResult<()> {
+        self.store.cover_reads().await.map_err(store_error)
+    }
+
+    fn to_api_update(&self, update: VaultUpdate, incarnation: u64) -> api::VaultUpdate {
         let states =
             |states: Vec<StateAndRef>| states.into_iter().map(|s| self.to_api_state(s)).collect();
         api::VaultUpdate {
-            cursor: update.cursor,
+            cursor: api::VaultCursor::new(incarnation, update.cursor.0),
             tx: update.tx,
             produced: states(update.produced),
             consumed: states(update.consumed),
@@ -99,14 +106,22 @@ impl Queries {
     /// Returns up to `limit` vault updates after the cursor `after`, or `None` if there are none.
     pub(crate) async fn vault_updates_since(
         &self,
-        after: Cursor,
+        after: api::VaultCursor,
         limit: usize,
     ) -> RpcResult<Option<api::VaultUpdates>> {
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
-        let updates = self.store.vault_updates_since(after, limit).await;
-        let updates = updates.map_err(store_error)?;
+        let updates = self
+            .store
+            .vault_updates_since(Cursor(after.position), limit);
+        let updates = updates.await.map_err(store_error)?.into_iter();
+        self.cover_reads().await?;
+        // Read the incarnation last, because a read-only node keeps running through a restore.
+        let incarnation = self.incarnation().await?;
+        check_cursor(after, incarnation)?;
+        let updates: Vec<_> = updates
+            .map(|u| self.to_api_update(u, incarnation))
+            .collect();
         let cursor = updates.last().map(|last| last.cursor);
-        let updates = updates.into_iter().map(|u| self.to_api_update(u)).collect();
         Ok(cursor.map(|cursor| api::VaultUpdates { cursor, updates }))
     }
 
@@ -125,6 +140,7 @@ impl Queries {
                 .finished_flows_with_client_ids(origin.as_ref(), last.as_ref(), FINISHED_PAGE_SIZE)
                 .await
                 .map_err(store_error)?;
+            self.cover_reads().await?;
             let complete = (page.len() as u32) < FINISHED_PAGE_SIZE;
             records.extend(page);
             if complete || records.len() >= MAX_FINISHED_FLOWS {
@@ -145,11 +161,20 @@ impl Queries {
     }
 
     /// Returns `cursor` if it is given, and otherwise the cursor of the latest vault update.
-    pub(crate) async fn cursor_or_latest(&self, cursor: Option<Cursor>) -> RpcResult<Cursor> {
-        match cursor {
-            Some(cursor) => Ok(cursor),
-            None => self.store.vault_cursor().await.map_err(store_error),
+    pub(crate) async fn cursor_or_latest(
+        &self,
+        cursor: Option<api::VaultCursor>,
+    ) -> RpcResult<api::VaultCursor> {
+        if let Some(cursor) = cursor {
+            return Ok(cursor);
         }
+        let incarnation = self.incarnation().await?;
+        let latest = self.store.vault_cursor().await.map_err(store_error)?;
+        Ok(api::VaultCursor::new(incarnation, latest.0))
+    }
+
+    async fn incarnation(&self) -> RpcResult<u64> {
+        self.store.incarnation().await.map_err(store_error)
     }
 
     /// Returns the current network parameters proposal if its hash is `hash`, and a `NOT_FOUND`
@@ -282,6 +307,7 @@ impl Operations<Caller> for Queries {
             Err(error) if error.is_transient() => return Err(store_error(error)),
             Err(error) => return Err(RpcError::invalid(error_chain(&error))),
         };
+        self.cover_reads().await?;
         let states = page.states.into_iter().map(|row| {
             let content = self.applications.read_state(&row.state.state);
             api::VaultState::new(row, content)
@@ -296,6 +322,7 @@ impl Operations<Caller> for Queries {
 
     async fn transaction(&self, _: &Caller, id: TxId) -> RpcResult<api::Transaction> {
         let mut stored = self.store.transactions(&[id]).await.map_err(store_error)?;
+        self.cover_reads().await?;
         let stored = stored.remove(&id).ok_or_else(|| {
             RpcError::not_found(format!("transaction {id} is not in this node's database"))
         })?;
@@ -411,11 +438,31 @@ impl Operations<Caller> for Queries {
     }
 }
 
+/// Checks that a vault cursor belongs to the database's `incarnation`, and returns it with that
+/// incarnation. A cursor before the first update belongs to every incarnation.
+pub(super) fn check_cursor(
+    cursor: api::VaultCursor,
+    incarnation: u64,
+) -> RpcResult<api::VaultCursor> {
+    if cursor.incarnation == incarnation || cursor.position == 0 {
+        return Ok(api::VaultCursor::new(incarnation, cursor.position));
+    }
+    let message = format!(
+        "cursor {cursor} is from before this node's database was restored: updates before it may \
+         have been lost, and updates after it would be skipped"
+    );
+    Err(RpcError::new(ErrorCode::StaleCursor, message).with_remedy(
+        "discard what you derived from the updates; then track from now and query the vault \
+         again, or track from cursor 0",
+    ))
+}
+
 pub(crate) fn status_from_record(record: FlowRecord) -> api::FlowStatus {
     let (result, error) = match record.outcome {
         Some(FlowOutcome::Completed { result }) => (serde_json::from_str(&result).ok(), None),
         Some(FlowOutcome::Failed { error }) => (None, Some(failure_message(&error))),
         Some(FlowOutcome::Killed) => (None, Some("an operator killed the flow".to_owned())),
+        Some(FlowOutcome::Unknown(unknown)) => (None, Some(unknown.to_string())),
         None => (None, None),
     };
     api::FlowStatus {
@@ -475,7 +522,7 @@ pub(crate) fn client_id(id: &api::ClientId) -> RpcResult<ClientId> {
     ClientId::new(id.as_str()).map_err(|e| RpcError::invalid(e.to_string()))
 }
 
-fn store_error(error: quorate_storage::Error) -> RpcError {
+pub(super) fn store_error(error: quorate_storage::Error) -> RpcError {
     let code = if error.is_transient() {
         ErrorCode::Overloaded
     } else {

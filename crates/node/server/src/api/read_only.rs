@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use quorate_ledger::vault::Cursor;
 use quorate_rpc::methods::Operations;
 use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::{Shutdown, ShutdownReason};
@@ -71,6 +70,7 @@ impl Operations<Caller> for ReadOnlyOperations {
             | Method::StateMachinesFeed
             | Method::HospitalSnapshot
             | Method::KillFlow
+            | Method::ForceKillFlow
             | Method::PauseFlow
             | Method::RetryFlow
             | Method::PauseAllFlows
@@ -105,7 +105,7 @@ impl Operations<Caller> for ReadOnlyOperations {
     async fn vault_updates(
         &self,
         _: &Caller,
-        cursor: Option<Cursor>,
+        cursor: Option<api::VaultCursor>,
         limit: usize,
         wait: api::WaitMillis,
     ) -> RpcResult<api::VaultUpdates> {

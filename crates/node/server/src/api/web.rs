@@ -22,7 +22,6 @@ use futures::stream::StreamExt;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use quorate_ledger::vault::Cursor;
 use quorate_rpc::methods::{self, Call, HttpVerb, Visitor};
 use quorate_rpc::{ErrorCode, MAX_MESSAGE_BYTES, Method, RpcError, RpcResult, api, wire};
 use quorate_runtime::Tasks;
@@ -345,7 +344,7 @@ async fn vault_updates(
     if !accepts_event_stream(&headers) {
         return respond(&web, &caller, poll).await;
     }
-    let after = last_event_id(&headers)?.map(Cursor).or(poll.cursor);
+    let after = last_event_id(&headers)?.or(poll.cursor);
     let (_, updates) = feed::vault(web, caller, after).await?;
     Ok(events(updates, |update| update.cursor.to_string()))
 }

@@ -41,6 +41,10 @@ pub struct BootstrappedNode {
     pub keys: KeysChange,
     /// The notary service that the node provides, alone or as one of several workers.
     pub notary: Option<NotaryInfo>,
+    /// Whether the node's notary joined the network in this run.
+    pub is_new_notary: bool,
+    /// Whether this run generated the key of the node's notary, which therefore has never signed.
+    pub has_new_notary_key: bool,
     /// Whether this bootstrapper run wrote a new node info for the node.
     pub node_info_changed: bool,
     pub(super) info: PublishedNodeInfo,

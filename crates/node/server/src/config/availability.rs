@@ -53,12 +53,13 @@ pub enum WhenHeld {
     Manual,
 }
 
-/// What the active node instance does after it has lost the lease or its database connection.
+/// What the active node instance does after it has lost the lease. After a database outage, an
+/// instance resumes in either case, unless another instance has taken the lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WhenLost {
-    /// The node process exits after it loses the lease or its database connection.
+    /// The node process exits after it loses the lease.
     Exit,
-    /// The instance becomes a standby after it loses the lease or its database connection.
+    /// The instance becomes a standby after it loses the lease.
     Standby,
 }
 

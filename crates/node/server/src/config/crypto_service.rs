@@ -160,9 +160,11 @@ fn decode_hsm(
     };
     let path = base.join(&file);
     let variables = substitution_variables(&options.environment, base);
-    let tree = hocon::parse_file(&path, &variables)
+    let tree = hocon::parse_file_and_list(&path, &variables)
         .inspect_err(|error| section.report_problem(FILE, error_chain(error)));
-    let mut tree = expand_dotted_keys(tree.ok()?);
+    let (tree, files) = tree.ok()?;
+    report.add_files(files);
+    let mut tree = expand_dotted_keys(tree);
     let mut obfuscated_keys = std::collections::BTreeSet::new();
     let key = options.obfuscation.as_deref();
     deobfuscate(&mut tree, FILE, key, report, &mut obfuscated_keys);

@@ -7,6 +7,8 @@ use quorate_runtime::Secret;
 use quorate_runtime::config::Section;
 use quorate_storage::{DatabaseUrl, Options, UrlError};
 
+use super::availability::{DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL};
+
 /// The name of the SQLite file that a node uses in its base directory when `dataSourceProperties`
 /// is absent.
 pub const DEFAULT_FILE: &str = "persistence.db";
@@ -32,6 +34,11 @@ pub struct DatabaseConfiguration {
     pub readers: Option<u32>,
     /// The timeout for opening a database connection, from `connectionTimeout`.
     pub connect_timeout: Option<Duration>,
+    /// Whether the node only reads from the database, so that it may use a standby.
+    pub read_only: bool,
+    /// The node's lease intervals, `updateInterval` and `waitInterval`, from which the timeouts for
+    /// a database failover are derived.
+    pub lease_intervals: (Duration, Duration),
     /// The command-line arguments that select this database. Error messages append them to the
     /// commands they suggest.
     pub command_args: String,
@@ -44,6 +51,16 @@ const SHARED_IDLE_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The default number of read connections to the notary workers' shared database. Workers rarely
 /// read from it.
 const SHARED_READERS: u32 = 2;
+
+/// The silence timeout is the lease's slack (`waitInterval` minus `updateInterval`) divided by
+/// this. An instance steps down after half of the slack, and abandons a silent server after a
+/// quarter.
+const SLACK_PER_SILENCE_TIMEOUT: u32 = 8;
+
+/// The limits of the silence timeout. A shorter one would mistake a busy server for a silent one. A
+/// longer one would delay the health checks.
+const MIN_SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_SILENCE_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 impl DatabaseConfiguration {
     /// Returns the options for opening the database that a notary's workers share.
@@ -63,6 +80,12 @@ impl DatabaseConfiguration {
         options.readers = self.readers.unwrap_or(options.readers);
         options.connect_timeout = self.connect_timeout.unwrap_or(options.connect_timeout);
         options.command_args = self.command_args.clone();
+        options.read_only = self.read_only;
+        let (update_interval, wait_interval) = self.lease_intervals;
+        let silence = wait_interval.saturating_sub(update_interval) / SLACK_PER_SILENCE_TIMEOUT;
+        options.silence_timeout = silence.clamp(MIN_SILENCE_TIMEOUT, MAX_SILENCE_TIMEOUT);
+        // The writer outlasts the lease, so that the lease alone decides when an instance gives up.
+        options.group_commit.reconnect_timeout = wait_interval * 2;
         options
     }
 }
@@ -215,6 +238,8 @@ pub(super) fn decode(
         run_migration,
         readers,
         connect_timeout,
+        read_only: false,
+        lease_intervals: (DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL),
         command_args: format!(" -b {}", base.display()),
     })
 }

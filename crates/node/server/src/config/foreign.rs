@@ -55,13 +55,6 @@ const UNNEEDED: &[(&[&str], &str)] = &[
     ),
     (
         &[
-            "flowMonitorPeriodMillis",
-            "flowMonitorSuspensionLoggingThresholdMillis",
-        ],
-        "`flow list` shows waiting flows",
-    ),
-    (
-        &[
             "devModeOptions",
             "systemProperties",
             "quasarExcludePackages",

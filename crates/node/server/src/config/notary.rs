@@ -20,6 +20,9 @@ pub struct NotaryConfiguration {
     /// The database in which the notary's workers record spent states. If `None`, the node's own
     /// database is used.
     pub shared_database: Option<DatabaseConfiguration>,
+    /// Whether the notary serves although its database has only asynchronous standbys, whose
+    /// promotion can lose spent states.
+    pub accept_asynchronous_replication: bool,
 }
 
 pub(super) fn decode(
@@ -48,6 +51,8 @@ pub(super) fn decode(
              single-node notary needs none",
         );
     }
+    let accept_asynchronous_replication =
+        section.boolean_or("acceptAsynchronousReplication", false);
     check_provider(&section);
     let eta_threshold = section.duration_or(
         "etaMessageThresholdSeconds",
@@ -96,6 +101,7 @@ pub(super) fn decode(
         service,
         service_legal_name,
         shared_database,
+        accept_asynchronous_replication,
     })
 }
 

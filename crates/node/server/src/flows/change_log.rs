@@ -105,6 +105,7 @@ fn record_bytes((_, record): &FlowChange) -> usize {
     let outcome = match &record.outcome {
         Some(FlowOutcome::Completed { result }) => result.len(),
         Some(FlowOutcome::Failed { error }) => error.len(),
+        Some(FlowOutcome::Unknown(unknown)) => unknown.to_string().len(),
         Some(FlowOutcome::Killed) | None => 0,
     };
     size_of::<FlowRecord>() + outcome

@@ -284,21 +284,16 @@ impl FlowDriver {
                 action,
                 reply,
             } => {
-                let exists = self.context.machine.view(flow).is_some();
-                if exists {
-                    tracing::info!(%flow, ?action, "applying an operator action to a flow");
-                    // Cancel the flow's host request, which may be hanging. A retried flow repeats
-                    // the request and gets the same result.
-                    if let Some(cancel) = self.request_cancellers.remove(&flow) {
-                        let _ = cancel.send(());
-                    }
-                    self.handle_event(match action {
-                        OperatorAction::Kill => Event::Kill { flow },
-                        OperatorAction::Pause => Event::Pause { flow },
-                        OperatorAction::Retry => Event::Retry { flow },
-                    });
-                }
-                let _ = reply.send(exists);
+                let _ = reply.send(self.apply_action(flow, action));
+            }
+            DriverCommand::KillIfUncommitted(flow, reply) => {
+                let _ = reply.send(match self.context.machine.view(flow) {
+                    Some(view) if !view.commitments.is_empty() => Err(view.commitments),
+                    _ => Ok(self.apply_action(flow, OperatorAction::Kill)),
+                });
+            }
+            DriverCommand::ActiveTransactions(reply) => {
+                let _ = reply.send(self.context.machine.active_transactions().collect());
             }
             DriverCommand::SetDraining(draining) => {
                 self.context.machine.set_draining(draining);
@@ -313,6 +308,9 @@ impl FlowDriver {
                 let latest = self.channel.flows.changes.latest();
                 let _ = reply.send((latest, self.context.machine.views().collect()));
             }
+            DriverCommand::Statuses(reply) => {
+                let _ = reply.send(self.context.machine.statuses().collect());
+            }
             DriverCommand::Views(flows, reply) => {
                 let views = flows.into_iter();
                 let views = views.filter_map(|flow| self.context.machine.view(flow));
@@ -322,6 +320,25 @@ impl FlowDriver {
                 let _ = reply.send(self.starts.find_by_client_id(&client_id));
             }
         }
+    }
+
+    /// Returns `false` if no such flow is running.
+    fn apply_action(&mut self, flow: FlowId, action: OperatorAction) -> bool {
+        let exists = self.context.machine.view(flow).is_some();
+        if exists {
+            tracing::info!(%flow, ?action, "applying an operator action to a flow");
+            // Cancel the flow's host request, which may be hanging. A retried flow repeats
+            // the request and gets the same result.
+            if let Some(cancel) = self.request_cancellers.remove(&flow) {
+                let _ = cancel.send(());
+            }
+            self.handle_event(match action {
+                OperatorAction::Kill => Event::Kill { flow },
+                OperatorAction::Pause => Event::Pause { flow },
+                OperatorAction::Retry => Event::Retry { flow },
+            });
+        }
+        exists
     }
 
     fn start(&mut self, request: StartRequest) {
@@ -365,6 +382,15 @@ impl FlowDriver {
                     let mut unit = UnitOfWork::new();
                     unit.consumed.push(inbox.clone());
                     unit.outgoing.extend(reply.as_deref().cloned());
+                    unit
+                });
+            }
+            Action::EndSessions { inbox, messages } => {
+                tracing::debug!(peer = %inbox.peer, "ending the sessions that a peer has lost");
+                self.queue_commit(None, StepSummary::default(), move || {
+                    let mut unit = UnitOfWork::new();
+                    unit.consumed.push(inbox.clone());
+                    unit.outgoing.clone_from(&messages);
                     unit
                 });
             }
@@ -510,6 +536,7 @@ impl FlowDriver {
                 FlowOutcome::Completed { .. } => None,
                 FlowOutcome::Failed { error } => Some(error.clone()),
                 FlowOutcome::Killed => Some("killed by an operator".to_owned()),
+                FlowOutcome::Unknown(unknown) => Some(unknown.to_string()),
             },
         })
     }
@@ -698,7 +725,7 @@ impl FlowDriver {
         let status = match &outcome {
             FlowOutcome::Completed { .. } => FlowStatus::Completed,
             FlowOutcome::Failed { .. } => FlowStatus::Failed,
-            FlowOutcome::Killed => FlowStatus::Killed,
+            FlowOutcome::Killed | FlowOutcome::Unknown(_) => FlowStatus::Killed,
         };
         let fence = self.context.writer.fence();
         Arc::new(FlowRecord {

@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
 use quorate_flow::{
-    Finality, FlowError, FlowId, HostError, HostRequest, Recording, Reply, SideEffect,
+    Finality, FlowError, FlowId, HostError, HostRequest, LockTarget, Recording, Reply, SideEffect,
     SignaturePolicy,
 };
 use quorate_identity::{Party, PublicKey, SigningError, SigningKey};
-use quorate_ledger::vault::VaultUpdate;
+use quorate_ledger::vault::{Criteria, VaultUpdate};
 use quorate_ledger::{
     Attachment, ContractRegistry, NotarisationRequest, SignedTransaction, StateAndRef, StateRef,
     Timestamp, TxId, try_sign_transaction,
@@ -25,7 +25,10 @@ use quorate_storage::{
 };
 use tokio::sync::{Semaphore, broadcast, watch};
 
-use super::verification::{ResolvedReferences, check_network_rules, verify_transaction};
+use super::load_budget::{LoadBudget, MAX_LOAD_BYTES};
+use super::verification::{
+    ResolvedReferences, check_network_rules, verify_contracts, verify_signatures,
+};
 use crate::flows::applications::Applications;
 use crate::network::agreement::SeenParameters;
 use crate::network::map::NetworkSnapshot;
@@ -76,9 +79,8 @@ const MAX_CACHED_TRANSACTIONS: usize = 4_096;
 /// The approximate maximum size of the cached transactions, in bytes.
 const MAX_CACHED_BYTES: usize = 64 * 1024 * 1024;
 
-/// The number of transactions read per query when a flow requests many. Transactions may be large,
-/// and the request's byte limit may allow only a few.
-const READ_BATCH_SIZE: usize = 16;
+/// The maximum number of states that soft lock requests avoid. The oldest hints are dropped first.
+const MAX_AVOIDED_STATES: usize = 256;
 
 /// The maximum number of unfinalised transactions that a recovery flow receives per request.
 const IN_FLIGHT_PAGE_SIZE: u32 = 100;
@@ -100,6 +102,9 @@ pub(crate) struct FlowHost {
     responder_permits: CategoryPermits,
     system_permits: CategoryPermits,
     cache: Mutex<TransactionCache>,
+    load_budget: LoadBudget,
+    /// The states that soft lock requests select only if no others suffice, oldest hint first.
+    avoided: Mutex<Vec<StateRef>>,
     updates: broadcast::Sender<VaultUpdate>,
     /// The last in-flight (unfinalised) transaction returned to the recovery flow. The next page of
     /// such transactions starts after it.
@@ -119,28 +124,19 @@ struct TransactionCache {
 impl TransactionCache {
     fn insert(&mut self, transaction: &SignedTransaction) {
         let id = transaction.id();
-        if self.transactions.insert(id, transaction.clone()).is_none() {
-            self.order.push_back(id);
-            self.bytes += Self::size(transaction);
+        self.bytes += transaction.encoded_len();
+        match self.transactions.insert(id, transaction.clone()) {
+            Some(replaced) => self.bytes -= replaced.encoded_len(),
+            None => self.order.push_back(id),
         }
         while self.order.len() > MAX_CACHED_TRANSACTIONS || self.bytes > MAX_CACHED_BYTES {
             let Some(oldest) = self.order.pop_front() else {
                 return;
             };
             if let Some(evicted) = self.transactions.remove(&oldest) {
-                self.bytes -= Self::size(&evicted);
+                self.bytes -= evicted.encoded_len();
             }
         }
-    }
-
-    /// Estimates a transaction's size in bytes from its large parts. Signatures are excluded, so
-    /// that the estimate does not change when one is added.
-    fn size(transaction: &SignedTransaction) -> usize {
-        let wire = transaction.wire();
-        let outputs = wire.outputs().iter().map(|state| state.data.len());
-        let commands = wire.commands().iter().map(|command| command.data.len());
-        let inputs = size_of_val(wire.inputs());
-        outputs.chain(commands).sum::<usize>() + inputs
     }
 }
 
@@ -190,6 +186,8 @@ impl FlowHost {
             responder_permits: permits(),
             system_permits: CategoryPermits::new(MAX_SYSTEM_REQUESTS, MAX_SYSTEM_REQUESTS),
             cache: Mutex::new(TransactionCache::default()),
+            load_budget: LoadBudget::new(),
+            avoided: Mutex::default(),
             updates: broadcast::Sender::new(VAULT_UPDATE_CAPACITY),
             in_flight_cursor: tokio::sync::Mutex::default(),
             parameters: Mutex::default(),
@@ -259,13 +257,21 @@ impl FlowHost {
         match request {
             HostRequest::Sign { id, by } => self.sign(id, &by).await,
             HostRequest::SignNotarisation { request } => self.sign_notarisation(request).await,
-            HostRequest::Notarise { requester, message } => {
+            HostRequest::Notarise {
+                requester,
+                message,
+                invalid,
+            } => {
                 let notary = self.notary.as_ref().ok_or_else(|| {
                     FlowError::internal(
                         "this node is not a notary: its node.conf has no notary {} section",
                     )
                 })?;
-                match notary.notarise(requester, *message).await {
+                let response = match invalid {
+                    None => notary.notarise(requester, *message).await,
+                    Some(reason) => notary.refuse(requester, *message, reason).await,
+                };
+                match response {
                     Some(response) => Ok(Reply::NotaryAnswer(response)),
                     None => Err(HostError::Transient("the notary is stopping".to_owned())),
                 }
@@ -281,7 +287,7 @@ impl FlowHost {
                 Ok(Reply::Done)
             }
             HostRequest::MissingTransactions { ids } => {
-                let known = self.final_transactions(&ids).await?;
+                let known = self.final_sizes(&ids).await?;
                 let missing = ids.into_iter().filter(|id| !known.contains_key(id));
                 Ok(Reply::TxIds(missing.collect()))
             }
@@ -313,7 +319,7 @@ impl FlowHost {
                     target,
                     max_states,
                 };
-                match self.writer.lock_states(request).await {
+                match self.lock_states(request).await {
                     Ok(states) => Ok(Reply::States(states)),
                     Err(LockError::Insufficient {
                         available,
@@ -324,6 +330,13 @@ impl FlowHost {
                     }
                     Err(LockError::Commit(error)) => Err(commit_error(error)),
                 }
+            }
+            HostRequest::AvoidStates { refs } => {
+                let mut avoided = lock(&self.avoided);
+                avoided.extend(refs);
+                let excess = avoided.len().saturating_sub(MAX_AVOIDED_STATES);
+                avoided.drain(..excess);
+                Ok(Reply::Done)
             }
             HostRequest::MissingAttachments { ids } => {
                 let missing = self.store.missing_attachments(&ids).await;
@@ -397,7 +410,45 @@ impl FlowHost {
         Ok(Reply::Json(result.to_string()))
     }
 
-    /// Returns the finalised transactions among `ids`, from the cache or the database.
+    /// Soft-locks states, and selects avoided states only if the others do not suffice.
+    async fn lock_states(&self, request: LockRequest) -> Result<Vec<StateAndRef>, LockError> {
+        let avoided = lock(&self.avoided).clone();
+        if !avoided.is_empty() && !matches!(request.target, LockTarget::References(_)) {
+            let mut preferred = request.clone();
+            let others = Criteria::Not(Box::new(Criteria::Refs(avoided)));
+            preferred.criteria = preferred.criteria.and(others);
+            if preferred.criteria.validate().is_ok() {
+                match self.writer.lock_states(preferred).await {
+                    Err(LockError::Insufficient { .. }) => {}
+                    result => return result,
+                }
+            }
+        }
+        self.writer.lock_states(request).await
+    }
+
+    /// Returns the size in bytes of each finalised transaction among `ids`, without loading any.
+    async fn final_sizes(&self, ids: &[TxId]) -> Result<BTreeMap<TxId, u64>, HostError> {
+        let mut sizes = BTreeMap::new();
+        let mut uncached = Vec::new();
+        {
+            let cache = lock(&self.cache);
+            for id in ids {
+                match cache.transactions.get(id) {
+                    Some(cached) => drop(sizes.insert(*id, cached.encoded_len() as u64)),
+                    None => uncached.push(*id),
+                }
+            }
+        }
+        if !uncached.is_empty() {
+            let stored = self.store.final_transaction_sizes(&uncached).await;
+            sizes.extend(stored.map_err(store_error)?);
+        }
+        Ok(sizes)
+    }
+
+    /// Returns the finalised transactions among `ids`, from the cache or the database. The caller
+    /// must first reserve their size in the load budget.
     async fn final_transactions(
         &self,
         ids: &[TxId],
@@ -431,24 +482,25 @@ impl FlowHost {
     /// `max_bytes` in total. The first one is returned even if it exceeds the limit.
     async fn transactions_within(
         &self,
-        mut ids: Vec<TxId>,
+        ids: Vec<TxId>,
         max_bytes: usize,
     ) -> Result<Vec<SignedTransaction>, HostError> {
-        let mut known = BTreeSet::new();
-        ids.retain(|id| known.insert(*id));
+        let mut sizes = self.final_sizes(&ids).await?;
         let mut selected = Vec::new();
         let mut bytes = 0;
-        for chunk in ids.chunks(READ_BATCH_SIZE) {
-            let mut found = self.final_transactions(chunk).await?;
-            for transaction in chunk.iter().filter_map(|id| found.remove(id)) {
-                bytes += transaction.encode().len();
-                if bytes > max_bytes && !selected.is_empty() {
-                    return Ok(selected);
-                }
-                selected.push(transaction);
+        for id in ids {
+            let Some(size) = sizes.remove(&id) else {
+                continue;
+            };
+            if bytes + size > max_bytes as u64 && !selected.is_empty() {
+                break;
             }
+            bytes += size;
+            selected.push(id);
         }
-        Ok(selected)
+        let _reserved = self.load_budget.reserve(bytes).await;
+        let mut found = self.final_transactions(&selected).await?;
+        Ok(selected.iter().filter_map(|id| found.remove(id)).collect())
     }
 
     /// Returns the next page of transactions that have been in flight (not finalised) since before
@@ -477,17 +529,37 @@ impl FlowHost {
             Some(id) => vec![id],
             None => self.next_in_flight(before).await?,
         };
-        let mut stored = self.store.transactions(&ids).await.map_err(store_error)?;
-        let oldest_first = ids.iter().filter_map(|id| stored.remove(id));
-        let in_flight = oldest_first.filter(|stored| !stored.is_final);
-        Ok(Reply::Transactions(
-            in_flight.map(|stored| stored.transaction).collect(),
-        ))
+        // A peer can leave large transactions in flight, so the page also ends at a size limit.
+        let (mut in_flight, mut bytes) = (Vec::new(), 0);
+        for tx in ids {
+            let mut stored = self.store.transactions(&[tx]).await.map_err(store_error)?;
+            let Some(stored) = stored.remove(&tx).filter(|stored| !stored.is_final) else {
+                continue;
+            };
+            bytes += stored.transaction.encoded_len() as u64;
+            in_flight.push(stored.transaction);
+            if bytes >= MAX_LOAD_BYTES {
+                let since = stored.recorded_at;
+                *self.in_flight_cursor.lock().await = Some(InFlightTransaction { since, tx });
+                break;
+            }
+        }
+        Ok(Reply::Transactions(in_flight))
     }
 
     async fn states(&self, refs: &[StateRef]) -> Result<Reply, HostError> {
         let ids: BTreeSet<TxId> = refs.iter().map(|reference| reference.tx).collect();
-        let found = self.final_transactions(&Vec::from_iter(ids)).await?;
+        let ids = Vec::from_iter(ids);
+        let bytes = self.final_sizes(&ids).await?.values().sum();
+        if bytes > MAX_LOAD_BYTES {
+            return Err(FlowError::internal(format!(
+                "cannot load states from transactions of {bytes} bytes at once: the limit is \
+                 {MAX_LOAD_BYTES} bytes; request fewer states"
+            ))
+            .into());
+        }
+        let _reserved = self.load_budget.reserve(bytes).await;
+        let found = self.final_transactions(&ids).await?;
         let mut states = Vec::with_capacity(refs.len());
         for reference in refs {
             let state = found
@@ -502,7 +574,7 @@ impl FlowHost {
     /// Verifies the signatures, backchain and contracts of a transaction.
     ///
     /// `dependencies` are verified first, in order. Each may refer to earlier dependencies and to
-    /// stored transactions.
+    /// stored transactions. Nothing is loaded until all signatures and sizes have been checked.
     async fn verify(
         &self,
         transaction: &SignedTransaction,
@@ -510,10 +582,12 @@ impl FlowHost {
         attachments: Vec<Attachment>,
         signatures: &SignaturePolicy,
     ) -> Result<(), HostError> {
-        if *signatures != SignaturePolicy::All {
-            self.warn_on_parameter_mismatch(transaction);
-            self.check_new_transaction(transaction).await?;
-        }
+        let tx = transaction.id();
+        let attachments = attachments.into_iter().map(|item| (item.id(), item));
+        let mut resolved = ResolvedReferences {
+            states: HashMap::new(),
+            attachments: attachments.collect(),
+        };
         let all = || dependencies.iter().chain(std::iter::once(transaction));
         let mut ids = BTreeSet::new();
         let mut attachment_ids = BTreeSet::new();
@@ -525,15 +599,38 @@ impl FlowHost {
         for dependency in dependencies {
             ids.remove(&dependency.id());
         }
-        let mut known = self.final_transactions(&Vec::from_iter(ids)).await?;
-        let attachments = attachments.into_iter().map(|item| (item.id(), item));
-        let mut resolved = ResolvedReferences {
-            states: HashMap::new(),
-            attachments: attachments.collect(),
-        };
-        for id in attachment_ids {
-            if !resolved.attachments.contains_key(&id)
-                && let Some(stored) = self.store.attachment(&id).await.map_err(store_error)?
+        attachment_ids.retain(|id| !resolved.attachments.contains_key(id));
+        let attachment_ids = Vec::from_iter(attachment_ids);
+        let stored_attachments = self.store.attachment_sizes(&attachment_ids).await;
+        let stored_attachments = stored_attachments.map_err(store_error)?;
+        if *signatures != SignaturePolicy::All {
+            self.warn_on_parameter_mismatch(transaction);
+            let own = transaction.wire().attachments().iter();
+            let sizes = own.filter_map(|id| match resolved.attachments.get(id) {
+                Some(received) => Some(received.content().len() as u64),
+                None => stored_attachments.get(id).copied(),
+            });
+            let attachment_bytes = sizes.sum();
+            self.check_new_transaction(transaction, attachment_bytes)
+                .await?;
+        }
+        let network = Arc::clone(&self.network.borrow());
+        for item in all() {
+            let policy = match item.id() == tx {
+                true => signatures,
+                false => &SignaturePolicy::All,
+            };
+            verify_signatures(item, policy, network.parameters())
+                .map_err(|error| error.into_flow_error(item.id()))?;
+            tokio::task::yield_now().await;
+        }
+        let parents = self.final_sizes(&Vec::from_iter(ids)).await?;
+        let bytes = load_size(tx, &parents, stored_attachments.values().sum())?;
+        let _reserved = self.load_budget.reserve(bytes).await;
+        let parents = Vec::from_iter(parents.into_keys());
+        let mut known = self.final_transactions(&parents).await?;
+        for id in stored_attachments.into_keys() {
+            if let Some(stored) = self.store.attachment(&id).await.map_err(store_error)?
                 && let Ok(attachment) = Attachment::new(stored.bytes)
             {
                 resolved.attachments.insert(id, attachment);
@@ -548,14 +645,7 @@ impl FlowHost {
                     resolved.states.insert(*reference, state);
                 }
             }
-            let policy = if item.id() == transaction.id() {
-                signatures
-            } else {
-                &SignaturePolicy::All
-            };
-            let network = Arc::clone(&self.network.borrow());
-            let parameters = network.parameters();
-            verify_transaction(item, &resolved, policy, parameters, &self.contracts)
+            verify_contracts(item, &resolved, &self.contracts)
                 .map_err(|error| error.into_flow_error(item.id()))?;
             known.insert(item.id(), item.clone());
             // Yield, so that a long backchain does not block other tasks on this thread.
@@ -607,9 +697,11 @@ impl FlowHost {
     async fn check_new_transaction(
         &self,
         transaction: &SignedTransaction,
+        attachment_bytes: u64,
     ) -> Result<(), HostError> {
-        let result = check_network_rules(transaction, self.network.borrow().parameters());
-        let Err(error) = result else {
+        let network = Arc::clone(&self.network.borrow());
+        let Err(error) = check_network_rules(transaction, attachment_bytes, network.parameters())
+        else {
             return Ok(());
         };
         let tx = transaction.id();
@@ -619,6 +711,29 @@ impl FlowHost {
             false => Ok(()),
         }
     }
+}
+
+/// Returns the number of stored bytes that the verification of `tx` loads, given the sizes of the
+/// transactions and the total size of the attachments. Fails if either exceeds its limit.
+fn load_size(
+    tx: TxId,
+    parents: &BTreeMap<TxId, u64>,
+    attachment_bytes: u64,
+) -> Result<u64, FlowError> {
+    let parent_bytes: u64 = parents.values().sum();
+    if parent_bytes > MAX_LOAD_BYTES
+        && let Some((&parent, _)) = parents.iter().max_by_key(|(_, size)| **size)
+    {
+        return Err(FlowError::BackchainTooLarge { tx, parent });
+    }
+    if attachment_bytes > MAX_LOAD_BYTES {
+        let reason = format!(
+            "its attachments and those of its backchain have {attachment_bytes} bytes, but the \
+             limit is {MAX_LOAD_BYTES}"
+        );
+        return Err(FlowError::Verification { tx, reason });
+    }
+    Ok(parent_bytes + attachment_bytes)
 }
 
 /// Converts a database error into a transient error, because the database may have recovered when

@@ -1,5 +1,4 @@
-//! The flows that the active instance starts by itself: recovery of in-flight transactions, and
-//! notary health checks.
+//! The flows that the active instance starts by itself: notary health checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,31 +7,18 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use prometheus::IntGauge;
-use quorate_flow::standard::{CheckNotary, FinalityOutcome, RecoverFinality, RecoveryResult};
+use quorate_flow::standard::CheckNotary;
 use quorate_flow::{Flow, FlowOutcome, FlowStart, Origin};
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Clock, Shutdown};
-use quorate_storage::Store;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use crate::flows::driver::{DriverHandle, StartError, failure_message};
 use crate::metrics::NotaryCheckMetrics;
 use crate::network::map::NetworkSnapshot;
-
-/// The interval between checks for transactions that have stayed unfinalised for too long.
-const RECOVERY_INTERVAL: Duration = Duration::from_secs(600);
-const FIRST_RECOVERY_DELAY: Duration = Duration::from_secs(60);
-
-/// How long a transaction may be unfinalised before the node tries to recover it. Notarisation
-/// normally takes much less time.
-const OVERDUE_AFTER: Duration = Duration::from_secs(600);
-
-/// The maximum number of overdue unfinalised transactions that one periodic check counts.
-const MAX_OVERDUE_COUNT: u32 = 10_000;
 
 /// The longest delay before the first notary health check. It gives peers time to start too.
 const MAX_FIRST_CHECK_DELAY: Duration = Duration::from_secs(10);
@@ -81,12 +67,11 @@ pub(crate) async fn run_flow<F: Flow>(
         Some(FlowOutcome::Completed { result }) => Ok(serde_json::from_str(&result)?),
         Some(FlowOutcome::Failed { error }) => Err(SystemFlowError::Failed(error)),
         Some(FlowOutcome::Killed) => Err(SystemFlowError::Killed),
-        None => Err(SystemFlowError::Unknown),
+        Some(FlowOutcome::Unknown(_)) | None => Err(SystemFlowError::Unknown),
     }
 }
 
-/// Starts the node's periodic flows: transaction recovery and notary health checks.
-#[derive(Clone)]
+/// Starts the node's periodic flows.
 pub(crate) struct SystemFlows {
     pub(crate) flows: DriverHandle,
     pub(crate) clock: Clock,
@@ -94,38 +79,6 @@ pub(crate) struct SystemFlows {
 }
 
 impl SystemFlows {
-    /// Periodically runs the recovery flow for transactions that have stayed unfinalised for too
-    /// long, until shutdown is requested.
-    pub(crate) async fn recover_in_flight(self, store: Store, overdue: IntGauge) {
-        let mut ticker = interval_at(Instant::now() + FIRST_RECOVERY_DELAY, RECOVERY_INTERVAL);
-        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while self.shutdown.run(ticker.tick()).await.is_some() {
-            let cutoff = Timestamp::from_micros(self.clock.now_micros()) - OVERDUE_AFTER;
-            let count_overdue = async || {
-                let query = store.transactions_in_flight(cutoff, None, MAX_OVERDUE_COUNT);
-                let found = query.await.inspect_err(|error| {
-                    let error = error_chain(error);
-                    tracing::warn!(error, "cannot query in-flight transactions");
-                });
-                found.map_or(0, |found| found.len())
-            };
-            let mut count = count_overdue().await;
-            if count > 0 {
-                let recovery = RecoverFinality {
-                    transaction: None,
-                    force: false,
-                };
-                let recovering = run_flow(&self.flows, &self.clock, &recovery);
-                tokio::select! {
-                    () = self.shutdown.requested() => return,
-                    recovered = recovering => log_recovery(recovered),
-                }
-                count = count_overdue().await;
-            }
-            overdue.set(count as i64);
-        }
-    }
-
     /// Periodically checks the health of every worker of every notary, until shutdown is requested.
     pub(crate) async fn check_notaries(
         self,
@@ -191,7 +144,7 @@ impl SystemFlows {
 }
 
 /// Returns the name of each notary together with the name of each of its workers.
-fn notary_workers(network: &NetworkSnapshot) -> Vec<(X500Name, X500Name)> {
+pub(crate) fn notary_workers(network: &NetworkSnapshot) -> Vec<(X500Name, X500Name)> {
     let mut workers = Vec::new();
     for notary in network.notaries() {
         let name = &notary.identity.name;
@@ -199,35 +152,4 @@ fn notary_workers(network: &NetworkSnapshot) -> Vec<(X500Name, X500Name)> {
         workers.extend(nodes.map(|node| (name.clone(), node)));
     }
     workers
-}
-
-fn log_recovery(recovered: Result<Vec<RecoveryResult>, SystemFlowError>) {
-    let recovered = match recovered {
-        Ok(recovered) => recovered,
-        Err(error) => {
-            let error = error_chain(&error);
-            tracing::warn!(error, "cannot recover in-flight transactions");
-            return;
-        }
-    };
-    for result in recovered {
-        let transaction = result.transaction;
-        match (result.outcome, result.error) {
-            (FinalityOutcome::Final, _) => {
-                tracing::info!(%transaction,
-                    "an in-flight transaction had been notarised and is now final")
-            }
-            (FinalityOutcome::Void, _) => {
-                tracing::info!(%transaction,
-                    "discarded an in-flight transaction that can never be notarised")
-            }
-            (FinalityOutcome::InFlight, Some(error)) => {
-                tracing::warn!(%transaction, error,
-                    "cannot query the notary of an in-flight transaction")
-            }
-            (FinalityOutcome::InFlight, None) => {
-                tracing::debug!(%transaction, "an in-flight transaction has not been notarised")
-            }
-        }
-    }
 }

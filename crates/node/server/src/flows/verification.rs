@@ -15,16 +15,17 @@ use quorate_ledger::{
 use quorate_runtime::tasks::{error_chain, panic_text};
 
 /// The states and attachments that a transaction refers to.
-pub(super) struct ResolvedReferences {
-    pub(super) states: HashMap<StateRef, TransactionState>,
-    pub(super) attachments: HashMap<AttachmentId, Attachment>,
+pub(crate) struct ResolvedReferences {
+    pub(crate) states: HashMap<StateRef, TransactionState>,
+    pub(crate) attachments: HashMap<AttachmentId, Attachment>,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum InvalidTransaction {
+pub(crate) enum InvalidTransaction {
     #[error(
-        "the transaction has {size} bytes, but the network parameters allow at most {max} \
-         (maxTransactionSize); split it into smaller transactions, or raise the network's limit"
+        "the transaction has {size} bytes including its attachments, but the network parameters \
+         allow at most {max} (maxTransactionSize); split it into smaller transactions, or raise \
+         the network's limit"
     )]
     TooLarge { size: u64, max: u64 },
     #[error(
@@ -45,19 +46,17 @@ pub(super) enum InvalidTransaction {
 }
 
 impl InvalidTransaction {
-    pub(super) fn into_flow_error(self, tx: TxId) -> FlowError {
+    pub(crate) fn into_flow_error(self, tx: TxId) -> FlowError {
         let reason = error_chain(&self);
         FlowError::Verification { tx, reason }
     }
 }
 
-/// Verifies the notaries, signatures and contracts of a transaction.
-pub(super) fn verify_transaction(
+/// Verifies the notaries and signatures of a transaction, which needs no other data.
+pub(crate) fn verify_signatures(
     transaction: &SignedTransaction,
-    resolved: &ResolvedReferences,
     policy: &SignaturePolicy,
     parameters: &NetworkParameters,
-    contracts: &ContractRegistry,
 ) -> Result<(), InvalidTransaction> {
     let wire = transaction.wire();
     // Accept former notaries too, because the backchain may predate the current network parameters.
@@ -71,9 +70,17 @@ pub(super) fn verify_transaction(
         SignaturePolicy::AllButNotary => notary.into_iter().collect(),
         SignaturePolicy::AllBut(keys) => keys.iter().cloned().chain(notary).collect(),
     };
-    transaction.verify_signatures_except(&exempt)?;
+    Ok(transaction.verify_signatures_except(&exempt)?)
+}
+
+/// Verifies a transaction against the platform rules and the contracts of its states.
+pub(crate) fn verify_contracts(
+    transaction: &SignedTransaction,
+    resolved: &ResolvedReferences,
+    contracts: &ContractRegistry,
+) -> Result<(), InvalidTransaction> {
     let ledger = LedgerTransaction::resolve(
-        Arc::clone(wire),
+        Arc::clone(transaction.wire()),
         |reference| resolved.states.get(reference).cloned(),
         |id| resolved.attachments.get(id).cloned(),
     )?;
@@ -88,11 +95,13 @@ pub(super) fn verify_transaction(
 }
 
 /// Checks a new transaction against the size limit and the notary list of the network parameters.
-pub(super) fn check_network_rules(
+/// `attachment_bytes` is the total size of its attachments.
+pub(crate) fn check_network_rules(
     transaction: &SignedTransaction,
+    attachment_bytes: u64,
     parameters: &NetworkParameters,
 ) -> Result<(), InvalidTransaction> {
-    let size = transaction.encode().len() as u64;
+    let size = transaction.encoded_len() as u64 + attachment_bytes;
     let max = parameters.max_transaction_size;
     if size > max {
         return Err(InvalidTransaction::TooLarge { size, max });

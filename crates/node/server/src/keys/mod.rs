@@ -10,6 +10,7 @@
 //! Start reading at [`load_or_create`].
 
 pub mod hsm;
+pub(crate) mod stored;
 
 use std::fs::{self, File};
 use std::io;
@@ -62,9 +63,13 @@ pub struct KeyOptions<'a> {
 
 /// Formats an identity as its legal name and abbreviated public key.
 pub(crate) fn describe_identity(identity: &Identity) -> String {
-    let party = identity.party();
-    let key = party.owning_key.to_string_short();
-    format!("{} (key {key})", party.name)
+    describe_subject(identity.path().leaf())
+}
+
+/// Like [`describe_identity`], for the identity that owns a certificate.
+pub(crate) fn describe_subject(certificate: &Certificate) -> String {
+    let key = certificate.public_key().to_string_short();
+    format!("{} (key {key})", certificate.subject())
 }
 
 /// The reason why a node has no usable keys.

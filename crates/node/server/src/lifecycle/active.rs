@@ -3,8 +3,9 @@
 //! These services exist from the moment the lease is acquired until it is released. A standby runs
 //! none of them, so their ports stay closed.
 //!
-//! The start order matters. Flows are restored before messages reach them, the inbox is replayed
-//! before peers can add to it, and clients are admitted last.
+//! The start order matters. Peers are asked for evidence of a rollback before any work resumes.
+//! Flows are restored before messages reach them, the inbox is replayed before peers can add to it,
+//! and clients are admitted last.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -16,10 +17,12 @@ use quorate_runtime::{Tasks, Traces, in_use};
 use quorate_storage::{CommitError, Fence, WriteHealth};
 use tokio::sync::{Mutex, watch};
 
+use super::ping::Pinger;
 use super::prepared::PreparedNode;
 use super::startup::Startup;
 use crate::api::operations::ActiveOperations;
 use crate::api::queries::DRAINING_SETTING;
+use crate::api::restored_ids::RestoredIds;
 use crate::api::rpc_audit::RpcAudit;
 use crate::api::{
     ListenOptions, NodeOperations, RpcOptions, RpcServer, Users, WebServer, new_dispatcher,
@@ -87,6 +90,7 @@ pub(crate) struct ActiveNode {
     messaging: Messaging,
     router: Arc<MessageRouter>,
     pub(super) flows: DriverHandle,
+    pub(super) pinger: Pinger,
     /// Shows whether the database accepts writes.
     pub(super) writes: WriteHealth,
     /// `true` while the node is in draining mode and starts no new flows.
@@ -132,12 +136,15 @@ impl ActiveNode {
         let (flows, router, host) = startup
             .start_flows(machine, flow_snapshot.subscribe())
             .await?;
+        let (messaging, max_message_bytes) = startup.start_messaging(&router).await?;
+        let p2p = messaging.address();
         startup.resume_work(&flows, &router).await?;
-        let (messaging, p2p) = startup
-            .start_messaging(&flows, &router, flow_snapshot)
-            .await?;
+        startup.follow_network(&flows, &messaging, max_message_bytes, flow_snapshot);
+        router.open(messaging.clone()).await?;
         startup.start_maintenance();
+        startup.start_flow_monitor(&flows);
         startup.start_system_flows(&flows);
+        startup.start_resolver(&flows, &host);
 
         let is_audited = prepared.configuration.events_to_record.includes_rpc();
         let audit = is_audited.then(|| {
@@ -148,6 +155,7 @@ impl ActiveNode {
         let operations = Arc::new(ActiveOperations {
             flows: flows.clone(),
             queries: prepared.queries(),
+            restored_ids: RestoredIds::load(&prepared.store).await?,
             acceptor,
             writer: writer.clone(),
             host,
@@ -163,6 +171,11 @@ impl ActiveNode {
             services: services.clone(),
             messaging,
             router,
+            pinger: Pinger {
+                flows: flows.clone(),
+                peers: startup.peers.clone(),
+                network: prepared.network.clone(),
+            },
             flows,
             writes: writer.health().clone(),
             draining: draining_rx,

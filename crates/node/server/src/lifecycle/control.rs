@@ -1,28 +1,31 @@
 //! The control socket, through which a local operator queries the running process, promotes it,
-//! requests a handover or runs a self-check.
+//! requests a handover, runs a self-check or pings peers.
 //!
 //! The socket is a Unix domain socket in the node's base directory, accessible only to the
 //! process's user. Each request and each response is one line of JSON. The socket is available in
 //! every role, even while no other port is open.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use quorate_flow::FlowStartError;
 use quorate_flow::standard::SelfCheck;
 use quorate_runtime::listener::accept_loop;
-use quorate_runtime::operations::ReadinessReport;
+use quorate_runtime::operations::{Health, ReadinessReport, describe_check};
 use quorate_runtime::tasks::lock;
-use quorate_runtime::{Clock, Tasks};
+use quorate_runtime::{Clock, Metrics, Tasks};
 use quorate_storage::{Outage, WriteHealth};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Notify, Semaphore, watch};
 
+pub use super::ping::PingResult;
+use super::ping::Pinger;
 use crate::error::NodeError;
 use crate::flows::driver::{DriverHandle, StartError};
 use crate::flows::system::{SystemFlowError, run_flow};
@@ -33,8 +36,11 @@ const CONTROL_SOCKET: &str = "control.sock";
 /// The maximum length of a Unix socket path on Linux, in bytes.
 const MAX_SOCKET_PATH_BYTES: usize = 107;
 
-/// The maximum length of a request or response, in bytes.
+/// The maximum length of a request, in bytes.
 const MAX_LINE_BYTES: u64 = 64 * 1024;
+
+/// The maximum length of a response, in bytes. It may hold all metrics, or a result for each peer.
+const MAX_RESPONSE_BYTES: u64 = 32 * 1024 * 1024;
 
 /// The maximum number of concurrent connections to the node's local control socket.
 const MAX_CONNECTIONS: usize = 16;
@@ -52,7 +58,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// responds. A standby normally takes over within a second.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The `/readyz` field that gives the reason why a standby could not take over now.
+/// The `/readyz` field that gives the reason why this instance cannot serve or take over now.
 pub(crate) const FAILURE_KEY: &str = "failure";
 
 /// The `/readyz` field that is set after an operator's handover, while no instance is active.
@@ -63,6 +69,9 @@ pub(crate) const TAKEOVER_IN_KEY: &str = "takeoverInMillis";
 
 /// The role that `/readyz` and `quorate node status` report for a read-only node.
 pub(crate) const READ_ONLY: &str = "read-only";
+
+/// The role of an instance whose database is quarantined.
+pub const QUARANTINED: &str = "quarantined";
 
 /// An operator's permission for this standby instance to become the active one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,6 +97,24 @@ pub enum ControlRequest {
     HandOver,
     /// Runs the node instance's health self-check.
     Check,
+    /// Checks that peers respond, or that notaries sign. Only the active instance can do this.
+    Ping {
+        /// The legal name or organisation of the peer or notary, or `None` for all of them.
+        name: Option<String>,
+        /// Whether notaries are asked for a signature, instead of peers for a response.
+        notaries: bool,
+    },
+    /// Returns the results of the health checks, and the metrics.
+    Diagnostics,
+}
+
+/// The data that the operations endpoint serves, which may be disabled.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Diagnostics {
+    /// `OK` or the failure of each health check, by component.
+    pub health: BTreeMap<String, String>,
+    /// All metrics, in the Prometheus text format.
+    pub metrics: String,
 }
 
 /// The node process's response to a [`ControlRequest`].
@@ -98,10 +125,17 @@ pub struct ControlResponse {
     pub ok: bool,
     /// A human-readable description of the result of the operator's control request.
     pub message: String,
-    /// The instance's role: `active`, `standby`, `read-only`, `starting` or `stopping`.
+    /// The instance's role: `active`, `standby`, `read-only`, `quarantined`, `starting` or
+    /// `stopping`.
     pub role: String,
     /// The readiness report, as served at `/readyz`.
     pub report: serde_json::Value,
+    /// The results of [`ControlRequest::Ping`], which may include failures even if `ok` is true.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pings: Vec<PingResult>,
+    /// The result of [`ControlRequest::Diagnostics`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub diagnostics: Option<Diagnostics>,
 }
 
 /// The node process could not be reached through its control socket.
@@ -136,7 +170,11 @@ enum RequestError {
     StillActive,
     #[error("this instance is {0}")]
     InTransition(String),
-    /// This standby cannot become active. Holds the reason from its readiness report.
+    #[error("cannot ping: this instance is {0}; run the command on the active instance")]
+    CannotPing(String),
+    #[error("the network map has no such {0}; see `run networkMapSnapshot` in the shell")]
+    NoTarget(&'static str),
+    /// This instance cannot serve or become active. Holds the reason from its readiness report.
     #[error("{0}")]
     CannotTakeOver(String),
     #[error("the self-check failed: {0}")]
@@ -164,11 +202,13 @@ struct Inner {
     handover: Notify,
     serving: Mutex<Option<(DriverHandle, WriteHealth)>>,
     report: watch::Sender<ReadinessReport>,
+    pinger: Mutex<Option<Pinger>>,
+    monitoring: OnceLock<(Health, Metrics)>,
 }
 
 impl NodeControl {
     /// Creates the node's control handle. `exclusive` is whether hot-cold mutual exclusion is on.
-    pub(crate) fn new(exclusive: bool) -> Self {
+    pub fn new(exclusive: bool) -> Self {
         Self {
             inner: Arc::new(Inner {
                 exclusive,
@@ -176,6 +216,8 @@ impl NodeControl {
                 promoted: Notify::new(),
                 handover: Notify::new(),
                 serving: Mutex::new(None),
+                pinger: Mutex::new(None),
+                monitoring: OnceLock::new(),
                 report: watch::Sender::new(ReadinessReport::new(false, "starting")),
             }),
         }
@@ -207,14 +249,51 @@ impl NodeControl {
         *lock(&self.inner.serving) = Some((flows, writes));
     }
 
+    pub(crate) fn set_pinger(&self, pinger: Pinger) {
+        *lock(&self.inner.pinger) = Some(pinger);
+    }
+
+    pub(crate) fn set_monitoring(&self, health: &Health, metrics: &Metrics) {
+        let _ = self.inner.monitoring.set((health.clone(), metrics.clone()));
+    }
+
     pub(crate) fn clear_serving(&self) {
+        *lock(&self.inner.pinger) = None;
         *lock(&self.inner.serving) = None;
     }
 
     /// Returns the reason why this standby could not take over now, if one is known.
     pub(crate) fn standby_failure(&self) -> Option<String> {
+        self.failure(false)
+    }
+
+    /// Returns the error that this instance reports while its database is quarantined.
+    pub(crate) fn quarantine(&self) -> Option<String> {
+        self.failure(true)
+    }
+
+    fn failure(&self, is_quarantined: bool) -> Option<String> {
         let report = self.inner.report.borrow();
-        Some(report.detail.get(FAILURE_KEY)?.as_str()?.to_owned())
+        let failure = report.detail.get(FAILURE_KEY)?.as_str()?;
+        ((report.status == QUARANTINED) == is_quarantined).then(|| failure.to_owned())
+    }
+
+    /// Registers the health check that fails while the database is quarantined.
+    pub(crate) fn register_quarantine_check(&self, health: &Health) {
+        let control = self.clone();
+        health.register("quarantine", move || {
+            let quarantine = control.quarantine();
+            async move { quarantine.map_or(Ok(()), |reason| Err(reason.into())) }
+        });
+    }
+
+    /// Registers the health check that fails while the readiness report names another failure.
+    pub(crate) fn register_check(&self, health: &Health) {
+        let control = self.clone();
+        health.register("lease", move || {
+            let last_failure = control.standby_failure();
+            async move { last_failure.map_or(Ok(()), |reason| Err(reason.into())) }
+        });
     }
 
     pub(crate) fn publish(&self, report: &ReadinessReport) {
@@ -223,11 +302,24 @@ impl NodeControl {
 
     /// Executes a control request and returns the response.
     pub async fn handle(&self, request: ControlRequest, clock: &Clock) -> ControlResponse {
+        let (mut pings, mut diagnostics) = (Vec::new(), None);
         let outcome = match request {
             ControlRequest::Status => Ok(String::new()),
             ControlRequest::Promote { force } => self.promote(force),
             ControlRequest::HandOver => self.hand_over().await,
             ControlRequest::Check => self.check(clock).await,
+            ControlRequest::Ping { name, notaries } => {
+                let pinged = self.ping(name.as_deref(), notaries, clock).await;
+                pinged
+                    .map(|results| pings = results)
+                    .map(|()| String::new())
+            }
+            ControlRequest::Diagnostics => {
+                let collected = self.diagnostics().await;
+                collected
+                    .map(|found| diagnostics = Some(found))
+                    .map(|()| String::new())
+            }
         };
         let report = self.inner.report.borrow().clone();
         let (ok, message) = match outcome {
@@ -239,7 +331,37 @@ impl NodeControl {
             message,
             role: report.status.clone(),
             report: report.to_json(),
+            pings,
+            diagnostics,
         }
+    }
+
+    async fn ping(
+        &self,
+        name: Option<&str>,
+        notaries: bool,
+        clock: &Clock,
+    ) -> Result<Vec<PingResult>, RequestError> {
+        let pinger = lock(&self.inner.pinger).clone();
+        let pinger = pinger.ok_or_else(|| RequestError::CannotPing(self.role()))?;
+        let results = pinger.ping(name, notaries, clock).await;
+        if results.is_empty() {
+            let kind = if notaries { "notary" } else { "peer" };
+            return Err(RequestError::NoTarget(kind));
+        }
+        Ok(results)
+    }
+
+    async fn diagnostics(&self) -> Result<Diagnostics, RequestError> {
+        let Some((health, metrics)) = self.inner.monitoring.get() else {
+            return Err(RequestError::InTransition(self.role()));
+        };
+        let checks = health.run().await.into_iter();
+        let health = checks.map(|(component, outcome)| (component, describe_check(&outcome)));
+        Ok(Diagnostics {
+            health: health.collect(),
+            metrics: metrics.render(),
+        })
     }
 
     fn role(&self) -> String {
@@ -303,6 +425,9 @@ impl NodeControl {
     /// Runs the node's health self-check. An active instance runs a flow that sends messages to its
     /// own node. A standby reports anything that would prevent it from taking over.
     async fn check(&self, clock: &Clock) -> Result<String, RequestError> {
+        if let Some(quarantine) = self.quarantine() {
+            return Err(RequestError::CannotTakeOver(quarantine));
+        }
         let Some((flows, writes)) = lock(&self.inner.serving).clone() else {
             return match self.role().as_str() {
                 "standby" => match (self.standby_failure(), self.no_active_instance_notice()) {
@@ -313,6 +438,9 @@ impl NodeControl {
                 role => Err(RequestError::InTransition(role.to_owned())),
             };
         };
+        if let Some(failure) = self.standby_failure() {
+            return Err(RequestError::CannotTakeOver(failure));
+        }
         let start_time = Instant::now();
         let checked = run_flow(&flows, clock, &SelfCheck {});
         let summary = match tokio::time::timeout(SELF_CHECK_TIMEOUT, checked).await {
@@ -430,6 +558,8 @@ async fn serve_connection(
             message: format!("invalid control request: {error}"),
             role: control.role(),
             report: serde_json::Value::Null,
+            pings: Vec::new(),
+            diagnostics: None,
         },
     };
     let mut text = serde_json::to_vec(&response)?;
@@ -449,7 +579,7 @@ pub async fn send_request(
         text.push(b'\n');
         stream.write_all(&text).await?;
         let mut line = String::new();
-        BufReader::new(stream.take(MAX_LINE_BYTES))
+        BufReader::new(stream.take(MAX_RESPONSE_BYTES))
             .read_line(&mut line)
             .await?;
         Ok(serde_json::from_str(&line)?)

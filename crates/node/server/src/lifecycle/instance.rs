@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use quorate_flow::App;
-use quorate_identity::{UnixTime, X500Name};
+use quorate_identity::UnixTime;
 use quorate_ledger::Timestamp;
 use quorate_runtime::operations::{Health, Readiness};
 use quorate_runtime::tasks::blocking;
@@ -18,6 +18,7 @@ use quorate_storage::lease::{Holder, Policy};
 use quorate_storage::{Store, migrate};
 
 use super::control::NodeControl;
+use super::database::follow_promotions;
 use super::notary::SharedNotaryDatabase;
 use super::prepared::{LEASE_RESOURCE, PreparedNode, load_rpc_tls, unrecorded_identities};
 use crate::api::queries::InstanceInfo;
@@ -102,8 +103,14 @@ impl Node {
             })
             .await??
         };
-        let store_options = configuration.database.store_options();
+        let mut store_options = configuration.database.store_options();
+        store_options.read_only = configuration.read_only;
         let store = Store::connect(store_options, applications.schemas.clone()).await?;
+        // Refuse another identity's database before a migration writes to it.
+        match unrecorded_identities(&store, &keys).await {
+            Err(NodeError::Store(error)) if error.is_missing_table() => {}
+            checked => drop(checked?),
+        }
         if configuration.read_only {
             // Migration is left to the instances that write to the database.
             migrate::check_backfilled(&store).await?;
@@ -118,7 +125,6 @@ impl Node {
         } else {
             migrate::check_current(&store).await?;
         }
-        unrecorded_identities(&store, &keys).await?;
         let exclusion = configuration.mutual_exclusion.clone();
         let holder = Holder::this_process(
             exclusion.machine_name.clone(),
@@ -128,6 +134,10 @@ impl Node {
             true => None,
             false => SharedNotaryDatabase::open(&configuration, &keys, holder.clone()).await?,
         };
+        follow_promotions(&store, &tasks);
+        if let Some(shared) = &notary_database {
+            follow_promotions(&shared.store, &tasks);
+        }
         let network = map.subscribe();
         let agreement = AgreementFollower {
             store: store.clone(),
@@ -195,9 +205,12 @@ impl Node {
         &self.prepared.applications.names
     }
 
-    /// Returns the node's legal name.
-    pub fn legal_name(&self) -> &X500Name {
-        &self.prepared.instance_info.legal_name
+    /// Makes the node use a control handle that was created before it, so that the control socket
+    /// can already respond during [`wait_for_databases`](crate::wait_for_databases).
+    #[must_use]
+    pub fn with_control(mut self, control: NodeControl) -> Self {
+        self.control = control;
+        self
     }
 
     /// Returns an in-process handle for controlling the running node.

@@ -6,14 +6,25 @@
 
 mod active;
 pub mod control;
+mod database;
 mod instance;
 mod notary;
+mod offline;
+mod ping;
 mod prepared;
-mod restore;
+mod quarantine;
+pub(crate) mod restore;
 mod roles;
+mod spent_states;
 mod startup;
 
 pub use active::ListenAddresses;
+pub use database::wait_for_databases;
 pub use instance::{Node, NodeOptions, write_node_info};
-pub use restore::{MarkRestoredError, mark_restored};
+pub use offline::OfflineNode;
+pub use restore::{RecoveryError, mark_restored};
 pub use roles::LifecycleEvent;
+pub(crate) use spent_states::SpentStates;
+
+pub(crate) use notary::NOTARY_SETTING;
+pub(crate) use prepared::{IDENTITY_SETTING, LEASE_RESOURCE};

@@ -9,15 +9,18 @@
 //! writes of different workers. Workers without a shared database would allow double spends, so
 //! this module rejects that setup.
 
-use std::sync::Arc;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use quorate_identity::{NodeKeys, X500Name};
 use quorate_runtime::Tasks;
-use quorate_runtime::tasks::error_chain;
+use quorate_runtime::tasks::{error_chain, lock};
 use quorate_storage::lease::{Candidate, Holder, Policy};
 use quorate_storage::migrate::{self, Migration};
-use quorate_storage::{Relevance, SchemaError, Store, UnitOfWork, Writer, WriterExit};
+use quorate_storage::{
+    CommitError, Outage, Protection, Relevance, SchemaError, Store, WriteHealth, Writer, WriterExit,
+};
 use tokio::sync::watch;
 
 use crate::config::{DatabaseConfiguration, NodeConfiguration};
@@ -25,8 +28,8 @@ use crate::error::NodeError;
 use crate::keys::describe_identity;
 use crate::network::map::NetworkSnapshot;
 
-/// The key of the setting that records which notary owns the shared database.
-const NOTARY_SETTING: &str = "notary";
+/// The key of the setting that records which notary owns a database of spent states.
+pub(crate) const NOTARY_SETTING: &str = "notary";
 
 /// How long a worker waits while another worker migrates the shared database.
 const MIGRATION_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,6 +43,8 @@ pub(crate) struct SharedNotaryDatabase {
     resource: String,
     holder: Holder,
     notary: String,
+    /// The health of the latest writer.
+    writes: Mutex<WriteHealth>,
 }
 
 impl SharedNotaryDatabase {
@@ -54,19 +59,45 @@ impl SharedNotaryDatabase {
         let (Some(database), Some(service)) = (shared, keys.notary_service()) else {
             return Ok(None);
         };
-        let store = open_store(database).await.map_err(NodeError::NotaryStore)?;
+        // The shared database has no application tables.
+        let store = Store::connect(database.shared_store_options(), Vec::new()).await;
+        let store = store.map_err(NodeError::NotaryStore)?;
         let ours = describe_identity(service);
-        let theirs = store.setting(NOTARY_SETTING).await;
-        let theirs = theirs.map_err(NodeError::NotaryStore)?;
-        if let Some(database) = theirs.filter(|theirs| *theirs != ours) {
-            return Err(NodeError::NotaryMismatch { database, ours });
+        // Check this before a migration writes to the database.
+        match store.setting(NOTARY_SETTING).await {
+            Ok(Some(database)) if database != ours => {
+                return Err(NodeError::NotaryMismatch { database, ours });
+            }
+            Err(error) if !error.is_missing_table() => return Err(NodeError::NotaryStore(error)),
+            _ => {}
         }
+        let prepared = prepare_schema(database, &store).await;
+        prepared.map_err(NodeError::NotaryStore)?;
         Ok(Some(Self {
             store,
             resource: format!("notary worker {}", configuration.my_legal_name),
             holder,
             notary: ours,
+            writes: Mutex::default(),
         }))
+    }
+
+    /// Describes this worker for rollback detection, with its high-water mark in the file `mark`.
+    pub(crate) fn protection(&self, mark: PathBuf, is_command: bool) -> Protection {
+        Protection {
+            mark,
+            resource: self.resource.clone(),
+            instance: self.holder.instance(),
+            owner_setting: NOTARY_SETTING,
+            owner: self.notary.clone(),
+            holds_spent_states: true,
+            is_command,
+        }
+    }
+
+    /// Returns the shared database's current outage. It is meaningful only on the active instance.
+    pub(crate) fn outage(&self) -> Option<Outage> {
+        lock(&self.writes).outage()
     }
 
     /// Takes this notary worker's lease on the shared database, even if another process holds it,
@@ -79,28 +110,41 @@ impl SharedNotaryDatabase {
         let (store, holder) = (&self.store, self.holder.clone());
         let mut candidate = Candidate::new(store, self.resource.as_str(), holder, Policy::Always);
         let fence = candidate.acquire().await.map_err(NodeError::NotaryStore)?;
+        // The database may have changed since the last check. The high-water mark must also cover
+        // the previous holder's last commits.
+        store.verify().await.map_err(NodeError::NotaryStore)?;
+        store.sync_mark().await.map_err(NodeError::Mark)?;
         // The shared database has no vault, so no states are relevant.
         let (writer, service) = store.writer(fence, Relevance::default());
+        *lock(&self.writes) = writer.health().clone();
+        let (probe, shutdown) = (service.probe(), core.shutdown().clone());
+        core.spawn("notary write probe", async move {
+            shutdown.run(probe).await;
+        });
         let shutdown = core.shutdown().clone();
         writers.spawn("notary writer", async move {
-            if let WriterExit::Fenced(error) = service.run().await {
+            let WriterExit::Fenced(error) = service.run().await else {
+                return;
+            };
+            if matches!(*error, quorate_storage::Error::Fenced { .. }) {
                 shutdown.request(format!(
                     "another process has taken over as this notary worker: {}",
                     error_chain(error.as_ref())
                 ));
+            } else {
+                shutdown.fail(Arc::new(CommitError::Fenced(error)));
             }
         });
-        let unit = UnitOfWork::setting(NOTARY_SETTING, Some(self.notary.clone()));
-        writer.commit(unit).await?;
         Ok(writer)
     }
 }
 
-async fn open_store(database: &DatabaseConfiguration) -> Result<Store, quorate_storage::Error> {
-    // The shared database has no application tables.
-    let store = Store::connect(database.shared_store_options(), Vec::new()).await?;
+async fn prepare_schema(
+    database: &DatabaseConfiguration,
+    store: &Store,
+) -> Result<(), quorate_storage::Error> {
     if database.run_migration {
-        for migration in migrate_when_unlocked(&store).await? {
+        for migration in migrate_when_unlocked(store).await? {
             tracing::info!(
                 component = migration.component,
                 version = migration.version,
@@ -108,9 +152,9 @@ async fn open_store(database: &DatabaseConfiguration) -> Result<Store, quorate_s
             );
         }
     } else {
-        migrate::check_current(&store).await?;
+        migrate::check_current(store).await?;
     }
-    Ok(store)
+    Ok(())
 }
 
 /// Migrates the notary workers' shared database. Workers that start at the same time wait for each

@@ -70,16 +70,24 @@ impl PreparedNode {
         owner: Owner,
     ) -> Option<(quorate_notary::Identity, quorate_notary::Options)> {
         let configured = self.configuration.notary.as_ref()?;
-        let identity = match (&configured.service_legal_name, self.keys.notary_service()) {
-            (Some(_), Some(service)) => service,
-            _ => self.keys.legal_identity(),
-        };
+        let identity = self.spent_states()?.notary;
         let identity = quorate_notary::Identity {
             party: identity.party(),
             key: identity.key().clone(),
             owner,
         };
         Some((identity, configured.service.clone()))
+    }
+
+    /// Returns the TLS settings for connections with peers, directly or through a firewall.
+    pub(crate) fn messaging_security(&self) -> quorate_messaging::Security {
+        let (network, clock) = (self.network.clone(), certificate_clock(&self.clock));
+        let security = quorate_messaging::Security::from_node_keys(&self.keys, clock)
+            .with_serving_names(move |party| network.borrow().serving_nodes(party));
+        match self.configuration.external_bridge {
+            Some(_) => security.behind_firewall(self.bridge_link.clone()),
+            None => security,
+        }
     }
 
     pub(crate) fn messaging_options(&self) -> Result<quorate_messaging::Options, NodeError> {
@@ -120,7 +128,7 @@ pub(crate) fn load_rpc_tls(
 }
 
 /// The key of the database setting that records which legal identity owns the database.
-const IDENTITY_SETTING: &str = "identity";
+pub(crate) const IDENTITY_SETTING: &str = "identity";
 
 /// The key of the database setting that records which notary service the node provides.
 const NOTARY_SERVICE_SETTING: &str = "notaryService";

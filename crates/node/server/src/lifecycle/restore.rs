@@ -1,31 +1,44 @@
-//! Prepares a database that was restored from a backup, before the node runs again.
+//! The steps that all recovery commands share, and `quorate database restored`.
 //!
-//! The node cannot detect a restore by itself. Without this step, peers would silently drop its
-//! next messages as duplicates. The step must also be explicit: if the node was started on an old
-//! copy by mistake, peers must keep their messages until the latest copy is back.
+//! A command runs its work in [`under_quarantine`], calls [`reset_once`] first and [`finish`] last.
+//! If it is interrupted, the database stays quarantined until the command is run again. Recovery is
+//! never automatic: if the node was started on an old copy by mistake, peers must keep their
+//! messages until the latest copy is back.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use quorate_flow::{Envelope, FlowId, SessionMessage};
-use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Policy};
-use quorate_storage::{CommitError, Relevance, Store, UnitOfWork, Writer};
+use quorate_flow::{Checkpoint, Envelope, FlowOutcome, FlowStatus, SessionMessage, StepCommit};
+use quorate_identity::X500Name;
+use quorate_runtime::tasks::error_chain;
+use quorate_storage::lease::{self, AcquireOutcome, Candidate, Policy};
+use quorate_storage::{CommitError, Fence, Relevance, Store, UnitOfWork, Writer};
 
+use super::instance::NodeOptions;
+use super::offline::OfflineNode;
 use super::prepared::LEASE_RESOURCE;
 use crate::config::{DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL, NodeConfiguration};
+use crate::error::NodeError;
 use crate::flows::dispatch::is_notarisation;
 
-/// The number of inbox messages read per query.
-const INBOX_PAGE_SIZE: u32 = 1_000;
+/// The number of flows or inbox messages per query and per commit.
+const PAGE_SIZE: u32 = 1_000;
+
+/// The database setting that is present from the reset until the recovery has finished.
+const RESET_SETTING: &str = "recoveryReset";
+
+/// The reason in the result of each flow that a recovery ends.
+const ENDED_MESSAGE: &str = "the node's database was restored to an earlier point, and the flow \
+     may have continued after that point";
 
 /// The error sent to peers whose session requests are dropped after a database restore.
 const RESTORED_MESSAGE: &str = "the node was restored from a backup and does not know whether it \
      has already responded to this session";
 
-/// An error that prevents a node's database from being marked as restored from a backup.
+/// An error that prevents a node's database from being recovered.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum MarkRestoredError {
-    /// The database cannot be marked as restored while an instance of the node holds the lease.
+pub enum RecoveryError {
+    /// An instance of the node, or another recovery command, holds the lease.
     #[error(
         "{holder} is the active instance of this node, or was until recently; stop it and \
          try again, at the latest in {expires_in:.0?}"
@@ -36,37 +49,84 @@ pub enum MarkRestoredError {
         /// The time until the lease expires unless its holder renews it.
         expires_in: Duration,
     },
-    /// The node is a notary that records spent states in this database, so an old copy would allow
-    /// double spends.
+    /// The database holds a notary's spent states, so an old copy would allow double spends.
     #[error(
-        "this node is a notary that records spent states in this database, so an old copy \
-         would allow double spends; restore the latest available copy. If recent spends are \
-         lost, issuers must reissue this notary's states under another notary"
+        "this database holds the spent states of a notary, so an old copy would allow double \
+         spends; restore the latest available copy and run `quorate notary recover`"
     )]
     Notary,
-    /// The database that is to be marked as restored from a backup cannot be opened or read.
+    /// The operator asked only to fetch transactions, but the database needs a full recovery.
+    #[error(
+        "the database is quarantined, so its flows and sessions must be reset; run `quorate \
+         node recover` without --fetch-only"
+    )]
+    NotReset,
+    /// The node's keys, network map or database cannot be opened.
+    #[error(transparent)]
+    Open(#[from] NodeError),
+    /// The database cannot be read.
     #[error("cannot use the database")]
     Store(#[from] quorate_storage::Error),
-    /// The write that marks the database as restored from a backup failed.
+    /// A write to the database failed.
     #[error("cannot write to the database")]
     Commit(#[from] CommitError),
 }
 
-/// Records in a node's database that it was restored from a backup. See [`UnitOfWork::restored()`].
-/// Holds the lease while it writes.
+/// Makes a database that was restored from a backup usable again, without fetching what it has
+/// lost. Ends all unfinished flows, resets all sessions and lifts the quarantine. Returns the
+/// number of flows that it ended.
 ///
 /// # Errors
-/// Returns a [`MarkRestoredError`] if the node is running, if it is a notary that stores spent
-/// states in this database, or if the database fails.
-pub async fn mark_restored(
-    configuration: &NodeConfiguration,
-    store: &Store,
-) -> Result<(), MarkRestoredError> {
-    let notary = configuration.notary.as_ref();
-    if notary.is_some_and(|notary| notary.shared_database.is_none()) {
-        return Err(MarkRestoredError::Notary);
+/// Returns a [`RecoveryError`] if the node is running, if the database holds a notary's spent
+/// states, or if the database fails.
+pub async fn mark_restored(options: NodeOptions) -> Result<u64, RecoveryError> {
+    let node = open_unless_notary(options).await?;
+    node.close().await;
+    let reason = "`quorate database restored` has not finished";
+    let marked = under_quarantine(&node, reason, async |writer| {
+        let ended = reset_once(&node, &writer).await?;
+        finish(&node, &writer).await?;
+        Ok(ended)
+    });
+    let result = marked.await;
+    node.prepared.store.close().await;
+    result
+}
+
+/// Opens a node whose own database holds no spent states of a notary.
+pub(crate) async fn open_unless_notary(options: NodeOptions) -> Result<OfflineNode, RecoveryError> {
+    if is_notary_database(&options.configuration) {
+        return Err(RecoveryError::Notary);
     }
-    let exclusion = &configuration.mutual_exclusion;
+    let node = OfflineNode::open(options).await?;
+    // Two different URLs can name the same database.
+    if !node.prepared.store.spent_states(None, 1).await?.is_empty() {
+        node.close().await;
+        return Err(RecoveryError::Notary);
+    }
+    Ok(node)
+}
+
+fn is_notary_database(configuration: &NodeConfiguration) -> bool {
+    let own = &configuration.database;
+    configuration.notary.as_ref().is_some_and(|notary| {
+        notary.shared_database.as_ref().is_none_or(|shared| {
+            shared.url.to_string() == own.url.to_string() && shared.schema == own.schema
+        })
+    })
+}
+
+/// Takes the lease of the node's own database, quarantines the database for `reason`, and runs
+/// `work` with a writer that ignores the quarantine. Releases the lease afterwards. The quarantine
+/// stays unless `work` calls [`finish`]. A database that was already quarantined, or that lacks the
+/// commit in the high-water mark, keeps that reason.
+pub(crate) async fn under_quarantine<T, E: From<RecoveryError>>(
+    node: &OfflineNode,
+    reason: &str,
+    work: impl AsyncFnOnce(Writer) -> Result<T, E>,
+) -> Result<T, E> {
+    let store = &node.prepared.store;
+    let exclusion = &node.prepared.configuration.mutual_exclusion;
     // A node without mutual exclusion also renews its lease, so a running one is still detected.
     let (update_interval, wait_interval) = if exclusion.enabled {
         (exclusion.update_interval, exclusion.wait_interval)
@@ -77,51 +137,202 @@ pub async fn mark_restored(
         update_interval,
         wait_interval,
     };
-    let holder = Holder::this_process(
-        exclusion.machine_name.clone(),
-        configuration.base_directory.to_string_lossy(),
-    );
-    let mut candidate = Candidate::new(store, LEASE_RESOURCE, holder, policy);
-    let fence = match candidate.try_acquire().await? {
-        AcquireOutcome::Acquired(fence) => fence,
-        AcquireOutcome::Held { lease, expires_in } => {
-            let holder = lease.holder.instance();
-            return Err(MarkRestoredError::LeaseHeld { holder, expires_in });
-        }
+    let candidate = Candidate::new(store, LEASE_RESOURCE, node.holder.clone(), policy);
+    // This comes first, because an emptied database that has a lease looks like another node's.
+    check_marks(node).await?;
+    let fence = acquire(store, candidate, wait_interval).await?;
+    let writing = async {
+        store
+            .quarantine(reason)
+            .await
+            .map_err(RecoveryError::from)?;
+        let keys = &node.prepared.keys;
+        let identities = std::iter::once(keys.legal_identity()).chain(keys.notary_service());
+        let relevance = Relevance::from_keys(identities.map(|it| it.key().public().clone()));
+        let (writer, service) = store.recovery_writer(fence.clone(), relevance);
+        // The writer service exits when the writer is dropped.
+        tokio::join!(Box::pin(work(writer)), Box::pin(service.run())).0
     };
-    let (writer, service) = store.writer(fence.clone(), Relevance::default());
-    // The writer service exits when the writer is dropped.
-    let (result, _) = tokio::join!(record_restore(store, writer), service.run());
-    lease::release(store, &fence).await?;
-    result
+    let result = tokio::select! {
+        result = writing => result,
+        never = keep_lease(store, &fence, update_interval) => match never {},
+    };
+    let released = lease::release(store, &fence).await;
+    let value = result?;
+    released.map_err(RecoveryError::from)?;
+    Ok(value)
 }
 
-/// Records that the database was restored from a backup, and fails every flow session that a peer
-/// has initiated but that has no responder flow yet. The node may have responded to such a session
-/// after the backup, and must not respond twice.
-async fn record_restore(store: &Store, writer: Writer) -> Result<(), MarkRestoredError> {
+/// Checks the databases against their high-water marks. A rollback quarantines the database, which
+/// then also knows the evidence that [`UnitOfWork::restored()`] must void.
+pub(crate) async fn check_marks(node: &OfflineNode) -> Result<(), RecoveryError> {
+    let shared = node.prepared.notary_database.iter();
+    for store in shared
+        .map(|shared| &shared.store)
+        .chain([&node.prepared.store])
+    {
+        match store.verify().await {
+            Ok(()) | Err(quorate_storage::Error::Quarantined { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}
+
+/// Takes the lease. In a quarantined database, waits up to `wait_interval` for it to expire: no
+/// instance is active there, but an old copy may show the lease as held.
+async fn acquire(
+    store: &Store,
+    mut candidate: Candidate,
+    wait_interval: Duration,
+) -> Result<Fence, RecoveryError> {
+    let may_wait = store.quarantine_status().await?.is_some();
+    let started = Instant::now();
+    loop {
+        let is_last = !may_wait || started.elapsed() > wait_interval + lease::ACQUIRE_POLL_INTERVAL;
+        match candidate.try_acquire().await? {
+            AcquireOutcome::Acquired(fence) => return Ok(fence),
+            AcquireOutcome::Held { lease, expires_in } if is_last => {
+                let holder = lease.holder.instance();
+                return Err(RecoveryError::LeaseHeld { holder, expires_in });
+            }
+            AcquireOutcome::Held { .. } => tokio::time::sleep(lease::ACQUIRE_POLL_INTERVAL).await,
+        }
+    }
+}
+
+/// Renews the lease, so that a second recovery command does not take it. If the lease is lost
+/// anyway, the next commit fails.
+async fn keep_lease(store: &Store, fence: &Fence, interval: Duration) -> std::convert::Infallible {
+    loop {
+        tokio::time::sleep(interval).await;
+        if let Err(error) = lease::renew(store, fence).await {
+            tracing::warn!(error = error_chain(&error), "cannot renew the lease");
+        }
+    }
+}
+
+/// Returns the legal names of all other nodes in the network map.
+pub(crate) fn other_members(node: &OfflineNode) -> Vec<X500Name> {
+    let own = &node.prepared.configuration.my_legal_name;
+    let network = node.prepared.network.borrow();
+    let names = network.nodes().map(|info| info.identities[0].name());
+    names.filter(|name| *name != own).cloned().collect()
+}
+
+/// Returns whether an interrupted recovery has already done the work of [`reset_once`].
+pub(crate) async fn is_reset(store: &Store) -> Result<bool, RecoveryError> {
+    Ok(store.setting(RESET_SETTING).await?.is_some() && !store.has_unrecorded_rollback().await?)
+}
+
+/// Commits [`UnitOfWork::restored()`], makes every member fail its sessions with this node, and
+/// ends all unfinished flows, which releases their soft locks. Does nothing if an interrupted
+/// recovery got this far. Returns the number of flows that it ended.
+pub(crate) async fn reset_once(node: &OfflineNode, writer: &Writer) -> Result<u64, RecoveryError> {
+    let store = &node.prepared.store;
+    if is_reset(store).await? {
+        return Ok(0);
+    }
+    // This comes first, because peers would drop messages of the old epochs as duplicates.
     let mut unit = UnitOfWork::restored();
+    unit.settings.push((RESET_SETTING.to_owned(), None));
+    let own = &node.prepared.configuration.my_legal_name;
+    let members = other_members(node).into_iter();
+    let resets = members.map(|member| Envelope::reset(own.clone(), member));
+    unit.outgoing.extend(resets);
+    fail::fail_point!("recovery::before_reset");
+    writer.commit(unit).await?;
+    fail::fail_point!("recovery::after_reset");
+    let ended = end_flows(store, writer).await?;
+    reject_initiations(store, writer).await?;
+    let unit = UnitOfWork::setting(RESET_SETTING, Some("done".to_owned()));
+    fail::fail_point!("recovery::before_reset_record");
+    writer.commit(unit).await?;
+    fail::fail_point!("recovery::after_reset_record");
+    Ok(ended)
+}
+
+/// Frees the P2P port and lifts the quarantine, so that a waiting instance takes over.
+pub(crate) async fn finish(node: &OfflineNode, writer: &Writer) -> Result<(), RecoveryError> {
+    finish_with(node, writer, UnitOfWork::new()).await
+}
+
+/// Like [`finish`], and commits `unit` in the same database transaction.
+pub(crate) async fn finish_with(
+    node: &OfflineNode,
+    writer: &Writer,
+    mut unit: UnitOfWork,
+) -> Result<(), RecoveryError> {
+    node.close().await;
+    unit.lift_quarantine = true;
+    unit.settings.push((RESET_SETTING.to_owned(), None));
+    fail::fail_point!("recovery::before_finish");
+    writer.commit(unit).await?;
+    fail::fail_point!("recovery::after_finish");
+    Ok(())
+}
+
+/// Ends every unfinished flow. If it were resumed, it could repeat work that it did after the
+/// backup, for example select other coins and pay again.
+async fn end_flows(store: &Store, writer: &Writer) -> Result<u64, RecoveryError> {
+    let (mut ended, mut after) = (0, None);
+    loop {
+        let page = store.unfinished_flows(after, PAGE_SIZE).await?;
+        ended += page.flows.len() as u64;
+        let mut unit = UnitOfWork::new();
+        unit.steps.extend(page.flows.into_iter().map(last_step));
+        fail::fail_point!("recovery::before_ending_flows");
+        writer.commit(unit).await?;
+        fail::fail_point!("recovery::after_ending_flows");
+        after = page.next;
+        if after.is_none() {
+            return Ok(ended);
+        }
+    }
+}
+
+fn last_step(flow: Checkpoint) -> StepCommit {
+    StepCommit {
+        flow: flow.flow,
+        start: None,
+        status: FlowStatus::Killed,
+        outcome: Some(FlowOutcome::unknown(ENDED_MESSAGE, &flow.header)),
+        checkpoint: flow.header,
+        progress: None,
+        entries: Vec::new(),
+        consumed: Vec::new(),
+        outgoing: Vec::new(),
+        recordings: Vec::new(),
+        distributions: Vec::new(),
+        attachments: Vec::new(),
+    }
+}
+
+/// Fails every session whose first message is in the inbox. The node may have responded to such a
+/// session after the backup, and must not respond twice.
+async fn reject_initiations(store: &Store, writer: &Writer) -> Result<(), RecoveryError> {
     let mut after = None;
     loop {
-        let page = store.inbox(after.as_ref(), INBOX_PAGE_SIZE).await?;
+        let page = store.inbox(after.as_ref(), PAGE_SIZE).await?;
         let Some(last) = page.last() else {
-            break;
+            return Ok(());
         };
         after = Some(last.id.clone());
+        let mut unit = UnitOfWork::new();
         for message in page {
             // The node logs undecodable messages when it starts.
             let Ok(envelope) = Envelope::decode(&message.envelope) else {
                 continue;
             };
             let is_initiation = matches!(envelope.body, SessionMessage::Initiate { .. });
-            let flow = FlowId::for_responder(&envelope.sender, envelope.session);
-            if is_initiation && !is_notarisation(&envelope) && store.flow(flow).await?.is_none() {
+            if is_initiation && !is_notarisation(&envelope) {
                 unit.consumed.push(message.id);
                 unit.outgoing
                     .push(envelope.undeliverable(RESTORED_MESSAGE).1);
             }
         }
+        fail::fail_point!("recovery::before_rejecting_sessions");
+        writer.commit(unit).await?;
+        fail::fail_point!("recovery::after_rejecting_sessions");
     }
-    writer.commit(unit).await?;
-    Ok(())
 }

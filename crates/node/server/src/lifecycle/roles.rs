@@ -3,10 +3,13 @@
 //! The lease determines the role. A standby accepts no peer or client connections and polls the
 //! lease several times a second. When it may take the lease, it does so and starts the services of
 //! the lease holder ([`ActiveNode`]). The holder renews the lease. If it cannot renew the lease or
-//! can no longer write, it stops serving immediately.
+//! can no longer write, it stops serving immediately. After a database outage it resumes, unless
+//! another instance has taken the lease.
 //!
 //! A holder that has not yet noticed the loss of its lease cannot do harm, because the store checks
 //! the lease generation (the fencing token) on every write.
+//!
+//! An instance whose database is quarantined waits like a standby, but leaves the lease alone.
 
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -22,12 +25,16 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::active::{ActiveNode, ListenAddresses, ServiceTasks, start_rpc_servers};
-use super::control::{FAILURE_KEY, HANDED_OVER_KEY, Promotion, READ_ONLY, TAKEOVER_IN_KEY};
+use super::control::{
+    FAILURE_KEY, HANDED_OVER_KEY, Promotion, QUARANTINED, READ_ONLY, TAKEOVER_IN_KEY,
+};
+use super::database::ReplicationCheck;
 use super::instance::Node;
 use super::prepared::LEASE_RESOURCE;
+use super::quarantine::{CHECK_INTERVAL, CHECK_TIMEOUT};
 use crate::api::read_only::ReadOnlyOperations;
 use crate::config::{WhenHeld, WhenLost};
-use crate::error::NodeError;
+use crate::error::{FailureReason, NodeError};
 use crate::metrics::RoleMetrics;
 
 /// The longest interval between a standby's checks of whether the node's lease is free.
@@ -38,7 +45,14 @@ const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const HOLDER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a standby waits before retrying when its database is unavailable.
-const DATABASE_RETRY_DELAY: Duration = Duration::from_secs(1);
+const DATABASE_RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// How often the active instance updates its readiness from the health of its database writes.
+const READINESS_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long activation or a lease poll may take before the instance reports itself as unhealthy,
+/// if the database completes no write meanwhile.
+const HANG_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The timeout for polling or acquiring the lease. A silently dropped connection must not block a
 /// standby.
@@ -69,8 +83,8 @@ const HANDOVER_BACKOFF: Duration = Duration::from_secs(30);
 /// A change in the instance's role, as reported by [`Node::run`].
 #[derive(Debug)]
 pub enum LifecycleEvent {
-    /// A database failure prevents this instance from acting as active or standby. The instance
-    /// keeps retrying.
+    /// A database failure or a quarantine prevents this instance from acting as active or standby.
+    /// The instance keeps retrying.
     DatabaseUnavailable(NodeError),
     /// Another instance holds the lease, so this instance is a standby.
     Standby {
@@ -123,17 +137,20 @@ impl Node {
     /// failed while active, [`Shutdown::failure`](quorate_runtime::Shutdown::failure) holds the
     /// [`NodeError`].
     pub async fn run(
-        self,
+        mut self,
         tasks: &Tasks,
         mut on_event: impl FnMut(LifecycleEvent),
     ) -> Result<(), NodeError> {
-        let exclusion = &self.prepared.configuration.mutual_exclusion;
+        self.control
+            .set_monitoring(&self.health, &self.prepared.metrics);
         let mut released = None;
         let read_only = self.prepared.configuration.read_only;
+        self.control.register_quarantine_check(&self.health);
         if read_only {
             self.serve_read_only(tasks, &mut on_event).await?;
         } else {
-            self.register_lease_check();
+            self.prepared.protect_databases(tasks).await?;
+            self.control.register_check(&self.health);
         }
         while !read_only
             && let Some(fence) = self
@@ -143,11 +160,8 @@ impl Node {
             let (backoff, failure) = match self.serve(&fence, tasks, &mut on_event).await? {
                 StopReason::Shutdown => break,
                 StopReason::HandOver => (HANDOVER_BACKOFF, None),
-                // Require mutual exclusion. Without it, two instances would keep taking the lease
-                // from each other.
-                StopReason::Failed(failure)
-                    if exclusion.enabled && exclusion.when_lost == WhenLost::Standby =>
-                {
+                // After an outage, `wait_for_lease` finds out whether the lease was really lost.
+                StopReason::Failed(failure) if !self.exits_when_lost() || is_outage(&failure) => {
                     (FAILURE_BACKOFF, Some(failure))
                 }
                 StopReason::Failed(failure) => {
@@ -167,6 +181,9 @@ impl Node {
             });
         }
         self.publish(self.report(false, "stopping"));
+        if let Err(error) = self.prepared.sync_marks().await {
+            tracing::warn!("{}", error.message_with_code());
+        }
         // If the database does not respond, give up. Process exit closes the remaining connections.
         let notary_database = self.prepared.notary_database.as_ref();
         let stores = std::iter::once(&self.prepared.store)
@@ -174,6 +191,13 @@ impl Node {
         let closing = futures::future::join_all(stores.map(|store| store.close()));
         let _ = timeout(CLEANUP_TIMEOUT, closing).await;
         Ok(())
+    }
+
+    /// Returns whether the process exits after another instance has taken its lease. Without mutual
+    /// exclusion it must, or the two would keep taking the lease from each other.
+    fn exits_when_lost(&self) -> bool {
+        let exclusion = &self.prepared.configuration.mutual_exclusion;
+        !exclusion.enabled || exclusion.when_lost == WhenLost::Exit
     }
 
     /// Serves read-only RPC requests until shutdown is requested.
@@ -192,8 +216,37 @@ impl Node {
         self.register_ping("database", &self.prepared.store);
         self.publish(self.report(true, READ_ONLY));
         on_event(LifecycleEvent::ReadOnly { rpc, web });
-        shutdown.requested().await;
+        shutdown.run(self.follow_quarantine(on_event)).await;
         Ok(())
+    }
+
+    /// Reports a read-only instance as unhealthy while its database is quarantined. Never returns.
+    async fn follow_quarantine(&self, on_event: &mut impl FnMut(LifecycleEvent)) {
+        loop {
+            match timeout(CHECK_TIMEOUT, self.prepared.store.quarantine_status()).await {
+                Ok(Ok(Some(reason))) => {
+                    self.report_quarantine(self.prepared.quarantined(reason), on_event);
+                }
+                Ok(Ok(None)) => self.publish(self.report(true, READ_ONLY)),
+                // The health check of the database reports an outage.
+                Ok(Err(_)) | Err(_) => {}
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Reports a quarantine in the readiness report. Also logs it and emits an event, unless it was
+    /// already reported.
+    fn report_quarantine(&self, error: NodeError, on_event: &mut impl FnMut(LifecycleEvent)) {
+        let reason = error.message_with_code();
+        if self.control.quarantine().as_ref() != Some(&reason) {
+            tracing::error!(reason, "this instance waits for a recovery");
+            self.publish(
+                self.report(false, QUARANTINED)
+                    .with_detail(FAILURE_KEY, reason),
+            );
+            on_event(LifecycleEvent::DatabaseUnavailable(error));
+        }
     }
 
     /// Runs the node as the active instance, with the lease's fencing token `fence`, until
@@ -207,14 +260,25 @@ impl Node {
         self.publish(self.report(false, "starting"));
         let start_time = Instant::now();
         let services = ServiceTasks::new();
-        let mut lease_lost = pin!(self.renew_until_lost(fence, &services));
-        let start = ActiveNode::start(&self.prepared, fence.clone(), tasks, &services);
+        let mut lease_lost = pin!(async {
+            tokio::select! {
+                failure = self.renew_until_lost(fence, &services) => failure,
+                failure = self.prepared.watch_databases() => failure,
+            }
+        });
+        let start = async {
+            // The database may have changed since the last check. This also makes the high-water
+            // marks cover the previous holder's last commits, before their messages are sent.
+            self.prepared.verify_databases().await?;
+            self.prepared.sync_marks().await?;
+            ActiveNode::start(&self.prepared, fence.clone(), tasks, &services).await
+        };
         // Renew the lease during startup, which may take longer than the lease lasts.
         let started = tokio::select! {
             biased;
             () = tasks.shutdown().requested() => Err(StopReason::Shutdown),
             failure = &mut lease_lost => Err(StopReason::Failed(Arc::new(failure))),
-            started = start => Ok(started),
+            started = self.report_if_hanging("starting", Some(&services), start) => Ok(started),
         };
         let served = matches!(started, Ok(Ok(_)));
         let stop_reason = match started {
@@ -239,13 +303,20 @@ impl Node {
         {
             let reason = error_chain(failure.as_ref());
             tracing::error!(reason, "this instance failed to become active");
+            self.publish_failure("stopping", failure);
         }
         // Abort any service that has not stopped yet.
         services.abort().await;
+        crate::metrics::reset_active_gauges(&self.prepared.metrics);
         // If the database or this process failed, the lease may still be held. Release it, so that
         // the next instance need not wait for it to expire.
         self.release_lease(fence).await;
-        stop_reason
+        match stop_reason? {
+            StopReason::Failed(failure) => {
+                Ok(StopReason::Failed(self.prepared.diagnose(failure).await))
+            }
+            stop_reason => Ok(stop_reason),
+        }
     }
 
     async fn serve_with(
@@ -261,7 +332,8 @@ impl Node {
         // Do this before publishing the active role, which lets operators request a handover.
         self.control
             .set_serving(active.flows.clone(), active.writes.clone());
-        self.publish_active(fence, &draining, &stop_when_drained);
+        self.control.set_pinger(active.pinger.clone());
+        self.publish_active(fence, &active, &draining, &stop_when_drained);
         self.register_health_checks(&active);
         let metrics = RoleMetrics::new(&self.prepared.metrics);
         metrics.active(fence.generation());
@@ -270,18 +342,26 @@ impl Node {
             tokio::select! {
                 () = tasks.shutdown().requested() => break StopReason::Shutdown,
                 () = self.control.wait_for_handover_request() => break StopReason::HandOver,
-                failure = active.wait_for_failure() => break StopReason::Failed(failure),
+                failure = active.wait_for_failure() => {
+                    // A service that exhausts its commit retries stops without naming the cause.
+                    let is_unexplained = matches!(*failure, NodeError::ServiceStopped(_));
+                    let outage = self.outage(&active).filter(|_| is_unexplained);
+                    break StopReason::Failed(outage.map_or(failure, Arc::new));
+                }
                 failure = &mut lease_lost => break StopReason::Failed(Arc::new(failure)),
                 Ok(()) = draining.changed() => {}
                 Ok(()) = stop_when_drained.changed() => {}
+                () = tokio::time::sleep(READINESS_INTERVAL) => {}
             }
-            self.publish_active(fence, &draining, &stop_when_drained);
+            self.publish_active(fence, &active, &draining, &stop_when_drained);
         };
         if let StopReason::Failed(failure) = &stop_reason {
             let reason = error_chain(failure.as_ref());
             tracing::error!(reason, "this instance stops serving");
+            self.publish_failure("stopping", failure);
+        } else {
+            self.publish(self.report(false, "stopping"));
         }
-        self.publish(self.report(false, "stopping"));
         self.control.clear_serving();
         metrics.set_inactive();
         for component in ["database", "flows", NOTARY_DATABASE] {
@@ -319,14 +399,38 @@ impl Node {
         let shutdown = tasks.shutdown();
         let store = &self.prepared.store;
         let mut candidate = Candidate::new(store, LEASE_RESOURCE, self.holder.clone(), self.policy);
+        let replication = ReplicationCheck::new(&self.prepared);
+        // The generation that this instance gave up during an outage, if losing it ends the
+        // process.
+        let mut interrupted = (released.as_ref())
+            .filter(|released| released.failure.is_some() && self.exits_when_lost())
+            .map(|released| released.generation);
+        if let Some(failure) = released.as_ref().and_then(|lease| lease.failure.as_ref()) {
+            self.publish_failure("standby", failure);
+        }
         let mut reported_generation = None;
         let mut last_failure: Option<String> = None;
         loop {
             if shutdown.is_requested() {
                 return Ok(None);
             }
-            let poll =
-                self.poll_lease(&mut candidate, &mut released, reported_generation.is_some());
+            let poll = async {
+                // Check first, because acquiring the lease writes to the database.
+                self.prepared.verify_databases().await?;
+                if let Some(spent) = self.prepared.spent_states() {
+                    spent.check_bound().await?;
+                }
+                if let Some(generation) = interrupted {
+                    self.check_not_taken(generation).await?;
+                }
+                if let Some(check) = &replication {
+                    check.run().await?;
+                }
+                let was_standby = reported_generation.is_some();
+                let poll = self.poll_lease(&mut candidate, &mut released, was_standby);
+                Ok::<_, NodeError>(poll.await?)
+            };
+            let poll = self.report_if_hanging("standby", None, poll);
             let polled = tokio::select! {
                 polled = timeout(LEASE_POLL_TIMEOUT, poll) => polled,
                 () = async {
@@ -335,7 +439,7 @@ impl Node {
                 } => return Ok(None),
             };
             let polled = match polled {
-                Ok(polled) => polled.map_err(NodeError::Store),
+                Ok(polled) => polled,
                 Err(_) => Err(NodeError::DatabaseTimeout(LEASE_POLL_TIMEOUT)),
             };
             if polled.is_ok() && last_failure.take().is_some() {
@@ -345,6 +449,13 @@ impl Node {
             }
             let delay = match polled {
                 Ok(LeasePoll::Acquired(fence)) => return Ok(Some(fence)),
+                // The recovery command in this base directory is about to release the lease.
+                Ok(LeasePoll::HeldByOther { lease, .. })
+                    if self.control.quarantine().is_some()
+                        && lease.holder.instance() == self.holder.instance() =>
+                {
+                    STANDBY_POLL_INTERVAL
+                }
                 Ok(LeasePoll::HeldByOther { lease, expires_in }) => {
                     self.report_standby(&lease, expires_in, &mut reported_generation, on_event)?;
                     expires_in.min(STANDBY_POLL_INTERVAL)
@@ -355,6 +466,13 @@ impl Node {
                         Some(released) => released.annotate(report),
                         None => report,
                     });
+                    STANDBY_POLL_INTERVAL
+                }
+                Err(error) if is_quarantine(&error) => {
+                    // The recovery will take the lease, which is no reason to exit.
+                    interrupted = None;
+                    last_failure = Some(error.message_with_code());
+                    self.report_quarantine(error, on_event);
                     STANDBY_POLL_INTERVAL
                 }
                 Err(error) if is_transient(&error) => {
@@ -377,6 +495,45 @@ impl Node {
                 () = shutdown.requested() => return Ok(None),
                 () = self.control.wait_for_promotion() => {}
                 () = tokio::time::sleep(delay) => {}
+            }
+        }
+    }
+
+    /// Fails if another instance holds the lease that this instance last held in `generation`.
+    async fn check_not_taken(&self, generation: u64) -> Result<(), NodeError> {
+        let lease = lease::current(&self.prepared.store, LEASE_RESOURCE).await?;
+        let is_taken = |lease: &Lease| {
+            lease.generation > generation && !lease.released && lease.holder != self.holder
+        };
+        let Some(lease) = lease.filter(is_taken) else {
+            return Ok(());
+        };
+        let holder = lease.holder.instance();
+        Err(NodeError::Renewal(quorate_storage::Error::Fenced {
+            resource: lease.resource,
+            generation,
+            current_holder: format!("generation {} of {holder}", lease.generation),
+        }))
+    }
+
+    /// Awaits `work`, and reports the instance as unhealthy if the database hangs meanwhile. While
+    /// `services` complete commits, the work counts as merely slow.
+    async fn report_if_hanging<T>(
+        &self,
+        status: &str,
+        services: Option<&ServiceTasks>,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let (mut work, started) = (Box::pin(work), Instant::now());
+        loop {
+            if let Ok(result) = timeout(READINESS_INTERVAL, &mut work).await {
+                return result;
+            }
+            let last_commit = services.and_then(ServiceTasks::last_commit_at);
+            if last_commit.map_or(started, Instant::from_std).elapsed() >= HANG_TIMEOUT {
+                self.publish_failure(status, &NodeError::DatabaseTimeout(HANG_TIMEOUT));
+            } else if last_commit.is_some() {
+                self.publish(self.report(false, status));
             }
         }
     }
@@ -574,14 +731,20 @@ impl Node {
     }
 
     /// Reports this instance as active in the readiness report. A draining node still reports
-    /// ready, because its flows need messages from peers in order to finish.
+    /// ready, because its flows need messages from peers in order to finish. A node whose
+    /// database accepts no writes does not.
     fn publish_active(
         &self,
         fence: &Fence,
+        active: &ActiveNode,
         draining: &watch::Receiver<bool>,
         stop_when_drained: &watch::Receiver<bool>,
     ) {
-        let mut report = self.report(true, "active");
+        let outage = self.outage(active);
+        let mut report = self.report(outage.is_none(), "active");
+        if let Some(outage) = outage {
+            report = report.with_detail(FAILURE_KEY, outage.message_with_code());
+        }
         report = report.with_detail("generation", fence.generation());
         if *draining.borrow() {
             report = report.with_detail("draining", true);
@@ -592,20 +755,23 @@ impl Node {
         self.publish(report);
     }
 
+    /// Returns the current outage of the node's database or of the notary workers' shared one.
+    fn outage(&self, active: &ActiveNode) -> Option<NodeError> {
+        let shared = self.prepared.notary_database.as_ref();
+        let outage = active.writes.outage().or_else(|| shared?.outage());
+        outage.map(NodeError::Outage)
+    }
+
+    /// Reports this instance as neither ready nor healthy.
+    fn publish_failure(&self, status: &str, failure: &NodeError) {
+        let report = self.report(false, status);
+        self.publish(report.with_detail(FAILURE_KEY, failure.message_with_code()));
+    }
+
     /// Publishes the readiness report on both `/readyz` and the control socket.
     fn publish(&self, report: ReadinessReport) {
         self.control.publish(&report);
         self.readiness.set(report);
-    }
-
-    /// Registers the health check that fails while a standby could not take over. An active
-    /// instance registers further checks.
-    fn register_lease_check(&self) {
-        let control = self.control.clone();
-        self.health.register("lease", move || {
-            let last_failure = control.standby_failure();
-            async move { last_failure.map_or(Ok(()), |reason| Err(reason.into())) }
-        });
     }
 
     fn register_ping(&self, component: &'static str, store: &Store) {
@@ -644,14 +810,35 @@ impl Node {
     }
 }
 
-/// Returns whether an error was caused only by a temporary database failure or by the loss of the
-/// lease.
+fn is_quarantine(error: &NodeError) -> bool {
+    error.reason() == FailureReason::QUARANTINED
+}
+
+/// Returns whether an error can clear while the process waits: a temporary failure of the database
+/// or the disk, a quarantine, or the loss of the lease.
 fn is_transient(error: &NodeError) -> bool {
     match error {
-        NodeError::DatabaseTimeout(_) => true,
+        _ if is_quarantine(error) => true,
+        NodeError::Mark(_) | NodeError::NotaryNotInitialised { .. } => true,
+        NodeError::DatabaseTimeout(_) | NodeError::AsynchronousReplication { .. } => true,
         NodeError::Store(error) | NodeError::NotaryStore(error) => error.is_transient(),
         NodeError::Commit(error) => !matches!(error, CommitError::Rejected(_)),
         _ => false,
+    }
+}
+
+/// Returns whether an instance failed because of its database's state, and not because it lost the
+/// lease.
+fn is_outage(error: &NodeError) -> bool {
+    match error {
+        NodeError::LeaseNotRenewed { .. } | NodeError::Outage(_) => true,
+        NodeError::Commit(CommitError::Fenced(cause)) => {
+            is_quarantine(error) || matches!(**cause, quorate_storage::Error::Mark { .. })
+        }
+        NodeError::Commit(error) => {
+            matches!(error, CommitError::Transient(_) | CommitError::Unknown(_))
+        }
+        other => is_transient(other),
     }
 }
 

@@ -2,14 +2,13 @@
 //! [`ActiveNode::start`](super::active::ActiveNode::start).
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 
 use quorate_flow::standard::NODE_INFOS;
 use quorate_flow::{Limits, Machine, Owner, RetryPolicy};
 use quorate_identity::{NodeKeys, SigningKey, X500Name};
-use quorate_messaging::{Handle as Messaging, Security};
+use quorate_messaging::Handle as Messaging;
 use quorate_notary::{
     LocalDatabaseProvider, NotaryHandle, NotaryMetrics, Service, SharedDatabaseProvider,
     UniquenessProvider,
@@ -19,22 +18,31 @@ use quorate_storage::migrate::Backfill;
 use quorate_storage::{CommitError, Fence, Relevance, Store, UnitOfWork, Writer, WriterExit};
 use tokio::sync::watch;
 
+use super::database::ReplicationCheck;
 use super::notary::enforce_sole_provider;
-use super::prepared::{PreparedNode, certificate_clock, unrecorded_identities};
+use super::prepared::{PreparedNode, unrecorded_identities};
 use crate::error::NodeError;
 use crate::flows::dispatch::InboxDispatcher;
 use crate::flows::driver::{self, DriverContext, DriverHandle, FlowDriver};
 use crate::flows::host::FlowHost;
+use crate::flows::in_flight::InFlightResolver;
+use crate::flows::monitor::FlowMonitor;
 use crate::flows::node_info_exchange::NodeInfoExchange;
+use crate::flows::notary_evidence;
+use crate::flows::notary_status::NotaryStatusServer;
 use crate::flows::system::SystemFlows;
 use crate::maintenance::{MaintenanceScheduler, MaintenanceTask, TableCleaner};
 use crate::metrics::{
-    FlowMetrics, MaintenanceMetrics, NotaryCheckMetrics, RouterMetrics, overdue_transactions_gauge,
+    FlowMetrics, FlowMonitorMetrics, MaintenanceMetrics, NotaryCheckMetrics, RouterMetrics,
+    overdue_transactions_gauge,
 };
 use crate::network::agreement::ParametersAcceptor;
+use crate::network::ledger_queries;
 use crate::network::map::NetworkSnapshot;
+use crate::network::peer_queries::{PeerClient, QueryRouter, QueryServer};
 use crate::network::router::spans::MessageSpans;
 use crate::network::router::{MessageRouter, RouterContext};
+use crate::network::witness::{self, PositionWatch, WitnessContext, Witnesses};
 
 /// The number of flows read per database query when flows are restored.
 const FLOWS_PAGE_SIZE: u32 = 1_000;
@@ -46,6 +54,12 @@ pub(super) struct Startup<'a> {
     writers: &'a Tasks,
     pub(super) writer: Writer,
     pub(super) traces: Traces,
+    /// Sends queries to peers, once the P2P port is open.
+    pub(super) peers: PeerClient,
+    /// The position of the notary workers' shared database, once its writer exists.
+    notary_position: OnceLock<PositionWatch>,
+    /// Responds to status queries, once this node's notary has been built.
+    notary_status: OnceLock<NotaryStatusServer>,
 }
 
 impl<'a> Startup<'a> {
@@ -60,6 +74,10 @@ impl<'a> Startup<'a> {
         let (writer, service) = prepared.store.writer(fence, Relevance::from_keys(our_keys));
         let core_shutdown = core.shutdown().clone();
         let service = service.with_metrics(&prepared.metrics);
+        let (probe, shutdown) = (service.probe(), core.shutdown().clone());
+        core.spawn("write probe", async move {
+            shutdown.run(probe).await;
+        });
         // The writer exits last, once all handles to it have been dropped.
         writers.spawn("writer", async move {
             if let WriterExit::Fenced(error) = service.run().await {
@@ -85,14 +103,14 @@ impl<'a> Startup<'a> {
             writers,
             writer,
             traces,
+            peers: PeerClient::new(prepared.network.clone()),
+            notary_position: OnceLock::new(),
+            notary_status: OnceLock::new(),
         }
     }
 
     fn owner(&self) -> Owner {
-        Owner {
-            instance: self.prepared.instance_info.instance.clone(),
-            generation: self.writer.fence().generation(),
-        }
+        Owner::anonymous(self.writer.fence().generation())
     }
 
     fn own_names(&self) -> BTreeSet<X500Name> {
@@ -149,10 +167,11 @@ impl<'a> Startup<'a> {
     /// Starts the flow driver, the message router and the notary.
     pub(super) async fn start_flows(
         &self,
-        machine: Machine,
+        mut machine: Machine,
         flow_snapshot: watch::Receiver<Arc<NetworkSnapshot>>,
     ) -> Result<(DriverHandle, Arc<MessageRouter>, Arc<FlowHost>), NodeError> {
         let (prepared, writer, core) = (self.prepared, &self.writer, self.core);
+        machine.set_client_tag_key(prepared.store.client_tag_key().await?);
         let (flows, command_channel) = driver::command_channel(&prepared.clock, core);
         let (notary_service, notary) = self.build_notary().await?.unzip();
         let router_context = RouterContext {
@@ -210,11 +229,17 @@ impl<'a> Startup<'a> {
         let Some((identity, options)) = prepared.notary_identity(self.owner()) else {
             return Ok(None);
         };
+        if let Some(check) = ReplicationCheck::new(prepared) {
+            check.enforce(core);
+        }
+        let mut spent_writer = writer.clone();
         let provider: Arc<dyn UniquenessProvider> = match &prepared.notary_database {
-            Some(shared) => Arc::new(SharedDatabaseProvider::new(
-                shared.start_writer(core, self.writers).await?,
-                writer.clone(),
-            )),
+            Some(shared) => {
+                let shared_writer = shared.start_writer(core, self.writers).await?;
+                let _ = self.notary_position.set(shared_writer.position());
+                spent_writer = shared_writer.clone();
+                Arc::new(SharedDatabaseProvider::new(shared_writer, writer.clone()))
+            }
             None => {
                 let own_name = prepared.instance_info.legal_name.clone();
                 let (notary, network) = (identity.party.name.clone(), prepared.network.clone());
@@ -222,6 +247,14 @@ impl<'a> Startup<'a> {
                 Arc::new(LocalDatabaseProvider::new(writer.clone()))
             }
         };
+        if let Some(spent) = prepared.spent_states() {
+            spent.activate(&spent_writer, writer).await?;
+            let _ = self.notary_status.set(NotaryStatusServer {
+                store: spent.store.clone(),
+                writer: spent_writer,
+                key: identity.key.clone(),
+            });
+        }
         let directory = {
             let network = prepared.network.clone();
             Arc::new(move |name: &X500Name| network.borrow().party(name).cloned())
@@ -254,37 +287,61 @@ impl<'a> Startup<'a> {
         Ok(())
     }
 
-    /// Opens the P2P port and starts sending. Returns the messaging handle and the port's address.
+    /// Returns the handlers for the queries of peers.
+    fn query_router(&self) -> QueryRouter {
+        let mut queries = QueryRouter::new();
+        let (store, network) = (&self.prepared.store, &self.prepared.network);
+        ledger_queries::serve(&mut queries, store, network, &self.prepared.entropy);
+        notary_evidence::serve(&mut queries, store, network);
+        if let Some(server) = self.notary_status.get() {
+            server.clone().register(&mut queries);
+        }
+        queries
+    }
+
+    /// Opens the P2P port, and checks the witnesses that peers hold if the node needs that. Queries
+    /// are served from now on, but messages wait for [`MessageRouter::open`]. Returns the messaging
+    /// handle and its limit on the size of a message.
     pub(super) async fn start_messaging(
         &self,
-        flows: &DriverHandle,
         router: &Arc<MessageRouter>,
-        flow_snapshot: watch::Sender<Arc<NetworkSnapshot>>,
-    ) -> Result<(Messaging, SocketAddr), NodeError> {
+    ) -> Result<(Messaging, usize), NodeError> {
         let prepared = self.prepared;
         let options = prepared.messaging_options()?;
-        let network = prepared.network.clone();
-        let mut security =
-            Security::from_node_keys(&prepared.keys, certificate_clock(&prepared.clock))
-                .with_serving_names(move |party| network.borrow().serving_nodes(party));
-        if prepared.configuration.external_bridge.is_some() {
-            security = security.behind_firewall(prepared.bridge_link.clone());
-        }
+        let notary_store = prepared
+            .notary_database
+            .as_ref()
+            .map(|shared| &shared.store);
+        let witnesses = Witnesses::new(WitnessContext {
+            router: router.clone(),
+            identity: prepared.keys.legal_identity().key().clone(),
+            own: (prepared.store.clone(), self.writer.position()),
+            shared: notary_store
+                .cloned()
+                .zip(self.notary_position.get().cloned()),
+            network: prepared.network.clone(),
+            shutdown: self.core.shutdown().clone(),
+        });
+        let mut queries = self.query_router();
+        queries.delay_until(&witnesses.cleared());
+        witness::serve(&mut queries, &prepared.store, &prepared.network);
+        let queries = QueryServer::new(prepared.network.clone(), queries);
         let bind = || async {
             quorate_messaging::Messaging::bind(
                 options.clone(),
-                security.clone(),
-                router.clone(),
-                router.clone(),
+                prepared.messaging_security(),
+                witnesses.clone(),
+                witnesses.clone(),
                 prepared.entropy.clone(),
             )
         };
         let messaging = in_use::retry_bind(bind).await?;
-        let address = messaging.address();
-        let messaging = messaging.start(self.core);
-        self.follow_network(flows, &messaging, options.max_message_bytes, flow_snapshot);
-        router.open(messaging.clone()).await?;
-        Ok((messaging, address))
+        let messaging = messaging.with_queries(queries.clone()).start(self.core);
+        self.peers.connect(messaging.queries(), &queries);
+        let needs_survey = prepared.configuration.notary.is_some() || !prepared.store.had_mark();
+        let survey = needs_survey.then(|| self.peers.clone());
+        witnesses.start(survey, &messaging, self.core).await?;
+        Ok((messaging, options.max_message_bytes))
     }
 
     /// Spawns a task that passes network map changes on to the flows and the P2P messaging service.
@@ -292,7 +349,7 @@ impl<'a> Startup<'a> {
     /// `max_message_bytes` is the limit that messaging was started with. It applies until messaging
     /// stops, even if the network parameters raise the limit. Each snapshot is published on
     /// `snapshot_tx` after it has been handed to the flows, so that other tasks can wait for that.
-    fn follow_network(
+    pub(super) fn follow_network(
         &self,
         flows: &DriverHandle,
         messaging: &Messaging,
@@ -352,6 +409,19 @@ impl<'a> Startup<'a> {
             .spawn("maintenance", maintenance.run(tables, tasks));
     }
 
+    pub(super) fn start_flow_monitor(&self, flows: &DriverHandle) {
+        let monitor = FlowMonitor {
+            flows: flows.clone(),
+            options: self.prepared.configuration.flow_monitor,
+            clock: self.prepared.clock.clone(),
+            metrics: FlowMonitorMetrics::new(&self.prepared.metrics),
+        };
+        let shutdown = self.core.shutdown().clone();
+        self.core.spawn("flow monitor", async move {
+            shutdown.run(monitor.run()).await;
+        });
+    }
+
     pub(super) fn start_system_flows(&self, flows: &DriverHandle) {
         let (prepared, core) = (self.prepared, self.core);
         let system_flows = SystemFlows {
@@ -361,13 +431,27 @@ impl<'a> Startup<'a> {
         };
         if let Some(check) = prepared.configuration.notary_health_check {
             let metrics = NotaryCheckMetrics::new(&prepared.metrics);
-            let (system_flows, network) = (system_flows.clone(), prepared.network.clone());
+            let network = prepared.network.clone();
             let checks = system_flows.check_notaries(check, network, metrics);
             core.spawn("notary health checks", checks);
         }
-        let overdue = overdue_transactions_gauge(&prepared.metrics);
-        let recovery = system_flows.recover_in_flight(prepared.store.clone(), overdue);
-        core.spawn("in-flight transaction recovery", recovery);
+    }
+
+    pub(super) fn start_resolver(&self, flows: &DriverHandle, host: &Arc<FlowHost>) {
+        let resolver = InFlightResolver {
+            store: self.prepared.store.clone(),
+            writer: self.writer.clone(),
+            flows: flows.clone(),
+            host: Arc::clone(host),
+            peers: self.peers.clone(),
+            network: self.prepared.network.clone(),
+            clock: self.prepared.clock.clone(),
+            overdue: overdue_transactions_gauge(&self.prepared.metrics),
+        };
+        let shutdown = self.core.shutdown().clone();
+        self.core.spawn("in-flight transactions", async move {
+            shutdown.run(resolver.run()).await;
+        });
     }
 }
 

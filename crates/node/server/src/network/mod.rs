@@ -2,8 +2,12 @@
 //!
 //! The network [`map`] lists the members and parameters. `agreement` tracks which proposed
 //! parameters the operator has accepted. `router` moves messages between the durable queues and
-//! peers. Connections are left to `quorate-messaging`.
+//! peers. [`peer_queries`] exchanges requests that bypass the queues, and `witness` detects a
+//! rollback of the database from what peers have received. Connections are left to `quorate-messaging`.
 
 pub(crate) mod agreement;
+pub mod ledger_queries;
 pub mod map;
+pub mod peer_queries;
 pub(crate) mod router;
+pub(crate) mod witness;

@@ -28,7 +28,8 @@ use quorate_messaging::{
 use quorate_runtime::tasks::{error_chain, lock};
 use quorate_runtime::{Shutdown, Tasks};
 use quorate_storage::{
-    CommitError, Committed, Queued, ReceiveOutcome, Received, Store, UnitOfWork, Writer,
+    CommitError, Committed, Queued, ReceiveOutcome, Received, RejectionError, Store, UnitOfWork,
+    Writer,
 };
 use tokio::sync::{mpsc, watch};
 
@@ -76,6 +77,8 @@ pub(crate) struct MessageRouter {
     /// The handle of the P2P messaging service, present while the router is sending. That service
     /// also references the router, so this must be cleared to break the reference cycle.
     messaging: RwLock<Option<Handle>>,
+    /// Whether the inbox has been replayed. Messages from peers wait until then.
+    opened: watch::Sender<bool>,
     tails: Mutex<TailCache>,
     loopback: mpsc::Sender<()>,
     /// The signal through which the router stops all services of the active instance.
@@ -101,6 +104,7 @@ impl MessageRouter {
         let router = Arc::new(Self {
             context,
             messaging: RwLock::new(None),
+            opened: watch::Sender::new(false),
             tails: Mutex::default(),
             loopback,
             shutdown: shutdown.clone(),
@@ -124,6 +128,7 @@ impl MessageRouter {
         // Set the handle first, so that every message is either found by the query below or wakes
         // its sender.
         *self.messaging_slot() = Some(messaging);
+        self.opened.send_replace(true);
         let waiting = self.context.store.outbox_peers().await?;
         for queue in waiting.into_iter().filter(|queue| queue.waiting > 0) {
             lock(&self.tails).count_stored(&queue);
@@ -231,14 +236,7 @@ impl MessageRouter {
     }
 
     /// Stores received messages in the inbox, and passes non-duplicates to the flows or the notary.
-    async fn receive(
-        &self,
-        received: Vec<Received>,
-        envelopes: Vec<Envelope>,
-        settled: Option<(X500Name, u64)>,
-    ) -> Result<(), CommitError> {
-        let mut unit = UnitOfWork::receive(received);
-        unit.settled.extend(settled);
+    async fn receive(&self, unit: UnitOfWork, envelopes: Vec<Envelope>) -> Result<(), CommitError> {
         let committed = self.commit(unit).await?;
         let outcomes = committed.received.into_iter().zip(envelopes);
         let new = outcomes.filter_map(|(outcome, envelope)| match outcome {
@@ -289,8 +287,9 @@ impl MessageRouter {
                     envelope: message.body,
                 });
             }
-            self.receive(received, envelopes, Some((own_name.clone(), last)))
-                .await?;
+            let mut unit = UnitOfWork::receive(received);
+            unit.settled.push((own_name.clone(), last));
+            self.receive(unit, envelopes).await?;
             self.acknowledge(own_name, last);
             *last_delivered = last;
         }
@@ -436,6 +435,12 @@ impl Inbound for MessageRouter {
         batch: Vec<Incoming>,
     ) -> BoxFuture<'_, Result<(), DeliveryError>> {
         Box::pin(async move {
+            let mut opened = self.opened.subscribe();
+            let opening = async { opened.wait_for(|opened| *opened).await.is_ok() };
+            if !*self.opened.borrow() && self.shutdown.run(opening).await != Some(true) {
+                return Err(DeliveryError::temporary("the receiving node is stopping"));
+            }
+            let mut witness = None;
             let timer = self.context.metrics.receive.start_timer();
             self.context.metrics.received.inc_by(batch.len() as u64);
             let _arriving = self.context.metrics.inbound(batch.len());
@@ -455,17 +460,27 @@ impl Inbound for MessageRouter {
                         envelope: message.body.into(),
                     });
                     envelopes.push(envelope);
+                    witness = message.witness.or(witness);
                 }
             }
             let receive_spans = self.context.spans.start_receive_spans(&envelopes);
-            let outcome = self.receive(received, envelopes, None).await;
+            let mut unit = UnitOfWork::receive(received);
+            unit.witness = witness.map(|witness| (from.clone(), witness));
+            let outcome = self.receive(unit, envelopes).await;
             if outcome.is_ok() {
                 self.context.spans.finish_spans(receive_spans);
             }
             timer.observe_duration();
             outcome.map_err(|error| {
                 let reason = error_chain(&error);
-                if matches!(error, CommitError::Rejected(_)) {
+                if let CommitError::Rejected(rejection) = &error {
+                    if matches!(**rejection, RejectionError::SequenceGap { .. }) {
+                        // The peer may be lying, so this does not quarantine the database.
+                        tracing::error!(peer = %from, error = %reason,
+                            "a peer's messages have a gap, so either the peer is faulty or this \
+                             node's database has lost messages; if it was restored or failed \
+                             over, stop the node and run `quorate node recover`");
+                    }
                     return DeliveryError::permanent(reason);
                 }
                 tracing::warn!(peer = %from, error = %reason,

@@ -62,6 +62,8 @@ impl App for TestApp {
             .flow::<Counterfeit>()
             .flow::<Coax>()
             .flow::<Introduce>()
+            .flow::<Report>()
+            .responder::<Observe>()
             .responder::<AskResponder>()
             .responder::<IntroduceResponder>()
             .responder::<ReceiveNote>();
@@ -297,6 +299,35 @@ impl Responder for ReceiveNote {
     }
 }
 
+/// Sends a final transaction to a peer that keeps all of its states.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Report {
+    tx: TxId,
+    peer: X500Name,
+}
+
+impl Flow for Report {
+    const NAME: &'static str = "test.Report";
+    type Output = TxId;
+
+    async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
+        let transaction = ctx.transactions(vec![self.tx]).await?.remove(0);
+        let session = ctx.session(&self.peer).await?;
+        Ok(finalise(&ctx, &transaction, &[session]).await?.id())
+    }
+}
+
+pub(crate) struct Observe;
+
+impl Responder for Observe {
+    const INITIATED_BY: &'static str = Report::NAME;
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        receive_finality(&ctx, &session, None, StatesToRecord::AllVisible).await?;
+        Ok(())
+    }
+}
+
 fn failed(error: impl ToString) -> FlowError {
     FlowError::failed(error.to_string())
 }
@@ -319,6 +350,9 @@ async fn sign_wire(ctx: &Context, wire: WireTransaction) -> Result<SignedTransac
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SpendAgain {
     states: Vec<StateRef>,
+    /// The peers that receive the transaction, in sessions that pose as a [`Share`] flow.
+    #[serde(default)]
+    peers: Vec<X500Name>,
 }
 
 impl Flow for SpendAgain {
@@ -336,7 +370,11 @@ impl Flow for SpendAgain {
             builder = builder.add_input(&state).add_output(output);
         }
         let signed = sign(&ctx, builder).await?;
-        Ok(finalise(&ctx, &signed, &[]).await?.id())
+        let mut sessions = Vec::new();
+        for peer in &self.peers {
+            sessions.push(ctx.session_for(peer, Share::NAME).await?);
+        }
+        Ok(finalise(&ctx, &signed, &sessions).await?.id())
     }
 }
 

@@ -75,10 +75,15 @@ async fn failed_renewal_closes_ports_before_lease_expires() {
     let blocking = world.spawn_sql("PartyA", lock);
     wait_until_ports_closed(&a).await;
     assert!(blocked.elapsed() < WAIT, "{:?}", blocked.elapsed());
-    // The instance stops without waiting for the database to recover.
-    let failure = a.stopped().await;
-    let not_renewed = matches!(failure.as_deref(), Some(NodeError::LeaseNotRenewed { .. }));
-    assert!(not_renewed, "{failure:?}");
+    // The instance steps down without waiting for the database to recover.
+    until("the instance is an unhealthy standby", async || {
+        let check = a
+            .control
+            .handle(ControlRequest::Check, &Clock::system())
+            .await;
+        check.role == "standby" && check.message.contains("[errorCode=database]")
+    })
+    .await;
     assert!(!blocking.is_finished());
     let unlock = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
         WHERE datname = current_database() AND wait_event = 'PgSleep'";
@@ -87,6 +92,7 @@ async fn failed_renewal_closes_ports_before_lease_expires() {
         .await
         .unwrap()
         .expect_err("its session was terminated");
+    a.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use quorate_flow::{Envelope, Owner, SessionId, SessionMessage};
 use quorate_node::network::map::node_info_file;
-use quorate_rpc::api::{ClientId, FlowKey, FlowState, NetworkMapChange};
+use quorate_rpc::api::{ClientId, FlowKey, NetworkMapChange};
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{Received, Relevance, Store, UnitOfWork};
 use quorate_testkit::poll::until;
 use quorate_testkit::{assert_contains, directory, own_process, tier};
 use serde_json::json;
 
+use crate::ledger_recovery::wait_until_delivered;
 use crate::world::*;
 
 fn open_files() -> usize {
@@ -216,8 +217,7 @@ async fn restored_node_communicates_with_existing_peers() {
     // The backup contains a request that is still queued for the peer.
     a.stop().await;
     let request = json!({ "peer": name("PartyA"), "millis": 1 });
-    let request_flow = start_flow(&client_b, "test.Ask", request).await;
-    let request_flow = request_flow.id().clone();
+    start_flow(&client_b, "test.Ask", request).await;
     wait_until_queued(&client_b, "PartyA", 1).await;
     b.stop().await;
     let (directory, backup) = (world.directory("PartyB"), tempfile::tempdir().unwrap());
@@ -236,20 +236,17 @@ async fn restored_node_communicates_with_existing_peers() {
 
     std::fs::remove_dir_all(&directory).unwrap();
     directory::copy(backup.path(), &directory).unwrap();
-    let configuration = load_configuration(&directory);
     let store = connect_store(&directory).await;
     // Simulate a request that was in the inbox at backup time and may have been processed since.
     receive_request(&store).await;
-    quorate_node::mark_restored(&configuration, &store)
-        .await
-        .unwrap();
     store.close().await;
+    let ended = quorate_node::mark_restored(world.node_options("PartyB")).await;
+    assert_eq!(ended.unwrap(), 1);
     let b = world.start("PartyB").await;
     let client_b = b.client().await;
-    let flows = client_b.flows().await.unwrap();
-    assert_eq!((flows.len(), flows[0].state), (1, FlowState::Paused));
-    assert!(client_b.kill_flow(request_flow).await.unwrap());
+    assert!(client_b.flows().await.unwrap().is_empty());
     assert_eq!(balance(&client_b).await, 1_000);
+    wait_until_delivered(&client_b).await;
     pay(&client_a, "7", "PartyB").await.unwrap();
     until("new money arrives", async || {
         balance(&client_b).await == 1_700

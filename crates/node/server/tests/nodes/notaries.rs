@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_ledger::vault::{Criteria, VaultQuery};
-use quorate_ledger::{StateRef, TxId};
+use quorate_ledger::{HashedTxId, StateRef, TxId};
 use quorate_node::NodeError;
 use quorate_testkit::poll::until;
 use quorate_testkit::{assert_contains, directory};
@@ -19,8 +19,9 @@ async fn assert_double_spend_is_rejected(world: &TestNetwork) {
     let paid = pay(&client_a, "4", "PartyB").await.unwrap();
     let again = json!({ "states": [StateRef::new(issued, 0)] });
     let error = run_err(&client_a, "test.SpendAgain", again).await;
-    // The error names the consuming transaction.
-    assert_contains(&error, &paid.to_string());
+    // The consuming id would let a former owner trace the coin and spend its successors.
+    assert_contains(&error, &HashedTxId::of(&paid).to_string());
+    assert!(!error.to_string().contains(&paid.to_string()), "{error}");
     assert_eq!(balance(&client_a).await, 600);
     // Build a longer backchain.
     for _ in 0..3 {

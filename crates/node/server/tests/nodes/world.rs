@@ -251,6 +251,22 @@ database {{ runMigration = true }}
         vec![Arc::new(CashApp), Arc::new(test)]
     }
 
+    /// Returns the options with which a command opens a node in its own process.
+    pub(crate) fn node_options(&self, organisation: &str) -> NodeOptions {
+        NodeOptions {
+            configuration: load_configuration(&self.directory(organisation)),
+            apps: self.apps(organisation),
+            release: "1.2.3".to_owned(),
+            revision: "abc".to_owned(),
+            clock: Clock::system(),
+            entropy: Entropy::system(),
+            metrics: Metrics::new(),
+            health: Health::new(),
+            readiness: Readiness::new(),
+            tasks: Tasks::new(""),
+        }
+    }
+
     /// Creates another instance of a node by copying its directory and applying `change` to the
     /// configuration.
     pub(crate) fn copy(
@@ -374,6 +390,12 @@ impl StartedNode {
         })
     }
 
+    /// Stops the instance as a termination signal would.
+    pub(crate) async fn stop(self) {
+        self.tasks.shutdown().request("the test has finished");
+        self.wait_for_exit(TIMEOUT).await;
+    }
+
     /// Waits for the instance to exit by itself.
     pub(crate) async fn wait_for_exit(self, timeout: Duration) {
         let wait_for_exit = tokio::time::timeout(timeout, self.run).await;
@@ -419,6 +441,13 @@ impl ActiveNode {
         result.unwrap().unwrap();
         stop_tasks(&self.tasks, organisation).await;
         self.tasks.shutdown().failure()
+    }
+
+    /// Waits for the node to exit while it is not active, and returns the error.
+    pub(crate) async fn exit_error(self) -> NodeError {
+        let result = tokio::time::timeout(TIMEOUT, self.run).await;
+        stop_tasks(&self.tasks, self.organisation).await;
+        result.expect("the node exits").unwrap().unwrap_err()
     }
 
     pub(crate) async fn client(&self) -> Client {

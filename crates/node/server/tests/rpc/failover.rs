@@ -5,8 +5,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use quorate_ledger::vault::Cursor;
-use quorate_rpc::api::{FlowId, FlowKey, FlowState, NetworkMapChange};
+use quorate_rpc::api::{FlowId, FlowKey, FlowState, NetworkMapChange, VaultCursor};
 use quorate_rpc::{
     Client, ClientError, ErrorCode, Event, Events, FlowWatcher, TrackFrom, VaultTracker,
 };
@@ -66,7 +65,7 @@ async fn flow_result_survives_failover() {
     client.node_info().await.unwrap();
 }
 
-async fn next_cursor(tracker: &mut VaultTracker) -> Cursor {
+async fn next_cursor(tracker: &mut VaultTracker) -> VaultCursor {
     let update = timeout(TIMEOUT, tracker.next()).await;
     update.unwrap().unwrap().cursor
 }
@@ -80,9 +79,9 @@ async fn vault_tracking_is_exactly_once_across_restarts() {
     shared.record();
     shared.record();
     let mut from_now = client.vault_track(TrackFrom::Now).await.unwrap();
-    assert_eq!(from_now.cursor(), Some(Cursor(2)));
+    assert_eq!(from_now.cursor(), Some(VaultCursor::new(0, 2)));
     let track_from = |cursor| client.vault_track(TrackFrom::Cursor(cursor));
-    let mut tracker = track_from(Cursor::START).await.unwrap();
+    let mut tracker = track_from(VaultCursor::START).await.unwrap();
 
     let mut seen = Vec::new();
     let mut recorded = 2;
@@ -102,18 +101,21 @@ async fn vault_tracking_is_exactly_once_across_restarts() {
         let address = replaced.kill().to_string();
         instances.insert(turn, Instance::start_at(&shared, &address, None));
         for _ in 0..100 {
-            seen.push(next_cursor(&mut tracker).await.0);
+            seen.push(next_cursor(&mut tracker).await.position);
         }
     }
     while seen.len() < recorded {
-        seen.push(next_cursor(&mut tracker).await.0);
+        seen.push(next_cursor(&mut tracker).await.position);
     }
     assert_eq!(seen, (1..=recorded as u64).collect::<Vec<_>>());
-    assert_eq!(next_cursor(&mut from_now).await, Cursor(3));
+    assert_eq!(next_cursor(&mut from_now).await, VaultCursor::new(0, 3));
     // A restarted application resumes from its saved cursor.
-    let mut resumed = track_from(Cursor(500)).await.unwrap();
-    assert_eq!(resumed.next().await.unwrap().cursor, Cursor(501));
-    let beyond = track_from(Cursor(10_000)).await.unwrap_err();
+    let mut resumed = track_from(VaultCursor::new(0, 500)).await.unwrap();
+    assert_eq!(
+        resumed.next().await.unwrap().cursor,
+        VaultCursor::new(0, 501)
+    );
+    let beyond = track_from(VaultCursor::new(0, 10_000)).await.unwrap_err();
     assert_eq!(beyond.code(), Some(ErrorCode::InvalidArgument));
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_identity::{KeyPair, Party, SecureHash, X500Name};
 use quorate_ledger::network;
-use quorate_ledger::vault::{Cursor, StateStatus, VaultQuery};
+use quorate_ledger::vault::{StateStatus, VaultQuery};
 use quorate_ledger::{
     AttachmentId, Command, ContractRef, SignedTransaction, StateAndRef, StateRef, Timestamp,
     TransactionBuilder, TransactionState, TxId,
@@ -172,7 +172,7 @@ impl FakeDatabase {
             let mut produced = state(n, vec![1, 2, 3]);
             produced.state_type = state_type.into();
             tables.updates.push(VaultUpdate {
-                cursor: Cursor(n),
+                cursor: VaultCursor::new(0, n),
                 tx: produced.reference.tx,
                 produced: vec![produced],
                 consumed: vec![],
@@ -525,14 +525,17 @@ impl Operations<Caller> for FakeNode {
     async fn vault_updates(
         &self,
         _: &Caller,
-        cursor: Option<Cursor>,
+        cursor: Option<VaultCursor>,
         limit: usize,
         wait: WaitMillis,
     ) -> RpcResult<VaultUpdates> {
-        let latest = Cursor(self.shared.tables().updates.len() as u64);
+        let latest = VaultCursor::new(0, self.shared.tables().updates.len() as u64);
         let after = cursor.unwrap_or(latest);
         let found = self.shared.wait(wait.duration(), |tables| {
-            let updates_since = tables.updates.get(after.0 as usize..).unwrap_or_default();
+            let updates_since = tables
+                .updates
+                .get(after.position as usize..)
+                .unwrap_or_default();
             let batch: Vec<_> = updates_since.iter().take(limit).cloned().collect();
             Some(VaultUpdates {
                 cursor: batch.last()?.cursor,

@@ -355,6 +355,7 @@ async fn invalid_requests_are_rejected_with_field_name() {
             client_id: client_id.map(Into::into),
             flow: flow.into(),
             arguments_json: arguments.into(),
+            incarnation: None,
         })
     };
     let (long, deep) = ("x".repeat(129), "[".repeat(100_000));
@@ -397,7 +398,7 @@ async fn invalid_requests_are_rejected_with_field_name() {
     assert_invalid(stub.transaction(authenticated(tx)).await, "tx");
     let track = proto::VaultTrackRequest {
         cursor: 5,
-        from_now: false,
+        ..Default::default()
     };
     assert_invalid(stub.vault_track(authenticated(track)).await, "cursor 5");
     let nothing = tokio_stream::iter([proto::AttachmentChunk { data: vec![] }]);
@@ -475,6 +476,7 @@ async fn message_size_is_limited_in_both_directions() {
             client_id: None,
             flow: "test.Hold".into(),
             arguments_json: format!("{{\"a\":\"{}\"}}", "x".repeat(bytes)),
+            incarnation: None,
         })
     };
     stub.start_flow(request(7 * 1024 * 1024)).await.unwrap();

@@ -280,8 +280,8 @@ async fn vault_updates_support_polling_and_sse() {
     }
     let line = "GET /api/v1/vault/updates?cursor=2&limit=2";
     let (_, batch) = call(&instance, line, OPS).await;
-    assert_eq!(batch["cursor"], json!(4));
-    assert_eq!(batch["updates"][0]["cursor"], json!(3));
+    assert_eq!(batch["cursor"], json!("4"));
+    assert_eq!(batch["updates"][0]["cursor"], json!("3"));
     let line = "GET /api/v1/vault/updates?cursor=5&waitMillis=10000";
     let waiting = call(&instance, line, OPS);
     let recording = async {
@@ -289,7 +289,7 @@ async fn vault_updates_support_polling_and_sse() {
         shared.record();
     };
     let ((_, batch), ()) = tokio::join!(waiting, recording);
-    assert_eq!(batch["updates"][0]["cursor"], json!(6));
+    assert_eq!(batch["updates"][0]["cursor"], json!("6"));
 
     let head = format!(
         "GET /api/v1/vault/updates HTTP/1.1\r\n{OPS}Accept: text/event-stream\r\n\

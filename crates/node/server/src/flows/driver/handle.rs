@@ -1,11 +1,14 @@
 //! The handle through which other components send commands to the flow driver and query flows.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use quorate_flow::{
-    Checkpoint, ClientId, Envelope, FlowId, FlowOutcome, FlowStart, FlowView, HostError, InboxId,
-    MessageError, NetworkView, Origin, Reply, TraceContext,
+    Checkpoint, ClientId, Commitments, Envelope, FlowId, FlowOutcome, FlowStart, FlowStatus,
+    FlowView, HostError, InboxId, MessageError, NetworkView, Origin, Reply, TraceContext,
 };
+use quorate_ledger::Timestamp;
+use quorate_ledger::TxId;
 use quorate_runtime::{Clock, Tasks};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
@@ -22,6 +25,7 @@ const MAX_QUEUED_BYTES: usize = 32 * 1024 * 1024;
 /// An action that an operator applies to one flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OperatorAction {
+    /// Kills the flow even if it has [`Commitments`].
     Kill,
     Pause,
     Retry,
@@ -70,11 +74,16 @@ pub(super) enum DriverCommand {
         action: OperatorAction,
         reply: oneshot::Sender<bool>,
     },
+    /// Kills a flow unless it has commitments. The driver checks and kills in one step, so that the
+    /// flow cannot request notarisation in between.
+    KillIfUncommitted(FlowId, oneshot::Sender<Result<bool, Commitments>>),
+    ActiveTransactions(oneshot::Sender<HashSet<TxId>>),
     SetDraining(bool),
     SetNetworkView(Arc<NetworkView>),
     /// Requests all unfinished flows, and the flow change log position that they reflect.
     Snapshot(oneshot::Sender<(u64, Vec<FlowView>)>),
     Views(Vec<FlowId>, oneshot::Sender<Vec<FlowView>>),
+    Statuses(oneshot::Sender<Vec<(FlowId, FlowStatus, Timestamp)>>),
     FindByClientId(ClientId, oneshot::Sender<Option<(FlowId, Origin)>>),
 }
 
@@ -164,6 +173,21 @@ impl DriverHandle {
         self.request(command).await.unwrap_or(false)
     }
 
+    /// Kills a flow. Returns `false` if no such flow is running.
+    ///
+    /// # Errors
+    /// Returns the transactions that killing the flow would not undo, and leaves the flow alone.
+    pub(crate) async fn kill_if_uncommitted(&self, flow: FlowId) -> Result<bool, Commitments> {
+        let command = |reply| DriverCommand::KillIfUncommitted(flow, reply);
+        self.request(command).await.unwrap_or(Ok(false))
+    }
+
+    /// Returns the transactions that flows are working on, without paused and hospitalised flows.
+    pub(crate) async fn active_transactions(&self) -> HashSet<TxId> {
+        let active = self.request(DriverCommand::ActiveTransactions);
+        active.await.unwrap_or_default()
+    }
+
     /// Turns flow draining mode on or off. While on, clients and peers cannot start flows.
     pub(crate) async fn set_draining(&self, draining: bool) {
         self.send(DriverCommand::SetDraining(draining)).await;
@@ -183,6 +207,12 @@ impl DriverHandle {
     /// Returns all unfinished flows.
     pub(crate) async fn views(&self) -> Vec<FlowView> {
         self.snapshot().await.unwrap_or_default().1
+    }
+
+    /// Returns the status of each unfinished flow and the time at which it entered that status.
+    pub(crate) async fn statuses(&self) -> Vec<(FlowId, FlowStatus, Timestamp)> {
+        let statuses = self.request(DriverCommand::Statuses).await;
+        statuses.unwrap_or_default()
     }
 
     /// Returns the current status of each of `flows`, omitting those that have finished.

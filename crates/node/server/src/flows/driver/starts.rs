@@ -152,7 +152,10 @@ impl StartRegistry {
         if waiting.len() == 1 {
             let store = self.store.clone();
             self.lookups.push(Box::pin(async move {
-                let stored = store.flow_by_client_id(&client_id).await;
+                let stored = match store.flow_by_client_id(&client_id).await {
+                    Ok(Some(record)) => store.cover_reads().await.map(|()| Some(record)),
+                    other => other,
+                };
                 (client_id, stored)
             }));
         }

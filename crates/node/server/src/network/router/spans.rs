@@ -93,6 +93,8 @@ impl MessageSpans {
             SessionMessage::Reject { .. } => "reject",
             SessionMessage::Data { .. } => "data",
             SessionMessage::End => "end",
+            SessionMessage::Lost => "lost",
+            SessionMessage::Reset => "reset",
             SessionMessage::Error { .. } => "error",
         };
         let (verb, offset) = match kind {

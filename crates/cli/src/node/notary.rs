@@ -1,0 +1,158 @@
+//! `quorate notary`: initialises, recovers and resumes a notary's database of spent states.
+
+use std::path::Path;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use clap::{Args, Subcommand};
+use quorate_flow::App;
+use quorate_node::bootstrap::BootstrapReport;
+use quorate_node::config::NodeConfiguration;
+use quorate_node::notary::{self, Acceptance, NotaryCommandError};
+use quorate_runtime::config::OnUnknownKeys;
+use quorate_runtime::tasks::error_chain;
+
+use super::configuration::{NodeLocation, load_options};
+use super::recover::with_node_options;
+use crate::progress::Progress;
+
+/// The exit code if a recovery has a flaw that the operator must repair or accept.
+const INCOMPLETE: u8 = 3;
+
+/// How long the network bootstrapper tries to initialise a notary's database.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Args)]
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    location: NodeLocation,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Bind the database of spent states to the key of a notary that has never signed
+    Init,
+    /// Quarantine the notary and rebuild its spent states from the transactions that members hold
+    Recover {
+        /// Count what is missing, and write nothing
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Show the result of the recovery and let the notary sign again
+    Resume {
+        /// Resume although some members have not returned their transactions. A state that only
+        /// they know as spent can then be spent again
+        #[arg(long)]
+        accept_missing_members: bool,
+        /// Resume although the notary has signed two spends of a state
+        #[arg(long)]
+        accept_double_spends: bool,
+    },
+}
+
+pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result<ExitCode> {
+    let configuration = arguments
+        .location
+        .load_configuration(OnUnknownKeys::default())?;
+    with_node_options(configuration, apps, async |node| match arguments.command {
+        Command::Init => {
+            for member in notary::initialise(node, false).await? {
+                let reason = member.failure.unwrap_or_default();
+                show!(
+                    "{} could not be asked about this notary: {reason}",
+                    member.name
+                );
+            }
+            show!("The notary's database is initialised.");
+            Ok(ExitCode::SUCCESS)
+        }
+        Command::Recover { dry_run } => recover(node, dry_run).await,
+        Command::Resume {
+            accept_missing_members: missing_members,
+            accept_double_spends: double_spends,
+        } => {
+            let accepted = Acceptance {
+                missing_members,
+                double_spends,
+            };
+            let resumed = notary::resume(node, accepted).await;
+            if let Err(NotaryCommandError::NotAccepted(report, _)) = &resumed {
+                show!("{report}");
+            }
+            show!(
+                "{}\nThe quarantine is lifted, and the notary may sign again.",
+                resumed?
+            );
+            Ok(ExitCode::SUCCESS)
+        }
+    })
+    .await
+}
+
+async fn recover(node: quorate_node::NodeOptions, dry_run: bool) -> Result<ExitCode> {
+    let report = {
+        let bar = Progress::new();
+        let on_progress = |fraction: f64| {
+            let percent = (fraction * 100.0).round() as u64;
+            bar.update("Collecting signed transactions (%)", percent, 100);
+        };
+        notary::recover(node, dry_run, &on_progress).await?
+    };
+    show!("{report}");
+    let objections = report.objections(&Acceptance::default());
+    for objection in &objections {
+        show!("WARNING: {objection}");
+    }
+    match dry_run {
+        true => show!("This was a dry run, so nothing was written."),
+        false => show!("The notary stays quarantined until you run `quorate notary resume`."),
+    }
+    Ok(match objections.is_empty() {
+        true => ExitCode::SUCCESS,
+        false => ExitCode::from(INCOMPLETE),
+    })
+}
+
+/// Initialises the database of each notary whose key the bootstrapper has just generated. Prints
+/// the command for every other new notary, and if the database cannot be used yet.
+pub(super) async fn initialise_new(report: &BootstrapReport, apps: &[Arc<dyn App>]) -> Result<()> {
+    let mut handled = Vec::new();
+    for node in report.nodes.iter().filter(|node| node.is_new_notary) {
+        let Some(notary) = node.notary.as_ref().map(|notary| &notary.identity.name) else {
+            continue;
+        };
+        let configuration = NodeConfiguration::load(&node.directory, None, &load_options())?;
+        // Workers share one database. In development mode, a notary initialises itself.
+        if handled.contains(&notary) || configuration.dev_mode {
+            continue;
+        }
+        handled.push(notary);
+        if !node.has_new_notary_key {
+            print_init_command(&node.directory);
+            continue;
+        }
+        let initialised = with_node_options(configuration, apps.to_vec(), async |options| {
+            let initialising = notary::initialise(options, true);
+            let result = tokio::time::timeout(BOOTSTRAP_TIMEOUT, initialising).await;
+            anyhow::Ok(result.context("the database does not respond")??)
+        });
+        match initialised.await {
+            Ok(_) => show!("The database of the notary {notary} is initialised."),
+            Err(error) => {
+                let reason = error_chain(error.as_ref());
+                show!("The database of the notary {notary} is not initialised yet: {reason}");
+                print_init_command(&node.directory);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn print_init_command(directory: &Path) {
+    let directory = directory.display();
+    show!("Before the new notary can sign, run: quorate notary init -b {directory}");
+}

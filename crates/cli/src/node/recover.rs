@@ -1,0 +1,185 @@
+//! `quorate node recover`: fetches the transactions that a node has lost, and prints a report.
+
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::Args;
+use quorate_flow::App;
+use quorate_identity::X500Name;
+use quorate_node::NodeOptions;
+use quorate_node::config::NodeConfiguration;
+use quorate_node::recovery::{
+    Examples, MemberReport, NotaryReport, RecoveryOptions, RecoveryReport, recover_node,
+};
+use quorate_runtime::operations::{Health, Readiness};
+use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
+
+use super::{STOP_TIMEOUT, apps};
+use crate::progress::Progress;
+
+/// The exit code if the recovery has finished, but the vault may still be incomplete.
+const INCOMPLETE: u8 = 3;
+
+#[derive(Args)]
+pub(super) struct Arguments {
+    /// Count what is missing, and write nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Keep flows and sessions. Use this to complete an earlier recovery, never after a rollback
+    #[arg(long, conflicts_with = "dry_run")]
+    fetch_only: bool,
+    /// Trust this member to say which transactions the node observes. May be repeated
+    #[arg(long, value_name = "LEGAL_NAME")]
+    observer_of: Vec<X500Name>,
+    /// Maximum time to spend on one member. The next run continues from there
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value_t = RecoveryOptions::default().member_timeout.as_secs()
+    )]
+    member_timeout: u64,
+}
+
+/// Runs a command that opens the node in this process, and then stops the node's tasks.
+pub(super) async fn with_node_options<T>(
+    configuration: NodeConfiguration,
+    apps: Vec<Arc<dyn App>>,
+    command: impl AsyncFnOnce(NodeOptions) -> T,
+) -> T {
+    let tasks = Tasks::new("");
+    let options = NodeOptions {
+        apps: apps::installed(&configuration, apps),
+        configuration,
+        release: crate::RELEASE.to_owned(),
+        revision: crate::REVISION.to_owned(),
+        clock: Clock::system(),
+        entropy: Entropy::system(),
+        metrics: Metrics::new(),
+        health: Health::new(),
+        readiness: Readiness::new(),
+        tasks: tasks.clone(),
+    };
+    let result = Box::pin(command(options)).await;
+    tasks.stop(STOP_TIMEOUT).await;
+    result
+}
+
+pub(super) async fn run(
+    arguments: Arguments,
+    configuration: NodeConfiguration,
+    apps: Vec<Arc<dyn App>>,
+) -> Result<ExitCode> {
+    let options = RecoveryOptions {
+        dry_run: arguments.dry_run,
+        fetch_only: arguments.fetch_only,
+        observed: arguments.observer_of,
+        member_timeout: Duration::from_secs(arguments.member_timeout),
+    };
+    let report = with_node_options(configuration, apps, async |node| {
+        let progress = Progress::new();
+        let on_progress = |stage: &str, done, total| progress.update(stage, done, total);
+        recover_node(node, &options, &on_progress).await
+    });
+    let report = report.await?;
+    for member in &report.members {
+        print_member(member, options.dry_run);
+    }
+    if options.dry_run {
+        print_notary_failures(&report.notaries);
+        show!(
+            "The notary has recorded {} unconsumed vault state(s) as spent.",
+            report.notaries.spent_elsewhere.count
+        );
+        show!("This was a dry run, so nothing was written. The counts do not include backchains.");
+        let all_responded = report.members.iter().all(|it| it.failure.is_none());
+        return Ok(exit_code(
+            all_responded && report.notaries.failures.is_empty(),
+        ));
+    }
+    print_summary(&report);
+    Ok(exit_code(report.is_complete()))
+}
+
+fn exit_code(is_complete: bool) -> ExitCode {
+    match is_complete {
+        true => ExitCode::SUCCESS,
+        false => ExitCode::from(INCOMPLETE),
+    }
+}
+
+fn print_member(member: &MemberReport, dry_run: bool) {
+    let (name, missing, recovered) = (&member.name, member.missing, member.recovered);
+    let counts = match dry_run {
+        true => format!("{missing} missing"),
+        false => format!("{missing} missing, {recovered} recovered including backchains"),
+    };
+    match &member.failure {
+        None => show!("{name}: {counts}"),
+        Some(reason) if missing == 0 => show!("{name}: DID NOT RESPOND: {reason}"),
+        Some(reason) => show!("{name}: NOT FINISHED after {counts}: {reason}"),
+    }
+    if member.unrecovered.count > 0 {
+        show!("  {} could not be recorded:", member.unrecovered.count);
+        print_examples(&member.unrecovered, |(tx, reason)| {
+            format!("{tx}: {reason}")
+        });
+    }
+    if member.unconfirmed_observations > 0 {
+        show!(
+            "  The member says that this node observes {} transaction(s). If that is true, add \
+             --observer-of '{name}' to keep other parties' states in the vault.",
+            member.unconfirmed_observations
+        );
+    }
+}
+
+fn print_examples<T>(examples: &Examples<T>, describe: impl Fn(&T) -> String) {
+    for example in &examples.first {
+        // The text may come from another member.
+        show!("    {}", describe(example).replace(char::is_control, " "));
+    }
+    let others = examples.count - examples.first.len() as u64;
+    if others > 0 {
+        show!("    and {others} more");
+    }
+}
+
+fn print_notary_failures(notaries: &NotaryReport) {
+    for (notary, reason) in &notaries.failures {
+        show!("{notary}: DID NOT RESPOND as a notary, so its states are unchecked: {reason}");
+    }
+}
+
+fn print_summary(report: &RecoveryReport) {
+    let notaries = &report.notaries;
+    print_notary_failures(notaries);
+    let recovered: u64 = report.members.iter().map(|it| it.recovered).sum();
+    show!("Transactions recovered: {recovered}");
+    show!(
+        "In-flight transactions: {} final, {} void, {} still in flight",
+        notaries.finalised,
+        notaries.voided,
+        notaries.in_flight
+    );
+    show!(
+        "Flows ended with an unknown outcome: {}",
+        report.ended_flows
+    );
+    if notaries.spent_elsewhere.count > 0 {
+        show!(
+            "No member returned the transactions that spent {} state(s), which are now marked as \
+             consumed. The outputs of those transactions, such as change, are not in the vault:",
+            notaries.spent_elsewhere.count
+        );
+        print_examples(&notaries.spent_elsewhere, ToString::to_string);
+    }
+    match report.is_complete() {
+        true => show!("The recovery is complete, and the node can run again."),
+        false => show!(
+            "The recovery is INCOMPLETE. The node can run again, but its vault may lack states. \
+             To fetch the rest later, stop the node and run `quorate node recover --fetch-only`."
+        ),
+    }
+}

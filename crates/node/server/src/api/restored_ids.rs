@@ -1,0 +1,79 @@
+//! Keeps a client id from starting a second flow after a database restore has erased the first.
+//!
+//! There are two kinds of evidence of such a flow. Ledger recovery brings back the tag of its client
+//! id from the peers that it sent a transaction to. A client's automatic retry names the incarnation
+//! of the database that received the first attempt.
+
+use quorate_flow::{ClientId, ClientTag};
+use quorate_identity::HmacKey;
+use quorate_ledger::TxId;
+use quorate_rpc::{ErrorCode, RpcError, RpcResult};
+use quorate_storage::Store;
+
+use super::queries::store_error;
+
+/// Detects the client ids that may belong to lost flows. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct RestoredIds {
+    store: Store,
+    incarnation: u64,
+    /// The key of the client tags, or `None` if no tag was recovered, which saves a query for each
+    /// flow start. Recovery never runs while an instance is active.
+    key: Option<HmacKey>,
+}
+
+impl RestoredIds {
+    /// Reads the state of the database. Call it each time the instance becomes active.
+    pub(crate) async fn load(store: &Store) -> Result<Self, quorate_storage::Error> {
+        let key = match store.has_recovered_client_tags().await? {
+            true => Some(store.client_tag_key().await?),
+            false => None,
+        };
+        Ok(Self {
+            store: store.clone(),
+            incarnation: store.incarnation().await?,
+            key,
+        })
+    }
+
+    pub(super) fn incarnation(&self) -> u64 {
+        self.incarnation
+    }
+
+    /// Returns the tag of a client id and its transaction, if ledger recovery brought them back.
+    pub(super) async fn recovered(&self, id: &ClientId) -> RpcResult<Option<(ClientTag, TxId)>> {
+        let Some(key) = &self.key else {
+            return Ok(None);
+        };
+        let tag = ClientTag::new(key, id);
+        let tx = self.store.recovered_transaction(tag).await;
+        Ok(tx.map_err(store_error)?.map(|tx| (tag, tx)))
+    }
+
+    /// Fails if a lost flow had or may have had this client id. `first_seen` is the incarnation that
+    /// a retry carries. The error does not apply if the database still has the flow.
+    pub(super) async fn check(&self, id: &ClientId, first_seen: Option<u64>) -> RpcResult<()> {
+        if let Some((_, tx)) = self.recovered(id).await? {
+            let message = format!(
+                "client id '{id}' belongs to a flow that was lost when the database was restored; \
+                 that flow sent transaction {tx}, which was recovered from a peer"
+            );
+            return Err(RpcError::new(ErrorCode::Conflict, message).with_remedy(
+                "look up the transaction instead of repeating the request; \
+                 removeClientIdAsAdmin frees the client id",
+            ));
+        }
+        if first_seen.is_some_and(|incarnation| incarnation != self.incarnation) {
+            let message = format!(
+                "outcome unknown: the database was restored after the first attempt to start a \
+                 flow with client id '{id}', so that flow may have run"
+            );
+            return Err(
+                RpcError::new(ErrorCode::OutcomeUnknown, message).with_remedy(
+                    "check the vault and the counterparty before you repeat the request",
+                ),
+            );
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,124 @@
+//! Checks from the active instance that peers respond and that notaries sign.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use quorate_flow::standard::CheckNotary;
+use quorate_identity::X500Name;
+use quorate_runtime::Clock;
+use quorate_runtime::tasks::error_chain;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use crate::flows::driver::DriverHandle;
+use crate::flows::system::{notary_workers, run_flow};
+use crate::network::map::NetworkSnapshot;
+use crate::network::peer_queries::{PeerClient, Ping};
+
+/// The time limit for one peer or notary worker.
+const TARGET_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The time after which no further checks are started, so that the response is sent before the
+/// control connection times out.
+const START_DEADLINE: Duration = Duration::from_secs(20);
+
+const MAX_CONCURRENT_CHECKS: usize = 64;
+
+/// The result of checking one peer or notary worker.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PingResult {
+    /// The legal name of the node that was checked.
+    pub node: X500Name,
+    /// The notary that was asked to sign, or `None` for a round trip to a peer.
+    pub notary: Option<X500Name>,
+    /// The duration of the check.
+    pub elapsed: Duration,
+    /// The reason why the check failed, or `None` if it succeeded.
+    pub failure: Option<String>,
+}
+
+/// The services of the active instance that the checks use.
+#[derive(Clone)]
+pub(crate) struct Pinger {
+    pub(crate) flows: DriverHandle,
+    pub(crate) peers: PeerClient,
+    pub(crate) network: watch::Receiver<Arc<NetworkSnapshot>>,
+}
+
+impl Pinger {
+    /// Checks every peer or, if `notaries` is set, every worker of every notary. `name` selects
+    /// those with that legal name or organisation.
+    pub(crate) async fn ping(
+        &self,
+        name: Option<&str>,
+        notaries: bool,
+        clock: &Clock,
+    ) -> Vec<PingResult> {
+        let deadline = Instant::now() + START_DEADLINE;
+        let mut checks = Vec::new();
+        for (notary, node) in self.targets(name, notaries) {
+            checks.push(self.check(notary, node, deadline, clock));
+        }
+        let running = stream::iter(checks).buffer_unordered(MAX_CONCURRENT_CHECKS);
+        let mut results: Vec<PingResult> = running.collect().await;
+        results.sort_by(|left, right| left.node.cmp(&right.node));
+        results
+    }
+
+    /// Returns the selected nodes, each with the notary for which it is to sign.
+    fn targets(&self, name: Option<&str>, notaries: bool) -> Vec<(Option<X500Name>, X500Name)> {
+        let network = self.network.borrow();
+        let is_selected = |candidate: &X500Name| {
+            name.is_none_or(|name| match name.parse::<X500Name>() {
+                Ok(name) => name == *candidate,
+                Err(_) => candidate.organisation().eq_ignore_ascii_case(name),
+            })
+        };
+        if notaries {
+            let workers = notary_workers(&network).into_iter();
+            let workers = workers.filter(|(notary, node)| is_selected(notary) || is_selected(node));
+            return workers.map(|(notary, node)| (Some(notary), node)).collect();
+        }
+        let peers = network.nodes().filter_map(|node| {
+            let legal_name = node.parties().next()?.name;
+            let is_own = network.own().parties().any(|own| own.name == legal_name);
+            let is_named = node.parties().any(|party| is_selected(&party.name));
+            (is_named && !is_own).then_some((None, legal_name))
+        });
+        peers.collect()
+    }
+
+    async fn check(
+        &self,
+        notary: Option<X500Name>,
+        node: X500Name,
+        deadline: Instant,
+        clock: &Clock,
+    ) -> PingResult {
+        let start_time = Instant::now();
+        let failure = if start_time > deadline {
+            Some("not checked, because too many others timed out; check it by name".to_owned())
+        } else if let Some(notary) = &notary {
+            let flow = CheckNotary {
+                notary: notary.clone(),
+                node: Some(node.clone()),
+                timeout_seconds: Some(TARGET_TIMEOUT.as_secs()),
+            };
+            match timeout(TARGET_TIMEOUT, run_flow(&self.flows, clock, &flow)).await {
+                Ok(checked) => checked.err().map(|error| error_chain(&error)),
+                Err(_) => Some(format!("no signature within {TARGET_TIMEOUT:?}")),
+            }
+        } else {
+            let responded = self.peers.ask(&node, Ping, TARGET_TIMEOUT).await;
+            responded.err().map(|error| error_chain(&error))
+        };
+        PingResult {
+            node,
+            notary,
+            elapsed: start_time.elapsed(),
+            failure,
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! Decides whether a notary may sign on the strength of its database of spent states.
+//!
+//! The database must be bound to the notary's key, so that a new or emptied one is never mistaken
+//! for proof that nothing is spent. After a recovery, responses from before it must not be sent.
+//! The commands that bind and recover the database are in [`crate::notary`].
+
+use quorate_flow::{Envelope, SessionMessage};
+use quorate_identity::Identity;
+use quorate_ledger::{NotarisationResponse, NotaryError};
+use quorate_storage::{Store, UnitOfWork, Writer};
+
+use super::notary::NOTARY_SETTING;
+use super::prepared::PreparedNode;
+use crate::error::NodeError;
+use crate::keys::describe_identity;
+
+/// The key of the setting, in a worker's own database, that records the incarnation of the spent
+/// states on which its queued responses are based.
+const INCARNATION_SETTING: &str = "notaryIncarnation";
+
+/// An upper bound on the size of a message with a notary's response.
+const MAX_RESPONSE_BYTES: u32 = 1024 * 1024;
+
+/// The number of queued messages per query and per commit.
+const PAGE_SIZE: u32 = 64;
+
+/// The database of a notary's spent states, which may be the node's own.
+pub(crate) struct SpentStates<'a> {
+    pub(crate) store: &'a Store,
+    pub(crate) notary: &'a Identity,
+    prepared: &'a PreparedNode,
+}
+
+impl PreparedNode {
+    /// Returns the database of spent states, or `None` if this node is not a notary.
+    pub(crate) fn spent_states(&self) -> Option<SpentStates<'_>> {
+        let configured = self.configuration.notary.as_ref()?;
+        let shared = self.notary_database.as_ref();
+        Some(SpentStates {
+            store: shared.map_or(&self.store, |shared| &shared.store),
+            notary: match (&configured.service_legal_name, self.keys.notary_service()) {
+                (Some(_), Some(service)) => service,
+                _ => self.keys.legal_identity(),
+            },
+            prepared: self,
+        })
+    }
+}
+
+impl SpentStates<'_> {
+    pub(crate) async fn is_bound(&self) -> Result<bool, NodeError> {
+        let bound = self.store.setting(NOTARY_SETTING).await;
+        Ok(bound.map_err(|error| self.error(error))? == Some(describe_identity(self.notary)))
+    }
+
+    /// Returns the unit of work that binds the database to the notary's key.
+    pub(crate) fn binding(&self) -> UnitOfWork {
+        UnitOfWork::setting(NOTARY_SETTING, Some(describe_identity(self.notary)))
+    }
+
+    /// Fails unless the database is bound, or the notary may bind it by itself. That is so in
+    /// development mode, where the high-water mark alone reveals an emptied database.
+    pub(super) async fn check_bound(&self) -> Result<(), NodeError> {
+        if self.prepared.configuration.dev_mode || self.is_bound().await? {
+            return Ok(());
+        }
+        let notary = self.notary.name().clone();
+        Err(NodeError::NotaryNotInitialised { notary })
+    }
+
+    /// Prepares an active instance to notarise. It must not have sent any message yet.
+    /// `spent_writer` writes to the spent states, and `writer` to the node's own database.
+    pub(super) async fn activate(
+        &self,
+        spent_writer: &Writer,
+        writer: &Writer,
+    ) -> Result<(), NodeError> {
+        self.check_bound().await?;
+        spent_writer.commit(self.binding()).await?;
+        let incarnation = self.store.incarnation().await;
+        let incarnation = incarnation.map_err(|error| self.error(error))?.to_string();
+        let own = &self.prepared.store;
+        let known = own.setting(INCARNATION_SETTING).await?;
+        if known.as_deref().unwrap_or("0") != incarnation {
+            withdraw_responses(own, writer).await?;
+            let unit = UnitOfWork::setting(INCARNATION_SETTING, Some(incarnation));
+            writer.commit(unit).await?;
+        }
+        Ok(())
+    }
+
+    fn error(&self, error: quorate_storage::Error) -> NodeError {
+        match self.prepared.notary_database {
+            Some(_) => NodeError::NotaryStore(error),
+            None => NodeError::Store(error),
+        }
+    }
+}
+
+/// Replaces each queued response with a request to retry. The recovery may have overridden the
+/// decision, and every worker has its own queues, which the recovery command cannot reach.
+async fn withdraw_responses(store: &Store, writer: &Writer) -> Result<(), NodeError> {
+    let retry = NotaryError::Overloaded {
+        retry_after_millis: 0,
+    };
+    let retry = NotarisationResponse::Refused(retry).encode();
+    for queue in store.outbox_peers().await? {
+        let mut after = 0;
+        loop {
+            let page = store.queued_messages(&queue.peer, after, MAX_RESPONSE_BYTES, PAGE_SIZE);
+            let page = page.await?;
+            let Some((last, _)) = page.last() else { break };
+            after = *last;
+            let mut unit = UnitOfWork::new();
+            for (sequence, bytes) in page {
+                if let Ok(mut envelope) = Envelope::decode(&bytes)
+                    && !envelope.from_initiator
+                    && let SessionMessage::Data { payload, .. } = &mut envelope.body
+                    && is_decision(payload)
+                {
+                    payload.clone_from(&retry);
+                    unit.replaced.push((sequence, envelope));
+                }
+            }
+            writer.commit(unit).await?;
+        }
+    }
+    Ok(())
+}
+
+fn is_decision(payload: &[u8]) -> bool {
+    match NotarisationResponse::decode(payload) {
+        Ok(NotarisationResponse::Signed(signatures)) => !signatures.is_empty(),
+        Ok(NotarisationResponse::SignedRefusal(_)) => true,
+        Ok(NotarisationResponse::Refused(_)) | Err(_) => false,
+    }
+}

@@ -1,0 +1,239 @@
+//! Tests ledger recovery with a hostile member on either side.
+
+use std::collections::BTreeSet;
+use std::future::ready;
+use std::time::Duration;
+
+use quorate_cash::{CashContract, IssuanceReference, Token, cash};
+use quorate_flow::{Direction, StatesToRecord};
+use quorate_identity::{KeyPair, Party, SignatureScheme};
+use quorate_ledger::{
+    AttachmentId, Contract, SignedTransaction, StateRef, TransactionBuilder, TransactionState, TxId,
+};
+use quorate_node::OfflineNode;
+use quorate_node::network::ledger_queries::{
+    CountExchanges, Delivery, Exchange, FetchAttachment, FetchTransactions, ListExchanges, Ticket,
+};
+use quorate_node::network::peer_queries::QueryRouter;
+use quorate_node::recovery::RecoveryOptions;
+use quorate_testkit::assert_contains;
+use quorate_testkit::poll::until;
+use serde_json::json;
+
+use crate::ledger_recovery::{recover, rows};
+use crate::world::*;
+
+/// Builds cash transactions that only its own key signs.
+struct Forger {
+    key: KeyPair,
+    party: Party,
+    notary: Party,
+}
+
+impl Forger {
+    fn new(notary: Party) -> Self {
+        let key = KeyPair::generate(SignatureScheme::Ed25519);
+        let party = Party::new(name("Forger"), key.public().clone());
+        Self { key, party, notary }
+    }
+
+    fn token(issuer: &Party) -> Token {
+        Token {
+            currency: "GBP".parse().unwrap(),
+            issuer: issuer.clone(),
+            reference: IssuanceReference::default(),
+        }
+    }
+
+    fn output(&self, issuer: &Party, owner: &Party) -> TransactionBuilder {
+        let cash = Self::token(issuer).held_by(owner, 100);
+        let state = TransactionState::new(&cash, CashContract.code(), self.notary.clone());
+        TransactionBuilder::new(self.notary.clone()).add_output(state)
+    }
+
+    fn issuance(&self, issuer: &Party, owner: &Party) -> TransactionBuilder {
+        let command = cash::issue_command(&Self::token(issuer));
+        self.output(issuer, owner).add_command(command)
+    }
+
+    fn sign(&self, builder: TransactionBuilder) -> SignedTransaction {
+        let wire = builder.build([7; 32]).unwrap();
+        SignedTransaction::unsigned(wire).sign(&self.key).unwrap()
+    }
+}
+
+fn exchange(position: i64, tx: TxId) -> Exchange {
+    Exchange {
+        position,
+        tx,
+        direction: Direction::Received,
+        is_final: true,
+        caller_states: StatesToRecord::AllVisible,
+        server_states: StatesToRecord::OnlyRelevant,
+        client_tag: None,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_gets_only_what_it_exchanged() {
+    let mut specs = two_parties_and_notary();
+    specs.push(node_spec("Spy"));
+    let world = TestNetwork::new(specs).await;
+    let [a, b, spy, notary] = world.start_all(["PartyA", "PartyB", "Spy", "Notary"]).await;
+    let (client_a, client_spy) = (a.client().await, spy.client().await);
+    let shared_issue = issue(&client_a, "5").await;
+    let shared = pay(&client_a, "5", "Spy").await.unwrap();
+    let secret_issue = issue(&client_a, "100").await;
+    let secret = pay(&client_a, "10", "PartyB").await.unwrap();
+    let attachment = client_a.upload_attachment(b"terms").await.unwrap();
+    let note = json!({ "attachment": attachment, "peer": name("PartyB") });
+    let note: TxId = serde_json::from_value(run_ok(&client_a, "test.Share", note).await).unwrap();
+    // The spy has learnt a state's reference, and makes PartyA accept a transaction that names it.
+    let forger = Forger::new(client_a.notary_identities().await.unwrap().remove(0));
+    let bait = forger.issuance(&forger.party, &forger.party);
+    let bait = forger.sign(bait.add_reference(StateRef::new(secret, 0)));
+    let offer = json!({ "peer": name("PartyA"), "history": [], "transaction": bait });
+    run_ok(&client_spy, "test.Offer", offer).await;
+    until("PartyA has finished", async || {
+        client_a.flows().await.unwrap().is_empty()
+    })
+    .await;
+
+    let open = async |organisation| {
+        let node = OfflineNode::open(world.node_options(organisation));
+        node.await.unwrap()
+    };
+    let (as_spy, as_b, victim) = (open("Spy").await, open("PartyB").await, name("PartyA"));
+    let fetch = async |node: &OfflineNode, wanted: Vec<(TxId, Option<Ticket>)>| {
+        let ancestors = u32::MAX;
+        let query = FetchTransactions { wanted, ancestors };
+        let delivery = node.peers().ask(&victim, query, TIMEOUT).await;
+        delivery.unwrap().transactions
+    };
+    let list = ListExchanges { after: None };
+    let listed = as_spy.peers().ask(&victim, list, TIMEOUT).await.unwrap();
+    let listed = Vec::from_iter(listed.iter().map(|exchange| exchange.tx));
+    assert_eq!(listed, [shared, bait.id()]);
+
+    let own = fetch(&as_spy, vec![(shared, None)]).await[0].1[0].1;
+    let stolen = fetch(&as_b, vec![(secret, None)]).await[0].1[0].1;
+    for ticket in [None, Some(own), Some(stolen)] {
+        let all = [shared, bait.id(), secret, secret_issue, note];
+        let delivered = fetch(&as_spy, all.map(|id| (id, ticket)).into()).await;
+        let delivered = BTreeSet::from_iter(delivered.iter().map(|(it, _)| it.id()));
+        assert_eq!(delivered, [shared, shared_issue, bait.id()].into());
+    }
+    let fetch_attachment = async |node: &OfflineNode, tx: TxId, attachment: AttachmentId| {
+        let query = FetchAttachment {
+            transaction: (tx, None),
+            attachment,
+        };
+        node.peers().ask(&victim, query, TIMEOUT).await.unwrap()
+    };
+    assert!(fetch_attachment(&as_b, note, attachment).await.is_some());
+    assert_eq!(fetch_attachment(&as_spy, note, attachment).await, None);
+    assert_eq!(fetch_attachment(&as_spy, shared, attachment).await, None);
+    as_spy.close().await;
+    as_b.close().await;
+    stop_all([a, b, spy, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_cannot_inject_transactions_or_stall_a_recovery() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    let client = a.client().await;
+    let secret = issue(&client, "1").await;
+    let victim = client.party_from_name(name("PartyA")).await;
+    let victim = victim.unwrap().unwrap();
+    let forger = Forger::new(client.notary_identities().await.unwrap().remove(0));
+    a.stop().await;
+
+    let me = &forger.party;
+    let valid = forger.sign(forger.issuance(me, me));
+    let spend = |input: TxId| {
+        let builder = forger.output(me, &victim);
+        let builder = builder.add_input(StateRef::new(input, 0));
+        forger.sign(builder.add_command(cash::move_command([me.owning_key.clone()])))
+    };
+    let by_forger = cash::issue_command(&Forger::token(me));
+    let gift = forger.issuance(me, &victim).build([8; 32]).unwrap();
+    let forged = [
+        (spend(valid.id()), "lacks the signatures"),
+        (
+            forger.sign(forger.issuance(&victim, &victim)),
+            "lacks the signatures",
+        ),
+        (
+            forger.sign(forger.output(&victim, &victim).add_command(by_forger)),
+            "is not valid",
+        ),
+        (
+            SignedTransaction::new(gift, valid.signatures().to_vec()).unwrap(),
+            "invalid signature",
+        ),
+    ];
+    let mut offered = Vec::from_iter(forged.iter().map(|(it, _)| it.clone()));
+    // The victim's signature would entitle the member to the whole backchain.
+    let mut claimed = valid.signatures()[0].clone();
+    claimed.by = victim.owning_key.clone();
+    offered.push(valid.with_signatures([claimed]).unwrap());
+    // It also claims a transaction of which it knows only the ID, in order to fetch it later.
+    let ids = Vec::from_iter(offered.iter().map(SignedTransaction::id).chain([secret]));
+    let valid_id = valid.id();
+
+    let mut router = QueryRouter::new();
+    router.register(|_, _: CountExchanges| ready(Ok(u64::MAX)));
+    router.register(move |_, query: ListExchanges| {
+        ready(Ok(match query.after {
+            None => Vec::from_iter((0..).zip(&ids).map(|(at, id)| exchange(at, *id))),
+            // The list never ends.
+            Some((at, _)) => vec![exchange(at + 1, valid_id)],
+        }))
+    });
+    router.register(move |_, query: FetchTransactions| {
+        let is_wanted = |it: &&SignedTransaction| query.wanted.iter().any(|id| id.0 == it.id());
+        let delivered = offered.iter().filter(is_wanted);
+        ready(Ok(Delivery {
+            covered: query.wanted.len() as u32,
+            transactions: delivered.map(|it| (it.clone(), Vec::new())).collect(),
+        }))
+    });
+    let hostile = OfflineNode::open(world.node_options("PartyB")).await;
+    let hostile = hostile.unwrap();
+    hostile.serve(router);
+
+    let options = RecoveryOptions {
+        member_timeout: Duration::from_secs(2),
+        ..RecoveryOptions::default()
+    };
+    let report = recover(&world, "PartyA", options).await;
+    let member = report.members.iter().find(|it| it.name == name("PartyB"));
+    let member = member.unwrap();
+    assert_contains(member.failure.as_ref().unwrap(), "member timeout");
+    assert_eq!((member.recovered, member.unrecovered.count), (1, 5));
+    let reasons = forged.iter().map(|(it, reason)| (it.id(), *reason));
+    for (id, reason) in reasons.chain([(secret, "did not deliver")]) {
+        let found = member.unrecovered.first.iter().find(|it| it.0 == id);
+        assert_contains(&found.unwrap().1, reason);
+    }
+    let count = async |table: &str| {
+        let sql = format!("SELECT 1 FROM {table}");
+        rows(&world, "PartyA", &sql).await.len()
+    };
+    assert_eq!(count("transactions").await, 2);
+    assert_eq!(count("vault_states").await, 1);
+    assert_eq!(count("distributions").await, 1);
+    assert_eq!(count("distributions WHERE sent = 1").await, 0);
+
+    // The operator confirms that the node observes this member's transactions.
+    let options = RecoveryOptions {
+        observed: vec![name("PartyB")],
+        member_timeout: Duration::from_secs(1),
+        ..RecoveryOptions::default()
+    };
+    recover(&world, "PartyA", options).await;
+    assert_eq!(count("vault_states").await, 2);
+    hostile.close().await;
+    notary.stop().await;
+}

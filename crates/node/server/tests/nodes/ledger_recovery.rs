@@ -1,0 +1,428 @@
+//! Tests that a node gets its lost transactions back from honest members.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use futures::StreamExt;
+use quorate_ledger::StateRef;
+use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
+use quorate_node::RecoveryError;
+use quorate_node::recovery::{RecoveryOptions, RecoveryReport, recover_node};
+use quorate_rpc::Client;
+use quorate_rpc::api::ClientId;
+use quorate_testkit::poll::until;
+use quorate_testkit::{assert_contains, directory};
+use serde_json::json;
+use tempfile::TempDir;
+use tokio::sync::Notify;
+
+use crate::world::*;
+
+/// Copies the directory of a stopped node.
+fn back_up(world: &TestNetwork, organisation: &str) -> TempDir {
+    let backup = tempfile::tempdir().unwrap();
+    directory::copy(&world.directory(organisation), backup.path()).unwrap();
+    backup
+}
+
+fn put_back(world: &TestNetwork, organisation: &str, backup: &TempDir) {
+    let directory = world.directory(organisation);
+    std::fs::remove_dir_all(&directory).unwrap();
+    directory::copy(backup.path(), &directory).unwrap();
+}
+
+/// Deletes the SQLite database of a stopped node, and keeps its high-water mark.
+fn delete_database(world: &TestNetwork, organisation: &str) {
+    for entry in std::fs::read_dir(world.directory(organisation)).unwrap() {
+        let entry = entry.unwrap();
+        let file = entry.file_name();
+        if file.to_string_lossy().starts_with("persistence.db") {
+            std::fs::remove_file(entry.path()).unwrap();
+        }
+    }
+}
+
+pub(crate) async fn recover(
+    world: &TestNetwork,
+    organisation: &str,
+    options: RecoveryOptions,
+) -> RecoveryReport {
+    let node = world.node_options(organisation);
+    recover_node(node, &options, &|_, _, _| {}).await.unwrap()
+}
+
+fn recovered(report: &RecoveryReport) -> u64 {
+    report.members.iter().map(|member| member.recovered).sum()
+}
+
+async fn unconsumed(client: &Client) -> BTreeSet<StateRef> {
+    let mut states = BTreeSet::new();
+    for number in 1.. {
+        let query = VaultQuery {
+            criteria: Criteria::unconsumed(),
+            page: PageRequest {
+                number,
+                size: 1_000,
+            },
+            ..VaultQuery::default()
+        };
+        let page = client.vault_query(query).await.unwrap();
+        assert!(page.states.iter().all(|state| state.locked_by.is_none()));
+        states.extend(page.states.iter().map(|state| state.state.reference));
+        if states.len() as u64 >= page.total {
+            break;
+        }
+    }
+    states
+}
+
+async fn wait_until_idle(clients: [&Client; 2]) {
+    for client in clients {
+        until("no flow remains", async || {
+            client.flows().await.unwrap().is_empty()
+        })
+        .await;
+    }
+}
+
+/// Waits until the peers have the node's session reset, which would fail a flow that they start.
+pub(crate) async fn wait_until_delivered(client: &Client) {
+    until("all messages are delivered", async || {
+        let queues = client.diagnostics().await.unwrap().queues;
+        queues.iter().all(|queue| queue.queued == 0)
+    })
+    .await;
+}
+
+/// Returns the rows that a query finds in the database of a stopped node.
+pub(crate) async fn rows(world: &TestNetwork, organisation: &str, sql: &str) -> Vec<String> {
+    let store = connect_store(&world.directory(organisation)).await;
+    let rows = store.ad_hoc_query(sql, 1_000).await.unwrap();
+    store.close().await;
+    rows
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn payer_recovers_payments_and_ends_the_flow_in_its_backup() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    let client = a.client().await;
+    issue(&client, "100").await;
+    // The backup has a payment that waits for the payee and holds a soft lock.
+    let id = ClientId::new("in the backup").unwrap();
+    let start = async |client: &Client, id: &ClientId| {
+        let arguments = payment("1", "PartyB");
+        let started = client.start_flow_with_client_id(id.clone(), "cash.Payment", arguments);
+        started.await?.result(TIMEOUT).await
+    };
+    let first =
+        client.start_flow_with_client_id(id.clone(), "cash.Payment", payment("1", "PartyB"));
+    first.await.unwrap();
+    wait_until_queued(&client, "PartyB", 1).await;
+    a.stop().await;
+    let backup = back_up(&world, "PartyA");
+
+    let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
+    let (client_a, client_b) = (a.client().await, b.client().await);
+    start(&client_a, &id).await.unwrap();
+    let lost_id = ClientId::new("lost").unwrap();
+    let lost = start(&client_a, &lost_id).await.unwrap();
+    pay(&client_a, "3", "PartyB").await.unwrap();
+    wait_until_idle([&client_a, &client_b]).await;
+    let vault = unconsumed(&client_a).await;
+    // PartyB waits for a flow that the backup does not have.
+    let request = json!({ "peer": name("PartyA"), "millis": 600_000 });
+    start_flow(&client_b, "test.Ask", request).await;
+    until("the responder has started", async || {
+        client_a.flows().await.unwrap().len() == 1
+    })
+    .await;
+    a.stop().await;
+    put_back(&world, "PartyA", &backup);
+
+    let dump = async || {
+        let mut all = Vec::new();
+        for table in [
+            "leases",
+            "transactions",
+            "flows",
+            "settings",
+            "database_state",
+        ] {
+            all.extend(rows(&world, "PartyA", &format!("SELECT * FROM {table}")).await);
+        }
+        all
+    };
+    let (before, mut dry_run) = (dump().await, RecoveryOptions::default());
+    dry_run.dry_run = true;
+    let report = recover(&world, "PartyA", dry_run).await;
+    let missing: u64 = report.members.iter().map(|member| member.missing).sum();
+    assert_eq!((missing, report.notaries.spent_elsewhere.count), (3, 1));
+    assert_eq!(dump().await, before);
+
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    assert!(report.is_complete(), "{report:?}");
+    assert_eq!((recovered(&report), report.ended_flows), (3, 1));
+    let a = world.start("PartyA").await;
+    let client_a = a.client().await;
+    wait_until_idle([&client_a, &client_b]).await;
+    assert_eq!(unconsumed(&client_a).await, vault);
+    let ended = start(&client_a, &id).await.unwrap_err();
+    assert_contains(&ended, "outcome unknown");
+    let repeated = start(&client_a, &lost_id).await.unwrap_err();
+    assert_contains(&repeated, lost["tx"].as_str().unwrap());
+    let freed = client_a.remove_client_id_as_admin(lost_id.clone()).await;
+    assert!(freed.unwrap());
+    let unknown = client_a.reattach_flow_with_client_id(lost_id).await;
+    assert_eq!(
+        unknown.unwrap_err().code(),
+        Some(quorate_rpc::ErrorCode::NotFound)
+    );
+    pay(&client_a, "95", "PartyB").await.unwrap();
+    wait_until_idle([&client_a, &client_b]).await;
+    assert_eq!(balance(&client_b).await, 10_000);
+    stop_all([a, b, notary]).await;
+}
+
+/// The payer's distribution records have come back too, so the payee can recover from it.
+#[tokio::test(flavor = "multi_thread")]
+async fn payer_and_payee_recover_empty_databases_in_turn() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    let (client_a, client_b) = (a.client().await, b.client().await);
+    issue(&client_a, "100").await;
+    // These reach PartyB only as backchain.
+    for _ in 0..5 {
+        pay(&client_a, "100", "PartyA").await.unwrap();
+    }
+    pay(&client_a, "10", "PartyB").await.unwrap();
+    let attachment = client_a.upload_attachment(b"terms").await.unwrap();
+    let note = json!({ "attachment": attachment, "peer": name("PartyB") });
+    run_ok(&client_a, "test.Share", note).await;
+    wait_until_idle([&client_a, &client_b]).await;
+    let vaults = [unconsumed(&client_a).await, unconsumed(&client_b).await];
+
+    let mut nodes = Vec::new();
+    for (node, organisation) in [(a, "PartyA"), (b, "PartyB")] {
+        node.stop().await;
+        delete_database(&world, organisation);
+        let (node, mut options) = (world.node_options(organisation), RecoveryOptions::default());
+        options.fetch_only = true;
+        let refused = recover_node(node, &options, &|_, _, _| {}).await;
+        assert!(matches!(refused, Err(RecoveryError::NotReset)));
+        let report = recover(&world, organisation, RecoveryOptions::default()).await;
+        assert!(report.is_complete(), "{report:?}");
+        assert_eq!(recovered(&report), 8);
+        nodes.push(world.start(organisation).await);
+    }
+    let (client_a, client_b) = (nodes[0].client().await, nodes[1].client().await);
+    assert_eq!(unconsumed(&client_a).await, vaults[0]);
+    assert_eq!(unconsumed(&client_b).await, vaults[1]);
+    wait_until_delivered(&client_a).await;
+    pay(&client_b, "10", "PartyA").await.unwrap();
+    wait_until_idle([&client_a, &client_b]).await;
+    assert_eq!(balance(&client_a).await, 10_000);
+    stop_all(nodes.into_iter().chain([notary])).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn interrupted_recovery_resumes_and_a_later_run_asks_the_member_that_was_down() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    let coin = StateRef::new(issue(&a.client().await, "100").await, 0);
+    a.stop().await;
+    let backup = back_up(&world, "PartyA");
+    let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
+    let (client_a, client_b) = (a.client().await, b.client().await);
+    pay(&client_a, "10", "PartyB").await.unwrap();
+    wait_until_idle([&client_a, &client_b]).await;
+    stop_all([a, b]).await;
+    put_back(&world, "PartyA", &backup);
+
+    // The command is dropped without any cleanup once it has reset the database.
+    let (node, options) = (world.node_options("PartyA"), RecoveryOptions::default());
+    let (tasks, fetching) = (node.tasks.clone(), Notify::new());
+    let on_progress = |_: &str, _, _| fetching.notify_one();
+    tokio::select! {
+        result = recover_node(node, &options, &on_progress) => panic!("{result:?}"),
+        () = fetching.notified() => {}
+    }
+    tasks.stop(TIMEOUT).await;
+    let store = connect_store(&world.directory("PartyA")).await;
+    assert!(store.quarantine_status().await.unwrap().is_some());
+    let incarnation = store.incarnation().await.unwrap();
+
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    let failed = report.members.iter().filter(|it| it.failure.is_some());
+    assert_eq!(Vec::from_iter(failed.map(|it| &it.name)), [&name("PartyB")]);
+    assert_eq!(report.notaries.spent_elsewhere.first, [coin]);
+    assert!(!report.is_complete());
+    assert_eq!(store.incarnation().await.unwrap(), incarnation);
+    store.close().await;
+    let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
+    let client = a.client().await;
+    assert_eq!(balance(&client).await, 0);
+    start_flow(&client, "test.Nap", json!({ "millis": 600_000 })).await;
+    a.stop().await;
+
+    let (mut options, world) = (RecoveryOptions::default(), &world);
+    options.fetch_only = true;
+    let report = recover(world, "PartyA", options).await;
+    assert!(report.is_complete(), "{report:?}");
+    let a = world.start("PartyA").await;
+    let client = a.client().await;
+    assert_eq!(balance(&client).await, 9_000);
+    assert_eq!(client.flows().await.unwrap().len(), 1);
+    stop_all([a, b, notary]).await;
+}
+
+/// The payee's backup has the payment in flight, and the payer is down, so only the notary knows.
+#[tokio::test(flavor = "multi_thread")]
+async fn in_flight_transaction_is_settled_with_the_notary() {
+    let mut specs = two_parties_and_notary();
+    specs[1] = node_spec("PartyB").on_postgres();
+    let world = TestNetwork::new(specs).await;
+    let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
+    let client_a = a.client().await;
+    issue(&client_a, "100").await;
+    let paying = start_flow(&client_a, "cash.Payment", payment("10", "PartyB")).await;
+    wait_until_queued(&client_a, "Notary", 1).await;
+    b.stop().await;
+    let notary = world.start("Notary").await;
+    paying.result(TIMEOUT).await.unwrap();
+    a.stop().await;
+
+    let report = recover(&world, "PartyB", RecoveryOptions::default()).await;
+    assert_eq!((report.notaries.finalised, report.ended_flows), (1, 1));
+    let b = world.start("PartyB").await;
+    assert_eq!(balance(&b.client().await).await, 1_000);
+    stop_all([b, notary]).await;
+}
+
+/// The initiator reads PartyB's acceptance only after PartyB has lost it and has recovered.
+#[tokio::test(flavor = "multi_thread")]
+async fn transaction_is_recovered_while_its_initiator_waits_for_another_peer() {
+    let mut specs = two_parties_and_notary();
+    specs.push(node_spec("Slow"));
+    let world = TestNetwork::new(specs).await;
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    let (client_a, client_b) = (a.client().await, b.client().await);
+    let tx = issue(&client_a, "100").await;
+    let arguments = json!({ "tx": tx, "peer": name("PartyB") });
+    run_ok(&client_a, "test.Report", arguments).await;
+    wait_until_idle([&client_a, &client_b]).await;
+    let peers = [name("Slow"), name("PartyB")];
+    let arguments = json!({ "states": [StateRef::new(tx, 0)], "peers": peers });
+    let spending = start_flow(&client_a, "test.SpendAgain", arguments).await;
+    let count = async |sql| rows(&world, "PartyB", sql).await.len();
+    until("PartyB has accepted", async || {
+        count("SELECT 1 FROM flows WHERE progress LIKE 'Waiting for the notarised%'").await == 1
+    })
+    .await;
+    wait_until_delivered(&client_b).await;
+    b.stop().await;
+    delete_database(&world, "PartyB");
+
+    recover(&world, "PartyB", RecoveryOptions::default()).await;
+    let slow = world.start("Slow").await;
+    spending.result(TIMEOUT).await.unwrap();
+    assert_eq!(count("SELECT 1 FROM transactions").await, 2);
+    let b = world.start("PartyB").await;
+    until("the transaction is final", async || {
+        count("SELECT 1 FROM transactions WHERE status = 1").await == 2
+    })
+    .await;
+    stop_all([a, b, slow, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn observer_recovers_other_states_only_from_a_named_member() {
+    let mut specs = two_parties_and_notary();
+    specs[0] = node_spec("PartyA").on_postgres();
+    let world = TestNetwork::new(specs).await;
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    let (client_a, client_b) = (a.client().await, b.client().await);
+    let tx = issue(&client_a, "100").await;
+    let arguments = json!({ "tx": tx, "peer": name("PartyB") });
+    run_ok(&client_a, "test.Report", arguments).await;
+    wait_until_idle([&client_a, &client_b]).await;
+    b.stop().await;
+    delete_database(&world, "PartyB");
+
+    for (observed, states) in [(vec![], 0), (vec![name("PartyA")], 1)] {
+        let options = RecoveryOptions {
+            observed,
+            ..RecoveryOptions::default()
+        };
+        let report = recover(&world, "PartyB", options).await;
+        assert_eq!(report.is_complete(), states == 1, "{report:?}");
+        let vault = rows(&world, "PartyB", "SELECT idx FROM vault_states").await;
+        assert_eq!(vault.len(), states);
+    }
+    stop_all([a, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn database_with_spent_states_is_refused() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    let client = a.client().await;
+    issue(&client, "1").await;
+    pay(&client, "1", "PartyA").await.unwrap();
+    stop_all([a, notary]).await;
+    // The second configuration does not show that the database belongs to a notary.
+    for is_configured in [true, false] {
+        let node = || {
+            let mut node = world.node_options("Notary");
+            node.configuration.notary.take_if(|_| !is_configured);
+            node
+        };
+        let options = RecoveryOptions::default();
+        let recovered = recover_node(node(), &options, &|_, _, _| {}).await;
+        let marked = quorate_node::mark_restored(node()).await;
+        for error in [recovered.unwrap_err(), marked.unwrap_err()] {
+            assert!(matches!(error, RecoveryError::Notary), "{error:?}");
+            assert_contains(&error, "quorate notary recover");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "a measurement"]
+#[allow(clippy::print_stdout, reason = "the output is the result")]
+async fn measure_recovery_of_lost_transactions() {
+    const CHAIN: usize = 3_000;
+    const OTHERS: usize = 7_000;
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    let (client_a, client_b) = (a.client().await, b.client().await);
+    let started = Instant::now();
+    // Each payment of the chain spends the change of the previous one.
+    issue(&client_a, "1000000").await;
+    for _ in 1..CHAIN {
+        pay(&client_a, "1", "PartyB").await.unwrap();
+    }
+    let arguments = json!({ "amount": "1", "currency": "USD", "recipient": name("PartyB") });
+    let others = (0..OTHERS / 2).map(|_| run_ok(&client_a, "cash.IssueAndPay", arguments.clone()));
+    let others = futures::stream::iter(others).buffer_unordered(64);
+    others.count().await;
+    let making = started.elapsed();
+    wait_until_idle([&client_a, &client_b]).await;
+    let vaults = [unconsumed(&client_a).await, unconsumed(&client_b).await];
+
+    let mut nodes = vec![notary];
+    for ((node, organisation), vault) in [(a, "PartyA"), (b, "PartyB")].into_iter().zip(vaults) {
+        node.stop().await;
+        delete_database(&world, organisation);
+        let started = Instant::now();
+        let report = recover(&world, organisation, RecoveryOptions::default()).await;
+        let recovering = started.elapsed();
+        println!("{organisation}: made in {making:.1?}, recovered in {recovering:.1?}");
+        assert_eq!(recovered(&report), (CHAIN + OTHERS) as u64, "{report:?}");
+        assert!(recovering < making);
+        let node = world.start(organisation).await;
+        assert_eq!(unconsumed(&node.client().await).await, vault);
+        nodes.push(node);
+    }
+    stop_all(nodes).await;
+}

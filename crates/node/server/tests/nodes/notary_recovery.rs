@@ -1,0 +1,444 @@
+//! Tests the initialisation and the recovery of a notary's database of spent states.
+
+use std::path::Path;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use quorate_flow::{Envelope, SessionMessage};
+use quorate_identity::{KeyPair, Party};
+use quorate_ledger::{
+    ComponentGroup, FilteredTransaction, HashedTxId, NotarisationResponse, NotaryError,
+    SignedTransaction, StateRef, TransactionBuilder, TransactionSignature, TxId, WireTransaction,
+    sign_transaction,
+};
+use quorate_node::network::peer_queries::{PeerQuery, QueryError, QueryRouter};
+use quorate_node::notary::{self, Acceptance, NotaryCommandError, RecoveryReport};
+use quorate_node::{NodeOptions, OfflineNode};
+use quorate_runtime::operations::{Health, Readiness};
+use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
+use quorate_storage::lease::{self, Candidate, Holder, Policy};
+use quorate_storage::{NotaryRepair, Relevance, SignedSpends, Store, UnitOfWork};
+use quorate_testkit::poll::until;
+use quorate_testkit::{assert_contains, directory};
+use serde_json::json;
+
+use crate::backup::{OVERWRITE, backup_of, restore};
+use crate::world::*;
+
+/// Runs a command with the options of a node, and then stops the node's tasks.
+async fn command<T>(
+    world: &TestNetwork,
+    organisation: &str,
+    run: impl AsyncFnOnce(NodeOptions) -> T,
+) -> T {
+    let tasks = Tasks::new("");
+    let options = NodeOptions {
+        configuration: load_configuration(&world.directory(organisation)),
+        apps: world.apps(organisation),
+        release: "1.2.3".to_owned(),
+        revision: "abc".to_owned(),
+        clock: Clock::system(),
+        entropy: Entropy::system(),
+        metrics: Metrics::new(),
+        health: Health::new(),
+        readiness: Readiness::new(),
+        tasks: tasks.clone(),
+    };
+    let result = Box::pin(run(options)).await;
+    tasks.stop(TIMEOUT).await;
+    result
+}
+
+pub(crate) async fn initialise(world: &TestNetwork) -> Result<usize, NotaryCommandError> {
+    let silent = command(world, "Notary", async |node| {
+        notary::initialise(node, false).await
+    });
+    Ok(silent.await?.len())
+}
+
+async fn recover(world: &TestNetwork, worker: &str, dry_run: bool) -> RecoveryReport {
+    let run = async |node| notary::recover(node, dry_run, &|_| {}).await;
+    command(world, worker, run).await.unwrap()
+}
+
+async fn resume(world: &TestNetwork, worker: &str) -> Result<RecoveryReport, NotaryCommandError> {
+    let run = async |node| notary::resume(node, Acceptance::default()).await;
+    command(world, worker, run).await
+}
+
+async fn resume_without_some_members(world: &TestNetwork) {
+    let accepted = Acceptance {
+        missing_members: true,
+        ..Acceptance::default()
+    };
+    let run = async |node| notary::resume(node, accepted).await;
+    command(world, "Notary", run).await.unwrap();
+}
+
+/// Deletes the files in `directory` whose names start with `prefix`.
+fn delete(directory: &Path, prefix: &str) {
+    for entry in std::fs::read_dir(directory).unwrap() {
+        let entry = entry.unwrap();
+        if entry.file_name().to_string_lossy().starts_with(prefix) {
+            std::fs::remove_file(entry.path()).unwrap();
+        }
+    }
+}
+
+/// Starts a notary's node that must stay unhealthy, and waits until it names `remedy`.
+pub(crate) async fn launch_unhealthy(
+    world: &TestNetwork,
+    worker: &'static str,
+    remedy: &str,
+) -> StartedNode {
+    let directory = world.directory(worker);
+    let started = world.launch(worker, &directory, world.apps(worker));
+    let started = started.await.unwrap();
+    until("the notary names the remedy", async || {
+        let (status, body) = http(started.operations, "GET", "/healthz", None, "").await;
+        status == 503 && body.contains(remedy)
+    })
+    .await;
+    started
+}
+
+/// Pays PartyB with a new coin. Returns the coin and the payment once both parties have it.
+async fn spend_coin(a: &ActiveNode, b: &ActiveNode) -> (StateRef, TxId) {
+    let (client_a, client_b) = (a.client().await, b.client().await);
+    let issued = issue(&client_a, "10").await;
+    let paid = pay(&client_a, "10", "PartyB").await.unwrap();
+    until("the money has arrived", async || {
+        balance(&client_b).await == 1000
+    })
+    .await;
+    (StateRef::new(issued, 0), paid)
+}
+
+async fn assert_spent(a: &ActiveNode, (coin, paid): (StateRef, TxId)) {
+    let again = json!({ "states": [coin] });
+    let error = run_err(&a.client().await, "test.SpendAgain", again).await;
+    assert_contains(&error, &HashedTxId::of(&paid).to_string());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn emptied_notary_recovers_and_refuses_the_double_spend() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    let spend = spend_coin(&a, &b).await;
+    stop_all([b, notary]).await;
+    let refused = resume(&world, "Notary").await;
+    assert!(matches!(refused, Err(NotaryCommandError::NoRecovery)));
+    delete(&world.directory("Notary"), "persistence.db");
+    let notary = launch_unhealthy(&world, "Notary", "quorate notary recover").await;
+    assert_contains(&initialise(&world).await.unwrap_err(), "high-water mark");
+
+    let store = connect_store(&world.directory("Notary")).await;
+    let missing = |report: &RecoveryReport| report.members.iter().map(|it| it.missing).sum::<u64>();
+    assert_eq!(missing(&recover(&world, "Notary", true).await), 1);
+    assert_eq!(store.spent_state(&spend.0).await.unwrap(), None);
+
+    let report = recover(&world, "Notary", false).await;
+    let silent = report.members.iter().filter(|it| !it.is_complete());
+    assert!(silent.map(|it| &it.name).eq([&name("PartyB")]), "{report}");
+    let refused = resume(&world, "Notary").await.unwrap_err();
+    assert_contains(&refused, "--accept-missing-members");
+    assert!(store.quarantine_status().await.unwrap().is_some());
+
+    let b = world.start("PartyB").await;
+    let report = recover(&world, "Notary", false).await;
+    assert_eq!(missing(&report), 1, "{report}");
+    assert!(store.quarantine_status().await.unwrap().is_some());
+    resume(&world, "Notary").await.unwrap();
+    let notary = notary.wait_until_active().await.unwrap();
+    assert_spent(&a, spend).await;
+    pay(&b.client().await, "3", "PartyA").await.unwrap();
+    stop_all([a, b, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_made_during_a_recovery_does_not_skip_members() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let a = world.start("PartyA").await;
+    recover(&world, "Notary", false).await;
+    let backup = backup_of(&world, "Notary").await;
+    resume_without_some_members(&world).await;
+    let (notary, client) = (world.start("Notary").await, a.client().await);
+    let coin = StateRef::new(issue(&client, "10").await, 0);
+    pay(&client, "10", "PartyA").await.unwrap();
+    notary.stop().await;
+
+    let base = world.directory("Notary");
+    restore(&backup, &base, OVERWRITE).await.unwrap();
+    let refused = resume(&world, "Notary").await;
+    recover(&world, "Notary", false).await;
+    let store = connect_store(&base).await;
+    assert!(store.spent_state(&coin).await.unwrap().is_some());
+    assert!(matches!(refused, Err(NotaryCommandError::NoRecovery)));
+    a.stop().await;
+}
+
+/// Queues a notary's signature for PartyC in the database of a stopped worker.
+async fn queue_signature(store: &Store, tx: TxId) {
+    let signature = sign_transaction(&KeyPair::ed25519_from_seed(&[1; 32]), &tx);
+    let mut envelope = Envelope::reset(name("Service"), name("PartyC"));
+    envelope.from_initiator = false;
+    envelope.body = SessionMessage::Data {
+        payload: NotarisationResponse::Signed(vec![signature]).encode(),
+        last: true,
+    };
+    let mut unit = UnitOfWork::new();
+    unit.outgoing.push(envelope);
+    commit(store, unit).await;
+}
+
+async fn commit(store: &Store, unit: UnitOfWork) {
+    let holder = Holder::this_process("test", "test");
+    let mut candidate = Candidate::new(store, "test", holder, Policy::Always);
+    let fence = candidate.acquire().await.unwrap();
+    let (writer, service) = store.recovery_writer(fence.clone(), Relevance::default());
+    let commit = async move { writer.commit(unit).await.unwrap() };
+    tokio::join!(commit, service.run());
+    lease::release(store, &fence).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn workers_recover_their_shared_database() {
+    let shared = tempfile::tempdir().unwrap();
+    let section = format!(
+        r#"notary {{ validating = false, serviceLegalName = "{}"
+             jpa.dataSourceProperties.dataSource.url = "jdbc:sqlite:{}/spent.db" }}"#,
+        name("Service"),
+        shared.path().display()
+    );
+    let workers = ["Notary", "Worker"].map(|worker| node_spec(worker).with(&section));
+    let parties = ["PartyA", "PartyB", "PartyC"].map(node_spec);
+    let world = TestNetwork::new(parties.into_iter().chain(workers).collect()).await;
+    let [a, b, first] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    let second = world.start("Worker").await;
+    let spend = spend_coin(&a, &b).await;
+    stop_all([first, second]).await;
+    delete(shared.path(), "spent.db");
+    let queues = connect_store(&world.directory("Worker")).await;
+    queue_signature(&queues, spend.1).await;
+    let first = launch_unhealthy(&world, "Notary", "quorate notary recover").await;
+    let second = launch_unhealthy(&world, "Worker", "quorate notary recover").await;
+
+    recover(&world, "Notary", false).await;
+    let refused = resume(&world, "Worker").await;
+    assert!(matches!(refused, Err(NotaryCommandError::NoRecovery)));
+    resume_without_some_members(&world).await;
+    let first = first.wait_until_active().await.unwrap();
+    let second = second.wait_until_active().await.unwrap();
+    // The other worker has replaced its unsent signature with a request to retry.
+    let queued = queues.outbox(&name("PartyC"), 0, 1).await.unwrap().messages;
+    let SessionMessage::Data { payload, .. } = Envelope::decode(&queued[0].1).unwrap().body else {
+        panic!("the queued message is not a response");
+    };
+    let response = NotarisationResponse::decode(&payload).unwrap();
+    assert!(matches!(
+        response.error(),
+        Some(NotaryError::Overloaded { .. })
+    ));
+    assert_spent(&a, spend).await;
+    stop_all([a, b, first, second]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn notary_signs_only_after_one_initialisation() {
+    let production = "devMode = false, keyStorePassword = first, trustStorePassword = second";
+    let specs = two_parties_and_notary().into_iter();
+    let world = TestNetwork::new(specs.map(|spec| spec.with(production)).collect()).await;
+    let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
+    let notary = launch_unhealthy(&world, "Notary", "quorate notary init").await;
+    assert_eq!(initialise(&world).await.unwrap(), 0);
+    let notary = notary.wait_until_active().await.unwrap();
+    assert_contains(
+        &initialise(&world).await.unwrap_err(),
+        "already initialised",
+    );
+
+    // The notary loses its database and its high-water mark. The members still show that it served.
+    spend_coin(&a, &b).await;
+    notary.stop().await;
+    delete(&world.directory("Notary"), "persistence.db");
+    delete(&world.directory("Notary"), "high-water-mark");
+    let refused = initialise(&world).await.unwrap_err();
+    assert_contains(&refused, "holds transactions that it signed");
+    assert_contains(&refused, "quorate notary recover");
+    stop_all([a, b]).await;
+}
+
+/// The request for the transactions that a notary has signed, as a hostile member would build it.
+#[derive(BorshSerialize, BorshDeserialize)]
+struct EvidenceQuery(Party, u128);
+
+impl PeerQuery for EvidenceQuery {
+    const NAME: &'static str = "notary-evidence";
+    type Response = (Vec<Evidence>, Option<u128>);
+}
+
+type Evidence = (FilteredTransaction, TransactionSignature);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_return_evidence_only_to_the_notary() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let a = world.start("PartyA").await;
+    let notary = a
+        .client()
+        .await
+        .notary_identities()
+        .await
+        .unwrap()
+        .remove(0);
+    command(&world, "PartyB", async |options| {
+        let hostile = OfflineNode::open(options).await.unwrap();
+        let (victim, query) = (name("PartyA"), EvidenceQuery(notary, 0));
+        let refused = hostile.peers().ask(&victim, query, TIMEOUT).await;
+        assert!(
+            matches!(refused, Err(QueryError::Refused(_))),
+            "{refused:?}"
+        );
+    })
+    .await;
+    a.stop().await;
+}
+
+/// A notary that has lost its database after one payment. PartyA is down, and the test responds as
+/// PartyB.
+struct LostPayment {
+    world: TestNetwork,
+    member: OfflineNode,
+    store: Store,
+    payment: SignedTransaction,
+    coin: StateRef,
+}
+
+impl LostPayment {
+    async fn new() -> Self {
+        let world = TestNetwork::new(two_parties_and_notary()).await;
+        let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+        let (coin, paid) = spend_coin(&a, &b).await;
+        stop_all([a, b, notary]).await;
+        delete(&world.directory("Notary"), "persistence.db");
+        let store = connect_store(&world.directory("PartyB")).await;
+        let mut stored = store.transactions(&[paid]).await.unwrap();
+        let payment = SignedTransaction::clone(&stored.remove(&paid).unwrap().transaction);
+        let member = OfflineNode::open(world.node_options("PartyB")).await;
+        // This creates the notary's tables.
+        let notary = OfflineNode::open(world.node_options("Notary")).await;
+        notary.unwrap().close().await;
+        Self {
+            store: connect_store(&world.directory("Notary")).await,
+            member: member.unwrap(),
+            world,
+            payment,
+            coin,
+        }
+    }
+
+    fn proof(&self) -> Evidence {
+        let key = &self.payment.wire().notary().unwrap().owning_key;
+        let signature = self.payment.signatures().iter().find(|it| it.by == *key);
+        (tear_off(self.payment.wire()), signature.unwrap().clone())
+    }
+
+    /// Runs a recovery in which PartyB returns this page. Returns whether PartyB is complete.
+    async fn recover_with(&self, items: Vec<Evidence>, next: Option<u128>) -> bool {
+        let mut router = QueryRouter::new();
+        router.register(move |_, _: EvidenceQuery| std::future::ready(Ok((items.clone(), next))));
+        self.member.serve(router);
+        let report = recover(&self.world, "Notary", false).await;
+        let member = report.members.iter().find(|it| it.name == name("PartyB"));
+        member.unwrap().is_complete()
+    }
+
+    async fn is_spent(&self, state: StateRef) -> bool {
+        self.store.spent_state(&state).await.unwrap().is_some()
+    }
+}
+
+fn tear_off(wire: &WireTransaction) -> FilteredTransaction {
+    FilteredTransaction::build(wire, |_| true).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forged_evidence_spends_nothing() {
+    let lost = LostPayment::new().await;
+    let (wire, (genuine, signature)) = (lost.payment.wire(), lost.proof());
+    let (forger, victim) = (
+        KeyPair::ed25519_from_seed(&[1; 32]),
+        StateRef::new(wire.id(), 0),
+    );
+    let theft = TransactionBuilder::new(wire.notary().unwrap().clone())
+        .add_input(victim)
+        .add_command(quorate_cash::cash::move_command([forger.public().clone()]));
+    let theft = theft.build([7; 32]).unwrap();
+    let by_forger = sign_transaction(&forger, &theft.id());
+    let mut relabelled = by_forger.clone();
+    relabelled.by = signature.by.clone();
+    let hidden = FilteredTransaction::build(wire, |part| part.group() != ComponentGroup::Inputs);
+    for (forgery, next) in [
+        ((tear_off(&theft), by_forger), None),
+        ((tear_off(&theft), relabelled), None),
+        ((tear_off(&theft), signature.clone()), None),
+        ((hidden.unwrap(), signature.clone()), None),
+        // The cursor does not advance.
+        ((genuine, signature), Some(0)),
+    ] {
+        assert!(!lost.recover_with(vec![forgery], next).await);
+        assert!(!lost.is_spent(victim).await);
+        let ids = [wire.id(), theft.id()];
+        assert!(lost.store.notarised(&ids).await.unwrap().is_empty());
+    }
+    assert!(lost.recover_with(vec![lost.proof()], None).await);
+    assert!(lost.is_spent(lost.coin).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn silent_member_does_not_hide_a_late_signature() {
+    let lost = LostPayment::new().await;
+    assert!(lost.recover_with(Vec::new(), None).await);
+    assert!(lost.recover_with(vec![lost.proof()], None).await);
+    assert!(lost.is_spent(lost.coin).await);
+}
+
+/// The missing member may hold the overridden transaction with the notary's signature.
+#[tokio::test(flavor = "multi_thread")]
+async fn overridden_inputs_stay_spent_while_a_member_is_missing() {
+    let lost = LostPayment::new().await;
+    assert!(!lost.recover_with(Vec::new(), Some(0)).await);
+    let (rival, other_input) = (lost.coin.tx, StateRef::new(lost.coin.tx, 1));
+    let mut decision = UnitOfWork::new();
+    decision.notary_repair = Some(NotaryRepair::Import(SignedSpends {
+        member: name("PartyA"),
+        is_proof: false,
+        spends: [(rival, vec![lost.coin, other_input])].into(),
+    }));
+    commit(&lost.store, decision).await;
+    assert!(lost.recover_with(vec![lost.proof()], None).await);
+    assert_eq!(lost.store.overridden_decisions().await.unwrap(), 1);
+    resume_without_some_members(&lost.world).await;
+    assert!(lost.is_spent(other_input).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copy_from_an_earlier_recovery_is_recovered_again() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    notary.stop().await;
+    recover(&world, "Notary", false).await;
+    let (base, copy) = (world.directory("Notary"), tempfile::tempdir().unwrap());
+    directory::copy(&base, copy.path()).unwrap();
+    resume(&world, "Notary").await.unwrap();
+    let notary = world.start("Notary").await;
+    let spend = spend_coin(&a, &b).await;
+    notary.stop().await;
+
+    crate::rollback::replace_database(copy.path(), &base);
+    let refused = resume(&world, "Notary").await;
+    assert!(matches!(refused, Err(NotaryCommandError::NoRecovery)));
+    recover(&world, "Notary", false).await;
+    resume(&world, "Notary").await.unwrap();
+    let notary = world.start("Notary").await;
+    assert_spent(&a, spend).await;
+    stop_all([a, b, notary]).await;
+}

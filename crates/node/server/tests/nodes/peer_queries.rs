@@ -1,0 +1,99 @@
+//! Tests queries between active nodes and nodes that a command has opened.
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use quorate_identity::X500Name;
+use quorate_node::network::peer_queries::{PeerQuery, Ping, QueryError, QueryFailure, QueryRouter};
+use quorate_node::{NodeOptions, OfflineNode};
+use quorate_runtime::operations::{Health, Readiness};
+use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
+use quorate_testkit::assert_contains;
+use quorate_testkit::poll::until;
+use serde_json::json;
+
+use crate::world::*;
+
+/// Asks for a text of this length. The length 0 makes the handler fail.
+#[derive(BorshSerialize, BorshDeserialize)]
+struct Text(u32);
+
+impl PeerQuery for Text {
+    const NAME: &'static str = "text";
+    type Response = (X500Name, String);
+}
+
+/// Has the name of [`Text`], but another encoding.
+#[derive(BorshSerialize, BorshDeserialize)]
+struct Truncated(u8);
+
+impl PeerQuery for Truncated {
+    const NAME: &'static str = Text::NAME;
+    type Response = ();
+}
+
+async fn respond(peer: X500Name, query: Text) -> Result<(X500Name, String), QueryFailure> {
+    match query.0 {
+        0 => Err(QueryFailure::internal("a secret")),
+        length => Ok((peer, "x".repeat(length as usize))),
+    }
+}
+
+async fn open(world: &TestNetwork, organisation: &str) -> OfflineNode {
+    let options = NodeOptions {
+        configuration: load_configuration(&world.directory(organisation)),
+        apps: world.apps(organisation),
+        release: "1.2.3".to_owned(),
+        revision: "abc".to_owned(),
+        clock: Clock::system(),
+        entropy: Entropy::system(),
+        metrics: Metrics::new(),
+        health: Health::new(),
+        readiness: Readiness::new(),
+        tasks: Tasks::new(""),
+    };
+    let node = OfflineNode::open(options).await.unwrap();
+    let mut router = QueryRouter::new();
+    router.register(respond);
+    node.serve(router);
+    node
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn offline_nodes_query_each_other_and_accept_no_messages() {
+    let specs = ["PartyA", "PartyB", "PartyC"].map(node_spec);
+    let world = TestNetwork::new(specs.into()).await;
+    let aside = tempfile::tempdir().unwrap();
+    take_node_info(&world.directory("PartyB"), "PartyC", aside.path());
+    let (active, b) = (world.start("PartyA").await, open(&world, "PartyB").await);
+    // The active instance has PartyA's port, so this process can only ask.
+    let (a, c) = (open(&world, "PartyA").await, open(&world, "PartyC").await);
+    let [name_a, name_b] = ["PartyA", "PartyB"].map(name);
+
+    b.peers().ask(&name_a, Ping, TIMEOUT).await.unwrap();
+    let response = a.peers().ask(&name_b, Text(2), TIMEOUT).await.unwrap();
+    assert_eq!(response, (name_a.clone(), "xx".to_owned()));
+    let own = b.peers().ask(&name_b, Text(1), TIMEOUT).await.unwrap();
+    assert_eq!(own.0, name_b);
+    let unknown = b.peers().ask(&name_a, Text(1), TIMEOUT).await;
+    assert!(matches!(unknown, Err(QueryError::Unsupported("text"))));
+    let failed = a.peers().ask(&name_b, Text(0), TIMEOUT).await;
+    assert!(matches!(failed, Err(QueryError::Unavailable)));
+    let malformed = a.peers().ask(&name_b, Truncated(1), TIMEOUT).await;
+    assert_contains(&malformed.unwrap_err(), "the query is malformed");
+    let oversized = a.peers().ask(&name_b, Text(11 << 20), TIMEOUT).await;
+    assert_contains(&oversized.unwrap_err(), "the limit is");
+    let outsider = c.peers().ask(&name_b, Ping, TIMEOUT).await;
+    assert_contains(&outsider.unwrap_err(), "not in its network map");
+
+    let client = active.client().await;
+    let request = json!({ "peer": name_b, "millis": 1 });
+    let flow = start_flow(&client, "test.Ask", request).await;
+    until("the message is rejected", async || {
+        let queues = client.diagnostics().await.unwrap().queues;
+        format!("{queues:?}").contains("is being recovered")
+    })
+    .await;
+    b.close().await;
+    let b = world.start("PartyB").await;
+    flow.result(TIMEOUT).await.unwrap();
+    stop_all([active, b]).await;
+}

@@ -1,0 +1,196 @@
+//! Tests that peers reveal a rollback that no local evidence shows, and cannot invent one.
+
+use std::path::Path;
+
+use quorate_rpc::Client;
+use quorate_storage::Store;
+use quorate_testkit::poll::until;
+use quorate_testkit::{assert_contains, directory};
+use serde_json::{Value, json};
+
+use crate::world::*;
+
+/// Copies the base directory of a stopped node, including its database.
+fn back_up(world: &TestNetwork, organisation: &str) -> tempfile::TempDir {
+    let backup = tempfile::tempdir().unwrap();
+    directory::copy(&world.directory(organisation), backup.path()).unwrap();
+    backup
+}
+
+fn restore(world: &TestNetwork, organisation: &str, backup: &Path) {
+    std::fs::remove_dir_all(world.directory(organisation)).unwrap();
+    directory::copy(backup, &world.directory(organisation)).unwrap();
+}
+
+/// Starts a node that is not expected to become active.
+async fn launch(world: &TestNetwork, organisation: &'static str) -> StartedNode {
+    let (directory, apps) = (world.directory(organisation), world.apps(organisation));
+    world.launch(organisation, &directory, apps).await.unwrap()
+}
+
+async fn wait_for_quarantine_by_witness(world: &TestNetwork, organisation: &str) -> Store {
+    let store = connect_store(&world.directory(organisation)).await;
+    let status = async || store.quarantine_status().await.unwrap();
+    let reason = until("the database is quarantined", status).await;
+    assert_contains(&reason, "the witness that O=Party");
+    store
+}
+
+fn request_to_b() -> Value {
+    json!({ "peer": name("PartyB"), "millis": 1 })
+}
+
+async fn ask_b(client: &Client) {
+    run_ok(client, "test.Ask", request_to_b()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_restored_with_its_directory_is_quarantined_before_it_sends() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("PartyB")]).await;
+    let unused = back_up(&world, "PartyA");
+    // The backup contains a queued request.
+    let a = world.start("PartyA").await;
+    let client = a.client().await;
+    start_flow(&client, "test.Ask", request_to_b()).await;
+    wait_until_queued(&client, "PartyB", 1).await;
+    a.stop().await;
+    let backup = back_up(&world, "PartyA");
+    let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
+    ask_b(&a.client().await).await;
+    a.stop().await;
+
+    // The restored high-water mark matches the restored database.
+    restore(&world, "PartyA", backup.path());
+    let a = launch(&world, "PartyA").await;
+    let store = wait_for_quarantine_by_witness(&world, "PartyA").await;
+    let queues = store.outbox_peers().await.unwrap();
+    assert_eq!(queues[0].waiting, 1, "the request was not sent");
+    store.close().await;
+    a.stop().await;
+
+    // Without a mark, the node asks even though it has nothing to send.
+    restore(&world, "PartyA", unused.path());
+    let a = launch(&world, "PartyA").await;
+    wait_for_quarantine_by_witness(&world, "PartyA").await;
+    a.stop().await;
+    b.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_notary_does_not_serve_a_member_without_witness() {
+    let mut specs = two_parties_and_notary();
+    specs.push(node_spec("PartyC"));
+    let world = TestNetwork::new(specs).await;
+    let [a, b, c, notary] = world
+        .start_all(["PartyA", "PartyB", "PartyC", "Notary"])
+        .await;
+    notary.stop().await;
+    let backup = back_up(&world, "Notary");
+    let notary = world.start("Notary").await;
+    let (client_a, client_c) = (a.client().await, c.client().await);
+    issue(&client_a, "10").await;
+    pay(&client_a, "10", "PartyB").await.unwrap();
+    notary.stop().await;
+
+    restore(&world, "Notary", backup.path());
+    issue(&client_c, "10").await;
+    start_flow(&client_c, "cash.Payment", payment("10", "PartyB")).await;
+    wait_until_queued(&client_c, "Notary", 1).await;
+    let notary = launch(&world, "Notary").await;
+    let store = wait_for_quarantine_by_witness(&world, "Notary").await;
+    notary.stop().await;
+    assert!(store.outbox_peers().await.unwrap().is_empty());
+    assert!(store.inbox(None, 1).await.unwrap().is_empty());
+    wait_until_queued(&client_c, "Notary", 1).await;
+    stop_all([a, b, c]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forged_and_foreign_witnesses_are_ignored() {
+    let specs = vec![
+        node_spec("PartyA").notary(),
+        node_spec("PartyB").on_postgres(),
+    ];
+    let world = TestNetwork::new(specs).await;
+    let [mut a, b] = world.start_all(["PartyA", "PartyB"]).await;
+    ask_b(&a.client().await).await;
+    let store_a = connect_store(&world.directory("PartyA")).await;
+    let store_b = connect_store(&world.directory("PartyB")).await;
+    let foreign = store_a.witness(&name("PartyB")).await.unwrap().unwrap();
+    let mut forged = store_b.witness(&name("PartyA")).await.unwrap().unwrap();
+    // Raise the batch number, which precedes an empty position and a signature of 64 bytes.
+    let index = forged.len() - 67;
+    forged[index] = 1;
+    for witness in [forged, foreign, vec![0xff; 5_000]] {
+        a.stop().await;
+        let witness = hex::encode(witness);
+        let sql = format!("UPDATE inbound_peers SET witness = decode('{witness}', 'hex')");
+        world.sql("PartyB", &sql).await;
+        // As a notary, PartyA receives the witness both in its survey and when it connects.
+        a = world.start("PartyA").await;
+        ask_b(&a.client().await).await;
+        assert_eq!(store_a.quarantine_status().await.unwrap(), None);
+    }
+    stop_all([a, b]).await;
+}
+
+/// Only PartyA has evidence of the loss, and it is the witness of a worker that stays down.
+async fn lose_commits_of_the_shared_database(member_is_late: bool) {
+    let [shared, backup] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let section = format!(
+        r#"notary {{ validating = false, serviceLegalName = "{}"
+             jpa.dataSourceProperties.dataSource.url = "jdbc:sqlite:{}/persistence.db" }}"#,
+        name("Service"),
+        shared.path().display()
+    );
+    let workers = ["First", "Second"].map(|worker| node_spec(worker).with(&section));
+    let parties = ["PartyA", "PartyB"].map(node_spec);
+    let world = TestNetwork::new(parties.into_iter().chain(workers).collect()).await;
+    world.start("Second").await.stop().await;
+    directory::copy(shared.path(), backup.path()).unwrap();
+    let [a, b, first] = world.start_all(["PartyA", "PartyB", "First"]).await;
+    let second = world.start("Second").await;
+    let client = a.client().await;
+    issue(&client, "10").await;
+    pay(&client, "10", "PartyB").await.unwrap();
+    stop_all([b, first, second]).await;
+    let store_a = connect_store(&world.directory("PartyA")).await;
+    let idle = match store_a.witness(&name("First")).await.unwrap() {
+        Some(_) => "Second",
+        None => "First",
+    };
+    std::fs::remove_file(world.directory(idle).join("notary-high-water-mark")).unwrap();
+    crate::rollback::replace_database(backup.path(), shared.path());
+
+    let configuration = load_configuration(&world.directory("Second"));
+    let options = configuration.notary.unwrap().shared_database.unwrap();
+    let store = Store::connect(options.store_options(), Vec::new());
+    let store = store.await.unwrap();
+    let wait_for_quarantine = async || {
+        let status = async || store.quarantine_status().await.unwrap();
+        let reason = until("the shared database is quarantined", status).await;
+        assert_contains(&reason, "the witness that O=PartyA");
+    };
+    if member_is_late {
+        a.stop().await;
+        let worker = world.start(idle).await;
+        let a = world.start("PartyA").await;
+        wait_for_quarantine().await;
+        stop_all([a, worker]).await;
+    } else {
+        let worker = launch(&world, idle).await;
+        wait_for_quarantine().await;
+        worker.stop().await;
+        a.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn witness_protects_the_shared_database() {
+    lose_commits_of_the_shared_database(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_that_was_down_is_asked_again() {
+    lose_commits_of_the_shared_database(true).await;
+}
