@@ -6,11 +6,13 @@
 
 use std::collections::BTreeMap;
 
+use quorate_flow::standard::finalise;
 use quorate_flow::{Context, FlowError, LockTarget};
 use quorate_identity::{Party, SecureHash, X500Name};
 use quorate_ledger::vault::{Cmp, Criteria};
 use quorate_ledger::{
     ContractState, SignedTransaction, StateAndRef, StateRef, TransactionBuilder, TransactionState,
+    TxId,
 };
 
 use crate::amount::Amount;
@@ -36,10 +38,12 @@ pub(crate) struct Split {
 }
 
 /// Optional restrictions on coin selection.
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 pub(crate) struct CoinFilter<'a> {
-    /// Selects only cash issued by this party.
-    pub(crate) issuer: Option<&'a Party>,
+    /// Selects only cash issued by one of these parties. If empty, any issuer is accepted.
+    pub(crate) issuers: &'a [Party],
+    /// Never selects these states.
+    pub(crate) excluded: &'a [StateRef],
     /// Selects only cash with this notary.
     pub(crate) notary: Option<&'a X500Name>,
 }
@@ -62,8 +66,15 @@ impl Coins {
                 .and(equals(cash::CURRENCY, amount.currency.to_string()))
                 .and(equals(cash::OWNER_KEY, me.owning_key.to_string()))
                 .and(Criteria::Notaries(vec![notary.name.clone()]));
-            if let Some(issuer) = filter.issuer {
-                criteria = criteria.and(equals(cash::ISSUER_KEY, issuer.owning_key.to_string()));
+            let issuers = filter.issuers.iter();
+            let issued =
+                issuers.map(|issuer| equals(cash::ISSUER_KEY, issuer.owning_key.to_string()));
+            if let Some(issued) = issued.reduce(Criteria::or) {
+                criteria = criteria.and(issued);
+            }
+            if !filter.excluded.is_empty() {
+                let excluded = Criteria::Refs(filter.excluded.to_vec());
+                criteria = criteria.and(Criteria::Not(Box::new(excluded)));
             }
             let target = LockTarget::Sum {
                 schema: cash::SCHEMA.to_owned(),
@@ -71,7 +82,7 @@ impl Coins {
                 at_least: amount.quantity,
             };
             match ctx.lock_states(criteria, target, MAX_COINS).await {
-                Ok(states) => return Self::from_states(notary, states),
+                Ok(states) => return Ok(Self::from_states(notary, states)?.summable(amount)),
                 Err(FlowError::Insufficient { available, .. }) => {
                     max_available = max_available.max(available)
                 }
@@ -79,6 +90,21 @@ impl Coins {
             }
         }
         Err(filter.insufficient_error(amount, max_available))
+    }
+
+    /// Keeps only one state if the total would overflow. Any member can issue a state of the
+    /// largest amount, and the contract rejects a transaction whose inputs cannot be summed.
+    fn summable(mut self, amount: Amount) -> Self {
+        let mut quantities = self.states.iter().map(|(_, cash)| cash.amount.quantity);
+        if quantities.try_fold(0_i64, i64::checked_add).is_none() {
+            let mut states = self.states.iter();
+            if let Some(sufficient) =
+                states.find(|(_, cash)| cash.amount.quantity >= amount.quantity)
+            {
+                self.states = vec![sufficient.clone()];
+            }
+        }
+        self
     }
 
     /// Soft-locks exactly the given states. Returns `None` if another flow has locked or consumed
@@ -95,6 +121,61 @@ impl Coins {
             Err(FlowError::Insufficient { .. }) => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// Returns true if the transaction `parent` produced one of the selected states.
+    pub(crate) fn has_output_of(&self, parent: TxId) -> bool {
+        self.states.iter().any(|(state, _)| state.tx == parent)
+    }
+
+    /// Removes the outputs of `parent` from the selection, and moves them to new states of this
+    /// node that coin selection avoids.
+    ///
+    /// The move cancels a failed payment. Its recipient holds a signed transaction that consumes
+    /// these states, and could otherwise have it notarised in addition to the next attempt.
+    pub(crate) async fn set_aside(&mut self, ctx: &Context, parent: TxId) -> Result<(), FlowError> {
+        let (me, notary) = (ctx.me(), &self.notary);
+        let code = contract_code::<Cash>(ctx).await?;
+        let mut builder = TransactionBuilder::new(notary.clone())
+            .add_command(cash::move_command([me.owning_key]));
+        for (state, cash) in self.states.iter().filter(|(state, _)| state.tx == parent) {
+            let output = TransactionState::new(cash, code, notary.clone());
+            builder = builder.add_input(*state).add_output(output);
+        }
+        let signed = build_and_sign(ctx, builder).await?;
+        let outputs = signed.wire().outputs_with_refs().into_iter();
+        let moved: Vec<StateRef> = outputs.map(|state| state.reference).collect();
+        ctx.avoid_states(moved.clone()).await?;
+        finalise(ctx, &signed, &[]).await?;
+        // The lock keeps this flow from selecting the new states as a last resort.
+        Self::lock_exact(ctx, notary, moved).await?;
+        self.states.retain(|(state, _)| state.tx != parent);
+        Ok(())
+    }
+
+    /// Soft-locks more cash if the selected states do not cover `amount`.
+    pub(crate) async fn top_up(
+        &mut self,
+        ctx: &Context,
+        amount: Amount,
+        filter: CoinFilter<'_>,
+    ) -> Result<(), FlowError> {
+        let quantities = self.states.iter().map(|(_, cash)| cash.amount.quantity);
+        let missing = quantities.fold(amount.quantity, i64::saturating_sub);
+        if missing <= 0 {
+            return Ok(());
+        }
+        let notary = self.notary.name.clone();
+        let filter = CoinFilter {
+            notary: (!self.states.is_empty())
+                .then_some(&notary)
+                .or(filter.notary),
+            ..filter
+        };
+        let more = Self::select(ctx, Amount::new(missing, amount.currency), filter).await?;
+        self.notary = more.notary;
+        self.states.extend(more.states);
+        Ok(())
     }
 
     fn from_states(notary: Party, states: Vec<StateAndRef>) -> Result<Self, FlowError> {
@@ -167,7 +248,8 @@ impl CoinFilter<'_> {
     /// units are too few or are spread over too many states. The error is internal, so
     /// counterparties do not learn the vault's balance.
     fn insufficient_error(&self, amount: Amount, available: i64) -> FlowError {
-        let issuer = self.issuer.map(|issuer| format!(" issued by {issuer}"));
+        let issuers: Vec<String> = self.issuers.iter().map(Party::to_string).collect();
+        let issuer = (!issuers.is_empty()).then(|| format!(" issued by {}", issuers.join(" or ")));
         let notary = self.notary.map(|notary| format!(" under notary {notary}"));
         let qualifier = issuer.unwrap_or_default() + &notary.unwrap_or_default();
         let available = Amount::new(available, amount.currency);

@@ -18,6 +18,9 @@ use crate::amount::{Amount, Currency, Decimal};
 use crate::cash::{self, Cash, IssuanceReference, Token};
 use crate::coins::{self, CoinFilter, Coins, failed};
 
+/// Maximum number of selections of cash that one payment tries to send.
+const MAX_PAYMENT_ATTEMPTS: usize = 3;
+
 /// The flow `cash.Issue`, which creates cash with this node as issuer and owner. The transaction
 /// has no inputs and is not notarised, but it assigns a notary to the new state.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -71,8 +74,8 @@ impl Flow for Issue {
     }
 }
 
-/// The flow `cash.Payment`, which pays another party with this node's cash from any issuer and
-/// keeps the change.
+/// The flow `cash.Payment`, which pays another party with this node's oldest cash and keeps the
+/// change. If the backchain of some of that cash is too large to send, it pays with other cash.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Payment {
@@ -86,6 +89,13 @@ pub struct Payment {
     /// used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notary: Option<X500Name>,
+    /// The legal names of the trusted issuers, whose cash alone is used. If omitted, cash from any
+    /// issuer is used.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub issuers: Vec<X500Name>,
+    /// The cash states that the payment must not use.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exclude: Vec<StateRef>,
 }
 
 /// The result of the [`Payment`] flow.
@@ -109,12 +119,34 @@ impl Flow for Payment {
     async fn call(self, ctx: Context) -> Result<PaymentResult, FlowError> {
         let amount = self.amount.to_amount(self.currency).map_err(failed)?;
         let recipient = ctx.party(&self.recipient).await?;
+        let mut issuers = Vec::new();
+        for name in &self.issuers {
+            issuers.push(ctx.party(name).await?);
+        }
         let filter = CoinFilter {
             notary: self.notary.as_ref(),
-            issuer: None,
+            issuers: &issuers,
+            excluded: &self.exclude,
         };
-        let coins = Coins::select(&ctx, amount, filter).await?;
-        pay(&ctx, amount, recipient, coins).await
+        let mut coins = Coins::select(&ctx, amount, filter).await?;
+        for _ in 1..MAX_PAYMENT_ATTEMPTS {
+            let (too_large, parent) = match pay(&ctx, amount, &recipient, &coins).await {
+                Err(error @ FlowError::BackchainTooLarge { parent, .. })
+                    if coins.has_output_of(parent) =>
+                {
+                    (error, parent)
+                }
+                result => return result,
+            };
+            coins.set_aside(&ctx, parent).await?;
+            match coins.top_up(&ctx, amount, filter).await {
+                Err(FlowError::Internal(shortfall)) => {
+                    return Err(FlowError::internal(format!("{shortfall}, and {too_large}")));
+                }
+                result => result?,
+            }
+        }
+        pay(&ctx, amount, &recipient, &coins).await
     }
 }
 
@@ -123,21 +155,21 @@ impl Flow for Payment {
 async fn pay(
     ctx: &Context,
     amount: Amount,
-    recipient: Party,
-    coins: Coins,
+    recipient: &Party,
+    coins: &Coins,
 ) -> Result<PaymentResult, FlowError> {
     let builder = TransactionBuilder::new(coins.notary.clone());
-    let (builder, change) = coins.add_payment(ctx, builder, amount, &recipient).await?;
+    let (builder, change) = coins.add_payment(ctx, builder, amount, recipient).await?;
     let signed = coins::build_and_sign(ctx, builder).await?;
     let mut sessions = Vec::new();
-    if recipient != ctx.me() {
+    if *recipient != ctx.me() {
         sessions.push(ctx.session_for(&recipient.name, Payment::NAME).await?);
     }
     let tx = finalise(ctx, &signed, &sessions).await?.id();
     Ok(PaymentResult {
         tx,
         amount,
-        recipient: recipient.name,
+        recipient: recipient.name.clone(),
         change,
     })
 }
@@ -271,12 +303,12 @@ impl Flow for IssueAndPay {
             None => {
                 let filter = CoinFilter {
                     notary: Some(&notary.name),
-                    issuer: None,
+                    ..CoinFilter::default()
                 };
                 Coins::select(&ctx, amount, filter).await?
             }
         };
-        let paid = pay(&ctx, amount, recipient, coins).await?;
+        let paid = pay(&ctx, amount, &recipient, &coins).await?;
         Ok(IssueAndPayResult { issued, paid })
     }
 }
@@ -311,8 +343,8 @@ impl Flow for Exit {
         let amount = self.amount.to_amount(self.currency).map_err(failed)?;
         let me = ctx.me();
         let filter = CoinFilter {
-            issuer: Some(&me),
-            notary: None,
+            issuers: std::slice::from_ref(&me),
+            ..CoinFilter::default()
         };
         let coins = Coins::select(&ctx, amount, filter).await?;
         let split = coins.split(amount)?;

@@ -4,6 +4,8 @@
 //! from the flow's arguments. The responder first decides on the terms, and then checks that the
 //! transaction matches them before it signs.
 
+use std::time::Duration;
+
 use quorate_flow::standard::{
     collect_signatures, finalise, receive_finality, receive_finality_if, receive_transaction,
     send_transaction, sign_transaction, sign_transaction_if,
@@ -357,12 +359,16 @@ impl Responder for SwapResponder {
     }
 }
 
+/// How long a seller waits for each message from the buyer. The IOU is soft-locked meanwhile.
+const BUYER_TIMEOUT: Duration = Duration::from_secs(300);
+
 async fn sell(
     ctx: &Context,
     session: &Session,
     id: UniqueId,
     price: Amount,
 ) -> Result<(), FlowError> {
+    let session = &session.with_timeout(BUYER_TIMEOUT);
     let buyer = ctx.party(session.counterparty()).await?;
     let (input, iou) = lock_iou(ctx, id, iou::LENDER_KEY).await?;
     let min_price = iou.outstanding().map_err(failed)?;
@@ -501,7 +507,8 @@ async fn sign_with_payment(
     input: &StateAndRef,
 ) -> Result<SignedTransaction, FlowError> {
     let filter = CoinFilter {
-        issuer: Some(&iou.issuer),
+        issuers: std::slice::from_ref(&iou.issuer),
+        excluded: &[],
         notary: Some(&input.state.notary.name),
     };
     let coins = Coins::select(ctx, amount, filter).await?;

@@ -5,6 +5,7 @@
 mod guide;
 mod malicious;
 mod network;
+mod planted;
 
 use std::sync::Arc;
 
@@ -226,7 +227,11 @@ fn notary_rejects_double_spend() {
     else {
         panic!("{error:?}");
     };
-    assert!(consumed.values().all(|by| by.tx == first.tx));
+    assert!(
+        consumed
+            .values()
+            .all(|by| by.tx_hash == quorate_ledger::HashedTxId::of(&first.tx))
+    );
     // Neither party keeps an in-flight transaction that can never be notarised.
     assert_eq!((net.in_flight("Alice"), net.in_flight("Carol")), (0, 0));
     assert_eq!(balance(&mut net, "Bob"), "10.00 GBP");

@@ -2,6 +2,7 @@
 //! differ from what was agreed. Honest nodes must not sign or record them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_cash::cash::{self, Cash};
 use quorate_cash::iou::{self, Iou};
@@ -47,6 +48,7 @@ impl App for MaliciousApp {
         registry
             .flow::<MaliciousPayment>()
             .flow::<MaliciousSwap>()
+            .flow::<SilentBuyer>()
             .flow::<ForgedCashGift>()
             .flow::<MisdirectedIou>()
             .flow::<UncheckedBackchain>()
@@ -361,6 +363,38 @@ fn malicious_swaps_are_not_signed() {
     }
 }
 
+/// Offers to buy an IOU, which makes the seller lock it, and then says nothing for a year.
+#[derive(Serialize, Deserialize)]
+struct SilentBuyer {
+    iou: UniqueId,
+}
+
+impl Flow for SilentBuyer {
+    const NAME: &'static str = "mischief.SilentBuyer";
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        let session = ctx.session_for(&party("Bob").name, Swap::NAME).await?;
+        let opening = json!({ "buy": { "iou": self.iou, "price": "50.00 GBP" } });
+        session.send(&opening).await?;
+        ctx.sleep(Duration::from_secs(365 * 86_400)).await
+    }
+}
+
+#[test]
+fn silent_buyer_does_not_keep_an_iou_locked() {
+    let mut net = network_with_mallory();
+    let iou = crate::set_up_iou(&mut net);
+    let silent = net.start::<SilentBuyer>("Mallory", json!({ "iou": iou }));
+    net.settle_until(|_| false);
+    net.advance("Bob", Duration::from_secs(301));
+    let swap = net.start::<Swap>("Carol", crate::swap(iou, "50", "Bob"));
+    net.settle_until(|_| false);
+    net.outcome::<Swap>("Carol", swap).unwrap();
+    net.kill("Mallory", silent);
+    net.settle();
+}
+
 /// Settles or transfers an IOU as expected, but adds cash that Mallory has issued in Alice's name.
 #[derive(Serialize, Deserialize)]
 struct ForgedCashGift {
@@ -521,7 +555,15 @@ impl Flow for UncheckedBackchain {
 
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
         let session = ctx.session_for(&self.victim, Payment::NAME).await?;
-        send_transaction(&ctx, &session, &self.transaction).await
+        // Speak the protocol directly, because `send_transaction` observes the transfer limits.
+        let (offer, deliver) = (0_u8, 2_u8);
+        let mut message = borsh::to_vec(&(offer, &self.transaction)).unwrap();
+        loop {
+            session.send_bytes(message).await?;
+            let request = session.receive_bytes().await?;
+            let (_, ids): (u8, Vec<TxId>) = borsh::from_slice(&request).unwrap();
+            message = borsh::to_vec(&(deliver, ctx.transactions(ids).await?)).unwrap();
+        }
     }
 }
 

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::error::Error;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_flow::standard::NOTARISE;
 use quorate_flow::{
@@ -21,8 +22,8 @@ use quorate_ledger::schema::ColumnValue;
 use quorate_ledger::vault::{Cmp, Criteria, StateStatus};
 use quorate_ledger::{
     ConsumingTx, ContractRegistry, LedgerTransaction, NotarisationMessage, NotarisationResponse,
-    NotaryError, SignedTransaction, StateAndRef, StateRef, Timestamp, TransactionState, TxId,
-    sign_transaction,
+    NotaryError, RequestDigest, SignedRefusal, SignedTransaction, StateAndRef, StateRef, Timestamp,
+    TransactionState, TxId, sign_transaction,
 };
 
 pub(crate) fn key(name: &str) -> KeyPair {
@@ -80,6 +81,8 @@ pub(crate) struct TestNetwork {
     pub(crate) largest_message: usize,
     /// The total number of node restarts.
     pub(crate) restarts: usize,
+    /// How far the clock has advanced.
+    elapsed: Duration,
     started: u64,
     seed_counter: u64,
 }
@@ -265,6 +268,12 @@ impl TestNetwork {
         panic!("the network does not become idle");
     }
 
+    /// Advances the clock and fires the timers that are due on one node.
+    pub(crate) fn advance(&mut self, name: &str, duration: Duration) {
+        self.elapsed += duration;
+        self.handle(&party(name).name, Event::Tick);
+    }
+
     /// Kills a flow, as an operator would.
     pub(crate) fn kill(&mut self, name: &str, flow: FlowId) {
         self.handle(&party(name).name, Event::Kill { flow });
@@ -294,8 +303,9 @@ impl TestNetwork {
     }
 
     fn handle(&mut self, me: &X500Name, event: Event) {
+        let now = NOW + self.elapsed;
         let node = self.nodes.get_mut(me).unwrap();
-        let mut todo: VecDeque<Action> = node.machine.handle(NOW, event).into();
+        let mut todo: VecDeque<Action> = node.machine.handle(now, event).into();
         while let Some(action) = todo.pop_front() {
             let node = self.nodes.get_mut(me).unwrap();
             match action {
@@ -309,11 +319,15 @@ impl TestNetwork {
                         return self.restart(me);
                     }
                     let node = self.nodes.get_mut(me).unwrap();
-                    todo.extend(node.machine.handle(NOW, Event::Committed { flow }));
+                    todo.extend(node.machine.handle(now, Event::Committed { flow }));
                 }
                 Action::Discard { inbox, reply } => {
                     node.store.inbox.remove(&inbox);
                     self.send(me, reply.into_iter().map(|reply| *reply).collect());
+                }
+                Action::EndSessions { inbox, messages } => {
+                    node.store.inbox.remove(&inbox);
+                    self.send(me, messages);
                 }
                 Action::Execute {
                     flow,
@@ -326,7 +340,7 @@ impl TestNetwork {
                         sequence,
                         result,
                     };
-                    todo.extend(node.machine.handle(NOW, event));
+                    todo.extend(node.machine.handle(now, event));
                 }
                 Action::Load { .. } | Action::Fetch { .. } => {
                     panic!("unexpected reload: these tests never retry or evict a flow")
@@ -402,18 +416,21 @@ impl TestNetwork {
             .filter(|(_, by)| *by != tx)
             .map(|(input, tx)| {
                 let as_reference = false;
-                (input, ConsumingTx { tx, as_reference })
+                (input, ConsumingTx::new(tx, as_reference))
             })
             .collect();
+        let me = self.notaries.iter().find(|n| n.name == envelope.recipient);
+        let notary_key = key(me.unwrap().name.organisation());
         let response = if conflicts.is_empty() {
             let spent = request.inputs().iter().map(|input| (*input, tx));
             self.spent.extend(spent);
-            let me = self.notaries.iter().find(|n| n.name == envelope.recipient);
-            let organisation = me.unwrap().name.organisation();
-            NotarisationResponse::Signed(vec![sign_transaction(&key(organisation), &tx)])
+            NotarisationResponse::Signed(vec![sign_transaction(&notary_key, &tx)])
         } else {
             let consumed = conflicts;
-            NotarisationResponse::Refused(NotaryError::Conflict { tx, consumed })
+            let digest = RequestDigest::new(&envelope.sender, &message.encode());
+            let refusals = vec![(digest, NotaryError::Conflict { tx, consumed })];
+            let signed = SignedRefusal::sign_batch(&notary_key.into(), refusals);
+            NotarisationResponse::SignedRefusal(signed.unwrap().remove(0))
         };
         let reply = Envelope::new(
             envelope.recipient.clone(),
@@ -561,6 +578,7 @@ impl Node {
                 target,
                 max_states,
             } => Reply::States(self.lock(flow, sequence, &criteria, &target, max_states)?),
+            HostRequest::AvoidStates { .. } => Reply::Done,
             other => panic!("unsupported host request: {other:?}"),
         })
     }
@@ -651,7 +669,7 @@ impl Node {
                 }
             };
             if amount > 0 && sum < requested && taken.len() < max_states as usize {
-                sum += amount;
+                sum = amount.saturating_add(sum);
                 taken.push(state);
             }
         }
@@ -672,6 +690,9 @@ impl Node {
             Criteria::Status(StateStatus::Unconsumed) => true,
             Criteria::Notaries(names) => names.contains(&state.state.notary.name),
             Criteria::And(all) => all.iter().all(|part| self.matches_criteria(state, part)),
+            Criteria::Or(any) => any.iter().any(|part| self.matches_criteria(state, part)),
+            Criteria::Not(part) => !self.matches_criteria(state, part),
+            Criteria::Refs(refs) => refs.contains(&state.reference),
             Criteria::Column {
                 schema,
                 column,
