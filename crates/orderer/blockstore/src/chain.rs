@@ -124,6 +124,12 @@ struct RecentBlocks {
     bytes: usize,
 }
 
+/// Returns the size limit of a block file, in bytes. Crash tests use small files.
+fn file_limit(configured: u64) -> u64 {
+    fail::fail_point!("small_files", |_| 16 << 10);
+    configured
+}
+
 impl BlockStore {
     /// Opens the chain in the existing directory `dir`. `max_file_bytes` is
     /// [`files::MAX_FILE_BYTES`] except in tests.
@@ -147,7 +153,7 @@ impl BlockStore {
             state: WriterState::Ready(None),
             file,
             size,
-            max_file_bytes,
+            max_file_bytes: file_limit(max_file_bytes),
             newest_hash: newest
                 .as_ref()
                 .map_or(base.previous_hash, |block| Some(*block.header_hash())),
@@ -339,7 +345,9 @@ impl BlockStore {
             previous_hash: Some(*last_pruned.header_hash()),
             retained,
         };
+        fail::fail_point!("prune::before_write_base");
         next.write(&inner.dir)?;
+        fail::fail_point!("prune::after_write_base");
         // From here on, no reader opens the files that are about to be deleted.
         inner.base.store(Arc::new(next));
         inner.readers.close_before(file);
@@ -462,8 +470,10 @@ impl Inner {
         if writer.size > 0 && writer.size + record.len() as u64 > writer.max_file_bytes {
             file = self.rotate_file(writer, &file, number)?;
         }
+        fail::fail_point!("blocks::before_append");
         file.write_all_at(record, writer.size)
             .map_err(|error| StoreError::io("write", files::path(&self.dir, writer.file), error))?;
+        fail::fail_point!("blocks::after_append");
         let (length, prefix) =
             format::decode_varint(record).expect("a record starts with its length");
         let location = RecordLocation {
@@ -473,15 +483,20 @@ impl Inner {
             checksum: crc32c::crc32c(&record[prefix..]),
         };
         self.index.put(number, &location)?;
+        fail::fail_point!("blocks::after_index_entry");
         writer.size = location.end();
         Ok(())
     }
 
     /// Syncs block file `number`, and records in the index that blocks below `height` are durable.
     fn sync_blocks(&self, file: &File, number: u32, height: u64) -> Result<(), StoreError> {
+        fail::fail_point!("blocks::before_sync");
         let synced = self.sync_gate.sync(|| file.sync_data());
         synced.map_err(|error| StoreError::io("sync", files::path(&self.dir, number), error))?;
-        self.index.mark_blocks_synced(height)
+        fail::fail_point!("blocks::after_sync");
+        self.index.mark_blocks_synced(height)?;
+        fail::fail_point!("blocks::after_watermark");
+        Ok(())
     }
 
     /// Starts the next block file. All existing blocks and index entries are synced first, so that
@@ -493,11 +508,15 @@ impl Inner {
         height: u64,
     ) -> Result<Arc<File>, StoreError> {
         self.sync_blocks(file, writer.file, height)?;
+        fail::fail_point!("rollover::before_sync_index");
         self.index.sync_entries(height)?;
+        fail::fail_point!("rollover::after_sync_index");
         self.synced.fetch_max(height, Ordering::AcqRel);
         let next = writer.file + 1;
         let file = Arc::new(files::open_for_writing(&self.dir, next)?);
+        fail::fail_point!("rollover::after_create_file");
         files::sync_dir(&self.dir)?;
+        fail::fail_point!("rollover::after_sync_creation");
         writer.file = next;
         writer.size = 0;
         writer.state = WriterState::Ready(Some(file.clone()));

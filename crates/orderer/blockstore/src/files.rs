@@ -70,10 +70,12 @@ pub(super) fn remove_before(dir: &Path, first: u32) -> Result<(u32, u64), StoreE
         let path = path(dir, number);
         bytes += std::fs::metadata(&path).context("remove", &path)?.len();
         std::fs::remove_file(&path).context("remove", &path)?;
+        fail::fail_point!("prune::after_delete_file");
         files += 1;
     }
     if files > 0 {
         sync_dir(dir)?;
+        fail::fail_point!("prune::after_sync_deletion");
     }
     Ok((files, bytes))
 }

@@ -169,11 +169,13 @@ impl Ledgers {
             return Ok(store.clone());
         }
         let chain_dir = self.chain_dir(channel);
+        fail::fail_point!("ledger::before_create");
         match fs::create_dir(&chain_dir) {
             Ok(()) => sync_dir(&self.inner.chains)?,
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
             Err(error) => return Err(StoreError::io("create", &chain_dir, error)),
         }
+        fail::fail_point!("ledger::after_create");
         self.open_store(&mut stores, channel)
     }
 
@@ -200,11 +202,13 @@ impl Ledgers {
             store.close();
         }
         let chain_dir = self.chain_dir(channel);
+        fail::fail_point!("ledger::before_delete");
         match fs::remove_dir_all(&chain_dir) {
             Ok(()) => sync_dir(&self.inner.chains)?,
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(StoreError::io("remove", &chain_dir, error)),
         }
+        fail::fail_point!("ledger::after_delete");
         self.inner.joins.remove(channel)?;
         self.inner.removals.remove(channel)
     }

@@ -40,7 +40,10 @@ impl MarkerFiles {
     /// Atomically and durably writes a channel's marker file, replacing any existing one.
     pub fn save(&self, channel: &str, content: &[u8]) -> Result<(), StoreError> {
         let path = self.path(channel);
-        quorate_atomic_file::replace(&path, content, SECRET_MODE).context("write", &path)
+        fail::fail_point!("marker::before_save");
+        quorate_atomic_file::replace(&path, content, SECRET_MODE).context("write", &path)?;
+        fail::fail_point!("marker::after_save");
+        Ok(())
     }
 
     /// Returns the content of a channel's marker file, or `None` if the file does not exist.
@@ -56,11 +59,13 @@ impl MarkerFiles {
     /// Durably deletes a channel's marker file, if it exists.
     pub fn remove(&self, channel: &str) -> Result<(), StoreError> {
         let path = self.path(channel);
+        fail::fail_point!("marker::before_delete");
         match fs::remove_file(&path) {
-            Ok(()) => sync_dir(&self.dir),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(StoreError::io("remove", &path, error)),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            removed => removed.context("remove", &path)?,
         }
+        fail::fail_point!("marker::after_delete");
+        sync_dir(&self.dir)
     }
 
     /// Returns the sorted names of the channels that have a marker file.

@@ -116,7 +116,9 @@ pub(super) fn open(dir: &Path, channel: &str) -> Result<RecoveredChain, StoreErr
         Some(position) => position,
         None => {
             tracing::info!(channel, "Rebuilding the block index from the block files");
+            fail::fail_point!("recovery::before_clear_index");
             index.clear()?;
+            fail::fail_point!("recovery::after_clear_index");
             ScanPosition::start(&base)
         }
     };
@@ -142,14 +144,19 @@ pub(super) fn open(dir: &Path, channel: &str) -> Result<RecoveredChain, StoreErr
         } else {
             0
         };
+        fail::fail_point!("recovery::before_rewrite_tail");
         rewrite_and_sync(dir, end.file, from..end.offset)?;
+        fail::fail_point!("recovery::after_rewrite_tail");
         files::sync_dir(dir)?;
         index.truncate(height)?;
+        fail::fail_point!("recovery::after_truncate_index");
         index.reset_watermarks(Watermarks {
             synced: height,
             indexed: 0,
         })?;
+        fail::fail_point!("recovery::before_sync_index");
         index.sync_entries(height)?;
+        fail::fail_point!("recovery::after_sync_index");
     } else if index.entry_count()? != height {
         index.truncate(height)?;
     }
@@ -263,6 +270,7 @@ impl ChainScanner<'_> {
                 match record {
                     ScannedRecord::Block { block, location } => {
                         self.index.put(block.number().0, &location)?;
+                        fail::fail_point!("recovery::after_index_entry");
                         position = ScanPosition::after(block, &location);
                     }
                     ScannedRecord::End if position.file == self.last_file => return Ok(position),
@@ -399,9 +407,12 @@ impl ChainScanner<'_> {
             reason,
             "Truncating a partially written record; its block will be recovered"
         );
+        fail::fail_point!("recovery::before_truncate_tail");
         files::open_for_writing(self.dir, position.file)?
             .set_len(position.offset)
-            .context("truncate", &path)
+            .context("truncate", &path)?;
+        fail::fail_point!("recovery::after_truncate_tail");
+        Ok(())
     }
 }
 

@@ -32,7 +32,9 @@ impl SnapshotFiles {
             if let Err(reason) = decode_snapshot_file(&fs::read(&path)?, index) {
                 let file = path.display();
                 tracing::warn!(%file, "removing an incomplete snapshot file: {reason}");
+                fail::fail_point!("snapshot::before_delete_incomplete");
                 fs::remove_file(&path)?;
+                fail::fail_point!("snapshot::after_delete_incomplete");
             }
         }
         Ok(files)
@@ -44,15 +46,22 @@ impl SnapshotFiles {
         // An operator may have deleted the directory, which must not stop the group.
         fs::create_dir_all(&self.dir)?;
         let name = format!("{:016x}-{:016x}.snap", snapshot.term.0, snapshot.index.0);
+        fail::fail_point!("snapshot::before_create");
         let mut file = File::create(self.dir.join(name))?;
+        fail::fail_point!("snapshot::after_create");
         file.write_all(&encode_snapshot_file(snapshot))?;
+        fail::fail_point!("snapshot::after_write");
         file.sync_data()?;
+        fail::fail_point!("snapshot::after_sync");
         let files = self.list()?;
         let excess = files.len().saturating_sub(MAX_SNAPSHOT_FILES);
         for (_, _, path) in &files[..excess] {
             fs::remove_file(path)?;
+            fail::fail_point!("snapshot::after_delete_oldest");
         }
-        File::open(&self.dir)?.sync_all()
+        File::open(&self.dir)?.sync_all()?;
+        fail::fail_point!("snapshot::after_sync_directory");
+        Ok(())
     }
 
     /// Returns the newest snapshot whose file is valid, if any.

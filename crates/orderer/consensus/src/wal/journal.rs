@@ -154,13 +154,19 @@ fn index_change(record: &Record) -> Option<IndexChange> {
     })
 }
 
+/// Returns the size, in bytes, at which a segment is closed. Crash tests use small segments.
+fn segment_limit(configured: u64) -> u64 {
+    fail::fail_point!("small_files", |_| 16 << 10);
+    configured.clamp(1, MAX_SEGMENT_BYTES)
+}
+
 impl WalWriter {
     pub(super) fn open(
         disk: Arc<dyn Disk>,
         options: WalOptions,
     ) -> Result<(Self, Vec<RecoveredGroup>), WalError> {
         let options = WalOptions {
-            segment_bytes: options.segment_bytes.clamp(1, MAX_SEGMENT_BYTES),
+            segment_bytes: segment_limit(options.segment_bytes),
             ..options
         };
         let (wal_index, recovered) = recover(&*disk)?;
@@ -278,11 +284,14 @@ impl WalWriter {
             let error = std::io::Error::other("the batch is too large for one segment");
             return Err(file.io_error("write")(error));
         }
+        fail::fail_point!("wal::before_append");
         file.handle
             .write_at(batch.offset, &batch.bytes)
             .map_err(file.io_error("write"))?;
+        fail::fail_point!("wal::after_append");
         // Never retry a failed sync, because the kernel may have discarded dirty pages.
         file.handle.sync().map_err(file.io_error("sync"))?;
+        fail::fail_point!("wal::after_sync");
         self.shared.syncs.fetch_add(1, Ordering::Relaxed);
         self.head_length = end;
         let mut wal_index = self.lock_index();
@@ -308,11 +317,16 @@ impl WalWriter {
         let salt = self.options.salt;
         let mut start = Vec::new();
         record::put_start(&mut start, number, previous_length, salt);
+        fail::fail_point!("wal::before_create_segment");
         let handle = self.disk.create(&name).map_err(io("create"))?;
+        fail::fail_point!("wal::after_create_segment");
         handle.write_at(0, &start).map_err(io("write"))?;
+        fail::fail_point!("wal::after_write_start_record");
         // Recovery relies on the start record being durable before anything is written after it.
         handle.sync().map_err(io("sync"))?;
+        fail::fail_point!("wal::after_sync_start_record");
         self.disk.sync().map_err(io("sync"))?;
+        fail::fail_point!("wal::after_sync_creation");
         let path = self.disk.display_path(&name);
         let segment = Segment::new(handle, path, salt, start.len() as u64);
         (self.head_segment, self.head_length) = (number, segment.length);
@@ -335,8 +349,11 @@ impl WalWriter {
             // Delete and sync one segment at a time, oldest first. Recovery would treat a gap
             // between segments as data loss.
             let name = segment_name(number);
+            fail::fail_point!("wal::before_delete_segment");
             self.disk.remove(&name).map_err(file.io_error("remove"))?;
+            fail::fail_point!("wal::after_delete_segment");
             self.disk.sync().map_err(file.io_error("sync"))?;
+            fail::fail_point!("wal::after_sync_deletion");
             self.pending_relocations.clear();
         }
         let usage = self.lock_index().usage();

@@ -115,12 +115,16 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(WalIndex, Vec<RecoveredGroup>)
         if scanned.valid_length == 0 {
             // The crash happened while the segment was being created, so it holds no durable data.
             drop(file);
+            fail::fail_point!("wal::before_delete_empty_segment");
             disk.remove(&name).map_err(io("remove"))?;
+            fail::fail_point!("wal::after_delete_empty_segment");
             disk.sync().map_err(io("sync"))?;
             break;
         }
         if is_newest {
+            fail::fail_point!("wal::before_repair_tail");
             repair_tail(&*file, &scanned).map_err(io("repair"))?;
+            fail::fail_point!("wal::after_repair_tail");
         }
         previous = Some((number, scanned.valid_length));
         let segment = Segment::new(file, path, salt, scanned.valid_length);
@@ -149,9 +153,11 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(WalIndex, Vec<RecoveredGroup>)
 fn repair_tail(file: &dyn File, scanned: &ScanResult) -> std::io::Result<()> {
     // Truncate even if the length is unchanged, because the length may not be durable either.
     file.truncate(scanned.valid_length)?;
+    fail::fail_point!("wal::after_truncate_tail");
     let mut bytes = vec![0; (scanned.valid_length - scanned.last_batch_offset) as usize];
     file.read_at(scanned.last_batch_offset, &mut bytes)?;
     file.write_at(scanned.last_batch_offset, &bytes)?;
+    fail::fail_point!("wal::after_rewrite_tail");
     file.sync()
 }
 
