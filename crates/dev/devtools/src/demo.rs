@@ -2,8 +2,10 @@
 //!
 //! By default, one party runs as an active instance and a standby, which fail over during payments.
 //! `--cash` runs three nodes without a standby. `orderer` kills the leader of an ordering service.
+//! `disaster` promotes lagging database replicas and recovers from the loss.
 
 mod cash;
+mod disaster;
 mod failover;
 mod monitors;
 mod orderer;
@@ -65,6 +67,8 @@ pub struct Arguments {
 enum Scenario {
     /// Three orderers order 10,000 messages while their leader is killed
     Orderer,
+    /// A node and the notary lose payments in a database failover, detect it and recover
+    Disaster,
 }
 
 /// Runs the selected demo. `load` must be the options with which `quorate node` loads a
@@ -89,7 +93,9 @@ pub async fn run(arguments: Arguments, load: LoadOptions) -> Result<ExitCode> {
         durable: true,
         nodes: vec![NodeSpec::single(NOTARY), NodeSpec::single(PARTY_A)],
     };
-    if arguments.cash {
+    if let Some(Scenario::Disaster) = arguments.scenario {
+        run_until_signal(disaster::run(plan)).await
+    } else if arguments.cash {
         plan.nodes.push(NodeSpec::single(PARTY_B));
         run_until_signal(cash::run(&plan)).await
     } else {
@@ -137,7 +143,7 @@ async fn shut_down(network: &mut LocalNetwork, rpc_addresses: &[String]) -> Resu
         return Ok(());
     }
     let path = network.path().display();
-    if network.postgres.is_some() {
+    if network.postgres.is_some() || network.nodes.iter().any(|node| node.replica.is_some()) {
         println!("The network is kept in {path}, but its PostgreSQL server stops now.");
         return Ok(());
     }

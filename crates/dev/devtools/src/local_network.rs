@@ -7,6 +7,7 @@
 
 pub mod haproxy;
 mod node;
+mod replica;
 mod spec;
 
 use std::fs;
@@ -58,7 +59,7 @@ impl LocalNetwork {
             },
         };
         for node in &spec.nodes {
-            network.add_node(node, spec.program)?;
+            network.add_node(node, spec.program, &options)?;
         }
         bootstrap(spec.program, network.path())?;
         // The bootstrapper accepts each legal name only once, so every instance of a node gets a
@@ -75,10 +76,22 @@ impl LocalNetwork {
         Ok(network)
     }
 
-    fn add_node(&mut self, node: &NodeSpec, program: Program) -> Result<()> {
+    fn add_node(
+        &mut self,
+        node: &NodeSpec,
+        program: Program,
+        options: &PostgresOptions,
+    ) -> Result<()> {
         let organisation = node.organisation;
         let name: X500Name = node.legal_name().parse()?;
-        let database = if self.postgres.is_none() && !node.has_standby() {
+        let mut replica = None;
+        let database = if let Some(mode) = node.replication {
+            let (server, database) = (Postgres::start(options)?, organisation.to_ascii_lowercase());
+            server.create_database(&database)?;
+            replica = Some(Arc::new(server.start_replica(mode)?));
+            let server = Arc::new(server);
+            DatabaseLocation::Postgres { server, database }
+        } else if self.postgres.is_none() && !node.has_standby() {
             DatabaseLocation::Sqlite(self.path().join(organisation).join("persistence.db"))
         } else {
             self.new_database(organisation)?
@@ -89,7 +102,12 @@ impl LocalNetwork {
         let ports: Vec<Ports> = node.instances.iter().map(|_| Ports::free()).collect();
         for index in 0..ports.len() {
             let label = node.label(index);
-            let text = node.configuration(index, &ports, &database, self.notary_database.as_ref());
+            let mut text =
+                node.configuration(index, &ports, &database, self.notary_database.as_ref());
+            if let Some(replica) = &replica {
+                let with_replica = format!("postgresql://127.0.0.1:{},", replica.port());
+                text = text.replacen("postgresql://", &with_replica, 1);
+            }
             if index == 0 {
                 let file = self.path().join(format!("{organisation}_node.conf"));
                 write_file(&file, &text)?;
@@ -105,6 +123,7 @@ impl LocalNetwork {
                 directory,
                 configuration: text,
                 database: database.clone(),
+                replica: replica.clone(),
                 clock: None,
             });
         }

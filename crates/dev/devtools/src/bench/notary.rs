@@ -14,8 +14,8 @@ use clap::Args;
 use quorate_flow::Owner;
 use quorate_identity::{KeyPair, Party, SecureHash, SignatureScheme};
 use quorate_ledger::{
-    Command, ContractRef, NotarisationMessage, NotarisationPayload, NotarisationResponse, StateRef,
-    TransactionBuilder, TransactionState, TxId,
+    Command, ContractRef, NotarisationMessage, NotarisationPayload, StateRef, TransactionBuilder,
+    TransactionState, TxId,
 };
 use quorate_notary::{
     Identity, LocalDatabaseProvider, NotaryHandle, NotaryMetrics, Options, Service,
@@ -219,12 +219,10 @@ async fn notarise_all(
             while let Some(message) = next() {
                 let started_at = Instant::now();
                 let response = handle.notarise(requester.clone(), message).await;
-                match response.context("the notary did not respond")? {
-                    NotarisationResponse::Signed(_) => latencies.push(started_at.elapsed()),
-                    NotarisationResponse::Refused(error) => {
-                        bail!("the notary rejected a request: {error}")
-                    }
+                if let Some(error) = response.context("the notary did not respond")?.error() {
+                    bail!("the notary rejected a request: {error}");
                 }
+                latencies.push(started_at.elapsed());
             }
             anyhow::Ok(latencies)
         });

@@ -3,12 +3,14 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use quorate_identity::X500Name;
 use quorate_rpc::Client;
 use quorate_testkit::poll;
+use quorate_testkit::postgres::Postgres;
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -44,13 +46,15 @@ pub struct LocalNode {
     pub configuration: String,
     /// The database that all instances of the node share.
     pub database: DatabaseLocation,
+    /// The replica of the database's server, if the node has a server of its own.
+    pub replica: Option<Arc<Postgres>>,
     /// The offset of the instance's clock in libfaketime syntax, such as `+1h` or `-1h`.
     pub clock: Option<&'static str>,
 }
 
 #[derive(Debug)]
 pub(super) struct NodeProcess {
-    program: Program,
+    pub(super) program: Program,
     child: Process,
     /// The exit status of the node's process, until [`LocalNode::wait_for_exit`] has returned it.
     exit_status: Option<ExitStatus>,
@@ -104,12 +108,16 @@ impl LocalNode {
 
     /// Starts the process unless it is already running.
     pub fn spawn(&mut self) -> Result<()> {
+        self.spawn_command(&mut self.command(&[]))
+    }
+
+    /// Like [`Self::spawn`], with a command of the caller's choice.
+    pub fn spawn_command(&mut self, command: &mut Command) -> Result<()> {
         if self.is_running()? {
             return Ok(());
         }
         (self.process.exit_status, self.process.suspended) = (None, false);
-        let mut command = self.command(&[]);
-        let spawned = self.process.child.spawn(&mut command);
+        let spawned = self.process.child.spawn(command);
         spawned.with_context(|| format!("cannot start node {}", self.label))
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_testkit::ports::free_port;
-use quorate_testkit::postgres::{self, Postgres};
+use quorate_testkit::postgres::{self, Postgres, ReplicationMode};
 
 /// The fixed word that is both the user name and the password of the RPC user on every node of a
 /// local demo or test network. It need not be secret, because these nodes listen only on 127.0.0.1.
@@ -81,6 +81,8 @@ pub struct NodeSpec {
     pub wait_interval: Duration,
     /// The P2P ports of a proxy, load balancer or firewall that the node advertises as its address.
     pub advertised: Option<Vec<u16>>,
+    /// Gives a node with one instance a PostgreSQL server of its own, with a replica in this mode.
+    pub replication: Option<ReplicationMode>,
     /// HOCON text that is appended to the `node.conf` of each of the node's instances.
     pub extra_config: String,
 }
@@ -104,6 +106,7 @@ impl NodeSpec {
             update_interval: Duration::from_millis(500),
             wait_interval: Duration::from_secs(120),
             advertised: None,
+            replication: None,
             extra_config: String::new(),
         }
     }
@@ -117,6 +120,12 @@ impl NodeSpec {
     /// Advertises `ports` to peers instead of the instances' own P2P ports.
     pub fn behind(mut self, ports: &[u16]) -> Self {
         self.advertised = Some(ports.to_vec());
+        self
+    }
+
+    /// Gives the node a PostgreSQL server of its own, with a replica.
+    pub fn with_replica(mut self, mode: ReplicationMode) -> Self {
+        self.replication = Some(mode);
         self
     }
 

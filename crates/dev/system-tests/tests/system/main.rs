@@ -13,6 +13,7 @@
 mod channel_tool;
 mod cluster;
 mod command;
+mod failpoints;
 mod faults;
 mod orderer;
 mod orderer_harness;

@@ -18,4 +18,4 @@ mod members;
 mod mixed;
 mod procedures;
 mod schedule;
-mod support;
+pub(crate) mod support;

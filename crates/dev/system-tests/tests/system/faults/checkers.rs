@@ -6,7 +6,9 @@ use anyhow::{Result, ensure};
 use quorate_devtools::local_network::{DatabaseLocation, Engine, NodeSpec};
 use quorate_testkit::machine;
 
-use crate::faults::support::consistency::{NodeDatabase, reconcile, wait_until_idle};
+use crate::faults::support::consistency::{
+    NodeDatabase, check_ledgers, reconcile, wait_until_idle,
+};
 use crate::faults::support::network::Network;
 use crate::faults::support::payments::{Load, Payer};
 
@@ -50,14 +52,14 @@ const CORRUPTIONS: [(&str, &str, &str); 8] = [
     (
         "PartyA",
         "INSERT INTO lease_history SELECT resource, 2, machine, base_directory, process_id,
-             process_started, host, (SELECT MAX(recorded_at) - 1 FROM transactions), last_batch
-             FROM lease_history",
+             process_started, host, (SELECT MAX(recorded_at) - 1 FROM transactions), last_batch,
+             NULL, NULL FROM lease_history",
         "but its term was",
     ),
     (
         "PartyA",
         "INSERT INTO lease_history SELECT resource, 2, machine, base_directory, process_id,
-             process_started, host, acquired_at - 1, last_batch FROM lease_history",
+             process_started, host, acquired_at - 1, last_batch, NULL, NULL FROM lease_history",
         "out of order",
     ),
 ];
@@ -100,5 +102,11 @@ async fn checker_detects_corrupt_databases() -> Result<()> {
         fs::copy(&backup, path)?;
     }
     check(&settled).await?;
+
+    let location = &network.instances("PartyB").next().unwrap().database;
+    let mut database = NodeDatabase::open(location).await?;
+    database.plant_double_spend(settled[0].tx).await?;
+    let error = check_ledgers(&network).await.unwrap_err().to_string();
+    ensure!(error.contains("was consumed by"), "{error}");
     network.finish().await
 }

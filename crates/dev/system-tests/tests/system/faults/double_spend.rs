@@ -2,6 +2,7 @@
 
 use anyhow::{Result, bail};
 use quorate_devtools::local_network::{Engine, NodeSpec};
+use quorate_ledger::HashedTxId;
 use quorate_rpc::ClientError;
 use quorate_testkit::machine;
 use serde_json::json;
@@ -25,8 +26,8 @@ async fn notary_rejects_double_spend() -> Result<()> {
         Err(ClientError::FlowFailed { reason, .. }) => reason,
         other => bail!("the second spend did not fail: {other:?}"),
     };
-    // The notary names the transaction that consumed the cash.
-    ensure_contains(&reason, &["notary", &paid.tx.to_string()])?;
+    // The notary names the transaction that consumed the cash by its hashed id.
+    ensure_contains(&reason, &["notary", &HashedTxId::of(&paid.tx).to_string()])?;
 
     wait_until_idle(&network).await?;
     network.terminate().await?;

@@ -9,6 +9,7 @@
 //! (`NodeSpec::with_wait_interval`). Tight bounds on failover time are checked only by tests that
 //! hold `machine::exclusive`.
 
+mod chaos;
 mod checkers;
 mod double_spend;
 mod fencing;
@@ -16,8 +17,10 @@ mod firewall;
 mod haproxy;
 mod hot_cold;
 mod kill;
+mod node_backup;
 mod operators;
+mod patroni;
 mod restart;
 mod standby;
-mod support;
+pub(crate) mod support;
 mod workers;

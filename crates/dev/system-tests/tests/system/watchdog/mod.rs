@@ -6,6 +6,7 @@
 
 mod commands;
 mod health;
+mod notary;
 mod processes;
 mod systemd;
 mod terminal;

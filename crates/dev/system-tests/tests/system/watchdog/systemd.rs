@@ -111,6 +111,19 @@ fn standby_notifies_readiness() {
     standby.stop();
 }
 
+#[test]
+fn node_waits_for_its_database_until_stopped() {
+    let port = quorate_testkit::ports::free_port();
+    let url = format!("postgres://nobody@127.0.0.1:{port}/absent");
+    let base = BaseDirectory::new(&format!("dataSourceProperties.dataSource.url = \"{url}\""));
+    let systemd = FakeSystemd::new();
+    let mut node = base.spawn(&["node"], &systemd.environment());
+    systemd.expect_ready("cannot serve: ");
+    systemd.wait_for("WATCHDOG=1");
+    base.check(&["node", "health"], 2, &["[errorCode=database]"]);
+    node.stop();
+}
+
 /// Otherwise systemd's start timeout would repeatedly kill a node that is waiting for its database.
 #[test]
 fn standby_notifies_readiness_despite_database_failure() {

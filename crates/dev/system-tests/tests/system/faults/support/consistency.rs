@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use quorate_cash::Cash;
 use quorate_devtools::local_network::{DatabaseLocation, Engine};
 use quorate_identity::SecureHash;
-use quorate_ledger::{ContractState, SignedTransaction, StateRef, TxId};
+use quorate_ledger::{ContractState, SignedTransaction, StateRef, TransactionBuilder, TxId};
 use quorate_testkit::poll::within;
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Connection, Executor, Row};
@@ -105,6 +105,26 @@ impl NodeDatabase {
         Ok(done.rows_affected())
     }
 
+    /// Stores a second final transaction that consumes the same state as `payment`.
+    pub(crate) async fn plant_double_spend(&mut self, payment: TxId) -> Result<()> {
+        let ledger = self.ledger("").await?;
+        let wire = ledger.transactions[&payment].wire();
+        let rival = TransactionBuilder::new(wire.notary().context("it has a notary")?.clone())
+            .add_input(wire.inputs()[0])
+            .add_output(wire.outputs()[0].clone())
+            .add_command(wire.commands()[0].clone());
+        let rival = SignedTransaction::unsigned(rival.build([7; 32])?);
+        let sql =
+            "INSERT INTO transactions (tx_id, bytes, status, visibility, recorded_at, generation)
+                   VALUES ($1, $2, 1, 0, 0, 1)";
+        let insert = sqlx::query(sql).bind(rival.id().as_bytes().to_vec());
+        insert
+            .bind(rival.encode().to_vec())
+            .execute(&mut self.connection)
+            .await?;
+        Ok(())
+    }
+
     /// Returns all lease generations in ascending order.
     pub(crate) async fn terms(&mut self) -> Result<Vec<Term>> {
         let sql = "SELECT generation, machine, base_directory, acquired_at FROM lease_history
@@ -124,6 +144,11 @@ impl NodeDatabase {
     pub(crate) async fn generation(&mut self) -> Result<i64> {
         self.query_integer("SELECT generation FROM leases WHERE resource = 'node'")
             .await
+    }
+
+    pub(crate) async fn is_quarantined(&mut self) -> Result<bool> {
+        let sql = "SELECT COUNT(quarantine) FROM database_state";
+        Ok(self.query_integer(sql).await? > 0)
     }
 
     /// When the lease was last renewed, in microseconds since 1970 by the database's clock.
@@ -296,6 +321,59 @@ pub(crate) async fn audit(network: &Network, payments: &Payments<'_>) -> Result<
 /// every state must be consumed at most once, the parties must agree with the notary, and the cash
 /// must add up to the amount issued.
 pub(crate) async fn reconcile(network: &Network, payments: &Payments<'_>) -> Result<()> {
+    for node in network.nodes.iter().filter(|node| node.is_first) {
+        let mut database = NodeDatabase::open(&node.database).await?;
+        let checked = database.check_single_writer().await;
+        checked.with_context(|| format!("the writers of {}", node.organisation))?;
+    }
+    let ledgers = check_ledgers(network).await?;
+    let owned = check_vaults(&ledgers)?;
+    check_balances(&ledgers, &owned, payments)?;
+    let settled = check_payments(&ledgers, payments)?;
+    let moves = all_transactions(&ledgers)
+        .values()
+        .filter(|transaction| !transaction.wire().inputs().is_empty())
+        .count();
+    ensure!(
+        moves == settled,
+        "{moves} transactions moved cash, for {settled} payments"
+    );
+    Ok(())
+}
+
+/// Like [`audit`], for a network whose databases have lost commits. A payment that its client saw
+/// fail may have been made, and a transaction that was never notarised may stay in flight.
+pub(crate) async fn audit_after_losses(network: &Network, payments: &Payments<'_>) -> Result<()> {
+    let consistent = within(IDLE_TIMEOUT, "the ledgers agree", async || {
+        for node in &network.nodes {
+            let mut database = NodeDatabase::open(&node.database).await?;
+            let (work, flows) = (
+                database.pending_work().await?,
+                database.unfinished_flows().await?,
+            );
+            let is_idle = work
+                .split_terminator(", ")
+                .all(|item| item.ends_with("in flight"));
+            ensure!(is_idle, "{} has {work} {flows:?}", node.organisation);
+        }
+        let ledgers = check_ledgers(network).await?;
+        check_vaults(&ledgers)?;
+        check_payments(&ledgers, payments)
+    });
+    consistent.await?;
+    Ok(())
+}
+
+fn all_transactions(ledgers: &[Ledger]) -> BTreeMap<&TxId, &SignedTransaction> {
+    ledgers
+        .iter()
+        .flat_map(|ledger| &ledger.transactions)
+        .collect()
+}
+
+/// Reads the parties' ledgers. Checks that no state is consumed twice, and that the vaults and the
+/// notary agree on what is consumed.
+pub(crate) async fn check_ledgers(network: &Network) -> Result<Vec<Ledger>> {
     let mut ledgers = Vec::new();
     let mut notarised = BTreeMap::new();
     if let Some(log) = &network.notary_database {
@@ -304,8 +382,6 @@ pub(crate) async fn reconcile(network: &Network, payments: &Payments<'_>) -> Res
     for node in network.nodes.iter().filter(|node| node.is_first) {
         let name = node.organisation;
         let mut database = NodeDatabase::open(&node.database).await?;
-        let checked = database.check_single_writer().await;
-        checked.with_context(|| format!("the writers of {name}"))?;
         if name == "Notary" {
             notarised = database.notarised().await?;
         } else if !name.starts_with("Worker") {
@@ -314,10 +390,8 @@ pub(crate) async fn reconcile(network: &Network, payments: &Payments<'_>) -> Res
     }
 
     let mut spent: BTreeMap<StateRef, TxId> = BTreeMap::new();
-    let mut all: BTreeMap<TxId, &SignedTransaction> = BTreeMap::new();
     for ledger in &ledgers {
         for (id, transaction) in &ledger.transactions {
-            all.insert(*id, transaction);
             for input in transaction.wire().inputs() {
                 let other = spent.insert(*input, *id).filter(|other| other != id);
                 ensure!(
@@ -353,8 +427,11 @@ pub(crate) async fn reconcile(network: &Network, payments: &Payments<'_>) -> Res
             }
         }
     }
-    check_cash(&ledgers, &all, &spent, payments)?;
+    Ok(ledgers)
+}
 
+/// Checks that both parties have recorded each payment. Returns the number of payments.
+fn check_payments(ledgers: &[Ledger], payments: &Payments<'_>) -> Result<usize> {
     let mut seen = BTreeSet::new();
     for (payer, settled) in payments {
         for Settled { tx, client_id, .. } in *settled {
@@ -370,26 +447,13 @@ pub(crate) async fn reconcile(network: &Network, payments: &Payments<'_>) -> Res
             }
         }
     }
-    let moves = all
-        .values()
-        .filter(|transaction| !transaction.wire().inputs().is_empty())
-        .count();
-    ensure!(
-        moves == seen.len(),
-        "{moves} transactions moved cash, for {} payments",
-        seen.len()
-    );
-    Ok(())
+    Ok(seen.len())
 }
 
-/// Checks that each party's balance matches its issues and payments, and that its vault holds all
-/// of its states.
-fn check_cash(
-    ledgers: &[Ledger],
-    all: &BTreeMap<TxId, &SignedTransaction>,
-    spent: &BTreeMap<StateRef, TxId>,
-    payments: &Payments<'_>,
-) -> Result<()> {
+/// Checks that each party's vault holds all of its cash. Returns each party's balance.
+fn check_vaults(ledgers: &[Ledger]) -> Result<BTreeMap<String, i64>> {
+    let all = all_transactions(ledgers);
+    let spent: BTreeSet<&StateRef> = all.values().flat_map(|tx| tx.wire().inputs()).collect();
     let mut owned: BTreeMap<String, i64> = BTreeMap::new();
     for transaction in all.values() {
         for output in transaction.wire().outputs_with_refs() {
@@ -401,7 +465,7 @@ fn check_cash(
             let ledger = ledgers.iter().find(|ledger| ledger.organisation == name);
             let ledger = ledger.with_context(|| format!("{name} has no ledger"))?;
             let state = &output.reference;
-            let consumed = spent.contains_key(state);
+            let consumed = spent.contains(state);
             let held = if consumed {
                 ledger.consumed.contains_key(state)
             } else {
@@ -413,6 +477,15 @@ fn check_cash(
             }
         }
     }
+    Ok(owned)
+}
+
+/// Checks that each party's balance matches its issues and payments.
+fn check_balances(
+    ledgers: &[Ledger],
+    owned: &BTreeMap<String, i64>,
+    payments: &Payments<'_>,
+) -> Result<()> {
     for ledger in ledgers {
         let name = ledger.organisation;
         let mut expected = 0;

@@ -144,6 +144,18 @@ impl Payer {
         })
     }
 
+    /// Like [`Self::pay`], but returns `None` if the payment `may_fail` and does so in time.
+    async fn attempt(&self, number: u64, quantity: i64, may_fail: bool) -> Result<Option<Settled>> {
+        let started_at = Instant::now();
+        match self.pay(number, quantity).await {
+            Err(error) if may_fail && started_at.elapsed() < PAYMENT_TIMEOUT => {
+                println!("'{} {number}' failed: {}", self.prefix, error.root_cause());
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
+
     async fn start(&self, id: &str, quantity: i64, started_at: Instant) -> Result<RunningFlow> {
         let arguments = json!({
             "amount": decimal(quantity), "currency": CURRENCY, "recipient": self.recipient
@@ -205,20 +217,25 @@ impl Load {
     /// Starts a payment every `delay` while fewer than `in_flight` are running. Without that limit,
     /// a backlog would build up during a fault and overload the node afterwards.
     pub(crate) fn at_rate(payer: Payer, in_flight: usize, delay: Duration) -> Self {
-        Self::new(payer, in_flight, delay, u64::MAX)
+        Self::new(payer, in_flight, delay, u64::MAX, false)
+    }
+
+    /// Like [`Self::at_rate`], but a payment may fail. It still has to end in time.
+    pub(crate) fn tolerant(payer: Payer, in_flight: usize, delay: Duration) -> Self {
+        Self::new(payer, in_flight, delay, u64::MAX, true)
     }
 
     /// Keeps `in_flight` payments running until `total` have been made (a closed-loop load).
     pub(crate) fn closed(payer: Payer, in_flight: usize, total: u64) -> Self {
-        Self::new(payer, in_flight, Duration::from_millis(1), total)
+        Self::new(payer, in_flight, Duration::from_millis(1), total, false)
     }
 
-    fn new(payer: Payer, in_flight: usize, delay: Duration, total: u64) -> Self {
+    fn new(payer: Payer, in_flight: usize, delay: Duration, total: u64, may_fail: bool) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let count = Arc::new(AtomicU64::new(0));
         let (stopped, counted) = (Arc::clone(&stop), Arc::clone(&count));
         let task = tokio::spawn(async move {
-            let mut payments: JoinSet<Result<Settled>> = JoinSet::new();
+            let mut payments: JoinSet<Result<Option<Settled>>> = JoinSet::new();
             let mut settled = Vec::new();
             let mut tick = interval(delay);
             tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -231,8 +248,8 @@ impl Load {
                 tokio::select! {
                     Some(payment) = payments.join_next() => {
                         let payment = payment?.inspect_err(|error| println!("{error:#}"))?;
-                        settled.push(payment);
-                        counted.fetch_add(1, Ordering::Relaxed);
+                        settled.extend(payment);
+                        counted.store(settled.len() as u64, Ordering::Relaxed);
                     }
                     _ = tick.tick(), if more && payments.len() < in_flight => {
                         number += 1;
@@ -240,7 +257,7 @@ impl Load {
                         // Vary the amounts, so that a lost and a duplicated payment do not cancel
                         // out, and so that payments produce change.
                         let quantity = 100 + (number % 97) as i64;
-                        payments.spawn(async move { payer.pay(number, quantity).await });
+                        payments.spawn(async move { payer.attempt(number, quantity, may_fail).await });
                     }
                 }
             }

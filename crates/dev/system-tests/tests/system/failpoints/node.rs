@@ -1,0 +1,411 @@
+//! Failpoints of the node and the notary.
+//!
+//! The tables name each durable write once, as `area::write`. Its two failpoints are
+//! `area::before_write` and `area::after_write`.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::process::ExitStatusExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use quorate_devtools::local_network::{DatabaseLocation, Engine, LocalNode, NodeSpec, Role};
+use quorate_testkit::machine;
+use rustix::process::Signal;
+use tokio::task::block_in_place;
+
+use crate::faults::support::consistency::{
+    NodeDatabase, audit, audit_after_losses, wait_until_idle,
+};
+use crate::faults::support::network::Network;
+use crate::faults::support::payments::{Load, Payer, Settled};
+
+const IN_FLIGHT: usize = 3;
+const PAYMENT_INTERVAL: Duration = Duration::from_millis(20);
+
+const RENEWAL: &str = "lease::renewal";
+const RELEASE: &str = "lease::release";
+const ACQUISITION: &str = "lease::acquisition";
+
+/// The writes of a running node, by the node that crashes.
+const PAYER_FLOWS: &[&str] = &[
+    "commit::flow_start",
+    "commit::soft_lock",
+    "commit::flow_step",
+    "commit::flow_end",
+];
+const RECORDINGS: &[&str] = &["commit::in_flight_recording", "commit::final_recording"];
+const MESSAGES: &[&str] = &["commit::inbox", "commit::settlement"];
+const LEASE: &[&str] = &[ACQUISITION, RENEWAL, RELEASE];
+const NOTARY: &[&str] = &["commit::notary_decision", "mark::write", "mark::sync"];
+/// A worker commits its decision to the shared database, and then the response to its own.
+const WORKER: &[&str] = &["commit::notary_decision", "commit::response"];
+const FIRST_START: &[&str] = &["migration::commit", "mark::creation"];
+
+/// The writes after a rollback, each in the order in which they happen.
+const DETECTION: &[&str] = &["quarantine::detection"];
+const RESET: &[&str] = &[
+    "quarantine::request",
+    "recovery::reset",
+    "recovery::ending_flows",
+    "recovery::rejecting_sessions",
+    "recovery::reset_record",
+];
+const NOTARY_STATUS: &[&str] = &["recovery::notary_status"];
+const FETCH: &[&str] = &["recovery::recording", "recovery::cursor"];
+const IMPORT: &[&str] = &["notary_recovery::start", "notary_recovery::import"];
+const FINISH: &[&str] = &["recovery::finish"];
+const RESUME_WORKERS: &[&str] = &["notary_recovery::resuming_workers"];
+
+fn failpoints(writes: &[&str]) -> Vec<String> {
+    let both = |write: &&str| ["::before_", "::after_"].map(|side| write.replace("::", side));
+    writes.iter().flat_map(both).collect()
+}
+
+#[test]
+fn every_failpoint_has_a_scenario() {
+    let running = [
+        PAYER_FLOWS,
+        RECORDINGS,
+        MESSAGES,
+        LEASE,
+        NOTARY,
+        WORKER,
+        FIRST_START,
+    ];
+    let recovering = [
+        DETECTION,
+        RESET,
+        NOTARY_STATUS,
+        FETCH,
+        IMPORT,
+        FINISH,
+        RESUME_WORKERS,
+    ];
+    let covered = BTreeSet::from_iter(failpoints(&[running, recovering].concat().concat()));
+    assert_eq!(covered, super::declared("crates/node"));
+}
+
+/// A process that will kill itself at a failpoint.
+struct Armed {
+    failpoint: String,
+    /// The length of the console output of earlier processes.
+    console_offset: usize,
+}
+
+impl Armed {
+    /// Runs `command` as the process of `node`. It crashes at hit number `hit`.
+    fn spawn(
+        node: &mut LocalNode,
+        mut command: Command,
+        failpoint: &str,
+        hit: u32,
+    ) -> Result<Self> {
+        println!("{} crashes at {failpoint}", node.label);
+        node.kill()?;
+        let console_offset = node.console().len();
+        node.spawn_command(command.env("TEST_FAILPOINT", format!("{failpoint}:{hit}")))?;
+        Ok(Self {
+            failpoint: failpoint.to_owned(),
+            console_offset,
+        })
+    }
+
+    async fn wait_for_crash(self, node: &mut LocalNode) -> Result<()> {
+        let missed = || format!("{} was not reached", self.failpoint);
+        let status = node.wait_for_exit().await.with_context(missed)?;
+        let output = node.console().split_off(self.console_offset);
+        let is_hit = output.contains(&format!("crashing at failpoint {}\n", self.failpoint));
+        let is_killed = status.signal() == Some(Signal::KILL.as_raw());
+        ensure!(is_hit && is_killed, "{}: {status}\n{output}", missed());
+        Ok(())
+    }
+}
+
+/// Runs `quorate` with `arguments` for `node`, until it crashes at `failpoint`.
+async fn crash(node: &mut LocalNode, arguments: &[&str], failpoint: &str) -> Result<()> {
+    let mut command = crate::quorate(arguments[0]);
+    command.arg("--base-directory").arg(&node.directory);
+    command.args(&arguments[1..]);
+    let armed = Armed::spawn(node, command, failpoint, 1)?;
+    armed.wait_for_crash(node).await
+}
+
+async fn is_quarantined(location: &DatabaseLocation) -> Result<bool> {
+    let mut database = NodeDatabase::open(location).await?;
+    let is_quarantined = database.is_quarantined().await?;
+    database.close().await?;
+    Ok(is_quarantined)
+}
+
+/// A network in which PartyA pays PartyB, and one node crashes.
+struct Scenario {
+    network: Network,
+    victim: &'static str,
+    payer: Payer,
+    settled: Vec<Settled>,
+}
+
+impl Scenario {
+    /// The notary is a worker with a shared database if the victim is `Worker`.
+    async fn launch(engine: Engine, victim: &'static str) -> Result<Self> {
+        let mut nodes = ["Notary", "PartyA", "PartyB"].map(NodeSpec::single);
+        if victim == "Worker" {
+            (nodes[0].organisation, nodes[0].role) = (victim, Role::NotaryWorker);
+        }
+        let network = Network::launch(engine, &nodes).await?;
+        let payer = Payer::new(&network, "PartyA", "PartyB", 2 * IN_FLIGHT).await?;
+        Ok(Self {
+            network,
+            victim,
+            payer,
+            settled: Vec::new(),
+        })
+    }
+
+    fn victim(&mut self) -> &mut LocalNode {
+        self.network.node(self.victim)
+    }
+
+    /// Returns the database that holds the victim's ledger or spent states.
+    fn database(&mut self) -> DatabaseLocation {
+        let shared = self.network.notary_database.clone();
+        shared.unwrap_or_else(|| self.victim().database.clone())
+    }
+
+    async fn start_load(&self) -> Result<Load> {
+        let prefix = format!("after {}:", self.settled.len()).leak();
+        let payer = Payer {
+            prefix,
+            ..self.payer.clone()
+        };
+        let load = Load::at_rate(payer, IN_FLIGHT, PAYMENT_INTERVAL);
+        load.wait_for_payments(1).await?;
+        Ok(load)
+    }
+
+    /// Starts the victim. Stops the load after a payment that began later has settled.
+    async fn restart(&mut self, load: Load) -> Result<()> {
+        self.victim().start().await?;
+        load.wait_for_payments(IN_FLIGHT as u64 + 1).await?;
+        self.settled.extend(load.stop().await?);
+        let nodes = self.network.nodes.iter().map(|node| &node.database);
+        for database in nodes.chain(&self.network.notary_database) {
+            ensure!(
+                !is_quarantined(database).await?,
+                "{database:?} is quarantined"
+            );
+        }
+        Ok(())
+    }
+
+    /// Crashes the victim during payments, restarts it, and checks the ledgers.
+    async fn crash_under_load(&mut self, failpoint: &str) -> Result<()> {
+        let is_at = |write| failpoints(&[write]).iter().any(|name| name == failpoint);
+        let load = self.start_load().await?;
+        if is_at(RENEWAL) {
+            // Commits serve as heartbeats, so a node renews its lease only while its flows wait.
+            self.network.node("Notary").signal(Signal::STOP)?;
+        }
+        // The first hits of a frequent write belong to the startup.
+        let hit = if LEASE.iter().copied().any(is_at) {
+            1
+        } else {
+            5
+        };
+        let victim = self.victim();
+        let armed = Armed::spawn(victim, victim.command(&[]), failpoint, hit)?;
+        if is_at(RELEASE) {
+            victim.wait_until_active().await?;
+            victim.signal(Signal::TERM)?;
+        }
+        armed.wait_for_crash(victim).await?;
+        if is_at(RENEWAL) {
+            self.network.node("Notary").signal(Signal::CONT)?;
+        }
+        self.restart(load).await?;
+        audit(&self.network, &[(&self.payer, &self.settled)]).await
+    }
+
+    /// Replaces the victim's SQLite database with a copy that was made during payments and lacks
+    /// later ones. The victim then crashes while it detects this.
+    async fn roll_back(&mut self) -> Result<()> {
+        let DatabaseLocation::Sqlite(file) = self.database() else {
+            bail!("only a SQLite database can be copied");
+        };
+        let backup = self.network.path().join("backup.db");
+        let load = self.start_load().await?;
+        // The copy must have a message in its inbox, or the recovery skips one of its commits.
+        let victim = self.victim();
+        let armed = Armed::spawn(victim, victim.command(&[]), "commit::after_inbox", 3)?;
+        armed.wait_for_crash(victim).await?;
+        copy_sqlite(&file, &backup)?;
+        self.restart(load).await?;
+        wait_until_idle(&self.network).await?;
+        self.victim().kill()?;
+        copy_sqlite(&backup, &file)?;
+        for failpoint in failpoints(DETECTION) {
+            crash(self.victim(), &["node"], &failpoint).await?;
+        }
+        Ok(())
+    }
+
+    /// Interrupts a recovery command at each failpoint. Each run continues the previous one.
+    async fn interrupt(&mut self, command: [&str; 2], writes: &[&str]) -> Result<()> {
+        for failpoint in failpoints(writes) {
+            crash(self.victim(), &command, &failpoint).await?;
+            let is_last = failpoint == "recovery::after_finish";
+            let is_quarantined = is_quarantined(&self.database()).await?;
+            ensure!(
+                is_quarantined != is_last,
+                "after {failpoint}, quarantined: {is_quarantined}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks that the recovered victim serves again, and that no completed payment is missing.
+    async fn finish_recovery(mut self) -> Result<()> {
+        self.victim().start().await?;
+        let load = self.start_load().await?;
+        self.restart(load).await?;
+        audit_after_losses(&self.network, &[(&self.payer, &self.settled)]).await?;
+        self.network.finish().await
+    }
+}
+
+/// Copies a SQLite database that no process has open, with its WAL.
+fn copy_sqlite(from: &Path, to: &Path) -> Result<()> {
+    for suffix in ["", "-wal", "-shm"] {
+        let [from, to] =
+            [from, to].map(|path| PathBuf::from(format!("{}{suffix}", path.display())));
+        if from.exists() {
+            fs::copy(from, to)?;
+        } else if to.exists() {
+            fs::remove_file(to)?;
+        }
+    }
+    Ok(())
+}
+
+async fn sweep(engine: Engine, victim: &'static str, writes: &[&str]) -> Result<()> {
+    let _machine = machine::shared();
+    let mut scenario = Scenario::launch(engine, victim).await?;
+    for failpoint in failpoints(writes) {
+        let checked = scenario.crash_under_load(&failpoint).await;
+        checked.context(failpoint)?;
+    }
+    scenario.network.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn notary_survives_crashes_around_a_decision() -> Result<()> {
+    sweep(Engine::Sqlite, "Notary", &NOTARY[..1]).await
+}
+
+/// Defines a module with one test of [`sweep`] for each database engine.
+macro_rules! sweeps {
+    ($($name:ident: $victim:literal, $writes:expr;)*) => {$(
+        mod $name {
+            use super::*;
+
+            #[tokio::test(flavor = "multi_thread")]
+            #[ignore = "full tier: restarts a node many times"]
+            async fn on_sqlite() -> Result<()> {
+                sweep(Engine::Sqlite, $victim, $writes).await
+            }
+
+            #[tokio::test(flavor = "multi_thread")]
+            #[ignore = "full tier: restarts a node many times"]
+            async fn on_postgres() -> Result<()> {
+                sweep(Engine::Postgres, $victim, $writes).await
+            }
+        }
+    )*};
+}
+
+sweeps! {
+    flow_start: "PartyA", &PAYER_FLOWS[..2];
+    flow_progress: "PartyA", &PAYER_FLOWS[2..];
+    payer_recordings: "PartyA", RECORDINGS;
+    payer_messages: "PartyA", MESSAGES;
+    recipient_recordings: "PartyB", RECORDINGS;
+    recipient_messages: "PartyB", MESSAGES;
+    lease_acquisition: "PartyA", &LEASE[..1];
+    lease_term: "PartyA", &LEASE[1..];
+    notary_decision: "Notary", &NOTARY[..1];
+    notary_mark: "Notary", &NOTARY[1..];
+    worker: "Worker", WORKER;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: starts five nodes twice"]
+async fn nodes_survive_crashes_in_their_first_start() -> Result<()> {
+    let _machine = machine::shared();
+    let names = ["PartyA", "PartyB", "PartyC", "PartyD", "Notary"];
+    for engine in [Engine::Sqlite, Engine::Postgres] {
+        let mut network = Network::new(engine, &names.map(NodeSpec::single))?;
+        for (index, failpoint) in failpoints(FIRST_START).iter().enumerate() {
+            crash(network.node(names[index]), &["node"], failpoint).await?;
+        }
+        network.start().await?;
+        let first = Payer::new(&network, "PartyA", "PartyB", 1).await?;
+        let second = Payer::new(&network, "PartyC", "PartyD", 1).await?;
+        let paid = [first.pay(1, 100).await?, second.pay(1, 200).await?];
+        audit(&network, &[(&first, &paid[..1]), (&second, &paid[1..])]).await?;
+        network.finish().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: runs a recovery many times"]
+async fn node_recovery_continues_after_crashes() -> Result<()> {
+    let _machine = machine::shared();
+    let mut scenario = Scenario::launch(Engine::Sqlite, "PartyA").await?;
+    let recover = ["node", "recover"];
+    scenario.roll_back().await?;
+    scenario.interrupt(recover, RESET).await?;
+    // Without the recipient, only the notary knows which states are spent.
+    scenario.network.node("PartyB").kill()?;
+    scenario.interrupt(recover, NOTARY_STATUS).await?;
+    scenario.network.node("PartyB").start().await?;
+    scenario.interrupt(recover, FETCH).await?;
+    scenario.interrupt(recover, FINISH).await?;
+    scenario.finish_recovery().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: runs a recovery many times"]
+async fn notary_recovery_continues_after_crashes() -> Result<()> {
+    let _machine = machine::shared();
+    let mut scenario = Scenario::launch(Engine::Sqlite, "Notary").await?;
+    scenario.roll_back().await?;
+    scenario
+        .interrupt(["notary", "recover"], &[RESET, IMPORT].concat())
+        .await?;
+    block_in_place(|| scenario.victim().run_notary(&["recover"]))?;
+    scenario.interrupt(["notary", "resume"], FINISH).await?;
+    scenario.finish_recovery().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: runs a recovery many times"]
+async fn worker_recovery_continues_after_crashes() -> Result<()> {
+    let _machine = machine::shared();
+    let mut scenario = Scenario::launch(Engine::Sqlite, "Worker").await?;
+    scenario.roll_back().await?;
+    // The worker's own database is intact, so its inbox is empty and it has no session to reject.
+    scenario
+        .interrupt(["notary", "recover"], &[&RESET[..2], IMPORT].concat())
+        .await?;
+    for failpoint in failpoints(RESUME_WORKERS) {
+        // Between the commits to its two databases, `resume` can continue only after `recover`.
+        ensure!(is_quarantined(&scenario.database()).await?);
+        block_in_place(|| scenario.victim().run_notary(&["recover"]))?;
+        crash(scenario.victim(), &["notary", "resume"], &failpoint).await?;
+    }
+    scenario.finish_recovery().await
+}

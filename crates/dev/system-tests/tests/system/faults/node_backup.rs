@@ -1,0 +1,70 @@
+//! An operator diagnoses a node, backs it up, loses its base directory and restores it, using only
+//! the command line.
+
+use std::fs;
+use std::process::Stdio;
+
+use anyhow::{Result, ensure};
+use quorate_devtools::local_network::{Engine, NodeSpec};
+use quorate_testkit::machine;
+use quorate_testkit::poll::until;
+use serde_json::json;
+
+use crate::command::CommandOutput;
+use crate::faults::support::network::{Network, with_peers};
+use crate::faults::support::{TIMEOUT, ensure_contains};
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: restarts nodes and runs many commands"]
+async fn lost_node_serves_again_after_restore_and_recovery() -> Result<()> {
+    let _machine = machine::shared();
+    let monitor =
+        "flowMonitorPeriodMillis = 100\nflowMonitorSuspensionLoggingThresholdMillis = 100\n";
+    let plan = with_peers(NodeSpec::single("PartyB").with_config(monitor));
+    let mut network = Network::launch(Engine::Postgres, &plan).await?;
+    let [backup, bundle] = ["backup", "bundle.tar.gz"].map(|name| network.path().join(name));
+    let [backup, bundle] = [backup, bundle].map(|path| path.display().to_string());
+    let exit_code = |network: &mut Network, arguments: &[&str]| -> Result<i32> {
+        let mut command = network.node("PartyB").command(arguments);
+        Ok(CommandOutput::from(command.stdin(Stdio::null()).output()?).code)
+    };
+    let node = network.node("PartyB");
+    ensure_contains(&node.run(&["ping"])?, &["2 of 2 succeeded"])?;
+    ensure_contains(&node.run(&["ping", "--notary"])?, &["signed as"])?;
+    node.run(&["support-bundle", "--to", &bundle])?;
+    let client = node.client().await?;
+    let cash = json!({ "amount": "1", "currency": "GBP" });
+    let issuing = client.start_flow("cash.Issue", cash).await?;
+    issuing.result(TIMEOUT).await?;
+    node.run(&["backup", "--to", &backup])?;
+    let restore = ["restore", "--from", &backup, "--overwrite"];
+    ensure!(
+        exit_code(&mut network, &restore)? == 1,
+        "the node is running"
+    );
+
+    network.node("PartyA").kill()?;
+    ensure!(exit_code(&mut network, &["ping", "PartyA"])? == 1);
+    ensure!(exit_code(&mut network, &["ping", "PartyZ"])? == 2);
+    let recipient = network.node("PartyA").name.clone();
+    let payment = json!({ "amount": "1", "currency": "GBP", "recipient": recipient });
+    client.start_flow("cash.Payment", payment.clone()).await?;
+    let node = network.node("PartyB");
+    until("the stuck payment is logged", async || {
+        node.log()
+            .contains("a flow has been waiting for a long time")
+    })
+    .await;
+
+    node.kill()?;
+    fs::remove_dir_all(&node.directory)?;
+    ensure_contains(&node.run(&restore)?, &["quorate node recover"])?;
+    network.node("PartyA").start().await?;
+    let node = network.node("PartyB");
+    node.run(&["recover"])?;
+    node.start().await?;
+    let client = node.client().await?;
+    let paying = client.start_flow("cash.Payment", payment).await?;
+    paying.result(TIMEOUT).await?;
+    network.finish().await
+}
