@@ -555,7 +555,15 @@ impl ShellSession {
             "kill" if rest.split_whitespace().any(|word| word == "--force") => {
                 let id = rest.replacen("--force", "", 1);
                 let kill = |id| self.client.force_kill_flow(id);
-                self.control_flow("killed", id.trim(), kill, sink).await
+                self.control_flow("killed", id.trim(), kill, sink).await?;
+                // The flow's error names the transactions in doubt. The kill has succeeded even if
+                // the user may not read it.
+                let key = parse_flow_key(id.trim())?;
+                let status = self.client.flow_status(key, Duration::ZERO).await;
+                match status.ok().and_then(|status| status.error) {
+                    Some(error) => sink.line(&error),
+                    None => Ok(()),
+                }
             }
             "kill" => {
                 self.control_flow("killed", rest, |id| self.client.kill_flow(id), sink)

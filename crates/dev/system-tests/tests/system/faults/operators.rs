@@ -8,15 +8,19 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use quorate_cash::Payment;
 use quorate_devtools::http;
 use quorate_devtools::local_network::{Engine, LocalNode, NodeSpec, RPC_USER, run};
+use quorate_flow::Flow as _;
 use quorate_testkit::poll::within;
 use quorate_testkit::{machine, postgres};
 use rustix::process::Signal;
+use serde_json::json;
 use tokio::time::timeout;
 
 use crate::faults::support::consistency::NodeDatabase;
-use crate::faults::support::network::{Network, SHORT_WAIT_INTERVAL, party_b_pair};
+use crate::faults::support::network::{Network, SHORT_WAIT_INTERVAL, party_b_pair, with_peers};
+use crate::faults::support::payments::{CURRENCY, Payer};
 use crate::faults::support::{TIMEOUT, ensure_contains};
 
 /// Runs a node that must fail to start, with an error that contains all of `expected`.
@@ -266,6 +270,26 @@ fn run_shell(network: &mut Network, tls: &[&str], command: &str) -> Result<Strin
         .args(tls)
         .arg(command);
     run(&mut shell)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forced_kill_names_the_transaction_in_doubt() -> Result<()> {
+    let _machine = machine::shared();
+    let mut network = Network::new(Engine::Sqlite, &with_peers(NodeSpec::single("PartyB")))?;
+    for party in ["PartyA", "PartyB"] {
+        network.node(party).start().await?;
+    }
+    let payer = Payer::new(&network, "PartyB", "PartyA", 1).await?;
+    let arguments = json!({ "amount": "1", "currency": CURRENCY, "recipient": payer.recipient });
+    payer.client.start_flow(Payment::NAME, arguments).await?;
+    let flow = within(TIMEOUT, "the payment waits for the notary", async || {
+        let flow = payer.client.flows().await.ok()?.pop()?;
+        flow.progress?.contains("notary").then_some(flow.flow_id)
+    });
+    let command = format!("flow kill --force {}", flow.await?);
+    let output = run_shell(&mut network, &[], &command)?;
+    ensure_contains(&output, &["outcome unknown", "may have been notarised"])?;
+    network.finish().await
 }
 
 /// Enabling RPC TLS and renewing P2P certificates each take one command and a restart.
