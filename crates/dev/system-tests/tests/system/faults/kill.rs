@@ -27,6 +27,7 @@ async fn payments_survive_kills_on_sqlite() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: the same faults as the test on SQLite"]
 async fn payments_survive_kills_on_postgres() -> Result<()> {
     kills(Engine::Postgres).await
 }

@@ -29,6 +29,7 @@ async fn run(arguments: &[&str]) -> Value {
 }
 
 #[tokio::test]
+#[ignore = "full tier: runs a benchmark"]
 async fn orderer_bench_reports_shares_of_hardware_limits() {
     let arguments = ["orderer", "--orderers=1", "--seconds=3", "--warmup=0"];
     let light_load: &[&str] = tier::scale(&["--rate=100", "--signers=3"], &[]);
@@ -46,6 +47,7 @@ async fn orderer_bench_reports_shares_of_hardware_limits() {
 /// The benchmark only finishes if every channel has a leader again after a graceful shutdown and
 /// after `kill -9`.
 #[tokio::test]
+#[ignore = "full tier: starts 50 channels three times"]
 async fn fifty_channels_are_joined_and_come_back() {
     let report = bench(&[
         "orderer",
@@ -63,6 +65,7 @@ async fn fifty_channels_are_joined_and_come_back() {
 }
 
 #[tokio::test]
+#[ignore = "full tier: runs a benchmark"]
 async fn new_orderer_catches_up() {
     let report = bench(&[
         "orderer",

@@ -76,6 +76,7 @@ async fn prune_running(network: &mut Network, load: &Load, pruned: usize, archiv
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: fills several block files"]
 async fn running_orderer_moves_old_blocks_to_the_archive() {
     let (mut network, _) = filled_network(1).await;
     let archive = tempfile::tempdir().unwrap();

@@ -23,6 +23,7 @@ async fn addresses(network: &Network, from: usize) -> (Vec<String>, Vec<String>)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: makes many membership changes under load"]
 async fn channel_grows_and_shrinks_under_load() {
     let mut network = Network::start(5, 3, &SETTINGS).await;
     let load = Load::start(&network, &[0, 1, 2], 4, 21);

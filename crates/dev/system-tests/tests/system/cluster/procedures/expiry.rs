@@ -106,6 +106,7 @@ async fn status(operator: &Operator, orderer: &Orderer) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: restarts a cluster several times under load"]
 async fn cluster_recovers_from_expired_tls_certificates() {
     let mut network = Network::start_with(3, 3, &SETTINGS, |crypto| {
         renew_tls(crypto, 0..3, VALIDITY_DAYS);

@@ -197,6 +197,7 @@ async fn restart_with_old_certificate_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: restarts a cluster several times under load"]
 async fn system_channel_is_removed_under_load() {
     let mut network = old_network(3, false).await;
     let load = Load::start(&network, &ALL, 4, 61);
