@@ -109,7 +109,7 @@ pub(super) async fn restore(
     })?;
     drop(bar);
     let (database, files) = (&report.database, report.restored_files);
-    show!("Restored {database} to its state at {time}, and {files} missing file(s).");
+    show!("Restored {database} to its state at {time}, and copied back {files} file(s).");
     for file in &report.skipped_files {
         show!("Not restored; copy it if it is needed: {}", file.display());
     }

@@ -3,7 +3,7 @@
 //! [`recover_node`] resets the node's flows and sessions, fetches what each member has exchanged
 //! with it (`member`), verifies and records that (`recorder`), and then compares the result with
 //! the notaries' records (`notaries`). No member is trusted. Serving the other side is left to
-//! [`ledger_queries`](crate::network::ledger_queries).
+//! `network::ledger_queries`.
 
 mod member;
 mod notaries;
