@@ -16,6 +16,9 @@ use super::invoke::{invoke, operations};
 use super::names;
 use super::output::{OutputFormat, printable};
 
+/// How long `flow kill --force` waits for the killed flow's result to be committed.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The reason why a shell command failed. Each variant maps to an exit code.
 #[derive(Debug)]
 pub(super) enum CommandError {
@@ -559,7 +562,7 @@ impl ShellSession {
                 // The flow's error names the transactions in doubt. The kill has succeeded even if
                 // the user may not read it.
                 let key = parse_flow_key(id.trim())?;
-                let status = self.client.flow_status(key, Duration::ZERO).await;
+                let status = self.client.flow_status(key, KILL_TIMEOUT).await;
                 match status.ok().and_then(|status| status.error) {
                     Some(error) => sink.line(&error),
                     None => Ok(()),
