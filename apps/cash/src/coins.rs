@@ -4,7 +4,8 @@
 //! states are soft-locked until the flow finishes, so that two local flows do not spend the same
 //! state.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_flow::standard::finalise;
 use quorate_flow::{Context, FlowError, LockTarget};
@@ -26,11 +27,13 @@ const MAX_COINS: u32 = 500;
 pub(crate) struct Coins {
     /// The notary of all the selected states.
     pub(crate) notary: Party,
+    /// The states, oldest first. A transaction consumes only those that it needs.
     states: Vec<(StateRef, Cash)>,
 }
 
 /// The division of selected cash into a spent part and change, in minor units per kind of cash.
 pub(crate) struct Split {
+    inputs: Vec<StateRef>,
     pub(crate) spent: BTreeMap<Token, i64>,
     pub(crate) remainder: BTreeMap<Token, i64>,
     /// The total change that goes back to the payer, or `None` if the coins are spent exactly.
@@ -42,6 +45,8 @@ pub(crate) struct Split {
 pub(crate) struct CoinFilter<'a> {
     /// Selects only cash issued by one of these parties. If empty, any issuer is accepted.
     pub(crate) issuers: &'a [Party],
+    /// Never selects cash issued by one of these parties.
+    pub(crate) rejected_issuers: &'a [Party],
     /// Never selects these states.
     pub(crate) excluded: &'a [StateRef],
     /// Selects only cash with this notary.
@@ -66,11 +71,16 @@ impl Coins {
                 .and(equals(cash::CURRENCY, amount.currency.to_string()))
                 .and(equals(cash::OWNER_KEY, me.owning_key.to_string()))
                 .and(Criteria::Notaries(vec![notary.name.clone()]));
-            let issuers = filter.issuers.iter();
-            let issued =
-                issuers.map(|issuer| equals(cash::ISSUER_KEY, issuer.owning_key.to_string()));
-            if let Some(issued) = issued.reduce(Criteria::or) {
-                criteria = criteria.and(issued);
+            let issued_by = |issuers: &[Party]| {
+                let keys = issuers.iter().map(|issuer| issuer.owning_key.to_string());
+                keys.map(|key| equals(cash::ISSUER_KEY, key))
+                    .reduce(Criteria::or)
+            };
+            if let Some(trusted) = issued_by(filter.issuers) {
+                criteria = criteria.and(trusted);
+            }
+            if let Some(rejected) = issued_by(filter.rejected_issuers) {
+                criteria = criteria.and(Criteria::Not(Box::new(rejected)));
             }
             if !filter.excluded.is_empty() {
                 let excluded = Criteria::Refs(filter.excluded.to_vec());
@@ -82,7 +92,7 @@ impl Coins {
                 at_least: amount.quantity,
             };
             match ctx.lock_states(criteria, target, MAX_COINS).await {
-                Ok(states) => return Ok(Self::from_states(notary, states)?.summable(amount)),
+                Ok(states) => return Self::from_states(notary, states),
                 Err(FlowError::Insufficient { available, .. }) => {
                     max_available = max_available.max(available)
                 }
@@ -92,19 +102,45 @@ impl Coins {
         Err(filter.insufficient_error(amount, max_available))
     }
 
-    /// Keeps only one state if the total would overflow. Any member can issue a state of the
-    /// largest amount, and the contract rejects a transaction whose inputs cannot be summed.
-    fn summable(mut self, amount: Amount) -> Self {
-        let mut quantities = self.states.iter().map(|(_, cash)| cash.amount.quantity);
-        if quantities.try_fold(0_i64, i64::checked_add).is_none() {
-            let mut states = self.states.iter();
-            if let Some(sufficient) =
-                states.find(|(_, cash)| cash.amount.quantity >= amount.quantity)
-            {
-                self.states = vec![sufficient.clone()];
+    /// Returns the fewest selected states that cover `amount`, oldest first.
+    ///
+    /// The change inherits the backchain of every input. An unneeded input with a backchain just
+    /// below the transfer limit could therefore make any amount of change unspendable. With the
+    /// fewest inputs, the change is smaller than each of them. This also keeps a state of the
+    /// largest amount from overflowing the sum of the inputs.
+    fn needed(&self, amount: Amount) -> impl Iterator<Item = &(StateRef, Cash)> {
+        let mut largest_first = Vec::from_iter(&self.states);
+        largest_first.sort_by_key(|(_, cash)| Reverse(cash.amount.quantity));
+        let (mut needed, mut missing) = (BTreeSet::new(), amount.quantity);
+        for (state, cash) in largest_first {
+            if missing > 0 {
+                needed.insert(*state);
+                missing -= cash.amount.quantity;
             }
         }
-        self
+        let states = self.states.iter();
+        states.filter(move |(state, _)| needed.contains(state))
+    }
+
+    /// Returns the input, and its issuer, that most likely made a recipient reject a payment of
+    /// `amount` for `reason`. That is one whose issuer the reason names, or else the oldest, which
+    /// every later payment would select again.
+    pub(crate) fn suspect(&self, amount: Amount, reason: &str) -> Option<(StateRef, Party)> {
+        let mut inputs = self.needed(amount);
+        let named = inputs.find(|(_, cash)| reason.contains(&cash.issuer.name.to_string()));
+        let (state, cash) = named.or_else(|| self.needed(amount).next())?;
+        Some((*state, cash.issuer.clone()))
+    }
+
+    /// Removes the cash of `issuer` from the selection, and returns it.
+    pub(crate) fn take_issued_by(&mut self, issuer: &Party) -> Self {
+        let states = self
+            .states
+            .extract_if(.., |(_, cash)| cash.issuer == *issuer);
+        Self {
+            notary: self.notary.clone(),
+            states: states.collect(),
+        }
     }
 
     /// Soft-locks exactly the given states. Returns `None` if another flow has locked or consumed
@@ -192,7 +228,9 @@ impl Coins {
             || failed("the total of the selected cash is larger than the ledger can represent");
         let (mut spent, mut remainder) = (BTreeMap::new(), BTreeMap::new());
         let (mut shortfall, mut change) = (amount.quantity, 0_i64);
-        for (_, cash) in &self.states {
+        let mut inputs = Vec::new();
+        for (state, cash) in self.needed(amount) {
+            inputs.push(*state);
             let part = cash.amount.quantity.min(shortfall);
             let left = cash.amount.quantity - part;
             shortfall -= part;
@@ -211,6 +249,7 @@ impl Coins {
         }
         let change = (change > 0).then(|| Amount::new(change, amount.currency));
         Ok(Split {
+            inputs,
             spent,
             remainder,
             change,
@@ -229,16 +268,18 @@ impl Coins {
         let me = ctx.me();
         let split = self.split(amount)?;
         let code = contract_code::<Cash>(ctx).await?;
-        let mut builder = self.add_inputs(builder);
+        let mut builder = split.add_inputs(builder);
         builder = add_outputs(builder, &split.spent, payee, code, &self.notary);
         builder = add_outputs(builder, &split.remainder, &me, code, &self.notary);
         builder = builder.add_command(cash::move_command([me.owning_key]));
         Ok((builder, split.change))
     }
+}
 
-    /// Adds the selected cash states to a transaction as inputs.
+impl Split {
+    /// Adds the divided cash states to a transaction as inputs.
     pub(crate) fn add_inputs(&self, builder: TransactionBuilder) -> TransactionBuilder {
-        let references = self.states.iter().map(|(reference, _)| *reference);
+        let references = self.inputs.iter().copied();
         references.fold(builder, TransactionBuilder::add_input)
     }
 }

@@ -75,7 +75,8 @@ impl Flow for Issue {
 }
 
 /// The flow `cash.Payment`, which pays another party with this node's oldest cash and keeps the
-/// change. If the backchain of some of that cash is too large to send, it pays with other cash.
+/// change. If the backchain of some of that cash is too large to send, it pays with other cash. If
+/// the recipient rejects the payment, it pays with the cash of other issuers.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Payment {
@@ -127,23 +128,44 @@ impl Flow for Payment {
             notary: self.notary.as_ref(),
             issuers: &issuers,
             excluded: &self.exclude,
+            ..CoinFilter::default()
         };
         let mut coins = Coins::select(&ctx, amount, filter).await?;
+        let mut rejected_issuers = Vec::new();
         for _ in 1..MAX_PAYMENT_ATTEMPTS {
-            let (too_large, parent) = match pay(&ctx, amount, &recipient, &coins).await {
-                Err(error @ FlowError::BackchainTooLarge { parent, .. })
-                    if coins.has_output_of(parent) =>
-                {
-                    (error, parent)
-                }
-                result => return result,
+            let error = match pay(&ctx, amount, &recipient, &coins).await {
+                Ok(paid) => return Ok(paid),
+                Err(error) => error,
             };
-            coins.set_aside(&ctx, parent).await?;
+            let rejected = match &error {
+                FlowError::BackchainTooLarge { parent, .. } if coins.has_output_of(*parent) => {
+                    coins.set_aside(&ctx, *parent).await?;
+                    None
+                }
+                FlowError::Counterparty { peer, message } if *peer == recipient.name => {
+                    let Some((state, issuer)) = coins.suspect(amount, message) else {
+                        return Err(error);
+                    };
+                    let rejected = coins.take_issued_by(&issuer);
+                    rejected_issuers.push(issuer);
+                    Some((rejected, state.tx))
+                }
+                _ => return Err(error),
+            };
+            let filter = CoinFilter {
+                rejected_issuers: &rejected_issuers,
+                ..filter
+            };
             match coins.top_up(&ctx, amount, filter).await {
+                Err(FlowError::Internal(_)) if rejected.is_some() => return Err(error),
                 Err(FlowError::Internal(shortfall)) => {
-                    return Err(FlowError::internal(format!("{shortfall}, and {too_large}")));
+                    return Err(FlowError::internal(format!("{shortfall}, and {error}")));
                 }
                 result => result?,
+            }
+            // Rejected cash is moved only now, so that it stays as it is if there is no other cash.
+            if let Some((mut rejected, parent)) = rejected {
+                rejected.set_aside(&ctx, parent).await?;
             }
         }
         pay(&ctx, amount, &recipient, &coins).await
@@ -350,7 +372,7 @@ impl Flow for Exit {
         let split = coins.split(amount)?;
         let code = coins::contract_code::<Cash>(&ctx).await?;
         let notary = &coins.notary;
-        let mut builder = coins.add_inputs(TransactionBuilder::new(notary.clone()));
+        let mut builder = split.add_inputs(TransactionBuilder::new(notary.clone()));
         builder = coins::add_outputs(builder, &split.remainder, &me, code, notary);
         for (token, quantity) in &split.spent {
             let exit = cash::exit_command(token, *quantity, [me.owning_key.clone()]);

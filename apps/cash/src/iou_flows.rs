@@ -40,7 +40,7 @@ pub struct IssueIou {
     /// The legal name of the lender.
     pub lender: X500Name,
     /// The legal name of the issuer whose cash must be used to settle the IOU. Defaults to the
-    /// lender.
+    /// lender, which refuses the borrower as the issuer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<X500Name>,
     /// The legal name of the notary. Defaults to the network's first notary.
@@ -111,6 +111,12 @@ impl Responder for IssueIouResponder {
             ));
         }
         check_identity(&ctx, &iou.issuer).await?;
+        if iou.issuer.owning_key == iou.borrower.owning_key {
+            return Err(failed(
+                "the borrower cannot be the issuer of an IOU, because it could settle the debt \
+                 with cash that it creates; name the lender or a third party as the issuer",
+            ));
+        }
         let check = |transaction: &SignedTransaction| {
             let wire = transaction.wire();
             check_output_contracts(wire, &[Iou::CONTRACT])?;
@@ -508,8 +514,8 @@ async fn sign_with_payment(
 ) -> Result<SignedTransaction, FlowError> {
     let filter = CoinFilter {
         issuers: std::slice::from_ref(&iou.issuer),
-        excluded: &[],
         notary: Some(&input.state.notary.name),
+        ..CoinFilter::default()
     };
     let coins = Coins::select(ctx, amount, filter).await?;
     let (builder, _) = coins.add_payment(ctx, builder, amount, lender).await?;

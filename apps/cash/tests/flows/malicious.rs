@@ -332,13 +332,13 @@ fn malicious_swaps_are_not_signed() {
         ),
     ] {
         let mut net = network_with_mallory();
-        // Alice owes Bob, payable in Alice's cash; Mallory has some of it.
+        // Alice owes Bob, payable in Carol's cash; Mallory has some of it.
         let arguments = json!({
-            "amount": 50, "currency": "GBP", "lender": name("Bob"), "issuer": name("Alice"),
+            "amount": 50, "currency": "GBP", "lender": name("Bob"), "issuer": name("Carol"),
         });
         let iou = net.run::<IssueIou>("Alice", arguments).unwrap().iou;
-        issue(&mut net, "Alice", "50");
-        pay(&mut net, "Alice", "50", "Mallory");
+        issue(&mut net, "Carol", "50");
+        pay(&mut net, "Carol", "50", "Mallory");
         let coin = net.node("Mallory").unconsumed()[0].reference;
         let arguments = json!({
             "amount": 7, "currency": "GBP", "recipient": name("Bob"), "notary": name("Notary"),
@@ -361,6 +361,17 @@ fn malicious_swaps_are_not_signed() {
         assert_eq!(ious(net.node("Bob")).len(), 1, "{oddity}");
         assert!(net.node("Bob").store.in_flight.is_empty(), "{oddity}");
     }
+}
+
+#[test]
+fn lender_refuses_an_iou_payable_in_the_borrowers_own_cash() {
+    let mut net = network_with_mallory();
+    let arguments = json!({
+        "amount": 50, "currency": "GBP", "lender": name("Bob"), "issuer": name("Mallory"),
+    });
+    let rejection = rejection(net.run::<IssueIou>("Mallory", arguments).map(drop));
+    assert_contains(&rejection, "the borrower cannot be the issuer");
+    assert!(ious(net.node("Bob")).is_empty());
 }
 
 /// Offers to buy an IOU, which makes the seller lock it, and then says nothing for a year.

@@ -79,6 +79,39 @@ fn payment_skips_a_coin_whose_backchain_is_too_large() {
     assert_eq!(net.in_flight("Bob"), 0);
 }
 
+/// The planted coin covers either all of the payment or a part of it.
+#[test]
+fn payment_skips_a_coin_that_the_recipient_rejects() {
+    for (quantity, left) in [(3_000, "40.00 GBP"), (2_999, "39.99 GBP")] {
+        let mut net = net();
+        issue(&mut net, "Bob", "20");
+        issue(&mut net, "Bob", "20");
+        let planted = plant(&mut net, &issuance(quantity, 0));
+        net.remove_node_info("Carol", "Alice");
+        pay(&mut net, "Bob", "30", "Carol");
+        assert_eq!(balance(&mut net, "Carol"), "30.00 GBP");
+        assert_eq!(balance(&mut net, "Bob"), left);
+        // Carol has the first attempt with Bob's signature, but can no longer have it notarised.
+        assert!(net.node("Bob").store.vault[&planted].consumed);
+
+        // Without enough other cash, the payer gets the recipient's reason and moves nothing.
+        let spent = net.spent();
+        let error = failure(net.run::<Payment>("Bob", payment("30", "Carol")));
+        assert_contains(&error, "O=Alice");
+        assert_eq!(net.spent(), spent);
+    }
+}
+
+/// If the planted backchain were just below the transfer limit, that of the change would exceed it.
+#[test]
+fn change_does_not_inherit_the_backchain_of_an_unneeded_coin() {
+    let mut net = net();
+    issue(&mut net, "Bob", "100");
+    let planted = plant(&mut net, &issuance(1, 0));
+    pay(&mut net, "Bob", "30", "Carol");
+    assert!(net.node("Carol").transaction(planted.tx).is_none());
+}
+
 #[test]
 fn payment_uses_only_trusted_issuers_and_no_excluded_coins() {
     let mut net = net();
