@@ -101,6 +101,11 @@ pub struct Limits {
     /// The storage quota per peer, in bytes. It covers the peer's unconsumed messages and the
     /// journals of the responder flows that the peer started. Once the quota is reached, a further
     /// message from the peer's flows ends its session.
+    ///
+    /// This is also the only limit on the memory that those flows use while they are loaded, commit
+    /// or wait for the node, because only a suspended flow can be evicted. A peer can make all its
+    /// flows run at once, so the quota must fit in memory a few times. It must also exceed one
+    /// transfer of the largest backchain, whose journal has about 170 MiB.
     pub peer_bytes: usize,
 }
 
@@ -112,7 +117,7 @@ impl Default for Limits {
             messages_per_session: 1_000,
             waiting_messages: 500_000,
             waiting_bytes: 128 * 1024 * 1024,
-            peer_bytes: 8 * 1024 * 1024 * 1024,
+            peer_bytes: 256 * 1024 * 1024,
         }
     }
 }

@@ -119,6 +119,7 @@ impl Machine {
         let class = delivery.initiating_flow.as_deref().unwrap_or_default();
         let flow = FlowId::for_responder(&delivery.sender, delivery.session);
         let recipient = self.env.network.local_identity(&delivery.recipient);
+        let is_remote = self.env.network.local_identity(&delivery.sender).is_none();
         if recipient.is_none() || self.flows.get(flow).is_some() {
             self.env.discard(delivery.message.inbox);
         } else if !self.env.registry.has_responder(class) {
@@ -130,9 +131,10 @@ impl Machine {
                 class.chars().take(100).collect::<String>()
             );
             self.reject(delivery, reason);
-        } else if !delivery.message.has_permits() && self.is_over_storage_quota(&delivery.sender) {
-            let reason = "your unfinished flows have used up your storage quota on the receiving \
-                 node; try again when some of them have finished";
+        } else if !delivery.message.has_permits() && is_remote {
+            // Without permits, the message would not count against the sender's storage quota.
+            let reason = "your unfinished flows have used up your storage or message quota on the \
+                 receiving node; try again when some of them have finished";
             self.reject(delivery, reason.to_owned());
         } else if self.can_start_responder(&delivery.sender, class) {
             self.start_responder(flow, delivery);

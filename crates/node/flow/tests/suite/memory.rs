@@ -1,6 +1,7 @@
 //! Waiting flows and messages stay within the memory budget without losing data. Each peer also has
 //! a storage quota.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::harness::{
@@ -162,6 +163,71 @@ fn a_hostile_peer_cannot_fill_the_store() {
     // The finished flow has freed quota for one more.
     assert_eq!(talk(&mut harness, "You", 30), []);
     assert!(!talk(&mut harness, "You", 31).is_empty());
+}
+
+/// The factor by which the following tests reduce the default limits and the size of the attack.
+const SCALE: usize = 1_024;
+
+/// The most that one peer may make running flows hold: its quota, and the message that exceeds it.
+const MAX_RUNNING_BYTES: usize = 256 * 1024 * 1024 / SCALE + OFFER_BYTES;
+
+const OFFER_BYTES: usize = 10 * 1024 * 1024 / SCALE;
+
+fn harness_with_scaled_defaults() -> Harness {
+    let defaults = Limits::default();
+    let limits = Limits {
+        waiting_messages: defaults.waiting_messages / SCALE,
+        waiting_bytes: defaults.waiting_bytes / SCALE,
+        peer_bytes: defaults.peer_bytes / SCALE,
+        ..defaults
+    };
+    Harness::with_limits(registry(), limits)
+}
+
+/// Opens each session with a large message, after which the responder makes `request`. The node
+/// never answers, as if it were busy. Returns the bytes that the flows hold meanwhile.
+fn offer_in_sessions(harness: &mut Harness, peer: &str, ids: Range<u8>, request: &Op) -> usize {
+    let offer = initiate(&[Op::Progress("x".repeat(OFFER_BYTES)), request.clone()]);
+    let ids = ids.map(|n| SessionId::from_bytes([n; 16]));
+    running_bytes(ids.flat_map(|id| harness.run_delivery(peer, id, true, 0, offer.clone())))
+}
+
+fn running_bytes(actions: impl Iterator<Item = Action>) -> usize {
+    let requests = actions.filter(|action| matches!(action, Action::Execute { .. }));
+    requests.count() * OFFER_BYTES
+}
+
+/// A flow that waits for the node cannot be evicted, whether or not it has committed its messages.
+#[test]
+fn running_flows_of_a_hostile_peer_are_bounded_across_restarts() {
+    for request in [Op::Verify, Op::Effect] {
+        let mut harness = harness_with_scaled_defaults();
+        let bytes = offer_in_sessions(&mut harness, "You", 0..100, &request);
+        assert!(bytes <= MAX_RUNNING_BYTES, "{bytes}");
+        assert!(bytes > MAX_RUNNING_BYTES / 2, "{bytes}");
+
+        let mut standby = harness_with_scaled_defaults();
+        standby.stored.clone_from(&harness.stored);
+        let flows = harness.stored.keys();
+        let restored = running_bytes(flows.flat_map(|flow| standby.run_restore(*flow)));
+        let bytes = restored + offer_in_sessions(&mut standby, "You", 100..200, &request);
+        assert!(bytes <= MAX_RUNNING_BYTES, "{bytes}");
+        let honest = offer_in_sessions(&mut standby, "Other", 200..201, &request);
+        assert_eq!(honest, OFFER_BYTES);
+    }
+}
+
+#[test]
+fn exhausted_message_quota_does_not_lift_the_storage_quota() {
+    let mut harness = harness_with_scaled_defaults();
+    let id = SessionId::from_bytes([255; 16]);
+    let sleep = [Op::Sleep(Duration::from_secs(5))];
+    harness.run_delivery("You", id, true, 0, initiate(&sleep));
+    for sequence in 1..300 {
+        harness.deliver("You", id, true, sequence, text("x"));
+    }
+    let bytes = offer_in_sessions(&mut harness, "You", 0..100, &Op::Verify);
+    assert!(bytes <= MAX_RUNNING_BYTES, "{bytes}");
 }
 
 #[test]
