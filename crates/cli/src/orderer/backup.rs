@@ -63,12 +63,17 @@ pub(super) fn back_up(
 ) -> Result<ExitCode> {
     let location = arguments.ledgers.location(environment)?;
     let mut failed = Vec::new();
-    for channel in arguments.ledgers.channels(&location)? {
+    let channels = arguments.ledgers.channels(&location)?;
+    let mut unfinished = backup::unfinished(&arguments.to)?;
+    let started = unfinished.iter().chain(&channels).cloned().collect();
+    backup::set_unfinished(&arguments.to, &started)?;
+    for channel in channels {
         match backup::backup(&location, &arguments.to, &channel) {
-            Ok(copied) => show!(
-                "channel {channel}: {} are in the backup",
-                format_copied(&copied)
-            ),
+            Ok(copied) => {
+                unfinished.remove(&channel);
+                let blocks = format_copied(&copied);
+                show!("channel {channel}: {blocks} are in the backup");
+            }
             // One corrupt ledger must not prevent the other channels from being backed up.
             Err(error) => {
                 eprintln!("channel {channel}: {}", error_chain(&error));
@@ -76,6 +81,8 @@ pub(super) fn back_up(
             }
         }
     }
+    // A failed channel is reported and not listed, because its earlier backup may be needed soon.
+    backup::set_unfinished(&arguments.to, &unfinished)?;
     if !failed.is_empty() {
         bail!(
             "the backup failed for {}; all other channels are up to date",
@@ -105,6 +112,7 @@ pub(super) async fn restore(
         ledger: None,
         channels: arguments.channels.clone(),
     };
+    backup::check_finished(&arguments.from, &arguments.channels)?;
     for channel in selection.channels(&arguments.from)? {
         restore_channel(arguments, &options, &channel)
             .await

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use quorate_blockstore::backup::chain_dir;
+use quorate_blockstore::backup::{chain_dir, check_finished};
 use quorate_blockstore::verify::{self, Report, Severity};
 use quorate_runtime::tasks::error_chain;
 
@@ -43,6 +43,10 @@ fn verify(arguments: &Arguments, environment: &BTreeMap<String, String>) -> Resu
     let location = arguments.ledgers.location(environment)?;
     let mut reports = Vec::new();
     let mut all_readable = true;
+    if let Err(error) = check_finished(&location, &arguments.ledgers.channels) {
+        eprintln!("quorate: {}", error_chain(&error));
+        all_readable = false;
+    }
     for channel in arguments.ledgers.channels(&location)? {
         let report = match audit_chain(&location, &channel) {
             Ok(report) => report,

@@ -14,8 +14,13 @@ use quorate_fabric::config::ChannelConfig;
 
 use crate::error::IoContext;
 use crate::{
-    ChainReader, CopyError, CopyExtent, CopySummary, ScanItem, StoreError, copy, header_hashes,
+    ChainReader, CopyError, CopyExtent, CopySummary, ScanItem, StoreError, copy, files,
+    header_hashes,
 };
+
+/// The file in a backup that lists, one per line, the channels whose copy has not finished. Without
+/// it, a copy that ends early could not be told from an older, complete one.
+const UNFINISHED_FILE: &str = "unfinished";
 
 /// An error from reading a backup or comparing it with another chain.
 #[derive(Debug, thiserror::Error)]
@@ -38,6 +43,18 @@ pub enum BackupError {
     NoConfiguration {
         /// The name of the channel whose backup has no valid config block.
         channel: String,
+    },
+    /// The last backup of a channel was interrupted, or is still running.
+    #[error(
+        "the last backup of channel {channel} did not finish, so it may lack blocks; run \
+         `quorate orderer backup` again, or delete {} to accept the blocks that it has",
+        .path.display()
+    )]
+    Unfinished {
+        /// The name of the channel.
+        channel: String,
+        /// The file that lists the channel as unfinished.
+        path: PathBuf,
     },
     /// The directory is neither a ledger nor a backup, because it has no `chains` subdirectory.
     #[error("no ledgers found in {}: the `chains` subdirectory is missing", .path.display())]
@@ -102,6 +119,54 @@ pub fn list_channels(location: &Path) -> Result<Vec<String>, BackupError> {
     }
     names.sort();
     Ok(names)
+}
+
+/// Returns the channels whose last copy to the backup in `location` did not finish.
+///
+/// # Errors
+/// Returns an error if an I/O operation fails.
+pub fn unfinished(location: &Path) -> Result<BTreeSet<String>, StoreError> {
+    let path = location.join(UNFINISHED_FILE);
+    match fs::read_to_string(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(BTreeSet::new()),
+        text => Ok(text
+            .context("read", &path)?
+            .lines()
+            .map(Into::into)
+            .collect()),
+    }
+}
+
+/// Durably replaces the list that [`unfinished`] returns. Creates `location` if necessary.
+///
+/// # Errors
+/// Returns an error if an I/O operation fails.
+pub fn set_unfinished(location: &Path, channels: &BTreeSet<String>) -> Result<(), StoreError> {
+    let path = location.join(UNFINISHED_FILE);
+    fs::create_dir_all(location).context("create", location)?;
+    fail::fail_point!("backup::before_unfinished");
+    if !channels.is_empty() {
+        let text: String = channels.iter().map(|name| format!("{name}\n")).collect();
+        quorate_atomic_file::replace(&path, text.as_bytes(), 0o666).context("write", &path)?;
+    } else if path.exists() {
+        fs::remove_file(&path).context("remove", &path)?;
+        files::sync_dir(location)?;
+    }
+    fail::fail_point!("backup::after_unfinished");
+    Ok(())
+}
+
+/// Checks that the backup in `location` finished for `channels`, or for all if none is named.
+///
+/// # Errors
+/// Returns [`BackupError::Unfinished`], or another error if an I/O operation fails.
+pub fn check_finished(location: &Path, channels: &[String]) -> Result<(), BackupError> {
+    let mut listed = unfinished(location)?.into_iter();
+    let path = location.join(UNFINISHED_FILE);
+    match listed.find(|channel| channels.is_empty() || channels.contains(channel)) {
+        Some(channel) => Err(BackupError::Unfinished { channel, path }),
+        None => Ok(()),
+    }
 }
 
 /// Creates or incrementally updates the backup of a channel's ledger. The orderer may be running.

@@ -177,10 +177,12 @@ pub fn copy(
     match existing_files.last() {
         None => {
             if base.first.0 > 0 {
+                fail::fail_point!("copy::before_write_base");
                 base.write(to)?;
+                fail::fail_point!("copy::after_write_base");
             }
         }
-        Some(last) if last.saturating_add(1) < base.file || destination_base.file > base.file => {
+        Some(last) if destination_base.file > base.file || !reaches(to, channel, *last, &base)? => {
             return Err(CopyError::Gap {
                 from: from.to_owned(),
                 to: to.to_owned(),
@@ -217,8 +219,25 @@ pub fn copy(
             to: files::path(to, *last),
         });
     }
+    fail::fail_point!("copy::before_sync_directory");
     files::sync_dir(to)?;
+    fail::fail_point!("copy::after_sync_directory");
     Ok(copied)
+}
+
+/// Returns whether the copy in `dir`, whose last file is `last`, has all blocks before `base`.
+/// That file may be incomplete, if it was still growing or its copy was interrupted.
+fn reaches(dir: &Path, channel: &str, last: u32, base: &ChainBase) -> Result<bool, StoreError> {
+    if last.saturating_add(1) != base.file {
+        return Ok(last >= base.file);
+    }
+    let mut reader = ChainReader::open(dir, channel)?;
+    reader.skip_to_file(last);
+    let mut head = None;
+    while let Some(ScanItem::Record(record)) = reader.next_item()? {
+        head = record.block.ok().and_then(|block| block.header);
+    }
+    Ok(head.as_ref().map(block::header_hash) == base.previous_hash)
 }
 
 /// Converts a `ContentMismatch` error to `SignatureMismatch` if the affected blocks have equal
@@ -392,6 +411,7 @@ fn extend_file(from: &Path, to: &Path, verified: &VerifiedFile) -> Result<u64, C
     let from = files::path(from, verified.file);
     let to = files::path(to, verified.file);
     let source_file = File::open(&from).context("open", &from)?;
+    fail::fail_point!("copy::before_create_file");
     let target_file = OpenOptions::new()
         .read(true)
         .write(true)
@@ -417,7 +437,9 @@ fn extend_file(from: &Path, to: &Path, verified: &VerifiedFile) -> Result<u64, C
     if existing_len > verified.length {
         return Err(CopyError::DestinationAhead { from, to });
     }
+    fail::fail_point!("copy::before_extend_file");
     files::copy_and_sync(source, target, existing_len..verified.length)?;
+    fail::fail_point!("copy::after_extend_file");
     if first_difference(source, target, existing_len..verified.length)?.is_some() {
         return Err(CopyError::ReadBackMismatch { path: to });
     }

@@ -980,6 +980,22 @@ fn copy_is_incremental_and_opens_as_chain() {
     let error = dir.copy_to(&short).unwrap_err();
     assert!(matches!(error, CopyError::Gap { .. }), "{error}");
 
+    // The last file before the pruned chain must be complete, which an interrupted copy is not.
+    let first_file = files::list_numbers(&dir.chain_dir()).unwrap()[0];
+    let interrupted = backup.snapshot();
+    for number in files::list_numbers(&interrupted.chain_dir()).unwrap() {
+        if number >= first_file {
+            fs::remove_file(interrupted.file(number)).unwrap();
+        }
+    }
+    assert_eq!(dir.copy_to(&interrupted.snapshot()).unwrap().height, 60);
+    let last = open_for_writing(&interrupted.file(first_file - 1));
+    for length in [last.metadata().unwrap().len() - 1, 0] {
+        last.set_len(length).unwrap();
+        let error = dir.copy_to(&interrupted).unwrap_err();
+        assert!(matches!(error, CopyError::Gap { .. }), "{error}");
+    }
+
     // A symbolic link to the source is detected as the same directory.
     let link = short.path().join("link");
     std::os::unix::fs::symlink(dir.chain_dir(), &link).unwrap();
