@@ -39,12 +39,16 @@ use quorate_runtime::operations::{Health, Operations, Readiness, Version};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::telemetry::{self, FileOptions, LogSpec};
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks, host, http, in_use};
+use quorate_storage::{Error as StoreError, SchemaError};
 
 use self::configuration::NodeLocation;
 use crate::service::{self, print_banner, stop_on_signals};
 
 /// Timeout for stopping the tasks that run alongside the node, such as the operations endpoint.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The delay before a node is prepared again after it has lost its database connection.
+const PREPARE_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Args)]
 pub(crate) struct Arguments {
@@ -268,33 +272,49 @@ async fn serve(
     control.listen(&configuration.base_directory, Clock::system(), &tasks)?;
     heartbeat::spawn(control.clone(), Clock::system(), &tasks);
 
-    let on_failure = |error| on_event(LifecycleEvent::DatabaseUnavailable(error));
-    let available = wait_for_databases(&configuration, &control, &health, &readiness, on_failure);
-    if shutdown.run(available).await.transpose()?.is_none() {
-        return Ok(stop_during_startup(&tasks).await);
-    }
-    if let Some(problem) = apps::find_omitted(&configuration, &apps).await? {
-        let error = anyhow!(problem);
-        return Ok(report_failure(&error, FailureReason::CONFIGURATION));
-    }
-    let apps = apps::installed(&configuration, apps);
-
-    let prepared = Node::prepare(NodeOptions {
-        configuration,
-        apps,
-        release: crate::RELEASE.to_owned(),
-        revision: crate::REVISION.to_owned(),
-        clock: Clock::system(),
-        entropy: Entropy::system(),
-        metrics,
-        health,
-        readiness,
-        tasks: tasks.clone(),
-    });
-    let Some(node) = shutdown.run(Box::pin(prepared)).await else {
-        return Ok(stop_during_startup(&tasks).await);
+    let prepare = async || {
+        if let Some(problem) = apps::find_omitted(&configuration, &apps).await? {
+            return Ok(Err(problem));
+        }
+        let prepared = Node::prepare(NodeOptions {
+            configuration: configuration.clone(),
+            apps: apps::installed(&configuration, apps.clone()),
+            release: crate::RELEASE.to_owned(),
+            revision: crate::REVISION.to_owned(),
+            clock: Clock::system(),
+            entropy: Entropy::system(),
+            metrics: metrics.clone(),
+            health: health.clone(),
+            readiness: readiness.clone(),
+            tasks: tasks.clone(),
+        });
+        prepared.await.map(Ok)
     };
-    let node = node?.with_control(control);
+    let prepare_when_available = async {
+        let mut is_retry = false;
+        loop {
+            let on_failure = |error| on_event(LifecycleEvent::DatabaseUnavailable(error));
+            wait_for_databases(&configuration, &control, &health, &readiness, on_failure).await?;
+            match prepare().await {
+                Err(error) if is_interruption(&error, is_retry) => {
+                    let reason = error_chain(&error);
+                    tracing::warn!(reason, "the startup was interrupted and is repeated");
+                }
+                prepared => return prepared,
+            }
+            is_retry = true;
+            tokio::time::sleep(PREPARE_RETRY_DELAY).await;
+        }
+    };
+    let prepared = shutdown.run(Box::pin(prepare_when_available)).await;
+    let node = match prepared.transpose()? {
+        None => return Ok(stop_during_startup(&tasks).await),
+        Some(Ok(node)) => node.with_control(control),
+        Some(Err(problem)) => {
+            let error = anyhow!(problem);
+            return Ok(report_failure(&error, FailureReason::CONFIGURATION));
+        }
+    };
     let describe = |(name, version): &(String, u32)| format!("{name} (version {version})");
     let apps: Vec<String> = node.applications().iter().map(describe).collect();
     let (count, apps) = (apps.len(), apps.join(", "));
@@ -318,6 +338,16 @@ async fn serve(
         Some(failure) => Err(failure.into()),
         None => bail!("{reason}"),
     }
+}
+
+/// Returns whether preparing a node failed only because it lost a database connection.
+fn is_interruption(error: &NodeError, is_retry: bool) -> bool {
+    let (NodeError::Store(error) | NodeError::NotaryStore(error)) = error else {
+        return false;
+    };
+    // The session of an interrupted migration keeps its lock until the server notices the loss.
+    let is_locked = matches!(error, StoreError::Schema(SchemaError::Locked { .. }));
+    error.is_disconnected() || (is_retry && is_locked)
 }
 
 /// Stops a node that received a termination signal before it was ready to run.

@@ -1,6 +1,16 @@
 //! A progress bar for commands that run in stages.
 
+use std::io::{self, Write as _};
+use std::time::Duration;
+
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use quorate_node::network::peer_queries::PendingQueries;
+
+/// How often a command names the members that it is waiting for.
+const WAITING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long a member may take to respond before it is named.
+const OVERDUE_AFTER: Duration = Duration::from_secs(2);
 
 /// Draws on standard error if that is a terminal, and disappears when it is dropped.
 pub(crate) struct Progress(ProgressBar);
@@ -18,5 +28,24 @@ impl Progress {
         self.0.set_length(total.max(done));
         self.0.set_position(done);
         self.0.set_message(stage.to_owned());
+    }
+
+    /// Awaits `work`. Meanwhile it regularly names the members whose responses are overdue, even if
+    /// standard error is not a terminal.
+    pub(crate) async fn report_waiting<T>(
+        &self,
+        pending: &PendingQueries,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let mut work = Box::pin(work);
+        loop {
+            if let Ok(result) = tokio::time::timeout(WAITING_INTERVAL, &mut work).await {
+                return result;
+            }
+            for member in pending.overdue(OVERDUE_AFTER) {
+                let print = || writeln!(io::stderr(), "Waiting for a response from {member}");
+                let _ = self.0.suspend(print);
+            }
+        }
     }
 }

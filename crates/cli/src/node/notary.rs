@@ -10,16 +10,14 @@ use clap::{Args, Subcommand};
 use quorate_flow::App;
 use quorate_node::bootstrap::BootstrapReport;
 use quorate_node::config::NodeConfiguration;
+use quorate_node::network::peer_queries::PendingQueries;
 use quorate_node::notary::{self, Acceptance, NotaryCommandError};
 use quorate_runtime::config::OnUnknownKeys;
 use quorate_runtime::tasks::error_chain;
 
 use super::configuration::{NodeLocation, load_options};
-use super::recover::with_node_options;
+use super::recover::{exit_code, with_node_options};
 use crate::progress::Progress;
-
-/// The exit code if a recovery has a flaw that the operator must repair or accept.
-const INCOMPLETE: u8 = 3;
 
 /// How long the network bootstrapper tries to initialise a notary's database.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,14 +58,26 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
         .load_configuration(OnUnknownKeys::default())?;
     with_node_options(configuration, apps, async |node| match arguments.command {
         Command::Init => {
-            for member in notary::initialise(node, false).await? {
-                let reason = member.failure.unwrap_or_default();
+            let unasked = notary::initialise(node, false).await?;
+            for member in &unasked {
+                let reason = member.failure.as_deref().unwrap_or_default();
                 show!(
                     "{} could not be asked about this notary: {reason}",
                     member.name
                 );
             }
             show!("The notary's database is initialised.");
+            if !unasked.is_empty() {
+                show!(
+                    "WARNING: {} member(s) could not confirm that this notary has never signed. \
+                     That is expected in a new network. If it has ever signed, this database \
+                     lacks its spent states, and the notary will sign DOUBLE SPENDS. In that \
+                     case, stop all its instances now, because a waiting instance starts to sign \
+                     by itself. Then restore the latest copy of its database, if there is one, \
+                     and run `quorate notary recover`.",
+                    unasked.len()
+                );
+            }
             Ok(ExitCode::SUCCESS)
         }
         Command::Recover { dry_run } => recover(node, dry_run).await,
@@ -100,7 +110,9 @@ async fn recover(node: quorate_node::NodeOptions, dry_run: bool) -> Result<ExitC
             let percent = (fraction * 100.0).round() as u64;
             bar.update("Collecting signed transactions (%)", percent, 100);
         };
-        notary::recover(node, dry_run, &on_progress).await?
+        let pending = PendingQueries::default();
+        let recovering = notary::recover(node, dry_run, &on_progress, &pending);
+        bar.report_waiting(&pending, recovering).await?
     };
     show!("{report}");
     let objections = report.objections(&Acceptance::default());
@@ -111,10 +123,7 @@ async fn recover(node: quorate_node::NodeOptions, dry_run: bool) -> Result<ExitC
         true => show!("This was a dry run, so nothing was written."),
         false => show!("The notary stays quarantined until you run `quorate notary resume`."),
     }
-    Ok(match objections.is_empty() {
-        true => ExitCode::SUCCESS,
-        false => ExitCode::from(INCOMPLETE),
-    })
+    Ok(exit_code(objections.is_empty()))
 }
 
 /// Initialises the database of each notary whose key the bootstrapper has just generated. Prints

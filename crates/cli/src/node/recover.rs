@@ -19,7 +19,7 @@ use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
 use super::{STOP_TIMEOUT, apps};
 use crate::progress::Progress;
 
-/// The exit code if the recovery has finished, but the vault may still be incomplete.
+/// The exit code if a recovery has finished, but its result is incomplete or has a flaw.
 const INCOMPLETE: u8 = 3;
 
 #[derive(Args)]
@@ -76,11 +76,13 @@ pub(super) async fn run(
         fetch_only: arguments.fetch_only,
         observed: arguments.observer_of,
         member_timeout: Duration::from_secs(arguments.member_timeout),
+        ..RecoveryOptions::default()
     };
     let report = with_node_options(configuration, apps, async |node| {
         let progress = Progress::new();
         let on_progress = |stage: &str, done, total| progress.update(stage, done, total);
-        recover_node(node, &options, &on_progress).await
+        let recovering = recover_node(node, &options, &on_progress);
+        progress.report_waiting(&options.pending, recovering).await
     });
     let report = report.await?;
     for member in &report.members {
@@ -89,7 +91,7 @@ pub(super) async fn run(
     if options.dry_run {
         print_notary_failures(&report.notaries);
         show!(
-            "The notary has recorded {} unconsumed vault state(s) as spent.",
+            "{} vault state(s) were spent by transactions that are missing from the database.",
             report.notaries.spent_elsewhere.count
         );
         show!("This was a dry run, so nothing was written. The counts do not include backchains.");
@@ -102,7 +104,8 @@ pub(super) async fn run(
     Ok(exit_code(report.is_complete()))
 }
 
-fn exit_code(is_complete: bool) -> ExitCode {
+/// Returns the exit code of a node's or a notary's recovery.
+pub(super) fn exit_code(is_complete: bool) -> ExitCode {
     match is_complete {
         true => ExitCode::SUCCESS,
         false => ExitCode::from(INCOMPLETE),
@@ -169,8 +172,9 @@ fn print_summary(report: &RecoveryReport) {
     );
     if notaries.spent_elsewhere.count > 0 {
         show!(
-            "No member returned the transactions that spent {} state(s), which are now marked as \
-             consumed. The outputs of those transactions, such as change, are not in the vault:",
+            "No member returned the transactions that spent {} state(s), which are marked as \
+             consumed. The node may also have lacked those transactions before the restore. Their \
+             outputs, such as change, are not in the vault:",
             notaries.spent_elsewhere.count
         );
         print_examples(&notaries.spent_elsewhere, ToString::to_string);

@@ -95,6 +95,48 @@ pub fn fuzz(
     ));
 }
 
+/// Returns hostile inputs for a property test that has drawn `seed` and `noise`: the noise, each
+/// sample with the noise in place of its end, and mutations of the samples.
+pub fn inputs(samples: &[Vec<u8>], seed: u64, noise: &[u8]) -> Vec<Vec<u8>> {
+    let mut mutator = Mutator::new(seed, InputFormat::Plain, samples);
+    let mut inputs = vec![noise.to_vec()];
+    for sample in samples {
+        inputs.push([&sample[..mutator.below(sample.len())], noise].concat());
+        inputs.extend((0..4).map(|_| mutator.next_input()));
+    }
+    inputs
+}
+
+/// Writes large 32-bit lengths to every offset of each sample, and passes the results to `decode`.
+/// Call it within [`own_process::run`](crate::own_process::run), because it measures the process.
+///
+/// # Panics
+/// Panics if `decode` allocates memory for such a length. Resident memory would not show this,
+/// because the pages are never touched.
+pub fn check_false_lengths(samples: &[Vec<u8>], mut decode: impl FnMut(&[u8])) {
+    const MAX_GROWTH_KIB: u64 = 32 * 1024;
+    // The first is within the largest limit of a decoder, 256 MiB.
+    let lengths = [0x0fff_ffff, 0x7fff_ffff, u32::MAX];
+    let lengths = lengths.map(|length| [length.to_le_bytes(), length.to_be_bytes()]);
+    for sample in samples {
+        decode(sample);
+        let before = status_kib("VmPeak:");
+        for offset in 0..sample.len().saturating_sub(3) {
+            for length in lengths.as_flattened() {
+                let mut input = sample.clone();
+                input[offset..offset + 4].copy_from_slice(length);
+                decode(&input);
+            }
+            let growth = status_kib("VmPeak:") - before;
+            assert!(
+                growth < MAX_GROWTH_KIB,
+                "{growth} KiB allocated for a length at offset {offset} of {}",
+                hex_dump(sample)
+            );
+        }
+    }
+}
+
 /// Returns the CPU time used by the current thread, or zero if the system does not report it.
 fn thread_cpu_time() -> Duration {
     let spent = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
@@ -105,10 +147,14 @@ fn thread_cpu_time() -> Duration {
 /// Returns the peak resident memory of this process in KiB, or 0 if the system does not report it.
 #[must_use]
 pub fn peak_resident_kib() -> u64 {
+    status_kib("VmHWM:")
+}
+
+fn status_kib(field: &str) -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     status
         .lines()
-        .find_map(|line| line.strip_prefix("VmHWM:"))
+        .find_map(|line| line.strip_prefix(field))
         .and_then(|rest| rest.trim().strip_suffix(" kB")?.trim().parse().ok())
         .unwrap_or(0)
 }

@@ -6,6 +6,7 @@
 //! * [`logs`]: showing the log of in-process code; [`own_process`]: running a test in a child
 //!   process.
 //! * [`postgres`]: private PostgreSQL servers; [`softhsm`]: private hardware security modules.
+//! * [`small_disk`]: a tmpfs that a test can fill.
 //! * [`proxy`]: a TCP proxy that delays, cuts or silences connections.
 //! * [`clock`]: running a process with a wrong clock; [`paused`]: tokio's paused clock with real
 //!   sockets.
@@ -29,6 +30,7 @@ pub mod poll;
 pub mod ports;
 pub mod postgres;
 pub mod proxy;
+pub mod small_disk;
 pub mod softhsm;
 pub mod test_dir;
 pub mod tier;

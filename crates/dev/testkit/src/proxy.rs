@@ -46,7 +46,12 @@ enum Mode {
 impl Proxy {
     /// Starts a proxy for the port `target` on 127.0.0.1.
     pub fn start(target: u16) -> io::Result<Self> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        Self::start_on(0, target)
+    }
+
+    /// Like [`start`](Self::start), but listens on `port`, which clients may already know.
+    pub fn start_on(port: u16, target: u16) -> io::Result<Self> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
         let port = listener.local_addr()?.port();
         let shared = Arc::new(Shared::default());
         let acceptor = Arc::clone(&shared);

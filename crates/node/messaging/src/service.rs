@@ -136,8 +136,9 @@ impl Handle {
         if !peer.sender_started.swap(true, Ordering::AcqRel) {
             let shutdown = self.tasks.shutdown().clone();
             let sender = PeerSender::new(self.context.clone(), peer.clone(), shutdown);
+            // A sender that has panicked would block the peer's queue, unnoticed by health checks.
             self.tasks
-                .spawn(format!("sender to {}", peer.name), sender.run());
+                .spawn_essential(format!("sender to {}", peer.name), sender.run());
         }
     }
 

@@ -91,8 +91,12 @@ pub async fn back_up(
         identity: identities.legal,
         files,
     };
+    fail::fail_point!("backup::before_manifest");
     manifest.write(root)?;
+    fail::fail_point!("backup::after_manifest");
+    fail::fail_point!("backup::before_rename");
     fs::rename(root, &destination).on_file(&destination)?;
+    fail::fail_point!("backup::after_rename");
     let _ = partial.keep();
     manifest::sync_directory(parent).on_file(parent)?;
     Ok(manifest)
@@ -116,8 +120,10 @@ async fn dump(
         let file = manifest::create_private(&path).on_file(&path)?;
         let mut output = BufWriter::new(Checksummed::<&File>::new(&file));
         store.dump(&mut output, progress).await?;
+        fail::fail_point!("backup::before_dump_sync");
         output.flush().on_file(&path)?;
         file.sync_all().on_file(&path)?;
+        fail::fail_point!("backup::after_dump_sync");
         match store.setting(setting).await? {
             Some(found) if found != owner => Err(BackupError::ForeignDatabase {
                 found,

@@ -227,6 +227,17 @@ impl NodeConfiguration {
         self.notary.as_ref()?.service_legal_name.as_ref()
     }
 
+    /// Returns whether `database` is the one in which this node records spent states as a notary.
+    /// A worker's own database may also be the shared one.
+    pub(crate) fn holds_spent_states(&self, database: &quorate_storage::Options) -> bool {
+        self.notary.as_ref().is_some_and(|notary| {
+            let shared = notary.shared_database.as_ref();
+            let spent = shared.unwrap_or(&self.database).store_options();
+            spent.url.to_string() == database.url.to_string()
+                && spent.postgres_schema() == database.postgres_schema()
+        })
+    }
+
     /// Loads a node's configuration from `file`, or from `node.conf` in `base_directory` if `file`
     /// is `None`.
     ///

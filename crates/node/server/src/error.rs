@@ -6,8 +6,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_identity::X500Name;
 use quorate_identity::rpc_tls::RpcTlsError;
+use quorate_identity::{UnixTime, X500Name};
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{CommitError, Error as StoreError, SchemaError};
 
@@ -23,6 +23,15 @@ pub enum NodeError {
     /// The node's keys or certificates are missing or invalid.
     #[error(transparent)]
     Keys(#[from] crate::keys::NodeKeysError),
+    /// One of the node's certificates has expired since the process started.
+    #[error(
+        "a certificate of this node expired at {0}, so peers reject it; run `quorate node \
+         renew-certificates` and restart the node"
+    )]
+    CertificateExpired(UnixTime),
+    /// An HSM failed the active instance's test signature, for the given reason.
+    #[error("the HSM does not sign: {0}; restore access to it")]
+    CannotSign(String),
     /// The network map cannot be loaded.
     #[error(transparent)]
     NetworkMap(#[from] crate::network::map::NetworkMapError),
@@ -130,6 +139,15 @@ pub enum NodeError {
     /// The database has not accepted writes for some seconds.
     #[error(transparent)]
     Outage(quorate_storage::Outage),
+    /// A restore to the base directory has started and not finished.
+    #[error(
+        "the node is only partly restored, as {} shows; run `quorate node restore` again",
+        .marker.display()
+    )]
+    RestoreIncomplete {
+        /// The file that the restore removes when it has finished.
+        marker: PathBuf,
+    },
     /// The database of spent states is not bound to the notary's key.
     #[error(
         "the database of spent states is not initialised for the notary {notary}; if this notary \
@@ -246,7 +264,8 @@ impl NodeError {
             Self::Keys(error) if error.is_transient() => {
                 FailureReason::transient("security-module")
             }
-            Self::Keys(_) => FailureReason::permanent("keys"),
+            Self::CannotSign(_) => FailureReason::transient("security-module"),
+            Self::Keys(_) | Self::CertificateExpired(_) => FailureReason::permanent("keys"),
             Self::NetworkMap(_) => FailureReason::permanent("network-map"),
             Self::Store(error) | Self::Renewal(error) => FailureReason::from_store_error(error),
             Self::Quarantined { .. } | Self::NotaryStore(StoreError::Quarantined { .. }) => {
@@ -268,6 +287,7 @@ impl NodeError {
                 FailureReason::permanent("notary-database")
             }
             Self::NotaryNotInitialised { .. } => FailureReason::transient("notary-not-initialised"),
+            Self::RestoreIncomplete { .. } => FailureReason::permanent("restore-incomplete"),
             Self::IdentityMismatch { .. } => FailureReason::permanent("other-identity"),
             Self::Messaging(_) | Self::RpcBind(_) | Self::Address { .. } => {
                 FailureReason::transient("port")

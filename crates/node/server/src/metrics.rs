@@ -225,6 +225,7 @@ impl NotaryCheckMetrics {
 /// The metrics of P2P messages and queues.
 pub(crate) struct RouterMetrics {
     pub(crate) received: IntCounter,
+    pub(crate) gaps: IntCounterVec,
     pub(crate) receive: Histogram,
     pub(crate) send: Histogram,
     inbound: IntGauge,
@@ -242,6 +243,11 @@ impl RouterMetrics {
             received: metrics.counter(
                 "quorate_p2p_received_total",
                 "Messages received from peers, including duplicates.",
+            ),
+            gaps: metrics.counter_family(
+                "quorate_p2p_sequence_gaps_total",
+                "Message batches that were rejected because earlier messages are missing.",
+                PEER,
             ),
             receive: metrics.histogram(
                 "quorate_p2p_receive_seconds",

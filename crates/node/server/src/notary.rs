@@ -24,6 +24,7 @@ use crate::lifecycle::restore::{
     check_marks, finish, finish_with, is_reset, reset_once, under_quarantine,
 };
 use crate::lifecycle::{NodeOptions, OfflineNode, RecoveryError, SpentStates};
+use crate::network::peer_queries::PendingQueries;
 
 /// The lease under which the commands write to spent states without being the node's active
 /// instance. A second command takes it from the first.
@@ -128,7 +129,9 @@ pub async fn initialise(options: NodeOptions, is_new_key: bool) -> Result<Vec<Me
             }
         }
         with_command_writer(node, spent.store, async |writer| {
+            fail::fail_point!("notary_init::before_binding");
             writer.commit(spent.binding()).await?;
+            fail::fail_point!("notary_init::after_binding");
             Ok(silent)
         })
         .await
@@ -138,7 +141,8 @@ pub async fn initialise(options: NodeOptions, is_new_key: bool) -> Result<Vec<Me
 
 /// Quarantines the notary, resets its sessions, and records as spent the inputs of every
 /// transaction that a member holds with the notary's signature. A `dry_run` writes nothing.
-/// `on_progress` receives the estimated share of the work that is done, from 0 to 1.
+/// `on_progress` receives the estimated share of the work that is done, from 0 to 1, and `pending`
+/// shows which members the recovery is waiting for.
 ///
 /// A repeated call continues with the members that have not returned everything, and asks the
 /// others again for signatures that arrived late. The notary stays quarantined until [`resume`].
@@ -147,11 +151,19 @@ pub async fn initialise(options: NodeOptions, is_new_key: bool) -> Result<Vec<Me
 /// Returns an error if this node's instance is active, or if a database fails. A member that does
 /// not respond is part of the report, and not an error.
 pub async fn recover(
-    options: NodeOptions,
+    mut options: NodeOptions,
     dry_run: bool,
     on_progress: &dyn Fn(f64),
+    pending: &PendingQueries,
 ) -> Result<RecoveryReport> {
+    let configuration = &mut options.configuration;
+    let notary = configuration.notary.as_mut();
+    let shared = notary.and_then(|notary| notary.shared_database.as_mut());
+    for database in shared.into_iter().chain([&mut configuration.database]) {
+        database.run_migration &= !dry_run;
+    }
     with_notary(options, async |node, spent| {
+        node.peers().track(pending);
         let names = members(node, spent);
         if dry_run {
             let members = names.into_iter().map(MemberReport::new).collect();
@@ -172,6 +184,7 @@ pub async fn recover(
             with_spent_writer(node, spent, &own, async |writer, is_own| {
                 if spent.store.setting(STARTED_SETTING).await?.is_none() {
                     let mut unit = spent.binding();
+                    // `reset_once` has already recorded the restore in the node's own database.
                     unit.restored = !is_own;
                     unit.settings
                         .push((STARTED_SETTING.to_owned(), Some(String::new())));
@@ -296,8 +309,8 @@ async fn with_notary<T>(
     result
 }
 
-/// Runs `work` with a writer for the spent states, and with whether they are in the node's own
-/// database, which has been reset and is written by `own`.
+/// Runs `work` with a writer for the spent states. Its second argument is true if they are in the
+/// node's own database, whose writer is `own`. Call this only after [`reset_once`].
 async fn with_spent_writer<T>(
     node: &OfflineNode,
     spent: &SpentStates<'_>,

@@ -20,12 +20,13 @@ use self::member::MemberRecovery;
 use crate::lifecycle::restore::{self, RecoveryError};
 use crate::lifecycle::{NodeOptions, OfflineNode};
 use crate::network::ledger_queries;
-use crate::network::peer_queries::QueryRouter;
+use crate::network::peer_queries::{PendingQueries, QueryRouter};
 
 /// The maximum number of members that are contacted at once to find out which of them respond.
 const MAX_CONCURRENT_CONTACTS: usize = 32;
 
-/// How often a member is asked. What one member returns may complete another's backchain.
+/// The maximum number of passes over a member's list. A transaction from one member may complete a
+/// backchain that another member could not.
 const MAX_PASSES: usize = 3;
 
 /// The maximum number of examples that a report lists for each kind of loss.
@@ -34,7 +35,8 @@ pub const MAX_EXAMPLES: usize = 10;
 /// The operator's choices for [`recover_node`].
 #[derive(Debug, Clone)]
 pub struct RecoveryOptions {
-    /// Only counts what is missing. It writes nothing, and works while the node is running.
+    /// Only counts what is missing. It writes nothing, and works while the node is running,
+    /// unless the node is behind a firewall.
     pub dry_run: bool,
     /// Leaves flows and sessions alone, because an earlier recovery has already reset them.
     pub fetch_only: bool,
@@ -43,6 +45,8 @@ pub struct RecoveryOptions {
     pub observed: Vec<X500Name>,
     /// The maximum time that is spent on one member. The next recovery continues from there.
     pub member_timeout: Duration,
+    /// Shows the caller which members the recovery is waiting for.
+    pub pending: PendingQueries,
 }
 
 impl Default for RecoveryOptions {
@@ -52,6 +56,7 @@ impl Default for RecoveryOptions {
             fetch_only: false,
             observed: Vec::new(),
             member_timeout: Duration::from_secs(600),
+            pending: PendingQueries::default(),
         }
     }
 }
@@ -113,7 +118,9 @@ pub struct NotaryReport {
     pub voided: u64,
     /// The number of transactions that stay in flight.
     pub in_flight: u64,
-    /// The vault states that were spent by transactions that this node does not have.
+    /// The vault states that were spent by transactions that this node does not have. They are
+    /// marked as consumed, and every recovery reports them until those transactions are final in
+    /// the database. This includes states that a notary conflict has marked as consumed.
     pub spent_elsewhere: Examples<StateRef>,
     /// The notaries that did not respond, each with the reason.
     pub failures: Vec<(X500Name, String)>,
@@ -161,6 +168,7 @@ pub async fn recover_node(
     let (store, network) = (&prepared.store, &prepared.network);
     ledger_queries::serve(&mut router, store, network, &prepared.entropy);
     node.serve(router);
+    node.peers().track(&options.pending);
     let result = match options.dry_run {
         true => Box::pin(fetch(&node, None, options, on_progress)).await,
         false => Box::pin(recover(&node, options, on_progress)).await,

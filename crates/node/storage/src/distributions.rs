@@ -121,10 +121,7 @@ impl Store {
     ) -> Result<Vec<(StateRef, X500Name)>, Error> {
         let sql = "SELECT tx_id, idx, notary FROM vault_states
                    WHERE (tx_id, idx) > ($1, $2) AND status < 1 ORDER BY tx_id, idx LIMIT $3";
-        let (tx, index) = match after {
-            Some(state) => (state.tx.as_bytes().to_vec(), i64::from(state.index)),
-            None => (Vec::new(), -1),
-        };
+        let (tx, index) = state_values(after);
         let decode = |row: &Row| {
             let notary = row.text(2)?.parse::<X500Name>();
             let notary = notary.map_err(|error| Error::corrupt("notary of a state", error))?;
@@ -133,6 +130,32 @@ impl Store {
         let parameters = values![tx, index, limit.min(MAX_ROWS)];
         self.fetch_all("reading unconsumed states", sql, parameters, decode)
             .await
+    }
+
+    /// Returns up to `limit` consumed vault states, ordered by state reference and starting after
+    /// `after`. The flag is `true` if the consuming transaction is recorded as final.
+    pub async fn consumed_references(
+        &self,
+        after: Option<StateRef>,
+        limit: u32,
+    ) -> Result<Vec<(StateRef, bool)>, Error> {
+        // The caller filters, so that no single query has to scan the whole vault.
+        let sql = "SELECT v.tx_id, v.idx, COALESCE(
+                       (SELECT t.status FROM transactions t WHERE t.tx_id = v.consumed_by), 0)
+                   FROM vault_states v WHERE (v.tx_id, v.idx) > ($1, $2) AND v.status > 0
+                   ORDER BY v.tx_id, v.idx LIMIT $3";
+        let (tx, index) = state_values(after);
+        let decode = |row: &Row| Ok((row.state_ref(0)?, row.int(2)? > 0));
+        let parameters = values![tx, index, limit.min(MAX_ROWS)];
+        self.fetch_all("reading consumed states", sql, parameters, decode)
+            .await
+    }
+}
+
+fn state_values(after: Option<StateRef>) -> (Vec<u8>, i64) {
+    match after {
+        Some(state) => (state.tx.as_bytes().to_vec(), i64::from(state.index)),
+        None => (Vec::new(), -1),
     }
 }
 

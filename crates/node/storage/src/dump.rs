@@ -181,7 +181,9 @@ impl Store {
             if connection.execute(RESTORING, sql, values![reason]).await? != 1 {
                 return Err(DumpError::Invalid("it lacks the database's state"));
             }
+            fail::fail_point!("restore::before_commit");
             connection.commit().await.context(RESTORING)?;
+            fail::fail_point!("restore::after_commit");
             Ok::<(), DumpError>(())
         };
         let restored = restored.await;
@@ -411,5 +413,48 @@ impl Table {
             inserted.await?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod hostile_tests {
+    use proptest::prelude::*;
+    use quorate_testkit::{hostile, own_process};
+
+    use super::*;
+
+    fn samples() -> [Vec<u8>; 2] {
+        let full = (Some(1_i64), Some("text"), Some(vec![2_u8; 5]));
+        let rows = [borsh::to_vec(&full).unwrap(), vec![0; 3]];
+        rows.map(|row| borsh::to_vec(&row).unwrap())
+    }
+
+    /// Also claims the largest row, so that the row's length does not limit those of its values.
+    fn check(input: &[u8]) {
+        let columns = [Kind::Int, Kind::Text, Kind::Bytes].map(|kind| (String::new(), kind));
+        let (name, columns) = ("table", columns.to_vec());
+        let table = Table { name, columns };
+        let values = input.get(4..).unwrap_or_default();
+        let largest = [&MAX_ROW_BYTES.to_le_bytes()[..], values].concat();
+        for row in [input, &largest[..]] {
+            let (mut rest, mut values) = (row, Vec::new());
+            if let Ok(size) = table.decode(&mut rest, &mut values) {
+                assert_eq!((4 + size + rest.len(), values.len()), (row.len(), 3));
+            }
+        }
+    }
+
+    #[test]
+    fn false_lengths_allocate_nothing() {
+        own_process::run(|| hostile::check_false_lengths(&samples(), check));
+    }
+
+    proptest! {
+        #[test]
+        fn hostile_row_is_refused_or_exact(seed: u64, noise: Vec<u8>) {
+            for input in hostile::inputs(&samples(), seed, &noise) {
+                check(&input);
+            }
+        }
     }
 }

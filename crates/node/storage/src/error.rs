@@ -415,6 +415,13 @@ impl Error {
         matches!(self, Self::Connect { source, .. } if is_unavailable(&source.0))
     }
 
+    /// Returns whether the PostgreSQL server [is unavailable](Self::is_unavailable), or an open
+    /// connection broke.
+    pub fn is_disconnected(&self) -> bool {
+        let is_open = matches!(self, Self::Database { .. });
+        self.is_unavailable() || (is_open && self.class() == ErrorClass::Connection)
+    }
+
     /// Returns whether a statement failed because a table or column does not exist, as in a
     /// database that has not been migrated.
     pub fn is_missing_table(&self) -> bool {

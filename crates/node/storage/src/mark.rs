@@ -282,3 +282,50 @@ mod tests {
         assert_eq!(stored(&path).await.unwrap(), Some(position(1)));
     }
 }
+
+#[cfg(test)]
+mod hostile_tests {
+    use proptest::prelude::*;
+    use quorate_ledger::Timestamp;
+    use quorate_testkit::{hostile, own_process};
+
+    use super::*;
+
+    fn samples() -> [Vec<u8>; 2] {
+        let position = Position {
+            database: [1; 16],
+            resource: "node".to_owned(),
+            generation: 2,
+            term: [3; 16],
+            started: Timestamp::from_micros(4),
+            batch: 5,
+        };
+        [None, Some(&position)].map(|position| encode(position).unwrap())
+    }
+
+    /// Also corrects the checksum, which would keep all damage from the decoder of the position.
+    fn check(input: &[u8]) {
+        let content = input.get(8..).unwrap_or_default();
+        let corrected = borsh::to_vec(&(crc32c::crc32c(content), content)).unwrap();
+        for slot in [input, &corrected[..]] {
+            let slot = &slot[..slot.len().min(SLOT_BYTES)];
+            if let Some(position) = decode(slot) {
+                assert!(slot.starts_with(&encode(position.as_ref()).unwrap()));
+            }
+        }
+    }
+
+    #[test]
+    fn false_lengths_allocate_nothing() {
+        own_process::run(|| hostile::check_false_lengths(&samples(), check));
+    }
+
+    proptest! {
+        #[test]
+        fn hostile_slot_is_refused_or_exact(seed: u64, noise: Vec<u8>) {
+            for input in hostile::inputs(&samples(), seed, &noise) {
+                check(&input);
+            }
+        }
+    }
+}

@@ -4,7 +4,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_ledger::Timestamp;
 
 /// Names one commit of one database. Kept outside the database, it is evidence that this commit and
-/// all earlier ones happened. See [`Store::check_position`](crate::Store::check_position).
+/// all earlier ones happened. See [`crate::Store::verify_position`].
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Position {
     /// The random id that the database received when its tables were created.

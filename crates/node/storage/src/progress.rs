@@ -144,7 +144,7 @@ impl Progress {
         Ok((found == Some(self.attempted)).then_some(true))
     }
 
-    /// Records that the last attempted commit has succeeded. Its results may be released afterwards.
+    /// Records that the last attempted commit has succeeded. Its results may then be released.
     pub(crate) async fn finish_commit(&mut self) -> Result<(), Error> {
         self.committed = self.attempted;
         if self.is_recovery {

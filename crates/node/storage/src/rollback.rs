@@ -78,7 +78,7 @@ impl Guard {
 struct Inspection {
     database: [u8; 16],
     quarantine: Option<String>,
-    /// How the database lacks the evidence, unless it has it or the evidence is void.
+    /// The rollback that the evidence proves, if any.
     rollback: Option<Rollback>,
     /// The latest commit under the protected resource.
     latest: Option<Position>,
@@ -139,14 +139,14 @@ impl Store {
     /// A running instance notices the quarantine by itself, with its next commit or poll.
     ///
     /// # Errors
-    /// Returns [`Error::Quarantined`] if the database is quarantined, by this call or an earlier one.
+    /// Returns [`Error::Quarantined`] if this or an earlier call has quarantined the database.
     pub async fn verify_position(&self, position: &Position, source: &str) -> Result<(), Error> {
         let mut connection = self.database().control().await?;
         let inspection = self.require(&mut connection, Some(position), source).await;
         inspection.map(drop)
     }
 
-    /// Returns how the database lacks the commit at `position`. Returns `None` if it contains the
+    /// Returns the rollback that `position` proves. Returns `None` if the database contains the
     /// commit, or if a restore was recorded after the commit's term started. Writes nothing.
     pub async fn check_position(&self, position: &Position) -> Result<Option<Rollback>, Error> {
         let mut connection = self.database().control().await?;
@@ -156,7 +156,8 @@ impl Store {
 
     /// Returns once the high-water mark covers every commit that finished reads can have seen. A
     /// commit is visible to readers shortly before the writer raises the mark, so call this before
-    /// data that was read from the database leaves the process. It is free while the writer is idle.
+    /// data that was read from the database leaves the process. It runs no query while the writer
+    /// is idle.
     pub async fn cover_reads(&self) -> Result<(), Error> {
         let Some(guard) = &self.guard else {
             return Ok(());
@@ -213,8 +214,8 @@ impl Store {
     }
 
     /// Returns whether a rollback was detected, or a dump was loaded, after the last recorded
-    /// restore. Any progress of a recovery in the database is then that of an earlier recovery,
-    /// during which this copy was made. Also true if no restore was ever recorded.
+    /// restore. Also true if no restore was ever recorded. Any recovery progress in the database is
+    /// then stale, because this copy was made during an earlier recovery.
     pub async fn has_unrecorded_rollback(&self) -> Result<bool, Error> {
         let sql = "SELECT singleton FROM database_state WHERE newest_evidence >= valid_from";
         let rows = self.fetch_rows(CHECKING, sql, values![]).await?;
@@ -260,8 +261,8 @@ impl Store {
             };
         };
         let reason = format!("according to {source}, {rollback}");
-        // A recovery may have voided the evidence since the inspection. A different database that
-        // is in use without our name in it is not ours to stop.
+        // A recovery may have voided the evidence since the inspection. The flag is also not set
+        // in a database with another id that has been used and does not name this owner.
         let sql = "UPDATE database_state SET quarantine = COALESCE(quarantine, $1),
                        newest_evidence = CASE WHEN newest_evidence < $2 THEN $2
                            ELSE newest_evidence END
@@ -360,7 +361,9 @@ impl Store {
             reason,
             database
         ];
+        fail::fail_point!("timeline::before_record");
         let row = connection.fetch_one(CHECKING, sql, parameters).await?;
+        fail::fail_point!("timeline::after_record");
         match row.map_or(Ok(None), |row| row.opt_text(0))? {
             Some(reason) => Err(Error::Quarantined { reason }),
             None => Ok(()),
@@ -368,7 +371,8 @@ impl Store {
     }
 }
 
-/// Returns how a database lacks `evidence`, given the last batch that it has of the evidence's term.
+/// Returns the rollback that `evidence` proves, if any. `last_batch` is the database's commit count
+/// for the evidence's term.
 fn compare(
     evidence: &Position,
     database: &[u8; 16],

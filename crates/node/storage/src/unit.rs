@@ -373,7 +373,8 @@ pub enum NotaryRepair {
 pub struct SignedSpends {
     /// The node that holds the transactions.
     pub member: X500Name,
-    /// Whether the signatures have left the notary. If not, they override nothing.
+    /// Whether the transactions come from another node. The notary's own copies may never have been
+    /// sent, so they override nothing.
     pub is_proof: bool,
     /// The inputs of each transaction.
     pub spends: BTreeMap<TxId, Vec<StateRef>>,

@@ -9,6 +9,7 @@ use tracing::{info, warn};
 
 use crate::error::Error;
 use crate::lease::{self, Fence};
+use crate::sql::values;
 use crate::{DatabaseUrl, Store};
 
 /// How long database writes must fail before an outage is reported. Brief failures are ignored.
@@ -28,9 +29,15 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay before a failed probe is repeated.
 const PROBE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// With less free space, the disk of a SQLite file counts as full. A probe overwrites existing
-/// pages, so it can succeed while other writes fail.
-const MIN_FREE_BYTES: u64 = 1 << 20;
+/// With less free space, the database's disk counts as full. Lease renewals and small commits reuse
+/// existing pages, so they can succeed while other writes fail.
+const MIN_FREE_BYTES: u32 = 1 << 20;
+
+/// The delay between two checks of the free space, and the timeout of one.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const SPACE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+const DISK_FULL: &str = "the database's disk is full; free some space or enlarge the disk";
 
 const HANGING: &str = "a commit does not finish; check the server's disk, its locks and its \
                        synchronous standby";
@@ -68,13 +75,15 @@ struct State {
     /// Separate from `commits`, because a successful probe does not prove that larger writes
     /// succeed.
     probes: Option<Outage>,
+    /// Set while the disk is full. Only a check of the free space clears it.
+    full_disk: Option<Outage>,
     /// When the writer began the database transaction that is in progress.
     writing_since: Option<Instant>,
 }
 
 impl WriteHealth {
     /// Returns the current database outage, if writes have been failing or hanging for at least a
-    /// few seconds and the last failure is recent.
+    /// few seconds and the last failure is recent, or if the disk is full.
     pub fn outage(&self) -> Option<Outage> {
         let state = lock(&self.0);
         let mut failures = [&state.commits, &state.probes].into_iter().flatten();
@@ -83,6 +92,7 @@ impl WriteHealth {
                 && outage.last_attempt.elapsed() < OUTAGE_EXPIRY
         });
         let hanging = (state.writing_since).filter(|since| since.elapsed() >= HANG_TIMEOUT);
+        let ongoing = state.full_disk.as_ref().or(ongoing);
         ongoing.cloned().or(hanging.map(|since| Outage {
             since,
             reason: HANGING.to_owned(),
@@ -114,6 +124,33 @@ impl WriteHealth {
         }
     }
 
+    /// Checks whether the disk of `store` is full, and reports that as an outage until a later check
+    /// finds space. An inconclusive check changes nothing. Cancellation-safe.
+    pub async fn check_space(&self, store: &Store) {
+        let checked = tokio::time::timeout(SPACE_CHECK_TIMEOUT, is_disk_full(store)).await;
+        let Ok(Ok(is_full)) = checked else { return };
+        let full_disk = &mut lock(&self.0).full_disk;
+        match (is_full, full_disk.is_some()) {
+            (true, false) => {
+                warn!("{DISK_FULL}");
+                Outage::record(full_disk, Instant::now(), DISK_FULL.to_owned());
+            }
+            (false, true) => {
+                info!("the database's disk has free space again");
+                *full_disk = None;
+            }
+            _ => {}
+        }
+    }
+
+    /// Checks the free space periodically. Never returns.
+    pub(crate) async fn watch_space(self, store: Store) {
+        loop {
+            tokio::time::sleep(SPACE_CHECK_INTERVAL).await;
+            self.check_space(&store).await;
+        }
+    }
+
     /// Renews the lease whenever `heartbeats` shows no recent commit, and records the result. A
     /// renewal is a real commit, but it does not advance the database's position. Never returns.
     pub(crate) async fn probe(
@@ -135,7 +172,7 @@ impl WriteHealth {
             let failure = match renewal.await {
                 Ok(Ok(_)) => {
                     heartbeats.send_modify(|last| *last = (*last).max(Some(started)));
-                    is_disk_full(&store).then(|| "the database's disk is full".to_owned())
+                    None
                 }
                 // The loss of the lease is not an outage. The holder detects it by itself.
                 Ok(Err(error)) => error.is_transient().then(|| error_chain(&error)),
@@ -151,12 +188,28 @@ impl WriteHealth {
     }
 }
 
-fn is_disk_full(store: &Store) -> bool {
-    let DatabaseUrl::Sqlite { path } = &store.database().options().url else {
-        return false;
-    };
-    // Some virtual file systems report no size at all.
-    rustix::fs::statvfs(path.as_path()).is_ok_and(|disk| {
-        disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < MIN_FREE_BYTES
-    })
+async fn is_disk_full(store: &Store) -> Result<bool, Error> {
+    if let DatabaseUrl::Sqlite { path } = &store.database().options().url {
+        // Some virtual file systems report no size at all.
+        return Ok(rustix::fs::statvfs(path.as_path()).is_ok_and(|disk| {
+            let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+            disk.f_blocks > 0 && free_bytes < MIN_FREE_BYTES.into()
+        }));
+    }
+    // PostgreSQL does not report its free space. These rows exceed `work_mem`, so the server writes
+    // them to a temporary file in the database's tablespace. Unlike an insert, that needs no
+    // privilege and leaves neither WAL nor dead rows. The settings end with the statement.
+    let sql = "SELECT count(*) FROM unnest(array_fill(
+                   repeat('x', 1024) || set_config('work_mem', '64kB', true)
+                       || set_config('temp_tablespaces', '', true),
+                   ARRAY[CAST($1 AS INTEGER)]))";
+    let mut reader = store.database().reader().await?;
+    let rows = values![MIN_FREE_BYTES / 1024];
+    match reader.fetch("checking the free space", sql, rows).await {
+        // PostgreSQL's `disk_full`.
+        Err(Error::Database { source, .. }) if source.code().as_deref() == Some("53100") => {
+            Ok(true)
+        }
+        result => result.map(|_| false),
+    }
 }

@@ -93,7 +93,7 @@ pub struct Writer {
     heartbeats: watch::Receiver<Option<Instant>>,
     position: watch::Receiver<Option<Position>>,
     health: WriteHealth,
-    /// The error that reports the loss of the database lease. It is set when the lease is lost.
+    /// The cause of [`WriterExit::Fenced`], once the writer has stopped for that reason.
     fenced: Arc<OnceLock<Arc<Error>>>,
 }
 
@@ -259,7 +259,7 @@ enum AttemptError {
     NotCommitted(Error),
     /// The database commit returned an error, and it is not known whether it took effect.
     InDoubt(Box<InDoubtCommit>),
-    /// This process has lost the lease that allows it to write to the database.
+    /// The fence check failed: the lease is lost, or the database is quarantined or rolled back.
     Fenced(Error),
 }
 
@@ -344,12 +344,16 @@ impl WriterService {
         self
     }
 
-    /// Returns a future that tests the database with a lease renewal whenever the writer is idle,
-    /// so that [`Writer::health`] also reports the outages of an idle node. It runs until it is
-    /// dropped.
+    /// Returns a future that checks the free disk space, and tests the database with a lease renewal
+    /// whenever the writer is idle, so that [`Writer::health`] also reports the outages of an idle
+    /// node. It runs until it is dropped.
     pub fn probe(&self) -> impl Future<Output = ()> + Send + use<> {
         let (store, fence) = (self.store.clone(), self.fence.clone());
-        (self.health.clone()).probe(store, fence, self.heartbeats.clone())
+        let space = self.health.clone().watch_space(store.clone());
+        let renewals = (self.health.clone()).probe(store, fence, self.heartbeats.clone());
+        async move {
+            tokio::join!(space, renewals);
+        }
     }
 
     /// Commits queued units of work until every [`Writer`] is dropped or the lease is lost.

@@ -89,3 +89,50 @@ mod tests {
         }
     }
 }
+
+#[cfg(test)]
+mod hostile_tests {
+    use futures::FutureExt as _;
+    use proptest::prelude::*;
+    use quorate_testkit::{hostile, own_process};
+
+    use super::*;
+
+    const LIMIT: usize = 256 << 20;
+
+    fn samples() -> [Vec<u8>; 1] {
+        [b"\0\0\0\x05first\0\0\0\0\0\0\0\x06second".to_vec()]
+    }
+
+    /// The reader returns only bytes of the input, and the guard stops where the reader does.
+    fn check(input: &[u8]) {
+        let mut stream: BoxStream = Box::new(io::Cursor::new(input.to_vec()));
+        let mut offset = 0;
+        let error = loop {
+            match read_frame(&mut stream, LIMIT).now_or_never().unwrap() {
+                Ok(frame) => {
+                    assert!(input[offset + 4..].starts_with(&frame));
+                    offset += 4 + frame.len();
+                }
+                Err(error) => break error,
+            }
+        };
+        let relayed = [&QUERY_HEADER[..], input].concat();
+        let passed = QueryGuard::new(LIMIT as u64).check(&relayed);
+        assert_eq!(passed.is_none(), error.kind() == io::ErrorKind::InvalidData);
+    }
+
+    #[test]
+    fn false_lengths_allocate_nothing() {
+        own_process::run(|| hostile::check_false_lengths(&samples(), check));
+    }
+
+    proptest! {
+        #[test]
+        fn reader_and_guard_agree_on_hostile_bytes(seed: u64, noise: Vec<u8>) {
+            for input in hostile::inputs(&samples(), seed, &noise) {
+                check(&input);
+            }
+        }
+    }
+}

@@ -1,8 +1,8 @@
 //! Keeps a client id from starting a second flow after a database restore has erased the first.
 //!
-//! There are two kinds of evidence of such a flow. Ledger recovery brings back the tag of its client
-//! id from the peers that it sent a transaction to. A client's automatic retry names the incarnation
-//! of the database that received the first attempt.
+//! There are two kinds of evidence of such a flow. Ledger recovery brings back the tag of its
+//! client id from the peers that it sent a transaction to. A client's automatic retry names the
+//! incarnation of the database that received the first attempt.
 
 use quorate_flow::{ClientId, ClientTag};
 use quorate_identity::HmacKey;
@@ -50,8 +50,8 @@ impl RestoredIds {
         Ok(tx.map_err(store_error)?.map(|tx| (tag, tx)))
     }
 
-    /// Fails if a lost flow had or may have had this client id. `first_seen` is the incarnation that
-    /// a retry carries. The error does not apply if the database still has the flow.
+    /// Fails if a lost flow had or may have had this client id. `first_seen` is the incarnation
+    /// that a retry carries. The error does not apply if the database still has the flow.
     pub(super) async fn check(&self, id: &ClientId, first_seen: Option<u64>) -> RpcResult<()> {
         if let Some((_, tx)) = self.recovered(id).await? {
             let message = format!(

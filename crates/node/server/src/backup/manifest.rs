@@ -110,7 +110,9 @@ impl Entry {
     /// Writes `bytes` to the new file `name` below `root`.
     pub(super) fn create(root: &Path, name: &str, bytes: &[u8]) -> Result<Self, BackupError> {
         let path = root.join(name);
+        fail::fail_point!("backup::before_file");
         create_file(&path, bytes).on_file(&path)?;
+        fail::fail_point!("backup::after_file");
         Ok(Self {
             name: name.to_owned(),
             size: bytes.len() as u64,

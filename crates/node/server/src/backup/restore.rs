@@ -4,6 +4,10 @@
 //! steps makes an interruption safe: first the configuration, then the database in one transaction
 //! that also quarantines it, and the identity key last. A node on a new host therefore cannot use
 //! its identity with an empty database, or without the files that revoke other nodes.
+//!
+//! A restore that copies the configuration keeps [`RESTORE_MARKER`] in the base directory until it
+//! has finished. The node does not start while that file exists, and a repeated restore knows from
+//! it that the configuration came from a backup and has yet to be checked.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -26,7 +30,7 @@ use super::manifest::{self, Entry, Manifest};
 use crate::config::{DEFAULT_WAIT_INTERVAL, NodeConfiguration};
 use crate::error::NodeError;
 use crate::flows::applications::Applications;
-use crate::lifecycle::control::check_not_running;
+use crate::lifecycle::control::{RESTORE_MARKER, check_not_running};
 use crate::lifecycle::{IDENTITY_SETTING, NOTARY_SETTING};
 use crate::network::map::NETWORK_PARAMETERS_FILE;
 
@@ -66,11 +70,13 @@ pub struct RestoreReport {
 #[derive(Debug, Default)]
 pub struct StagedConfiguration {
     files: Vec<PathBuf>,
+    /// The marker of the restore, if it is to be removed with the files.
+    marker: Option<PathBuf>,
 }
 
 impl Drop for StagedConfiguration {
     fn drop(&mut self) {
-        for file in self.files.iter().rev() {
+        for file in self.files.iter().rev().chain(&self.marker) {
             let _ = fs::remove_file(file);
         }
     }
@@ -110,7 +116,15 @@ impl Backup {
     ) -> Result<StagedConfiguration, BackupError> {
         manifest::create_directories(base_directory).on_file(base_directory)?;
         let mut staged = StagedConfiguration::default();
-        if exists(configuration_file)? {
+        let marker = base_directory.join(RESTORE_MARKER);
+        let was_interrupted = exists(&marker)?;
+        let is_leftover = |entry: &Entry, path: &Path| {
+            let is_copy = |bytes: Vec<u8>| SecureHash::sha256(&bytes) == entry.sha256;
+            was_interrupted && manifest::read_small(path).is_ok_and(is_copy)
+        };
+        let main = self.manifest.entry(MAIN_CONFIGURATION);
+        let is_staged = main.is_some_and(|main| is_leftover(main, configuration_file));
+        if exists(configuration_file)? && !is_staged {
             return Ok(staged);
         }
         if self.entries(EXTERNAL_CONFIGURATION).next().is_some() {
@@ -124,8 +138,14 @@ impl Backup {
         // The main file comes last, so that an interrupted run is repeated.
         let main = self.required(MAIN_CONFIGURATION)?;
         files.push((main, configuration_file.to_owned()));
+        if !exists(&marker)? {
+            fail::fail_point!("restore::before_marker");
+            manifest::create_file(&marker, &[]).on_file(&marker)?;
+            fail::fail_point!("restore::after_marker");
+        }
+        staged.marker = Some(marker.clone());
         for (entry, path) in files {
-            if self.copy_if_missing(entry, &path)? {
+            if self.copy_if_missing(entry, &path)? || is_leftover(entry, &path) {
                 staged.files.push(path);
             }
         }
@@ -190,7 +210,9 @@ impl Backup {
         store.close().await;
         restored?;
         let staged_count = std::mem::take(&mut staged.files).len();
+        staged.marker = None;
         let (restored_files, skipped_files) = self.restore_files(configuration)?;
+        remove_marker(&configuration.base_directory)?;
         Ok(RestoreReport {
             database: store.name().to_owned(),
             restored_files: staged_count + restored_files,
@@ -290,7 +312,9 @@ impl Backup {
         if exists(path)? {
             return Ok(false);
         }
+        fail::fail_point!("restore::before_file");
         manifest::create_file(path, &entry.read(&self.root)?).on_file(path)?;
+        fail::fail_point!("restore::after_file");
         Ok(true)
     }
 
@@ -310,6 +334,17 @@ impl Backup {
     }
 }
 
+fn remove_marker(base_directory: &Path) -> Result<(), BackupError> {
+    let marker = base_directory.join(RESTORE_MARKER);
+    if exists(&marker)? {
+        fail::fail_point!("restore::before_finish");
+        fs::remove_file(&marker).on_file(&marker)?;
+        manifest::sync_directory(base_directory).on_file(base_directory)?;
+        fail::fail_point!("restore::after_finish");
+    }
+    Ok(())
+}
+
 fn exists(path: &Path) -> Result<bool, BackupError> {
     path.try_exists().on_file(path)
 }
@@ -317,12 +352,7 @@ fn exists(path: &Path) -> Result<bool, BackupError> {
 /// Returns the command that recovers the `restored` database. A database that holds spent states
 /// needs a notary recovery, even if it is also the node's own.
 fn recovery_command(configuration: &NodeConfiguration, restored: &Options) -> String {
-    let holds_spent_states = configuration.notary.as_ref().is_some_and(|notary| {
-        let database = notary.shared_database.as_ref();
-        let spent = database.unwrap_or(&configuration.database).store_options();
-        spent.url.to_string() == restored.url.to_string()
-            && spent.postgres_schema() == restored.postgres_schema()
-    });
+    let holds_spent_states = configuration.holds_spent_states(restored);
     let subject = if holds_spent_states { "notary" } else { "node" };
     let arguments = &configuration.database.command_args;
     format!("quorate {subject} recover{arguments}")

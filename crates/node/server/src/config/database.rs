@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_runtime::Secret;
 use quorate_runtime::config::Section;
-use quorate_storage::{DatabaseUrl, Options, UrlError};
+use quorate_storage::{DatabaseUrl, Options, Tls, UrlError};
 
 use super::availability::{DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL};
 
@@ -224,12 +224,15 @@ pub(super) fn decode(
     section.finish();
     source.finish();
     properties.finish();
-    let url = match url? {
-        DatabaseUrl::Sqlite { path } => DatabaseUrl::Sqlite {
-            path: base.join(path),
-        },
-        postgres @ DatabaseUrl::Postgres { .. } => postgres,
-    };
+    let mut url = url?;
+    if let DatabaseUrl::Sqlite { path }
+    | DatabaseUrl::Postgres {
+        tls: Some(Tls::Verify { root: Some(path) }),
+        ..
+    } = &mut url
+    {
+        *path = base.join(&*path);
+    }
     Some(DatabaseConfiguration {
         url,
         user,

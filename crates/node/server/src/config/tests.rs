@@ -1,7 +1,7 @@
 use super::*;
 use proptest::prelude::*;
 use quorate_runtime::config::Problem;
-use quorate_storage::DatabaseUrl;
+use quorate_storage::{DatabaseUrl, Tls};
 use quorate_testkit::assert_contains;
 
 use crate::api::Users;
@@ -689,6 +689,23 @@ fn all_settings_are_decoded() {
     assert_eq!((config.logging.kept_files, config.logging.json), (2, true));
     let path = Path::new(BASE).join("data/node.db");
     assert_eq!(config.database.url, DatabaseUrl::Sqlite { path });
+}
+
+#[test]
+fn database_ca_file_is_relative_to_base_directory() {
+    for (given, expected) in [
+        ("tls/ca.pem", "/opt/quorate/PartyB/tls/ca.pem"),
+        ("/etc/ca.pem", "/etc/ca.pem"),
+    ] {
+        let url = format!("jdbc:postgresql://db/node?sslrootcert={given}");
+        let setting = format!("dataSourceProperties.dataSource.url = \"{url}\"");
+        let config = parse_valid(&minimal_with(&setting));
+        let DatabaseUrl::Postgres { tls, .. } = config.database.url else {
+            panic!("{url} is not a PostgreSQL URL");
+        };
+        let root = Some(expected.into());
+        assert_eq!(tls, Some(Tls::Verify { root }));
+    }
 }
 
 #[test]

@@ -102,7 +102,7 @@ pub(crate) struct FlowHost {
     responder_permits: CategoryPermits,
     system_permits: CategoryPermits,
     cache: Mutex<TransactionCache>,
-    load_budget: LoadBudget,
+    pub(super) load_budget: LoadBudget,
     /// The states that soft lock requests select only if no others suffice, oldest hint first.
     avoided: Mutex<Vec<StateRef>>,
     updates: broadcast::Sender<VaultUpdate>,

@@ -47,8 +47,9 @@ const MAX_SCHEDULED: usize = 100_000;
 /// peer that has had the transaction notarised and will never say so.
 const FLOW_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// How long a request may still be queued for a notary that already responds to queries. It exceeds
-/// the longest delay between attempts to reconnect to a peer. Backoff starts after this period.
+/// How long a transaction is polled in every round before backoff starts. After a notary's outage,
+/// the request may stay queued until its sender reconnects, so this exceeds the longest delay
+/// between attempts to reconnect.
 const QUEUED_REQUEST_PERIOD: Duration = Duration::from_secs(120);
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
 
@@ -283,8 +284,7 @@ struct Schedule {
 struct Entry {
     first_seen: Instant,
     due: Instant,
-    /// The time of the first of an unbroken series of responses that left the transaction in
-    /// flight.
+    /// When the notary first responded without resolving the transaction. A failed query resets it.
     unresolved_since: Option<Instant>,
     seen_in_pass: bool,
 }

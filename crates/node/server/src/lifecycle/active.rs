@@ -17,6 +17,7 @@ use quorate_runtime::{Tasks, Traces, in_use};
 use quorate_storage::{CommitError, Fence, WriteHealth};
 use tokio::sync::{Mutex, watch};
 
+use super::key_health::KeyHealth;
 use super::ping::Pinger;
 use super::prepared::PreparedNode;
 use super::startup::Startup;
@@ -93,6 +94,7 @@ pub(crate) struct ActiveNode {
     pub(super) pinger: Pinger,
     /// Shows whether the database accepts writes.
     pub(super) writes: WriteHealth,
+    pub(super) keys: KeyHealth,
     /// `true` while the node is in draining mode and starts no new flows.
     pub(super) draining: watch::Receiver<bool>,
     pub(crate) addresses: ListenAddresses,
@@ -178,6 +180,7 @@ impl ActiveNode {
             },
             flows,
             writes: writer.health().clone(),
+            keys: KeyHealth::start(&prepared.keys, &prepared.clock, &services.core),
             draining: draining_rx,
             addresses,
         })

@@ -30,6 +30,9 @@ use crate::error::NodeError;
 use crate::flows::driver::{DriverHandle, StartError};
 use crate::flows::system::{SystemFlowError, run_flow};
 
+/// The name of the file in a new base directory that shows an unfinished restore.
+pub(crate) const RESTORE_MARKER: &str = "restore-in-progress";
+
 /// The file name of the control socket in the node's base directory.
 const CONTROL_SOCKET: &str = "control.sock";
 

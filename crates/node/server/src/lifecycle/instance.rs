@@ -17,7 +17,7 @@ use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
 use quorate_storage::lease::{Holder, Policy};
 use quorate_storage::{Store, migrate};
 
-use super::control::NodeControl;
+use super::control::{NodeControl, RESTORE_MARKER};
 use super::database::follow_promotions;
 use super::notary::SharedNotaryDatabase;
 use super::prepared::{LEASE_RESOURCE, PreparedNode, load_rpc_tls, unrecorded_identities};
@@ -91,6 +91,11 @@ impl Node {
         let (configuration, keys, bridge_link, rpc_tls, map) = {
             let clock = clock.clone();
             blocking("read keys and network map", move || {
+                // In development mode, new keys would take the place of those yet to be restored.
+                let marker = configuration.base_directory.join(RESTORE_MARKER);
+                if marker.exists() {
+                    return Err(NodeError::RestoreIncomplete { marker });
+                }
                 let now = UnixTime(clock.now_seconds());
                 let keys = load_or_create(&configuration.key_options(), now)?;
                 let bridge = configuration.external_bridge.as_ref();
@@ -134,10 +139,6 @@ impl Node {
             true => None,
             false => SharedNotaryDatabase::open(&configuration, &keys, holder.clone()).await?,
         };
-        follow_promotions(&store, &tasks);
-        if let Some(shared) = &notary_database {
-            follow_promotions(&shared.store, &tasks);
-        }
         let network = map.subscribe();
         let agreement = AgreementFollower {
             store: store.clone(),
@@ -146,10 +147,16 @@ impl Node {
             network: network.clone(),
             agreed: map.agreed(),
         };
+        let accepted = agreement.load_state().await?;
+        // Spawn tasks only after the last step that can fail, so that the caller can try again.
+        follow_promotions(&store, &tasks);
+        if let Some(shared) = &notary_database {
+            follow_promotions(&shared.store, &tasks);
+        }
         let introducer = map.importer();
         map.with_poll_interval(configuration.node_info_poll_interval)
             .spawn_watcher(&tasks);
-        agreement.reload().await?;
+        agreement.apply(&accepted).await;
         let follow = agreement.clone().follow(tasks.shutdown().clone());
         tasks.spawn("accepted network parameters", follow);
 

@@ -8,6 +8,7 @@ mod active;
 pub mod control;
 mod database;
 mod instance;
+mod key_health;
 mod notary;
 mod offline;
 mod ping;

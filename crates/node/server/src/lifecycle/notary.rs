@@ -116,9 +116,10 @@ impl SharedNotaryDatabase {
         store.sync_mark().await.map_err(NodeError::Mark)?;
         // The shared database has no vault, so no states are relevant.
         let (writer, service) = store.writer(fence, Relevance::default());
+        writer.health().check_space(store).await;
         *lock(&self.writes) = writer.health().clone();
         let (probe, shutdown) = (service.probe(), core.shutdown().clone());
-        core.spawn("notary write probe", async move {
+        core.spawn_essential("notary write probe", async move {
             shutdown.run(probe).await;
         });
         let shutdown = core.shutdown().clone();

@@ -1,8 +1,8 @@
 //! Keeps an instance from serving on a database that has lost commits.
 //!
-//! The store keeps the evidence and the quarantine flag (see [`Store::verify`]). This module applies
-//! them to the node's own database and to the notary workers' shared one. `roles` calls it before
-//! and after it acquires the lease, and polls it in every role.
+//! The store keeps the evidence and the quarantine flag (see [`Store::verify`]). This module
+//! applies them to the node's own database and to the notary workers' shared one. `roles` calls it
+//! before and after it acquires the lease, and polls it in every role.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -151,9 +151,8 @@ impl PreparedNode {
     }
 
     fn holds_spent_states(&self, database: Database) -> bool {
-        let notary = self.configuration.notary.as_ref();
-        database == Database::SharedNotary
-            || notary.is_some_and(|notary| notary.shared_database.is_none())
+        let own = self.configuration.database.store_options();
+        database == Database::SharedNotary || self.configuration.holds_spent_states(&own)
     }
 
     fn describe(&self, database: Database, error: StoreError) -> NodeError {

@@ -16,7 +16,7 @@ use quorate_storage::{CommitError, Fence, Relevance, Store, UnitOfWork, Writer};
 use super::instance::NodeOptions;
 use super::offline::OfflineNode;
 use super::prepared::LEASE_RESOURCE;
-use crate::config::{DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL, NodeConfiguration};
+use crate::config::{DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL};
 use crate::error::NodeError;
 use crate::flows::dispatch::is_notarisation;
 
@@ -95,7 +95,8 @@ pub async fn mark_restored(options: NodeOptions) -> Result<u64, RecoveryError> {
 
 /// Opens a node whose own database holds no spent states of a notary.
 pub(crate) async fn open_unless_notary(options: NodeOptions) -> Result<OfflineNode, RecoveryError> {
-    if is_notary_database(&options.configuration) {
+    let configuration = &options.configuration;
+    if configuration.holds_spent_states(&configuration.database.store_options()) {
         return Err(RecoveryError::Notary);
     }
     let node = OfflineNode::open(options).await?;
@@ -105,15 +106,6 @@ pub(crate) async fn open_unless_notary(options: NodeOptions) -> Result<OfflineNo
         return Err(RecoveryError::Notary);
     }
     Ok(node)
-}
-
-fn is_notary_database(configuration: &NodeConfiguration) -> bool {
-    let own = &configuration.database;
-    configuration.notary.as_ref().is_some_and(|notary| {
-        notary.shared_database.as_ref().is_none_or(|shared| {
-            shared.url.to_string() == own.url.to_string() && shared.schema == own.schema
-        })
-    })
 }
 
 /// Takes the lease of the node's own database, quarantines the database for `reason`, and runs
@@ -163,8 +155,8 @@ pub(crate) async fn under_quarantine<T, E: From<RecoveryError>>(
     Ok(value)
 }
 
-/// Checks the databases against their high-water marks. A rollback quarantines the database, which
-/// then also knows the evidence that [`UnitOfWork::restored()`] must void.
+/// Checks the databases against their high-water marks. A rollback quarantines the database and
+/// stores the start of the mark's term there, so that [`UnitOfWork::restored()`] voids that mark.
 pub(crate) async fn check_marks(node: &OfflineNode) -> Result<(), RecoveryError> {
     let shared = node.prepared.notary_database.iter();
     for store in shared

@@ -732,7 +732,7 @@ impl Node {
 
     /// Reports this instance as active in the readiness report. A draining node still reports
     /// ready, because its flows need messages from peers in order to finish. A node whose
-    /// database accepts no writes does not.
+    /// database accepts no writes, or whose keys are unusable, does not.
     fn publish_active(
         &self,
         fence: &Fence,
@@ -740,7 +740,7 @@ impl Node {
         draining: &watch::Receiver<bool>,
         stop_when_drained: &watch::Receiver<bool>,
     ) {
-        let outage = self.outage(active);
+        let outage = self.outage(active).or_else(|| active.keys.failure());
         let mut report = self.report(outage.is_none(), "active");
         if let Some(outage) = outage {
             report = report.with_detail(FAILURE_KEY, outage.message_with_code());

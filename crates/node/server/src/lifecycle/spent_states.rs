@@ -1,4 +1,4 @@
-//! Decides whether a notary may sign on the strength of its database of spent states.
+//! Checks that a notary's database of spent states may be used for signing.
 //!
 //! The database must be bound to the notary's key, so that a new or emptied one is never mistaken
 //! for proof that nothing is spent. After a recovery, responses from before it must not be sent.

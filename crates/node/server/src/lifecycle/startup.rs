@@ -75,7 +75,7 @@ impl<'a> Startup<'a> {
         let core_shutdown = core.shutdown().clone();
         let service = service.with_metrics(&prepared.metrics);
         let (probe, shutdown) = (service.probe(), core.shutdown().clone());
-        core.spawn("write probe", async move {
+        core.spawn_essential("write probe", async move {
             shutdown.run(probe).await;
         });
         // The writer exits last, once all handles to it have been dropped.
@@ -121,6 +121,8 @@ impl<'a> Startup<'a> {
     /// vault states.
     pub(super) async fn update_database(&self) -> Result<(), NodeError> {
         let PreparedNode { store, keys, .. } = self.prepared;
+        // An instance that stepped down on a full disk must not report itself as ready again.
+        self.writer.health().check_space(store).await;
         for (setting, identity) in unrecorded_identities(store, keys).await? {
             let unit = UnitOfWork::setting(setting, Some(identity));
             self.writer.commit(unit).await?;
@@ -339,8 +341,8 @@ impl<'a> Startup<'a> {
         let messaging = messaging.with_queries(queries.clone()).start(self.core);
         self.peers.connect(messaging.queries(), &queries);
         let needs_survey = prepared.configuration.notary.is_some() || !prepared.store.had_mark();
-        let survey = needs_survey.then(|| self.peers.clone());
-        witnesses.start(survey, &messaging, self.core).await?;
+        let peers = self.peers.clone();
+        (witnesses.start(peers, needs_survey, &messaging, self.core)).await?;
         Ok((messaging, options.max_message_bytes))
     }
 
@@ -371,7 +373,7 @@ impl<'a> Startup<'a> {
         // every change since then.
         set_addresses(&network.borrow());
         let shutdown = tasks.shutdown().clone();
-        tasks.spawn("network map follower", async move {
+        tasks.spawn_essential("network map follower", async move {
             while let Some(Ok(())) = shutdown.run(network.changed()).await {
                 let snapshot = Arc::clone(&network.borrow_and_update());
                 set_addresses(&snapshot);
@@ -381,6 +383,8 @@ impl<'a> Startup<'a> {
                 flows.set_network_view(Arc::new(network_view)).await;
                 snapshot_tx.send_replace(snapshot);
             }
+            // When the process stops, the network map closes before this task's group does.
+            shutdown.requested().await;
         });
     }
 
@@ -449,7 +453,8 @@ impl<'a> Startup<'a> {
             overdue: overdue_transactions_gauge(&self.prepared.metrics),
         };
         let shutdown = self.core.shutdown().clone();
-        self.core.spawn("in-flight transactions", async move {
+        let core = self.core;
+        core.spawn_essential("in-flight transactions", async move {
             shutdown.run(resolver.run()).await;
         });
     }

@@ -166,7 +166,8 @@ impl AgreementFollower {
         Ok(state)
     }
 
-    async fn apply(&self, state: &AgreementState) {
+    /// Passes the accepted parameters in `state` to the network map, and waits for it to apply them.
+    pub(crate) async fn apply(&self, state: &AgreementState) {
         let Some(agreed) = &state.current else {
             return;
         };

@@ -1,9 +1,9 @@
 //! The peer queries with which a member gets back the transactions that it exchanged with this
 //! node. This module declares and serves them, and `recovery` sends them.
 //!
-//! A member may fetch the transactions in its distribution records, their backchains and their
-//! attachments. So that the server needs no state, each delivered transaction comes with a
-//! [`Ticket`] for each of its parents.
+//! An *exchange* is a distribution record as it is sent to the member that it names. A member may
+//! fetch the transactions in its exchanges, their backchains and their attachments. Each delivered
+//! transaction comes with a [`Ticket`] for each of its parents, so the server needs no state.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use super::map::NetworkSnapshot;
 use super::peer_queries::{PeerQuery, QueryFailure, QueryRouter};
 
 /// The maximum number of records in one page. A page fits in the smallest message size.
-pub const MAX_EXCHANGES: u32 = 1_000;
+const MAX_EXCHANGES: u32 = 1_000;
 
 /// The maximum number of transactions that one query may name, and of further ancestors.
 pub const MAX_TRANSACTIONS: usize = 200;
@@ -127,8 +127,9 @@ pub struct Ticket {
 /// The parents of a transaction that the caller may fetch too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, BorshSerialize, BorshDeserialize)]
 enum Scope {
-    /// The caller sent the transaction. It may have named any state that it knows of as a reference
-    /// state. It may also have named any input, unless the required parties have signed.
+    /// The caller sent the transaction, so it may fetch only the parents of the inputs, and only if
+    /// all required parties have signed. Otherwise it could obtain any transaction by naming one of
+    /// its outputs as an input or a reference state.
     SignedInputs,
     /// This node sent the transaction, and offered the whole backchain at that time.
     All,
@@ -187,6 +188,7 @@ impl LedgerServer {
             server_states: stored.states,
             client_tag: stored.distribution.client_tag,
         });
+        self.store.cover_reads().await?;
         Ok(exchanges.collect())
     }
 
@@ -206,7 +208,7 @@ impl LedgerServer {
         let mut queue = self.authorise(&peer, &query.wanted).await?;
         let mut seen: BTreeSet<TxId> = queue.iter().map(|(id, _)| *id).collect();
         let (mut delivery, mut bytes) = (Delivery::default(), 0);
-        while !queue.is_empty() {
+        'fill: while !queue.is_empty() {
             let batch: Vec<_> = queue.drain(..queue.len().min(READ_BATCH_SIZE)).collect();
             let permitted = batch.iter().filter_map(|(id, scope)| scope.map(|_| *id));
             let ids: Vec<TxId> = permitted.collect();
@@ -219,7 +221,7 @@ impl LedgerServer {
                     let item = (stored.transaction, tickets.collect::<Vec<_>>());
                     bytes += canonical::encode(&item).len() as u64;
                     if bytes > max_bytes && !delivery.transactions.is_empty() {
-                        return Ok(delivery);
+                        break 'fill;
                     }
                     for (parent, _) in &item.1 {
                         if ancestors > 0 && seen.insert(*parent) {
@@ -234,6 +236,7 @@ impl LedgerServer {
                 }
             }
         }
+        self.store.cover_reads().await?;
         Ok(delivery)
     }
 
@@ -255,6 +258,7 @@ impl LedgerServer {
             return Ok(None);
         }
         let attachment = self.store.attachment(&query.attachment).await?;
+        self.store.cover_reads().await?;
         Ok(attachment.map(|stored| stored.bytes))
     }
 
@@ -302,4 +306,28 @@ fn permitted_parents(transaction: &SignedTransaction, scope: Scope) -> BTreeSet<
         Scope::SignedInputs => return BTreeSet::new(),
     };
     inputs.iter().chain(references).map(|it| it.tx).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_identity::{KeyPair, Party};
+    use quorate_ledger::TransactionBuilder;
+
+    use super::*;
+
+    /// A member can name any state as an input of a transaction that the owner never signs.
+    #[test]
+    fn received_transaction_gives_its_inputs_only_once_it_is_signed() {
+        let [notary, owner] = [1, 2].map(|seed| KeyPair::ed25519_from_seed(&[seed; 32]));
+        let name = X500Name::new("Notary", "London", "GB").unwrap();
+        let parent = TxId::new(SecureHash::sha256(b"parent"));
+        let wire = TransactionBuilder::new(Party::new(name, notary.public().clone()))
+            .add_input(quorate_ledger::StateRef::new(parent, 0))
+            .add_command(quorate_cash::cash::move_command([owner.public().clone()]));
+        let unsigned = SignedTransaction::unsigned(wire.build([7; 32]).unwrap());
+        assert!(permitted_parents(&unsigned, Scope::SignedInputs).is_empty());
+        let signed = unsigned.sign(&owner).unwrap();
+        let parents = permitted_parents(&signed, Scope::SignedInputs);
+        assert_eq!(parents, BTreeSet::from([parent]));
+    }
 }

@@ -3,7 +3,8 @@
 //! The network [`map`] lists the members and parameters. `agreement` tracks which proposed
 //! parameters the operator has accepted. `router` moves messages between the durable queues and
 //! peers. [`peer_queries`] exchanges requests that bypass the queues, and `witness` detects a
-//! rollback of the database from what peers have received. Connections are left to `quorate-messaging`.
+//! rollback of the database from what peers have received. [`ledger_queries`] returns lost
+//! transactions to a member. Connections are left to `quorate-messaging`.
 
 pub(crate) mod agreement;
 pub mod ledger_queries;

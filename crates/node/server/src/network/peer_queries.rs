@@ -8,10 +8,10 @@
 //! it with [`PeerClient::ask`]. A request is the Borsh encoding of the query's name followed by
 //! that of the query.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use futures::future::BoxFuture;
@@ -34,7 +34,8 @@ const REPLY_OVERHEAD_BYTES: usize = 4 * MAX_REASON_CHARS + 8;
 pub trait PeerQuery: BorshSerialize + BorshDeserialize + Send + 'static {
     /// Identifies the query on the wire. A query whose encoding changes needs a new name.
     const NAME: &'static str;
-    /// A lower limit on the encoded response, for a query that is sent to many peers at once.
+    /// The maximum size of the encoded response, if less than the network's limit. Set it for a
+    /// query that is sent to many peers at once.
     const MAX_RESPONSE_BYTES: usize = usize::MAX;
     /// The data that the peer returns.
     type Response: BorshSerialize + BorshDeserialize + Send + 'static;
@@ -237,19 +238,58 @@ impl QueryHandler for QueryServer {
     }
 }
 
+/// The queries that are waiting for a response. Clones share the list.
+#[derive(Debug, Clone, Default)]
+pub struct PendingQueries(Arc<Mutex<Vec<Weak<PendingQuery>>>>);
+
+#[derive(Debug)]
+struct PendingQuery {
+    peer: X500Name,
+    sent: Instant,
+}
+
+impl PendingQueries {
+    /// Lists a query until the returned value is dropped.
+    fn add(&self, peer: &X500Name) -> Arc<PendingQuery> {
+        let (peer, sent) = (peer.clone(), Instant::now());
+        let query = Arc::new(PendingQuery { peer, sent });
+        let mut queries = lock(&self.0);
+        queries.retain(|query| query.strong_count() > 0);
+        queries.push(Arc::downgrade(&query));
+        query
+    }
+
+    /// Returns the peers that have left a query unanswered for at least `delay`.
+    pub fn overdue(&self, delay: Duration) -> BTreeSet<X500Name> {
+        let queries = lock(&self.0);
+        let pending = queries.iter().filter_map(Weak::upgrade);
+        let overdue = pending.filter(|query| query.sent.elapsed() >= delay);
+        overdue.map(|query| query.peer.clone()).collect()
+    }
+}
+
 /// Sends queries to other members. Cheap to clone. It does not keep messaging alive.
 #[derive(Clone)]
 pub struct PeerClient {
     network: watch::Receiver<Arc<NetworkSnapshot>>,
     /// Set once the P2P port is open.
     transport: Arc<OnceLock<(QueryClient, Weak<QueryServer>)>>,
+    pending: OnceLock<PendingQueries>,
 }
 
 impl PeerClient {
     /// Creates a client whose queries fail until [`PeerClient::connect`] is called.
     pub(crate) fn new(network: watch::Receiver<Arc<NetworkSnapshot>>) -> Self {
-        let transport = Arc::default();
-        Self { network, transport }
+        Self {
+            network,
+            transport: Arc::default(),
+            pending: OnceLock::new(),
+        }
+    }
+
+    /// Lists this client's queries in `pending` from now on. Only the first call has an effect.
+    pub(crate) fn track(&self, pending: &PendingQueries) {
+        let _ = self.pending.set(pending.clone());
     }
 
     /// Sends queries through `client`, and those for this node itself to `server`.
@@ -271,6 +311,7 @@ impl PeerClient {
     ) -> Result<Q::Response, QueryError> {
         let request = borsh::to_vec(&(Q::NAME, query))?;
         let limit = Q::MAX_RESPONSE_BYTES.saturating_add(REPLY_OVERHEAD_BYTES);
+        let _listed = self.pending.get().map(|pending| pending.add(peer));
         // The box keeps the TLS handshake's large state out of the caller's future.
         let exchange = Box::pin(self.exchange(peer, request, limit));
         let reply = tokio::time::timeout(timeout, exchange).await;
@@ -305,3 +346,6 @@ impl PeerClient {
         client.ask(peer, &addresses, &request, limit).await
     }
 }
+
+#[cfg(test)]
+mod hostile_tests;

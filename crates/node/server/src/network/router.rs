@@ -31,7 +31,7 @@ use quorate_storage::{
     CommitError, Committed, Queued, ReceiveOutcome, Received, RejectionError, Store, UnitOfWork,
     Writer,
 };
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 
 use self::cache::TailCache;
 use self::spans::MessageSpans;
@@ -81,6 +81,7 @@ pub(crate) struct MessageRouter {
     opened: watch::Sender<bool>,
     tails: Mutex<TailCache>,
     loopback: mpsc::Sender<()>,
+    gap_found: Notify,
     /// The signal through which the router stops all services of the active instance.
     shutdown: Shutdown,
 }
@@ -107,6 +108,7 @@ impl MessageRouter {
             opened: watch::Sender::new(false),
             tails: Mutex::default(),
             loopback,
+            gap_found: Notify::new(),
             shutdown: shutdown.clone(),
         });
         let (metrics_router, stopping) = (router.clone(), shutdown.clone());
@@ -114,7 +116,7 @@ impl MessageRouter {
             stopping.run(metrics_router.update_metrics()).await;
         });
         let worker = router.clone();
-        tasks.spawn("loopback messages", async move {
+        tasks.spawn_essential("loopback messages", async move {
             shutdown.run(worker.run_loopback(wake)).await;
             // Close here too, because nothing else closes the router if startup is aborted.
             worker.close();
@@ -215,6 +217,12 @@ impl MessageRouter {
     fn messaging(&self) -> Option<Handle> {
         let slot = self.messaging.read();
         slot.unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Waits until a peer's messages have been rejected for a gap in their sequence numbers. It
+    /// supports one caller, and is cancellation-safe.
+    pub(crate) async fn wait_for_gap(&self) {
+        self.gap_found.notified().await;
     }
 
     /// Returns the status of the connection to `peer`.
@@ -475,7 +483,10 @@ impl Inbound for MessageRouter {
                 let reason = error_chain(&error);
                 if let CommitError::Rejected(rejection) = &error {
                     if matches!(**rejection, RejectionError::SequenceGap { .. }) {
-                        // The peer may be lying, so this does not quarantine the database.
+                        // The peer may be lying, so only a witness can quarantine the database.
+                        self.gap_found.notify_one();
+                        let gaps = &self.context.metrics.gaps;
+                        gaps.with_label_values(&[from.as_str()]).inc();
                         tracing::error!(peer = %from, error = %reason,
                             "a peer's messages have a gap, so either the peer is faulty or this \
                              node's database has lost messages; if it was restored or failed \

@@ -3,7 +3,8 @@
 //! A *witness* is the position of the node's last commit, signed by the node. It travels with the
 //! node's messages, and each peer keeps the last one. The peer returns it when the node connects,
 //! and the node sends nothing until it has checked that its database contains that commit. In a
-//! *survey*, a node that has just become active asks all members for their witnesses.
+//! *survey*, a node asks all members for their witnesses. It does so at most once per lease term:
+//! when it becomes active, or else when it finds a gap in a peer's messages.
 //!
 //! The identity key may be in an HSM, so it only certifies one temporary key per lease term, which
 //! signs the positions. A peer can withhold a witness or return an old one, but cannot forge one.
@@ -200,20 +201,21 @@ impl Witnesses {
         })
     }
 
-    /// Returns a flag that is set once the instance may send.
+    /// Returns a flag that is set once the instance may send and receive messages.
     pub(crate) fn cleared(&self) -> watch::Receiver<bool> {
         self.cleared.subscribe()
     }
 
-    /// Certifies the term's key and, if `survey` is given, asks all members for their witnesses.
-    /// Returns once the instance may send, or has waited in vain for a firewall bridge. Messages
-    /// then stay blocked until a bridge has connected and the survey's first round is over.
+    /// Certifies the term's key and, if `needs_survey`, asks all members for their witnesses.
+    /// Returns once the instance may send, or if no firewall bridge connects in time. In that case,
+    /// messages stay blocked until a bridge has connected and the survey's first round is over.
     ///
     /// # Errors
     /// Returns an error if a witness proves a rollback.
     pub(crate) async fn start(
         self: &Arc<Self>,
-        survey: Option<PeerClient>,
+        peers: PeerClient,
+        needs_survey: bool,
         messaging: &Handle,
         tasks: &Tasks,
     ) -> Result<(), CommitError> {
@@ -224,15 +226,22 @@ impl Witnesses {
             shutdown.run(witnesses.certify(attempted)).await;
         });
         let _ = timeout(SURVEY_WAIT, certifying.changed()).await;
-        let Some(peers) = survey else {
-            self.cleared.send_replace(true);
-            return Ok(());
-        };
         let (witnesses, handle) = (Arc::clone(self), messaging.clone());
         tasks.spawn("witness survey", async move {
             let shutdown = &witnesses.context.shutdown;
-            shutdown.run(witnesses.survey(&peers, handle)).await;
+            let survey = async {
+                if !needs_survey {
+                    // A gap suggests that the database has lost messages, but does not prove it.
+                    witnesses.context.router.wait_for_gap().await;
+                }
+                witnesses.survey(&peers, handle).await;
+            };
+            shutdown.run(survey).await;
         });
+        if !needs_survey {
+            self.cleared.send_replace(true);
+            return Ok(());
+        }
         if timeout(SURVEY_WAIT, wait_for_bridge(messaging))
             .await
             .is_ok()
@@ -289,8 +298,8 @@ impl Witnesses {
         }
     }
 
-    /// Asks each member that is not in `responded` once. Clears the instance when all have
-    /// responded or failed, or at the latest after [`SURVEY_WAIT`].
+    /// Asks each member that is not in `responded` once. Unblocks messages when all have responded
+    /// or failed, or after [`SURVEY_WAIT`] once the witnesses received so far are checked.
     async fn ask_members(&self, peers: &PeerClient, responded: &mut BTreeSet<X500Name>) {
         let network = Arc::clone(&self.context.network.borrow());
         let own_name = network.own().identities[0].name();
@@ -340,7 +349,7 @@ impl Witnesses {
                 };
                 // Another worker has only the shared database in common with this one.
                 positions.own = positions.own.filter(|_| is_own);
-                // The instance is never cleared while a valid witness is unchecked.
+                // Messages must not be unblocked while a valid witness is unchecked.
                 while self.verify(member, &positions).await.is_err() {
                     sleep(RETRY_DELAY).await;
                 }
@@ -517,6 +526,54 @@ mod tests {
             changed[index] ^= 1;
             assert_eq!(authenticate(&changed, ours.public()), None, "{index}");
             assert_eq!(authenticate(&witness[..index], ours.public()), None);
+        }
+    }
+}
+
+#[cfg(test)]
+mod hostile_tests {
+    use std::sync::LazyLock;
+
+    use proptest::prelude::*;
+    use quorate_ledger::Timestamp;
+    use quorate_testkit::{hostile, own_process};
+
+    use super::*;
+
+    /// A witness, and the identity that signed it.
+    static SIGNED: LazyLock<([Vec<u8>; 1], PublicKey)> = LazyLock::new(|| {
+        let identity = SigningKey::from(KeyPair::ed25519_from_seed(&[1; 32]));
+        let position = Position {
+            database: [1; 16],
+            resource: "node".to_owned(),
+            generation: 2,
+            term: [3; 16],
+            started: Timestamp::from_seconds(4),
+            batch: 5,
+        };
+        let (own, shared) = (Some(position.clone()), Some(position));
+        let key = TermKey::certify(&identity).unwrap();
+        let witness = key.sign(&Positions { own, shared });
+        ([witness], identity.public().clone())
+    });
+
+    fn check(input: &[u8]) {
+        let ([witness], identity) = &*SIGNED;
+        let is_authentic = authenticate(input, identity).is_some();
+        assert_eq!(is_authentic, input == witness.as_slice());
+    }
+
+    #[test]
+    fn false_lengths_allocate_nothing() {
+        own_process::run(|| hostile::check_false_lengths(&SIGNED.0, check));
+    }
+
+    proptest! {
+        #[test]
+        fn hostile_witness_is_not_authentic(seed: u64, noise: Vec<u8>) {
+            for input in hostile::inputs(&SIGNED.0, seed, &noise) {
+                check(&input);
+            }
         }
     }
 }

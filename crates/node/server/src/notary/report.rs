@@ -107,7 +107,7 @@ pub struct RecoveryReport {
     pub members: Vec<MemberReport>,
     /// The number of decisions that signed transactions overrode, in this or an earlier recovery.
     pub overridden: u64,
-    /// The first 1,000 states that the notary has signed away twice, by the findings of this or an
+    /// The first 1,000 states of which the notary has signed two spends, as found by this or an
     /// earlier recovery.
     pub double_spends: Vec<DoubleSpend>,
 }

@@ -26,11 +26,11 @@ use crate::network::peer_queries::{PeerQuery, QueryError};
 /// How long to wait for the response to one query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often a query is sent if the connection fails or the member is temporarily unavailable.
+/// The maximum number of attempts to send a query, if the connection or the member fails.
 const MAX_ATTEMPTS: u32 = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The number of transactions that a member may list in vain before it is no longer asked.
+/// A pass over a member's list ends once this many of its transactions could not be recorded.
 const MAX_UNRECOVERED: u64 = 10_000;
 
 /// The reason why a pass over a member's list ended early.
@@ -183,8 +183,8 @@ impl<'a> MemberRecovery<'a> {
                 return Err(PassError::TooManyFailures);
             }
             if report.unrecovered.count == 0 && report.unconfirmed_observations == 0 {
-                // A later recovery starts at the beginning, because the member may by then have
-                // more of the transactions that its records name.
+                // The cursor is deleted after the last page. A later recovery must start at the
+                // beginning, because the member may itself have recovered transactions by then.
                 self.save_cursor(after.filter(|_| !page.is_empty())).await?;
             }
             if page.is_empty() {
@@ -379,8 +379,8 @@ impl<'a> MemberRecovery<'a> {
 
     /// Derives this node's distribution record from the member's.
     fn own_record(&self, exchange: &Exchange, is_own: bool) -> Distribution {
-        // A sent transaction entitles the member to its whole backchain, so the member's word is
-        // not enough.
+        // `Sent` lets the member fetch the whole backchain, so it requires this node's signature
+        // in addition to the member's claim.
         let direction = match exchange.direction {
             Direction::Received if is_own => Direction::Sent,
             _ => Direction::Received,

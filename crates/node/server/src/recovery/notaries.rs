@@ -34,6 +34,8 @@ pub(super) async fn compare(
     };
     // In this order, a state is not reported as lost if an in-flight transaction has spent it.
     comparison.settle_in_flight(on_progress).await?;
+    // This precedes `check_vault`, so that the states which that marks are not counted twice.
+    comparison.check_consumed(on_progress).await?;
     comparison.check_vault(on_progress).await?;
     Ok(comparison.report)
 }
@@ -104,6 +106,26 @@ impl Comparison<'_> {
         })
     }
 
+    /// Reports the states that an earlier recovery or a notary conflict has marked as consumed, and
+    /// whose consuming transactions are still missing.
+    async fn check_consumed(&mut self, on_progress: OnProgress<'_>) -> Result<(), RecoveryError> {
+        let store = &self.node.prepared.store;
+        let (mut after, mut done) = (None, 0);
+        loop {
+            on_progress("Checking consumed states", done, 0);
+            let page = store.consumed_references(after, STATES_PER_PAGE).await?;
+            let Some((last, _)) = page.last() else {
+                return Ok(());
+            };
+            (after, done) = (Some(*last), done + page.len() as u64);
+            for (state, has_consumer) in page {
+                if !has_consumer {
+                    self.report.spent_elsewhere.add(state);
+                }
+            }
+        }
+    }
+
     async fn check_vault(&mut self, on_progress: OnProgress<'_>) -> Result<(), RecoveryError> {
         let store = &self.node.prepared.store;
         let (mut after, mut done) = (None, 0);
@@ -121,7 +143,7 @@ impl Comparison<'_> {
             let mut consumed = Vec::new();
             for (notary, states) in by_notary {
                 let status = self.ask(&notary, &states, &[]).await;
-                // A notary has no authority over other states than those that it was asked about.
+                // Ignore any state in the response that this notary was not asked about.
                 for state in states {
                     if let Some(consumer) = status.spent.get(&state) {
                         self.report.spent_elsewhere.add(state);

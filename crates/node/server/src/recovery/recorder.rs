@@ -89,7 +89,8 @@ impl<'a> Recorder<'a> {
             return Ok(Err(rejection));
         }
         for attachment in attachments {
-            // The next transaction may name it too, and looks for it only in the store.
+            // Mark the batch as full to force a commit. The next transaction may name the same
+            // attachment, and `resolve` reads it only from the store.
             self.batch_bytes = MAX_BATCH_BYTES;
             self.batch.attachments.push(NewAttachment {
                 id: attachment.id(),

@@ -1,5 +1,6 @@
 //! Tests nodes whose PostgreSQL server is unreachable, hangs or fails over.
 
+use std::os::unix::fs::{MetadataExt as _, chown};
 use std::time::{Duration, Instant};
 
 use quorate_node::control::{ControlRequest, NodeControl};
@@ -12,6 +13,7 @@ use quorate_testkit::assert_contains;
 use quorate_testkit::poll::{until, within};
 use quorate_testkit::postgres::{Postgres, PostgresOptions, ReplicationMode, multi_host_url};
 use quorate_testkit::proxy::Proxy;
+use quorate_testkit::small_disk::SmallDisk;
 use serde_json::json;
 use tokio::task::block_in_place;
 
@@ -19,7 +21,7 @@ use crate::notary_recovery::{initialise, launch_unhealthy};
 use crate::world::*;
 
 /// How soon the health checks must fail when the database accepts no writes.
-const DETECTION_LIMIT: Duration = Duration::from_secs(10);
+pub(crate) const DETECTION_LIMIT: Duration = Duration::from_secs(10);
 
 /// A lease that the holder gives up after about 1.2 s without its database.
 const SHORT_LEASE: &str = "enterpriseConfiguration.mutualExclusionConfiguration { on = true, \
@@ -52,7 +54,7 @@ async fn role(node: &ActiveNode) -> String {
 }
 
 /// Waits until `/readyz` and `/healthz` both return `status`.
-async fn wait_for_status(node: &ActiveNode, status: u16, timeout: Duration) {
+pub(crate) async fn wait_for_status(node: &ActiveNode, status: u16, timeout: Duration) {
     within(timeout, "both probes change", async || {
         http(node.operations, "GET", "/readyz", None, "").await.0 == status
             && http(node.operations, "GET", "/healthz", None, "").await.0 == status
@@ -109,6 +111,56 @@ async fn idle_node_reports_full_disk() {
     node.stop().await;
 }
 
+/// Fills the `disk` that holds the database of an idle node, and later enlarges it.
+async fn survive_full_disk(spec: NodeSpec, disk: &SmallDisk) {
+    let world = TestNetwork::new(vec![spec, node_spec("Notary").notary()]).await;
+    let node = world.start("PartyA").await;
+    let client = node.client().await;
+    issue(&client, "1").await;
+    disk.fill();
+    wait_for_status(&node, 503, DETECTION_LIMIT).await;
+    let cash = json!({ "amount": "1", "currency": "GBP" });
+    run_err(&client, "cash.Issue", cash).await;
+    // This is longer than a failed write is remembered.
+    let ready = within(Duration::from_secs(17), "the node is ready", async || {
+        http(node.operations, "GET", "/readyz", None, "").await.0 == 200
+    });
+    assert!(ready.await.is_err(), "the node is ready on a full disk");
+    disk.grow(128);
+    wait_for_status(&node, 200, TIMEOUT).await;
+    issue(&node.client().await, "1").await;
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: needs permission to mount a tmpfs"]
+async fn sqlite_on_full_tmpfs_is_reported_until_space_returns() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = SmallDisk::mount(dir.path(), 32);
+    let url = format!("jdbc:sqlite:{}/persistence.db", dir.path().display());
+    let setting = format!("dataSourceProperties.dataSource.url = \"{url}\"");
+    survive_full_disk(node_spec("PartyA").with(&setting), &disk).await;
+}
+
+/// The WAL is on another disk, so the server keeps running and lease renewals succeed.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: needs permission to mount a tmpfs"]
+async fn postgres_on_full_tmpfs_is_reported_until_space_returns() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = SmallDisk::mount(dir.path(), 32);
+    let server = start_server(&[]);
+    let process = std::fs::metadata(format!("/proc/{}", server.pid().unwrap()));
+    chown(dir.path(), Some(process.unwrap().uid()), None).unwrap();
+    let tablespace = format!(
+        "CREATE TABLESPACE small LOCATION '{}'",
+        dir.path().display()
+    );
+    server.psql("postgres", &tablespace).unwrap();
+    let database = "CREATE DATABASE \"PartyA\" TABLESPACE small";
+    server.psql("postgres", database).unwrap();
+    survive_full_disk(node_on("PartyA", &[server.port()]), &disk).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn startup_waits_for_server_but_not_for_unknown_database() {
     let server = start_server(&["PartyA"]);
@@ -155,6 +207,24 @@ async fn notary_waits_while_replication_is_asynchronous() {
     let drop_slot = "SELECT pg_drop_replication_slot('standby')";
     server.psql("postgres", drop_slot).unwrap();
     notary.wait_until_active().await.unwrap().stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: waits for the grace period"]
+async fn active_notary_steps_down_when_replication_becomes_asynchronous() {
+    let server = start_server(&["Notary"]);
+    let production = "devMode = false, keyStorePassword = first, trustStorePassword = second";
+    let spec = node_on("Notary", &[server.port()]).notary();
+    let world = TestNetwork::new(vec![spec.with(production)]).await;
+    let notary = launch_unhealthy(&world, "Notary", "quorate notary init").await;
+    initialise(&world).await.unwrap();
+    let notary = notary.wait_until_active().await.unwrap();
+    let slot = "SELECT pg_create_physical_replication_slot('standby')";
+    server.psql("postgres", slot).unwrap();
+    wait_for_status(&notary, 503, 2 * TIMEOUT).await;
+    let (_, health) = http(notary.operations, "GET", "/healthz", None, "").await;
+    assert_contains(&health, "acceptAsynchronousReplication");
+    notary.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

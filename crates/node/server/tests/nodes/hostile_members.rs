@@ -126,7 +126,7 @@ async fn avoided_and_excluded_coins_are_not_selected_although_they_are_oldest() 
         .await;
     let a = a.unwrap().wait_until_active().await.unwrap();
     let client = a.client().await;
-    let oldest = StateRef::new(issue(&client, "1").await, 0);
+    let oldest = StateRef::new(issue(&client, "10").await, 0);
     issue(&client, "10").await;
     let is_unconsumed = async || {
         let criteria = Criteria::unconsumed().and(Criteria::Refs(vec![oldest]));

@@ -115,6 +115,10 @@ async fn member_gets_only_what_it_exchanged() {
     let listed = Vec::from_iter(listed.iter().map(|exchange| exchange.tx));
     assert_eq!(listed, [shared, bait.id()]);
 
+    // Ask for the bait alone, because a wanted transaction is never added as an ancestor.
+    let delivered = fetch(&as_spy, vec![(bait.id(), None)]).await;
+    assert_eq!((delivered.len(), delivered[0].1.len()), (1, 0));
+
     let own = fetch(&as_spy, vec![(shared, None)]).await[0].1[0].1;
     let stolen = fetch(&as_b, vec![(secret, None)]).await[0].1[0].1;
     for ticket in [None, Some(own), Some(stolen)] {

@@ -10,6 +10,7 @@ use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use quorate_testkit::softhsm::{PIN, Tokens, library, with_token};
 
+use crate::database_outages::{DETECTION_LIMIT, wait_for_status};
 use crate::world::*;
 
 const TOKEN: &str = "quorate nodes";
@@ -87,8 +88,10 @@ async fn pay_through_outage(tokens: Tokens) {
     );
     let failed = pay(&client_b, "5", "PartyA").await.unwrap_err();
     assert_contains(&failed, "is temporarily unavailable");
+    wait_for_status(&a, 503, DETECTION_LIMIT).await;
 
     tokens.plug_in().unwrap();
+    wait_for_status(&a, 200, TIMEOUT).await;
     assert!(client_a.retry_flow(held.id().clone()).await.unwrap());
     held.result(TIMEOUT).await.unwrap();
     until("both balances are correct", async || {

@@ -199,6 +199,9 @@ async fn seller_learns_of_swaps_that_the_buyer_notarises_alone() {
     })
     .await;
     assert!(seller.transaction(swaps[0]).await.unwrap().is_final);
+    let arguments = json!({ "transaction": swaps[1] });
+    let recovered = run_ok(&seller, "quorate.RecoverFinality", arguments).await;
+    assert_contains(&recovered[0]["error"], "signature");
     let incomplete = seller.transaction(swaps[1]).await.unwrap();
     assert!(!incomplete.is_final);
     assert_eq!(incomplete.signed.missing_signers().len(), 1);

@@ -1,9 +1,7 @@
 //! Tests that a node gets its lost transactions back from honest members.
 
 use std::collections::BTreeSet;
-use std::time::Instant;
 
-use futures::StreamExt;
 use quorate_ledger::StateRef;
 use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
 use quorate_node::RecoveryError;
@@ -259,15 +257,20 @@ async fn interrupted_recovery_resumes_and_a_later_run_asks_the_member_that_was_d
     assert!(!report.is_complete());
     assert_eq!(store.incarnation().await.unwrap(), incarnation);
     store.close().await;
+    // The coin is now marked as consumed, but the payment is still missing.
+    let options = RecoveryOptions {
+        fetch_only: true,
+        ..RecoveryOptions::default()
+    };
+    let report = recover(&world, "PartyA", options.clone()).await;
+    assert_eq!(report.notaries.spent_elsewhere.first, [coin]);
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
     let client = a.client().await;
     assert_eq!(balance(&client).await, 0);
     start_flow(&client, "test.Nap", json!({ "millis": 600_000 })).await;
     a.stop().await;
 
-    let (mut options, world) = (RecoveryOptions::default(), &world);
-    options.fetch_only = true;
-    let report = recover(world, "PartyA", options).await;
+    let report = recover(&world, "PartyA", options).await;
     assert!(report.is_complete(), "{report:?}");
     let a = world.start("PartyA").await;
     let client = a.client().await;
@@ -385,44 +388,4 @@ async fn database_with_spent_states_is_refused() {
             assert_contains(&error, "quorate notary recover");
         }
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "a measurement"]
-#[allow(clippy::print_stdout, reason = "the output is the result")]
-async fn measure_recovery_of_lost_transactions() {
-    const CHAIN: usize = 3_000;
-    const OTHERS: usize = 7_000;
-    let world = TestNetwork::new(two_parties_and_notary()).await;
-    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
-    let started = Instant::now();
-    // Each payment of the chain spends the change of the previous one.
-    issue(&client_a, "1000000").await;
-    for _ in 1..CHAIN {
-        pay(&client_a, "1", "PartyB").await.unwrap();
-    }
-    let arguments = json!({ "amount": "1", "currency": "USD", "recipient": name("PartyB") });
-    let others = (0..OTHERS / 2).map(|_| run_ok(&client_a, "cash.IssueAndPay", arguments.clone()));
-    let others = futures::stream::iter(others).buffer_unordered(64);
-    others.count().await;
-    let making = started.elapsed();
-    wait_until_idle([&client_a, &client_b]).await;
-    let vaults = [unconsumed(&client_a).await, unconsumed(&client_b).await];
-
-    let mut nodes = vec![notary];
-    for ((node, organisation), vault) in [(a, "PartyA"), (b, "PartyB")].into_iter().zip(vaults) {
-        node.stop().await;
-        delete_database(&world, organisation);
-        let started = Instant::now();
-        let report = recover(&world, organisation, RecoveryOptions::default()).await;
-        let recovering = started.elapsed();
-        println!("{organisation}: made in {making:.1?}, recovered in {recovering:.1?}");
-        assert_eq!(recovered(&report), (CHAIN + OTHERS) as u64, "{report:?}");
-        assert!(recovering < making);
-        let node = world.start(organisation).await;
-        assert_eq!(unconsumed(&node.client().await).await, vault);
-        nodes.push(node);
-    }
-    stop_all(nodes).await;
 }

@@ -56,7 +56,8 @@ pub(crate) async fn initialise(world: &TestNetwork) -> Result<usize, NotaryComma
 }
 
 async fn recover(world: &TestNetwork, worker: &str, dry_run: bool) -> RecoveryReport {
-    let run = async |node| notary::recover(node, dry_run, &|_| {}).await;
+    let pending = Default::default();
+    let run = async |node| notary::recover(node, dry_run, &|_| {}, &pending).await;
     command(world, worker, run).await.unwrap()
 }
 
@@ -265,6 +266,18 @@ async fn notary_signs_only_after_one_initialisation() {
     assert_contains(&refused, "holds transactions that it signed");
     assert_contains(&refused, "quorate notary recover");
     stop_all([a, b]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn notary_refuses_a_database_that_is_bound_to_another_key() {
+    let production = "devMode = false, keyStorePassword = first, trustStorePassword = second";
+    let spec = node_spec("Notary").notary().on_postgres();
+    let world = TestNetwork::new(vec![spec.with(production)]).await;
+    let launch = async || launch_unhealthy(&world, "Notary", "quorate notary init").await;
+    launch().await.stop().await;
+    let bind = "INSERT INTO settings (name, value) VALUES ('notary', 'another key')";
+    world.sql("Notary", bind).await;
+    launch().await.stop().await;
 }
 
 /// The request for the transactions that a notary has signed, as a hostile member would build it.

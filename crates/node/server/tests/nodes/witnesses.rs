@@ -4,7 +4,7 @@ use std::path::Path;
 
 use quorate_rpc::Client;
 use quorate_storage::Store;
-use quorate_testkit::poll::until;
+use quorate_testkit::poll::{until, within};
 use quorate_testkit::{assert_contains, directory};
 use serde_json::{Value, json};
 
@@ -74,6 +74,60 @@ async fn node_restored_with_its_directory_is_quarantined_before_it_sends() {
     wait_for_quarantine_by_witness(&world, "PartyA").await;
     a.stop().await;
     b.stop().await;
+}
+
+/// The restored node has a matching mark and nothing to send, so only the gap makes it ask.
+#[tokio::test(flavor = "multi_thread")]
+async fn sequence_gap_reveals_rollback() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("PartyB")]).await;
+    let b = world.start("PartyB").await;
+    let client = b.client().await;
+    let request = || json!({ "peer": name("PartyA"), "millis": 1 });
+    let mut backups = Vec::new();
+    for _ in 0..2 {
+        let a = world.start("PartyA").await;
+        run_ok(&client, "test.Ask", request()).await;
+        for node in [&a, &b] {
+            let client = node.client().await;
+            until("all messages are acknowledged", async || {
+                let queues = client.diagnostics().await.unwrap().queues;
+                queues.iter().all(|queue| queue.queued == 0)
+            })
+            .await;
+        }
+        a.stop().await;
+        backups.push(back_up(&world, "PartyA"));
+    }
+    restore(&world, "PartyA", backups[0].path());
+    let a = world.start("PartyA").await;
+    start_flow(&client, "test.Ask", request()).await;
+    let reported = within(TIMEOUT, "the node names the recovery", async || {
+        let (status, health) = http(a.operations, "GET", "/healthz", None, "").await;
+        status == 503 && health.contains("quorate node recover")
+    });
+    reported.await.unwrap();
+    stop_all([a, b]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invented_sequence_gap_is_only_counted() {
+    let world = TestNetwork::new(vec![node_spec("PartyA").on_postgres(), node_spec("PartyB")]);
+    let world = world.await;
+    let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
+    ask_b(&a.client().await).await;
+    stop_all([a, b]).await;
+    let skip = "DELETE FROM outbox; UPDATE outbox_peers SET last_sequence = last_sequence + 10";
+    world.sql("PartyA", skip).await;
+    let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
+    start_flow(&a.client().await, "test.Ask", request_to_b()).await;
+    until("the gap is counted", async || {
+        let (_, metrics) = http(b.operations, "GET", "/metrics", None, "").await;
+        metrics.contains("quorate_p2p_sequence_gaps_total{peer=\"O=PartyA")
+    })
+    .await;
+    run_ok(&b.client().await, "test.Nap", json!({ "millis": 1 })).await;
+    assert_eq!(http(b.operations, "GET", "/healthz", None, "").await.0, 200);
+    stop_all([a, b]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

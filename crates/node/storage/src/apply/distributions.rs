@@ -11,16 +11,17 @@ use crate::prepare::PreparedUnit;
 use crate::sql::{batch, values};
 
 batch!(WRITE_DISTRIBUTIONS, 0,
-    [tx: Bytes, whom: Text, place: Int, outgoing: Int, sight: Int, tag: Bytes],
+    [tx: Bytes, peer: Text, seq: Int, sent: Int, visibility: Int, tag: Bytes],
     "INSERT INTO distributions (tx_id, peer, seq, sent, visibility, client_tag)
-     SELECT d.tx, d.whom, d.place, d.outgoing, d.sight, d.tag FROM {rows} WHERE true
+     SELECT d.tx, d.peer, d.seq, d.sent, d.visibility, d.tag FROM {rows} WHERE true
      ON CONFLICT (tx_id, peer) DO UPDATE SET sent = distributions.sent | excluded.sent,
         visibility = CASE WHEN excluded.visibility > distributions.visibility
             THEN excluded.visibility ELSE distributions.visibility END,
         client_tag = COALESCE(distributions.client_tag, excluded.client_tag)");
 
-/// A record's position is its commit time in this unit, plus its index in the batch. A counter
-/// would cost a round trip. If the clock goes back, recovery merely fetches more backchain.
+/// A record's position is its commit time in microseconds multiplied by this, plus its index in the
+/// batch. A counter would cost a round trip. If the clock goes back, recovery merely fetches more
+/// backchain.
 const POSITIONS_PER_MICROSECOND: i64 = 1_024;
 
 pub(super) fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {

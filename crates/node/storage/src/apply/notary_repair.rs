@@ -3,7 +3,7 @@
 //! A transaction is *proven* once a member has returned it with the notary's signature. A proven
 //! transaction overrides an unproven one that spends the same state, which a rolled-back database
 //! decided later. Of two proven transactions, the first keeps the state. The other transaction is
-//! recorded as a rival in both cases, and the result does not depend on the order of arrival.
+//! recorded as a *rival* in both cases, so every double spend is found in any order of arrival.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

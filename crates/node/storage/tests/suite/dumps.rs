@@ -3,9 +3,11 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use proptest::prelude::{ProptestConfig, proptest};
 use quorate_ledger::vault::VaultQuery;
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::{DumpError, Engine, RestoreConditions, Store, lease};
+use quorate_testkit::{hostile, tier};
 use rstest::rstest;
 
 use crate::support::*;
@@ -21,6 +23,13 @@ async fn dump(store: &Store) -> Vec<u8> {
     let mut bytes = Vec::new();
     store.dump(&mut bytes, |_, _| {}).await.unwrap();
     bytes
+}
+
+fn golden() -> Vec<u8> {
+    let lines = include_str!("../golden/dump-v1.txt").lines();
+    let hex: String = lines.map(|line| line.split_once(' ').unwrap().1).collect();
+    let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
+    Vec::from_iter((0..hex.len()).step_by(2).map(byte))
 }
 
 async fn restore(
@@ -121,15 +130,30 @@ async fn refused_or_failed_restore_changes_nothing(#[values(Sqlite, Postgres)] e
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
 async fn golden_dump_is_read_and_written_unchanged(#[values(Sqlite, Postgres)] engine: Engine) {
-    let lines = include_str!("../golden/dump-v1.txt").lines();
-    let hex: String = lines.map(|line| line.split_once(' ').unwrap().1).collect();
-    let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
-    let golden = Vec::from_iter((0..hex.len()).step_by(2).map(byte));
-
+    let golden = golden();
     let db = database(engine).await;
     let store = db.empty_store().await;
     restore(&store, &golden, OVERWRITE).await.unwrap();
     assert_eq!(store.setting("owner").await.unwrap().unwrap(), "us");
     assert_eq!(store.incarnation().await.unwrap(), 258);
     assert_eq!(dump(&store).await, golden);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(tier::scale(2, 50)))]
+
+    #[test]
+    fn hostile_dump_changes_nothing_or_is_quarantined(seed: u64, noise: Vec<u8>) {
+        tokio::runtime::Runtime::new().unwrap().block_on(async {
+            let db = database(Sqlite).await;
+            let store = db.store().await;
+            for input in hostile::inputs(&[golden()], seed, &noise) {
+                let before = dump(&store).await;
+                match restore(&store, &input, OVERWRITE).await {
+                    Ok(()) => assert!(store.quarantine_status().await.unwrap().is_some()),
+                    Err(_) => assert_eq!(dump(&store).await, before),
+                }
+            }
+        });
+    }
 }

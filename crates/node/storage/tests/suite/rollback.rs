@@ -1,11 +1,13 @@
 //! Tests the detection of lost commits, the high-water mark and the quarantine.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use quorate_storage::Engine::{self, Postgres, Sqlite};
 use quorate_storage::lease::{self, Candidate, Policy};
 use quorate_storage::{
-    CommitError, Error, Position, Protection, Relevance, Rollback, Store, UnitOfWork, migrate,
+    CommitError, Error, NotaryCommit, Position, Protection, Relevance, Rollback, Store, UnitOfWork,
+    migrate,
 };
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
@@ -173,6 +175,25 @@ async fn marks_outlive_restarts_until_recovery(#[values(Sqlite, Postgres)] engin
         start_writer(store, "active").await.set("name", "new").await;
         restart("standby").await.verify().await.unwrap();
     }
+}
+
+/// The mark moves to its other slot only after a sync, so two synced updates change both slots.
+#[tokio::test(flavor = "multi_thread")]
+async fn mark_is_synced_after_each_notary_decision() {
+    let (db, marks) = (database(Sqlite).await, tempfile::tempdir().unwrap());
+    let node = start_writer(protected(&db, marks.path(), "a").await, "a").await;
+    let read_mark = || std::fs::read(marks.path().join("a")).unwrap();
+    let before = read_mark();
+    for _ in 0..2 {
+        let mut unit = UnitOfWork::new();
+        unit.notary = Some(NotaryCommit {
+            entries: Vec::new(),
+            build_responses: Arc::new(|_| Ok(Vec::new())),
+        });
+        node.commit(unit).await;
+    }
+    let (after, slot) = (read_mark(), before.len() / 2);
+    assert!(before[..slot] != after[..slot] && before[slot..] != after[slot..]);
 }
 
 /// The lost term was timed by a server whose clock was a day ahead.

@@ -12,7 +12,9 @@ use quorate_identity::{
     CertificateAuthority, KeyPair, NodeKeys, Party, SecureHash, SignatureScheme, UnixTime, X500Name,
 };
 use quorate_ledger::limits::MAX_SIGNATURES;
-use quorate_ledger::network::{NetworkHostAndPort, NetworkParameters, SignedNetworkParameters};
+use quorate_ledger::network::{
+    NetworkHostAndPort, NetworkParameters, NotaryInfo, SignedNetworkParameters,
+};
 use quorate_ledger::{
     Command, Contract, ContractRef, SignedTransaction, TransactionBuilder, TransactionState, TxId,
 };
@@ -125,6 +127,7 @@ impl App for FaultyApp {
 /// The core services of an active node, without any network listeners.
 struct TestNode {
     flows: DriverHandle,
+    host: Arc<FlowHost>,
     router: Arc<MessageRouter>,
     writer: Writer,
     store: Store,
@@ -151,7 +154,11 @@ impl TestNode {
         let ca = CertificateAuthority::generate(&network_name, scheme, NOW).unwrap();
         let keys = NodeKeys::generate(&ca, &me, scheme, NOW).unwrap();
         let (clock, _) = Clock::manual(NOW.0 * 1_000_000);
-        let parameters = NetworkParameters::initial(Vec::new(), Timestamp::from_seconds(NOW.0));
+        let notary = NotaryInfo {
+            identity: notary(),
+            validating: false,
+        };
+        let parameters = NetworkParameters::initial(vec![notary], Timestamp::from_seconds(NOW.0));
         let signed = SignedNetworkParameters::sign(&parameters, ca.network_map()).unwrap();
         std::fs::write(path.join("network-parameters"), signed.encode()).unwrap();
         let address = NetworkHostAndPort::new("localhost", 10002).unwrap();
@@ -220,11 +227,12 @@ impl TestNode {
             network.clone(),
             None,
         );
+        let host = Arc::new(host);
         let parts = DriverContext {
             machine,
             writer: writer.clone(),
             store: store.clone(),
-            host: Arc::new(host),
+            host: Arc::clone(&host),
             router: router.clone(),
             clock,
             entropy: Entropy::system(),
@@ -234,6 +242,7 @@ impl TestNode {
         };
         let node = Self {
             flows,
+            host,
             router,
             writer,
             store,
@@ -295,6 +304,11 @@ impl TestNode {
 /// Arguments that make a `Recorder` flow record nothing.
 const NO_TRANSACTIONS: &str = r#"{"transactions":[]}"#;
 
+fn notary() -> Party {
+    let name = X500Name::new("Notary", "London", "GB").unwrap();
+    Party::new(name, KeyPair::ed25519_from_seed(&[1; 32]).public().clone())
+}
+
 /// Builds an unsigned transaction. Each salt gives a different id and a different network
 /// parameters hash.
 fn transaction(me: &Party, salt: u8) -> SignedTransaction {
@@ -318,6 +332,32 @@ fn transaction(me: &Party, salt: u8) -> SignedTransaction {
         .build([salt; 32])
         .unwrap();
     SignedTransaction::unsigned(wire)
+}
+
+#[tokio::test]
+async fn verification_waits_for_the_load_budget() {
+    let node = TestNode::new().await;
+    let flow = FlowId::from_bytes([1; 16]);
+    let ask = |request| (node.host).handle_request(flow, FlowCategory::Responder, 0, request);
+    let data = vec![0; 1024 * 1024];
+    let attachment = quorate_ledger::AttachmentId::new(SecureHash::sha256(&data));
+    ask(HostRequest::StoreAttachment { data }).await.unwrap();
+    let parent = transaction(&node.me, 1);
+    let wire = TransactionBuilder::new(notary())
+        .add_input(quorate_ledger::StateRef::new(parent.id(), 0))
+        .add_command(parent.wire().commands()[0].clone())
+        .add_attachment(attachment);
+    let mut verifying = std::pin::pin!(ask(HostRequest::Verify {
+        transaction: SignedTransaction::unsigned(wire.build([2; 32]).unwrap()),
+        dependencies: Vec::new(),
+        attachments: Vec::new(),
+        signatures: SignaturePolicy::AllBut([node.me.owning_key.clone()].into()),
+    }));
+    let whole_budget = node.host.load_budget.reserve(u64::MAX).await;
+    let early = tokio::time::timeout(Duration::from_millis(500), &mut verifying).await;
+    assert!(early.is_err(), "{early:?}");
+    drop(whole_budget);
+    assert!(verifying.await.is_err(), "the input is unknown");
 }
 
 #[tokio::test]
