@@ -11,14 +11,17 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use quorate_devtools::local_network::{DatabaseLocation, Engine, LocalNode, NodeSpec, Role};
+use quorate_devtools::local_network::{DatabaseLocation, Engine, LocalNode, NodeSpec, Role, run};
+use quorate_identity::node_keys::NODE_KEY_STORE;
 use quorate_testkit::machine;
+use quorate_testkit::postgres::ReplicationMode;
 use rustix::process::Signal;
 use tokio::task::block_in_place;
 
 use crate::faults::support::consistency::{
     NodeDatabase, audit, audit_after_losses, wait_until_idle,
 };
+use crate::faults::support::ensure_contains;
 use crate::faults::support::network::Network;
 use crate::faults::support::payments::{Load, Payer, Settled};
 
@@ -59,6 +62,23 @@ const IMPORT: &[&str] = &["notary_recovery::start", "notary_recovery::import"];
 const FINISH: &[&str] = &["recovery::finish"];
 const RESUME_WORKERS: &[&str] = &["notary_recovery::resuming_workers"];
 
+/// The writes of the other commands, and of the check for a failover.
+const NOTARY_INIT: &[&str] = &["notary_init::binding"];
+const TIMELINE: &[&str] = &["timeline::record"];
+const BACKUP: &[&str] = &[
+    "backup::file",
+    "backup::dump_sync",
+    "backup::manifest",
+    "backup::rename",
+];
+/// The first file of a restore is the configuration. The others follow the commit.
+const RESTORE: &[&str] = &[
+    "restore::marker",
+    "restore::file",
+    "restore::commit",
+    "restore::finish",
+];
+
 fn failpoints(writes: &[&str]) -> Vec<String> {
     let both = |write: &&str| ["::before_", "::after_"].map(|side| write.replace("::", side));
     writes.iter().flat_map(both).collect()
@@ -84,7 +104,9 @@ fn every_failpoint_has_a_scenario() {
         FINISH,
         RESUME_WORKERS,
     ];
-    let covered = BTreeSet::from_iter(failpoints(&[running, recovering].concat().concat()));
+    let others = [NOTARY_INIT, TIMELINE, BACKUP, RESTORE];
+    let writes = [&running[..], &recovering, &others].concat().concat();
+    let covered = BTreeSet::from_iter(failpoints(&writes));
     assert_eq!(covered, super::declared("crates/node"));
 }
 
@@ -155,7 +177,11 @@ impl Scenario {
         if victim == "Worker" {
             (nodes[0].organisation, nodes[0].role) = (victim, Role::NotaryWorker);
         }
-        let network = Network::launch(engine, &nodes).await?;
+        Self::start(Network::new(engine, &nodes)?, victim).await
+    }
+
+    async fn start(mut network: Network, victim: &'static str) -> Result<Self> {
+        network.start().await?;
         let payer = Payer::new(&network, "PartyA", "PartyB", 2 * IN_FLIGHT).await?;
         Ok(Self {
             network,
@@ -408,4 +434,183 @@ async fn worker_recovery_continues_after_crashes() -> Result<()> {
         crash(scenario.victim(), &["notary", "resume"], &failpoint).await?;
     }
     scenario.finish_recovery().await
+}
+
+/// Runs a command that must fail, and returns its error.
+fn refusal(command: impl FnOnce() -> Result<String>) -> Result<String> {
+    match block_in_place(command) {
+        Ok(output) => bail!("the command succeeded: {output}"),
+        Err(error) => Ok(format!("{error:#}")),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: starts two networks"]
+async fn interrupted_notary_init_can_be_repeated() -> Result<()> {
+    let _machine = machine::shared();
+    for (engine, victim) in [(Engine::Sqlite, "Notary"), (Engine::Postgres, "Worker")] {
+        let mut nodes = [victim, "PartyA", "PartyB"].map(NodeSpec::single);
+        if victim == "Worker" {
+            nodes[0].role = Role::NotaryWorker;
+        }
+        let mut network = Network::new(engine, &nodes)?;
+        for member in ["PartyA", "PartyB"] {
+            network.node(member).start().await?;
+        }
+        let notary = network.node(victim);
+        // The second run reaches its failpoint only if the first has bound nothing.
+        for failpoint in failpoints(NOTARY_INIT) {
+            crash(notary, &["notary", "init"], &failpoint).await?;
+        }
+        let error = refusal(|| notary.run_notary(&["init"]))?;
+        ensure_contains(&error, &["already initialised"])?;
+        Scenario::start(network, victim)
+            .await?
+            .finish_recovery()
+            .await?;
+    }
+    Ok(())
+}
+
+/// A crash must not record the new timeline without the quarantine, which would hide the failover.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: promotes a replica"]
+async fn failover_is_detected_despite_crashes_around_the_timeline_record() -> Result<()> {
+    let _machine = machine::shared();
+    let mut nodes = ["Notary", "PartyA", "PartyB"].map(NodeSpec::single);
+    nodes[0].replication = Some(ReplicationMode::Asynchronous);
+    let mut network = Network::new(Engine::Sqlite, &nodes)?;
+    for failpoint in failpoints(TIMELINE) {
+        crash(network.node("Notary"), &["node"], &failpoint).await?;
+    }
+    let mut scenario = Scenario::start(network, "Notary").await?;
+    let load = scenario.start_load().await?;
+    scenario.restart(load).await?;
+    wait_until_idle(&scenario.network).await?;
+    let notary = scenario.victim();
+    notary.kill()?;
+    // Only a database that another instance has used is quarantined for its timeline.
+    let mut database = NodeDatabase::open(&notary.database).await?;
+    let renaming = database.execute("UPDATE lease_history SET machine = 'another'");
+    ensure!(renaming.await? > 0);
+    database.close().await?;
+    let (primary, replica) = notary.servers()?;
+    block_in_place(|| replica.catch_up_with(&primary))?;
+    block_in_place(|| notary.fail_over_database())?;
+    for (failpoint, expected) in failpoints(TIMELINE).iter().zip([false, true]) {
+        crash(notary, &["node"], failpoint).await?;
+        let is_quarantined = is_quarantined(&notary.database).await?;
+        ensure!(is_quarantined == expected, "{failpoint}");
+    }
+    notary.spawn()?;
+    ensure_contains(&notary.wait_for_quarantine().await?, &["timeline"])?;
+    notary.kill()?;
+    for command in ["recover", "resume"] {
+        block_in_place(|| notary.run_notary(&[command]))?;
+    }
+    scenario.finish_recovery().await
+}
+
+/// Interrupts a backup at each failpoint, and returns the backup that the last run completed.
+async fn interrupt_backup(scenario: &mut Scenario) -> Result<String> {
+    let parent = scenario.network.path().join("backups");
+    fs::create_dir(&parent)?;
+    let backup = parent.join("backup").display().to_string();
+    let node = scenario.victim();
+    let mut leftovers = BTreeSet::new();
+    for failpoint in failpoints(BACKUP) {
+        crash(node, &["node", "backup", "--to", &backup], &failpoint).await?;
+        let is_last = failpoint == "backup::after_rename";
+        ensure!(Path::new(&backup).exists() == is_last, "{failpoint}");
+        // The manifest is written last, so a directory that has one holds a whole backup.
+        let is_whole = failpoint == "backup::after_manifest" || failpoint.ends_with("rename");
+        for entry in fs::read_dir(&parent)? {
+            let path = entry?.path().display().to_string();
+            if leftovers.insert(path.clone()) && !is_whole {
+                let error = refusal(|| node.run(&["restore", "--from", &path, "--overwrite"]))?;
+                ensure_contains(&error, &["manifest.json"])?;
+            }
+        }
+    }
+    Ok(backup)
+}
+
+/// Interrupts a restore at `failpoint`, and checks that the node does not start.
+async fn interrupt_restore(node: &mut LocalNode, backup: &str, failpoint: &str) -> Result<()> {
+    let restore = ["node", "restore", "--from", backup, "--overwrite"];
+    crash(node, &restore, failpoint).await?;
+    if failpoint == "restore::after_finish" {
+        ensure!(is_quarantined(&node.database).await?);
+    } else if node.directory.join("node.conf").exists() {
+        let offset = node.console().len();
+        node.spawn()?;
+        ensure!(!node.wait_for_exit().await?.success(), "{failpoint}");
+        ensure_contains(&node.console().split_off(offset), &["partly restored"])?;
+    }
+    Ok(())
+}
+
+/// The victim loses its base directory. Each run of the restore continues the previous one.
+async fn back_up_and_restore(engine: Engine) -> Result<()> {
+    let _machine = machine::shared();
+    let mut scenario = Scenario::launch(engine, "PartyA").await?;
+    let load = scenario.start_load().await?;
+    let backup = interrupt_backup(&mut scenario).await?;
+    scenario.restart(load).await?;
+    wait_until_idle(&scenario.network).await?;
+    let node = scenario.victim();
+    node.kill()?;
+    fs::remove_dir_all(&node.directory)?;
+    fs::create_dir(&node.directory)?;
+    let identity = node.directory.join("certificates").join(NODE_KEY_STORE);
+    for failpoint in failpoints(RESTORE) {
+        while failpoint == "restore::before_finish" && !identity.exists() {
+            interrupt_restore(node, &backup, "restore::after_file").await?;
+        }
+        interrupt_restore(node, &backup, &failpoint).await?;
+    }
+    block_in_place(|| node.run(&["recover"]))?;
+    scenario.finish_recovery().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: runs a backup and a restore many times"]
+async fn backup_and_restore_continue_after_crashes_on_sqlite() -> Result<()> {
+    back_up_and_restore(Engine::Sqlite).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: runs a backup and a restore many times"]
+async fn backup_and_restore_continue_after_crashes_on_postgres() -> Result<()> {
+    back_up_and_restore(Engine::Postgres).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: runs a restore twice"]
+async fn repeated_restore_checks_the_configuration_from_the_backup() -> Result<()> {
+    let _machine = machine::shared();
+    let mut network = Network::launch(Engine::Sqlite, &[NodeSpec::single("Notary")]).await?;
+    let backup = network.path().join("backup").display().to_string();
+    let moved = network.path().join("moved");
+    let node = network.node("Notary");
+    let outside = node.directory.join("certificates");
+    node.configure(&format!(
+        "{}\ncertificatesDirectory = {outside:?}\n",
+        node.configuration
+    ))?;
+    block_in_place(|| node.run(&["backup", "--to", &backup]))?;
+    node.kill()?;
+    // In another base directory, this configuration would make the restore write outside it.
+    let mut restore = crate::quorate("node");
+    restore.arg("--base-directory").arg(&moved);
+    restore.args(["restore", "--from", &backup, "--overwrite"]);
+    let crashed = restore
+        .env("TEST_FAILPOINT", "restore::after_file")
+        .output()?;
+    ensure!(crashed.status.signal().is_some() && moved.join("node.conf").exists());
+    let error = refusal(|| run(restore.env_remove("TEST_FAILPOINT")))?;
+    ensure_contains(&error, &["review the configuration"])?;
+    ensure!(fs::read_dir(&moved)?.next().is_none());
+    network.node("Notary").start().await?;
+    network.finish().await
 }

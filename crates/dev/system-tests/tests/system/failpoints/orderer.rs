@@ -8,9 +8,11 @@ use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use quorate_devtools::local_orderers::genesis_block;
 use quorate_fabric::BlockNumber;
+use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 
 use crate::cluster::support::{Load, Network, SETTINGS, check_ledgers};
@@ -131,6 +133,22 @@ const REMOVAL: &[&str] = &[
     "marker::after_delete:2",
 ];
 
+/// A restore copies a pruned chain in the same way as a backup.
+const COPY: &[&str] = &[
+    "copy::before_write_base",
+    "copy::after_write_base",
+    "copy::before_create_file",
+    "copy::before_extend_file",
+    "copy::after_extend_file",
+    "copy::before_extend_file:2",
+    "copy::before_sync_directory",
+    "copy::after_sync_directory",
+];
+
+/// A backup lists its channels as unfinished before the copy, and removes the list after it.
+const BACKUP_START: &[&str] = &["backup::before_unfinished", "backup::after_unfinished"];
+const BACKUP_END: &[&str] = &["backup::before_unfinished:2", "backup::after_unfinished:2"];
+
 fn name(point: &str) -> &str {
     match point.rsplit_once(':') {
         Some((name, hit)) if hit.parse::<u32>().is_ok() => name,
@@ -142,6 +160,7 @@ fn name(point: &str) -> &str {
 fn every_failpoint_has_a_scenario() {
     let lists = [WAL, SNAPSHOTS, BLOCKS, INDEX_REBUILD, PRUNE, JOIN, REMOVAL];
     let in_recovery = RECOVERY.iter().map(|(_, point)| *point);
+    let lists = [&lists[..], &[COPY, BACKUP_START, BACKUP_END]].concat();
     let points = lists.concat().into_iter().chain(in_recovery);
     let mut covered: BTreeSet<String> = points.map(|point| name(point).to_owned()).collect();
     // This one changes a size and does not crash.
@@ -235,10 +254,28 @@ impl Sweep {
     async fn finish(mut self) {
         self.check().await;
         self.network.orderers[0].kill();
+        self.run(&["verify"]).assert_success(&["intact"]);
+    }
+
+    /// Returns `quorate orderer` with `arguments` and the configuration of the crashed orderer.
+    fn command(&self, arguments: &[&str]) -> Command {
         let directory = self.victim().directory();
-        let mut verify = quorate_command(directory, &["orderer", "verify"]);
-        let output = verify.env("FABRIC_CFG_PATH", directory).output().unwrap();
-        CommandOutput::from(output).assert_success(&["intact"]);
+        let mut command = quorate_command(directory, &["orderer"]);
+        command.args(arguments).env("FABRIC_CFG_PATH", directory);
+        command
+    }
+
+    fn run(&self, arguments: &[&str]) -> CommandOutput {
+        self.command(arguments).output().unwrap().into()
+    }
+
+    /// Runs a command until it crashes at `point`.
+    fn interrupt(&self, arguments: &[&str], point: &str) {
+        println!("crashing {arguments:?} at {point}");
+        let mut command = self.command(arguments);
+        let output = command.env("TEST_FAILPOINT", point).output().unwrap();
+        let expected = format!("crashing at failpoint {}", name(point));
+        assert_contains(&String::from_utf8_lossy(&output.stderr), &expected);
     }
 
     /// Waits until the orderer has ordered an envelope in `channel`.
@@ -262,13 +299,15 @@ async fn crash_while_ordering(consenters: usize, points: &[&str]) {
 }
 
 /// Appends an incomplete record to the newest file in `directory` whose name contains `kind`.
-/// SIGKILL alone rarely interrupts a write.
-fn tear_tail(directory: &Path, kind: &str) {
+/// SIGKILL alone rarely interrupts a write. Returns the file and its previous content.
+fn tear_tail(directory: &Path, kind: &str) -> (PathBuf, Vec<u8>) {
     let entries = fs::read_dir(directory).unwrap();
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let newest = directory.join(names.filter(|name| name.contains(kind)).max().unwrap());
-    let mut file = OpenOptions::new().append(true).open(newest).unwrap();
+    let content = fs::read(&newest).unwrap();
+    let mut file = OpenOptions::new().append(true).open(&newest).unwrap();
     file.write_all(&[0xe8, 0x07, 1, 2, 3]).unwrap();
+    (newest, content)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -310,9 +349,15 @@ async fn interrupted_recovery_is_repeated() {
     );
     for (first, second) in RECOVERY {
         sweep.crash(first).await;
-        tear_tail(&wal, ".segment");
+        let (segment, complete) = tear_tail(&wal, ".segment");
         tear_tail(&chain, "blockfile_");
         sweep.crash(second).await;
+        // No client has seen the last batch, so the ledger would not show its loss. The recovery
+        // cannot know that, and must keep every complete batch.
+        if first.starts_with("wal::after_append") {
+            let is_kept = fs::read(segment).unwrap().starts_with(&complete);
+            assert!(is_kept, "{second}: the WAL has lost a complete batch");
+        }
         sweep.recover().await;
     }
     for point in INDEX_REBUILD {
@@ -395,5 +440,55 @@ async fn interrupted_removal_deletes_all_or_nothing() {
         }
         sweep.order_in(&channel).await;
     }
+    sweep.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: one crash per failpoint"]
+async fn interrupted_backup_is_rejected_and_copies_can_be_repeated() {
+    let mut sweep = Sweep::start(1).await;
+    sweep.load.wait_for_acks(60).await;
+    let below = BlockNumber(sweep.victim().height().await);
+    sweep.check().await;
+    for (_, outcome) in &mut sweep.earlier {
+        *outcome = SubmitOutcome::Unknown;
+    }
+    let admin = sweep.victim().participation();
+    admin.prune(CHANNEL, below).await.unwrap();
+    sweep.load.wait_for_acks(60).await;
+    sweep.network.orderers[0].kill();
+
+    let backups = tempfile::tempdir().unwrap();
+    let mut path = String::new();
+    for (number, point) in [BACKUP_START, COPY, BACKUP_END].concat().iter().enumerate() {
+        path = format!("{}/{number}", backups.path().display());
+        let backup = ["backup", "--to", &path];
+        sweep.interrupt(&backup, point);
+        let verified = sweep.run(&["verify", "--ledger", &path]);
+        assert_eq!(verified.code == 0, *point == BACKUP_END[1], "{point}");
+        if ![BACKUP_START[0], BACKUP_END[1]].contains(point) {
+            let restored = sweep.run(&["restore", "--from", &path, "--offline"]);
+            restored.assert_failure(&["did not finish"]);
+        }
+        sweep.run(&backup).assert_success(&[]);
+        let verified = sweep.run(&["verify", "--ledger", &path]);
+        verified.assert_success(&["intact"]);
+    }
+
+    // The WAL remains, and needs every block that the ledger had.
+    let restore = ["restore", "--from", &path, "--offline"];
+    for point in COPY {
+        fs::remove_dir_all(sweep.chain_dir(CHANNEL)).unwrap();
+        sweep.interrupt(&restore, point);
+        sweep.run(&restore).assert_success(&["are in the ledger"]);
+        sweep.recover().await;
+        sweep.network.orderers[0].kill();
+        sweep.run(&["backup", "--to", &path]).assert_success(&[]);
+    }
+    // An interrupted write leaves a part of a block, which must not spoil the earlier ones.
+    tear_tail(&Path::new(&path).join("chains").join(CHANNEL), "blockfile_");
+    fs::remove_dir_all(sweep.chain_dir(CHANNEL)).unwrap();
+    sweep.run(&restore).assert_success(&["are in the ledger"]);
+    sweep.recover().await;
     sweep.finish().await;
 }

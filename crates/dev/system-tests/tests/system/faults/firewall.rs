@@ -19,10 +19,11 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::faults::support::consistency::audit;
+use crate::faults::recovery::lose_database;
+use crate::faults::support::consistency::{audit, audit_after_losses, wait_until_idle};
 use crate::faults::support::network::Network;
 use crate::faults::support::payments::{Load, Payer};
-use crate::faults::support::{TIMEOUT, choose_victim, millis};
+use crate::faults::support::{TIMEOUT, choose_victim, ensure_contains, millis};
 
 /// Range of the delay between two kills.
 const KILL_INTERVAL: RangeInclusive<Duration> =
@@ -310,6 +311,48 @@ async fn hung_bridge_or_float_fails_over() -> Result<()> {
         }
     }
     audit(&network, &[(&a, &settled)]).await?;
+    firewalls.clear();
+    network.finish().await
+}
+
+/// Each party recovers from the other, so queries leave and enter through both kinds of firewall.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: restarts nodes and runs many commands"]
+async fn ping_witness_survey_and_recovery_pass_through_firewalls() -> Result<()> {
+    let _machine = machine::shared();
+    let (_keys, mut network, mut firewalls) = start_network(Engine::Sqlite).await?;
+    let mut a = Payer::new(&network, "PartyA", "PartyB", 1).await?;
+    let mut b = Payer::new(&network, "PartyB", "PartyA", 1).await?;
+    let (mut settled_a, mut settled_b) = (vec![a.pay(0, 100).await?], vec![b.pay(0, 100).await?]);
+    for label in ["Notary", "PartyA", "PartyB"] {
+        let node = network.node(label);
+        ensure_contains(&node.run(&["ping"])?, &["2 of 2 succeeded"])?;
+        ensure_contains(&node.run(&["ping", "--notary"])?, &["signed as"])?;
+    }
+
+    // Two issues and two payments are lost first, and one more payment in the second round.
+    for (payer, settled, lost) in [(&mut b, &mut settled_b, 4), (&mut a, &mut settled_a, 5)] {
+        wait_until_idle(&network).await?;
+        // Without the high-water mark and the notary, only the other party has evidence.
+        network.node("Notary").kill()?;
+        let node = network.node(payer.organisation);
+        lose_database(node)?;
+        fs::remove_file(node.directory.join("high-water-mark"))?;
+        node.spawn()?;
+        node.wait_for_role("quarantined").await?;
+        let (_, health) = node.get("/healthz").await?;
+        ensure_contains(&health, &[&format!("the witness that {}", payer.recipient)])?;
+
+        network.node("Notary").start().await?;
+        let node = network.node(payer.organisation);
+        let recovered = format!("Transactions recovered: {lost}\n");
+        ensure_contains(&node.run(&["recover"])?, &[&recovered])?;
+        // The bridges must move from the command back to the instance that was quarantined.
+        node.wait_until_active().await?;
+        payer.client = node.client().await?;
+        settled.push(payer.pay(1, 100).await?);
+    }
+    audit_after_losses(&network, &[(&a, &settled_a), (&b, &settled_b)]).await?;
     firewalls.clear();
     network.finish().await
 }

@@ -16,6 +16,7 @@ use quorate_ledger::TxId;
 use quorate_rpc::{Client, Event, TrackFrom};
 use quorate_testkit::poll::within;
 use quorate_testkit::ports::free_port;
+use quorate_testkit::proxy::Proxy;
 use quorate_testkit::{machine, tier};
 use rand::RngExt as _;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -28,7 +29,6 @@ use tokio::time::{Instant, sleep};
 use crate::faults::support::consistency::{NodeDatabase, audit};
 use crate::faults::support::network::{Network, PROMPT_TAKEOVER, SHORT_WAIT_INTERVAL};
 use crate::faults::support::payments::{Load, Payer, Settled};
-use crate::faults::support::proxy::{FaultProxy, ProxyMode};
 use crate::faults::support::{TIMEOUT, millis};
 
 /// Intervals between the payments of the two clients.
@@ -99,11 +99,11 @@ impl FaultKind {
         Self::PeerCut,
     ];
 
-    /// How a proxy simulates this fault, if it is a network fault.
-    fn proxy_mode(self) -> ProxyMode {
+    /// Makes `proxy` simulate this fault, which must be a network fault.
+    fn apply_to(self, proxy: &Proxy) {
         match self {
-            Self::DatabaseCut | Self::DatabaseCutForBoth | Self::PeerCut => ProxyMode::Cut,
-            _ => ProxyMode::Stalled,
+            Self::DatabaseCut | Self::DatabaseCutForBoth | Self::PeerCut => proxy.cut(),
+            _ => proxy.silence(),
         }
     }
 
@@ -196,9 +196,9 @@ async fn inject(mut schedule: Schedule, mut rng: Xoshiro256PlusPlus) -> Result<T
         pair("PartyB", ["whenLost = EXIT", "whenLost = STANDBY"]),
     ];
     let mut network = Network::new(Engine::Postgres, &plan)?;
-    let peer_proxy = FaultProxy::start(proxy_port, network.node("PartyA").ports.p2p).await?;
+    let peer_proxy = Proxy::start_on(proxy_port, network.node("PartyA").ports.p2p)?;
     for node in NODES {
-        network.add_database_proxies(node).await?;
+        network.add_database_proxies(node)?;
     }
     start(&mut network).await?;
     let client = Client::new(failover_client_options(&network.rpc_ports("PartyB")))?;
@@ -274,16 +274,16 @@ fn print_summary(times: &Takeovers, elapsed: Duration, from_a: &[Settled], from_
 /// Injects a fault and then clears it. Returns the takeover time if the fault causes a takeover.
 async fn apply_fault(
     network: &mut Network,
-    peer_proxy: &FaultProxy,
+    peer_proxy: &Proxy,
     kind: FaultKind,
     node: &str,
     duration: Duration,
 ) -> Result<Option<Duration>> {
     if node == "all" {
         if matches!(kind, FaultKind::PeerSilent | FaultKind::PeerCut) {
-            peer_proxy.set(kind.proxy_mode());
+            kind.apply_to(peer_proxy);
             sleep(duration).await;
-            peer_proxy.set(ProxyMode::Open);
+            peer_proxy.resume();
         } else {
             restart_database(network, kind == FaultKind::DatabaseCrash, duration).await?;
         }
@@ -311,11 +311,11 @@ async fn apply_fault(
             network.node(&cold).kill()?;
         }
         FaultKind::DatabaseSilent | FaultKind::DatabaseCut => {
-            network.set_database_proxy(&hot, kind.proxy_mode());
+            kind.apply_to(network.database_proxy(&hot));
         }
         FaultKind::DatabaseSilentForBoth | FaultKind::DatabaseCutForBoth => {
-            network.set_database_proxy(&hot, kind.proxy_mode());
-            network.set_database_proxy(&cold, kind.proxy_mode());
+            kind.apply_to(network.database_proxy(&hot));
+            kind.apply_to(network.database_proxy(&cold));
         }
         _ => bail!("{kind:?} does not happen to one node"),
     }
@@ -327,8 +327,8 @@ async fn apply_fault(
         sleep(duration).await;
     }
     network.node(&hot).signal(Signal::CONT)?;
-    network.set_database_proxy(&hot, ProxyMode::Open);
-    network.set_database_proxy(&cold, ProxyMode::Open);
+    network.database_proxy(&hot).resume();
+    network.database_proxy(&cold).resume();
     Ok(elapsed)
 }
 

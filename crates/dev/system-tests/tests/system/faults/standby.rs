@@ -22,7 +22,6 @@ use crate::faults::support::network::{
     Network, PROMPT_TAKEOVER, SHORT_WAIT_INTERVAL, TAKEOVER_LIMIT, party_b_pair, with_peers,
 };
 use crate::faults::support::payments::{CURRENCY, Payer, issue};
-use crate::faults::support::proxy::ProxyMode;
 use crate::faults::support::{TIMEOUT, ensure_contains, millis};
 
 /// Time limit for a payment when the recipient's first address hangs. Well below the timeout of one
@@ -122,15 +121,18 @@ async fn standby_opens_no_ports_and_reports_holder() -> Result<()> {
 async fn standby_reports_database_outage() -> Result<()> {
     let _machine = machine::shared();
     let mut network = Network::new(Engine::Postgres, &[party_b_pair()])?;
-    network.add_database_proxies("PartyB").await?;
+    network.add_database_proxies("PartyB")?;
     network.start().await?;
-    for (mode, code) in [(ProxyMode::Cut, 503), (ProxyMode::Open, 200)] {
-        network.set_database_proxy("PartyB-2", mode);
-        let cold = network.node("PartyB-2");
-        let (exit_code, expected_health, expected_console) = match mode {
-            ProxyMode::Open => (0, "OK - PartyB: standby, standing by", "is on standby: "),
-            _ => (2, "[errorCode=database]", "[errorCode=database, "),
+    for (is_cut, code) in [(true, 503), (false, 200)] {
+        let proxy = network.database_proxy("PartyB-2");
+        let (exit_code, expected_health, expected_console) = if is_cut {
+            proxy.cut();
+            (2, "[errorCode=database]", "[errorCode=database, ")
+        } else {
+            proxy.resume();
+            (0, "OK - PartyB: standby, standing by", "is on standby: ")
         };
+        let cold = network.node("PartyB-2");
         within(TIMEOUT, "the standby reports its state", async || {
             let (status, health) = cold.get("/healthz").await.unwrap();
             let console = cold.console();

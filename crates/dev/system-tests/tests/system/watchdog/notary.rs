@@ -29,7 +29,8 @@ fn production_notary_is_initialised_once_and_resumes_on_request() {
     check("network bootstrap --dir DIR", 0, &expected);
     check("notary init -b DIR/Ready", 1, &["already initialised"]);
     check("database execute-migration -b DIR/Later", 0, &[]);
-    check("notary init -b DIR/Later", 0, &["is initialised"]);
+    let warning = ["is initialised", "WARNING", "quorate notary recover"];
+    check("notary init -b DIR/Later", 0, &warning);
 
     check("notary recover -b DIR/Ready", 3, &["DID NOT RESPOND"]);
     check("notary resume -b DIR/Ready", 1, &["stays quarantined"]);

@@ -4,12 +4,12 @@
 //! ledger fail. The full tier also fills a small tmpfs, which needs permission to mount.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 use std::time::Duration;
 
 use quorate_devtools::local_orderers::ChannelSpec;
 use quorate_testkit::poll::until;
+use quorate_testkit::small_disk::SmallDisk;
 use quorate_testkit::tier;
 use tokio::time::sleep;
 
@@ -123,48 +123,9 @@ async fn full_ledger_fails_its_channel() {
     check_ledgers(&network, &all, &submissions).await;
 }
 
-/// A tmpfs that is unmounted on drop.
-struct SmallDisk(PathBuf);
-
-impl SmallDisk {
-    /// Mounts a tmpfs of this size.
-    fn mount(mount_point: &Path, mebibytes: u32) -> Self {
-        fs::create_dir_all(mount_point).unwrap();
-        let size = format!("size={mebibytes}m");
-        mount(&["-t", "tmpfs", "-o", &size, "tmpfs"], mount_point);
-        Self(mount_point.to_owned())
-    }
-
-    /// Resizes the tmpfs.
-    fn grow(&self, mebibytes: u32) {
-        let size = format!("remount,size={mebibytes}m");
-        mount(&["-o", &size], &self.0);
-    }
-}
-
-fn mount(options: &[&str], mount_point: &Path) {
-    let output = Command::new("mount")
-        .args(options)
-        .arg(mount_point)
-        .output()
-        .unwrap();
-    assert!(
-        output.status.success(),
-        "this test needs permission to mount a tmpfs; run it as root: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        // Lazily, since a process may still have files there when a test fails.
-        let _ = Command::new("umount").arg("-l").arg(&self.0).output();
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier: needs permission to mount a tmpfs"]
-async fn orderer_recovers_from_full_disk() {
+async fn orderer_recovers_from_full_tmpfs() {
     let mut network = Network::create(3, 3, &SETTINGS, |_| ()).await;
     // The tmpfs holds the WAL, ledger and snapshots of orderer 0.
     let small = SmallDisk::mount(&network.orderers[0].data(""), 6);

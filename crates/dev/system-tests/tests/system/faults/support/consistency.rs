@@ -49,7 +49,7 @@ pub(crate) struct Term {
 pub(crate) struct Ledger {
     organisation: &'static str,
     transactions: BTreeMap<TxId, SignedTransaction>,
-    unconsumed: BTreeSet<StateRef>,
+    pub(crate) unconsumed: BTreeSet<StateRef>,
     consumed: BTreeMap<StateRef, TxId>,
 }
 

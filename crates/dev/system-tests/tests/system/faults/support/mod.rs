@@ -1,12 +1,11 @@
 //! Fault injection and assertions on top of `quorate_devtools::local_network`.
 //!
-//! [`proxy`] disturbs connections, [`payments`] generates load and records its results, and
-//! [`consistency`] checks the databases afterwards. Start reading at [`network::Network`].
+//! [`payments`] generates load and records its results, and [`consistency`] checks the databases
+//! afterwards. Start reading at [`network::Network`].
 
 pub(crate) mod consistency;
 pub(crate) mod network;
 pub(crate) mod payments;
-pub(crate) mod proxy;
 
 use std::time::Duration;
 

@@ -10,10 +10,8 @@ use quorate_devtools::local_network::{
     Engine, LocalNetwork, NetworkSpec, NodeSpec, client_options,
 };
 use quorate_rpc::Client;
-use quorate_testkit::ports::free_port;
+use quorate_testkit::proxy::Proxy;
 use quorate_testkit::test_dir::TestDir;
-
-use super::proxy::{FaultProxy, ProxyMode};
 
 /// When a short lease expires. A holder that cannot renew it for about two seconds steps down.
 pub(crate) const SHORT_WAIT_INTERVAL: Duration = Duration::from_secs(3);
@@ -43,7 +41,7 @@ pub(crate) struct Network {
     // Dropped in this order.
     local: LocalNetwork,
     /// The proxy between each node instance and PostgreSQL, by instance label.
-    database_proxies: BTreeMap<String, FaultProxy>,
+    database_proxies: BTreeMap<String, Proxy>,
     directory: TestDir,
 }
 
@@ -92,21 +90,20 @@ impl Network {
     }
 
     /// Makes each instance of a node reach PostgreSQL through a fault proxy of its own.
-    pub(crate) async fn add_database_proxies(&mut self, organisation: &str) -> Result<()> {
+    pub(crate) fn add_database_proxies(&mut self, organisation: &str) -> Result<()> {
         let postgres = self.postgres.as_ref();
         let server = postgres.context("this is on PostgreSQL")?.port();
         let url = |port: u16| format!("postgresql://127.0.0.1:{port}/");
         for node in self.local.instances(organisation) {
-            let port = free_port();
-            node.configure(&node.configuration.replace(&url(server), &url(port)))?;
-            let proxy = FaultProxy::start(port, server).await?;
+            let proxy = Proxy::start(server)?;
+            node.configure(&node.configuration.replace(&url(server), &url(proxy.port())))?;
             self.database_proxies.insert(node.label.clone(), proxy);
         }
         Ok(())
     }
 
-    pub(crate) fn set_database_proxy(&self, label: &str, mode: ProxyMode) {
-        self.database_proxies[label].set(mode);
+    pub(crate) fn database_proxy(&self, label: &str) -> &Proxy {
+        &self.database_proxies[label]
     }
 
     /// Returns the roles of all instances of a node, sorted.
