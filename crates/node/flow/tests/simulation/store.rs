@@ -11,7 +11,8 @@ use quorate_flow::{
 };
 use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::{
-    Attachment, AttachmentId, SignedTransaction, StateAndRef, StateRef, TransactionState, TxId,
+    Attachment, AttachmentId, HashedTxId, SignedTransaction, StateAndRef, StateRef,
+    TransactionState, TxId,
 };
 
 use crate::app::Coin;
@@ -161,8 +162,10 @@ impl Store {
         let signatures = transaction.verify_required_signatures();
         assert_eq!(signatures, Ok(()), "{id} is recorded as final");
         for input in transaction.wire().inputs() {
-            let consumer = *self.consumed.entry(*input).or_insert(id);
-            assert_eq!(consumer, id, "{input} is consumed twice");
+            // A notary's conflict may already have named this transaction by its hashed id.
+            let is_same = |earlier| earlier == id || earlier == HashedTxId::of(&id).placeholder();
+            let earlier = self.consumed.insert(*input, id);
+            assert!(earlier.is_none_or(is_same), "{input} is consumed twice");
         }
         for output in transaction.wire().outputs_with_refs() {
             let ours = output
