@@ -348,4 +348,4 @@ impl PeerClient {
 }
 
 #[cfg(test)]
-mod hostile_tests;
+mod tests;
