@@ -47,6 +47,7 @@ fn messages(parts: &[&[u8]]) {
             node.inbox.insert(inbox.clone(), envelope.clone());
             node.handle(Event::Deliver {
                 inbox,
+                partitions: envelope.partitions(),
                 envelope,
                 seed: [(sequence + 1) as u8; 32],
             });

@@ -291,6 +291,7 @@ impl TestNetwork {
     fn deliver(&mut self, to: &X500Name, inbox: InboxId, envelope: Envelope) {
         let event = Event::Deliver {
             inbox,
+            partitions: envelope.partitions(),
             envelope: Box::new(envelope),
             seed: self.seed(),
         };
@@ -325,7 +326,9 @@ impl TestNetwork {
                     node.store.inbox.remove(&inbox);
                     self.send(me, reply.into_iter().map(|reply| *reply).collect());
                 }
-                Action::EndSessions { inbox, messages } => {
+                Action::EndSessions {
+                    inbox, messages, ..
+                } => {
                     node.store.inbox.remove(&inbox);
                     self.send(me, messages);
                 }

@@ -32,6 +32,10 @@ pub(crate) struct FlowHeader {
     /// The tag of this flow's client ID, which is sent with the first message of each session.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) client_tag: Option<ClientTag>,
+    /// Whether the IDs of the sessions that the flow opens contain its partition. False if the flow
+    /// was started by a release without partitions.
+    #[serde(default)]
+    pub(crate) partitioned: bool,
 }
 
 impl FlowHeader {
@@ -46,6 +50,7 @@ impl FlowHeader {
             trace,
             transactions: BTreeMap::new(),
             client_tag: None,
+            partitioned: true,
         }
     }
 
@@ -61,15 +66,18 @@ impl FlowHeader {
         Commitments::from_stages(&self.transactions)
     }
 
-    /// Returns the flow's side of each of its sessions.
-    pub(crate) fn endpoints(&self) -> impl Iterator<Item = SessionEndpoint> {
+    /// Returns the session that started this flow, if the flow is a responder.
+    pub(crate) fn accepted(&self) -> Option<SessionId> {
+        let mut sessions = self.sessions.iter();
+        sessions.find_map(|(id, session)| (!session.initiator).then_some(*id))
+    }
+
+    /// Returns the sessions that the flow has initiated.
+    pub(crate) fn initiated(&self) -> impl Iterator<Item = SessionId> {
         let sessions = self.sessions.iter();
-        sessions.map(|(id, session)| (*id, session.initiator))
+        sessions.filter_map(|(id, session)| session.initiator.then_some(*id))
     }
 }
-
-/// One end of a flow session: its ID, and a flag that is true for the initiator's end.
-pub(crate) type SessionEndpoint = (SessionId, bool);
 
 /// The state of this flow's end of a session with another flow.
 #[derive(Clone, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! Identifiers of flows, sessions and client requests.
+//! Identifiers of flows, sessions and client requests, and the partitions that they belong to.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,6 +6,10 @@ use std::str::FromStr;
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{HmacKey, SecureHash, X500Name};
 use serde::{Deserialize, Serialize};
+
+mod partition;
+
+pub use partition::{Partition, PartitionSet};
 
 /// Maximum length of a client ID, in bytes.
 pub const MAX_CLIENT_ID_BYTES: usize = 128;
@@ -123,11 +127,24 @@ impl FlowId {
             session.as_bytes(),
         ]))
     }
+
+    /// Returns this ID, changed so that the flow belongs to `partition`.
+    #[must_use]
+    pub const fn in_partition(self, partition: Partition) -> Self {
+        Self(partition.embed(self.0))
+    }
 }
 
 impl SessionId {
-    /// Derives the ID of session number `index` that `flow` opens on behalf of the party `me`.
+    /// Derives the ID of session number `index` that `flow` opens on behalf of the party `me`. The
+    /// ID contains the flow's partition, so that replies reach the instance that runs the flow.
     pub fn opened_by(me: &X500Name, flow: FlowId, index: u32) -> Self {
+        let hashed = Self::unpartitioned(me, flow, index);
+        Self(Partition::of_flow(flow).embed(hashed.0))
+    }
+
+    /// Like [`Self::opened_by`], for a flow that was started by a release without partitions.
+    pub(crate) fn unpartitioned(me: &X500Name, flow: FlowId, index: u32) -> Self {
         Self::from_hash(&SecureHash::sha256_parts(&[
             b"quorate session",
             me.to_string().as_bytes(),

@@ -40,7 +40,9 @@ pub use commit::{
 pub use context::{Context, Flow, Responder, Session};
 pub use doubt::{Commitments, UnknownOutcome};
 pub use error::{FlowError, HostError};
-pub use ids::{ClientId, ClientTag, FlowId, IdError, MAX_CLIENT_ID_BYTES, SessionId};
+pub use ids::{
+    ClientId, ClientTag, FlowId, IdError, MAX_CLIENT_ID_BYTES, Partition, PartitionSet, SessionId,
+};
 pub use journal::{ENTRY_VERSION, HostRequest, LockTarget, Reply, SignaturePolicy, describe_entry};
 pub use machine::{
     Action, Event, FlowStartError, FlowView, Limits, Machine, RetryPolicy, SigningRetries,

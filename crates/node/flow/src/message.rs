@@ -1,13 +1,9 @@
 //! The wire format of messages between flows: a versioned envelope around a session message.
-//!
-//! The envelope already carries the fields that future high-availability modes need (the shard key,
-//! and the sending instance and its lease generation), because fields cannot be added to messages
-//! that are already in transit.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{SecureHash, X500Name};
 
-use crate::ids::{ClientTag, SessionId};
+use crate::ids::{ClientTag, FlowId, Partition, PartitionSet, SessionId};
 use crate::trace::TraceContext;
 
 /// Maximum size of an encoded envelope that is accepted, in bytes.
@@ -93,7 +89,8 @@ pub struct Envelope {
     pub sequence: u64,
     /// The deduplication ID, which is the same in every delivery of this message.
     pub dedup: SecureHash,
-    /// A key for distributing sessions across the instances of a node.
+    /// The first bytes of the session ID. The recipient ignores it, because a peer can send any
+    /// value. See [`Envelope::partitions`].
     pub shard_key: u64,
     /// The node instance that wrote the message.
     pub owner: Owner,
@@ -184,6 +181,23 @@ impl Envelope {
     pub fn reset(sender: X500Name, recipient: X500Name) -> Self {
         let (endpoint, owner) = ((SessionId::from_bytes([0; 16]), true), Owner::anonymous(0));
         Self::new(sender, recipient, endpoint, 0, owner, SessionMessage::Reset)
+    }
+
+    /// Returns the recipient's partitions that must process the message: all of them for a
+    /// [reset](Self::reset), and otherwise the partition of the receiving flow.
+    pub fn partitions(&self) -> PartitionSet {
+        match self.body {
+            SessionMessage::Reset => PartitionSet::ALL,
+            _ => self.session_partition().into(),
+        }
+    }
+
+    /// Returns the partition of the flow at the receiving end of the message's session.
+    pub(crate) fn session_partition(&self) -> Partition {
+        match self.from_initiator {
+            true => Partition::of_flow(FlowId::for_responder(&self.sender, self.session)),
+            false => Partition::of_initiator(self.session),
+        }
     }
 
     /// Converts a message that can never be delivered into two error messages with the text

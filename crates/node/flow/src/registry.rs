@@ -223,13 +223,8 @@ impl FlowRegistry {
         peer: &X500Name,
         state: &SharedState,
     ) -> Result<Body, BodyError> {
-        let endpoint = state
-            .lock()
-            .sessions()
-            .header()
-            .endpoints()
-            .find(|(_, initiator)| !initiator);
-        let (id, _) = endpoint.ok_or(BodyError::NoInitiatingSession)?;
+        let id = state.lock().sessions().header().accepted();
+        let id = id.ok_or(BodyError::NoInitiatingSession)?;
         let entry = self.responders.get_key_value(class);
         let (name, factory) = entry.ok_or_else(|| BodyError::NotInstalled(class.to_owned()))?;
         let ctx = Context::new(state, name);

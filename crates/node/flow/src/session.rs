@@ -77,8 +77,12 @@ impl SessionTable {
         let previous = header.sessions.values();
         let previous =
             previous.filter(|session| session.initiator && nodes.contains(&session.peer));
-        let chosen = (usize::from(flow.as_bytes()[0]) + previous.count()) % nodes.len();
-        let id = SessionId::opened_by(&header.me.name, flow, header.next_session);
+        // The first byte is not evenly distributed on one instance, because it holds the partition.
+        let chosen = (usize::from(flow.as_bytes()[1]) + previous.count()) % nodes.len();
+        let id = match header.partitioned {
+            true => SessionId::opened_by(&header.me.name, flow, header.next_session),
+            false => SessionId::unpartitioned(&header.me.name, flow, header.next_session),
+        };
         header.next_session += 1;
         let session = SessionState::new(nodes[chosen].clone(), class, true);
         header.sessions.insert(id, session);

@@ -7,8 +7,7 @@ use quorate_ledger::Timestamp;
 
 use super::interface::{Action, Limits, RetryPolicy};
 use crate::commit::InboxId;
-use crate::header::SessionEndpoint;
-use crate::ids::FlowId;
+use crate::ids::{FlowId, PartitionSet, SessionId};
 use crate::network::NetworkView;
 use crate::quota::Quota;
 use crate::registry::FlowRegistry;
@@ -26,10 +25,13 @@ pub(super) struct Environment {
     /// The bytes stored on behalf of each peer's flows. There is a quota per peer but no overall
     /// limit.
     pub(super) storage_usage: Quota,
-    /// The flow that receives the messages for each local side of a session.
-    pub(super) routes: BTreeMap<SessionEndpoint, FlowId>,
-    /// True until all messages that were in the inbox at start-up have been delivered.
-    pub(super) replaying_inbox: bool,
+    /// The local flow that initiated each session. Responders need no entry, because their IDs are
+    /// derived from their sessions.
+    pub(super) routes: BTreeMap<SessionId, FlowId>,
+    /// The partitions whose flows may run, including those that are being adopted.
+    pub(super) owned: PartitionSet,
+    /// The partitions whose stored messages have not all been delivered yet.
+    pub(super) adopting: PartitionSet,
     /// The time of the event that the flow state machine is handling.
     pub(super) now: Timestamp,
     /// The actions for the node to perform that the event being handled has produced so far.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use quorate_identity::X500Name;
 
-use crate::ids::{ClientTag, SessionId};
+use crate::ids::{ClientTag, Partition, PartitionSet, SessionId};
 use crate::mailbox::{EnqueueResult, PendingMessage};
 use crate::trace::TraceContext;
 
@@ -19,6 +19,8 @@ pub(super) struct Delivery {
     pub(super) recipient: X500Name,
     pub(super) session: SessionId,
     pub(super) from_initiator: bool,
+    /// The partition of the receiving flow.
+    pub(super) partition: Partition,
     pub(super) trace: Option<TraceContext>,
     pub(super) client_tag: Option<ClientTag>,
     /// The name of the initiating flow, if this is the first message of a session.
@@ -103,6 +105,22 @@ impl HeldSessions {
                 .remove(&(peer.clone(), first.session));
         }
         Some(deliveries)
+    }
+
+    /// Forgets the sessions in `partitions`. Their messages stay in the inbox.
+    pub(super) fn release(&mut self, partitions: PartitionSet) {
+        self.peers.retain(|peer, held| {
+            held.retain(|_, deliveries| match deliveries.front() {
+                Some(first) if partitions.contains(first.partition) => {
+                    self.messages -= deliveries.len();
+                    self.arrival_by_session
+                        .remove(&(peer.clone(), first.session));
+                    false
+                }
+                _ => true,
+            });
+            !held.is_empty()
+        });
     }
 }
 

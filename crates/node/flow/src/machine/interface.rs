@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::commit::{Checkpoint, FlowStart, FlowStatus, InboxId, Origin, StepCommit};
 use crate::doubt::Commitments;
 use crate::error::HostError;
-use crate::ids::{ClientId, FlowId};
+use crate::ids::{ClientId, FlowId, PartitionSet};
 use crate::journal::{HostRequest, Reply};
 use crate::message::Envelope;
 use crate::network::MAX_BACKOFF_STEPS;
@@ -137,8 +137,8 @@ pub enum Event {
         /// 32 secret random bytes from which the flow's random values are derived.
         seed: [u8; 32],
     },
-    /// Resumes a stored flow, either at start-up before any message is delivered, or in response to
-    /// [`Action::Load`].
+    /// Resumes a stored flow, either during the adoption of its partition and before any of that
+    /// partition's messages is delivered, or in response to [`Action::Load`].
     Restore {
         /// The stored state of the flow.
         checkpoint: Box<Checkpoint>,
@@ -146,12 +146,14 @@ pub enum Event {
         seed: [u8; 32],
     },
     /// Delivers a message that is durably stored in the inbox. Each message must be delivered once
-    /// per lifetime of the flow machine, in the order of its sender's queue.
+    /// per adoption of its partition, in the order of its sender's queue.
     Deliver {
         /// The ID of the message in the inbox.
         inbox: InboxId,
         /// The message to deliver to a flow. Its sender has been authenticated.
         envelope: Box<Envelope>,
+        /// For an [`Envelope::reset`], the partitions whose flows it affects in this delivery.
+        partitions: PartitionSet,
         /// 32 secret random bytes for the random values of the responder flow, if one starts.
         seed: [u8; 32],
     },
@@ -214,6 +216,25 @@ pub enum Event {
     },
 }
 
+impl Event {
+    /// Returns the flow that the event is for, or `None` for a message or a tick.
+    pub fn flow(&self) -> Option<FlowId> {
+        match self {
+            Self::Start { flow, .. }
+            | Self::NotRestored { flow, .. }
+            | Self::Fetched { flow, .. }
+            | Self::HostResult { flow, .. }
+            | Self::Committed { flow }
+            | Self::CommitFailed { flow, .. }
+            | Self::Kill { flow }
+            | Self::Pause { flow }
+            | Self::Retry { flow } => Some(*flow),
+            Self::Restore { checkpoint, .. } => Some(checkpoint.flow),
+            Self::Deliver { .. } | Self::Tick => None,
+        }
+    }
+}
+
 /// Work that the state machine that runs all flows asks its caller to do. The actions of each flow
 /// must be carried out in order.
 #[derive(Debug, PartialEq)]
@@ -227,11 +248,13 @@ pub enum Action {
         /// The message to send back to the sender, if any.
         reply: Option<Box<Envelope>>,
     },
-    /// Delete a peer's [`Envelope::reset`] from the inbox and queue the messages that end the
-    /// sessions with that peer, in a single commit.
+    /// Mark a peer's [`Envelope::reset`] as consumed in some partitions and queue the messages that
+    /// end their sessions with that peer, in a single commit.
     EndSessions {
-        /// The ID of the inbox message to delete.
+        /// The ID of the inbox message. It is deleted once all partitions have consumed it.
         inbox: InboxId,
+        /// The partitions that have consumed the message.
+        partitions: PartitionSet,
         /// The messages to queue, some for the peer and some for this node.
         messages: Vec<Envelope>,
     },
@@ -342,4 +365,15 @@ pub struct FlowView {
     pub peers: Vec<X500Name>,
     /// The transactions that killing the flow would not undo.
     pub commitments: Commitments,
+}
+
+impl FlowView {
+    /// Returns the [`hospital_reason`](Self::hospital_reason) in the encoded header of a flow's
+    /// checkpoint, for a flow that this process does not run.
+    pub fn stored_hospital_reason(header: &[u8]) -> Option<String> {
+        match crate::header::FlowHeader::decode(header) {
+            Ok(header) => header.hospital_record.map(|record| record.reason),
+            Err(error) => Some(format!("cannot read the flow's checkpoint: {error}")),
+        }
+    }
 }

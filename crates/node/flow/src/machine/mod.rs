@@ -25,6 +25,15 @@
 //! in case the session's first message is still on its way. In addition, a node replies to a
 //! message for a session that it does not know, so that the sending flow does not wait for ever.
 //!
+//! # Partitions
+//!
+//! Each instance of a node has one machine, which runs the flows in the partitions that the
+//! instance owns. All partitions share the machine's limits. To adopt partitions, call
+//! [`Machine::begin_adoption`], restore their flows, deliver their stored messages, and call
+//! [`Machine::finish_adoption`]. To give them up, call [`Machine::begin_release`], wait for the
+//! actions that are in progress, and call [`Machine::release`]. For a flow, a move is the same as a
+//! restart of its node.
+//!
 //! # Memory limits
 //!
 //! Exceeding the memory budget never loses a message, because evicted data remains in the store. An
@@ -50,9 +59,9 @@ use quorate_ledger::{Timestamp, TxId};
 
 use crate::commit::{Checkpoint, FlowStatus};
 use crate::header::FlowHeader;
-use crate::ids::{ClientTag, FlowId};
+use crate::ids::{ClientTag, FlowId, PartitionSet};
 use crate::mailbox::Mailboxes;
-use crate::message::Owner;
+use crate::message::{Owner, SessionMessage};
 use crate::network::NetworkView;
 use crate::quota::Quota;
 use crate::registry::{BodyError, FlowRegistry};
@@ -86,6 +95,7 @@ pub struct Machine {
 
 impl Machine {
     /// Creates the state machine that runs the flows of the node instance `owner`, with no flows.
+    /// It owns all partitions until some are released.
     pub fn new(
         registry: Arc<FlowRegistry>,
         network: Arc<NetworkView>,
@@ -108,7 +118,8 @@ impl Machine {
                 limits,
                 retries,
                 routes: BTreeMap::new(),
-                replaying_inbox: false,
+                owned: PartitionSet::ALL,
+                adopting: PartitionSet::EMPTY,
                 now: Timestamp::EPOCH,
                 actions: Vec::new(),
             },
@@ -145,13 +156,52 @@ impl Machine {
         self.draining
     }
 
-    /// Sets whether messages left in the inbox by a previous run of the node are still being
-    /// delivered.
+    /// Returns the partitions whose flows may run, including those that are being adopted.
+    pub fn partitions(&self) -> PartitionSet {
+        self.env.owned
+    }
+
+    /// Starts to accept the flows and messages of `partitions`. Their timers do not fire yet,
+    /// because an awaited message may have reached the inbox before its timeout expired.
+    pub fn begin_adoption(&mut self, partitions: PartitionSet) {
+        let (owned, adopting) = (self.env.owned, self.env.adopting);
+        self.set_partitions(owned.union(partitions), adopting.union(partitions));
+    }
+
+    /// Records that all stored messages of `partitions` have been delivered. Send [`Event::Tick`]
+    /// afterwards to fire the timers that are due.
+    pub fn finish_adoption(&mut self, partitions: PartitionSet) {
+        self.set_partitions(self.env.owned, self.env.adopting.difference(partitions));
+    }
+
+    /// Stops the flows in `partitions`, and ignores their messages from now on.
     ///
-    /// Timers do not fire during this time, because an awaited message may have arrived before its
-    /// timeout expired. Send [`Event::Tick`] afterwards to fire the timers that are due.
-    pub fn set_replaying_inbox(&mut self, replaying_inbox: bool) {
-        self.env.replaying_inbox = replaying_inbox;
+    /// The flows stay visible until [`release`](Self::release), and the results of their commits
+    /// still apply, so that the caller can report a flow that finishes in the meantime. The only
+    /// further action for such a flow is the commit of a kill or pause that was already accepted.
+    pub fn begin_release(&mut self, partitions: PartitionSet) {
+        self.held.release(partitions);
+        let (owned, adopting) = (self.env.owned, self.env.adopting);
+        self.set_partitions(
+            owned.difference(partitions),
+            adopting.difference(partitions),
+        );
+    }
+
+    /// Forgets everything about `partitions`, as a crash would. The caller must not report the
+    /// result of an earlier action after it adopts them again. Send [`Event::Tick`] afterwards to
+    /// start the responders that now fit within the limits.
+    pub fn release(&mut self, partitions: PartitionSet) {
+        self.begin_release(partitions);
+        self.flows.release(partitions);
+        let routes = &mut self.env.routes;
+        routes.retain(|_, flow| !partitions.contains_flow(*flow));
+    }
+
+    fn set_partitions(&mut self, owned: PartitionSet, adopting: PartitionSet) {
+        (self.env.owned, self.env.adopting) = (owned, adopting);
+        let untimed = PartitionSet::ALL.difference(owned).union(adopting);
+        self.flows.set_untimed(untimed);
     }
 
     /// Checks that a client may now start the flow named `class` with these JSON arguments.
@@ -190,8 +240,7 @@ impl Machine {
 
     /// Returns the time at which the next [`Event::Tick`] is due.
     pub fn next_wakeup(&self) -> Option<Timestamp> {
-        let (at, _) = self.flows.next_timer()?;
-        (!self.env.replaying_inbox).then_some(at)
+        self.flows.next_timer().map(|(at, _)| at)
     }
 
     /// Returns the number of unfinished flows.
@@ -265,8 +314,25 @@ impl Machine {
 
     /// Applies an event at time `now` and returns the actions that the caller must carry out.
     pub fn handle(&mut self, now: Timestamp, event: Event) -> Vec<Action> {
+        self.env.now = now;
+        let owned = self.env.owned;
+        if event.flow().is_none_or(|flow| owned.contains_flow(flow)) {
+            self.apply(event);
+        } else if matches!(event, Event::Committed { .. } | Event::CommitFailed { .. }) {
+            // The flow is being released. The next owner repeats its remaining work, but would not
+            // know of an operator's command that waited for this commit.
+            self.apply(event);
+            self.env.actions.retain(|action| {
+                matches!(action, Action::Commit(step)
+                    if matches!(step.status, FlowStatus::Killed | FlowStatus::Paused))
+            });
+        }
+        self.release_held();
+        std::mem::take(&mut self.env.actions)
+    }
+
+    fn apply(&mut self, event: Event) {
         let (flows, env) = (&mut self.flows, &mut self.env);
-        env.now = now;
         match event {
             Event::Start {
                 flow,
@@ -287,8 +353,12 @@ impl Machine {
             Event::Deliver {
                 inbox,
                 envelope,
+                partitions,
                 seed,
-            } => self.on_deliver(inbox, *envelope, seed),
+            } => match envelope.body {
+                SessionMessage::Reset => self.on_reset(inbox, &envelope.sender, partitions),
+                _ => self.on_deliver(inbox, *envelope, seed),
+            },
             Event::Fetched {
                 flow,
                 inbox,
@@ -324,8 +394,6 @@ impl Machine {
             Event::Pause { flow } => self.on_command(flow, Command::Pause),
             Event::Retry { flow } => self.on_command(flow, Command::Retry),
         }
-        self.release_held();
-        std::mem::take(&mut self.env.actions)
     }
 
     fn on_restore(&mut self, checkpoint: Checkpoint, seed: [u8; 32]) {
@@ -344,7 +412,7 @@ impl Machine {
     fn on_tick(&mut self) {
         for _ in 0..MAX_WAKEUPS_PER_TICK {
             match self.flows.next_timer() {
-                Some((at, flow)) if at <= self.env.now && !self.env.replaying_inbox => {
+                Some((at, flow)) if at <= self.env.now => {
                     self.flows
                         .update(flow, |instance| instance.on_timer(&mut self.env));
                 }

@@ -10,7 +10,7 @@ use super::interface::Action;
 use super::table::Category;
 use crate::commit::{FlowStart, InboxId, Origin};
 use crate::header::{FlowHeader, SessionState};
-use crate::ids::FlowId;
+use crate::ids::{FlowId, PartitionSet};
 use crate::mailbox::{EnqueueResult, Mailboxes, PendingMessage, evictable_size};
 use crate::message::{Envelope, SessionMessage};
 use crate::standard;
@@ -18,9 +18,7 @@ use crate::trace::FlowTrace;
 
 impl Machine {
     pub(super) fn on_deliver(&mut self, inbox: InboxId, envelope: Envelope, seed: [u8; 32]) {
-        if envelope.body == SessionMessage::Reset {
-            return self.on_reset(inbox, &envelope.sender);
-        }
+        let partition = envelope.session_partition();
         let initiating_flow = match &envelope.body {
             SessionMessage::Initiate { flow, .. }
                 if envelope.from_initiator && envelope.sequence == 0 =>
@@ -46,6 +44,7 @@ impl Machine {
             recipient: envelope.recipient,
             session: envelope.session,
             from_initiator: envelope.from_initiator,
+            partition,
             trace: envelope.trace,
             client_tag: envelope.client_tag,
             initiating_flow,
@@ -58,10 +57,11 @@ impl Machine {
     /// Routes a message to the flow that owns its session, or starts a responder if the message
     /// opens a session.
     fn route(&mut self, delivery: Delivery) {
-        let key = (delivery.session, !delivery.from_initiator);
-        let known = self.env.routes.get(&key).copied();
-        let flow = known.or_else(|| self.unreadable_responder(&delivery));
-        if let Some(flow) = flow {
+        if !self.env.owned.contains(delivery.partition) {
+            // The session may be alive on another instance, so the message stays in the inbox.
+            return;
+        }
+        if let Some(flow) = self.recipient_of(&delivery) {
             if self.flows.get(flow).is_none() {
                 return self.env.discard(delivery.message.inbox);
             }
@@ -86,31 +86,40 @@ impl Machine {
         }
     }
 
-    /// Fails every session with `peer`. A session that still waits for its responder fails once it
-    /// starts, because the peer replies that it does not know the session.
-    fn on_reset(&mut self, inbox: InboxId, peer: &X500Name) {
-        if self.env.network.local_identity(peer).is_some() {
-            return self.env.discard(inbox);
+    /// Fails every session with `peer` in `partitions`. A session that still waits for its
+    /// responder fails once it starts, because the peer replies that it does not know it.
+    pub(super) fn on_reset(&mut self, inbox: InboxId, peer: &X500Name, partitions: PartitionSet) {
+        let partitions = partitions.intersection(self.env.owned);
+        if partitions.is_empty() {
+            return;
         }
-        let affected = self.flows.iter().filter(|it| it.needs_reset(peer));
+        let is_remote = self.env.network.local_identity(peer).is_none();
+        let affected = self.flows.iter().filter(|instance| {
+            is_remote && partitions.contains_flow(instance.id()) && instance.needs_reset(peer)
+        });
         let affected: Vec<FlowId> = affected.map(FlowInstance::id).collect();
         let mut messages = Vec::new();
         for flow in affected {
             let ending = self.flows.update(flow, |it| it.reset(peer, &self.env));
             messages.extend(ending.into_iter().flatten());
         }
-        let action = Action::EndSessions { inbox, messages };
-        self.env.actions.push(action);
+        self.env.actions.push(Action::EndSessions {
+            inbox,
+            partitions,
+            messages,
+        });
     }
 
-    /// Returns the responder for the message's session if that flow's checkpoint is unreadable. The
-    /// sessions of such a flow are unknown, so it is matched by its derived flow ID.
-    fn unreadable_responder(&self, delivery: &Delivery) -> Option<FlowId> {
-        if !self.flows.has_unreadable() || !delivery.from_initiator {
-            return None;
+    /// Returns the flow at the receiving end of the message's session, if there is one.
+    ///
+    /// A responder is found by its derived ID, which includes the sender. Two peers may use the
+    /// same session ID, and their responders may start on different instances and later share one.
+    fn recipient_of(&self, delivery: &Delivery) -> Option<FlowId> {
+        if !delivery.from_initiator {
+            return self.env.routes.get(&delivery.session).copied();
         }
         let flow = FlowId::for_responder(&delivery.sender, delivery.session);
-        self.flows.get(flow)?.is_unreadable().then_some(flow)
+        self.flows.get(flow).map(FlowInstance::id)
     }
 
     /// Handles the first message of a session by starting a responder, holding the session or
@@ -120,7 +129,7 @@ impl Machine {
         let flow = FlowId::for_responder(&delivery.sender, delivery.session);
         let recipient = self.env.network.local_identity(&delivery.recipient);
         let is_remote = self.env.network.local_identity(&delivery.sender).is_none();
-        if recipient.is_none() || self.flows.get(flow).is_some() {
+        if recipient.is_none() {
             self.env.discard(delivery.message.inbox);
         } else if !self.env.registry.has_responder(class) {
             // Reject immediately instead of waiting for the application to be installed, because

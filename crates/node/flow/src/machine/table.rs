@@ -9,7 +9,7 @@ use quorate_ledger::Timestamp;
 
 use super::instance::FlowInstance;
 use crate::commit::FlowStatus;
-use crate::ids::FlowId;
+use crate::ids::{FlowId, PartitionSet};
 use crate::standard;
 
 /// Maximum number of tombstones (finished flows with a load from the store still outstanding). A
@@ -44,9 +44,10 @@ pub(super) struct FlowTable {
     by_category: [usize; 4],
     /// The number of unfinished responder flows, other than system flows, that each peer started.
     by_peer: BTreeMap<X500Name, usize>,
-    unreadable: usize,
-    /// The wake-up times of flows, at most one per flow.
+    /// The wake-up times of flows, at most one per flow, except those in `untimed`.
     timers: BTreeSet<(Timestamp, FlowId)>,
+    /// The partitions whose timers must not fire.
+    untimed: PartitionSet,
     /// The flows that finished while a load from the store was outstanding, each with the number of
     /// outstanding loads. They prevent a stale load from resurrecting the flow.
     tombstones: BTreeMap<FlowId, u32>,
@@ -67,8 +68,7 @@ impl FlowTable {
         if let Some(peer) = instance.charged_peer() {
             *self.by_peer.entry(peer.clone()).or_default() += 1;
         }
-        self.unreadable += usize::from(instance.is_unreadable());
-        self.timers.extend(instance.timer().map(|at| (at, flow)));
+        self.timers.extend(timer_entry(&instance, self.untimed));
         self.flows.insert(flow, instance);
     }
 
@@ -84,7 +84,6 @@ impl FlowTable {
                 self.by_peer.remove(peer);
             }
         }
-        self.unreadable -= usize::from(instance.is_unreadable());
         if let Some(at) = instance.timer() {
             self.timers.remove(&(at, flow));
         }
@@ -105,7 +104,7 @@ impl FlowTable {
         if let Some(at) = timer {
             self.timers.remove(&(at, flow));
         }
-        self.timers.extend(instance.timer().map(|at| (at, flow)));
+        self.timers.extend(timer_entry(instance, self.untimed));
         Some(result)
     }
 
@@ -121,9 +120,22 @@ impl FlowTable {
         self.by_peer.get(peer).copied().unwrap_or_default()
     }
 
-    /// Returns true if any flow's checkpoint header, which lists its sessions, is unreadable.
-    pub(super) fn has_unreadable(&self) -> bool {
-        self.unreadable > 0
+    /// Holds back the timers of the flows in `partitions`, and lets all other timers run.
+    pub(super) fn set_untimed(&mut self, partitions: PartitionSet) {
+        self.untimed = partitions;
+        let timers = self.iter().filter_map(|it| timer_entry(it, partitions));
+        self.timers = timers.collect();
+    }
+
+    /// Removes the flows in `partitions` and their tombstones.
+    pub(super) fn release(&mut self, partitions: PartitionSet) {
+        let mut released: Vec<FlowId> = self.flows.keys().copied().collect();
+        released.retain(|flow| partitions.contains_flow(*flow));
+        for flow in released {
+            self.remove(flow);
+        }
+        self.tombstones
+            .retain(|flow, _| !partitions.contains_flow(*flow));
     }
 
     pub(super) fn next_timer(&self) -> Option<(Timestamp, FlowId)> {
@@ -149,4 +161,9 @@ impl FlowTable {
         self.add_tombstone(flow, loads - 1);
         true
     }
+}
+
+fn timer_entry(instance: &FlowInstance, untimed: PartitionSet) -> Option<(Timestamp, FlowId)> {
+    let (at, flow) = (instance.timer()?, instance.id());
+    (!untimed.contains_flow(flow)).then_some((at, flow))
 }

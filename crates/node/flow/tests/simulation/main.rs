@@ -1,5 +1,5 @@
 //! A seeded, single-threaded simulation of several nodes. It runs flows under crashes, message
-//! loss, duplication and operator commands.
+//! loss, duplication, operator commands and moves of partitions between a node's instances.
 //!
 //! A failure prints the command that replays its seed with a trace. Start reading with the flows in
 //! `app`, then `world` (events and faults), then `oracle` (invariants).
@@ -133,6 +133,9 @@ fn flows_survive_random_faults() {
         sum.crashes += tally.crashes;
         sum.fetched += tally.fetched;
         sum.gaps += tally.gaps;
+        sum.released += tally.released;
+        sum.merged += tally.merged;
+        sum.lost_races += tally.lost_races;
     }
     println!("{count} runs: {sum:?}");
     // The runs prove nothing unless flows completed and faults occurred.
@@ -141,6 +144,8 @@ fn flows_survive_random_faults() {
     assert!(sum.conflicts > 0 && sum.crashes > count, "{sum:?}");
     assert!(sum.fetched > count, "{sum:?}");
     assert!(sum.gaps > count / 10, "{sum:?}");
+    assert!(sum.released > count && sum.merged > count, "{sum:?}");
+    assert!(sum.lost_races > count / 10, "{sum:?}");
 }
 
 #[test]

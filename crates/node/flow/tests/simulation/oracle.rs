@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_flow::{Finality, FlowError, FlowOutcome};
+use quorate_flow::{Finality, FlowError, FlowOutcome, PartitionSet};
 use quorate_ledger::{NotaryError, SignedTransaction, StateRef, TxId};
 
 use crate::app::{Chat, ChatMode, Coin, EffectRecord};
@@ -19,6 +19,9 @@ pub(crate) struct RunStats {
     pub(crate) crashes: u64,
     pub(crate) fetched: u64,
     pub(crate) gaps: u64,
+    pub(crate) released: u64,
+    pub(crate) merged: u64,
+    pub(crate) lost_races: u64,
 }
 
 pub(crate) fn check(world: &World, skip_locking: bool) -> RunStats {
@@ -27,6 +30,9 @@ pub(crate) fn check(world: &World, skip_locking: bool) -> RunStats {
         crashes: u64::from(world.crashes),
         fetched: u64::from(world.fetched),
         gaps: u64::from(world.gaps),
+        released: u64::from(world.released),
+        merged: u64::from(world.merged),
+        lost_races: u64::from(world.lost_races),
         ..RunStats::default()
     };
     let nodes = world.nodes.iter();
@@ -74,13 +80,19 @@ pub(crate) fn check(world: &World, skip_locking: bool) -> RunStats {
 
 fn check_no_leftovers(world: &World) {
     for (i, node) in world.nodes.iter().enumerate() {
-        let machine = node.machine.as_ref().expect("every node is up");
-        let left: Vec<_> = machine.views().collect();
-        assert!(left.is_empty(), "flows are left on node {i}: {left:#?}");
-        assert!(machine.counts().is_empty());
-        assert_eq!(machine.held(), 0);
-        assert_eq!(machine.waiting_bytes(), 0);
-        assert_eq!(machine.next_wakeup(), None, "a timer is left on node {i}");
+        let mut adopted = PartitionSet::EMPTY;
+        for instance in &node.instances {
+            let machine = instance.machine.as_ref().expect("every instance is up");
+            let left: Vec<_> = machine.views().collect();
+            assert!(left.is_empty(), "flows are left on node {i}: {left:#?}");
+            assert!(machine.counts().is_empty());
+            assert_eq!(machine.held(), 0);
+            assert_eq!(machine.waiting_bytes(), 0);
+            assert_eq!(machine.next_wakeup(), None, "a timer is left on node {i}");
+            assert_eq!(machine.partitions(), instance.adopted);
+            adopted = adopted.union(instance.adopted);
+        }
+        assert_eq!(adopted, PartitionSet::ALL);
         let store = &node.store;
         assert!(store.flows.is_empty(), "flows are left in store {i}");
         let inbox = &store.inbox;

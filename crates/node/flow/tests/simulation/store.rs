@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_flow::{
     Checkpoint, ClientId, Envelope, Finality, FlowError, FlowId, FlowOutcome, FlowStart, InboxId,
-    LockTarget, Recording, StatesToRecord, StepCommit,
+    LockTarget, PartitionSet, Recording, StatesToRecord, StepCommit,
 };
 use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::{
@@ -39,6 +39,8 @@ pub(crate) struct Store {
     pub(crate) outbox: BTreeMap<X500Name, Outbox>,
     marks: BTreeMap<X500Name, u64>,
     pub(crate) inbox: BTreeMap<InboxId, Envelope>,
+    /// The partitions that have consumed each session reset.
+    consumed_in: BTreeMap<InboxId, PartitionSet>,
     pub(crate) flows: BTreeMap<FlowId, Checkpoint>,
     pub(crate) finished: BTreeMap<FlowId, FinishedFlow>,
     pub(crate) clients: BTreeMap<ClientId, FlowId>,
@@ -101,6 +103,25 @@ impl Store {
             for row in self.vault.values_mut() {
                 row.lock = row.lock.filter(|(owner, _)| *owner != flow);
             }
+        }
+    }
+
+    /// Returns the partitions that have yet to consume a message.
+    pub(crate) fn waiting_partitions(&self, id: &InboxId) -> PartitionSet {
+        let all = self.inbox.get(id).map(Envelope::partitions);
+        let consumed = self.consumed_in.get(id).copied();
+        all.unwrap_or_default()
+            .difference(consumed.unwrap_or_default())
+    }
+
+    /// Consumes a message in `partitions`, and deletes it if no other partition waits for it.
+    pub(crate) fn consume(&mut self, id: &InboxId, partitions: PartitionSet) {
+        let consumed = self.consumed_in.entry(id.clone()).or_default();
+        let is_new = consumed.intersection(partitions).is_empty() && self.inbox.contains_key(id);
+        assert!(is_new, "{id:?} is consumed twice");
+        *consumed = consumed.union(partitions);
+        if self.waiting_partitions(id).is_empty() {
+            self.inbox.remove(id);
         }
     }
 

@@ -1,9 +1,10 @@
 //! The nodes, network and clock of a simulation run, all driven by one seed.
 //!
-//! Each node has a [`Store`], which survives crashes, and a [`Machine`], which does not. Crashes
-//! are injected at every boundary: before a commit is applied, before the machine is notified of
-//! the commit, before the resulting actions run, during a host request, and between the inbox and
-//! the machine.
+//! Each node has a [`Store`], which survives crashes, and one or more instances, each with a
+//! [`Machine`], which does not. Crashes are injected at every boundary: before a commit is applied,
+//! before the machine is notified of the commit, before the resulting actions run, during a host
+//! request, and between the inbox and the machine. At the same boundaries, an instance may begin to
+//! release partitions. The running instances adopt the partitions that either event has freed.
 //!
 //! The network loses, duplicates, delays and reorders messages. The receiver's store rejects
 //! messages that arrive after a gap. The sender does not wait for acknowledgements: when it has
@@ -17,7 +18,7 @@ use quorate_flow::standard::{NOTARISE, StandardApp};
 use quorate_flow::{
     Action, App, Checkpoint, ClientId, Envelope, Event, FlowId, FlowRegistry, FlowStart,
     FlowStartError, FlowStatus, FlowTimeout, HostError, HostRequest, InboxId, Limits, Machine,
-    NetworkView, Origin, Owner, RetryPolicy, SessionMessage, StepCommit,
+    NetworkView, Origin, Owner, Partition, PartitionSet, RetryPolicy, SessionMessage, StepCommit,
 };
 use quorate_identity::X500Name;
 use quorate_ledger::network::NotaryInfo;
@@ -31,6 +32,8 @@ use crate::host::{self, Effects, participants};
 use crate::store::Store;
 
 const NODES: usize = 3;
+
+const MAX_INSTANCES: usize = 3;
 
 /// A run that is not quiescent after this many events fails.
 const MAX_EVENTS: u64 = 300_000;
@@ -49,6 +52,8 @@ const INJECTED_FAULT: &str = "injected by the simulator";
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Faults {
     crash: u64,
+    /// The probability that an instance releases some of its partitions.
+    release: u64,
     reject_commit: u64,
     transient: u64,
     loss: u64,
@@ -59,6 +64,8 @@ pub(crate) struct Faults {
     overload: u64,
     /// The number of crashes that may still be injected.
     crashes: u32,
+    /// The number of releases that may still be injected.
+    releases: u32,
 }
 
 /// A client's request to start a flow. The client retries it until the node has recorded it.
@@ -71,34 +78,54 @@ pub(crate) struct Request {
 
 enum SimEvent {
     Client(usize),
-    /// An event that is dropped if its node has crashed since it was scheduled.
-    OnNode(Incarnation, Box<NodeEvent>),
+    /// An event that is dropped if its instance has crashed since it was scheduled.
+    OnInstance(Incarnation, Box<InstanceEvent>),
     Transmit(usize, usize),
     Arrive(usize, usize, Vec<(u64, Vec<u8>)>),
     Settle(usize, usize, u64),
-    Restart(usize),
+    Restart(InstanceId),
+    /// Assigns the free partitions of a node to its running instances.
+    Place(usize),
     OperatorCommand(usize),
     Drain(usize, bool),
     StopFaults,
     RetryRound,
 }
 
-enum NodeEvent {
+enum InstanceEvent {
     Perform(Action),
     Feed(Event),
     Wake,
     Notarise(InboxId),
+    FinishAdoption(PartitionSet),
+    BeginRelease,
+    FinishRelease(PartitionSet),
 }
 
-/// A node index and its restart count. Events scheduled by an earlier incarnation are dropped.
 #[derive(Clone, Copy, PartialEq)]
-struct Incarnation(usize, u32);
+struct InstanceId {
+    node: usize,
+    index: usize,
+}
 
-pub(crate) struct Node {
-    pub(crate) store: Store,
+/// An instance and its restart count. Events scheduled by an earlier incarnation are dropped.
+#[derive(Clone, Copy, PartialEq)]
+struct Incarnation(InstanceId, u32);
+
+#[derive(Default)]
+pub(crate) struct Instance {
     pub(crate) machine: Option<Machine>,
     incarnation: u32,
     wakeup_at: Option<Timestamp>,
+    /// The partitions that the instance owns according to the store.
+    claimed: PartitionSet,
+    /// The claimed partitions that receive new messages and new flows.
+    pub(crate) adopted: PartitionSet,
+}
+
+pub(crate) struct Node {
+    pub(crate) store: Store,
+    pub(crate) instances: Vec<Instance>,
     /// Whether a transmission is scheduled, for each destination.
     sending: [bool; NODES],
     /// The last sequence number sent to each destination, whether accepted or not.
@@ -130,6 +157,12 @@ pub(crate) struct World {
     pub(crate) fetched: u32,
     /// The number of deliveries rejected because earlier messages were missing.
     pub(crate) gaps: u32,
+    /// The number of unfinished flows that instances have released.
+    pub(crate) released: u32,
+    /// The number of flows that were adopted by an instance that was already running others.
+    pub(crate) merged: u32,
+    /// The number of starts that lost their client id to another instance.
+    pub(crate) lost_races: u32,
 }
 
 fn registry() -> Arc<FlowRegistry> {
@@ -158,6 +191,8 @@ impl World {
             slow: pick(&mut rng, &[0, 20, 100]),
             overload: pick(&mut rng, &[0, 0, 200]),
             crashes: 40,
+            release: pick(&mut rng, &[0, 20, 100]),
+            releases: 40,
         };
         let (kills, validating) = (rng.random_bool(0.1), rng.random_bool(0.3));
         let flows = if validating || rng.random_bool(0.8) {
@@ -176,11 +211,10 @@ impl World {
                 store
                     .our_keys
                     .insert(participants().keys[node].public().clone());
+                let count = rng.random_range(1..=MAX_INSTANCES);
                 Node {
                     store,
-                    machine: None,
-                    incarnation: 0,
-                    wakeup_at: None,
+                    instances: (0..count).map(|_| Instance::default()).collect(),
                     sending: [false; NODES],
                     sent: [0; NODES],
                     draining: false,
@@ -207,9 +241,14 @@ impl World {
             crashes: 0,
             fetched: 0,
             gaps: 0,
+            released: 0,
+            merged: 0,
+            lost_races: 0,
         };
         for node in 0..NODES {
-            world.restart(node);
+            for index in 0..world.nodes[node].instances.len() {
+                world.restart(InstanceId { node, index });
+            }
         }
         world
     }
@@ -268,14 +307,15 @@ impl World {
 
     /// Retries all paused and hospitalised flows, as an operator would.
     fn retry_stopped_flows(&mut self) {
-        for node in 0..NODES {
-            let views = self.nodes[node].machine.iter().flat_map(Machine::views);
+        let running: Vec<InstanceId> = (0..NODES).flat_map(|node| self.running(node)).collect();
+        for on in running {
+            let views = self.instance(on).machine.iter().flat_map(Machine::views);
             let stopped: Vec<FlowId> = views
                 .filter(|view| matches!(view.status, FlowStatus::Paused | FlowStatus::Hospitalised))
                 .map(|view| view.flow)
                 .collect();
             for flow in stopped {
-                self.feed(node, Event::Retry { flow });
+                self.feed(on, Event::Retry { flow });
             }
         }
     }
@@ -298,44 +338,86 @@ impl World {
         self.queue.insert((at, self.order), event);
     }
 
-    fn schedule_on(&mut self, micros: i64, node: usize, event: NodeEvent) {
-        let event = SimEvent::OnNode(self.incarnation(node), Box::new(event));
+    fn schedule_on(&mut self, micros: i64, on: InstanceId, event: InstanceEvent) {
+        let event = SimEvent::OnInstance(self.incarnation(on), Box::new(event));
         self.schedule(micros, event);
     }
 
-    fn trace_line(&self, node: usize, message: impl FnOnce() -> String) {
+    fn trace_line(&self, on: InstanceId, message: impl FnOnce() -> String) {
         if self.trace {
-            let organisation = self.name(node).organisation();
-            println!("{} {organisation} {}", self.now, message());
+            let organisation = self.name(on.node).organisation();
+            println!("{} {organisation}/{} {}", self.now, on.index, message());
         }
+    }
+
+    fn instance(&self, on: InstanceId) -> &Instance {
+        &self.nodes[on.node].instances[on.index]
+    }
+
+    fn instance_mut(&mut self, on: InstanceId) -> &mut Instance {
+        &mut self.nodes[on.node].instances[on.index]
+    }
+
+    fn machine(&mut self, on: InstanceId) -> &mut Machine {
+        let machine = self.instance_mut(on).machine.as_mut();
+        machine.expect("the instance is running")
+    }
+
+    /// Returns the instances of a node that are running.
+    fn running(&self, node: usize) -> Vec<InstanceId> {
+        let all = (0..self.nodes[node].instances.len()).map(|index| InstanceId { node, index });
+        all.filter(|on| self.instance(*on).machine.is_some())
+            .collect()
+    }
+
+    fn is_up(&self, node: usize) -> bool {
+        !self.running(node).is_empty()
+    }
+
+    fn any_running(&mut self, node: usize) -> Option<InstanceId> {
+        self.running(node).choose(&mut self.rng).copied()
     }
 
     fn should_inject(&mut self, permille: u64) -> bool {
         !self.faults_stopped && self.rng.random_range(0..1_000) < permille
     }
 
-    /// Crashes the node with the configured probability. Returns whether it crashed.
-    fn crashes(&mut self, node: usize, crash_point: &str) -> bool {
+    /// Crashes the instance with the configured probability, and returns whether it crashed. It may
+    /// also schedule a release.
+    fn crashes(&mut self, on: InstanceId, crash_point: &str) -> bool {
+        if self.faults.releases > 0 && self.should_inject(self.faults.release) {
+            self.faults.releases -= 1;
+            let wait = self.rng.random_range(0..=2_000);
+            self.schedule_on(wait, on, InstanceEvent::BeginRelease);
+        }
         if self.faults.crashes == 0 || !self.should_inject(self.faults.crash) {
             return false;
         }
         self.faults.crashes -= 1;
-        if self.kills && self.rng.random_bool(0.3) {
-            self.restore_database(node);
-        }
         self.crashes += 1;
-        self.trace_line(node, || format!("CRASH {crash_point}"));
-        let state = &mut self.nodes[node];
-        state.machine = None;
-        state.incarnation += 1;
-        let wait = self.rng.random_range(1_000..=800_000);
-        self.schedule(wait, SimEvent::Restart(node));
+        self.trace_line(on, || format!("CRASH {crash_point}"));
+        self.stop(on);
+        if self.kills && self.rng.random_bool(0.3) {
+            self.trace_line(on, || "THE NODE LOSES ITS FLOWS".to_owned());
+            self.restore_database(on.node);
+        }
         true
     }
 
-    /// Makes a crashing node lose its flows, and queues a session reset for every other node.
+    fn stop(&mut self, on: InstanceId) {
+        *self.instance_mut(on) = Instance {
+            incarnation: self.instance(on).incarnation + 1,
+            ..Instance::default()
+        };
+        let wait = self.rng.random_range(1_000..=800_000);
+        self.schedule(wait, SimEvent::Restart(on));
+        let lease_expiry = self.rng.random_range(1_000..=300_000);
+        self.schedule(lease_expiry, SimEvent::Place(on.node));
+    }
+
+    /// Stops a node, makes it lose its flows, and queues a session reset for every other node.
     fn restore_database(&mut self, node: usize) {
-        self.trace_line(node, || "LOSES ITS FLOWS".to_owned());
+        self.running(node).into_iter().for_each(|on| self.stop(on));
         self.killed += 1;
         self.nodes[node].store.lose_flows();
         // The simulated notary has no providers, so its sessions are with the service's name.
@@ -348,38 +430,34 @@ impl World {
         }
     }
 
-    fn incarnation(&self, node: usize) -> Incarnation {
-        Incarnation(node, self.nodes[node].incarnation)
-    }
-
-    fn is_current(&self, incarnation: Incarnation) -> bool {
-        self.incarnation(incarnation.0) == incarnation
-            && self.nodes[incarnation.0].machine.is_some()
+    fn incarnation(&self, on: InstanceId) -> Incarnation {
+        Incarnation(on, self.instance(on).incarnation)
     }
 
     fn dispatch(&mut self, event: SimEvent) {
         match event {
             SimEvent::Client(request) => self.submit_request(request),
-            SimEvent::OnNode(incarnation, event) => {
-                if self.is_current(incarnation) {
+            SimEvent::OnInstance(incarnation, event) => {
+                if self.incarnation(incarnation.0) == incarnation {
                     self.dispatch_on(incarnation.0, *event);
                 }
             }
             SimEvent::Transmit(from, to) => self.transmit(from, to),
             SimEvent::Arrive(from, to, batch) => self.arrive(from, to, &batch),
             SimEvent::Settle(from, to, up_to) => {
-                if self.nodes[from].machine.is_some() {
+                if self.is_up(from) {
                     let peer = self.name(to);
                     self.nodes[from].store.settled(peer, up_to);
                 }
             }
-            SimEvent::Restart(node) => self.restart(node),
+            SimEvent::Restart(on) => self.restart(on),
+            SimEvent::Place(node) => self.place(node),
             SimEvent::OperatorCommand(node) => self.operator_command(node),
             SimEvent::Drain(node, draining) => {
                 self.nodes[node].draining = draining;
-                if let Some(machine) = &mut self.nodes[node].machine {
-                    machine.set_draining(draining);
-                    self.feed(node, Event::Tick);
+                for on in self.running(node) {
+                    self.machine(on).set_draining(draining);
+                    self.feed(on, Event::Tick);
                 }
             }
             SimEvent::StopFaults => self.faults_stopped = true,
@@ -387,30 +465,39 @@ impl World {
         }
     }
 
-    fn dispatch_on(&mut self, node: usize, event: NodeEvent) {
+    fn dispatch_on(&mut self, on: InstanceId, event: InstanceEvent) {
         match event {
-            NodeEvent::Perform(action) => self.carry_out(node, action),
-            NodeEvent::Feed(event) => self.feed(node, event),
-            NodeEvent::Wake => {
-                if self.nodes[node].wakeup_at == Some(self.now) {
-                    self.nodes[node].wakeup_at = None;
-                    self.feed(node, Event::Tick);
+            InstanceEvent::Perform(action) => self.carry_out(on, action),
+            InstanceEvent::Feed(event) => self.feed(on, event),
+            InstanceEvent::Wake => {
+                if self.instance(on).wakeup_at == Some(self.now) {
+                    self.instance_mut(on).wakeup_at = None;
+                    self.feed(on, Event::Tick);
                 }
             }
-            NodeEvent::Notarise(inbox) => self.handle_notary_request(node, &inbox),
+            InstanceEvent::Notarise(inbox) => self.handle_notary_request(on, &inbox),
+            InstanceEvent::FinishAdoption(partitions) => self.finish_adoption(on, partitions),
+            InstanceEvent::BeginRelease => self.begin_release(on),
+            InstanceEvent::FinishRelease(partitions) => self.finish_release(on, partitions),
         }
     }
 
-    fn carry_out(&mut self, node: usize, action: Action) {
+    fn carry_out(&mut self, on: InstanceId, action: Action) {
+        let node = on.node;
+        self.check_owner(on, self.partitions_of(node, &action));
         let loaded = match action {
-            Action::Commit(step) => return self.apply(node, &step),
+            Action::Commit(step) => return self.apply(on, &step),
             Action::Discard { inbox, reply } => {
-                return self.discard(node, &inbox, reply.as_deref());
+                return self.consume(node, &inbox, PartitionSet::ALL, reply.as_deref());
             }
-            Action::EndSessions { inbox, messages } => {
-                if !self.crashes(node, "before ending sessions") {
-                    self.discard(node, &inbox, &messages);
-                    self.crashes(node, "after ending sessions");
+            Action::EndSessions {
+                inbox,
+                partitions,
+                messages,
+            } => {
+                if !self.crashes(on, "before ending sessions") {
+                    self.consume(node, &inbox, partitions, &messages);
+                    self.crashes(on, "after ending sessions");
                 }
                 return;
             }
@@ -418,7 +505,7 @@ impl World {
                 flow,
                 sequence,
                 request,
-            } => return self.perform(node, flow, sequence, &request),
+            } => return self.perform(on, flow, sequence, &request),
             Action::Load { flow } => match self.nodes[node].store.flows.get(&flow).cloned() {
                 Some(checkpoint) => self.restore_event(checkpoint),
                 None => return,
@@ -435,7 +522,25 @@ impl World {
             }
         };
         let wait = self.rng.random_range(0..=3_000);
-        self.schedule_on(wait, node, NodeEvent::Feed(loaded));
+        self.schedule_on(wait, on, InstanceEvent::Feed(loaded));
+    }
+
+    /// Returns the partitions on whose behalf an action is carried out.
+    fn partitions_of(&self, node: usize, action: &Action) -> PartitionSet {
+        match action {
+            Action::Commit(step) => Partition::of_flow(step.flow).into(),
+            Action::Execute { flow, .. } | Action::Load { flow } | Action::Fetch { flow, .. } => {
+                Partition::of_flow(*flow).into()
+            }
+            Action::Discard { inbox, .. } => self.nodes[node].store.waiting_partitions(inbox),
+            Action::EndSessions { partitions, .. } => *partitions,
+        }
+    }
+
+    /// Checks that no partition has two writers.
+    fn check_owner(&self, on: InstanceId, partitions: PartitionSet) {
+        let foreign = partitions.difference(self.instance(on).claimed);
+        assert!(foreign.is_empty(), "an instance acts for {foreign}");
     }
 
     fn restore_event(&mut self, checkpoint: Checkpoint) -> Event {
@@ -443,7 +548,8 @@ impl World {
         Event::Restore { checkpoint, seed }
     }
 
-    fn restart(&mut self, node: usize) {
+    fn restart(&mut self, on: InstanceId) {
+        let node = on.node;
         let party = |n: usize| participants().parties[n].clone();
         let services = if node == self.notary_node {
             vec![participants().notary.clone()]
@@ -471,8 +577,8 @@ impl World {
                 .collect(),
         };
         let owner = Owner {
-            instance: format!("instance {node}"),
-            generation: u64::from(self.nodes[node].incarnation),
+            instance: format!("instance {}", on.index),
+            generation: u64::from(self.instance(on).incarnation),
         };
         let retries = RetryPolicy {
             attempts: 4,
@@ -486,71 +592,139 @@ impl World {
             retries,
         );
         machine.set_draining(self.nodes[node].draining);
-        machine.set_replaying_inbox(true);
-        self.nodes[node].machine = Some(machine);
-        self.nodes[node].wakeup_at = None;
+        machine.release(PartitionSet::ALL);
+        self.instance_mut(on).machine = Some(machine);
         self.nodes[node].sent = [0; NODES];
-        self.trace_line(node, || "starts".to_owned());
-        let incarnation = self.incarnation(node);
-        for checkpoint in self.nodes[node].store.flows.clone().into_values() {
-            let event = self.restore_event(checkpoint);
-            self.feed(node, event);
-            if !self.is_current(incarnation) {
-                return;
-            }
-        }
-        let inbox: Vec<InboxId> = self.nodes[node].store.inbox.keys().cloned().collect();
-        for id in inbox {
-            self.deliver(node, id);
-            if !self.is_current(incarnation) {
-                return;
-            }
-        }
-        if let Some(machine) = &mut self.nodes[node].machine {
-            machine.set_replaying_inbox(false);
-        }
-        self.feed(node, Event::Tick);
+        self.trace_line(on, || "starts".to_owned());
+        self.schedule(0, SimEvent::Place(node));
         self.pump_all(node);
     }
 
+    /// Assigns the free partitions in random shares. The adoptions of one instance may overlap.
+    fn place(&mut self, node: usize) {
+        let claimed = self.nodes[node].instances.iter().map(|it| it.claimed);
+        let mut free = claimed.fold(PartitionSet::ALL, PartitionSet::difference);
+        while !free.is_empty()
+            && let Some(on) = self.any_running(node)
+        {
+            let share = self.random_subset(free);
+            free = free.difference(share);
+            self.begin_adoption(on, share);
+        }
+    }
+
+    fn random_subset(&mut self, partitions: PartitionSet) -> PartitionSet {
+        match self.rng.random_bool(0.4) {
+            true => partitions,
+            false => partitions.intersection(PartitionSet::from_bits(self.rng.random())),
+        }
+    }
+
+    fn begin_adoption(&mut self, on: InstanceId, partitions: PartitionSet) {
+        self.trace_line(on, || format!("ADOPTS {partitions}"));
+        self.instance_mut(on).claimed = self.instance(on).claimed.union(partitions);
+        self.machine(on).begin_adoption(partitions);
+        let is_busy = !self.machine(on).is_empty();
+        let flows = self.nodes[on.node].store.flows.values();
+        let flows = flows.filter(|checkpoint| partitions.contains_flow(checkpoint.flow));
+        for checkpoint in flows.cloned().collect::<Vec<_>>() {
+            self.merged += u32::from(is_busy);
+            let event = self.restore_event(checkpoint);
+            self.feed(on, event);
+        }
+        let wait = self.rng.random_range(0..=10_000);
+        self.schedule_on(wait, on, InstanceEvent::FinishAdoption(partitions));
+    }
+
+    fn finish_adoption(&mut self, on: InstanceId, partitions: PartitionSet) {
+        let inbox: Vec<InboxId> = self.nodes[on.node].store.inbox.keys().cloned().collect();
+        for id in inbox {
+            self.deliver(on, id, partitions);
+        }
+        self.instance_mut(on).adopted = self.instance(on).adopted.union(partitions);
+        self.machine(on).finish_adoption(partitions);
+        self.feed(on, Event::Tick);
+    }
+
+    fn begin_release(&mut self, on: InstanceId) {
+        let adopted = self.instance(on).adopted;
+        let partitions = self.random_subset(adopted);
+        self.trace_line(on, || format!("BEGINS TO RELEASE {partitions}"));
+        self.instance_mut(on).adopted = adopted.difference(partitions);
+        self.machine(on).begin_release(partitions);
+        self.finish_release(on, partitions);
+    }
+
+    /// Frees the partitions once none of their work is in progress, as the node's driver does.
+    fn finish_release(&mut self, on: InstanceId, partitions: PartitionSet) {
+        if !self.busy_partitions(on).intersection(partitions).is_empty() {
+            return self.schedule_on(2_000, on, InstanceEvent::FinishRelease(partitions));
+        }
+        self.trace_line(on, || format!("RELEASES {partitions}"));
+        let flows = self.machine(on).len();
+        self.machine(on).release(partitions);
+        self.released += (flows - self.machine(on).len()) as u32;
+        self.instance_mut(on).claimed = self.instance(on).claimed.difference(partitions);
+        self.feed(on, Event::Tick);
+        let wait = self.rng.random_range(0..=20_000);
+        self.schedule(wait, SimEvent::Place(on.node));
+    }
+
+    /// Returns the partitions for which the instance has an action or its result in the queue.
+    fn busy_partitions(&self, on: InstanceId) -> PartitionSet {
+        let work = self.queue.values().filter_map(|event| match event {
+            SimEvent::OnInstance(of, event) if *of == self.incarnation(on) => match &**event {
+                InstanceEvent::Perform(action) => Some(self.partitions_of(on.node, action)),
+                InstanceEvent::Feed(event) => Some(Partition::of_flow(event.flow()?).into()),
+                InstanceEvent::Notarise(id) => {
+                    Some(self.nodes[on.node].store.waiting_partitions(id))
+                }
+                _ => None,
+            },
+            _ => None,
+        });
+        work.fold(PartitionSet::EMPTY, PartitionSet::union)
+    }
+
     /// Passes an event to the machine and schedules the resulting actions.
-    fn feed(&mut self, node: usize, event: Event) {
+    fn feed(&mut self, on: InstanceId, event: Event) {
         let is_commit_event = matches!(event, Event::Committed { .. });
         let now = self.now;
-        let Some(machine) = &mut self.nodes[node].machine else {
+        let traced = self.trace.then(|| format!("{event:?}"));
+        let Some(machine) = &mut self.instance_mut(on).machine else {
             return;
         };
-        let traced = self.trace.then(|| format!("{event:?}"));
         let actions = machine.handle(now, event);
         let wakeup = machine.next_wakeup();
-        self.trace_line(node, || truncate(&traced.unwrap_or_default()));
-        if is_commit_event && self.crashes(node, "before actions") {
+        self.trace_line(on, || truncate(&traced.unwrap_or_default()));
+        if is_commit_event && self.crashes(on, "before actions") {
             return;
         }
         for action in actions {
-            self.trace_line(node, || truncate(&format!("  -> {action:?}")));
+            self.trace_line(on, || truncate(&format!("  -> {action:?}")));
             let wait = self.rng.random_range(50..=4_000);
             if let Action::Commit(step) = &action {
-                self.check_hospital_reason(node, step);
+                self.check_hospital_reason(on, step);
             }
-            self.schedule_on(wait, node, NodeEvent::Perform(action));
+            self.schedule_on(wait, on, InstanceEvent::Perform(action));
         }
         if let Some(at) = wakeup
-            && self.nodes[node]
+            && self
+                .instance(on)
                 .wakeup_at
                 .is_none_or(|planned| at < planned)
         {
             let at = at.max(self.now);
-            self.nodes[node].wakeup_at = Some(at);
+            self.instance_mut(on).wakeup_at = Some(at);
             let wait = at.since(self.now).as_micros() as i64;
-            self.schedule_on(wait, node, NodeEvent::Wake);
+            self.schedule_on(wait, on, InstanceEvent::Wake);
         }
     }
 
     /// Checks that only injected faults send a flow to the hospital.
-    fn check_hospital_reason(&self, node: usize, step: &StepCommit) {
+    fn check_hospital_reason(&self, on: InstanceId, step: &StepCommit) {
         if step.status == FlowStatus::Hospitalised {
-            let (flow, machine) = (step.flow, self.nodes[node].machine.as_ref());
+            let (flow, machine) = (step.flow, self.instance(on).machine.as_ref());
             let reason = machine.and_then(|machine| machine.view(flow)?.hospital_reason);
             let reason = reason.unwrap_or_default();
             assert!(
@@ -560,59 +734,61 @@ impl World {
         }
     }
 
-    fn apply(&mut self, node: usize, step: &StepCommit) {
+    fn apply(&mut self, on: InstanceId, step: &StepCommit) {
         let flow = step.flow;
-        if self.crashes(node, "before commit") {
+        if self.crashes(on, "before commit") {
             return;
         }
-        let is_rejected = self.should_inject(self.faults.reject_commit);
+        let client = step.start.as_ref().and_then(|it| it.client_id.as_ref());
+        let has_lost = client.is_some_and(|id| self.nodes[on.node].store.clients.contains_key(id));
+        self.lost_races += u32::from(has_lost);
+        let is_rejected = has_lost || self.should_inject(self.faults.reject_commit);
         let wait = self.rng.random_range(0..=1_000);
         if is_rejected {
-            self.trace_line(node, || format!("rejects a step of {flow}"));
+            self.trace_line(on, || format!("rejects a step of {flow}"));
             let reason = INJECTED_FAULT.to_owned();
             let event = Event::CommitFailed { flow, reason };
-            return self.schedule_on(wait, node, NodeEvent::Feed(event));
+            return self.schedule_on(wait, on, InstanceEvent::Feed(event));
         }
-        let store = &mut self.nodes[node].store;
+        let store = &mut self.nodes[on.node].store;
         store.apply(step, |name| served_by(name, self.notary_node));
-        self.trace_line(node, || format!("commits a step of {flow}"));
-        self.pump_all(node);
-        if !self.crashes(node, "after commit") {
-            self.schedule_on(wait, node, NodeEvent::Feed(Event::Committed { flow }));
+        self.trace_line(on, || format!("commits a step of {flow}"));
+        self.pump_all(on.node);
+        if !self.crashes(on, "after commit") {
+            self.schedule_on(wait, on, InstanceEvent::Feed(Event::Committed { flow }));
         }
     }
 
-    fn discard<'a>(
+    /// Consumes a message in `partitions` and queues the replies.
+    fn consume<'a>(
         &mut self,
         node: usize,
         inbox: &InboxId,
+        partitions: PartitionSet,
         replies: impl IntoIterator<Item = &'a Envelope>,
     ) {
         let store = &mut self.nodes[node].store;
-        assert!(
-            store.inbox.remove(inbox).is_some(),
-            "node {node} discards {inbox:?}, which is not there"
-        );
+        store.consume(inbox, partitions);
         for reply in replies {
             store.enqueue(reply, |name| served_by(name, self.notary_node));
         }
         self.pump_all(node);
     }
 
-    fn perform(&mut self, node: usize, flow: FlowId, sequence: u32, request: &HostRequest) {
+    fn perform(&mut self, on: InstanceId, flow: FlowId, sequence: u32, request: &HostRequest) {
         let result = if self.should_inject(self.faults.transient) {
             Err(HostError::Transient(INJECTED_FAULT.to_owned()))
         } else {
             host::handle_request(
-                node,
-                &mut self.nodes[node].store,
+                on.node,
+                &mut self.nodes[on.node].store,
                 &mut self.effects,
                 self.now,
                 (flow, sequence),
                 request,
             )
         };
-        if self.crashes(node, "during a request") {
+        if self.crashes(on, "during a request") {
             return;
         }
         let wait = if self.should_inject(50) {
@@ -625,39 +801,45 @@ impl World {
             sequence,
             result,
         };
-        self.schedule_on(wait, node, NodeEvent::Feed(event));
+        self.schedule_on(wait, on, InstanceEvent::Feed(event));
     }
 
-    fn deliver(&mut self, node: usize, id: InboxId) {
-        let Some(envelope) = self.nodes[node].store.inbox.get(&id).cloned() else {
+    /// Delivers a message to an instance if it waits for one of the partitions in `owned`.
+    fn deliver(&mut self, on: InstanceId, id: InboxId, owned: PartitionSet) {
+        let store = &self.nodes[on.node].store;
+        let partitions = store.waiting_partitions(&id).intersection(owned);
+        if partitions.is_empty() {
             return;
-        };
+        }
+        let envelope = store.inbox[&id].clone();
         let for_notary = !self.validating
             && envelope.recipient == participants().notary.name
             && matches!(&envelope.body, SessionMessage::Initiate { flow, .. } if flow == NOTARISE);
         if for_notary {
             let wait = self.rng.random_range(100..=5_000);
-            self.schedule_on(wait, node, NodeEvent::Notarise(id));
+            self.schedule_on(wait, on, InstanceEvent::Notarise(id));
             return;
         }
         let seed = self.rng.random();
         let event = Event::Deliver {
             inbox: id,
             envelope: Box::new(envelope),
+            partitions,
             seed,
         };
-        self.feed(node, event);
+        self.feed(on, event);
     }
 
     /// Acts as the non-validating notary: consumes the request, decides and queues the response in
     /// one commit.
-    fn handle_notary_request(&mut self, node: usize, inbox: &InboxId) {
+    fn handle_notary_request(&mut self, on: InstanceId, inbox: &InboxId) {
+        self.check_owner(on, self.nodes[on.node].store.waiting_partitions(inbox));
         let overloaded = self.should_inject(self.faults.overload);
         let owner = Owner {
             instance: "note".to_owned(),
             generation: 0,
         };
-        let store = &mut self.nodes[node].store;
+        let store = &mut self.nodes[on.node].store;
         let envelope = store
             .inbox
             .remove(inbox)
@@ -693,7 +875,7 @@ impl World {
             },
         );
         store.enqueue(&reply, |name| served_by(name, self.notary_node));
-        self.pump_all(node);
+        self.pump_all(on.node);
     }
 
     fn pump_all(&mut self, from: usize) {
@@ -705,7 +887,7 @@ impl World {
         let peer = self.name(to);
         let node = &self.nodes[from];
         let waiting = node.store.outbox.get(peer).map_or(0, |o| o.waiting.len());
-        if waiting > 0 && !node.sending[to] && node.machine.is_some() {
+        if waiting > 0 && !node.sending[to] && self.is_up(from) {
             self.nodes[from].sending[to] = true;
             let wait = self.network_delay();
             self.schedule(wait, SimEvent::Transmit(from, to));
@@ -724,7 +906,7 @@ impl World {
     /// accepted.
     fn transmit(&mut self, from: usize, to: usize) {
         self.nodes[from].sending[to] = false;
-        if self.nodes[from].machine.is_none() {
+        if !self.is_up(from) {
             return;
         }
         let size = 1 + self.rng.random_range(0..4);
@@ -764,13 +946,13 @@ impl World {
     }
 
     fn arrive(&mut self, from: usize, to: usize, batch: &[(u64, Vec<u8>)]) {
-        if self.nodes[to].machine.is_none() {
+        let Some(receiver) = self.any_running(to) else {
             return;
-        }
+        };
         let peer = self.name(from);
         let Some((new, mark)) = self.nodes[to].store.receive(peer, batch) else {
             self.gaps += 1;
-            self.trace_line(to, || {
+            self.trace_line(receiver, || {
                 format!("rejects message {}: sequence gap", batch[0].0)
             });
             return;
@@ -779,88 +961,91 @@ impl World {
             let wait = self.network_delay() / 4;
             self.schedule(wait, SimEvent::Settle(from, to, mark));
         }
-        let incarnation = self.incarnation(to);
         for id in new {
-            if !self.is_current(incarnation) || self.crashes(to, "between inbox and machine") {
-                return;
+            for on in self.running(to) {
+                let adopted = self.instance(on).adopted;
+                let waiting = self.nodes[to].store.waiting_partitions(&id);
+                if !waiting.intersection(adopted).is_empty()
+                    && !self.crashes(on, "between inbox and machine")
+                {
+                    self.deliver(on, id.clone(), adopted);
+                }
             }
-            self.deliver(to, id);
         }
     }
 
     /// Pauses, retries or kills a random flow, as an operator would.
     fn operator_command(&mut self, node: usize) {
-        let Some(machine) = &self.nodes[node].machine else {
+        let Some(on) = self.any_running(node) else {
             return;
         };
-        let flows: Vec<FlowId> = machine.views().map(|view| view.flow).collect();
+        let flows: Vec<FlowId> = self.machine(on).views().map(|view| view.flow).collect();
         let Some(&flow) = flows.choose(&mut self.rng) else {
             return;
         };
         if self.kills && self.rng.random_bool(0.5) {
             self.killed += 1;
-            self.feed(node, Event::Kill { flow });
+            self.feed(on, Event::Kill { flow });
             return;
         }
-        self.feed(node, Event::Pause { flow });
+        self.feed(on, Event::Pause { flow });
         for _ in 0..self.rng.random_range(1..=2) {
             let wait = self.rng.random_range(0..=30_000);
-            self.schedule_on(wait, node, NodeEvent::Feed(Event::Retry { flow }));
+            self.schedule_on(wait, on, InstanceEvent::Feed(Event::Retry { flow }));
             if self.rng.random_bool(0.3) {
                 let wait = self.rng.random_range(0..=30_000);
-                self.schedule_on(wait, node, NodeEvent::Feed(Event::Pause { flow }));
+                self.schedule_on(wait, on, InstanceEvent::Feed(Event::Pause { flow }));
             }
         }
     }
 
     /// Submits a client request, and schedules a retry until the node has recorded it.
     fn submit_request(&mut self, number: usize) {
-        let Request {
-            node,
-            class,
-            ref arguments,
-            ref client,
-        } = self.requests[number];
-        let recorded = self.nodes[node].store.clients.contains_key(client);
-        if recorded {
+        let Request { node, client, .. } = &self.requests[number];
+        let node = *node;
+        if self.nodes[node].store.clients.contains_key(client) {
             return;
         }
-        let (arguments, client) = (arguments.clone(), client.clone());
-        if let Some(machine) = &self.nodes[node].machine {
-            let pending = machine
-                .views()
-                .any(|view| view.client_id.as_ref() == Some(&client));
-            if !pending {
-                match machine.check_start(class, &arguments) {
-                    Ok(()) => {
-                        let start = FlowStart {
-                            class: class.to_owned(),
-                            arguments,
-                            client_id: Some(client),
-                            origin: Origin::Rpc {
-                                user: "user".to_owned(),
-                            },
-                            started_at: self.now,
-                        };
-                        let (flow, seed) =
-                            (FlowId::from_bytes(self.rng.random()), self.rng.random());
-                        self.feed(
-                            node,
-                            Event::Start {
-                                flow,
-                                start,
-                                trace: None,
-                                seed,
-                            },
-                        );
-                    }
-                    Err(FlowStartError::Draining | FlowStartError::Busy { .. }) => {}
-                    Err(rejection) => panic!("{rejection}"),
-                }
+        // The client may reach two instances at once.
+        for _ in 0..1 + u32::from(self.should_inject(300)) {
+            if let Some(on) = self.any_running(node) {
+                self.start(on, number);
             }
         }
         let wait = self.rng.random_range(50_000..=400_000);
         self.schedule(wait, SimEvent::Client(number));
+    }
+
+    /// Starts the flow of a request, unless the instance has it already or cannot start flows.
+    fn start(&mut self, on: InstanceId, number: usize) {
+        let request = &self.requests[number];
+        let start = FlowStart {
+            class: request.class.to_owned(),
+            arguments: request.arguments.clone(),
+            client_id: Some(request.client.clone()),
+            origin: Origin::Rpc {
+                user: "user".to_owned(),
+            },
+            started_at: self.now,
+        };
+        let adopted: Vec<Partition> = self.instance(on).adopted.iter().collect();
+        let Some(&partition) = adopted.choose(&mut self.rng) else {
+            return;
+        };
+        let machine = self.machine(on);
+        let is_pending = machine.views().any(|it| it.client_id == start.client_id);
+        match machine.check_start(&start.class, &start.arguments) {
+            Ok(()) if !is_pending => {}
+            Ok(()) | Err(FlowStartError::Draining | FlowStartError::Busy { .. }) => return,
+            Err(rejection) => panic!("{rejection}"),
+        }
+        let event = Event::Start {
+            flow: FlowId::from_bytes(self.rng.random()).in_partition(partition),
+            start,
+            trace: None,
+            seed: self.rng.random(),
+        };
+        self.feed(on, event);
     }
 }
 

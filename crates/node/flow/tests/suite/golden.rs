@@ -313,11 +313,21 @@ fn checkpoint_format_is_stable_and_resumes() {
     };
     let mut file = serde_json::to_string_pretty(&stored).expect("plain data");
     file.push('\n');
-    golden("checkpoint-v1.json", &file);
+    golden("checkpoint-v1-partitioned.json", &file);
 
-    // Resumes from the golden file, not from the checkpoint that was just generated.
-    let path = golden_path("checkpoint-v1.json");
-    let file = std::fs::read_to_string(path).expect("the golden file is there");
+    let second = SessionId::opened_by(&name("Me"), flow, 1);
+    assert_resumes("checkpoint-v1-partitioned.json", flow, second);
+    // A release without partitions wrote this file.
+    let second = "50f44bc1-c0e6-0de9-21e0-e5825700be63"
+        .parse()
+        .expect("an id");
+    assert_resumes("checkpoint-v1.json", flow, second);
+}
+
+/// Resumes [`wait_and_listen`] from a golden file. `id` is the flow's second session.
+fn assert_resumes(file: &str, flow: FlowId, id: SessionId) {
+    let mut harness = Harness::new();
+    let file = std::fs::read_to_string(golden_path(file)).expect("the golden file is there");
     let stored: StoredFlow = serde_json::from_str(&file).expect("a stored flow");
     let entries = stored.entries.into_iter().map(String::into_bytes);
     let checkpoint = Checkpoint {
@@ -335,12 +345,10 @@ fn checkpoint_format_is_stable_and_resumes() {
         entries: (0..).zip(entries).collect(),
         damage: None,
     };
-    let mut harness = Harness::new();
     harness.stored.insert(flow, checkpoint);
     assert_eq!(harness.restore(flow), [] as [Action; 0]);
     let due = Timestamp::from_seconds(1_750_000_090);
     assert_eq!(harness.machine.next_wakeup(), Some(due));
-    let id = SessionId::opened_by(&name("Me"), flow, 1);
     harness.run_delivery("Other", id, false, 0, text("two"));
     let results = harness.result(flow);
     assert_eq!((results[4].as_str(), results[6].as_str()), ("one", "two"));

@@ -580,6 +580,7 @@ impl Harness {
         self.inbox_messages.insert(inbox.clone(), envelope.clone());
         let event = Event::Deliver {
             inbox: inbox.clone(),
+            partitions: envelope.partitions(),
             envelope: Box::new(envelope),
             seed: [8; 32],
         };

@@ -10,7 +10,8 @@ use crate::harness::{
 };
 use quorate_flow::{
     Action, Context, Event, Flow, FlowError, FlowId, FlowRegistry, FlowStartError, FlowStatus,
-    HostError, HostRequest, NetworkView, Reply, SessionId, SessionMessage, TransientFailure,
+    HostError, HostRequest, NetworkView, PartitionSet, Reply, SessionId, SessionMessage,
+    TransientFailure,
 };
 use quorate_ledger::{AttachmentId, NotaryError};
 use quorate_testkit::assert_contains;
@@ -801,7 +802,7 @@ fn stored_response_wins_over_expired_timeout() {
     let ops = greet_then(&[Op::ReceiveWithin(0, 1_000)]);
     let [answered, alone] = [1, 2].map(|id| harness.run_flow(id, &ops));
     let mut harness = harness.restarted();
-    harness.machine.set_replaying_inbox(true);
+    harness.machine.begin_adoption(PartitionSet::ALL);
     harness.now = harness.now + Duration::from_secs(60);
     for flow in [answered, alone] {
         assert_eq!(harness.restore(flow), []);
@@ -810,7 +811,7 @@ fn stored_response_wins_over_expired_timeout() {
     assert_eq!(harness.handle(Event::Tick), []);
     harness.run_delivery("You", session(answered), false, 0, text("one"));
     assert_eq!(harness.result(answered)[2], "one");
-    harness.machine.set_replaying_inbox(false);
+    harness.machine.finish_adoption(PartitionSet::ALL);
     harness.run_event(Event::Tick);
     assert!(harness.result(alone)[2].contains("did not respond within 1000 ms"));
 }

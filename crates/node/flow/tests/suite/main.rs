@@ -14,4 +14,5 @@ mod identities;
 mod machine;
 mod memory;
 mod notaries;
+mod partitions;
 mod reset;

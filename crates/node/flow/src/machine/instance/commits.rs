@@ -5,7 +5,7 @@
 
 use super::Command;
 use crate::commit::{Checkpoint, FlowStatus, StepCommit};
-use crate::header::{FlowHeader, HospitalRecord, SessionEndpoint};
+use crate::header::{FlowHeader, HospitalRecord};
 use crate::ids::SessionId;
 
 /// The header (sessions, deadline, etc.) of a flow's last checkpoint. A header that cannot be
@@ -113,13 +113,11 @@ impl Commits {
         }
     }
 
-    /// Returns the sessions in the flow's last checkpoint, whose messages are routed to the flow.
-    pub(super) fn endpoints(&self) -> Vec<SessionEndpoint> {
+    /// Returns the sessions that the flow has initiated according to its last checkpoint.
+    pub(super) fn initiated(&self) -> Vec<SessionId> {
         match &self.header {
-            DurableHeader::Decoded(header) => header.endpoints().collect(),
-            DurableHeader::Unreadable { sessions, .. } => {
-                sessions.iter().map(|id| (*id, true)).collect()
-            }
+            DurableHeader::Decoded(header) => header.initiated().collect(),
+            DurableHeader::Unreadable { sessions, .. } => sessions.clone(),
         }
     }
 
@@ -197,12 +195,12 @@ impl Commits {
 
     /// Records that the flow's commit failed, and also returns the sessions that it would have
     /// created. Returns `None` if no commit was in progress.
-    pub(super) fn fail(&mut self) -> Option<(AfterCommit, Vec<SessionEndpoint>)> {
+    pub(super) fn fail(&mut self) -> Option<(AfterCommit, Vec<SessionId>)> {
         let commit = self.pending.take()?;
-        let mut lost: Vec<SessionEndpoint> = Vec::new();
+        let mut lost: Vec<SessionId> = Vec::new();
         if let (Some(header), Some(durable)) = (&commit.header, self.header()) {
-            lost.extend(header.endpoints());
-            lost.retain(|(id, _)| !durable.sessions.contains_key(id));
+            lost.extend(header.initiated());
+            lost.retain(|id| !durable.sessions.contains_key(id));
         }
         Some((commit.after, lost))
     }

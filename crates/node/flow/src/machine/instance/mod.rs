@@ -154,8 +154,8 @@ impl FlowInstance {
         commits: Commits,
         env: &mut Environment,
     ) -> Self {
-        let endpoints = commits.endpoints().into_iter();
-        env.routes.extend(endpoints.map(|endpoint| (endpoint, id)));
+        let sessions = commits.initiated().into_iter();
+        env.routes.extend(sessions.map(|session| (session, id)));
         let mut instance = Self {
             id,
             start,
@@ -195,8 +195,8 @@ impl FlowInstance {
 
     /// Stops routing messages to this flow, and returns those with no known session for rerouting.
     pub(super) fn unroute(&mut self, env: &mut Environment) -> DeliveryQueue {
-        for endpoint in self.commits.endpoints() {
-            env.routes.remove(&endpoint);
+        for session in self.commits.initiated() {
+            env.routes.remove(&session);
         }
         mem::take(&mut self.unrouted)
     }
@@ -324,7 +324,7 @@ impl FlowInstance {
             return;
         };
         env.routes
-            .extend(header.endpoints().map(|endpoint| (endpoint, self.id)));
+            .extend(header.initiated().map(|session| (session, self.id)));
         step.checkpoint = self.commits.begin_step(&step, header, after);
         if step.progress.is_some() {
             self.progress.clone_from(&step.progress);
@@ -377,8 +377,8 @@ impl FlowInstance {
         self.body.with_mailboxes(Mailboxes::commit_failed);
         // Release the quota that was charged for the rejected journal entries.
         self.charge_storage(env);
-        for endpoint in lost_sessions {
-            env.routes.remove(&endpoint);
+        for session in lost_sessions {
+            env.routes.remove(&session);
         }
         if !self.commits.is_stored() && !self.is_responder() {
             // The start failed, and the requester is notified of that.
@@ -464,7 +464,7 @@ impl FlowInstance {
         if self.commits.in_progress() {
             return;
         }
-        let has_expired = |until| until <= env.now && !env.replaying_inbox;
+        let has_expired = |until| until <= env.now && !env.adopting.contains_flow(self.id);
         let readiness = self
             .body
             .state()
@@ -720,11 +720,6 @@ impl FlowInstance {
         matches!(self.start.origin, Origin::Peer { .. })
     }
 
-    /// Returns true if the flow's stored header cannot be decoded.
-    pub(super) fn is_unreadable(&self) -> bool {
-        self.commits.header().is_none()
-    }
-
     pub(super) fn charged_peer(&self) -> Option<&X500Name> {
         charged_peer(&self.start)
     }
@@ -799,11 +794,14 @@ fn charged_peer(start: &FlowStart) -> Option<&X500Name> {
 }
 
 /// Returns the IDs of all sessions that a local flow could have opened in the given number of
-/// operations.
+/// operations. Both derivations are included, because only the header shows which one applies.
 fn possible_sessions(network: &NetworkView, flow: FlowId, operations: usize) -> Vec<SessionId> {
     let operations = u32::try_from(operations).unwrap_or(u32::MAX);
     iter::once(&network.me)
         .chain(&network.services)
-        .flat_map(|party| (0..operations).map(|n| SessionId::opened_by(&party.name, flow, n)))
+        .flat_map(|party| (0..operations).map(move |index| (&party.name, index)))
+        .flat_map(|(me, index)| {
+            [SessionId::opened_by, SessionId::unpartitioned].map(|derive| derive(me, flow, index))
+        })
         .collect()
 }
